@@ -11,7 +11,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 
 class CommitHook(BuildHookInterface):
-    """Adds the file that `rmctl version` reads. A wheel built from a source distribution inherits its file."""
+    """Adds the file that `rmctl version` reads. A wheel built from a source distribution reuses the existing file."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         root = Path(self.root)

@@ -1,1 +1,1 @@
-"""The process on a node: it runs jobs, watches them and tells the server what it sees."""
+"""The node agent: runs and monitors jobs, and reports their state to the server."""

@@ -1,4 +1,4 @@
-"""The errors of the agent, and the refusal codes that the server does not branch on."""
+"""The agent's exceptions, and the rejection codes that the server does not branch on."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ NOT_READY = "HANDOVER_NOT_READY"
 
 
 class AgentError(Exception):
-    """Base class of the agent's errors. The process exits with `exit_code` if nothing catches them."""
+    """Base class for agent errors. If one goes uncaught, the process exits with `exit_code`."""
 
     exit_code = 1
 
 
 class Refusal(AgentError):
-    """A job cannot be started. `detail` tells its owner why."""
+    """A job cannot be started. `detail` is the user-facing reason."""
 
     def __init__(self, code: str, detail: str) -> None:
         super().__init__(detail)
@@ -34,7 +34,7 @@ class Refusal(AgentError):
 
 
 class InvalidSpec(Refusal):
-    """The job is invalid, so that no node can run it."""
+    """The job spec is invalid, so no node can run it."""
 
     def __init__(self, detail: str) -> None:
         super().__init__(INVALID_SPEC, detail)
@@ -49,21 +49,21 @@ class SettingsRefused(AgentError):
 
 
 class JoinRefused(AgentError):
-    """The server refuses this node."""
+    """The server rejected this node."""
 
     exit_code = 3
 
 
 class StreamLost(AgentError):
-    """The connection ended or timed out. The agent reconnects."""
+    """The connection closed or timed out. The agent reconnects."""
 
 
 class NewEpoch(StreamLost):
-    """The server has asked for another Hello. The agent reconnects without its usual backoff."""
+    """The server requested a new Hello. The agent reconnects without backing off."""
 
 
 def root_cause(error: BaseException) -> BaseException:
-    """The first error of a group, at any depth."""
+    """Unwrap nested exception groups and return the first error."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error

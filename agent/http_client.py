@@ -1,4 +1,4 @@
-"""The agent's HTTP connections, over TCP or a unix socket, with a deadline for the whole call.
+"""An HTTP client for TCP and Unix sockets that enforces a deadline on the whole call.
 
 Every container's runner process loads this module, so it uses only the standard library.
 """
@@ -15,7 +15,7 @@ from typing import Any
 
 
 class Deadline:
-    """When the current call has to end."""
+    """The deadline of the current call."""
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
@@ -23,58 +23,58 @@ class Deadline:
         self._idle_seconds = 0.0
 
     def start(self, seconds: float, idle_seconds: float | None = None) -> None:
-        """`idle_seconds` also limits each single read."""
+        """Set the deadline. `idle_seconds` additionally limits each individual read."""
         self._at, self._idle_seconds = self._now() + seconds, idle_seconds or seconds
 
     def lift(self) -> None:
         self._at = None
 
     def next_timeout(self) -> float | None:
-        """The timeout for the next socket operation. Raises TimeoutError once the deadline has passed."""
+        """Return the timeout for the next socket operation. Raises TimeoutError if the deadline has passed."""
         if self._at is None:
             return None
-        left = self._at - self._now()
-        if left <= 0:
+        remaining = self._at - self._now()
+        if remaining <= 0:
             raise TimeoutError
-        return min(left, self._idle_seconds)
+        return min(remaining, self._idle_seconds)
 
 
 class Connection(HTTPConnection):
-    """`address` is the path of a container engine's socket, or a host and port."""
+    """`address` is either the path of a container engine's socket or a (host, port) pair."""
 
     def __init__(self, address: Path | tuple[str, int], deadline: Deadline) -> None:
         super().__init__(*(("engine", None) if isinstance(address, Path) else address))
         self._address = address
         self._deadline = deadline
-        self._is_cut = False
+        self._aborted = False
 
     def connect(self) -> None:
         if isinstance(self._address, Path):
             self.sock = _Socket(self._deadline, socket.socket(socket.AF_UNIX))
             self.sock.settimeout(self._deadline.next_timeout())
-            if self._is_cut:
+            if self._aborted:
                 raise ConnectionAbortedError
             self.sock.connect(str(self._address))
         else:
             self.sock = _Socket(self._deadline, socket.create_connection(self._address, self._deadline.next_timeout()))
 
     def send_all(self, data: bytes) -> None:
-        """Send the whole input of a stream, and end it. The peer need not read all of it."""
+        """Send all of `data` and close the write side. The peer may stop reading early."""
         if (stream := self.sock) is not None:
             with suppress(OSError):
                 stream.sendall(data)
                 stream.shutdown(socket.SHUT_WR)
 
     def cut(self) -> None:
-        """End the current call from another thread. A unix socket is not connected again."""
-        self._is_cut = True
+        """Abort the current call from another thread. A Unix socket connection cannot be reopened afterwards."""
+        self._aborted = True
         if (stream := self.sock) is not None:
             with suppress(OSError):
                 stream.shutdown(socket.SHUT_RDWR)
 
 
 class _Socket(socket.socket):
-    """Enforces the deadline below http.client, where one read may be any number of reads from the socket."""
+    """Enforces the deadline at the socket level, because one http.client read can make many socket reads."""
 
     def __init__(self, deadline: Deadline, plain: socket.socket) -> None:
         super().__init__(fileno=plain.detach())
@@ -92,7 +92,7 @@ class _Socket(socket.socket):
 def fetch(
     address: tuple[str, int], method: str, path: str, headers: Mapping[str, str], timeout_seconds: float, max_bytes: int
 ) -> tuple[int, bytes]:
-    """The status and the start of the body. Raises TimeoutError, OSError, HTTPException or ValueError.
+    """Return the status and up to `max_bytes` of the body. Raises TimeoutError, OSError, HTTPException or ValueError.
 
     The timeout cannot interrupt name resolution.
     """

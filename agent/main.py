@@ -1,6 +1,6 @@
-"""The agent process, which runs until SIGTERM, while its jobs keep running after it.
+"""The agent's entry point. The agent runs until SIGTERM, and its jobs keep running after it exits.
 
-A lock on the data folder keeps a second agent from using it.
+A lock on the data directory prevents a second agent from using it.
 """
 
 from __future__ import annotations
@@ -53,11 +53,11 @@ EXIT_ENVIRONMENT = 5
 DEVICES_SECONDS = 2.0
 """How often the devices file is checked for changes."""
 FOLDER_SECONDS = 2.0
-"""How often the agent checks that its folder is still there."""
-NO_FOLDER = "the folder of its agent, {data}, is gone"
+"""How often the agent checks that its data directory still exists."""
+NO_FOLDER = "its agent's data directory {data} is missing"
 MAX_ORPHANS = 10_000
 MAX_JOB_DIRECTORIES = 10_000
-"""In a Hello; heartbeats carry the others."""
+"""The limit for one Hello. Heartbeats report the remaining directories."""
 NOT_JOINED = "node {node} has not joined yet and there is no join token: set RM_JOIN_TOKEN=$(rmctl node token {node})"
 
 log = structlog.get_logger()
@@ -70,23 +70,25 @@ def main(settings: AgentSettings) -> int:
 
 
 def stop_jobs(data: Path) -> int:
-    """Stop the jobs of an agent that is not running, as at a shutdown, and return the exit code."""
+    """Stop the jobs of an agent that is not running, as at machine shutdown, and return the exit code."""
     try:
         if not data.is_dir():
             return 0
         _become_owner(data)
         _lock_folder(data)
-        left = shut_down(data)
+        remaining = shut_down(data)
     except (AgentError, OSError) as error:
         print(f"rmctl: error: {error}", file=sys.stderr)
         return EXIT_ENVIRONMENT
-    if left:
-        print(f"rmctl: error: instances still running after their grace period: {', '.join(left)}", file=sys.stderr)
-    return EXIT_ENVIRONMENT if left else 0
+    if remaining:
+        print(
+            f"rmctl: error: instances still running after their grace period: {', '.join(remaining)}", file=sys.stderr
+        )
+    return EXIT_ENVIRONMENT if remaining else 0
 
 
 def _become_owner(data: Path) -> None:
-    """Jobs can write to the data directory, so root must not follow its links or signal the pids in it."""
+    """Drop root privileges. Jobs can write to the data directory, so root must not trust its links or PIDs."""
     owner = data.stat()
     if os.geteuid() == 0 and owner.st_uid != 0:
         os.setgroups([])
@@ -108,7 +110,7 @@ def _main(settings: AgentSettings) -> int:
 
 
 async def run(settings: AgentSettings) -> None:
-    """Raises AgentError or OSError, perhaps in a group."""
+    """Run the agent. Raises AgentError or OSError, possibly wrapped in an exception group."""
     agent = Agent(settings)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(_until_signalled, tasks.cancel_scope)
@@ -124,7 +126,7 @@ async def _until_signalled(scope: anyio.CancelScope) -> None:
 
 
 class Agent:
-    """Everything that an agent consists of, connected. Raises SettingsRefused for invalid settings."""
+    """Constructs and wires up the agent's components. Raises InvalidSettings."""
 
     def __init__(self, settings: AgentSettings) -> None:
         problem = label_problem(settings.node)
@@ -132,9 +134,9 @@ class Agent:
             raise SettingsRefused(f"--node: {problem}")
         self._settings = settings = replace_settings(settings, data=settings.data.absolute())
         self._metadata = parse_address(settings.metadata) if settings.metadata else None
-        private = next((share for share in settings.shares if not share.startswith("/")), None)
-        if private is not None:
-            raise SettingsRefused(f'--share: "{private}" is not an absolute path')
+        relative = next((share for share in settings.shares if not share.startswith("/")), None)
+        if relative is not None:
+            raise SettingsRefused(f'--share: "{relative}" is not an absolute path')
         self._images = Images(settings.engine, settings.data / "images.json", self._engine_changed)
         self._inventory = inventory.read_inventory(settings)
         self._token = identity.parse_token(settings.token) if settings.token else None
@@ -166,9 +168,9 @@ class Agent:
         self._announced = False
 
     async def serve(self) -> None:
-        """Adopt the jobs of an earlier agent, then serve the connection until cancelled."""
+        """Adopt a previous agent's jobs, then maintain the server connection until cancelled."""
         for line in self._journal.damaged:
-            log.error("skipped a damaged line of the journal, saved in journal.damaged", bytes=len(line))
+            log.error("skipped a corrupt journal line and saved it to journal.damaged", bytes=len(line))
         async with anyio.create_task_group() as watching:
             self._supervisor.open(watching)
             await self._supervisor.adopt()
@@ -187,17 +189,20 @@ class Agent:
             await self._connection.run()
 
     async def _watch_folder(self) -> None:
-        """Report that the agent's folder was removed or replaced, and that it is back."""
+        """Report when the data directory is removed or replaced, and when it is restored."""
         while True:
             await anyio.sleep(FOLDER_SECONDS)
             problem = "" if self._owns_folder() else NO_FOLDER.format(data=self._settings.data)
             if problem != self._inventory.problem:
-                log.error("the folder is gone" if problem else "the folder is back", data=str(self._settings.data))
+                log.error(
+                    "the data directory is missing" if problem else "the data directory is available again",
+                    data=str(self._settings.data),
+                )
                 self._inventory.problem = problem
                 self._connection.renew()
 
     def _owns_folder(self) -> bool:
-        """Whether the lock of this agent is still the one in its folder."""
+        """Return True if the lock file in the data directory is still the one that this agent holds."""
         try:
             return os.path.samestat((self._settings.data / "lock").stat(), os.fstat(self._lock))
         except OSError:
@@ -206,34 +211,34 @@ class Agent:
     def _list_gpus(self) -> frozenset[str]:
         return frozenset(device.id for device in self._inventory.devices if getattr(device, "class") == GPU)
 
-    def _update_gpus(self, found: list[wire.Device]) -> None:
+    def _update_gpus(self, devices: list[wire.Device]) -> None:
         """Report the GPUs if they have changed."""
-        if found != list(self._inventory.devices):
-            self._set_devices(found)
+        if devices != list(self._inventory.devices):
+            self._set_devices(devices)
 
-    def _set_devices(self, found: list[wire.Device]) -> None:
+    def _set_devices(self, devices: list[wire.Device]) -> None:
         del self._inventory.devices[:]
-        self._inventory.devices.extend(found)
-        if found and DEVICE_LIMITS not in self._inventory.capabilities:
+        self._inventory.devices.extend(devices)
+        if devices and DEVICE_LIMITS not in self._inventory.capabilities:
             self._inventory.capabilities.append(DEVICE_LIMITS)
         self._connection.renew()
 
     async def _watch_devices(self, path: Path) -> None:
-        """Report the devices when their file changes. An invalid file changes nothing."""
-        seen = device_file.stamp(path)
+        """Report the devices whenever the devices file changes. An invalid file is ignored."""
+        last_seen = device_file.stamp(path)
         while True:
             await anyio.sleep(DEVICES_SECONDS)
-            now = device_file.stamp(path)
-            if now == seen:
+            current = device_file.stamp(path)
+            if current == last_seen:
                 continue
-            seen = now
+            last_seen = current
             try:
-                found = device_file.read(path)
-            except SettingsRefused as refused:
-                log.error("the devices file is invalid; keeping the previous devices", reason=str(refused))
+                devices = device_file.read(path)
+            except SettingsRefused as error:
+                log.error("the devices file is invalid; keeping the previous devices", reason=str(error))
                 continue
-            if found != list(self._inventory.devices):
-                self._set_devices(found)
+            if devices != list(self._inventory.devices):
+                self._set_devices(devices)
 
     async def _report(self, facts: Instance) -> None:
         instance = self._supervisor.find(facts.id)
@@ -242,7 +247,7 @@ class Agent:
         await self._outbox.report(facts)
 
     def _engine_changed(self) -> None:
-        """Report the inventory again, and remove containers that an earlier engine has left."""
+        """Report the new inventory, and remove containers left over from before the engine changed."""
         self._connection.renew()
         self._supervisor.sweep_containers()
 
@@ -274,18 +279,18 @@ class Agent:
             log.info("reconnected")
             return
         self._announced = True
-        words = [
+        fields = [
             self._settings.node,
             f"{plain(self._inventory.capacity_milli)} vcpu",
             self._settings.zone,
             self._settings.address,
             *self._settings.capabilities,
         ]
-        print("rmctl agent ready   " + "  ".join(word for word in words if word), flush=True)
+        print("rmctl agent ready   " + "  ".join(field for field in fields if field), flush=True)
 
 
 def _lock_folder(data: Path) -> int:
-    """Lock the data folder until the process ends. Raises SettingsRefused if another agent holds the lock."""
+    """Lock the data directory for the life of the process. Raises InvalidSettings if another agent holds the lock."""
     handle = os.open(data / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE)
     try:
         fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -293,7 +298,7 @@ def _lock_folder(data: Path) -> int:
         holder = os.read(handle, 32).decode(errors="replace").strip()
         os.close(handle)
         raise SettingsRefused(
-            f"another agent (pid {holder}) owns {data}: stop it, or use another folder", EXIT_ENVIRONMENT
+            f"another agent (pid {holder}) is using {data}: stop it, or use another data directory", EXIT_ENVIRONMENT
         ) from None
     os.ftruncate(handle, 0)
     os.pwrite(handle, f"{os.getpid()}\n".encode(), 0)
@@ -301,7 +306,7 @@ def _lock_folder(data: Path) -> int:
 
 
 def _log_to_stderr() -> None:
-    """As JSON, unless the caller has configured the log."""
+    """Log JSON to stderr, unless the caller has already configured logging."""
     if structlog.is_configured():
         return
     structlog.configure(

@@ -1,4 +1,4 @@
-"""Reads from the metadata service of an EC2 instance whether the machine is to be taken away."""
+"""Polls the EC2 instance metadata service for interruption notices."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.instants import timestamp
 
 EC2 = "ec2"
-"""Stands for the address that the metadata service has on every EC2 instance."""
+"""Shorthand for the standard EC2 metadata service address."""
 EC2_ADDRESS = "http://169.254.169.254"
 ENDPOINT_VARIABLE = "AWS_EC2_METADATA_SERVICE_ENDPOINT"
 """Overrides that address, as it does in AWS's SDKs."""
 POLL_SECONDS = 5.0
 ANSWER_SECONDS = 2.0
 TOKEN_SECONDS = 21_600
-"""The longest life that the service gives a token. It may end earlier."""
+"""The maximum token lifetime that the service allows. A token may expire earlier."""
 TOKEN = "/latest/api/token"  # noqa: S105 (a path)
 TOKEN_HEADER = "X-aws-ec2-metadata-token"  # noqa: S105 (a name)
 SPOT = "/latest/meta-data/spot/instance-action"
@@ -36,7 +36,7 @@ REBALANCE = "/latest/meta-data/events/recommendations/rebalance"
 MAINTENANCE = "/latest/meta-data/events/maintenance/scheduled"
 DISRUPTIVE_EVENTS = ("instance-retirement", "instance-stop", "instance-reboot", "system-reboot")
 MAINTENANCE_LEAD_SECONDS = 3600.0
-"""Events are scheduled days ahead. An earlier drain would leave a paid instance empty, perhaps for a canceled event."""
+"""Events are scheduled days ahead. Draining earlier would leave a paid instance idle, perhaps for a canceled event."""
 MAX_BYTES = 16_384
 OK, UNAUTHORIZED, NOT_FOUND = 200, 401, 404
 
@@ -44,7 +44,7 @@ log = structlog.get_logger()
 
 
 class Unreadable(AgentError):
-    """The metadata service gave no usable answer, so that it is unknown whether there is a notice."""
+    """The metadata service returned no usable response, so it is unknown whether a notice is pending."""
 
 
 class Address(NamedTuple):
@@ -53,7 +53,7 @@ class Address(NamedTuple):
 
 
 def parse_address(text: str, environment: Mapping[str, str] = os.environ) -> Address:
-    """Parse `ec2` or `http://HOST[:PORT]`. Raises SettingsRefused."""
+    """Parse `ec2` or `http://HOST[:PORT]`. Raises InvalidSettings."""
     url = (environment.get(ENDPOINT_VARIABLE) or EC2_ADDRESS) if text == EC2 else text
     try:
         parts = urlsplit(url)
@@ -64,23 +64,23 @@ def parse_address(text: str, environment: Mapping[str, str] = os.environ) -> Add
     if parts.scheme != "http" or not parts.hostname or not plain:
         if text == EC2:
             raise SettingsRefused(f'{ENDPOINT_VARIABLE}: expected http://HOST[:PORT], got "{url}"')
-        raise SettingsRefused(f'--metadata: "{text}" is neither {EC2} nor http://HOST[:PORT]')
+        raise SettingsRefused(f'--metadata: expected {EC2} or http://HOST[:PORT], got "{text}"')
     return Address(parts.hostname, port)
 
 
 class MetadataService:
-    """A client of the instance metadata service, version 2, which answers only those who bring a token."""
+    """A client for version 2 of the instance metadata service (IMDSv2), which requires a session token."""
 
     def __init__(
         self, address: Address, *, now: Callable[[], float] = time.time, answer_seconds: float = ANSWER_SECONDS
     ) -> None:
         self._address = address
         self._now = now
-        self._answer_seconds = answer_seconds
+        self._timeout_seconds = answer_seconds
         self._token = ""
 
     async def find_notice(self) -> wire.Notice | None:
-        """The most urgent notice: a spot interruption, then maintenance, then a recommendation. Raises Unreadable."""
+        """Return the most urgent notice: spot interruption, maintenance, then rebalance. Raises MetadataUnavailable."""
         action = await self._get(SPOT)
         if action is not None:
             return wire.Notice(kind="spotInterruption", deadline=_time(SPOT, action, "time"), at=self._now())
@@ -104,7 +104,7 @@ class MetadataService:
         return wire.Notice(kind="rebalanceRecommendation", at=_time(REBALANCE, body, "noticeTime"))
 
     async def _get(self, path: str) -> bytes | None:
-        """None if there is nothing at this path. An expired token is replaced once."""
+        """Return the response body, or None if the path does not exist. An expired token is refreshed once."""
         status, body = await self._get_with_token(path)
         if status == UNAUTHORIZED:
             self._token = ""
@@ -112,39 +112,39 @@ class MetadataService:
         if status == NOT_FOUND:
             return None
         if status != OK:
-            raise Unreadable(f"{path} answers {status}")
+            raise Unreadable(f"{path} returned HTTP {status}")
         return body
 
     async def _get_with_token(self, path: str) -> tuple[int, bytes]:
         if not self._token:
-            status, body = await self._ask("PUT", TOKEN, {f"{TOKEN_HEADER}-ttl-seconds": str(TOKEN_SECONDS)})
+            status, body = await self._request("PUT", TOKEN, {f"{TOKEN_HEADER}-ttl-seconds": str(TOKEN_SECONDS)})
             if status != OK:
-                raise Unreadable(f"{TOKEN} answers {status}")
+                raise Unreadable(f"{TOKEN} returned HTTP {status}")
             self._token = body.decode("latin-1").strip()
-        return await self._ask("GET", path, {TOKEN_HEADER: self._token})
+        return await self._request("GET", path, {TOKEN_HEADER: self._token})
 
-    async def _ask(self, method: str, path: str, headers: Mapping[str, str]) -> tuple[int, bytes]:
+    async def _request(self, method: str, path: str, headers: Mapping[str, str]) -> tuple[int, bytes]:
         try:
-            with anyio.fail_after(self._answer_seconds):  # also covers name resolution
+            with anyio.fail_after(self._timeout_seconds):  # also covers name resolution
                 return await wait_in_thread(
-                    fetch, self._address, method, path, headers, self._answer_seconds, MAX_BYTES
+                    fetch, self._address, method, path, headers, self._timeout_seconds, MAX_BYTES
                 )
         except TimeoutError:
             raise Unreadable(f"{path} timed out") from None
         except (OSError, HTTPException, ValueError) as error:
-            raise Unreadable(f"{path} cannot be read: {type(error).__name__}") from error
+            raise Unreadable(f"request to {path} failed: {type(error).__name__}") from error
 
 
 def _time(path: str, body: bytes, field: str) -> float:
-    """Raises Unreadable."""
+    """Parse a timestamp field of a JSON response. Raises MetadataUnavailable."""
     try:
         return timestamp(json.loads(body)[field])
     except (ValueError, LookupError, TypeError, RecursionError):
-        raise Unreadable(f"{path} answers without a valid {field}") from None
+        raise Unreadable(f"{path} returned no valid {field}") from None
 
 
 def _maintenance_deadline(body: bytes, now: float) -> float | None:
-    """The deadline of the next event that stops or reboots the instance within the lead time. Raises Unreadable.
+    """Return the deadline of the next stop or reboot event within the lead time. Raises MetadataUnavailable.
 
     Once an event's window has opened, the deadline is the window's end, which keeps the node cordoned until then.
     """
@@ -158,12 +158,12 @@ def _maintenance_deadline(body: bytes, now: float) -> float | None:
                 elif start <= now + MAINTENANCE_LEAD_SECONDS:
                     deadlines.append(start)
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError):
-        raise Unreadable(f"{MAINTENANCE} answers without a valid list of events") from None
+        raise Unreadable(f"{MAINTENANCE} returned an invalid event list") from None
     return min(deadlines, default=None)
 
 
 class NoticeWatch:
-    """Reports each new notice of the metadata service. Each problem of the service is logged once."""
+    """Reports each new interruption notice. Each distinct metadata service error is logged only once."""
 
     def __init__(self, service: MetadataService, report: Callable[[wire.Notice], None]) -> None:
         self._service = service
@@ -182,12 +182,12 @@ class NoticeWatch:
         except Unreadable as problem:
             if str(problem) not in self._problems:
                 self._problems.add(str(problem))
-                log.warning("cannot read the metadata service; interruptions may come unannounced", reason=str(problem))
+                log.warning("cannot read the metadata service; interruption notices may be missed", reason=str(problem))
             return
         if notice is None:
             return
-        which = notice.kind, notice.deadline or notice.at
-        if which != self._reported:
-            self._reported = which
-            log.warning("the provider announces an interruption of this machine", kind=notice.kind)
+        notice_key = notice.kind, notice.deadline or notice.at
+        if notice_key != self._reported:
+            self._reported = notice_key
+            log.warning("received an interruption notice for this machine", kind=notice.kind)
             self._report(notice)

@@ -1,4 +1,4 @@
-"""Orders of the server to start an instance, and the results of its commands."""
+"""The server's requests to start an instance, and the outcomes of its commands."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from rmctl.resources.records.images import DIGEST, split_mode
 PORT = re.compile(r"([0-9]{1,5})/(tcp|udp|sctp)", re.ASCII)
 SAFE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}", re.ASCII)
 RUN_TIME = "RM_RUN_TIME"
-"""The variable with the time at which a run by the clock was due."""
+"""The environment variable that holds the scheduled time of a cron job's run."""
 MEMBER = "RM_MEMBER"
 ON_DISCONNECT = ("replace", "stop", "hold")
 LOG_MIB = 50
-"""How much output of a job a node keeps if the job does not say."""
+"""The default amount of output that a node retains per job."""
 
 
 @dataclass(frozen=True)
@@ -38,20 +38,20 @@ class Probe:
 
 @dataclass(frozen=True)
 class Container:
-    """How the container of an image runs. `inner_ports` has the number inside of it for ports that differ."""
+    """Container options. `inner_ports` maps host ports to container ports where the two differ."""
 
     network: str = ""
     user: str = ""
     volumes: Mapping[str, str] = field(default_factory=dict)
     inner_ports: Mapping[str, int] = field(default_factory=dict)
     image_digest: str = ""
-    """The version of the image that it has to be, if a registry still has it."""
+    """The required image digest, used as long as the registry still has it."""
     entrypoint: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
 class JobFile:
-    """A file to write before the job starts. It is no part of the order, which is stored on disk."""
+    """A file to write before the job starts. It is kept out of the start request, which is stored on disk."""
 
     path: str
     text: str = field(repr=False)
@@ -61,7 +61,7 @@ class JobFile:
 
 @dataclass(frozen=True)
 class Order:
-    """An order to start an instance, without its secrets. Capacity in thousandths of a vCPU, memory in MiB."""
+    """A request to start an instance, without its secrets. Capacity is in thousandths of a vCPU, and memory in MiB."""
 
     job: str
     job_uid: str
@@ -85,10 +85,10 @@ class Order:
     stop_grace_seconds: float = 30
     on_disconnect: str = "replace"
     takes_over: bool = False
-    """Whether it puts nothing out until another instance has handed its output over."""
+    """If True, the instance produces no output until another instance hands over to it."""
     container: Container = Container()
     log_mib: int = LOG_MIB
-    """How much of its output the node keeps."""
+    """The amount of output that the node retains."""
 
     @property
     def key(self) -> JobKey:
@@ -106,17 +106,17 @@ class Order:
         unused = {"takes_over": False, "log_mib": LOG_MIB, "container": asdict(Container())}
         for name, default in unused.items():
             if document[name] == default:
-                del document[name]  # agents of version 0.1 adopt no order with a field that they do not know
+                del document[name]  # version 0.1 agents cannot adopt a request with unknown fields
         return document
 
 
 def folder_name(project: str, job: str) -> str:
-    """The name of a job's folder. It is unique, since projects and jobs contain no other dots."""
+    """Return a job's directory name. It is unique because project and job names contain no other dots."""
     return job if project == "default" else f"{project}.{job}"
 
 
 def job_of(folder: str) -> tuple[str, str]:
-    """The project and job to which a folder name belongs."""
+    """Return the project and job that a directory name belongs to."""
     parts = folder.split(".")
     return ("default", folder) if len(parts) == 3 else (parts[0], ".".join(parts[1:]))
 
@@ -134,7 +134,7 @@ def _stored_probe(document: Document | None) -> Probe | None:
 
 
 def from_wire(start: wire.Start) -> Order:
-    """Raises InvalidSpec, naming the field."""
+    """Parse and validate a Start message. Raises InvalidSpec with the name of the invalid field."""
     order = Order(
         project=start.project or "default",
         job=start.job,
@@ -170,7 +170,7 @@ def from_wire(start: wire.Start) -> Order:
     )
     _check(order)
     if start.run_as:
-        raise InvalidSpec("runAs: this node runs jobs as its own user only")
+        raise InvalidSpec("runAs: this node can only run jobs as the agent's user")
     return order
 
 
@@ -179,24 +179,26 @@ def files_from_wire(files: Iterable[wire.File]) -> tuple[JobFile, ...]:
 
 
 def _environment(start: wire.Start) -> dict[str, str]:
-    """The time of a run and the number of a member go in here.
+    """Return the job's environment, including the scheduled run time and the member number.
 
-    So the stored order has no field that agents of version 0.1 do not know.
+    Passing these as variables keeps the stored request free of fields that version 0.1 agents do not recognize.
     """
     understood = {TOO_OLD: start.takes_over, TOO_OLD_FOR_FILES: bool(start.files)}
     env = {name: text for name, text in start.env.items() if not understood.get(name)}
-    own = {RUN_TIME: start.run_time, MEMBER: str(start.member) if start.member > 1 else ""}
-    return env | {name: value for name, value in own.items() if value}
+    extra = {RUN_TIME: start.run_time, MEMBER: str(start.member) if start.member > 1 else ""}
+    return env | {name: value for name, value in extra.items() if value}
 
 
 def _check(order: Order) -> None:
     if not SAFE_ID.fullmatch(order.instance):
-        raise InvalidSpec("instance id: letters, digits, `.`, `_`, `@` and `-` only, at most 128")
+        raise InvalidSpec(
+            "instance id: must be at most 128 characters, using only letters, digits, `.`, `_`, `@` and `-`"
+        )
     if label_problem(order.project):
         raise InvalidSpec(f"project: {label_problem(order.project)}")
     assert order.key  # raises InvalidSpec for an invalid name
     if not order.image and not (order.command and order.command[0]):
-        raise InvalidSpec("command: expected a non-empty list of texts")
+        raise InvalidSpec("command: expected a non-empty list of strings")
     if any("\0" in part for part in order.command):
         raise InvalidSpec("command: must not contain a null character")
     for port in order.ports:
@@ -210,9 +212,9 @@ def _check(order: Order) -> None:
     if any(set(path + split_mode(source)[0]) & {"\0", ":"} for path, source in order.container.volumes.items()):
         raise InvalidSpec("container.volumes: must not contain a colon or a null character")
     if min(order.capacity_milli, order.cores, order.memory_mib, order.attempt) < 0:
-        raise InvalidSpec("amounts and the attempt cannot be negative")
+        raise InvalidSpec("resource requests and the attempt number must not be negative")
     if not _seconds(order.stop_grace_seconds):
-        raise InvalidSpec("stopGraceSeconds: expected seconds, 0 or more")
+        raise InvalidSpec("stopGraceSeconds: expected a number of seconds from 0 to 86400")
     if order.on_disconnect not in ON_DISCONNECT:
         raise InvalidSpec(f'onDisconnect: "{order.on_disconnect}" is not one of {", ".join(ON_DISCONNECT)}')
 
@@ -228,7 +230,7 @@ def _probe(message: wire.Probe) -> Probe:
         failures=message.failures or Probe.failures,
     )
     if not (_seconds(probe.period_seconds) and _seconds(probe.grace_seconds) and probe.failures > 0):
-        raise InvalidSpec("probe: periodSeconds, graceSeconds and failures must be above 0")
+        raise InvalidSpec("probe: periodSeconds, graceSeconds and failures must be greater than 0")
     match message.WhichOneof("check"):
         case "exec" if message.exec.argv and message.exec.argv[0]:
             return replace(probe, exec=tuple(message.exec.argv))
@@ -241,12 +243,12 @@ def _probe(message: wire.Probe) -> Probe:
 
 @dataclass(frozen=True)
 class Applied:
-    """The command was carried out. `pid` is 0 if it started no process."""
+    """The command was executed. `pid` is 0 if it did not start a process."""
 
     pid: int = 0
     detail: str = ""
     position: str | None = None
-    """Where a paused job has stopped its output."""
+    """The position at which a paused job stopped its output."""
 
 
 @dataclass(frozen=True)
@@ -257,7 +259,7 @@ class Rejected:
 
 @dataclass(frozen=True)
 class Deferred:
-    """The command was not carried out, and may be sent again. `code` is set if it has failed."""
+    """The command was not executed and may be retried. `code` is set if the attempt failed."""
 
     detail: str
     retry_after: float

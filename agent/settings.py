@@ -1,4 +1,4 @@
-"""The settings of an agent."""
+"""The agent's settings."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from pathlib import Path
 
 @dataclass(frozen=True)
 class AgentSettings:
-    """`server` is `unix:/path` or `host:port`. Capacity in vCPU, None for the machine's own; memory in MiB.
+    """`server` is `unix:/path` or `host:port`. Capacity is in vCPUs (None to detect it), and memory is in MiB.
 
-    Pool, labels and address are used by the join that spends the token, and by nothing later.
+    The pool, labels and address take effect only during the join that consumes the token.
     """
 
     node: str
@@ -27,14 +27,14 @@ class AgentSettings:
     capabilities: tuple[str, ...] = ()
     labels: Mapping[str, str] = field(default_factory=dict)
     devices: Path | None = None
-    """A file that lists the devices, instead of the driver."""
+    """A file that lists the devices, used instead of querying the driver."""
     gpus: bool = True
-    """Report the GPUs that the driver finds."""
+    """Whether to report the GPUs that the driver detects."""
     metadata: str = ""
-    """`ec2` or `http://HOST[:PORT]`: the metadata service to ask for notices of an interruption. Empty asks none."""
+    """The metadata service to poll for interruption notices: `ec2` or `http://HOST[:PORT]`. Empty disables polling."""
     engine: str = ""
-    """`unix:/PATH` or `none`: the socket of the container engine. Empty takes DOCKER_HOST, or the usual places."""
+    """The container engine's socket: `unix:/PATH` or `none`. If empty, DOCKER_HOST or the default paths are used."""
     shares: tuple[str, ...] = ()
-    """Absolute paths of folders that containers may use, with everything below them."""
+    """Absolute paths of the host directories that containers may mount, including their subdirectories."""
     log_space_mib: int = 2048
-    """How much output all jobs of the node may keep."""
+    """The total disk space for the logs of all jobs on the node."""

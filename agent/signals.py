@@ -1,4 +1,4 @@
-"""The agent's signal handling: resets inherited settings, and acts as init when the agent is process 1."""
+"""The agent's signal handling: resets inherited signal state, and acts as init when the agent is PID 1."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 def reset_inherited() -> None:
     """Make every child start with default dispositions and an empty mask. Call it before starting a thread.
 
-    An ignored signal stays ignored across exec, but a handled one is reset. An empty handler therefore keeps the agent
-    immune, as `nohup` intends, without passing that on.
+    An ignored signal stays ignored across exec, but a handled one is reset. A no-op handler therefore keeps the agent
+    immune, as `nohup` intends, without children inheriting that.
     """
     for number in signal.valid_signals() - {*RESTORED_BY_SUBPROCESS}:
         if signal.getsignal(number) == signal.SIG_IGN:
@@ -25,7 +25,7 @@ def reset_inherited() -> None:
 def run_below_init(run: Callable[[], int]) -> int:
     """Run the agent and return its exit code.
 
-    As process 1, do so in a child, and meanwhile reap the orphans that the kernel hands over and forward signals.
+    As PID 1, run it in a child process, while this process reaps reparented orphans and forwards signals.
     """
     if os.getpid() != 1:
         return run()

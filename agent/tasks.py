@@ -1,4 +1,4 @@
-"""Background tasks of the agent, whose failure is either recovered from or ends the agent."""
+"""Supervises the agent's background tasks: a failure is either recovered from or terminates the agent."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from rmctl.agent.errors import AgentError, root_cause
 
 T = TypeVar("T")
 Recover = Callable[[str], Awaitable[None]]
-"""Makes the agent's state consistent again after a failure, given its description."""
+"""Restores the agent to a consistent state after a failure. It receives a description of the error."""
 
 log = structlog.get_logger()
 
 
 class TaskFailed(AgentError):
-    """Ends the agent. That is safe at any moment: its jobs keep running, and the next agent adopts them."""
+    """Terminates the agent. This is always safe, because jobs keep running and the next agent adopts them."""
 
     def __init__(self, task: str, problem: str) -> None:
-        super().__init__(f"{task}: {problem}; jobs keep running: start the agent again, and report this bug")
+        super().__init__(f"{task}: {problem}; jobs keep running: restart the agent and report this bug")
 
 
 async def supervised(
     work: Callable[..., Awaitable[object]], *arguments: object, recover: Recover | None = None
 ) -> None:
-    """Run a task. If it raises, call `recover`. Raises TaskFailed if there is none, or if that fails too."""
+    """Run a task, and call `recover` if it raises. Raises TaskFailed if `recover` is None or also fails."""
     try:
         await work(*arguments)
     except TaskFailed:
@@ -42,8 +42,8 @@ async def supervised(
 
 
 async def wait_in_thread(wait: Callable[..., T], *arguments: object) -> T:
-    """Run a call that waits for a job, and abandon it if cancelled.
+    """Run a call that blocks on a job in a thread, abandoning it on cancellation.
 
-    It stays out of the shared thread pool, where slow jobs would delay the journal and time out each other's probes.
+    This bypasses the shared thread pool, where slow jobs would delay the journal and cause other probes to time out.
     """
     return await to_thread.run_sync(wait, *arguments, abandon_on_cancel=True, limiter=CapacityLimiter(1))

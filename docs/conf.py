@@ -1,4 +1,4 @@
-"""How Sphinx builds these pages."""
+"""The Sphinx configuration."""
 
 import re
 
@@ -14,7 +14,7 @@ PAGE = re.compile(r"^- \[.+?\]\((.+?)\.md\)", re.MULTILINE)
 
 
 def contents(_app, name, source):
-    """Sphinx wants a `toctree`, and a forge shows one as code: make it from the links that people read."""
+    """Generate the `toctree` from the index's links. Sphinx needs one, but Git hosts would render it as code."""
     if name.rpartition("/")[2] == "index":
         for caption, links in SECTION.findall(source[0]):
             pages = "\n".join(PAGE.findall(links))

@@ -1,4 +1,4 @@
-"""Writes the tables of docs/kinds from the models: `python docs/kinds_reference.py` after a kind has changed."""
+"""Generates the tables in docs/kinds from the models. Run `python docs/kinds_reference.py` after changing a kind."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SHIPPED = FOLDER.parents[1] / "controllers" / "definitions" / "shipped" / "resou
 TABLE = re.compile(r"<!-- (spec|status|metadata|common status) -->\n.*?<!-- end -->\n", re.DOTALL)
 COMMON = ("observedGeneration", "conditions")
 PAGES = {**{kind.name: kind.name for kind in KINDS}, "pull-request": "pull-request", "common": KINDS[0].name}
-"""The kind whose fields each page shows. Any kind has the common ones."""
+"""Maps each page to the kind whose fields it shows. Any kind will do for the common fields."""
 SKELETON = """\
 # {name}
 
@@ -37,13 +37,13 @@ SKELETON = """\
 
 
 def page(kind: str, text: str) -> str:
-    """The page with its tables as the models are now."""
-    return TABLE.sub(lambda found: f"<!-- {found[1]} -->\n{table(kind, found[1])}<!-- end -->\n", text)
+    """Return the page with its tables regenerated from the current models."""
+    return TABLE.sub(lambda match: f"<!-- {match[1]} -->\n{table(kind, match[1])}<!-- end -->\n", text)
 
 
 @cache
 def models_of(kind: str) -> Models:
-    """The schemas that `rmctl explain` uses, including those of a kind that ships as a definition file."""
+    """Return the schemas that `rmctl explain` uses for a built-in kind or one that ships as a definition file."""
     if kind in BUILT_IN:
         return built_in()
     loaded = runpy.run_path(str(SHIPPED / f"{kind}.resource_manager.py"))
@@ -52,7 +52,7 @@ def models_of(kind: str) -> Models:
 
 
 def table(kind: str, part: str) -> str:
-    """The fields of one part of a kind. The status fields that all kinds share are the part `common status`."""
+    """Render the field table for one part of a kind. The part `common status` has the fields that all kinds share."""
     models = models_of(kind)
     inner, _ = opened(models, models.of(kind)["properties"][part.removeprefix("common ")])
     rows = [
@@ -66,7 +66,7 @@ def table(kind: str, part: str) -> str:
 
 
 def _escaped(cell: str) -> str:
-    """Escape Markdown outside of code spans, which are the odd parts between backticks."""
+    """Escape Markdown outside code spans, which are the odd-numbered parts after splitting on backticks."""
     parts = cell.split("`")
     parts[::2] = [re.sub(r"[\[*<]", r"\\\g<0>", part) for part in parts[::2]]
     return "`".join(parts).replace("|", "\\|")

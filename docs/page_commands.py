@@ -1,16 +1,16 @@
-"""Runs the commands of the pages beside a demo: `python docs/page_commands.py [-v] [PAGE...]`; `-v` prints the output.
+"""Runs the commands in the docs against a demo: `python docs/page_commands.py [-v] [PAGE...]`; `-v` prints output.
 
-A comment before an indented block says how the block is used. The blocks of a page are used in their order:
+A comment before an indented block specifies how the block is used. A page's blocks are processed in order:
 
     <!-- run -->            run the block; every command must exit with 0
     <!-- run: exit 6 -->    run the block, which is one command; it must exit with 6
     <!-- file: a.yaml -->   write the block to this file
     <!-- more: a.yaml -->   append the block to this file
 
-Two comments stand alone:
+Two directives do not take a block:
 
-    <!-- setup: COMMAND --> run a command that readers do not see
-    <!-- own server -->     the page starts its own server, in an empty data folder
+    <!-- setup: COMMAND --> run a command that is hidden from readers
+    <!-- own server -->     the page starts its own server, in an empty data directory
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class Block(NamedTuple):
 
 def main(arguments: list[str]) -> int:
     verbose = "-v" in arguments
-    pages = [Path(word).resolve() for word in arguments if word != "-v"]
+    pages = [Path(argument).resolve() for argument in arguments if argument != "-v"]
     pages = pages or sorted((ROOT / "docs").glob("*.md"))
     pages = [page for page in pages if blocks(page.read_text(encoding="utf-8"))]
     with tempfile.TemporaryDirectory(prefix="rmctl-bin-") as folder:
@@ -94,7 +94,7 @@ def main(arguments: list[str]) -> int:
 
 @contextmanager
 def demo() -> Iterator[Path]:
-    """The data folder of a demo whose examples run, or wait as they should."""
+    """Start a demo, wait until its examples are in their expected states, and yield its data directory."""
     with tempfile.TemporaryDirectory(prefix="rmctl-docs-") as name:
         folder = Path(name) / "demo"
         with claim_workspace(folder) as workspace:
@@ -115,28 +115,28 @@ def demo() -> Iterator[Path]:
 
 
 def run(page: Path, data: Path, programs: Path, *, verbose: bool = False) -> bool:
-    """Whether every command of the page exited as the page says."""
+    """Run a page's commands, and return True if each exited with the expected code."""
     name, text = str(page.relative_to(ROOT)), page.read_text(encoding="utf-8")
     started = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="rmctl-page-") as folder:
-        own = Path(folder) / "data" if OWN_SERVER in text else data
+        page_data = Path(folder) / "data" if OWN_SERVER in text else data
         path = f"{programs}:{Path(sys.executable).parent}:{os.environ['PATH']}"
-        environment = {**os.environ, "PATH": path, "RM_DATA": str(own)}
+        environment = {**os.environ, "PATH": path, "RM_DATA": str(page_data)}
         environment |= {"HOME": folder, "RMCTL_CONFIG": f"{folder}/config.toml"}
         for unwanted in ("RMCTL_SERVER", "RM_JOIN_TOKEN"):
             environment.pop(unwanted, None)
         try:
-            ran = subprocess.run(
+            result = subprocess.run(
                 ["bash", "-c", script(name, text, verbose=verbose)],
                 cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
                 text=True, timeout=PAGE_SECONDS, check=False,
             )  # fmt: skip
-            code, output = ran.returncode, ran.stdout
+            code, output = result.returncode, result.stdout
         except subprocess.TimeoutExpired as timeout:
             code, output = 124, (timeout.stdout or b"").decode(errors="replace")
         finally:
-            if own is not data:
-                _stop_server(own, environment)
+            if page_data is not data:
+                _stop_server(page_data, environment)
     print(f"{'ok  ' if code == 0 else 'FAIL'} {name}  {time.monotonic() - started:.1f} s", flush=True)
     if code or verbose:
         print(textwrap.indent(output, "  | "), flush=True)
@@ -144,14 +144,14 @@ def run(page: Path, data: Path, programs: Path, *, verbose: bool = False) -> boo
 
 
 def _stop_server(data: Path, environment: dict[str, str]) -> None:
-    """Stop the server of a page, its agents, and their jobs."""
+    """Stop a page's server, its agents and their jobs."""
     subprocess.run(["rmctl", "server", "stop"], env=environment, capture_output=True, check=False)
     for lock in data.glob("agents/*"):
         stop_all(lock)
 
 
 def script(name: str, page: str, *, verbose: bool = False) -> str:
-    """A script for bash that stops at the first command whose exit code is not the one on the page."""
+    """Build a bash script that stops at the first command with an unexpected exit code."""
     parts = [PROLOGUE]
     for block in blocks(page):
         parts.append(f"at={name}:{block.line}\n")
@@ -173,16 +173,16 @@ def script(name: str, page: str, *, verbose: bool = False) -> str:
 
 
 def blocks(page: str) -> list[Block]:
-    found = []
+    parsed = []
     for match in BLOCK.finditer(page):
         line = page.count("\n", 0, match.start()) + 1
         if match["setup"]:
-            found.append(Block(line, "setup", "", match["setup"] + "\n"))
+            parsed.append(Block(line, "setup", "", match["setup"] + "\n"))
         else:
-            found.append(
+            parsed.append(
                 Block(line, match["use"], match["argument"] or "", _unindented(match["text"], len(match["indent"]) + 4))
             )
-    return found
+    return parsed
 
 
 def _unindented(block: str, indent: int) -> str:

@@ -1,1 +1,1 @@
-"""The container engine of the node: Docker or Podman."""
+"""Container support, using the node's Docker or Podman engine."""

@@ -1,10 +1,10 @@
-"""A client for the API that Docker and Podman share, over the unix socket of the engine.
+"""A client for the Docker Engine API, which Podman also implements, over a Unix socket.
 
-Only the standard library is used, so that small processes can use it too. Calls block; `cut` ends the one for which
-another thread waits.
+Imports only the standard library, to keep runner processes small. Calls block; another thread can interrupt one with
+`abort`.
 
-Every call has a deadline that covers connecting, sending and the whole response. Only the output streams of `attach`
-and `execute` are exempt, once the engine has accepted them: they last as long as their process.
+Every call has a deadline that covers connecting, sending and reading the whole response. The output streams of `attach`
+and `execute` are exempt once they are established, because they last as long as the process does.
 """
 
 from __future__ import annotations
@@ -26,50 +26,50 @@ from rmctl.agent.http_client import Connection, Deadline
 
 CALL_TIMEOUT_SECONDS = 300.0
 PULL_TIMEOUT_SECONDS = 6 * 3600.0
-"""A pull also fails once the engine has reported nothing for the timeout of an ordinary call."""
+"""A pull also fails if the engine reports no progress for the duration of the regular call timeout."""
 MAX_API_VERSION = "1.45"
-"""The newest version of Docker's API that this client was tested with. Later ones drop deprecated fields."""
+"""The newest Docker API version that this client was tested against. Later versions drop deprecated fields."""
 MAX_MESSAGE = 500
 UNNAMED = "<none>"
 NOT_FOUND = 404
 PODMAN_API = "/libpod"
 UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
-"""Turns a call into a stream in both directions."""
+"""Upgrades a request to a bidirectional stream."""
 BOTH_STREAMS = {"stdout": "1", "stderr": "1"}
 FRAME = struct.Struct(">B3xI")
-"""Before each piece of output: whether it is of stdout or stderr, and its length."""
+"""The header of an output frame: the stream (stdout or stderr) and the payload length."""
 MAX_READ_BYTES = 1024 * 1024
-"""A read allocates what it asks for, and a damaged frame header can claim 4 GiB."""
+"""Caps each read, because a read allocates the requested size and a corrupt frame header can specify up to 4 GiB."""
 
 
 class Image(NamedTuple):
-    """An image that the engine holds, with its references: `tags` such as `nginx:1.27`, `versions` with a digest."""
+    """A local image. `tags` are references such as `nginx:1.27`, and `repo_digests` are references by digest."""
 
     id: str
     tags: tuple[str, ...]
     versions: tuple[str, ...]
     digest: str = ""
-    """That of its manifest for this machine, which only Podman tells. A list for several platforms has another one."""
+    """The digest of this platform's manifest, reported only by Podman. It differs from that of a manifest list."""
 
 
 class EngineError(Exception):
-    """The engine refused a call, or failed; the text is its own message."""
+    """The engine rejected or failed a call. The message comes from the engine."""
 
 
 class Unreachable(EngineError):
-    """The engine gave no answer, or an incomplete one."""
+    """The engine did not respond, or its response was incomplete."""
 
 
 class TimedOut(Unreachable):
-    """The call missed its deadline. The engine may still carry it out."""
+    """The call exceeded its deadline. The engine may still complete it."""
 
 
 class Missing(EngineError):
-    """The engine has no such image or container."""
+    """The image or container does not exist."""
 
 
 class Engine:
-    """One connection to the engine, for one call after the other."""
+    """A single connection to the engine. Calls must not be made concurrently."""
 
     def __init__(
         self, path: Path, timeout_seconds: float = CALL_TIMEOUT_SECONDS, now: Callable[[], float] = time.monotonic
@@ -79,8 +79,8 @@ class Engine:
         self._deadline = Deadline(now)
         self._connection = Connection(path, self._deadline)
         self._prefix: str | None = None
-        self._podman = ""
-        """The version of Podman; empty for Docker."""
+        self._podman_version = ""
+        """The Podman version; empty for Docker."""
 
     def __enter__(self) -> Self:
         return self
@@ -89,226 +89,227 @@ class Engine:
         self.close()
 
     def close(self) -> None:
-        """The next call connects again."""
+        """Close the connection. The next call reconnects."""
         self._connection.close()
 
     def cut(self) -> None:
-        """End the present call, and refuse later ones. May be called from any thread."""
+        """Abort the current call and fail all later ones. Safe to call from any thread."""
         self._connection.cut()
 
     def version(self) -> str:
-        """The version of Docker or Podman. Raises EngineError."""
+        """Return the Docker or Podman version. Raises EngineError."""
         if self.is_podman():
-            return self._podman  # its answer to /version takes seconds
-        found = self._ask("GET", "/version")
-        return str(found.get("Version", "")) if isinstance(found, dict) else ""
+            return self._podman_version  # Podman takes seconds to respond to /version
+        response = self._request_json("GET", "/version")
+        return str(response.get("Version", "")) if isinstance(response, dict) else ""
 
     def is_podman(self) -> bool:
         """Raises EngineError."""
         self._deadline.start(self._timeout_seconds)
         try:
-            self._greet()
+            self._negotiate_version()
         except (OSError, HTTPException) as error:
-            raise self._lost(error) from error
-        return bool(self._podman)
+            raise self._connection_error(error) from error
+        return bool(self._podman_version)
 
     def keeps_containers(self) -> bool:
-        """Whether containers live on while the engine restarts: those of Podman do, those of Docker if it is set so."""
+        """Return True if containers survive an engine restart: always with Podman, and with Docker's live restore."""
         if self.is_podman():
             return True
-        settings = self._ask("GET", "/info")
+        settings = self._request_json("GET", "/info")
         return isinstance(settings, dict) and bool(settings.get("LiveRestoreEnabled"))
 
     def supports_cpusets(self) -> bool:
-        """Whether the engine can confine a container to CPUs, which a rootless one often cannot. Raises EngineError."""
+        """Return True if the engine supports cpusets, which rootless engines often do not. Raises EngineError."""
         if self.is_podman():
-            return has_cpusets(self._ask("GET", f"{PODMAN_API}/info"))
-        info = self._ask("GET", "/info")
+            return has_cpusets(self._request_json("GET", f"{PODMAN_API}/info"))
+        info = self._request_json("GET", "/info")
         return isinstance(info, dict) and bool(info.get("CPUSet"))
 
     def list_containers(self, label: str) -> tuple[str, ...]:
-        """The names of the containers with this label, `KEY=VALUE`, that run or have ended. Raises EngineError."""
+        """Return the names of running and exited containers with the label (`KEY=VALUE`). Raises EngineError."""
         query = {"all": "1", "filters": json.dumps({"label": [label]})}
         try:
-            return tuple(found["Names"][0].lstrip("/") for found in self._ask("GET", "/containers/json", query))
+            return tuple(
+                container["Names"][0].lstrip("/") for container in self._request_json("GET", "/containers/json", query)
+            )
         except (LookupError, AttributeError, TypeError) as error:
-            raise Unreachable(f"{self._path} answers with an invalid list of containers") from error
+            raise Unreachable(f"{self._path} returned an invalid container list") from error
 
     def list_volumes(self, label: str) -> tuple[str, ...]:
-        """The names of the volumes with this label, `KEY=VALUE`. Raises EngineError."""
-        found = self._ask("GET", "/volumes", {"filters": json.dumps({"label": [label]})})
+        """Return the names of the volumes with the label (`KEY=VALUE`). Raises EngineError."""
+        response = self._request_json("GET", "/volumes", {"filters": json.dumps({"label": [label]})})
         try:
-            return tuple(volume["Name"] for volume in found["Volumes"] or ())
+            return tuple(volume["Name"] for volume in response["Volumes"] or ())
         except (LookupError, TypeError) as error:
-            raise Unreachable(f"{self._path} answers with an invalid list of volumes") from error
+            raise Unreachable(f"{self._path} returned an invalid volume list") from error
 
     def create_volume(self, name: str, labels: Mapping[str, str]) -> None:
-        """Create a volume unless it exists. Raises EngineError."""
-        self._ask("POST", "/volumes/create", body={"Name": name, "Labels": dict(labels)})
+        """Create a volume if it does not exist. Raises EngineError."""
+        self._request_json("POST", "/volumes/create", body={"Name": name, "Labels": dict(labels)})
 
     def remove_volume(self, name: str) -> None:
-        """Remove a volume, if it exists. Raises EngineError, also while a container uses it."""
+        """Remove a volume if it exists. Raises EngineError, for example if the volume is in use."""
         with suppress(Missing):
-            self._ask("DELETE", f"/volumes/{name}")
+            self._request_json("DELETE", f"/volumes/{name}")
 
     def list_images(self) -> tuple[Image, ...]:
         """Raises EngineError."""
-        images = self._ask("GET", "/images/json")
+        images = self._request_json("GET", "/images/json")
         try:
             return tuple(
                 Image(
                     _image_id(image["Id"]),
-                    _named(image["RepoTags"]),
-                    _named(image["RepoDigests"]),
+                    _without_unnamed(image["RepoTags"]),
+                    _without_unnamed(image["RepoDigests"]),
                     image.get("Digest") or "",
                 )
                 for image in images
             )
         except (AttributeError, KeyError, TypeError) as error:
-            raise Unreachable(f"{self._path} answers with an invalid list of images") from error
+            raise Unreachable(f"{self._path} returned an invalid image list") from error
 
     def remove_image(self, image: str) -> None:
-        """Remove an image, if it exists. Raises EngineError, also while a container uses it."""
+        """Remove an image if it exists. Raises EngineError, for example if the image is in use."""
         with suppress(Missing):
-            self._ask("DELETE", f"/images/{image}")
+            self._request_json("DELETE", f"/images/{image}")
 
     def list_used_images(self) -> frozenset[str]:
-        """The ids of the images of all containers. Raises EngineError."""
-        found = self._ask("GET", "/containers/json", {"all": "1"})
+        """Return the IDs of the images used by any container. Raises EngineError."""
+        containers = self._request_json("GET", "/containers/json", {"all": "1"})
         try:
-            return frozenset(_image_id(one["ImageID"]) for one in found)
+            return frozenset(_image_id(container["ImageID"]) for container in containers)
         except (KeyError, TypeError, AttributeError) as error:
-            raise Unreachable(f"{self._path} answers with an invalid list of containers") from error
+            raise Unreachable(f"{self._path} returned an invalid container list") from error
 
     def find_folder(self) -> str:
-        """The folder of this machine in which the engine keeps its images. Raises EngineError."""
-        found = self._ask("GET", "/info")
-        return str(found.get("DockerRootDir") or "/") if isinstance(found, dict) else "/"
+        """Return the host directory in which the engine stores images. Raises EngineError."""
+        info = self._request_json("GET", "/info")
+        return str(info.get("DockerRootDir") or "/") if isinstance(info, dict) else "/"
 
     def pull(self, reference: str, login: str = "") -> Iterator[Mapping[str, Any]]:
-        """Pull an image, and yield the engine's reports about its layers until the end. Raises EngineError.
+        """Pull an image, yielding the engine's per-layer progress reports. Raises EngineError.
 
-        `login` is the value of the header `X-Registry-Auth`.
+        `login` is the value of the `X-Registry-Auth` header.
         """
         headers = {"X-Registry-Auth": login} if login else {}
-        answer = self._request("POST", "/images/create", {"fromImage": reference}, headers)
+        response = self._request("POST", "/images/create", {"fromImage": reference}, headers)
         self._deadline.start(PULL_TIMEOUT_SECONDS, idle_seconds=self._timeout_seconds)
-        yield from self._reports(answer)
+        yield from self._reports(response)
 
     def import_image(self, reference: str, archive: bytes) -> None:
-        """Create an image from a tar archive of its files. Raises EngineError."""
-        answer = self._request("POST", "/images/create", {"fromSrc": "-", "repo": reference}, body=archive)
-        for _ in self._reports(answer):
+        """Create an image from a tar archive of its root file system. Raises EngineError."""
+        response = self._request("POST", "/images/create", {"fromSrc": "-", "repo": reference}, body=archive)
+        for _ in self._reports(response):
             pass
 
     def create_container(self, name: str, settings: Mapping[str, Any]) -> None:
-        """Create a container; `settings` are those of the API. Raises EngineError, also if the name is in use."""
+        """Create a container from API-format `settings`. Raises EngineError, for example if the name is in use."""
         if "DeviceRequests" in settings["HostConfig"] and self.is_podman():
-            self._ask("POST", f"{PODMAN_API}/containers/create", body=translate_settings(name, settings))
+            self._request_json("POST", f"{PODMAN_API}/containers/create", body=translate_settings(name, settings))
         else:
-            self._ask("POST", "/containers/create", {"name": name}, settings)
+            self._request_json("POST", "/containers/create", {"name": name}, settings)
 
     def start_container(self, name: str) -> None:
-        """Repeating it changes nothing. Raises EngineError."""
-        self._ask("POST", f"/containers/{name}/start")
+        """Start a container. Idempotent. Raises EngineError."""
+        self._request_json("POST", f"/containers/{name}/start")
 
     def find_container(self, name: str) -> Mapping[str, Any] | None:
-        """The state of a container: `Running`, `ExitCode` and others. None if there is none. Raises EngineError."""
+        """Return a container's state (`Running`, `ExitCode`, ...), or None if it does not exist. Raises EngineError."""
         try:
-            found = self._ask("GET", f"/containers/{name}/json")
+            container = self._request_json("GET", f"/containers/{name}/json")
         except Missing:
             return None
-        state = found.get("State") if isinstance(found, dict) else None
+        state = container.get("State") if isinstance(container, dict) else None
         if not isinstance(state, dict):
-            raise Unreachable(f"{self._path} answers with an invalid state of a container")
+            raise Unreachable(f"{self._path} returned an invalid container state")
         return state
 
     def image_of(self, name: str) -> str:
-        """The id of the image with which a container was created. Raises EngineError."""
-        found = self._ask("GET", f"/containers/{name}/json")
-        return _image_id(str(found.get("Image", ""))) if isinstance(found, dict) else ""
+        """Return the ID of the image that a container was created from. Raises EngineError."""
+        container = self._request_json("GET", f"/containers/{name}/json")
+        return _image_id(str(container.get("Image", ""))) if isinstance(container, dict) else ""
 
     def user_of_container(self, name: str) -> str:
-        """`USER` or `USER:GROUP`, from the container's settings or its image; empty for root. Raises EngineError."""
-        return _user(self._ask("GET", f"/containers/{name}/json"))
+        """Return `USER` or `USER:GROUP` from the container's config or image; empty for root. Raises EngineError."""
+        return _user(self._request_json("GET", f"/containers/{name}/json"))
 
     def read_archive(self, name: str, path: str, max_bytes: int) -> bytes:
-        """The start of a tar archive of a path in a container, which need not be running. Raises EngineError."""
-        answer = self._request("GET", f"/containers/{name}/archive", {"path": path})
+        """Return the first `max_bytes` of a tar archive of `path`. The container may be stopped. Raises EngineError."""
+        response = self._request("GET", f"/containers/{name}/archive", {"path": path})
         try:
-            return answer.read(max_bytes)
+            return response.read(max_bytes)
         except (OSError, HTTPException) as error:
-            raise self._lost(error) from error
+            raise self._connection_error(error) from error
         finally:
-            answer.close()
-            self.close()  # the rest of the archive is still on its way
+            response.close()
+            self.close()  # discard the unread remainder of the archive
 
     def extract_archive(self, name: str, directory: str, archive: bytes) -> None:
-        """Unpack a tar archive in a container, which need not be running. Raises EngineError.
+        """Extract a tar archive into a container, which may be stopped. Raises EngineError.
 
-        A file in the archive replaces a directory of the same name, with everything in it.
+        A file in the archive replaces a directory of the same name, including its contents.
         """
-        self._ask("PUT", f"/containers/{name}/archive", {"path": directory}, archive)
+        self._request_json("PUT", f"/containers/{name}/archive", {"path": directory}, archive)
 
     def attach(self, name: str) -> Iterator[bytes]:
-        """The output of a container from now until it ends. No other call can follow. Raises EngineError.
+        """Stream a container's output until it exits. The connection cannot be reused. Raises EngineError.
 
-        The container waits while its output is not read. If it has ended already, Docker never ends the stream.
+        The container blocks if its output is not read. If it has already exited, Docker never closes the stream.
         """
-        answer = self._request("POST", f"/containers/{name}/attach", {"stream": "1", **BOTH_STREAMS}, UPGRADE)
+        response = self._request("POST", f"/containers/{name}/attach", {"stream": "1", **BOTH_STREAMS}, UPGRADE)
         self._deadline.lift()
-        return (data for _, data in self._frames(answer.fp))
+        return (data for _, data in self._frames(response.fp))
 
     def read_log(self, name: str, since: float) -> bytes:
-        """The output that the engine has kept, from `since` (unix seconds) on. Raises EngineError."""
-        answer = self._request("GET", f"/containers/{name}/logs", {"since": f"{since:.9f}", **BOTH_STREAMS})
-        return b"".join(data for _, data in self._frames(answer))
+        """Return the output that the engine has logged since the given Unix time. Raises EngineError."""
+        response = self._request("GET", f"/containers/{name}/logs", {"since": f"{since:.9f}", **BOTH_STREAMS})
+        return b"".join(data for _, data in self._frames(response))
 
     def execute(
-        self, name: str, command: Sequence[str], given: bytes = b"", env: Sequence[str] = ()
+        self, name: str, command: Sequence[str], stdin: bytes = b"", env: Sequence[str] = ()
     ) -> Generator[tuple[int, bytes], None, int]:
-        """Run a command in a running container. Yields its output, each with 1 for stdout or 2 for stderr.
+        """Run a command in a running container, yielding (stream, data) pairs: 1 is stdout and 2 is stderr.
 
-        `given` is its standard input, and `env` has additional variables as NAME=VALUE. Returns the exit code.
-        Raises EngineError.
+        `env` holds additional variables as NAME=VALUE. The generator returns the exit code. Raises EngineError.
         """
-        settings = {"AttachStdin": bool(given), "AttachStdout": True, "AttachStderr": True, "Cmd": list(command)}
+        settings = {"AttachStdin": bool(stdin), "AttachStdout": True, "AttachStderr": True, "Cmd": list(command)}
         if env:
             settings["Env"] = list(env)
-        made = self._ask("POST", f"/containers/{name}/exec", body=settings)
+        created = self._request_json("POST", f"/containers/{name}/exec", body=settings)
         try:
-            started = f"/exec/{made['Id']}"
-            headers = UPGRADE if given else {}
-            answer = self._request("POST", f"{started}/start", None, headers, {"Detach": False, "Tty": False})
+            exec_path = f"/exec/{created['Id']}"
+            headers = UPGRADE if stdin else {}
+            response = self._request("POST", f"{exec_path}/start", None, headers, {"Detach": False, "Tty": False})
             self._deadline.lift()
-            if given:
-                threading.Thread(target=self._connection.send_all, args=(given,), daemon=True).start()
-                yield from self._frames(answer.fp)
-                self._connection.close()  # it speaks no HTTP any more; the next call makes another one
+            if stdin:
+                threading.Thread(target=self._connection.send_all, args=(stdin,), daemon=True).start()
+                yield from self._frames(response.fp)
+                self._connection.close()  # an upgraded connection cannot be reused for HTTP
             else:
-                yield from self._frames(answer)
-            return int(self._ask("GET", f"{started}/json")["ExitCode"])
+                yield from self._frames(response)
+            return int(self._request_json("GET", f"{exec_path}/json")["ExitCode"])
         except (KeyError, TypeError) as error:
-            raise Unreachable(f"{self._path} does not answer how the command ended") from error
+            raise Unreachable(f"{self._path} did not report the command's exit code") from error
 
     def user_of_image(self, reference: str) -> str:
-        """The user as which containers of an image run; empty for root. Raises EngineError."""
-        return _user(self._ask("GET", f"/images/{reference}/json"))
+        """Return the image's default user; empty for root. Raises EngineError."""
+        return _user(self._request_json("GET", f"/images/{reference}/json"))
 
     def signal_container(self, name: str, number: int) -> None:
-        """Send a signal to the main process of a container. Raises EngineError, also if it does not run."""
-        self._ask("POST", f"/containers/{name}/kill", {"signal": str(number)})
+        """Send a signal to a container's main process. Raises EngineError, for example if it is not running."""
+        self._request_json("POST", f"/containers/{name}/kill", {"signal": str(number)})
 
     def stop_container(self, name: str, seconds: float) -> None:
-        """Send the signal with which the image wants to be stopped, and kill the container after so many seconds."""
-        self._ask("POST", f"/containers/{name}/stop", {"t": str(int(seconds))}, extra_seconds=seconds)
+        """Send the image's stop signal, and kill the container if it is still running after `seconds`."""
+        self._request_json("POST", f"/containers/{name}/stop", {"t": str(int(seconds))}, extra_seconds=seconds)
 
     def remove_container(self, name: str) -> None:
-        """Kill and remove a container with its unnamed volumes, if it exists. Raises EngineError."""
+        """Kill and remove a container and its anonymous volumes, if it exists. Raises EngineError."""
         with suppress(Missing):
-            self._ask("DELETE", f"/containers/{name}", {"force": "1", "v": "1"})
+            self._request_json("DELETE", f"/containers/{name}", {"force": "1", "v": "1"})
 
-    def _ask(
+    def _request_json(
         self,
         method: str,
         path: str,
@@ -317,12 +318,12 @@ class Engine:
         *,
         extra_seconds: float = 0.0,
     ) -> Any:
-        """The JSON document of the answer, None if it is empty."""
-        answer = self._request(method, path, query, body=body, extra_seconds=extra_seconds)
+        """Send a request and return the parsed JSON response, or None if the body is empty."""
+        response = self._request(method, path, query, body=body, extra_seconds=extra_seconds)
         try:
-            return _parsed(answer.read())
+            return _parse_json(response.read())
         except (OSError, HTTPException) as error:
-            raise self._lost(error) from error
+            raise self._connection_error(error) from error
 
     def _request(
         self,
@@ -334,54 +335,54 @@ class Engine:
         *,
         extra_seconds: float = 0.0,
     ) -> HTTPResponse:
-        """Start the deadline, send a request, and return the response once its body begins. Raises EngineError.
+        """Start the deadline, send a request, and return the response with its body unread. Raises EngineError.
 
-        `body` is a JSON document or a tar archive. `extra_seconds` is for a call that asks the engine to wait.
+        `body` is a JSON document or a tar archive. `extra_seconds` extends the deadline for calls that wait by design.
         """
         self._deadline.start(self._timeout_seconds + extra_seconds)
         target = f"{quote(path)}?{urlencode(query or {})}"
         try:
-            prefix = self._greet()
+            prefix = self._negotiate_version()
             if path.startswith(PODMAN_API):
-                prefix = f"/v{self._podman}"
-            data, kind = _encode(body)
-            self._connection.request(method, prefix + target, data, {**kind, **(headers or {})})
-            answer = self._connection.getresponse()
-            if answer.status < 400:
-                return answer
-            problem = _parsed(answer.read())
+                prefix = f"/v{self._podman_version}"
+            data, content_type = _encode(body)
+            self._connection.request(method, prefix + target, data, {**content_type, **(headers or {})})
+            response = self._connection.getresponse()
+            if response.status < 400:
+                return response
+            error_body = _parse_json(response.read())
         except (OSError, HTTPException) as error:
-            raise self._lost(error) from error
-        message = problem.get("message") if isinstance(problem, dict) else None
-        refusal = Missing if answer.status == NOT_FOUND else EngineError
-        raise refusal(str(message or f"{self._path} answers {answer.status}")[:MAX_MESSAGE])
+            raise self._connection_error(error) from error
+        message = error_body.get("message") if isinstance(error_body, dict) else None
+        error_type = Missing if response.status == NOT_FOUND else EngineError
+        raise error_type(str(message or f"{self._path} returned HTTP {response.status}")[:MAX_MESSAGE])
 
-    def _greet(self) -> str:
-        """The beginning of paths for the negotiated version of the API. Only the first call asks for it."""
+    def _negotiate_version(self) -> str:
+        """Return the path prefix for the API version, which is negotiated on the first call and then cached."""
         if self._prefix is not None:
             return self._prefix
         self._connection.request("GET", "/_ping")
-        answer = self._connection.getresponse()
-        answer.read()
-        version = answer.getheader("Api-Version")
-        self._podman = answer.getheader("Libpod-Api-Version", "")
-        if version and _numbers(version) > _numbers(MAX_API_VERSION):
-            version = max(MAX_API_VERSION, self._min_api_version(), key=_numbers)
+        response = self._connection.getresponse()
+        response.read()
+        version = response.getheader("Api-Version")
+        self._podman_version = response.getheader("Libpod-Api-Version", "")
+        if version and _parse_version(version) > _parse_version(MAX_API_VERSION):
+            version = max(MAX_API_VERSION, self._min_api_version(), key=_parse_version)
         self._prefix = f"/v{version}" if version else ""
         return self._prefix
 
     def _min_api_version(self) -> str:
-        """Docker refuses versions below its minimum, which rises over time."""
-        if self._podman:
+        """Return the oldest API version that Docker accepts. Newer Docker releases raise this minimum."""
+        if self._podman_version:
             return ""
         self._connection.request("GET", "/version")
-        versions = _parsed(self._connection.getresponse().read())
+        versions = _parse_json(self._connection.getresponse().read())
         return str(versions.get("MinAPIVersion", "")) if isinstance(versions, dict) else ""
 
-    def _reports(self, answer: HTTPResponse) -> Iterator[Mapping[str, Any]]:
-        """The progress reports of a pull or an import. A failure is one of them, since it follows the status 200."""
-        for line in self._lines(answer):
-            match _parsed(line):
+    def _reports(self, response: HTTPResponse) -> Iterator[Mapping[str, Any]]:
+        """Yield the progress reports of a pull or import. Errors arrive in the stream, after the HTTP 200."""
+        for line in self._lines(response):
+            match _parse_json(line):
                 case {"errorDetail": {"message": message}} if message:
                     failure = EngineError(str(message)[:MAX_MESSAGE])
                 case {"error": message} if message:  # deprecated since API 1.48
@@ -390,33 +391,33 @@ class Engine:
                     yield report
                     continue
                 case _:
-                    failure = Unreachable(f"{self._path} answers with an invalid report")
+                    failure = Unreachable(f"{self._path} returned an invalid progress report")
             self.close()  # the rest of the response is unread
             raise failure
 
-    def _lines(self, answer: HTTPResponse) -> Iterator[bytes]:
+    def _lines(self, response: HTTPResponse) -> Iterator[bytes]:
         try:
-            while line := answer.readline():
+            while line := response.readline():
                 if line.strip():
                     yield line
-            answer.close()  # after a body of known length, readline leaves the connection busy
+            response.close()  # after a body of known length, readline leaves the connection busy
         except (OSError, HTTPException) as error:
-            raise self._lost(error) from error
+            raise self._connection_error(error) from error
 
-    def _frames(self, answer: HTTPResponse | BufferedReader) -> Iterator[tuple[int, bytes]]:
+    def _frames(self, response: HTTPResponse | BufferedReader) -> Iterator[tuple[int, bytes]]:
         try:
-            while len(head := answer.read(FRAME.size)) == FRAME.size:
-                stream, length = FRAME.unpack(head)
-                while length and (data := answer.read(min(length, MAX_READ_BYTES))):
+            while len(header := response.read(FRAME.size)) == FRAME.size:
+                stream, length = FRAME.unpack(header)
+                while length and (data := response.read(min(length, MAX_READ_BYTES))):
                     length -= len(data)
                     yield stream, data
         except (OSError, HTTPException) as error:
-            raise self._lost(error) from error
+            raise self._connection_error(error) from error
 
-    def _lost(self, error: Exception) -> Unreachable:
-        self.close()  # a late response must not be taken for that of the next call
+    def _connection_error(self, error: Exception) -> Unreachable:
+        self.close()  # a late response must not be mistaken for the next call's response
         if isinstance(error, TimeoutError):
-            return TimedOut(f"{self._path} has not answered in time")
+            return TimedOut(f"request to {self._path} timed out")
         reason = (error.strerror if isinstance(error, OSError) else None) or str(error) or type(error).__name__
         return Unreachable(f"cannot reach the container engine at {self._path}: {reason}")
 
@@ -429,7 +430,7 @@ def _encode(body: Mapping[str, Any] | bytes | None) -> tuple[bytes | None, dict[
     return json.dumps(body).encode(), {"Content-Type": "application/json"}
 
 
-def _numbers(version: str) -> tuple[int, ...]:
+def _parse_version(version: str) -> tuple[int, ...]:
     return tuple(int(part) for part in version.split(".") if part.isdecimal())
 
 
@@ -439,16 +440,16 @@ def _user(inspected: Any) -> str:
 
 
 def _image_id(text: str) -> str:
-    """Podman leaves the prefix out in some answers."""
+    """Strip the `sha256:` prefix, which Podman omits in some responses."""
     return text.removeprefix("sha256:")
 
 
-def _named(references: Sequence[str] | None) -> tuple[str, ...]:
-    return tuple(one for one in references or () if not one.startswith(UNNAMED))
+def _without_unnamed(references: Sequence[str] | None) -> tuple[str, ...]:
+    return tuple(reference for reference in references or () if not reference.startswith(UNNAMED))
 
 
-def _parsed(text: bytes) -> Any:
-    """None for anything but JSON."""
+def _parse_json(text: bytes) -> Any:
+    """Return the parsed document, or None if `text` is not valid JSON."""
     try:
         return json.loads(text)
     except ValueError:

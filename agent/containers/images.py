@@ -1,4 +1,4 @@
-"""The images that the node holds, and the pulls that the server has asked for."""
+"""Tracks the node's container images and runs the pulls that the server requests."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ from rmctl.api.proto.translate import MOST_IMAGES
 from rmctl.resources.records.images import digest_of, name_of, short_reference
 
 CHECK_SECONDS = 60.0
-"""How often the images are listed, for those that others pull or remove."""
+"""How often images are listed, to notice pulls and removals made outside the agent."""
 FIRST_SECONDS = 5.0
-"""The longest wait for the first list, since the agent must serve its jobs even if the engine hangs."""
+"""Timeout for the initial image list. The agent must manage its jobs even if the engine hangs."""
 LIST_SECONDS = 60.0
 PROGRESS_SECONDS = (1.0, 10.0)
-"""The shortest and the longest pause after which the server asks for the progress of a pull: a quarter of its time."""
+"""Bounds for the interval at which the server polls a pull's progress, which is a quarter of the elapsed time."""
 RETRY_SECONDS = 300.0
-"""Delay after a failure that somebody has to mend."""
+"""Retry delay after a permanent failure, which needs operator action."""
 SPACING_SECONDS = (5.0, 10.0, 20.0, 40.0, 60.0)
-"""Delays after other failures, by their number in a row; the last one repeats."""
+"""Retry delays after transient failures, by consecutive failure count. The last value repeats."""
 AT_ONCE = 2
 FAILED, LASTS = "PULL_FAILED", "PULL_REFUSED"
 NO_ENGINE = "this node has no container engine: install Docker or Podman, and enable its socket"
@@ -44,40 +44,40 @@ log = structlog.get_logger()
 DISABLED = "none"
 UNIX = "unix:"
 USER_SOCKETS = ("docker.sock", "podman/podman.sock")
-"""Below XDG_RUNTIME_DIR."""
+"""Relative to XDG_RUNTIME_DIR."""
 SYSTEM_SOCKETS = (Path("/var/run/docker.sock"), Path("/run/podman/podman.sock"))
 
 
 @dataclass(frozen=True)
 class ImageAsk:
-    """An image that a job or a spare needs.
+    """A request for an image that a job or spare needs.
 
-    `login` is USER:PASSWORD, empty for that of the agent's user. `caller` is the effect or instance that needs it: if
-    another one asks, a pull that has failed is tried again at once.
+    `login` is USER:PASSWORD, or empty to use the agent user's login. `caller` is the requesting effect or instance. A
+    failed pull is retried immediately if a different caller requests the image.
     """
 
     image: str
     login: str = field(default="", repr=False)
     always: bool = False
-    """Ask the registry once for this caller, even if the node holds the image."""
+    """Check the registry once for this caller, even if the image is present."""
     caller: str = ""
     digest: str = ""
-    """The version that it has to be. If the registry does not have it any more, that of the tag."""
+    """The required digest. Falls back to the tag if the registry no longer has this digest."""
 
 
 @dataclass
 class Pull:
-    """`problem` says why it has failed; it is tried again from `retry_at` on.
+    """A pending or failed pull. If it failed, `problem` holds the reason and it is retried after `retry_at`.
 
-    It is `lasting` if somebody has to mend it.
+    A `permanent` failure needs operator action.
     """
 
     ask: ImageAsk
     began: float
     failures: int = 0
-    """In a row, this one included."""
+    """Consecutive failures, including this attempt."""
     waits: bool = True
-    """For other pulls to end."""
+    """True while the pull is waiting for a free slot."""
     progress: Progress = field(default_factory=Progress)
     problem: str = ""
     retry_at: float = 0.0
@@ -85,10 +85,10 @@ class Pull:
 
 
 class Images:
-    """Lists the images of the engine, and pulls others in the background.
+    """Lists the engine's images and pulls missing ones in the background.
 
-    `setting` is the engine's address as in `AgentSettings.engine`. Raises SettingsRefused. An engine may come and go
-    while the agent runs: `changed` is called then. `record` is a file for the images that were pulled.
+    `setting` is the engine address, as in `AgentSettings.engine`; an invalid value raises InvalidSettings. `changed` is
+    called when an engine appears or disappears. `record` is the file that tracks the images this agent has pulled.
     """
 
     def __init__(
@@ -101,61 +101,61 @@ class Images:
     ) -> None:
         check_engine(setting)
         self._setting = setting
-        self._changed = changed
+        self._on_engine_change = changed
         self.version = ""
-        """The engine's; empty if there is none."""
+        """The engine version; empty if the node has no engine."""
         self._environment = environment
         self._now = now
         self._images: tuple[Image, ...] = ()
-        """The images that the node holds, with short references."""
-        self._asked: set[str] = set()
+        """The local images, with references in short form."""
+        self._requested: set[str] = set()
         self._pulls: dict[str, Pull] = {}
         self._pulled = PulledImages(record)
         self.removable: tuple[str, ...] = ()
-        """References of images that could make room on a full disk, for the server to say whether it needs them."""
-        self._renewed: dict[str, str] = {}
-        """The caller for which an image was pulled last."""
-        self._turns: anyio.Semaphore | None = None
+        """References of images that could be removed to free disk space. The server decides whether it needs them."""
+        self._last_pulled_for: dict[str, str] = {}
+        """For each image, the caller that it was last pulled for."""
+        self._pull_slots: anyio.Semaphore | None = None
         self._tasks: TaskGroup | None = None
         self._problem = ""
 
     @property
     def references(self) -> tuple[str, ...]:
-        """The tags of each image, or a digest if it has none; and every reference by which the server asked for it."""
+        """Each image's tags (or a digest if it is untagged), plus every reference that the server requested it by."""
         names = {name for image in self._images for name in image.tags or image.versions[:1]}
-        asked = filter(self._holds, self._asked)
-        return tuple(sorted(list(dict.fromkeys((*asked, *sorted(names))))[:MOST_IMAGES]))
+        requested = filter(self._is_present, self._requested)
+        return tuple(sorted(list(dict.fromkeys((*requested, *sorted(names))))[:MOST_IMAGES]))
 
-    def _holds(self, reference: str) -> bool:
+    def _is_present(self, reference: str) -> bool:
         return self._find(reference) is not None
 
     def _find(self, reference: str) -> Image | None:
         digest = digest_of(reference)
         if digest:
-            found = (one for one in self._images if digest in (one.digest, *map(digest_of, one.versions)))
+            matches = (image for image in self._images if digest in (image.digest, *map(digest_of, image.versions)))
         else:
-            found = (one for one in self._images if reference in one.tags)
-        return next(found, None)
+            matches = (image for image in self._images if reference in image.tags)
+        return next(matches, None)
 
     def name_for_engine(self, reference: str, digest: str = "") -> str:
-        """What the engine calls an image: its id if it has to be this version, which may have lost its tag."""
+        """Return the name to pass to the engine: the image ID if a digest is pinned, because the tag may have moved."""
         digest = digest or digest_of(reference)
         pinned = self._find(f"@{digest}") if digest else None
         return short_reference(reference) if pinned is None else pinned.id
 
     async def version_of(self, container: str, reference: str) -> str:
-        """The digest of the image with which a container was created from `reference`. Empty if it has none."""
+        """Return the digest of the image that a container was created from, or an empty string if it has none."""
         image_id, images = await self.call(lambda engine: (engine.image_of(container), engine.list_images()))
-        image = next((one for one in images if one.id == image_id), None)
+        image = next((candidate for candidate in images if candidate.id == image_id), None)
         if image is None:
             return ""
         name = name_of(reference)
-        digests = [digest_of(one) for one in image.versions if name_of(one) == name]
-        return next((one for one in digests if one != image.digest), image.digest)
+        digests = [digest_of(repo_digest) for repo_digest in image.versions if name_of(repo_digest) == name]
+        return next((digest for digest in digests if digest != image.digest), image.digest)
 
     async def watch(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
-        """List the images until cancelled. The task counts as started after the first list, or after FIRST_SECONDS."""
-        self._turns = anyio.Semaphore(AT_ONCE)
+        """List images periodically until cancelled. Counts as started after the first list or its timeout."""
+        self._pull_slots = anyio.Semaphore(AT_ONCE)
         async with anyio.create_task_group() as self._tasks:
             with anyio.move_on_after(FIRST_SECONDS):
                 await self._list()
@@ -163,46 +163,48 @@ class Images:
             while True:
                 await anyio.sleep(CHECK_SECONDS)
                 await self._list()
-                found = await self._find_removable()
-                self.removable = tuple(sorted({name for image in found for name in references_of(image)}))
+                removable = await self._find_removable()
+                self.removable = tuple(sorted({name for image in removable for name in references_of(image)}))
 
     async def refresh(self) -> None:
-        """List the images before a container starts: somebody may have removed or replaced some since the last time."""
+        """Refresh the image list before a container starts, in case images were removed or replaced externally."""
         with anyio.move_on_after(FIRST_SECONDS):
             await self._list()
 
-    def pull(self, ask: ImageAsk) -> Applied | Deferred:
-        """Begin to pull an image unless the node holds it. Answers at once, with the progress of an earlier call."""
-        if ask.digest:
-            pulled = self._pull_reference(replace(ask, image=f"{name_of(ask.image)}@{ask.digest}"))
+    def pull(self, request: ImageAsk) -> Applied | Deferred:
+        """Start pulling an image unless it is present. Does not block; repeated calls report the pull's progress."""
+        if request.digest:
+            pulled = self._pull_reference(replace(request, image=f"{name_of(request.image)}@{request.digest}"))
             if not (isinstance(pulled, Deferred) and pulled.code == LASTS):
                 return pulled
-        return self._pull_reference(ask)
+        return self._pull_reference(request)
 
-    def _pull_reference(self, ask: ImageAsk) -> Applied | Deferred:
-        reference = short_reference(ask.image)
-        self._asked.add(reference)
+    def _pull_reference(self, request: ImageAsk) -> Applied | Deferred:
+        reference = short_reference(request.image)
+        self._requested.add(reference)
         pull = self._pulls.get(reference)
         if pull is None or pull.problem:
-            if self._holds(reference) and (not ask.always or self._renewed.get(reference) == ask.caller):
+            if self._is_present(reference) and (
+                not request.always or self._last_pulled_for.get(reference) == request.caller
+            ):
                 return Applied()
             if (
                 pull is None
                 or self._now() >= pull.retry_at
-                or (ask.caller, ask.login) != (pull.ask.caller, pull.ask.login)
+                or (request.caller, request.login) != (pull.ask.caller, pull.ask.login)
             ):
-                pull = self._pulls[reference] = Pull(ask, self._now(), 0 if pull is None else pull.failures)
+                pull = self._pulls[reference] = Pull(request, self._now(), 0 if pull is None else pull.failures)
                 assert self._tasks is not None
                 self._tasks.start_soon(supervised, self._pull, reference, pull)
         if pull.problem:
             return Deferred(pull.problem, max(pull.retry_at - self._now(), 1.0), LASTS if pull.lasting else FAILED)
-        progress = "after other images" if pull.waits and self._is_busy() else str(pull.progress)
+        progress = "queued behind other images" if pull.waits and self._is_busy() else str(pull.progress)
         shortest, longest = PROGRESS_SECONDS
-        pause = min(max((self._now() - pull.began) / 4, shortest), longest)
-        return Deferred(", ".join(filter(None, (f"pulling {reference}", progress))), pause)
+        delay = min(max((self._now() - pull.began) / 4, shortest), longest)
+        return Deferred(", ".join(filter(None, (f"pulling {reference}", progress))), delay)
 
     def remove(self, unneeded: Collection[str]) -> None:
-        """Remove images that nothing needs, as the server has said, until the disk has room."""
+        """Remove images that the server has marked as unneeded, until the disk is no longer nearly full."""
         self.removable = ()
         if self._tasks is not None:
             self._tasks.start_soon(supervised, self._remove, unneeded)
@@ -210,7 +212,7 @@ class Images:
     async def _remove(self, unneeded: Collection[str]) -> None:
         for image in await self._find_removable():
             if references_of(image) <= {*unneeded} and await self._is_full():
-                log.info("removing an image, since the disk is nearly full", image=min(references_of(image)))
+                log.info("removing an image because the disk is nearly full", image=min(references_of(image)))
                 try:
                     await self.call(partial(Engine.remove_image, image=image.id))
                 except EngineError as error:
@@ -218,7 +220,7 @@ class Images:
         await self._list()
 
     async def _find_removable(self) -> tuple[Image, ...]:
-        """The images that this agent has pulled and no container uses, the oldest first, if the disk is nearly full."""
+        """If the disk is nearly full, return the unused images that this agent pulled, oldest first."""
         if self.find_socket() is None or not await self._is_full():
             return ()
         try:
@@ -229,38 +231,38 @@ class Images:
     async def _is_full(self) -> bool:
         try:
             return await self.call(is_full)
-        except (EngineError, OSError):  # the next check asks again
+        except (EngineError, OSError):  # retried at the next check
             return False
 
     def _is_busy(self) -> bool:
-        return self._turns is not None and self._turns.value == 0
+        return self._pull_slots is not None and self._pull_slots.value == 0
 
     async def _pull(self, reference: str, pull: Pull) -> None:
-        assert self._turns is not None
-        async with self._turns:
+        assert self._pull_slots is not None
+        async with self._pull_slots:
             pull.waits = False
-            problem = await self._try(reference, pull)
+            problem = await self._attempt_pull(reference, pull)
         if problem:
             log.warning("cannot pull an image", image=reference, reason=problem)
             pull.failures += 1
-            spacing = SPACING_SECONDS[min(pull.failures, len(SPACING_SECONDS)) - 1]
-            pull.retry_at = self._now() + (RETRY_SECONDS if pull.lasting else spacing)
+            backoff = SPACING_SECONDS[min(pull.failures, len(SPACING_SECONDS)) - 1]
+            pull.retry_at = self._now() + (RETRY_SECONDS if pull.lasting else backoff)
             pull.problem = problem
         else:
             log.info("pulled an image", image=reference)
-            self._renewed[reference] = pull.ask.caller
+            self._last_pulled_for[reference] = pull.ask.caller
             del self._pulls[reference]
 
-    async def _try(self, reference: str, state: Pull) -> str:
-        """Pull an image, and list it. Returns why that failed, or an empty text."""
+    async def _attempt_pull(self, reference: str, state: Pull) -> str:
+        """Pull an image and refresh the list. Return the error message, or an empty string on success."""
         path = self.find_socket()
         if path is None:
             return f"{reference}: {NO_ENGINE}"
         if not state.ask.always:
-            await self._list()  # the image may be there since the last list, or the engine was slow to answer
-            if self._holds(reference):
+            await self._list()  # the list may be stale, or the previous listing may have timed out
+            if self._is_present(reference):
                 return ""
-        held = self._find(reference)
+        previous = self._find(reference)
         login = await to_thread.run_sync(
             find_login, reference, self._environment, state.ask.login, abandon_on_cancel=True
         )
@@ -275,57 +277,61 @@ class Images:
             state.lasting = is_lasting(str(error))
             return explain(reference, str(error), has_login=bool(state.ask.login), helper_problem=login.problem)
         await self._list()
-        found = self._find(reference)
-        if found is None:
-            return f"{reference}: the container engine has ended the pull"
-        if held is None or held.id != found.id:
-            self._pulled.add(found.id)
+        pulled = self._find(reference)
+        if pulled is None:
+            return f"{reference}: the container engine finished the pull, but the image is missing"
+        if previous is None or previous.id != pulled.id:
+            self._pulled.add(pulled.id)
         return ""
 
     async def _list(self) -> None:
-        """An engine that fails changes nothing; without one there are no images."""
+        """Refresh the image list. An engine error keeps the previous list; without an engine, the list is empty."""
         path = self.find_socket()
         try:
-            version, images = ("", ()) if path is None else await _call(Engine(path, LIST_SECONDS), _look)
+            version, images = (
+                ("", ()) if path is None else await _call(Engine(path, LIST_SECONDS), _get_version_and_images)
+            )
         except EngineError as error:
             if str(error) != self._problem:
-                log.warning("cannot list the images of this node", reason=str(error))
+                log.warning("cannot list the node's images", reason=str(error))
             self._problem = str(error)
             return
         self._problem = ""
         self._images = tuple(
-            one._replace(tags=tuple(map(short_reference, one.tags)), versions=tuple(map(short_reference, one.versions)))
-            for one in images
+            image._replace(
+                tags=tuple(map(short_reference, image.tags)), versions=tuple(map(short_reference, image.versions))
+            )
+            for image in images
         )
         if version != self.version:
             self.version = version
-            self._changed()
+            self._on_engine_change()
 
     def find_socket(self) -> Path | None:
-        """The socket of the container engine; None if the node has none."""
+        """Return the container engine's socket, or None if the node has no engine."""
         return next(filter(_is_socket, list_sockets(self._setting, self._environment)), None)
 
     async def call(self, work: Callable[[Engine], T]) -> T:
-        """Run blocking calls of the engine in a thread. Cancelling ends them. Raises EngineError."""
+        """Run blocking engine calls in a thread, aborting them on cancellation. Raises EngineError."""
         path = self.find_socket()
         if path is None:
             raise Unreachable(NO_ENGINE)
         return await _call(Engine(path), work)
 
 
-def _look(engine: Engine) -> tuple[str, tuple[Image, ...]]:
+def _get_version_and_images(engine: Engine) -> tuple[str, tuple[Image, ...]]:
     return engine.version(), engine.list_images()
 
 
 def _is_socket(path: Path) -> bool:
     try:
         return path.is_socket()
-    except OSError:  # it lies in a folder of another user
+    except OSError:  # the socket is in another user's directory
         return False
 
 
 async def _call(engine: Engine, work: Callable[[Engine], T]) -> T:
-    """Run blocking calls in a thread. Cancelling ends them."""
+    """Run blocking calls in a thread, aborting them on cancellation."""
 
     def run() -> T:
         with engine:
@@ -338,20 +344,20 @@ async def _call(engine: Engine, work: Callable[[Engine], T]) -> T:
 
 
 def check_engine(setting: str) -> None:
-    """Raises SettingsRefused unless it is empty, `none` or `unix:/PATH`."""
+    """Raise InvalidSettings unless `setting` is empty, `none` or `unix:/PATH`."""
     if setting not in ("", DISABLED) and _socket_path(setting) is None:
-        raise SettingsRefused(f'--engine: "{setting}" is neither unix:/PATH nor {DISABLED}')
+        raise SettingsRefused(f'--engine: expected unix:/PATH or {DISABLED}, got "{setting}"')
 
 
 def list_sockets(setting: str, environment: Mapping[str, str]) -> tuple[Path, ...]:
-    """The sockets to try, the best first. Only unix sockets count, since jobs run on this machine."""
-    chosen = setting or environment.get("DOCKER_HOST", "")
-    if chosen:
-        path = _socket_path(chosen)
+    """Return candidate sockets in order of preference. Only Unix sockets qualify, because jobs must run locally."""
+    address = setting or environment.get("DOCKER_HOST", "")
+    if address:
+        path = _socket_path(address)
         return () if path is None else (path,)
     folder = environment.get("XDG_RUNTIME_DIR")
-    own = () if not folder else tuple(Path(folder, name) for name in USER_SOCKETS)
-    return (*own, *SYSTEM_SOCKETS)
+    user_sockets = () if not folder else tuple(Path(folder, name) for name in USER_SOCKETS)
+    return (*user_sockets, *SYSTEM_SOCKETS)
 
 
 def _socket_path(address: str) -> Path | None:

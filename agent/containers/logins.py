@@ -1,4 +1,4 @@
-"""The login for a registry: the job's own, or the one in the Docker configuration of the agent's user."""
+"""Resolves registry credentials from the job's login or the agent user's Docker configuration."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ HUB_LOGIN = "https://index.docker.io/v1/"
 HELPER_TIMEOUT_SECONDS = 30.0
 HELPER_NAME = re.compile(r"[\w.+-]+")
 NOT_FOUND = b"credentials not found in native keychain"
-"""The protocol's response for a registry without a login."""
+"""The credential helper protocol's response when it has no login for a registry."""
 IDENTITY_TOKEN_USER = "<token>"  # noqa: S105 (a marker)
 
 
@@ -27,31 +27,31 @@ class Login(NamedTuple):
     header: str = ""
     """The value of `X-Registry-Auth`; empty for an anonymous pull."""
     problem: str = ""
-    """Why a credential helper returned no login. It matters only if the registry then denies access."""
+    """Why a credential helper returned no login. Only relevant if the registry then denies access."""
 
 
 class HelperFailed(Exception):
-    """The message never quotes the helper's output, which may contain a secret."""
+    """A credential helper failed. The message never includes its output, which may contain a secret."""
 
 
-def find_login(reference: str, environment: Mapping[str, str], given: str = "") -> Login:
-    """Tries `given` (USER:PASSWORD), the registry's credential helper, then `auths`. Blocks while a helper runs.
+def find_login(reference: str, environment: Mapping[str, str], job_login: str = "") -> Login:
+    """Try `job_login` (USER:PASSWORD), then the credential helper, then `auths`. Blocks while a helper is running.
 
-    Podman finds its own logins, and needs none from here.
+    Podman looks up its own credentials, so they are not resolved here.
     """
     registry = registry_of(reference)
-    if given:
-        return Login(_header(registry, _basic(given)))
+    if job_login:
+        return Login(_header(registry, _basic(job_login)))
     config = _read_config(environment)
     server = HUB_LOGIN if registry in HUB else registry
-    own_helper = _lookup(config, "credHelpers", server)
-    helper = _lookup(config, "credsStore") if own_helper is None else own_helper
+    registry_helper = _lookup(config, "credHelpers", server)
+    helper = _lookup(config, "credsStore") if registry_helper is None else registry_helper
     problem = ""
     if helper:
         try:
-            if (credentials := _ask_helper(helper, server, environment)) is not None:
+            if (credentials := _query_helper(helper, server, environment)) is not None:
                 return Login(_header(registry, credentials))
-            if own_helper:  # a general store lacks most registries, but this helper was configured for this one
+            if registry_helper:  # a miss is normal for credsStore, but not for a registry's own helper
                 problem = f"docker-credential-{helper} has no login for it; {_advice(helper, server)}"
         except HelperFailed as failure:
             problem = str(failure)
@@ -76,17 +76,17 @@ def _lookup(document: Any, *path: str) -> str | None:
     return document if isinstance(document, str) else None
 
 
-def _ask_helper(helper: str, server: str, environment: Mapping[str, str]) -> dict[str, str] | None:
-    """None if the helper has no login for the server. Raises HelperFailed."""
+def _query_helper(helper: str, server: str, environment: Mapping[str, str]) -> dict[str, str] | None:
+    """Return the helper's credentials for the server, or None if it has none. Raises HelperFailed."""
     if not HELPER_NAME.fullmatch(helper):
-        raise HelperFailed(f"{json.dumps(helper)} in config.json is not the name of a credential helper")
+        raise HelperFailed(f"{json.dumps(helper)} in config.json is not a valid credential helper name")
     program = f"docker-credential-{helper}"
     try:
         status, output = _run(program, server, environment)
     except FileNotFoundError:
         raise HelperFailed(f"{program} is not on the agent's PATH; install it on the node") from None
     except OSError as error:
-        raise HelperFailed(f"{program} cannot be run: {error.strerror}") from None
+        raise HelperFailed(f"cannot run {program}: {error.strerror}") from None
     except subprocess.TimeoutExpired:
         raise HelperFailed(
             f"{program} timed out after {HELPER_TIMEOUT_SECONDS:g}s; {_advice(helper, server)}"
@@ -108,7 +108,7 @@ def _ask_helper(helper: str, server: str, environment: Mapping[str, str]) -> dic
 
 
 def _run(program: str, server: str, environment: Mapping[str, str]) -> tuple[int, bytes]:
-    """The exit status and output. A timeout kills the helper's children too, since helpers are often scripts."""
+    """Return the exit status and output. Helpers are often scripts, so a timeout kills the whole process group."""
     with subprocess.Popen(
         [program, "get"],
         stdin=subprocess.PIPE,

@@ -1,4 +1,4 @@
-"""Podman's own API, for where its version of Docker's API falls short: it ignores requests for GPUs, for example."""
+"""Podman's native API, used where its Docker-compatible API falls short (for example, it ignores GPU requests)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 GPU_KIND = "nvidia.com/gpu"
-"""The kind under which NVIDIA's toolkit describes GPUs for the Container Device Interface (CDI)."""
+"""The Container Device Interface (CDI) kind that NVIDIA's toolkit uses for GPUs."""
 NAMES = {
     "Image": "image",
     "Labels": "labels",
@@ -19,15 +19,17 @@ NAMES = {
 
 
 def translate_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """`settings` are those of Docker's API, as far as agent/jobs/containers.py uses them."""
+    """Convert Docker API settings to a Podman spec. Covers only the fields that agent/jobs/containers.py sets."""
     host = settings["HostConfig"]
     binds = [_split_bind(bind) for bind in host["Binds"]]
     spec = {
-        **{own: settings[other] for other, own in NAMES.items() if other in settings},
+        **{podman_name: settings[docker_name] for docker_name, podman_name in NAMES.items() if docker_name in settings},
         "name": name,
         "create_working_dir": True,
         "env": dict(variable.split("=", 1) for variable in settings["Env"]),
-        "devices": [{"path": f"{GPU_KIND}={gpu}"} for ask in host["DeviceRequests"] for gpu in ask["DeviceIDs"]],
+        "devices": [
+            {"path": f"{GPU_KIND}={gpu}"} for request in host["DeviceRequests"] for gpu in request["DeviceIDs"]
+        ],
         "mounts": [
             {"type": "bind", "source": source, "destination": path, "options": ["rbind", *options]}
             for source, path, options in binds
@@ -51,9 +53,9 @@ def translate_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]
 
 
 def has_cpusets(info: Any) -> bool:
-    """Whether Podman's own /info shows that it can confine a container to CPUs.
+    """Return True if Podman's native /info response shows cpuset support.
 
-    Rootless, it applies limits only with cgroup v2 and systemd, and systemd does not delegate cpuset by default.
+    Rootless Podman applies limits only with cgroup v2 and systemd, and systemd does not delegate cpuset by default.
     """
     match info:
         case {"host": {"cgroupControllers": list(controllers), "security": {"rootless": rootless}} as host}:

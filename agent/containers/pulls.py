@@ -1,4 +1,4 @@
-"""The state of one pull, for people."""
+"""Human-readable progress and error messages for image pulls."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ EXPIRED = re.compile("authorization token has expired")
 NO_PLATFORM = re.compile("no matching manifest for|no match for platform|no image found in (manifest list|image index)")
 NO_IMAGE = re.compile("manifest unknown|name unknown|not found$")
 LASTING = (NO_SPACE, NO_ACCESS, EXPIRED, NO_PLATFORM, NO_IMAGE)
-"""Failures that somebody has to mend. Until then another node may do better."""
+"""Failures that need operator action. In the meantime, the pull may succeed on another node."""
 
 
 class Progress:
-    """How much of an image has arrived, from the engine's reports about its layers."""
+    """Download progress of an image, aggregated from the engine's per-layer reports."""
 
     def __init__(self) -> None:
         self._layers: dict[str, tuple[int, int]] = {}
 
     def add(self, report: Mapping[str, Any]) -> None:
-        """Engines report the bytes of a layer while it arrives, and at last only that it is complete."""
+        """Record a report. Engines send byte counts during a download, but only a status when it completes."""
         layer, status, detail = report.get("id"), report.get("status"), report.get("progressDetail") or {}
         match detail:
             case {"current": int(current), "total": int(total)} if status == "Downloading" and layer:
@@ -37,39 +37,39 @@ class Progress:
             self._layers[layer] = total, total
 
     def __str__(self) -> str:
-        """The layers that have not begun are not counted; empty before the first bytes."""
+        """Layers that have not started downloading are not counted. Empty until the first bytes arrive."""
         layers = tuple(self._layers.values())
         if not layers:
             return ""
-        return f"{sum(one[0] for one in layers) // MB} of {sum(one[1] for one in layers) // MB} MB"
+        return f"{sum(layer[0] for layer in layers) // MB} of {sum(layer[1] for layer in layers) // MB} MB"
 
 
 def is_lasting(error: str) -> bool:
-    return any(one.search(error) for one in LASTING)
+    return any(pattern.search(error) for pattern in LASTING)
 
 
 def explain(reference: str, error: str, *, has_login: bool = False, helper_problem: str = "") -> str:
-    """Why an image cannot be pulled, in one sentence; in the engine's own words if its reason is not a common one.
+    """Return a one-sentence reason for a failed pull. Unrecognized errors are passed through unchanged.
 
-    `has_login` says that the job has a `container.login`, and `helper_problem` why a credential helper gave no login.
+    `has_login` is True if the job sets `container.login`. `helper_problem` is the credential helper's error, if any.
     """
     registry = registry_of(reference)
-    log_in = f"run `docker login {registry}` or `podman login {registry}` on the node, as the user of its agent"
+    log_in = f"run `docker login {registry}` or `podman login {registry}` on the node, as the agent's user"
     if has_login:
-        expired = f"the job's container.login for {registry} has expired; set its secret again"
+        expired = f"the job's container.login for {registry} has expired; update its secret"
         denied = (
-            f"{registry} refuses the job's container.login: its password is wrong, or its user may not read this image"
+            f"{registry} rejected the job's container.login: the password is wrong, or the user cannot pull this image"
         )
     elif helper_problem:
-        expired = denied = f"{registry} denies access, and {helper_problem}"
+        expired = denied = f"{registry} denied access, and {helper_problem}"
     else:
         expired = f"the node's login for {registry} has expired; {log_in}"
-        denied = f"{registry} denies access; if the image exists, give the job a container.login, or {log_in}"
+        denied = f"{registry} denied access; if the image exists, set the job's container.login, or {log_in}"
     reasons = (  # the first match wins: Docker's message about a platform also ends with "not found"
-        (NO_SPACE, "the disk of the container engine is full"),
+        (NO_SPACE, "the container engine's disk is full"),
         (EXPIRED, expired),
         (NO_ACCESS, denied),
-        (NO_PLATFORM, "the image has no build for this node's CPU architecture"),
-        (NO_IMAGE, "its registry has no such image"),
+        (NO_PLATFORM, "the image is not available for this node's CPU architecture"),
+        (NO_IMAGE, "image not found in the registry"),
     )
     return f"{reference}: {next((reason for pattern, reason in reasons if pattern.search(error)), error)}"

@@ -1,4 +1,4 @@
-"""Removes a directory with the container engine's privileges, for files that a container created as another user."""
+"""Uses the container engine's privileges to remove files that a container created as another user."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ MOUNT_POINT = "/parent"
 
 
 def purge(engine: Engine, directory: Path) -> None:
-    """Remove a directory whose parent this user can write to. Raises EngineError and OSError.
+    """Remove a directory whose parent is writable by this user. Raises EngineError and OSError.
 
-    The engine unpacks an empty file over the directory, through a container that is never started. So this needs no
-    image from a registry and no `rm` in the job's image. Calls for one parent must not overlap: they share the name of
-    their container and image, so that each call also removes those that a crash left behind.
+    The engine extracts an empty file over the directory, through a container that is never started. This needs neither
+    a registry image nor `rm` in the job's image. Calls for the same parent must not overlap: they use the same
+    container and image name, so that each call also cleans up after an earlier crash.
     """
     name = f"rmctl-purge-{hashlib.sha256(os.fsencode(directory.parent)).hexdigest()[:16]}"
     image = f"localhost/{name}"

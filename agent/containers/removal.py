@@ -1,4 +1,4 @@
-"""Chooses the images to remove once the disk of the container engine fills up."""
+"""Image garbage collection: selects the images to remove when the container engine's disk is nearly full."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from rmctl.agent.containers.engine import Engine, Image
 from rmctl.agent.shim.files import read_json, replace_json
 
 FULL = 0.85
-"""The part of the disk from which on images are removed."""
+"""The disk usage fraction at which image removal starts."""
 log = structlog.get_logger()
 
 
 class PulledImages:
-    """The ids of the images that the agents on a folder have pulled, with the time. Other images are not removed.
+    """Records the ID and pull time of each image that the agent pulled. Only these images are ever removed.
 
-    `file` keeps them for the next agent.
+    The record is stored in `file`, so it survives agent restarts.
     """
 
     def __init__(self, file: Path | None, now: Callable[[], float] = time.time) -> None:
@@ -29,17 +29,21 @@ class PulledImages:
         self._times: dict[str, float] = {} if file is None else read_json(file) or {}
 
     def add(self, image: str) -> None:
-        """Without a record, for example since the disk is full, the next agent leaves the image alone."""
+        """Record a pull. If the write fails, for example on a full disk, a restarted agent won't remove the image."""
         self._times[image] = self._now()
         self._store()
 
-    def choose(self, held: Sequence[Image], used: Collection[str]) -> tuple[Image, ...]:
-        """Those that are held and not used by a container, the oldest first."""
-        known = {image.id: image for image in held if image.id in self._times}
+    def choose(self, present: Sequence[Image], used: Collection[str]) -> tuple[Image, ...]:
+        """Return the pulled images that are still present and not used by any container, oldest first."""
+        known = {image.id: image for image in present if image.id in self._times}
         if len(known) < len(self._times):
             self._times = {image: at for image, at in self._times.items() if image in known}
             self._store()
-        return tuple(known[one] for one in sorted(known, key=lambda one: self._times[one]) if one not in used)
+        return tuple(
+            known[image_id]
+            for image_id in sorted(known, key=lambda image_id: self._times[image_id])
+            if image_id not in used
+        )
 
     def _store(self) -> None:
         if self._file is None:
@@ -47,16 +51,16 @@ class PulledImages:
         try:
             replace_json(self._file, self._times)
         except OSError as error:
-            log.warning("cannot record the images that were pulled", error=str(error))
+            log.warning("cannot record the pulled images", error=str(error))
 
 
 def references_of(image: Image) -> frozenset[str]:
-    """All names of an image. One whose tag has moved on may have its digest only."""
+    """Return all references to an image. An image whose tag has moved may have only its digest."""
     return frozenset((*image.tags, *image.versions)) or frozenset((image.digest,))
 
 
 def is_full(engine: Engine) -> bool:
-    """Whether the disk with the images is nearly full. Raises EngineError, and OSError if it cannot be seen."""
+    """Return True if the image disk is nearly full. Raises EngineError, or OSError if the disk is inaccessible."""
     disk = os.statvfs(engine.find_folder())
     used = disk.f_blocks - disk.f_bfree
     return used >= FULL * (used + disk.f_bavail)

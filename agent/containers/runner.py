@@ -1,11 +1,11 @@
-"""The process that stands for a container below its shim.
+"""The runner: a child process of the shim that acts as a proxy for one container.
 
-It reads its order as JSON from standard input, creates the container, passes its output on, and exits as the container
-does. The container has the name of the instance, so that a repeated start finds it. With the argument `clear` the
-process only removes the container, however long that takes. With `exec FILE NAME COMMAND...` it runs a command in it,
-and passes standard input on to that.
+It reads a JSON request from standard input, creates the container, relays its output, and exits with its exit code.
+The container is named after the instance, which makes starting it idempotent. With the argument `clear`, the runner
+only removes the container, retrying indefinitely. With `exec FILE NAME COMMAND...`, it runs a command in the container
+and forwards standard input to it.
 
-Uses only the standard library, as everything that the shim imports: each container has a process of its own.
+Each container has its own runner process, so this module uses only the standard library, like the shim.
 """
 
 from __future__ import annotations
@@ -31,23 +31,23 @@ from rmctl.resources.records.exits import ENGINE_RESTARTED, ExitCause
 
 AWAY_SECONDS = 60.0
 LOG_BYTES = 10 * 1024 * 1024
-"""The limit for the engine's own copy of the output."""
+"""The size limit for the engine's own container log."""
 PAUSE_SECONDS = 0.5
 FAILED = 125
-"""The exit code if the container cannot be run, as that of `docker run`."""
+"""The exit code if the container cannot be run. Matches `docker run`."""
 KILLED = 128 + signal.SIGKILL
 NOT_STARTED = ("created", "configured", "initialized")
-"""The states of a container before its start, in Docker and in Podman."""
+"""The states that Docker and Podman report for a container that has not been started."""
 MIB = 1024 * 1024
 EXEC_ID = "RM_EXEC"
-"""The variable that marks the processes of one `exec` command. It is passed into the container."""
+"""The environment variable that identifies the processes of an `exec` command. It is passed into the container."""
 
 
-def main(words: list[str]) -> int:
-    if words[:1] == ["exec"]:
-        return execute(Path(words[1]), words[2], words[3:], sys.stdin.buffer.read())
+def main(args: list[str]) -> int:
+    if args[:1] == ["exec"]:
+        return execute(Path(args[1]), args[2], args[3:], sys.stdin.buffer.read())
     order = json.loads(sys.stdin.buffer.read())
-    if words == ["clear"]:
+    if args == ["clear"]:
         clear(Path(order["socket"]), order["name"])
         return 0
     runner = Runner(order)
@@ -61,12 +61,13 @@ def main(words: list[str]) -> int:
 
 
 class Runner:
-    """One container, as its order describes it.
+    """Runs one container.
 
-    `grace` is how many seconds it has to stop. `started` is a file to write once it runs, and `reason` one for the
-    cause of its end if the exit code does not tell it. `volumes` has the labels of each volume to create.
+    In the request, `grace` is the stop grace period in seconds. `started` is a file to write once the container is
+    running, and `reason` a file for the exit cause when the exit code does not convey it. `volumes` maps each volume to
+    create to its labels.
 
-    The engine may be away while it restarts, and for longer if processes of the container are seen to run.
+    The runner tolerates an engine restart, and keeps waiting for as long as it can see the container's processes.
     """
 
     def __init__(self, order: Mapping[str, Any]) -> None:
@@ -78,36 +79,37 @@ class Runner:
         self._volumes: Mapping[str, Mapping[str, str]] = order["volumes"]
         self._settings: Mapping[str, Any] = order["container"]
         self._stopping = threading.Event()
-        self._was_away = False
+        self._was_unreachable = False
         self._relay = Relay(partial(_write, 1))
 
     def run(self) -> int:
-        """Run the container to its end, and return its exit code. Raises EngineError.
+        """Run the container until it exits, and return its exit code. Raises EngineError.
 
-        The shim removes it afterwards, with `clear`: that can be slow, and a living runner means a living container.
+        The shim removes the container afterwards, with `clear`. Removal can be slow, and a running runner must imply a
+        running container.
         """
-        give_up_at = None
+        deadline = None
         while True:
             try:
                 with Engine(self._socket) as engine, Engine(self._socket) as attached:
-                    fresh = None if self._started.exists() else self._start(engine, attached)
-                    stream, written = self._rejoin(engine, attached) if fresh is None else (fresh, b"")
-                    give_up_at = None
-                    if engine.is_podman():  # it closes idle connections; with Docker, a lost one reveals a restart
+                    new_stream = None if self._started.exists() else self._start(engine, attached)
+                    stream, written = self._reattach(engine, attached) if new_stream is None else (new_stream, b"")
+                    deadline = None
+                    if engine.is_podman():  # Podman closes idle connections; with Docker, a drop indicates a restart
                         engine.close()
                     self._relay.follow(stream, written)
                     state = self._state(engine)
-                    if fresh is not None and _runs(state):  # the engine may note the end after that of the output
+                    if new_stream is not None and _is_running(state):  # the state may lag behind the end of the output
                         time.sleep(PAUSE_SECONDS)
                         state = self._state(engine)
-                    if not _runs(state):
+                    if not _is_running(state):
                         self.explain(*self._cause(engine, state))
                         return int(state.get("ExitCode", FAILED))
             except Unreachable as error:
-                self._was_away |= not isinstance(error, TimedOut)  # a slow engine has not restarted
-                if give_up_at is None or members(marker(self._name)):
-                    give_up_at = time.monotonic() + AWAY_SECONDS
-                if time.monotonic() > give_up_at:
+                self._was_unreachable |= not isinstance(error, TimedOut)  # a slow engine has not restarted
+                if deadline is None or members(marker(self._name)):
+                    deadline = time.monotonic() + AWAY_SECONDS
+                if time.monotonic() > deadline:
                     if not self._started.exists():
                         raise
                     self.explain("engineRestarted", ENGINE_RESTARTED)
@@ -115,7 +117,7 @@ class Runner:
             time.sleep(PAUSE_SECONDS)
 
     def stop(self) -> None:
-        """Stop the container, once the engine answers."""
+        """Stop the container, retrying until the engine responds."""
         self._stopping.set()
         while True:
             try:
@@ -124,7 +126,7 @@ class Runner:
             except Unreachable:
                 time.sleep(PAUSE_SECONDS)
             except EngineError:
-                return None  # it has ended, or does not exist yet
+                return None  # the container has exited or has not been created yet
 
     def explain(self, cause: ExitCause, reason: str) -> None:
         if reason:
@@ -132,7 +134,7 @@ class Runner:
                 replace_json(self._reason, {"cause": cause, "reason": reason})
 
     def _start(self, engine: Engine, attached: Engine) -> Iterator[bytes] | None:
-        """Start the container, and return its output. None if an earlier try has started it: it must not run twice."""
+        """Start the container and return its output, or None if an earlier attempt already started it."""
         state, stream = engine.find_container(self._name), None
         if state is None:
             if self._stopping.is_set():
@@ -144,13 +146,13 @@ class Runner:
             self._prepare_volumes(engine)
             stream = attached.attach(self._name)
             engine.start_container(self._name)
-        if self._stopping.is_set():  # the stop may have come before the container ran
+        if self._stopping.is_set():  # the stop may have arrived before the container started
             threading.Thread(target=self.stop, daemon=True).start()
         replace_json(self._started, {"started": boottime(), "socket": str(self._socket)})
         return stream
 
     def _prepare_volumes(self, engine: Engine) -> None:
-        """Podman gives a new volume to the container's user; Docker leaves it to root unless the image has its path."""
+        """Fix volume ownership. Unlike Podman, Docker leaves a new volume root-owned unless the image has the path."""
         if not self._volumes or engine.is_podman():
             return
         binds = (bind.split(":") for bind in self._settings["HostConfig"]["Binds"])
@@ -161,18 +163,18 @@ class Runner:
         except EngineError as error:  # the job may not need to write there
             print(f"rmctl: cannot make the container's user the owner of its volumes: {error}", file=sys.stderr)
 
-    def _rejoin(self, engine: Engine, attached: Engine) -> tuple[Iterator[bytes], bytes]:
-        """Pass on the output that was missed. Returns the further output, and the part that it may repeat.
+    def _reattach(self, engine: Engine, attached: Engine) -> tuple[Iterator[bytes], bytes]:
+        """Relay the missed output. Return the live stream and the already written bytes that it may repeat.
 
-        The log is read before and after attaching, so that this part is short and nothing lies between the two.
+        The log is read both before and after attaching, which keeps the overlap short and leaves no gap.
         """
         read_log = partial(engine.read_log, self._name)
         stream: Iterator[bytes] = iter(())
-        if _runs(self._state(engine)):
+        if _is_running(self._state(engine)):
             self._relay.catch_up(read_log)
-            with suppress(EngineError):  # Podman refuses once the container stops
-                further = attached.attach(self._name)
-                stream = further if _runs(self._state(engine)) else stream
+            with suppress(EngineError):  # Podman cannot attach to a stopping container
+                live_stream = attached.attach(self._name)
+                stream = live_stream if _is_running(self._state(engine)) else stream
         return stream, self._relay.catch_up(read_log)
 
     def _state(self, engine: Engine) -> Mapping[str, Any]:
@@ -182,24 +184,24 @@ class Runner:
         return state
 
     def _cause(self, engine: Engine, state: Mapping[str, Any]) -> tuple[ExitCause, str]:
-        """Why the container has ended, and the reason in words if it did not end by itself."""
+        """Return the exit cause, and a reason message unless the container exited on its own."""
         limit = self._settings["HostConfig"]["Memory"] // MIB
-        if state.get("OOMKilled") and state.get("ExitCode") != 0:  # also set if the main process has survived
+        if state.get("OOMKilled") and state.get("ExitCode") != 0:  # also set if only a child process was killed
             return "outOfMemory", f"out of memory ({limit} MiB)" if limit else "out of memory"
-        if limit and state.get("ExitCode") == KILLED and engine.is_podman():  # it does not always notice the cause
+        if limit and state.get("ExitCode") == KILLED and engine.is_podman():  # Podman can miss an OOM kill
             return "outOfMemory", f"killed, probably out of memory ({limit} MiB)"
-        if self._was_away and not engine.keeps_containers():
+        if self._was_unreachable and not engine.keeps_containers():
             return "engineRestarted", ENGINE_RESTARTED
         return "exited", ""
 
 
-def _runs(state: Mapping[str, Any]) -> bool:
-    """Podman does not count a container as running during its stop grace."""
+def _is_running(state: Mapping[str, Any]) -> bool:
+    """Podman does not report a container as running during its stop grace period."""
     return bool(state.get("Running")) or state.get("Status") == "stopping"
 
 
 def clear(socket: Path, name: str) -> None:
-    """Remove a container, and return only once the engine has confirmed that: until then it may run."""
+    """Remove a container, retrying until the engine confirms it. Until then the container may still be running."""
     while True:
         with suppress(EngineError), Engine(socket) as engine:
             engine.remove_container(name)
@@ -207,23 +209,23 @@ def clear(socket: Path, name: str) -> None:
         time.sleep(PAUSE_SECONDS)
 
 
-def execute(started: Path, name: str, command: list[str], given: bytes) -> int:
-    """Run a command in a container with this standard input, and return its exit code.
+def execute(started: Path, name: str, command: list[str], stdin: bytes) -> int:
+    """Run a command in a container and return its exit code.
 
-    `started` is the file that was written when the container began to run.
+    `started` is the file that the runner wrote when the container started.
     """
-    facts = read_json(started)
-    if facts is None:
-        print("rmctl: the container does not run yet", file=sys.stderr, flush=True)
+    record = read_json(started)
+    if record is None:
+        print("rmctl: the container is not running yet", file=sys.stderr, flush=True)
         return FAILED
     try:
-        with Engine(Path(facts["socket"])) as engine:
+        with Engine(Path(record["socket"])) as engine:
             env = [f"{EXEC_ID}={os.environ[EXEC_ID]}"] if EXEC_ID in os.environ else []
-            running = engine.execute(name, command, given, env)
+            running = engine.execute(name, command, stdin, env)
             while True:
                 _write(*next(running))
-    except StopIteration as ended:
-        return int(ended.value)
+    except StopIteration as finished:
+        return int(finished.value)
     except EngineError as error:
         print(f"rmctl: {error}", file=sys.stderr, flush=True)
         return FAILED

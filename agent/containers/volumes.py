@@ -1,7 +1,7 @@
-"""Makes a container's user the owner of its empty volumes.
+"""Transfers ownership of a container's empty volumes to the container's user.
 
-It works through the engine's archive API, so it needs neither root nor a program in the image. Uses only the standard
-library, as everything that the shim imports.
+This goes through the engine's archive API, so it needs neither root nor any program in the image. Like every module
+that the shim imports, this one uses only the standard library.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from io import BytesIO
 from rmctl.agent.containers.engine import Engine, EngineError
 
 MAX_LISTING_BYTES = 64 * 1024
-"""Far more than the archive of an empty directory."""
+"""Far larger than the archive of an empty directory."""
 MAX_PASSWD_BYTES = 1024 * 1024
 
 
 def hand_over_volumes(engine: Engine, container: str, paths: Iterable[str]) -> None:
-    """Change the owner of the volumes at these paths that are empty and belong to root. Raises EngineError."""
+    """Change the owner of each volume at `paths` that is empty and owned by root. Raises EngineError."""
     user = engine.user_of_container(container).partition(":")[0]
     if user in ("", "0", "root"):
         return
@@ -36,7 +36,7 @@ def hand_over_volumes(engine: Engine, container: str, paths: Iterable[str]) -> N
 
 
 def archive_of(*entries: tarfile.TarInfo) -> bytes:
-    """A tar archive of directories and empty files."""
+    """Build a tar archive of directories and empty files."""
     archive = BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:
         for entry in entries:
@@ -45,7 +45,7 @@ def archive_of(*entries: tarfile.TarInfo) -> bytes:
 
 
 def _find_empty_directory(archive: bytes) -> tarfile.TarInfo | None:
-    """The only entry of an archive, if that is a directory. An archive that was cut off has more."""
+    """Return the archive's only entry if it is a directory. A truncated archive always has several entries."""
     with suppress(tarfile.TarError), tarfile.open(fileobj=BytesIO(archive), mode="r:") as tar:
         first = tar.next()
         if first is not None and first.isdir() and tar.next() is None:

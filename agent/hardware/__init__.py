@@ -1,1 +1,1 @@
-"""The hardware of a machine."""
+"""Hardware discovery."""

@@ -1,4 +1,4 @@
-"""The logical CPUs that the agent may use, and the kernel's notation for sets of them."""
+"""CPU topology discovery, and formatting of the kernel's CPU list notation."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SYSFS = Path("/sys/devices/system/cpu")
 
 
 class Cpu(NamedTuple):
-    """A logical CPU. `core` is the same for the hyperthreads of a physical core."""
+    """A logical CPU. Hyperthreads of the same physical core share a `core` value."""
 
     id: int
     core: str
@@ -20,12 +20,12 @@ class Cpu(NamedTuple):
 
 
 def list_allowed_cpus() -> tuple[Cpu, ...]:
-    """The CPUs in the agent's affinity mask, which reflects its cpuset too."""
+    """Return the CPUs in the agent's affinity mask, which also reflects its cpuset."""
     return read_topology(os.sched_getaffinity(0))
 
 
 def read_topology(ids: Iterable[int], sysfs: Path = SYSFS) -> tuple[Cpu, ...]:
-    """Where sysfs has no topology, as in some sandboxes, each CPU is a core of its own."""
+    """Read the CPU topology from sysfs. If it is missing, as in some sandboxes, treat each CPU as a separate core."""
     return tuple(_read_cpu(cpu, sysfs / f"cpu{cpu}") for cpu in sorted(ids))
 
 
@@ -38,6 +38,6 @@ def _read_cpu(cpu: int, directory: Path) -> Cpu:
 
 
 def format_cpu_list(ids: Iterable[int]) -> str:
-    """For example `0-2,8`, as cpusets and `taskset -c` take it."""
+    """Format a CPU list such as `0-2,8`, as accepted by cpusets and `taskset -c`."""
     runs = ([cpu for _, cpu in run] for _, run in groupby(enumerate(sorted(ids)), lambda pair: pair[1] - pair[0]))
     return ",".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)

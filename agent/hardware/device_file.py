@@ -1,4 +1,4 @@
-"""Reads the devices of this machine from a file, a JSON list of objects with id and class."""
+"""Parses the devices file: a JSON list of objects, each with an id and a class."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ LINKS = ("NV", "PIX", "PXB", "PHB", "NODE", "SYS")
 
 
 class InvalidFile(Exception):
-    """The file is invalid. The text says where, and what is expected there."""
+    """The devices file is invalid. The message gives the location and the expected value."""
 
 
 def read(path: Path) -> list[wire.Device]:
-    """Raises SettingsRefused, naming the place in the file."""
+    """Parse the file. Raises InvalidSettings with the location of the error."""
     try:
         text = path.read_bytes()
     except OSError as error:
@@ -36,74 +36,76 @@ def read(path: Path) -> list[wire.Device]:
 
 
 def stamp(path: Path) -> tuple[int, int, int] | None:
-    """Changes whenever the file does; None if there is no file."""
+    """Return a value that changes whenever the file does, or None if the file does not exist."""
     try:
-        known = path.stat()
+        stat = path.stat()
     except OSError:
         return None
-    return known.st_mtime_ns, known.st_size, known.st_ino
+    return stat.st_mtime_ns, stat.st_size, stat.st_ino
 
 
 def _load(text: bytes) -> Any:
     if len(text) > MOST_BYTES:
-        raise InvalidFile(f"at most {MOST_BYTES} bytes")
+        raise InvalidFile(f"the file is larger than {MOST_BYTES} bytes")
     try:
-        return json.loads(text, parse_constant=_refuse_constant, object_pairs_hook=_refuse_duplicates)
+        return json.loads(text, parse_constant=_reject_constant, object_pairs_hook=_reject_duplicates)
     except RecursionError:
         raise InvalidFile("expected JSON: nested too deeply") from None
     except ValueError as error:
         raise InvalidFile(f"expected JSON: {error}") from None
 
 
-def _refuse_constant(word: str) -> Any:
-    raise ValueError(f"{word} is not a number")
+def _reject_constant(constant: str) -> Any:
+    raise ValueError(f"{constant} is not a number")
 
 
-def _refuse_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(pairs)
-    if len(found) < len(pairs):
+def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    document = dict(pairs)
+    if len(document) < len(pairs):
         names = [name for name, _ in pairs]
         raise ValueError(f'"{next(name for name in names if names.count(name) > 1)}" appears twice')
-    return found
+    return document
 
 
 def _parse_devices(document: Any) -> list[Device]:
     if not isinstance(document, list):
         raise InvalidFile("expected a list of objects with id and class")
     if len(document) > MOST_DEVICES:
-        raise InvalidFile(f"at most {MOST_DEVICES} devices")
-    found = [_device(one, f"[{at}]") for at, one in enumerate(document)]
-    ids = [device.id for device in found]
-    twice = next((at for at, name in enumerate(ids) if name in ids[:at]), None)
-    if twice is not None:
-        raise InvalidFile(f'[{twice}].id: "{ids[twice]}" is listed twice')
-    parents = {device.id: device.parent for device in found}
-    for at, device in enumerate(found):
+        raise InvalidFile(f"at most {MOST_DEVICES} devices are allowed")
+    devices = [_device(entry, f"[{index}]") for index, entry in enumerate(document)]
+    ids = [device.id for device in devices]
+    duplicate = next((index for index, name in enumerate(ids) if name in ids[:index]), None)
+    if duplicate is not None:
+        raise InvalidFile(f'[{duplicate}].id: "{ids[duplicate]}" is listed twice')
+    parents = {device.id: device.parent for device in devices}
+    for index, device in enumerate(devices):
         if parents.get(device.parent or "") is not None or device.parent == device.id:
-            raise InvalidFile(f'[{at}].parent: "{device.parent}" has a parent itself')
-    return found
+            raise InvalidFile(
+                f'[{index}].parent: "{device.parent}" has a parent of its own; only one level of nesting is allowed'
+            )
+    return devices
 
 
-def _device(one: Any, where: str) -> Device:
-    if not isinstance(one, dict):
+def _device(entry: Any, where: str) -> Device:
+    if not isinstance(entry, dict):
         raise InvalidFile(f"{where}: expected an object with id and class")
-    unknown = min(set(one) - FIELDS, default=None)
+    unknown = min(set(entry) - FIELDS, default=None)
     if unknown is not None:
-        raise InvalidFile(f"{where}: unknown field {unknown}; known are {', '.join(sorted(FIELDS))}")
-    numa = one.get("numa")
+        raise InvalidFile(f"{where}: unknown field {unknown}; valid fields are {', '.join(sorted(FIELDS))}")
+    numa = entry.get("numa")
     if numa is not None and (type(numa) is not int or not 0 <= numa <= MOST_NUMA):
-        raise InvalidFile(f"{where}.numa: expected a whole number of 0 to {MOST_NUMA}")
-    parent = one.get("parent")
-    name = _text(one.get("id"), ID, IDS, f"{where}.id")
+        raise InvalidFile(f"{where}.numa: expected an integer from 0 to {MOST_NUMA}")
+    parent = entry.get("parent")
+    name = _text(entry.get("id"), ID, IDS, f"{where}.id")
     return Device(
         id=name,
-        kind=_text(one.get("class"), CLASS, CLASSES, f"{where}.class"),
-        attributes=_attributes(one.get("attributes", {}), f"{where}.attributes"),
-        healthy=_flag(one, "healthy", where),
-        bookable=_flag(one, "bookable", where),
+        kind=_text(entry.get("class"), CLASS, CLASSES, f"{where}.class"),
+        attributes=_attributes(entry.get("attributes", {}), f"{where}.attributes"),
+        healthy=_flag(entry, "healthy", where),
+        bookable=_flag(entry, "bookable", where),
         numa=numa,
         parent=None if parent is None else _text(parent, ID, IDS, f"{where}.parent"),
-        links=_links(one.get("links", {}), name, f"{where}.links"),
+        links=_links(entry.get("links", {}), name, f"{where}.links"),
     )
 
 
@@ -113,34 +115,36 @@ def _text(value: Any, pattern: re.Pattern[str], allowed: str, where: str) -> str
     return value
 
 
-def _flag(one: dict[str, Any], name: str, where: str) -> bool:
-    value = one.get(name, True)
+def _flag(entry: dict[str, Any], name: str, where: str) -> bool:
+    value = entry.get(name, True)
     if not isinstance(value, bool):
         raise InvalidFile(f"{where}.{name}: expected true or false")
     return value
 
 
-def _attributes(given: Any, where: str) -> dict[str, str]:
-    """Attributes that are null are left out."""
-    if not isinstance(given, dict):
+def _attributes(attributes: Any, where: str) -> dict[str, str]:
+    """Validate the attributes and convert them to strings, dropping null values."""
+    if not isinstance(attributes, dict):
         raise InvalidFile(f"{where}: expected an object")
-    for name, value in given.items():
+    for name, value in attributes.items():
         if value is not None and not isinstance(value, str | int | float | bool):
-            raise InvalidFile(f"{where}.{name}: expected text, a number, true, false or null")
+            raise InvalidFile(f"{where}.{name}: expected a string, a number, true, false or null")
         if not f"{name}{value}".isprintable() or len(f"{name}{value}") > MOST_CHARACTERS:
-            raise InvalidFile(f"{where}.{name!a}: at most {MOST_CHARACTERS} printable characters with its value")
-    return {name: spelling(value) for name, value in given.items() if value is not None}
+            raise InvalidFile(
+                f"{where}.{name!a}: name and value must total at most {MOST_CHARACTERS} printable characters"
+            )
+    return {name: spelling(value) for name, value in attributes.items() if value is not None}
 
 
-def _links(given: Any, own: str, where: str) -> dict[str, str]:
-    """A list of devices connected by NVLink, or an object with the kind of each connection."""
-    if isinstance(given, list) and all(isinstance(other, str) for other in given):
-        given = dict.fromkeys(given, "NV")
-    if not isinstance(given, dict):
-        raise InvalidFile(f"{where}: expected a list of ids, or an object from id to one of {', '.join(LINKS)}")
-    for other, word in given.items():
-        if other == own or not ID.fullmatch(other):
+def _links(links: Any, device_id: str, where: str) -> dict[str, str]:
+    """Parse a list of NVLink peers, or an object that maps each peer to its link type."""
+    if isinstance(links, list) and all(isinstance(other, str) for other in links):
+        links = dict.fromkeys(links, "NV")
+    if not isinstance(links, dict):
+        raise InvalidFile(f"{where}: expected a list of ids, or an object that maps ids to one of {', '.join(LINKS)}")
+    for other, link_type in links.items():
+        if other == device_id or not ID.fullmatch(other):
             raise InvalidFile(f"{where}: {other!a} is not the id of another device")
-        if not isinstance(word, str) or word.rstrip("0123456789") not in LINKS:
+        if not isinstance(link_type, str) or link_type.rstrip("0123456789") not in LINKS:
             raise InvalidFile(f"{where}.{other}: expected one of {', '.join(LINKS)}")
-    return {other: word.rstrip("0123456789") for other, word in given.items()}
+    return {other: link_type.rstrip("0123456789") for other, link_type in links.items()}

@@ -1,4 +1,4 @@
-"""Converts GPUs, as the driver describes them, to the devices that a node reports."""
+"""Converts the driver's GPU descriptions to the devices that a node reports."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NO_LINKS: Mapping[str, str] = MappingProxyType({})
 
 
 class GpuHealth(NamedTuple):
-    """The reason why a GPU must not be used, empty if it is healthy."""
+    """`reason` explains why the GPU is unusable; it is empty if the GPU is healthy."""
 
     reason: str = ""
 
@@ -25,7 +25,7 @@ class GpuHealth(NamedTuple):
 
 
 class MigInstance(NamedTuple):
-    """A MIG instance. It is unhealthy if it has a fault of its own, or if its GPU is."""
+    """A MIG instance. It is unhealthy if it has a fault or its parent GPU is unhealthy."""
 
     id: str
     product: str
@@ -36,7 +36,7 @@ class MigInstance(NamedTuple):
 class Gpu(NamedTuple):
     """A GPU. Unknown values are None.
 
-    `parts` is None for a GPU that is used as a whole, and empty for one in MIG mode without instances.
+    `mig_instances` is None if MIG is disabled, and empty if MIG is enabled but no instances are configured.
     """
 
     id: str
@@ -51,39 +51,52 @@ class Gpu(NamedTuple):
     parts: tuple[MigInstance, ...] | None = None
     health: GpuHealth = GpuHealth()
     links: Mapping[str, str] = NO_LINKS
-    """The connection to other GPUs by id: NV, PIX, PXB, PHB, NODE or SYS."""
+    """The link type to each other GPU, by ID: NV, PIX, PXB, PHB, NODE or SYS."""
 
 
-def devices_of(cards: Iterable[Gpu]) -> list[Device]:
-    """The devices of all GPUs. A GPU in MIG mode has one for each MIG instance."""
-    return [device for card in cards for device in _devices(card)]
+def devices_of(gpus: Iterable[Gpu]) -> list[Device]:
+    """Return one device per GPU, or one per MIG instance for a GPU in MIG mode."""
+    return [device for gpu in gpus for device in _devices(gpu)]
 
 
-def _devices(card: Gpu) -> Iterator[Device]:
+def _devices(gpu: Gpu) -> Iterator[Device]:
     attributes = {
-        "gpuProduct": card.product or None,
-        "gpuModel": gpu_model(card.product) or None,
-        "vramGiB": _gib(card.memory),
-        "numaNode": card.numa,
-        "architecture": card.architecture,
-        "computeCapability": card.capability,
-        "migCapable": card.mig_capable,
-        "cuda.driver.major": card.cuda_major,
+        "gpuProduct": gpu.product or None,
+        "gpuModel": gpu_model(gpu.product) or None,
+        "vramGiB": _gib(gpu.memory),
+        "numaNode": gpu.numa,
+        "architecture": gpu.architecture,
+        "computeCapability": gpu.capability,
+        "migCapable": gpu.mig_capable,
+        "cuda.driver.major": gpu.cuda_major,
     }
-    well = card.health.well
-    if not card.parts:
-        whole = card.parts is None
+    healthy = gpu.health.well
+    if not gpu.parts:
+        mig_disabled = gpu.parts is None
         yield Device(
-            card.id, GPU, _to_text(attributes), healthy=well, bookable=whole, numa=card.numa, links=dict(card.links)
+            gpu.id,
+            GPU,
+            _to_text(attributes),
+            healthy=healthy,
+            bookable=mig_disabled,
+            numa=gpu.numa,
+            links=dict(gpu.links),
         )
         return
-    for part in card.parts:
-        own = attributes | {
-            "gpuProduct": part.product,
-            "vramGiB": _gib(part.memory),
-            "migProfile": part.product.split()[-1],
+    for instance in gpu.parts:
+        instance_attributes = attributes | {
+            "gpuProduct": instance.product,
+            "vramGiB": _gib(instance.memory),
+            "migProfile": instance.product.split()[-1],
         }
-        yield Device(part.id, GPU, _to_text(own), healthy=well and part.health.well, numa=card.numa, parent=card.id)
+        yield Device(
+            instance.id,
+            GPU,
+            _to_text(instance_attributes),
+            healthy=healthy and instance.health.well,
+            numa=gpu.numa,
+            parent=gpu.id,
+        )
 
 
 def _gib(memory: int | None) -> int | None:

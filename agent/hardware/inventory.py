@@ -1,6 +1,6 @@
-"""The inventory of this machine: capacity, memory, network cards and the devices of a file.
+"""Collects the machine's inventory: CPU capacity, memory, network interfaces and the devices file.
 
-GPUs are added later, since their driver may be slow.
+GPUs are added later, because their driver can be slow to respond.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MACHINE_IDS = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
 
 
 def read_inventory(settings: AgentSettings) -> wire.Inventory:
-    """Raises SettingsRefused for an invalid capacity or devices file."""
+    """Raises InvalidSettings if the capacity or the devices file is invalid."""
     cpus = len(os.sched_getaffinity(0))
     capacity = float(cpus) if settings.capacity is None else settings.capacity
     try:
@@ -31,7 +31,7 @@ def read_inventory(settings: AgentSettings) -> wire.Inventory:
     except ValueError as error:
         raise SettingsRefused(f"--capacity: {error}") from error
     if capacity_milli <= 0:
-        raise SettingsRefused("--capacity: must be above 0")
+        raise SettingsRefused("--capacity: must be greater than 0")
     cores = (
         settings.cores
         if settings.cores is not None
@@ -55,13 +55,13 @@ def read_inventory(settings: AgentSettings) -> wire.Inventory:
 
 
 def _capabilities(settings: AgentSettings) -> tuple[str, ...]:
-    """The configured capabilities, and that jobs are told their devices if there are any."""
-    named = settings.capabilities
-    return named if settings.devices is None or DEVICE_LIMITS in named else (*named, DEVICE_LIMITS)
+    """Return the configured capabilities, plus `devices.limits` if a devices file is set."""
+    configured = settings.capabilities
+    return configured if settings.devices is None or DEVICE_LIMITS in configured else (*configured, DEVICE_LIMITS)
 
 
 def machine_id() -> str:
-    """The id of this machine, which survives reboots; empty if there is none."""
+    """Return the machine ID, which is stable across reboots, or an empty string if there is none."""
     for path in MACHINE_IDS:
         try:
             return path.read_text(encoding="ascii").strip()
@@ -71,7 +71,7 @@ def machine_id() -> str:
 
 
 def _nics() -> list[wire.Nic]:
-    """The network cards that are up, without the loopback."""
+    """Return the network interfaces that are up, excluding loopback."""
     speeds = psutil.net_if_stats()
     return [
         wire.Nic(name=name, addresses=[a.address for a in addresses if "." in a.address], speed_mbit=speeds[name].speed)

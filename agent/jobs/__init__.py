@@ -1,1 +1,1 @@
-"""The jobs of this node."""
+"""Runs and supervises the jobs on this node."""

@@ -1,4 +1,4 @@
-"""Checks before a job starts: free capacity, memory and ports."""
+"""Admission checks that run before a job starts: free CPU, memory and ports."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ NOT_HERE = frozenset({errno.EPROTONOSUPPORT, errno.ESOCKTNOSUPPORT, errno.EAFNOS
 
 @dataclass(frozen=True)
 class NodeResources:
-    """The resources of this node for jobs. Capacity in thousandths of a vCPU, memory in MiB."""
+    """The resources that this node offers to jobs. Capacity is in thousandths of a vCPU, and memory in MiB."""
 
     capacity_milli: int
     cores: int
@@ -34,7 +34,7 @@ class NodeResources:
 
 
 def admit(order: Order, node: NodeResources, alive: Sequence[Order], *, has_engine: bool = False) -> None:
-    """Raises Refusal if the job does not fit beside those that run, or needs a container engine that is missing."""
+    """Raise JobRejected if the job does not fit alongside the running jobs, or needs a missing container engine."""
     if order.image and not has_engine:
         raise Refusal(NO_RUNTIME, f"image {order.image}: this node has no container engine")
     for unit, requested, total, used in (
@@ -47,27 +47,27 @@ def admit(order: Order, node: NodeResources, alive: Sequence[Order], *, has_engi
     claimed = {port: other.job for other in alive for port in other.ports}
     for port in order.ports:
         if port in claimed:
-            raise Refusal(PORT_TAKEN, f"{port} is declared by {claimed[port]}")
+            raise Refusal(PORT_TAKEN, f"{port} is already declared by {claimed[port]}")
 
 
 def resolve_shares(order: Order, shares: Sequence[Path]) -> Order:
-    """The order with the real path of each folder of this node. Raises Refusal if the agent does not share one."""
+    """Resolve the request's host volumes to real paths. Raises JobRejected if a directory is not shared."""
     volumes = dict(order.container.volumes)
-    for path, given in volumes.items():
-        source, mode = split_mode(given)
+    for path, volume in volumes.items():
+        source, mode = split_mode(volume)
         if not source.startswith("/"):
             continue
         real = Path(source).resolve()
         if not any(real.is_relative_to(share.resolve()) for share in shares):
             raise Refusal(NOT_SHARED, f"container.volumes: this node does not share {source}; {SHARE} {source}")
         if not real.is_dir():
-            raise Refusal(NOT_SHARED, f"container.volumes: {source} is not a folder of this node")
+            raise Refusal(NOT_SHARED, f"container.volumes: {source} is not a directory on this node")
         volumes[path] = f"{real}{mode}"
     return replace(order, container=replace(order.container, volumes=volumes))
 
 
 def find_taken_port(ports: tuple[str, ...], address: str) -> str | None:
-    """The first port that cannot be bound, with the reason, or None."""
+    """Return the first port that cannot be bound, along with the reason, or None if all are free."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     for port in ports:
         number, _, protocol = port.partition("/")

@@ -1,4 +1,4 @@
-"""Adopts the instances that an earlier agent started, from the files in their folders."""
+"""Adopts instances started by a previous agent process, using the state files in their directories."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ READINESS_FILE = "readiness.json"
 
 @dataclass(frozen=True)
 class Found:
-    """An instance as its files describe it. Its state is `exited` if no process of it is left."""
+    """An instance reconstructed from its state files. Its state is `exited` if none of its processes remain."""
 
     order: Order
     facts: Instance
 
 
 def first_facts(order: Order, node: str) -> Instance:
-    """The first report about an instance, before it starts."""
+    """Return an instance's initial status, before it starts."""
     return Instance(
         uid=order.job_uid,
         id=order.instance,
@@ -56,17 +56,17 @@ def first_facts(order: Order, node: str) -> Instance:
     )
 
 
-def exited(facts: Instance, end: ExitFile) -> Instance:
-    return replace(facts, state="exited", **asdict(end))
+def exited(facts: Instance, exit_record: ExitFile) -> Instance:
+    return replace(facts, state="exited", **asdict(exit_record))
 
 
 def read_instance(folder: Folder, node: str) -> Found | None:
-    """The instance of a folder, or None if its job never ran. Blocks while a shim is starting the job."""
+    """Load an instance from its directory, or return None if it never ran. Blocks while a shim is starting the job."""
     document = folder.order()
     if document is None:
         return None
     order = from_document(document)
-    alive = _shim_lives(folder)
+    alive = _is_shim_running(folder)
     job = folder.job()
     if job is None:
         return None
@@ -84,27 +84,27 @@ def read_instance(folder: Folder, node: str) -> Found | None:
         return Found(order, replace(facts, state="stopping", at=time.time()))
     if not alive:
         return Found(order, exited(facts, determine_exit(folder)))
-    if folder.stop_asked or not exists(job.pid):  # the shim is still cleaning up after it
+    if folder.stop_asked or not exists(job.pid):  # the shim is still cleaning up
         facts = replace(facts, state="stopping", at=time.time())
     return Found(order, facts)
 
 
 def save_readiness(folder: Folder, *, ready: bool, detail: str) -> None:
-    """Record that a ready instance has begun to fail its readiness probe, or has recovered."""
+    """Record that a ready instance has started failing its readiness probe, or has recovered."""
     try:
         replace_json(folder.path / READINESS_FILE, {"ready": ready, "detail": detail})
     except OSError as error:
-        log.warning("cannot write the readiness of an instance", instance=folder.path.name, error=str(error))
+        log.warning("cannot write an instance's readiness state", instance=folder.path.name, error=str(error))
 
 
 def needs_clearing(folder: Folder, order: Order) -> bool:
-    """Whether a container may still run although its shim was killed. It does not survive a restart of the machine."""
+    """Return True if the shim was killed but its container may still be running, which a reboot rules out."""
     shim = folder.shim()
     return bool(order.image) and folder.exit() is None and shim is not None and shim.boot_id == boot_id()
 
 
-def _shim_lives(folder: Folder) -> bool:
-    """Whether the shim and its job run. Waits while the shim has not recorded the job yet."""
+def _is_shim_running(folder: Folder) -> bool:
+    """Return True if the shim and its job are running. Blocks until the shim has recorded the job."""
     while folder.exit() is None and folder.has_living_shim():
         shim = folder.shim()
         if shim is not None and shim.boot_id == boot_id() and folder.job() is not None:
@@ -114,27 +114,27 @@ def _shim_lives(folder: Folder) -> bool:
 
 
 def determine_exit(folder: Folder) -> ExitFile:
-    """How an instance ended. Kills processes that have outlived the shim, and stores the result if it can."""
+    """Determine how an instance exited. Kills processes that outlived the shim, and stores the result if possible."""
     written = folder.exit()
     if written is not None:
         return written
     job, shim = folder.job(), folder.shim()
     if shim is not None and shim.boot_id != boot_id():
-        end = _exit_by_reboot(job)
+        exit_record = _exit_by_reboot(job)
     else:
         _kill_remaining(folder.path.name, job)
-        ran = 0.0 if job is None else max(0.0, boottime() - job.started)
-        end = _exit_with_shim(folder, ran)
-    end = replace(end, cause=folder.recorded_cause() or end.cause)
+        ran_seconds = 0.0 if job is None else max(0.0, boottime() - job.started)
+        exit_record = _exit_with_shim(folder, ran_seconds)
+    exit_record = replace(exit_record, cause=folder.recorded_cause() or exit_record.cause)
     try:
-        folder.set_exit(end)
+        folder.set_exit(exit_record)
     except OSError as error:
-        log.warning("cannot write the exit of an instance", instance=folder.path.name, error=str(error))
-    return end
+        log.warning("cannot write an instance's exit record", instance=folder.path.name, error=str(error))
+    return exit_record
 
 
 def _exit_with_shim(folder: Folder, ran_seconds: float) -> ExitFile:
-    """The shim left no exit record. If it crashed, the job's own exit status is unknown."""
+    """Build the exit record for a shim that left none. If the shim crashed, the job's exit status is unknown."""
     error = last_shim_error(folder)
     if not error:
         return ExitFile(None, int(signal.SIGKILL), time.time(), ran_seconds, SHIM_LOST, "shimLost")
@@ -143,21 +143,21 @@ def _exit_with_shim(folder: Folder, ran_seconds: float) -> ExitFile:
 
 
 def _exit_by_reboot(job: JobFile | None) -> ExitFile:
-    """The job ended with the machine. Its end is taken to be the time of this boot."""
+    """Build the exit record for a job that was ended by a reboot. The boot time is used as the exit time."""
     at = time.time() - boottime()
     return ExitFile(None, None, at, 0.0 if job is None else max(0.0, at - job.at), RESTARTED, "nodeLost")
 
 
 def _kill_remaining(instance: str, job: JobFile | None) -> None:
-    """Find processes by the job's pid, session and environment, since there is no shim to descend from."""
+    """Kill the job's processes. With the shim gone, they are identified by PID, session and environment."""
     mark = marker(instance)
-    ours = job is not None and start_time(job.pid) in (None, job.start_time)
-    session = job.pid if job is not None and ours else None
+    same_process = job is not None and start_time(job.pid) in (None, job.start_time)
+    session = job.pid if job is not None and same_process else None
     while True:
-        left = members(mark, session=session)
+        remaining = members(mark, session=session)
         if job is not None and lives(job.pid, job.start_time):
-            left.append(job.pid)
-        if not left:
+            remaining.append(job.pid)
+        if not remaining:
             return
-        signal_each(left, signal.SIGKILL)
+        signal_each(remaining, signal.SIGKILL)
         time.sleep(SCAN_SECONDS)

@@ -1,4 +1,4 @@
-"""Stops all jobs of an agent that has ended: at shutdown, and for demos and tests."""
+"""Stops all jobs after the agent has exited. Used at machine shutdown, and by demos and tests."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from rmctl.resources.records.exits import NODE_SHUTDOWN
 
 POLL_SECONDS = 0.02
 SHUTDOWN_MARGIN_SECONDS = 15.0
-"""After the longest grace period, a shutdown waits this long for shims whose container engine is not responding."""
+"""Extra wait after the longest grace period, for shims whose container engine is not responding."""
 
 
 def stop_all(data: Path, *, grace: float = 5.0) -> int:
-    """Stop all jobs of a data folder, within about `grace` seconds, and return their number."""
+    """Stop all jobs in a data directory within about `grace` seconds, and return how many were running."""
     running = _running(data)
     for folder in running:
         folder.ask_to_stop("stopped", STOPPED, grace)
@@ -30,18 +30,18 @@ def stop_all(data: Path, *, grace: float = 5.0) -> int:
 
 
 def shut_down(data: Path) -> list[str]:
-    """Stop all jobs concurrently, each with its own grace period. Returns the instances that did not end in time."""
+    """Stop all jobs concurrently, each with its own grace period. Return the instances that did not exit in time."""
     running, longest = _running(data), 0.0
     for folder in running:
         order = folder.order()
         grace = 0.0 if order is None else from_document(order).stop_grace_seconds
         longest = max(longest, grace)
         if not folder.stop_asked:
-            with suppress(OSError):  # without a request, the shim takes SIGTERM for a shutdown too
+            with suppress(OSError):  # without a stop request, the shim still treats SIGTERM as a shutdown
                 folder.ask_to_stop("nodeShutdown", NODE_SHUTDOWN, grace)
-    left = [folder.path.name for folder in _terminate(running, timeout=longest + SHUTDOWN_MARGIN_SECONDS)]
-    SecretMemory(data).sweep(left)
-    return left
+    remaining = [folder.path.name for folder in _terminate(running, timeout=longest + SHUTDOWN_MARGIN_SECONDS)]
+    SecretMemory(data).sweep(remaining)
+    return remaining
 
 
 def _running(data: Path) -> list[Folder]:
@@ -50,7 +50,7 @@ def _running(data: Path) -> list[Folder]:
 
 
 def _terminate(folders: Sequence[Folder], *, timeout: float) -> Sequence[Folder]:
-    """Send each shim SIGTERM once it has recorded its pid, and wait. Returns those that outlast the timeout."""
+    """Send SIGTERM to each shim once it has recorded its PID. Return those still running after the timeout."""
     deadline, signalled = boottime() + timeout, set()
     while (folders := [folder for folder in folders if folder.has_living_shim()]) and boottime() < deadline:
         for folder in folders:

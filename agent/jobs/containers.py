@@ -1,4 +1,4 @@
-"""Turns the order for an image into the order for the process that runs its container."""
+"""Builds the container runner's input from a start request."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ sys.exit(main(sys.argv[2:]))
 RUNNER = (*START, CODE, ROOT)
 LOG = {"Type": "json-file", "Config": {"max-size": str(LOG_BYTES)}}
 INSTANCE, OWNER, JOB = "rmctl.instance", "rmctl.agent", "rmctl.job"
-"""Labels of containers and volumes. The owner is the agent, by its folder: others may use the same engine."""
+"""Container and volume labels. The owner is the agent's data directory, because agents may share an engine."""
 
 
 def runner_input(
@@ -40,10 +40,10 @@ def runner_input(
     owner: str,
     cpu_list: str,
 ) -> str:
-    """The order for the runner. `env` is the whole environment of the container, with its secrets.
+    """Return the runner's JSON request. `env` is the container's complete environment, including secrets.
 
-    `engine` is the socket of the engine, and `image` a name that it knows. `binds` has the agent's folders to mount, as
-    the engine's API spells them, and `own` is the folder of the instance.
+    `engine` is the engine's socket, and `image` is a name that the engine can resolve. `binds` lists the agent
+    directories to mount, in the engine's API format. `own` is the instance directory.
     """
     labels = {OWNER: owner, JOB: order.folder_name}
     return json.dumps(
@@ -68,19 +68,19 @@ def named_volumes(order: Order) -> list[str]:
 
 
 def volume_name(order: Order, name: str) -> str:
-    """The name that the engine knows. Projects, jobs and volumes contain no dots, so that it is unique."""
+    """Return the engine's name for a volume. It is unique because project, job and volume names contain no dots."""
     return f"{order.folder_name}.{name}"
 
 
 def settings_of(
     order: Order, env: Mapping[str, str], binds: Sequence[str], address: str, cpu_list: str = ""
 ) -> Document:
-    """The container as the engine's API describes it, without its image."""
-    chosen = order.container
-    all_binds = [*map(_relabelled, binds), *(_bind(order, path, source) for path, source in chosen.volumes.items())]
+    """Return the container's configuration in the engine's API format, without the image."""
+    container = order.container
+    all_binds = [*map(_relabelled, binds), *(_bind(order, path, source) for path, source in container.volumes.items())]
     bindings: dict[str, list[Document]] = {}
     for port in order.ports:
-        bindings.setdefault(_inner(order, port), []).append(_binding(port, address))
+        bindings.setdefault(_container_port(order, port), []).append(_binding(port, address))
     memory_bytes = order.memory_mib * 1024 * 1024
     settings: Document = {
         "Env": [f"{name}={text}" for name, text in env.items()],
@@ -98,12 +98,12 @@ def settings_of(
         settings["HostConfig"]["DeviceRequests"] = [{"DeviceIDs": list(gpus), "Capabilities": [["gpu"]]}]
     if cpu_list:
         settings["HostConfig"]["CpusetCpus"] = cpu_list
-    if chosen.network:
-        settings["HostConfig"]["NetworkMode"] = chosen.network
-    if chosen.user:
-        settings["User"] = chosen.user
-    if chosen.entrypoint:
-        settings["Entrypoint"] = list(chosen.entrypoint)
+    if container.network:
+        settings["HostConfig"]["NetworkMode"] = container.network
+    if container.user:
+        settings["User"] = container.user
+    if container.entrypoint:
+        settings["Entrypoint"] = list(container.entrypoint)
     if order.command:
         settings["Cmd"] = list(order.command)
     if order.working_dir != ".":
@@ -113,9 +113,9 @@ def settings_of(
 
 
 def _relabelled(bind: str) -> str:
-    """Let the engine label one of the agent's own paths for SELinux. Shared directories of the node keep their label.
+    """Have the engine relabel an agent-owned path for SELinux. Shared host directories keep their labels.
 
-    The label is `z`, not the private `Z`, since two instances of a job may use its directory at the same time.
+    The option is `z` rather than the private `Z`, because two instances of a job may use its directory concurrently.
     """
     mount, mode = split_mode(bind)
     return f"{mount}{mode},z" if mode else f"{mount}:z"
@@ -128,14 +128,14 @@ def _bind(order: Order, path: str, source: str) -> str:
     return f"{folder}:{path}{mode}"
 
 
-def _inner(order: Order, port: str) -> str:
-    """`80/tcp` for `8101/tcp` if the job wants that."""
+def _container_port(order: Order, port: str) -> str:
+    """Return the container port for a host port, such as `80/tcp` for `8101/tcp` if the job maps it."""
     number, _, protocol = port.partition("/")
     return f"{order.container.inner_ports.get(port, number)}/{protocol}"
 
 
 def _binding(port: str, address: str) -> Document:
-    """Engines bind to IP addresses only: with a host name the port is open at all addresses."""
+    """Engines bind only to IP addresses, so a host name publishes the port on all interfaces."""
     try:
         host = str(ipaddress.ip_address(address))
     except ValueError:

@@ -1,4 +1,4 @@
-"""The environment variables of a job, and the `${…}` references in its order."""
+"""Builds a job's environment variables and resolves the `${…}` references in its start request."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ INHERITED_PREFIX = "LC_"
 RESERVED = ("RM_", "NORSK_")
 NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 UUID_OF_GPU = re.compile(r"(GPU|MIG)-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-"""The id of a GPU or of a MIG instance."""
+"""Matches the ID of a GPU or MIG instance."""
 
 
 def resolve_references(order: Order, address: str) -> Order:
-    """The order with every reference replaced in command, env and probes. Raises InvalidSpec for an unknown one."""
+    """Resolve the references in the command, environment and probes. Raises InvalidSpec for an unknown reference."""
     values = reference_values(order, address)
     return replace(
         order,
@@ -32,12 +32,12 @@ def resolve_references(order: Order, address: str) -> Order:
 
 
 def reference_values(order: Order, address: str) -> Mapping[str, str]:
-    """The values of the references that a node replaces."""
+    """Return the values of the references that are resolved on the node."""
     return {f"{PARAMETER}{name}": value for name, value in order.parameters.items()} | {NODE_ADDRESS: address}
 
 
 def resolve_files(files: Iterable[JobFile], order: Order, address: str) -> tuple[JobFile, ...]:
-    """The files with every reference replaced in texts to fill. Raises InvalidSpec for an unknown one."""
+    """Resolve the references in files that have `fill` set. Raises InvalidSpec for an unknown reference."""
     values = reference_values(order, address)
     return tuple(
         replace(file, text=fill(file.text, values, f"files.{file.path}"), fill=False) if file.fill else file
@@ -54,12 +54,12 @@ def _resolve_probe(probe: Probe | None, values: Mapping[str, str], where: str) -
 
 
 def url_host(address: str) -> str:
-    """The address as a URL names it: in brackets if it is of IPv6."""
+    """Format an address for use in a URL, adding brackets for IPv6."""
     return f"[{address}]" if ":" in address else address
 
 
 def fill(text: str, values: Mapping[str, str], where: str) -> str:
-    """`${NAME}` becomes its value, `$${` a literal `${`; inserted values are not searched for references."""
+    """Replace `${NAME}` with its value and `$${` with a literal `${`. Substitution is not recursive."""
 
     def value(name: str) -> str:
         if name not in values:
@@ -78,13 +78,13 @@ def build(
     socket: str = "",
     node_gpus: Collection[str] = (),
 ) -> dict[str, str]:
-    """The environment of a job: some variables of the `agent`, its own, and those of rmctl, which take precedence.
+    """Build a job's environment from inherited `agent` variables, the job's own, and rmctl's, which take precedence.
 
-    `node_gpus` has the ids of all GPUs that the node reports. Raises InvalidSpec.
+    `node_gpus` holds the IDs of all GPUs that the node reports. Raises InvalidSpec.
     """
     inherited = {name: text for name, text in agent.items() if name in INHERITED or name.startswith(INHERITED_PREFIX)}
-    for field, given in (("env", order.env), ("secretEnv", secrets)):
-        for name, text in given.items():
+    for field, variables in (("env", order.env), ("secretEnv", secrets)):
+        for name, text in variables.items():
             _check_variable(field, name, text)
     provided = {
         "RM_JOB": order.key.people,
@@ -114,17 +114,17 @@ def build(
 
 
 def gpus_of(devices: Sequence[str]) -> tuple[str, ...]:
-    """The GPUs of NVIDIA among the devices of a job."""
+    """Return the NVIDIA GPUs among a job's devices."""
     return tuple(device for device in devices if UUID_OF_GPU.fullmatch(device))
 
 
 def _visible_gpus(devices: Sequence[str], node_gpus: Collection[str]) -> dict[str, str]:
-    """Variables that restrict CUDA and container runtimes to the job's GPUs, or hide all if it has none.
+    """Return variables that restrict CUDA and container runtimes to the job's GPUs, or hide all GPUs if it has none.
 
-    They are not set for GPUs that a device file lists under other ids than UUIDs, which CUDA would not recognize.
+    They are not set if a devices file identifies the GPUs by something other than UUIDs, which CUDA would reject.
     """
-    if own := gpus_of(devices):
-        return dict.fromkeys(GPU_VARIABLES, ",".join(own))
+    if gpus := gpus_of(devices):
+        return dict.fromkeys(GPU_VARIABLES, ",".join(gpus))
     has_gpu = any(device in node_gpus for device in devices)
     return dict(GPU_VARIABLES) if node_gpus and not has_gpu else {}
 
@@ -144,7 +144,7 @@ def _parameters(parameters: Mapping[str, str]) -> dict[str, str]:
     for name, text in parameters.items():
         upper = "RM_PARAM_" + re.sub(r"[^A-Za-z0-9]", "_", name).upper()
         if upper in names:
-            raise InvalidSpec(f'parameters: "{names[upper]}" and "{name}" both become {upper}: rename one')
+            raise InvalidSpec(f'parameters: "{names[upper]}" and "{name}" both map to {upper}: rename one of them')
         if "\0" in text:
             raise InvalidSpec(f"parameters.{name}: must not contain a null character")
         names[upper] = name

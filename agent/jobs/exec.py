@@ -1,4 +1,4 @@
-"""Runs a command in the folder and environment of a job, and returns its output."""
+"""Runs a command in a job's directory and environment, and returns its output."""
 
 from __future__ import annotations
 
@@ -21,50 +21,50 @@ from rmctl.agent.tasks import wait_in_thread
 from rmctl.api.proto import agent_pb2 as wire
 
 OUTPUT_BYTES = 512 * 1024
-"""The limit for each of the two streams. Further output is dropped."""
+"""The size limit for each of stdout and stderr. Further output is discarded."""
 LONGEST_SECONDS = 600.0
 NOT_RUN = 126
 PART_BYTES = 65536
 LAST_PARTS = 16
-"""A pipe holds no more than this when the command exits."""
+"""Enough chunks to drain a full pipe after the command exits."""
 POLL_SECONDS = 0.05
 
 
 @dataclass
-class _Sink:
-    """The first bytes of a stream."""
+class _OutputBuffer:
+    """Buffers the beginning of a stream, up to the output limit."""
 
     data: bytearray = field(default_factory=bytearray)
     cut: bool = False
 
-    def fill(self, stream: int, parts: int) -> bool:
-        """Read at most so many parts of what is there. Returns False at the end of the stream."""
-        for _ in range(parts):
+    def fill(self, stream: int, max_chunks: int) -> bool:
+        """Read up to `max_chunks` chunks without blocking. Return False at end of file."""
+        for _ in range(max_chunks):
             try:
-                part = os.read(stream, PART_BYTES)
+                chunk = os.read(stream, PART_BYTES)
             except BlockingIOError:
                 return True
-            if not part:
+            if not chunk:
                 return False
-            room = OUTPUT_BYTES - len(self.data)
-            self.data += part[:room]
-            self.cut = self.cut or len(part) > room
+            remaining = OUTPUT_BYTES - len(self.data)
+            self.data += chunk[:remaining]
+            self.cut = self.cut or len(chunk) > remaining
         return True
 
 
-async def execute(instance: JobInstance, order: wire.Exec) -> wire.Executed:
-    """Run a command until it exits or times out, then kill all processes of its session."""
-    seconds = min(max(order.timeout_seconds, 0.1), LONGEST_SECONDS)
+async def execute(instance: JobInstance, command: wire.Exec) -> wire.Executed:
+    """Run a command until it exits or times out, then kill all processes in its session."""
+    seconds = min(max(command.timeout_seconds, 0.1), LONGEST_SECONDS)
     try:
-        process, watchdog = await to_thread.run_sync(_spawn, instance, tuple(order.argv))
+        process, watchdog = await to_thread.run_sync(_spawn, instance, tuple(command.argv))
     except (OSError, ValueError) as error:
-        words = f"{order.argv[0]}: {getattr(error, 'strerror', None) or error}\n"
-        return wire.Executed(code=NOT_RUN, error=words.encode())
-    sinks = (_Sink(), _Sink())
+        message = f"{command.argv[0]}: {getattr(error, 'strerror', None) or error}\n"
+        return wire.Executed(code=NOT_RUN, error=message.encode())
+    sinks = (_OutputBuffer(), _OutputBuffer())
     exited = False
     try:
         with anyio.move_on_after(seconds):
-            await wait_in_thread(_communicate, process, order.input, sinks)
+            await wait_in_thread(_communicate, process, command.input, sinks)
             exited = True
     finally:
         _kill(process)
@@ -105,8 +105,8 @@ def _spawn(instance: JobInstance, argv: tuple[str, ...]) -> tuple[subprocess.Pop
     return process, watchdog
 
 
-def _communicate(process: subprocess.Popen[bytes], given: bytes, sinks: tuple[_Sink, _Sink]) -> None:
-    """Feed a command and read its output until it exits. Children that still hold its streams are not waited for."""
+def _communicate(process: subprocess.Popen[bytes], stdin: bytes, sinks: tuple[_OutputBuffer, _OutputBuffer]) -> None:
+    """Write the command's input and read its output until it exits, without waiting for children holding its pipes."""
     assert process.stdin is not None
     assert process.stdout is not None
     assert process.stderr is not None
@@ -122,8 +122,8 @@ def _communicate(process: subprocess.Popen[bytes], given: bytes, sinks: tuple[_S
                 if key.data is not None:
                     ended = not key.data.fill(key.fd, 1)
                 else:
-                    given = _feed(key.fd, given)
-                    ended = not given
+                    stdin = _feed(key.fd, stdin)
+                    ended = not stdin
                 if ended:
                     selector.unregister(key.fileobj)
                     key.fileobj.close()  # type: ignore[union-attr]
@@ -134,10 +134,10 @@ def _communicate(process: subprocess.Popen[bytes], given: bytes, sinks: tuple[_S
                 sink.fill(stream.fileno(), LAST_PARTS)
 
 
-def _feed(stream: int, given: bytes) -> bytes:
-    """Write some of the input and return the rest, which is empty if the command has closed its end."""
+def _feed(stream: int, data: bytes) -> bytes:
+    """Write part of the input and return the remainder, which is empty if the command has closed its stdin."""
     try:
-        return given[os.write(stream, given[:PART_BYTES]) :]
+        return data[os.write(stream, data[:PART_BYTES]) :]
     except BrokenPipeError:
         return b""
 

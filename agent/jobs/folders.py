@@ -1,4 +1,4 @@
-"""The folders of an instance: one for the files that agent and shim share, one in which its job runs."""
+"""An instance's directories: the state directory that the agent and shim share, and the job's working directory."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True)
 class JobFile:
-    """The job's main process: `started` in seconds since boot, `at` by the wall clock."""
+    """The job's main process. `started` is in seconds since boot, and `at` is wall-clock time."""
 
     pid: int
     start_time: int
@@ -51,23 +51,23 @@ class ExitFile:
     ran_seconds: float
     reason: str
     cause: ExitCause | None = None
-    """None if an older shim or agent has recorded only a reason."""
+    """None if an older shim or agent recorded only a reason."""
 
 
 class Folder:
-    """The files of one instance. The last part of `path` is its id."""
+    """The state files of one instance. The last component of `path` is the instance ID."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     @property
     def container(self) -> Path:
-        """Written once the container of the instance runs, if it has one."""
+        """The file that is written once the instance's container, if any, is running."""
         return self.path / "container.json"
 
     @property
     def reason(self) -> Path:
-        """Written if the exit code of a container does not say why it has ended."""
+        """The file that is written if a container's exit code does not explain why it exited."""
         return self.path / "reason.json"
 
     def create(self, order: Document) -> None:
@@ -78,29 +78,29 @@ class Folder:
         return read_json(self.path / "instance.json")
 
     def shim(self) -> ShimFile | None:
-        found = read_json(self.path / "shim.json")
-        return None if found is None else ShimFile(**found)
+        record = read_json(self.path / "shim.json")
+        return None if record is None else ShimFile(**record)
 
     def job(self) -> JobFile | None:
-        found = read_json(self.path / "job.json")
-        return None if found is None else JobFile(**found)
+        record = read_json(self.path / "job.json")
+        return None if record is None else JobFile(**record)
 
     def exit(self) -> ExitFile | None:
-        found = read_json(self.path / "exit.json")
-        if found is None:
+        record = read_json(self.path / "exit.json")
+        if record is None:
             return None
-        return ExitFile(**found, cause=self._cause_in("cause.json") if found["reason"] else "exited")
+        return ExitFile(**record, cause=self._cause_in("cause.json") if record["reason"] else "exited")
 
-    def set_exit(self, end: ExitFile) -> None:
-        record = asdict(end)
-        replace_json(self.path / "cause.json", {"cause": record.pop("cause"), "reason": end.reason})
+    def set_exit(self, exit_record: ExitFile) -> None:
+        record = asdict(exit_record)
+        replace_json(self.path / "cause.json", {"cause": record.pop("cause"), "reason": exit_record.reason})
         replace_json(self.path / "exit.json", record)
 
     def ask_to_stop(self, cause: ExitCause, reason: str, grace: float) -> None:
         replace_json(self.path / "stop.json", {"cause": cause, "reason": reason, "grace": grace})
 
     def recorded_cause(self) -> ExitCause | None:
-        """Why the instance was ending, for when its shim did not live to record the exit."""
+        """Return why the instance was stopping. Used if the shim died before recording the exit."""
         cause = self._cause_in("cause.json") or self._cause_in("stop.json")
         return None if cause == "exited" else cause
 
@@ -112,14 +112,14 @@ class Folder:
         return (self.path / "stop.json").exists()
 
     def ready_at(self) -> float | None:
-        found = read_json(self.path / "ready.json")
-        return None if found is None else float(found["at"])
+        record = read_json(self.path / "ready.json")
+        return None if record is None else float(record["at"])
 
     def set_ready(self, at: float) -> None:
         replace_json(self.path / "ready.json", {"at": at})
 
     def handover(self) -> Document | None:
-        """How far the moves of this instance are. Only jobs that hand over have it."""
+        """Return the instance's handover progress, or None if it has never taken part in a handover."""
         return read_json(self.path / "handover.json")
 
     def set_handover(self, progress: Document) -> None:
@@ -127,7 +127,7 @@ class Folder:
 
     @property
     def end_acknowledged(self) -> bool:
-        """Whether the server has stored how this instance ended."""
+        """True if the server has stored this instance's exit."""
         return (self.path / "told").exists()
 
     def set_end_acknowledged(self) -> None:
@@ -135,20 +135,20 @@ class Folder:
 
     @property
     def output_acknowledged(self) -> bool:
-        """Whether the server has stored the last output of this instance."""
+        """True if the server has stored this instance's final output."""
         return (self.path / "output-told").exists()
 
     def set_output_acknowledged(self) -> None:
         self._touch("output-told")
 
     def _touch(self, name: str) -> None:
-        """On a full disk the mark is missing, and the server acknowledges the same again after the next Hello."""
+        """Create a marker file. If the disk is full, the server repeats its acknowledgement after the next Hello."""
         if self.path.exists():
             with suppress(OSError):
                 (self.path / name).touch(PRIVATE_FILE)
 
     def lock(self) -> int | None:
-        """Lock the folder and return the descriptor of the lock, or None if a shim or a start holds it."""
+        """Lock the directory and return the lock's descriptor, or None if a shim or a pending start holds the lock."""
         handle = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE)
         try:
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -158,7 +158,7 @@ class Folder:
         return handle
 
     def has_living_shim(self) -> bool:
-        """Whether a shim runs. It is known by its lock, since its pid could have been reused."""
+        """Return True if a shim is running. This checks the lock rather than the PID, which may have been reused."""
         handle = self.lock()
         if handle is None:
             return True
@@ -170,40 +170,40 @@ class Folder:
 
 
 def open_folder(jobs: Path, name: str, path: str, field: str = "workingDir") -> int:
-    """Open the folder `path` below the job's folder, creating both if needed. The caller closes the descriptor.
+    """Open `path` under the job directory, creating both if needed. The caller must close the descriptor.
 
-    Raises InvalidSpec for a path that leads out of the job's folder, and Refusal if a file or a symbolic link on this
-    node is in the way. The message names the field of the job.
+    Raises InvalidSpec if the path escapes the job directory, and JobRejected if a file or symbolic link on this node is
+    in the way. Error messages are prefixed with `field`.
     """
-    steps = [step for step in path.split("/") if step not in ("", ".")]
-    if path.startswith(("/", "~")) or ".." in steps or "\0" in path:
+    components = [component for component in path.split("/") if component not in ("", ".")]
+    if path.startswith(("/", "~")) or ".." in components or "\0" in path:
         raise InvalidSpec(f"{field}: must stay inside the job directory")
     jobs.mkdir(mode=PRIVATE_FOLDER, parents=True, exist_ok=True)
     handle = os.open(jobs, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    for step in (name, *steps):
+    for component in (name, *components):
         try:
-            below = _enter(handle, step)
+            child = _open_subdirectory(handle, component)
         except OSError as error:
             if error.errno in (errno.ELOOP, errno.ENOTDIR):
-                problem = f'{field}: "{step}" is not a folder inside the job directory'
+                problem = f'{field}: "{component}" is not a directory inside the job directory'
                 raise Refusal(NO_PROGRAM, problem) from error
             if error.errno == errno.ENAMETOOLONG:
-                raise InvalidSpec(f"{field}: a name in it is too long") from error
+                raise InvalidSpec(f"{field}: a path component is too long") from error
             raise
         finally:
             os.close(handle)
-        handle = below
+        handle = child
     return handle
 
 
-def _enter(folder: int, step: str) -> int:
+def _open_subdirectory(folder: int, name: str) -> int:
     with suppress(FileExistsError):
-        os.mkdir(step, PRIVATE_FOLDER, dir_fd=folder)
-    return os.open(step, OPEN, dir_fd=folder)
+        os.mkdir(name, PRIVATE_FOLDER, dir_fd=folder)
+    return os.open(name, OPEN, dir_fd=folder)
 
 
 def remove_or_log(path: Path) -> None:
-    """Remove a directory of the agent's own, where a failure must not stop the caller."""
+    """Remove one of the agent's directories, logging any failure instead of raising it."""
     try:
         remove_tree(path)
     except OSError as error:
@@ -211,9 +211,9 @@ def remove_or_log(path: Path) -> None:
 
 
 def remove_tree(path: Path) -> None:
-    """Remove a path, if it exists, with everything below it. It follows no symbolic link and enters no mount.
+    """Remove a path recursively if it exists, without following symbolic links or crossing mount points.
 
-    Raises OSError; PermissionError means that only files of other users are left.
+    Raises OSError. A PermissionError means that only files owned by other users remain.
     """
     if path.is_symlink() or not path.is_dir():
         path.unlink(missing_ok=True)
@@ -241,7 +241,7 @@ def _find_mount(path: Path) -> Path | None:
 
 
 def _make_writable(path: Path) -> None:
-    """Programs leave read-only directories behind, such as Go's module cache."""
+    """Make all directories writable. Some programs leave read-only ones behind, such as Go's module cache."""
     with suppress(OSError):
         path.chmod(stat.S_IRWXU)
     for parent, directories, _ in os.walk(path):

@@ -1,8 +1,8 @@
-"""Hands the output of a job over between two of its instances, each of which talks to its agent over a socket.
+"""Hands a job's output over from one instance to another. Each instance talks to its agent over a Unix socket.
 
-The job connects to the socket of its instance, and the agent sends it a line of JSON for each state that it has to be
-in. The job answers every line, and only then gets the next one. The first line of a connection is the present state, so
-that a job can connect again at any time, for example after a restart of the agent. docs/handover.md has the protocol.
+The job connects to its instance's socket, and the agent sends one line of JSON for each state that the job must enter.
+The job must respond to each line before it receives the next. The first line on a connection is always the current
+state, so a job can reconnect at any time, for example after an agent restart. See docs/handover.md for the protocol.
 """
 
 from __future__ import annotations
@@ -37,45 +37,45 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.agent_report import Instance
 
 ANSWER_SECONDS = 15.0
-"""How long a command waits for the job. The server waits for the agent a little longer."""
+"""How long a command waits for the job to respond. The server's timeout for the agent is slightly longer."""
 RETRY_SECONDS = 1.0
 SOCKET_PATH_BYTES = 107
 NAME_LENGTH = 16
 SOCKET = "job"
-"""The name of the socket in the folder of a container."""
+"""The socket's file name in the directory that a container mounts."""
 CHUNK = 64 * 1024
 MAX_LINE_BYTES = 8 * MAX_HANDOVER_BYTES
-"""JSON may need six bytes for one byte of a text."""
+"""JSON escaping can expand one byte of a string to six."""
 MAX_HELLO_BYTES = 1024 * 1024
 MAX_FAULTS = 20
-"""A job that sends so many invalid lines is disconnected, so that it does not fill the log."""
+"""A job that sends more invalid lines than this is disconnected, to keep it from flooding the log."""
 ANSWERS = {"start": "started", "takeOver": "ready", "pause": "paused", "apply": "applied"}
-"""The lines of the agent, and the answer of the job to each."""
+"""Maps each of the agent's message types to the response expected from the job."""
 
 log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
 class Progress:
-    """How far the moves of an instance are. It is stored in the folder of the instance.
+    """An instance's handover state, persisted in the instance directory.
 
-    `over` is the newest move that is known to be over, `paused_by` the move that stops the output now, or 0.
+    `over` is the latest move known to have finished. `paused_by` is the move that is pausing the output, or 0.
     """
 
     over: int = 0
     paused_by: int = 0
     payload: str = ""
-    """What the target of that move tells this instance."""
+    """The payload that the move's target sent to this instance."""
     position: str | None = None
-    """Where the output has stopped. None until the job has answered."""
+    """The position at which the output stopped. None until the job has responded."""
     ready: str | None = None
-    """What this instance tells the source of its output. None until it is ready to take over."""
+    """The payload that this instance sends to the source. None until it is ready to take over."""
     start_at: str | None = None
-    """Where it starts its output. None until the source has stopped there."""
+    """The position at which this instance starts its output. None until the source has stopped there."""
     took_over: bool = False
 
     def instruction(self, *, takes_over: bool) -> Document:
-        """The line that tells the job which state it has to be in."""
+        """Return the message that tells the job which state to enter."""
         if self.paused_by:
             return {"type": "pause", "move": self.paused_by, "payload": self.payload}
         if self.took_over or not takes_over:
@@ -86,66 +86,66 @@ class Progress:
 
 
 def without_old_texts(instances: Sequence[Instance]) -> tuple[Instance, ...]:
-    """The instances for a Hello, which must stay below the limit of a message.
+    """Trim handover payloads so that the Hello stays within the message size limit.
 
-    They keep MAX_HELLO_BYTES of what they told the sources of their output, those that started last first. The moves of
-    the others are over.
+    Up to MAX_HELLO_BYTES of payloads are retained, most recently started instances first. The moves of the remaining
+    instances have already finished.
     """
-    left, kept = MAX_HELLO_BYTES, set()
+    remaining_bytes, retained = MAX_HELLO_BYTES, set()
     for instance in sorted(instances, key=lambda instance: instance.started_at or 0.0, reverse=True):
-        left -= len((instance.handover or "").encode())
-        if left >= 0:
-            kept.add(instance.id)
-    return tuple(i if i.id in kept or i.handover is None else replace(i, handover="") for i in instances)
+        remaining_bytes -= len((instance.handover or "").encode())
+        if remaining_bytes >= 0:
+            retained.add(instance.id)
+    return tuple(i if i.id in retained or i.handover is None else replace(i, handover="") for i in instances)
 
 
 class Invalid(Exception):
-    """A line of a job that breaks the protocol; the text names the fault."""
+    """A line from the job violates the protocol. The message describes the violation."""
 
 
 def read_answer(line: bytes | None, expected: str) -> str:
-    """The text in an answer of this type. Raises Invalid. None stands for a line that is too long."""
+    """Parse a response of the expected type and return its string. None is an oversized line. Raises InvalidLine."""
     if line is None:
         raise Invalid(f"the line is longer than {MAX_LINE_BYTES} bytes")
     try:
-        answer = json.loads(line)
+        response = json.loads(line)
     except (ValueError, RecursionError):
-        raise Invalid(f"not a line of JSON: {_shown(line.decode(errors='replace'))}") from None
-    if not isinstance(answer, dict):
-        raise Invalid(f"expected an object with a type, got {_shown(answer)}")
-    if answer.get("type") != expected:
-        wanted = f'expected "{expected}"' if expected else "expected no answer now"
-        raise Invalid(f"type: {wanted}, got {_shown(answer.get('type'))}")
+        raise Invalid(f"the line is not valid JSON: {_abbreviate(line.decode(errors='replace'))}") from None
+    if not isinstance(response, dict):
+        raise Invalid(f"expected an object with a type, got {_abbreviate(response)}")
+    if response.get("type") != expected:
+        expectation = f'expected "{expected}"' if expected else "no response is expected"
+        raise Invalid(f"type: {expectation}, got {_abbreviate(response.get('type'))}")
     match expected:
         case "ready":
-            return _checked_text("payload", answer.get("payload", ""))
+            return _validate_string("payload", response.get("payload", ""))
         case "paused":
-            return _checked_text("position", answer.get("position"))
+            return _validate_string("position", response.get("position"))
         case _:
             return ""
 
 
-def _checked_text(field: str, text: object) -> str:
+def _validate_string(field: str, text: object) -> str:
     if not isinstance(text, str):
-        raise Invalid(f"{field}: expected a text in quotes, got {_shown(text)}")
+        raise Invalid(f"{field}: expected a string, got {_abbreviate(text)}")
     try:
         size = len(text.encode())
     except UnicodeEncodeError:
-        raise Invalid(f"{field}: half of a surrogate pair is not a character") from None
+        raise Invalid(f"{field}: must not contain an unpaired surrogate") from None
     if size > MAX_HANDOVER_BYTES:
-        raise Invalid(f"{field}: at most {MAX_HANDOVER_BYTES} bytes, got {size}")
+        raise Invalid(f"{field}: must be at most {MAX_HANDOVER_BYTES} bytes, got {size}")
     if "\0" in text:
         raise Invalid(f"{field}: must not contain a null character")
     return text
 
 
-def _shown(value: object) -> str:
+def _abbreviate(value: object) -> str:
     text = json.dumps(value)
     return text if len(text) <= 40 else f"{text[:40]}…"
 
 
 def socket_folder(data: Path) -> Path:
-    """The folder for the sockets of an agent's jobs: in its data folder, unless their paths were too long there."""
+    """Return the directory for job sockets: in the data directory, or in /tmp if the paths would be too long."""
     folder = data / "sockets"
     if len(os.fsencode(folder)) + 1 + NAME_LENGTH <= SOCKET_PATH_BYTES:
         return folder
@@ -153,16 +153,16 @@ def socket_folder(data: Path) -> Path:
 
 
 def socket_path(data: Path, instance: str, *, in_container: bool = False) -> Path:
-    """The socket of an instance, which is the same for every agent on this data folder.
+    """Return an instance's socket path, which is stable across agent restarts.
 
-    For a container it lies in a folder of its own, which is mounted: a new agent makes a new socket there.
+    A container's socket gets its own directory, which is mounted so that a restarted agent can recreate the socket.
     """
     name, folder = _digest(instance.encode()), socket_folder(data)
     return folder / name[: -len(f"/{SOCKET}")] / SOCKET if in_container else folder / name
 
 
 def remove_sockets(data: Path, instances: Collection[str]) -> None:
-    """Remove the sockets that an earlier agent has left, but not the folders that these instances may have mounted."""
+    """Remove sockets left by a previous agent, keeping the directories that `instances` may have mounted."""
     mounted = {socket_path(data, instance, in_container=True).parent for instance in instances}
     with suppress(FileNotFoundError):
         for path in set(socket_folder(data).iterdir()) - mounted:
@@ -177,18 +177,18 @@ def _digest(data: bytes) -> str:
 
 
 def open_folder(folder: Path) -> None:
-    """Create the folder, or check that only this user can enter it. Raises OSError."""
+    """Create the directory, or verify that only this user can access it. Raises OSError."""
     folder.mkdir(mode=PRIVATE_FOLDER, exist_ok=True)
-    found = folder.lstat()
-    if found.st_uid != os.getuid() or found.st_mode & 0o777 != PRIVATE_FOLDER:
-        raise PermissionError(f"others may enter {folder}: make it a folder of this user with mode 700")
+    stat = folder.lstat()
+    if stat.st_uid != os.getuid() or stat.st_mode & 0o777 != PRIVATE_FOLDER:
+        raise PermissionError(f"{folder} is accessible to other users: make the agent's user its owner, with mode 700")
 
 
 class Handover:
-    """The socket of one instance, and the commands of the server that go through it.
+    """Serves one instance's socket and forwards the server's handover commands to the job.
 
-    `in_container` is whether a container has mounted the folder of the socket.
-    `report` tells the server that the instance is ready to take over, with what it tells the source.
+    `in_container` is True if a container has mounted the socket's directory.
+    `report` notifies the server that the instance is ready to take over, passing its payload for the source.
     """
 
     def __init__(
@@ -207,42 +207,42 @@ class Handover:
         self._takes_over = takes_over
         self._in_container = in_container
         self._folders = (path.parent, path.parent.parent) if in_container else (path.parent,)
-        """That of the socket, then that of all sockets."""
-        self._answer_seconds = answer_seconds
+        """The socket's own directory, followed by the directory for all sockets if that is different."""
+        self._response_timeout_seconds = answer_seconds
         self.progress = Progress(**(folder.handover() or {}))
         self._server: asyncio.Server | None = None
         self._connection: Connection | None = None
         self._was_connected = False
         self._fault = ""
-        """Why the answer of the job to the present pause is invalid."""
+        """Why the job's response to the current pause request was invalid."""
         self._ended = False
         self._failure: Exception | None = None
-        self._turn = anyio.Lock()
+        self._lock = anyio.Lock()
         self._changed = anyio.Event()
 
     async def open(self) -> bool:
-        """Open the socket, unless it is open. False if that is impossible: then the job cannot hand over."""
+        """Open the socket if necessary. Return False on failure, in which case the job cannot hand over."""
         if self._server is None and not self._ended:
             try:
                 open_folder(self._folders[-1])
                 self._path.parent.mkdir(exist_ok=True)
-                self._server = await asyncio.start_unix_server(self._talk, self._path)
-                if self._in_container:  # its processes may have another user; others cannot enter the folder above
+                self._server = await asyncio.start_unix_server(self._serve_connection, self._path)
+                if self._in_container:  # may run as another user; the parent directory restricts access
                     self._path.parent.chmod(0o755)
                     self._path.chmod(0o666)
             except OSError as error:
-                log.warning("cannot open the socket of a job", instance=self._folder.path.name, error=str(error))
+                log.warning("cannot open a job's socket", instance=self._folder.path.name, error=str(error))
         return self._server is not None
 
     async def watch(self) -> None:
-        """Raise the error of a failed connection handler, which runs outside of every task group."""
+        """Re-raise errors from connection handlers, which run outside any task group."""
         while self._failure is None:
             await self._changed.wait()
         failure, self._failure = self._failure, None
         raise failure
 
     def close(self) -> None:
-        """Remove the socket, since the instance has ended. No command waits for the job any longer."""
+        """Remove the socket after the instance has exited, and release any commands that are waiting for the job."""
         self._ended = True
         self._notify()
         if self._connection is not None:
@@ -250,84 +250,86 @@ class Handover:
         if self._server is not None:
             self._server.close()
             self._path.unlink(missing_ok=True)
-            with suppress(OSError):  # other jobs have sockets there
+            with suppress(OSError):  # not empty if other jobs have sockets in it
                 for folder in self._folders:
                     folder.rmdir()
 
     async def pause(self, move: int, payload: str) -> Outcome:
-        """Stop the output of the source, and return its position. A job that does not answer in time goes on."""
-        async with self._turn:
+        """Pause the source's output and return its position. If the job does not respond in time, it is resumed."""
+        async with self._lock:
             if self._takes_over and not self.progress.took_over:
                 return Rejected(NOT_READY, "this instance has not taken over the output yet")
             if move <= self.progress.over or move < self.progress.paused_by:
-                return Rejected(MOVE_OVER, f"move {move} of this job is over")
+                return Rejected(MOVE_OVER, f"move {move} of this job has already ended")
             if move != self.progress.paused_by:
                 await self._store(replace(self.progress, paused_by=move, payload=payload, position=None))
                 self._fault = ""
-                self._instruct()
+                self._send_desired_state()
         await self.open()
         await self._wait(lambda: self.progress.paused_by != move or self.progress.position is not None or self._fault)
-        async with self._turn:
+        async with self._lock:
             if self.progress.paused_by != move:
-                return Rejected(MOVE_OVER, f"move {move} of this job is over")
+                return Rejected(MOVE_OVER, f"move {move} of this job has already ended")
             if self.progress.position is not None:
                 return Applied(position=self.progress.position)
             if self._ended:
-                return Rejected(NOT_RUNNING, "the job exited before it had stopped its output")
+                return Rejected(NOT_RUNNING, "the job exited before it paused its output")
             await self._end_move(move)
-        return self._unanswered()
+        return self._no_response_error()
 
     async def resume(self, move: int) -> Outcome:
-        """Let a source go on that this move or an earlier one has paused."""
-        async with self._turn:
+        """Resume a source that was paused by this move or an earlier one."""
+        async with self._lock:
             await self._end_move(move)
         return Applied()
 
     async def apply(self, position: str) -> Outcome:
-        """Let the target start its output at this position. Applied once it has confirmed that."""
-        async with self._turn:
+        """Tell the target to start its output at `position`. Returns Applied once the job has confirmed."""
+        async with self._lock:
             if self.progress.ready is None:
-                return Rejected(NOT_READY, "this instance has not said that it is ready to take over")
+                return Rejected(NOT_READY, "this instance has not reported that it is ready to take over")
             if self.progress.start_at is None:
                 await self._store(replace(self.progress, start_at=position))
-                self._instruct()
+                self._send_desired_state()
         await self._wait(lambda: self.progress.took_over)
         if self.progress.took_over:
             return Applied()
         if self._ended:
-            return Rejected(NOT_RUNNING, "the job exited before it had taken over")
-        return Deferred("the job has not confirmed yet that it takes over", RETRY_SECONDS)
+            return Rejected(NOT_RUNNING, "the job exited before it took over")
+        return Deferred("the job has not confirmed the takeover yet", RETRY_SECONDS)
 
     async def _end_move(self, move: int) -> None:
-        """Remember that a move is over. The job goes on even if the disk is full, which raises OSError."""
+        """Record that a move has ended. Raises OSError if the disk is full, but resumes the job regardless."""
         self.progress = replace(self.progress, over=max(self.progress.over, move))
         if 0 < self.progress.paused_by <= move:
             self.progress = replace(self.progress, paused_by=0, payload="", position=None)
-            self._instruct()
+            self._send_desired_state()
         await self._store(self.progress)
 
-    def _unanswered(self) -> Rejected:
+    def _no_response_error(self) -> Rejected:
         advice = "use migrationStrategy: overlap or stopThenStart for this job"
         if not self._was_connected:
             return Rejected(
                 NOT_CONNECTED, f"the job cannot hand over: it has not connected to its RM_JOB_SOCKET; {advice}"
             )
         if self._fault:
-            return Rejected(INVALID_ANSWER, f"the job answered `pause` with an invalid line and goes on: {self._fault}")
+            return Rejected(
+                INVALID_ANSWER, f"the job sent an invalid response to `pause` and was resumed: {self._fault}"
+            )
         return Rejected(
             NO_ANSWER,
-            f"the job has not stopped its output within {self._answer_seconds:g} s and goes on: "
-            f"let it answer `pause` sooner, or {advice}",
+            f"the job did not pause its output within {self._response_timeout_seconds:g} s and was resumed: "
+            f"make it respond to `pause` faster, or {advice}",
         )
 
     async def _wait(self, done: Callable[[], object]) -> None:
-        """Wait until `done`, until the instance has ended, or until the job has had time enough to answer."""
-        with anyio.move_on_after(self._answer_seconds):
+        """Wait until `done` returns true, the instance exits, or the response timeout expires."""
+        with anyio.move_on_after(self._response_timeout_seconds):
             while not done() and not self._ended:
                 await self._changed.wait()
 
     async def _store(self, progress: Progress) -> None:
-        """Write the progress before anything depends on it. Raises OSError."""
+        """Persist the progress before acting on it. Raises OSError."""
         with anyio.CancelScope(shield=True):
             await to_thread.run_sync(self._folder.set_handover, asdict(progress))
             self.progress = progress
@@ -337,27 +339,27 @@ class Handover:
         self._changed.set()
         self._changed = anyio.Event()
 
-    def _instruct(self) -> None:
-        """Tell the job which state it has to be in, unless it knows or still owes an answer."""
+    def _send_desired_state(self) -> None:
+        """Send the job its desired state, unless it has already confirmed that state or a response is outstanding."""
         connection, line = self._connection, self.progress.instruction(takes_over=self._takes_over)
         if connection is not None and connection.asked is None and connection.answered != line:
             connection.asked = line
             connection.send(line)
 
-    async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Serve one connection. A newer one replaces it."""
+    async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Serve a connection, replacing any previous one."""
         if self._connection is not None:
             self._connection.close()
         connection = self._connection = Connection(writer)
         self._was_connected = True
-        self._instruct()
+        self._send_desired_state()
         try:
             async for line in _lines(reader):
                 await self._receive(connection, line)
-        except OSError as error:  # once the job has connected again, it answers again
-            log.warning("cannot store the answer of a job; asking it again", error=str(error))
+        except OSError as error:  # the job repeats its response after it reconnects
+            log.warning("cannot store a job's response; repeating the request", error=str(error))
             await anyio.sleep(RETRY_SECONDS)
-        except asyncio.CancelledError:  # the agent stops; Python 3.11 would print a traceback for each connection
+        except asyncio.CancelledError:  # agent shutdown; Python 3.11 would print a traceback per connection
             return
         except Exception as error:  # noqa: BLE001 - `watch` raises it
             self._failure = error
@@ -368,28 +370,28 @@ class Handover:
                 self._connection = None
 
     async def _receive(self, connection: Connection, line: bytes | None) -> None:
-        async with self._turn:
-            asked = connection.asked
-            present = asked is not None and asked == self.progress.instruction(takes_over=self._takes_over)
-            answer = ANSWERS[asked["type"]] if asked is not None else ""
+        async with self._lock:
+            pending = connection.asked
+            is_current = pending is not None and pending == self.progress.instruction(takes_over=self._takes_over)
+            response_type = ANSWERS[pending["type"]] if pending is not None else ""
             try:
-                text = read_answer(line, answer)
+                text = read_answer(line, response_type)
             except Invalid as fault:
                 log.warning("a job sent an invalid line", instance=self._folder.path.name, fault=str(fault))
                 connection.refuse(str(fault))
-                if present and answer == "paused":
+                if is_current and response_type == "paused":
                     self._fault = str(fault)
                     self._notify()
             else:
-                if present:  # otherwise the answer is out of date
-                    await self._record(answer, text)
-            if asked is not None:
-                connection.asked, connection.answered = None, asked
-                self._instruct()
+                if is_current:  # otherwise the response is stale
+                    await self._record(response_type, text)
+            if pending is not None:
+                connection.asked, connection.answered = None, pending
+                self._send_desired_state()
 
-    async def _record(self, answer: str, text: str) -> None:
-        """Store an answer. The first one counts, since the server may know it."""
-        match answer:
+    async def _record(self, response_type: str, text: str) -> None:
+        """Store a response. The first one wins, because the server may already have seen it."""
+        match response_type:
             case "ready" if self.progress.ready is None:
                 await self._store(replace(self.progress, ready=text))
                 await self._report(text)
@@ -400,7 +402,7 @@ class Handover:
 
 
 class Connection:
-    """A connection of a job: the line that it has not answered yet, and the last one that it has answered."""
+    """A job's connection. Tracks the outstanding message and the last message that the job responded to."""
 
     def __init__(self, writer: asyncio.StreamWriter) -> None:
         self.asked: Document | None = None
@@ -412,7 +414,7 @@ class Connection:
         self._writer.write(json.dumps(line).encode() + b"\n")
 
     def refuse(self, fault: str) -> None:
-        """Answer an invalid line."""
+        """Respond to an invalid line with an error, or disconnect if there have been too many."""
         self._faults += 1
         if self._faults > MAX_FAULTS:
             self.close()
@@ -424,7 +426,7 @@ class Connection:
 
 
 async def _lines(reader: asyncio.StreamReader) -> AsyncIterator[bytes | None]:
-    """The lines of a job until it disconnects, None for one that is too long."""
+    """Yield lines until the job disconnects. An oversized line is yielded as None."""
     rest, too_long = b"", False
     with suppress(ConnectionError):
         while data := await reader.read(CHUNK):

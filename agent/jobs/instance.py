@@ -1,4 +1,4 @@
-"""One instance of a job: its probes, its stop, and the determination of its exit."""
+"""Monitors one job instance: runs its probes, stops it, and determines how it exited."""
 
 from __future__ import annotations
 
@@ -40,24 +40,24 @@ from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import ExitCause
 
 INSIST_SECONDS = 15.0
-"""If a job still runs so long after its grace period, the agent kills it and its shim."""
+"""If a job is still running this long after its grace period, the agent kills it and its shim."""
 POLL_SECONDS = 0.2
 CLEAR_SECONDS = 1.0
 SLOW_SECONDS = 10.0
-"""An instance that is not ready after so long reports why."""
+"""If an instance is not ready after this long, the reason is reported."""
 STORE_SECONDS = 1.0
-"""Delay before an exit that could not be written is written again."""
+"""The delay before retrying a failed write of the exit record."""
 
 log = structlog.get_logger()
 
 DISOWNED_FILE = "disowned.json"
-ENGINE_SILENT = "the container engine does not answer"
+ENGINE_SILENT = "the container engine is not responding"
 
 Report = Callable[[Instance], Awaitable[None]]
 
 
 class JobInstance:
-    """An instance that runs, is about to, or has ended. Every change of `facts` is reported to the server."""
+    """A starting, running or exited instance. Every change to `facts` is reported to the server."""
 
     def __init__(
         self,
@@ -83,54 +83,54 @@ class JobInstance:
         )
         self._report = report
         self._engine = engine
-        """Set if the instance is a container, which has its id as its name."""
+        """Set if the instance is a container. The container is named after the instance ID."""
         self._started = started
         self._health = ProbeHealth(
             ready=facts.state == "ready", not_ready=not facts.ready, detail=facts.not_ready_detail
         )
         self._shim: subprocess.Popen[bytes] | None = None
-        self._handle: int | None = None
+        self._shim_pidfd: int | None = None
         self._tasks: TaskGroup | None = None
         self._reporting = anyio.Lock()
         self._ready = anyio.Event()
         self.ended = anyio.Event()
         self.listed = False
-        """Whether a Hello has listed it."""
+        """True if the instance was included in a Hello."""
         self.watched = False
-        """Whether a task has been started to call `run`."""
+        """True if a task has been started to call `run`."""
         self.recalled = False
-        """Whether a restored server has asked for its exit, which the lost database had acknowledged."""
+        """True if a restored server has requested the exit, which was acknowledged only before the restore."""
         self.owner = "" if (folder.path / DISOWNED_FILE).exists() else order.job_uid
-        """The uid of the job that owns the data in the job's directory and volumes; empty after `disown`."""
+        """The UID of the job that owns the data in the job directory and volumes; empty after `disown`."""
         self._inconclusive = ""
         self._watches_exit = False
 
     async def disown(self) -> None:
-        """Leave the data to the next job of this name. Raises OSError."""
+        """Release ownership of the data, so the next job with this name inherits it. Raises OSError."""
         if self.owner and self.folder.path.exists():
             await to_thread.run_sync(replace_json, self.folder.path / DISOWNED_FILE, {})
         self.owner = ""
 
     def pin(self, pinning: Pinning) -> None:
-        """Set the CPUs of the instance. Its probes and `exec` commands run there too; in a container they do anyway."""
+        """Set the instance's CPUs. Probes and `exec` commands use them too, which a container enforces on its own."""
         self.pinning = pinning
         self.facts = replace(self.facts, cpus=pinning.cpu_list or None, unpinned_reason=pinning.unpinned_reason or None)
         if pinning.cpus and not self.order.image:
             self.target = replace(self.target, env={**self.target.env, **pinning.env}, cpus=pinning.cpus)
 
     def attach(self, pid: int, shim: subprocess.Popen[bytes] | None) -> None:
-        """Take over a running job with this pid. `shim` is its parent process, or None if the instance was adopted."""
+        """Attach to the running job with this PID. `shim` is its parent process, or None for an adopted instance."""
         self._shim = shim or self._shim
-        found = self.folder.shim()
+        shim_record = self.folder.shim()
         job = self.folder.job()
-        if found is not None and self._handle is None:
-            self._handle = _pidfd(found.pid, found.start_time)
+        if shim_record is not None and self._shim_pidfd is None:
+            self._shim_pidfd = _pidfd(shim_record.pid, shim_record.start_time)
         if job is not None:
             self._started = job.started
             self.facts = replace(self.facts, pid=pid, started_at=job.at)
 
     async def change(self, **changes: object) -> None:
-        """Change `facts` and report them."""
+        """Update `facts` and report the change."""
         async with self._reporting:
             self.facts = replace(self.facts, at=time.time(), **changes)  # type: ignore[arg-type]
             await self._report(self.facts)
@@ -139,7 +139,7 @@ class JobInstance:
         await self.change(handover=payload)
 
     async def run(self) -> None:
-        """Watch the instance until it has ended, and report its exit. It may be called again after it has failed."""
+        """Monitor the instance until it exits, then report the exit. Safe to call again after a failure."""
         try:
             async with anyio.create_task_group() as tasks:
                 self._tasks = tasks
@@ -151,27 +151,27 @@ class JobInstance:
                 request = read_json(self.folder.path / "stop.json")
                 if request is not None:
                     self._signal_shim()
-                    tasks.start_soon(self._insist, request["grace"] + INSIST_SECONDS)
+                    tasks.start_soon(self._kill_after, request["grace"] + INSIST_SECONDS)
                 await self._wait_for_shim()
                 tasks.cancel_scope.cancel()
         finally:
-            self._tasks = None  # from here on `stop` must not start `_insist`
+            self._tasks = None  # from here on `stop` must not start `_kill_after`
         self.handover.close()
         await self._remove_container()
-        end = await to_thread.run_sync(determine_exit, self.folder)
-        if self._handle is not None:
-            os.close(self._handle)
-            self._handle = None
+        exit_record = await to_thread.run_sync(determine_exit, self.folder)
+        if self._shim_pidfd is not None:
+            os.close(self._shim_pidfd)
+            self._shim_pidfd = None
         async with self._reporting:
-            self.facts = exited(self.facts, end)
+            self.facts = exited(self.facts, exit_record)
             self.ended.set()
             await self._report(self.facts)
-        await self.store_exit(end)
+        await self.store_exit(exit_record)
 
     async def _remove_container(self) -> None:
-        """If the shim was killed, its container may still run: wait until the engine has removed it.
+        """Wait for the engine to remove the container, which may still be running if the shim was killed.
 
-        The process that stands for the container ends first, or it could start the container after that.
+        The runner is killed first, because it could otherwise start the container after the removal.
         """
         if self._engine is not None and needs_clearing(self.folder, self.order):
             self._signal_process(signal.SIGKILL)
@@ -186,16 +186,16 @@ class JobInstance:
             else:
                 return
 
-    async def store_exit(self, end: ExitFile) -> None:
-        """Write the exit to disk unless it is there, and try again while the disk is full."""
+    async def store_exit(self, exit_record: ExitFile) -> None:
+        """Write the exit record if it is missing, retrying while the disk is full."""
         while self.folder.path.exists() and self.folder.exit() is None:
             with suppress(OSError):
-                await to_thread.run_sync(self.folder.set_exit, end)
+                await to_thread.run_sync(self.folder.set_exit, exit_record)
                 return
             await anyio.sleep(STORE_SECONDS)
 
     async def stop(self, cause: ExitCause, reason: str, grace: float) -> None:
-        """Request a stop, which is on disk when this returns. Repeating it can only shorten the grace period."""
+        """Request a stop and persist it before returning. Repeated calls can only shorten the grace period."""
         if self.ended.is_set():
             return
         await to_thread.run_sync(self.folder.ask_to_stop, cause, reason, grace)
@@ -203,10 +203,10 @@ class JobInstance:
         if self.facts.state not in ("stopping", "exited"):
             await self.change(state="stopping")
         if self._tasks is not None and not self.ended.is_set():
-            self._tasks.start_soon(self._insist, grace + INSIST_SECONDS)
+            self._tasks.start_soon(self._kill_after, grace + INSIST_SECONDS)
 
     async def signal(self, number: int) -> None:
-        """Send a signal to the main process of the job, if it still runs. Raises EngineError."""
+        """Send a signal to the job's main process if it is still running. Raises EngineError."""
         if self._engine is not None:
             await self._engine.call(lambda engine: engine.signal_container(self.order.instance, number))
         else:
@@ -218,14 +218,14 @@ class JobInstance:
     async def _report_early_exit(self) -> None:
         """Withdraw readiness as soon as the main process exits, rather than after the shim has cleaned up.
 
-        A reload counts as successful if the job is still ready shortly after it. Other jobs save the descriptor.
+        A reload succeeds if the job is still ready shortly afterwards. Only signalled jobs use a descriptor for this.
         """
         job = self.folder.job()
         handle = None if job is None else _pidfd(job.pid, job.start_time)
         try:
             if handle is not None:
                 await anyio.wait_readable(handle)
-            while self._process_lives():  # noqa: ASYNC110 - there is no pidfd to wait for
+            while self._process_exists():  # noqa: ASYNC110 - there is no pidfd to wait for
                 await anyio.sleep(POLL_SECONDS)
         finally:
             self._watches_exit = False
@@ -235,7 +235,7 @@ class JobInstance:
             if self.facts.state in ("running", "ready"):
                 await self.change(state="stopping")
 
-    def _process_lives(self) -> bool:
+    def _process_exists(self) -> bool:
         job = self.folder.job()
         return job is not None and exists(job.pid)
 
@@ -245,8 +245,8 @@ class JobInstance:
             signal_each([job.pid], number)
 
     async def _wait_for_shim(self) -> None:
-        if self._handle is not None:
-            await anyio.wait_readable(self._handle)
+        if self._shim_pidfd is not None:
+            await anyio.wait_readable(self._shim_pidfd)
         elif (shim := self.folder.shim()) is not None and shim.boot_id == boot_id():
             while lives(shim.pid, shim.start_time):  # noqa: ASYNC110 - there is no pidfd to wait for
                 await anyio.sleep(POLL_SECONDS)
@@ -254,24 +254,24 @@ class JobInstance:
             await to_thread.run_sync(self._shim.wait)
 
     def _signal_shim(self) -> None:
-        if self._handle is not None:
+        if self._shim_pidfd is not None:
             try:
-                signal.pidfd_send_signal(self._handle, signal.SIGTERM)
+                signal.pidfd_send_signal(self._shim_pidfd, signal.SIGTERM)
             except ProcessLookupError:
                 return
         elif (shim := self.folder.shim()) is not None and start_time(shim.pid) == shim.start_time:
             signal_each([shim.pid], signal.SIGTERM)
 
-    async def _insist(self, seconds: float) -> None:
+    async def _kill_after(self, seconds: float) -> None:
         await anyio.sleep(seconds)
-        if self.order.image:  # its shim waits for the engine, which alone can tell that the container has ended
+        if self.order.image:  # only the engine can confirm that a container exited, so the shim must keep waiting
             await self.change(reason=ENGINE_SILENT)
             return
         job, shim = self.folder.job(), self.folder.shim()
         log.warning("killing a job and its shim: the job did not stop in time", instance=self.facts.id)
         if job is not None and shim is not None and start_time(shim.pid) == shim.start_time:
-            everyone = members(marker(self.facts.id), session=job.pid, root=shim.pid)
-            signal_each([*everyone, shim.pid], signal.SIGKILL)
+            pids = members(marker(self.facts.id), session=job.pid, root=shim.pid)
+            signal_each([*pids, shim.pid], signal.SIGKILL)
 
     async def _probe_readiness(self) -> None:
         probe = self.order.readiness
@@ -283,10 +283,10 @@ class JobInstance:
             self._health = probes.after_time(self._health, probe, age)
             if self._health.ready:
                 self._ready.set()
-            await self._act()
+            await self._try_apply_health()
             if self.facts.state == "stopping" or (probe is None and self.facts.state == "ready"):
                 return
-            await anyio.sleep(self._pause(probe, age))
+            await anyio.sleep(self._next_probe_delay(probe, age))
 
     async def _probe(self, probe: Probe) -> ProbeResult:
         result = await run_probe(probe, self.target)
@@ -294,12 +294,12 @@ class JobInstance:
             result = Inconclusive(ENGINE_SILENT)
         reason = result.reason if isinstance(result, Inconclusive) else ""
         if reason and reason != self._inconclusive:
-            log.warning("a probe is inconclusive and does not count", instance=self.facts.id, reason=reason)
+            log.warning("ignoring an inconclusive probe", instance=self.facts.id, reason=reason)
             self._inconclusive = reason
         return result
 
     async def _engine_responds(self) -> bool:
-        """True if the instance is not a container."""
+        """Return True if the engine responds, or if the instance is not a container."""
         with anyio.move_on_after(probes.ANSWER_SECONDS), suppress(EngineError):
             if self._engine is not None:
                 await self._engine.call(Engine.version)
@@ -307,13 +307,13 @@ class JobInstance:
         return False
 
     def _age(self) -> float:
-        """For how many seconds the job has run; 0 while the engine still creates its container."""
+        """Return how many seconds the job has been running, or 0 while its container is still being created."""
         if not self.order.image:
             return boottime() - self._started
         container = read_json(self.folder.container)
         return 0.0 if container is None else boottime() - float(container["started"])
 
-    def _pause(self, probe: Probe | None, age: float) -> float:
+    def _next_probe_delay(self, probe: Probe | None, age: float) -> float:
         if probe is None:
             return POLL_SECONDS if self._health.ready else max(0.01, SETTLING_SECONDS - age)
         if self._health.ready:
@@ -321,35 +321,35 @@ class JobInstance:
         return max(0.01, min(probe.period_seconds, EAGER_SECONDS, probe.grace_seconds - age))
 
     async def _probe_liveness(self, probe: Probe) -> None:
-        """Probe from readiness on, the first time at once."""
+        """Run liveness probes, starting as soon as the instance is ready."""
         await self._ready.wait()
         while self.facts.state != "stopping":
             problem = await self._probe(probe)
             self._health = probes.after_liveness_probe(self._health, probe, problem, boottime() - self._started)
-            await self._act()
+            await self._try_apply_health()
             await anyio.sleep(probe.period_seconds)
 
-    async def _act(self) -> None:
-        """Report a change of health, or stop the instance. If the disk is full, the next probe tries again."""
+    async def _try_apply_health(self) -> None:
+        """Report a health change or stop the instance. If the disk is full, this is retried after the next probe."""
         try:
-            await self._act_on(self._health)
+            await self._apply_health(self._health)
         except OSError as error:
             log.warning("cannot write to disk; retrying after the next probe", instance=self.facts.id, error=str(error))
 
-    async def _act_on(self, health: ProbeHealth) -> None:
+    async def _apply_health(self, health: ProbeHealth) -> None:
         if self.facts.state not in ("running", "ready"):
             return
         if health.failed:
             log.info("stopping an instance", instance=self.facts.id, reason=health.failed)
             await self.stop("probeFailed", health.failed, self.order.stop_grace_seconds)
         elif health.ready and self.facts.state == "running":
-            version = await self._find_version()
+            digest = await self._find_image_digest()
             if not await self._is_running():
                 return
             now = time.time()
             await to_thread.run_sync(self.folder.set_ready, now)
-            if self.facts.state == "running":  # a stop may have arrived meanwhile
-                await self.change(state="ready", ready=True, ready_at=now, not_ready_detail="", image_digest=version)
+            if self.facts.state == "running":  # a stop may have arrived in the meantime
+                await self.change(state="ready", ready=True, ready_at=now, not_ready_detail="", image_digest=digest)
         elif self.facts.state == "running" and health.detail != self.facts.not_ready_detail:
             if self._age() >= SLOW_SECONDS:
                 await self.change(not_ready_detail=health.detail)
@@ -361,7 +361,7 @@ class JobInstance:
             await self.change(ready=ready, not_ready_detail=detail)
 
     async def _is_running(self) -> bool:
-        """Whether the job is known to be running. Neither its age nor a probe shows that: the shim outlives it."""
+        """Return True if the job is known to be running. Age and probes do not prove it, since the shim outlives it."""
         if self._engine is not None:
             try:
                 state = await self._engine.call(lambda engine: engine.find_container(self.order.instance))
@@ -371,10 +371,10 @@ class JobInstance:
                 return False
             if not (state or {}).get("Running"):
                 return False
-        return self._process_lives()
+        return self._process_exists()
 
-    async def _find_version(self) -> str | None:
-        """The digest of the image of a container, unless its engine is away or does not know it."""
+    async def _find_image_digest(self) -> str | None:
+        """Return the container's image digest, or None if the engine is unreachable or does not report one."""
         if self._engine is None:
             return None
         with suppress(EngineError):
@@ -383,7 +383,7 @@ class JobInstance:
 
 
 def _pidfd(pid: int, started: int) -> int | None:
-    """A descriptor of this process, or None if it has ended, or if Python or the kernel lacks pidfds."""
+    """Return a pidfd for the process, or None if it has exited or if Python or the kernel lacks pidfd support."""
     if not (hasattr(os, "pidfd_open") and hasattr(signal, "pidfd_send_signal")):
         return None
     try:

@@ -1,4 +1,4 @@
-"""The files of this node's instances: written before a start, written again for a reload, and removed."""
+"""Manages instances' files: writes them before a start, rewrites them on reload, and removes them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from rmctl.agent.order import JobFile, Order
 
 
 class InstanceFiles:
-    """`data` is the agent's folder, and `jobs` the one with the folders of jobs."""
+    """`data` is the agent's data directory, and `jobs` is the parent of the job directories."""
 
     def __init__(self, data: Path, jobs: Path, address: str, images: Images) -> None:
         self._jobs = jobs
@@ -30,40 +30,40 @@ class InstanceFiles:
         self.prepared = PreparedFiles(self._memory)
 
     async def write(self, order: Order, folder: Folder, files: Sequence[JobFile]) -> Mapping[str, str]:
-        """Write the files of an instance that starts, and return the mounts of its container.
+        """Write a starting instance's files and return its container mounts.
 
-        Raises Refusal, EngineError and OSError.
+        Raises JobRejected, EngineError and OSError.
         """
-        places = self._places(order, folder)
-        if not files and not places.record.exists():
+        locations = self._locations(order, folder)
+        if not files and not locations.record.exists():
             return {}
         user = order.container.user if order.image else None
         if user == "" and any(file.secret for file in files):
             image = self._images.name_for_engine(order.image, order.container.image_digest)
             user = await self._images.call(lambda engine: engine.user_of_image(image))
         return await to_thread.run_sync(
-            lambda: job_files.write(files, places, lambda: self._memory.open(order.instance), user)
+            lambda: job_files.write(files, locations, lambda: self._memory.open(order.instance), user)
         )
 
     async def reload(self, instance: JobInstance, files: Sequence[JobFile], signal: int) -> None:
-        """Write the changed texts of a running instance, and send it a signal. Raises as `write` does."""
+        """Rewrite a running instance's files and send it a signal. Raises the same errors as `write`."""
         order = instance.order
         resolved = resolve_files(files, order, self._address)
-        await to_thread.run_sync(job_files.write_again, resolved, self._places(order, instance.folder))
+        await to_thread.run_sync(job_files.write_again, resolved, self._locations(order, instance.folder))
         await instance.signal(signal)
 
     async def remove_secrets(self, instance: str) -> None:
         await to_thread.run_sync(self._memory.remove, instance)
 
     async def sweep_secrets(self, alive: Collection[str]) -> None:
-        """Remove the secrets of instances that have ended while no agent ran."""
+        """Remove the secrets of instances that exited while the agent was not running."""
         await to_thread.run_sync(self._memory.sweep, alive)
 
     def forget(self, name: str) -> None:
-        """Forget the files of a deleted job. Its folder is removed with them."""
+        """Remove a deleted job's file list. The files themselves are removed with the job directory."""
         self._record(name).unlink(missing_ok=True)
 
-    def _places(self, order: Order, folder: Folder) -> FileFolders:
+    def _locations(self, order: Order, folder: Folder) -> FileFolders:
         return FileFolders(self._jobs, order.folder_name, folder.path / "files", self._record(order.folder_name))
 
     def _record(self, name: str) -> Path:

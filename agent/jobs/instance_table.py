@@ -1,4 +1,4 @@
-"""The instances that the agent knows, by id and by job directory."""
+"""The agent's in-memory index of instances, by ID and by job directory."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from rmctl.agent.order import Order
 
 
 class InstanceTable:
-    """Only the event loop changes it.
+    """Must only be modified from the event loop.
 
-    A job's directory and volumes are named after the job, and a name can be reused. The instances, of which the latest
-    stays until its job's data is removed, record which job that data belongs to.
+    A job's directory and volumes are named after the job, and names can be reused, so the instances record which job
+    owns that data. The latest instance is retained until its job's data has been removed.
     """
 
     def __init__(self) -> None:
@@ -22,7 +22,7 @@ class InstanceTable:
         self._by_directory.setdefault(instance.order.folder_name, {})[instance.order.instance] = instance
 
     def remove(self, instance: JobInstance) -> None:
-        """Does nothing if it was already removed."""
+        """Remove an instance. Idempotent."""
         order = instance.order
         if self._by_id.get(order.instance) is instance:
             del self._by_id[order.instance], self._by_directory[order.folder_name][order.instance]
@@ -42,13 +42,13 @@ class InstanceTable:
         return tuple(self._by_directory.get(name, {}).values())
 
     def owners(self, name: str) -> set[str]:
-        """The uids of the jobs that own data in a directory."""
+        """Return the UIDs of the jobs that own data in a directory."""
         return {instance.owner for instance in self.in_directory(name)} - {""}
 
     def predecessors(self, order: Order) -> set[str]:
-        """The uids of deleted jobs whose data the order's job would inherit.
+        """Return the UIDs of deleted jobs whose data the requested job would inherit.
 
-        Empty once the job has run here, since the data is then its own.
+        The set is empty once the job has run on this node, because it then owns the data.
         """
         has_run = any(instance.order.job_uid == order.job_uid for instance in self.in_directory(order.folder_name))
         return set() if has_run else self.owners(order.folder_name)

@@ -1,10 +1,10 @@
-"""Removes the directory and the volumes of a deleted job, when the supervisor asks for it.
+"""Removes a deleted job's directory and volumes at the supervisor's request.
 
-Both are named after the job, so a new job of the same name would find whatever a failed removal leaves. These paths in
-the agent's data directory prevent that, also across restarts:
+Both are named after the job, so a new job with the same name could inherit the leftovers of a failed removal. These
+paths in the agent's data directory prevent that, even across restarts:
 
-    jobs/.deleted-N-NAME   the directory of a deleted job, until it is gone
-    deleted-volumes/NAME   exists until its volumes are gone; meanwhile no job of that name gets a volume
+    jobs/.deleted-N-NAME   a deleted job's directory, renamed while it awaits removal
+    deleted-volumes/NAME   exists until the volumes are removed, and blocks jobs with that name from using volumes
 """
 
 from __future__ import annotations
@@ -33,33 +33,33 @@ log = structlog.get_logger()
 
 
 class JobData:
-    """`data` is the agent's data directory. Names are those of job directories."""
+    """`data` is the agent's data directory. Jobs are identified by their directory names."""
 
     def __init__(self, data: Path, images: Images) -> None:
         self._jobs = data / "jobs"
         self._deleted_volumes = data / "deleted-volumes"
         self._images = images
         self._unreleased: dict[str, bool] = {}
-        """Deleted jobs whose data still has their name, with `has_volumes`. A restarted agent reports them again."""
+        """Maps deleted jobs whose data still uses their name to `has_volumes`. A restarted agent re-reports them."""
         self._locks: WeakValueDictionary[str, anyio.Lock] = WeakValueDictionary()
         self._purging = anyio.Lock()
 
     def list_names(self) -> list[str]:
-        """The jobs that have a directory on this node, without those that are being removed."""
+        """Return the jobs that have a directory on this node, excluding those being removed."""
         return [path.name for path in _list(self._jobs) if not path.name.startswith(DELETED_PREFIX)]
 
     async def remove(self, name: str, *, has_volumes: bool) -> str:
-        """Remove the data of a deleted job. Every failure is logged, and `watch` retries.
+        """Remove a deleted job's data. Failures are logged, and `watch` retries them.
 
-        Returns the reason if the data is still within reach of a new job; `prepare` refuses to start one then.
-        `has_volumes` means that the job may have volumes even if no engine answers now.
+        Returns the error message if a new job could still reach the data, in which case `prepare` blocks that job.
+        `has_volumes` means that the job may have volumes even if no engine is currently responding.
         """
         async with self._lock(name):
             self._unreleased[name] = has_volumes
         return await self._try_to_release(name)
 
     async def prepare(self, order: Order) -> None:
-        """Call before each start. Raises EngineError or OSError while the job would get a deleted job's data."""
+        """Call before each start. Raises EngineError or OSError if the job would inherit a deleted job's data."""
         name = order.folder_name
         async with self._lock(name):
             try:
@@ -67,18 +67,18 @@ class JobData:
                 if containers.named_volumes(order):
                     await self._remove_marked_volumes(name)
             except EngineError as error:
-                raise EngineError(f"cannot remove the volumes of a deleted job of the same name: {error}") from error
+                raise EngineError(f"cannot remove the volumes of a deleted job with the same name: {error}") from error
             except OSError as error:
-                reason = f"cannot remove the directory of a deleted job of the same name: {error.strerror}"
+                reason = f"cannot remove the directory of a deleted job with the same name: {error.strerror}"
                 raise OSError(error.errno, reason) from error
 
     async def watch(self) -> None:
-        """Finish removals that failed or were interrupted, until cancelled."""
+        """Periodically retry failed or interrupted removals until cancelled."""
         while True:
             try:
                 await self.sweep()
             except OSError as error:
-                log.error("cannot look for the data of deleted jobs", reason=str(error))
+                log.error("cannot scan for the data of deleted jobs", reason=str(error))
             await anyio.sleep(RETRY_SECONDS)
 
     async def sweep(self) -> None:
@@ -107,9 +107,9 @@ class JobData:
         return ""
 
     async def _release(self, name: str) -> Path | None:
-        """Free the name of a deleted job, if it is one. Returns the new path of its directory. Raises OSError.
+        """Free the name if a deleted job's data still uses it, and return the directory's new path. Raises OSError.
 
-        The directory goes last: after a crash, it makes the agent report the job again.
+        The directory is renamed last, so that after a crash the agent still finds it and reports the job again.
         """
         if name not in self._unreleased:
             return None
@@ -129,7 +129,7 @@ class JobData:
         sync_folder(self._deleted_volumes)
 
     def _rename_directory(self, name: str) -> Path | None:
-        """It keeps its parent: moving a directory needs write access to it, which a container may have taken away."""
+        """Rename within the same parent. Moving a directory needs write access to it, which a container can revoke."""
         paths = (self._jobs / f"{DELETED_PREFIX}{number}-{name}"[:MAX_NAME_LENGTH] for number in itertools.count(1))
         try:
             return (self._jobs / name).rename(next(path for path in paths if not path.exists()))
@@ -141,7 +141,7 @@ class JobData:
         if marker.exists():
             await self._images.call(partial(_remove_volumes, name=name))
             marker.unlink()
-            await to_thread.run_sync(sync_folder, marker.parent)  # back after a power loss, it would take new volumes
+            await to_thread.run_sync(sync_folder, marker.parent)  # a resurrected marker would delete new volumes
 
     async def _try_to_remove_directory(self, path: Path) -> None:
         try:

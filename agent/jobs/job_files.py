@@ -1,6 +1,6 @@
-"""Writes the files of a job: texts into its folder, and secrets into memory.
+"""Writes a job's files: regular files to the job directory, and secrets to an in-memory file system.
 
-A container gets a mount for each secret, and for each file with an absolute path.
+In a container, each secret and each file with an absolute path is bind-mounted.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ from rmctl.resources.records.images import JOB_FOLDER
 MODE = 0o644
 SECRET_MODE = 0o400
 MOUNTED_SECRET_MODE = 0o444
-"""For a container whose user cannot be made the owner: nobody else can reach the file."""
+"""Used if the container's user cannot be made the owner. The parent directory keeps other users out."""
 FULL = (errno.ENOSPC, errno.EDQUOT)
-NO_SPACE = "no space for files"
+NO_SPACE = "no disk space left for the job's files"
 FIELD = "files"
 NEW = ".rmctl-new"
-"""The name of a file while it is written."""
+"""The temporary name of a file that is being written."""
 
 
 @dataclass(frozen=True)
 class FileFolders:
-    """Where the files of one instance go.
+    """The locations of one instance's files.
 
-    `jobs` holds the folders of jobs, and `name` is that of this one. `own` is for texts that a container mounts.
-    `record` lists the files in the job's folder, which outlives the instance: those that the job does not have any
-    more are removed.
+    `jobs` is the parent of all job directories, and `name` is this job's directory name. `mounts` holds the files that
+    a container mounts. `record` lists the files written to the job directory, which outlives the instance, so that
+    files dropped from the spec can be removed.
     """
 
     jobs: Path
@@ -49,21 +49,21 @@ class FileFolders:
 def write(
     files: Sequence[JobFile], folders: FileFolders, open_memory: Callable[[], Path], user: str | None = None
 ) -> Mapping[str, str]:
-    """Write the files before an instance starts, and return the mounts of its container, by path inside of it.
+    """Write an instance's files before it starts, and return its container mounts, keyed by container path.
 
-    `open_memory` returns the folder for the secrets. `user` is that of the container, and None for a process.
+    `open_memory` returns the directory for secrets. `user` is the container's user, or None for a plain process.
 
-    Raises InvalidSpec for a path that leads out of the job's folder, Refusal if something is in the way, and OSError.
+    Raises InvalidSpec if a path escapes the job directory, JobRejected if a path is obstructed, and OSError.
     """
     mounts = {}
     with _recorded(files, folders):
         for file in files:
             if file.secret:
-                hidden = _write_secret(file, open_memory(), user)
+                secret_path = _write_secret(file, open_memory(), user)
                 if user is not None:
-                    mounts[_inner(file.path)] = str(hidden)
+                    mounts[_container_path(file.path)] = str(secret_path)
                 if not file.path.startswith("/"):
-                    _put(folders, file.path, "" if user is not None else hidden)
+                    _put(folders, file.path, "" if user is not None else secret_path)
             elif file.path.startswith("/"):
                 mounts[file.path] = str(_write_in_place(file, folders.own))
             else:
@@ -72,7 +72,7 @@ def write(
 
 
 def write_again(files: Sequence[JobFile], folders: FileFolders) -> None:
-    """Write the texts of a running instance. Its secrets stay as they are. Raises as `write` does."""
+    """Rewrite a running instance's files, except for its secrets. Raises the same errors as `write`."""
     with _recorded(files, folders):
         for file in files:
             if file.secret:
@@ -84,27 +84,26 @@ def write_again(files: Sequence[JobFile], folders: FileFolders) -> None:
 
 
 def masked(secrets: Mapping[str, str], files: Iterable[JobFile]) -> Mapping[str, str]:
-    """All secrets of a job, which its log must not show, by variable or path."""
+    """Return all secrets to mask in a job's log, keyed by variable name or file path."""
     return {**secrets, **{file.path: file.text for file in files if file.secret}}
 
 
-def _inner(path: str) -> str:
-    """The path inside of a container."""
+def _container_path(path: str) -> str:
     return path if path.startswith("/") else f"{JOB_FOLDER}/{path}"
 
 
 @contextmanager
 def _recorded(files: Sequence[JobFile], folders: FileFolders) -> Iterator[None]:
-    """Record the files before they are written, and remove afterwards those that the job does not have any more."""
-    known = read_json(folders.record) or {"paths": []}
-    earlier, paths = set(known["paths"]), {file.path for file in files if not file.path.startswith("/")}
+    """Record the file list before writing, and afterwards remove the files that the job no longer declares."""
+    record = read_json(folders.record) or {"paths": []}
+    previous, paths = set(record["paths"]), {file.path for file in files if not file.path.startswith("/")}
     try:
-        if paths - earlier:
+        if paths - previous:
             folders.record.parent.mkdir(mode=PRIVATE_FOLDER, exist_ok=True)
-            replace_json(folders.record, {"paths": sorted(paths | earlier)})
+            replace_json(folders.record, {"paths": sorted(paths | previous)})
         yield
-        if earlier - paths:
-            for path in earlier - paths:
+        if previous - paths:
+            for path in previous - paths:
                 _remove(folders, path)
             replace_json(folders.record, {"paths": sorted(paths)})
     except OSError as error:
@@ -112,7 +111,7 @@ def _recorded(files: Sequence[JobFile], folders: FileFolders) -> Iterator[None]:
 
 
 def _put(folders: FileFolders, path: str, content: str | Path) -> None:
-    """Replace a file in the job's folder, whatever it was, by one with this text, or by a link."""
+    """Atomically replace an entry in the job directory with a regular file, or with a symlink if given a Path."""
     with _parent(folders, path) as (parent, name):
         with suppress(FileNotFoundError):
             os.unlink(NEW, dir_fd=parent)
@@ -126,7 +125,7 @@ def _put(folders: FileFolders, path: str, content: str | Path) -> None:
             with suppress(OSError):
                 os.unlink(NEW, dir_fd=parent)
             if isinstance(error, IsADirectoryError):
-                raise Refusal(NO_PROGRAM, f'{FIELD}: "{path}" is a folder on this node') from error
+                raise Refusal(NO_PROGRAM, f'{FIELD}: "{path}" is a directory on this node') from error
             raise
 
 
@@ -137,9 +136,9 @@ def _remove(folders: FileFolders, path: str) -> None:
 
 @contextmanager
 def _parent(folders: FileFolders, path: str) -> Iterator[tuple[int, str]]:
-    """The descriptor of the folder with a file, and the name of the file."""
-    above, _, name = path.rpartition("/")
-    handle = open_folder(folders.jobs, folders.name, above, FIELD)
+    """Yield a descriptor of the file's parent directory, and the file's name."""
+    parent_path, _, name = path.rpartition("/")
+    handle = open_folder(folders.jobs, folders.name, parent_path, FIELD)
     try:
         yield handle, name
     finally:
@@ -155,13 +154,13 @@ def _create(path: str | Path, text: str, mode: int, *, parent: int | None = None
         os.fchmod(file.fileno(), mode)
 
 
-def _write_in_place(file: JobFile, own: Path) -> Path:
-    """Write a text that a container mounts: it would not see a file that replaces this one.
+def _write_in_place(file: JobFile, mounts_dir: Path) -> Path:
+    """Overwrite a mounted file in place, because the container would not see a replacement.
 
-    The space is taken first, so that the old text stays if the disk is full.
+    Space is allocated first, so the old content survives if the disk is full.
     """
-    own.mkdir(mode=PRIVATE_FOLDER, exist_ok=True)
-    path, data = own / _name(file), file.text.encode()
+    mounts_dir.mkdir(mode=PRIVATE_FOLDER, exist_ok=True)
+    path, data = mounts_dir / _name(file), file.text.encode()
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE), "wb") as opened:
         os.fchmod(opened.fileno(), MODE)
         if data:
@@ -174,11 +173,11 @@ def _write_in_place(file: JobFile, own: Path) -> Path:
 def _write_secret(file: JobFile, memory: Path, user: str | None) -> Path:
     path = memory / _name(file)
     path.unlink(missing_ok=True)
-    number = (user or "0").partition(":")[0]
-    if number == "0":
+    uid = (user or "0").partition(":")[0]
+    if uid == "0":
         _create(path, file.text, SECRET_MODE)
-    elif number.isdecimal() and os.getuid() == 0:
-        _create(path, file.text, SECRET_MODE, owner=int(number))
+    elif uid.isdecimal() and os.getuid() == 0:
+        _create(path, file.text, SECRET_MODE, owner=int(uid))
     else:
         _create(path, file.text, MOUNTED_SECRET_MODE)
     return path

@@ -1,4 +1,4 @@
-"""Starts a shim, which starts the job, and waits for its answer."""
+"""Spawns the shim that starts a job, and waits for its response."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM
 CODE = "import sys; sys.path.append(sys.argv[1]); from rmctl.agent.shim.main import main; sys.exit(main(sys.argv[2]))"
 ROOT = str(Path(__file__).absolute().parents[3])
 START = (sys.executable, "-I", "-S", "-X", "utf8", "-c")
-"""Runs code with the standard library only."""
+"""The command prefix for running Python code with only the standard library."""
 INTERPRETER = (*START, CODE, ROOT)
 UMASK = 0o022
 SHIM_ERRORS = "shim.err"
@@ -32,12 +32,12 @@ REFUSALS = {
     **dict.fromkeys((errno.ENOTDIR, errno.ELOOP, errno.EISDIR), NO_PROGRAM),
     **dict.fromkeys((errno.E2BIG, errno.ENAMETOOLONG, errno.EINVAL), INVALID_SPEC),
 }
-"""Errors that another attempt on this node would meet again: on some nodes the program is missing, or on all."""
+"""Errors that a retry on this node cannot fix. NO_PROGRAM is specific to the node; INVALID_SPEC applies to all."""
 
 
 @dataclass(frozen=True)
 class Launched:
-    """The job runs. The agent must reap its parent process `shim`."""
+    """The job is running. The agent must reap its parent process, `shim`."""
 
     pid: int
     shim: subprocess.Popen[bytes]
@@ -45,7 +45,7 @@ class Launched:
 
 @dataclass(frozen=True)
 class NotLaunched:
-    """The job could not be started. With a code it is refused; without one another attempt may succeed."""
+    """The job could not be started. If `code` is set, the job is rejected; otherwise a retry may succeed."""
 
     reason: str
     code: str = ""
@@ -65,16 +65,16 @@ def launch(
     text: str = "",
     clear: tuple[str, ...] = (),
 ) -> Launched | NotLaunched:
-    """Start a job, and block until it runs or has failed.
+    """Start a job, and block until it is running or has failed to start.
 
-    `cwd` is the descriptor of its folder, `fence` a file with the time at which it stops if the server is unreachable,
-    `output` the order for `shim.output.Writer`, `group` its control group, and `cpus` its affinity. `text` is its
-    standard input, and `clear` a command that gets the same text once the job has ended. The order is passed as a file
-    in memory, so that secrets are not written to disk, and yet outlive this agent.
+    `cwd` is a descriptor of the working directory. `fence` is a file with the deadline at which the job stops if the
+    server is unreachable. `output` configures `shim.output.Writer`. `group` is the job's cgroup, and `cpus` its CPU
+    affinity. `text` is its standard input, and `clear` is a cleanup command that receives the same input after the job
+    exits. The request is passed as an in-memory file, so secrets outlive this agent without being written to disk.
     """
     lock = folder.lock()
     if lock is None:
-        return NotLaunched("this instance is being started")
+        return NotLaunched("this instance is already being started")
     try:
         order = {
             "instance": folder.path.name,
@@ -93,14 +93,14 @@ def launch(
         }
         shim = _spawn(folder, order, (lock, cwd))
         assert shim.stdout is not None
-        with shim.stdout as answer:
-            words = answer.readline()
+        with shim.stdout as stdout:
+            line = stdout.readline()
     finally:
         os.close(lock)
-    return _read_answer(folder, words, command[0], shim)
+    return _parse_response(folder, line, command[0], shim)
 
 
-def _spawn(folder: Folder, order: Document, keep: tuple[int, ...]) -> subprocess.Popen[bytes]:
+def _spawn(folder: Folder, order: Document, pass_fds: tuple[int, ...]) -> subprocess.Popen[bytes]:
     with (
         (folder.path / SHIM_ERRORS).open("ab") as errors,
         os.fdopen(memory_file(json.dumps(order).encode()), "rb") as stdin,
@@ -111,31 +111,31 @@ def _spawn(folder: Folder, order: Document, keep: tuple[int, ...]) -> subprocess
             stdout=subprocess.PIPE,
             stderr=errors,
             env={"PATH": os.defpath},
-            pass_fds=keep,
+            pass_fds=pass_fds,
             start_new_session=True,
         )
 
 
-def _read_answer(folder: Folder, words: bytes, program: str, shim: subprocess.Popen[bytes]) -> Launched | NotLaunched:
+def _parse_response(folder: Folder, line: bytes, program: str, shim: subprocess.Popen[bytes]) -> Launched | NotLaunched:
     try:
-        answer = json.loads(words)
+        response = json.loads(line)
     except ValueError:
         shim.wait()
         job = folder.job()
         if job is not None:  # it may have run, so its exit is determined like any other
             return Launched(job.pid, shim)
-        said = last_shim_error(folder)
-        return NotLaunched(f"its shim exited before starting it{f': {said}' if said else ''}")
-    if "pid" in answer:
-        return Launched(answer["pid"], shim)
+        error = last_shim_error(folder)
+        return NotLaunched(f"the shim exited before starting the job{f': {error}' if error else ''}")
+    if "pid" in response:
+        return Launched(response["pid"], shim)
     shim.wait()
-    if answer["errno"] == SHIM_FAULT:
-        return NotLaunched(shim_failed(answer["error"]), AGENT_FAULT)
-    return NotLaunched(f"{program}: {answer['error']}", REFUSALS.get(answer["errno"], ""))
+    if response["errno"] == SHIM_FAULT:
+        return NotLaunched(shim_failed(response["error"]), AGENT_FAULT)
+    return NotLaunched(f"{program}: {response['error']}", REFUSALS.get(response["errno"], ""))
 
 
 def last_shim_error(folder: Folder) -> str:
-    """The last line that the shim wrote to stderr, which names its exception if it crashed."""
+    """Return the last line of the shim's stderr, which names the exception if the shim crashed."""
     try:
         return (folder.path / SHIM_ERRORS).read_text(errors="replace").strip().rpartition("\n")[2][:MAX_ERROR_LENGTH]
     except OSError:

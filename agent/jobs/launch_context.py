@@ -1,4 +1,4 @@
-"""Recovers the environment and the secrets of an adopted instance, which are never written to disk."""
+"""Recovers an adopted instance's environment and secrets, which are never written to disk."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ class LaunchContext:
 
 
 def recover(folder: Folder, job_directory: Path, public: Mapping[str, str], key: bytes) -> LaunchContext:
-    """The context with which a running instance was launched. `public` is its environment without secrets.
+    """Recover the context that a running instance was launched with. `public` is its environment without secrets.
 
-    The shim holds its launch order in memory. An older shim does not, so the secrets are then read from the job's
-    processes, unless these have overwritten their environment, as Redis and nginx do.
+    The shim keeps its launch request in memory. Older shims do not, so their secrets are read from the job's processes
+    instead. That fails if the processes have overwritten their environment, as Redis and nginx do.
     """
-    order = _read_launch_order(folder)
+    order = _read_launch_request(folder)
     if order is not None:
         return LaunchContext(order["env"], Mask(order["output"]["secrets"]))
     names = masking.list_names(folder.path)
@@ -45,7 +45,7 @@ def recover(folder: Folder, job_directory: Path, public: Mapping[str, str], key:
     return LaunchContext({**public, **secrets}, mask, tuple(name for name in variables if name not in secrets))
 
 
-def _read_launch_order(folder: Folder) -> Document | None:
+def _read_launch_request(folder: Folder) -> Document | None:
     shim = folder.shim()
     if shim is None or not lives(shim.pid, shim.start_time):
         return None
@@ -57,12 +57,12 @@ def _read_launch_order(folder: Folder) -> Document | None:
 
 
 def _read_variables(folder: Folder, names: list[str]) -> dict[str, str]:
-    """Those of the variables that a process of the job still has. The main process takes precedence."""
+    """Read the named variables from the job's processes, where still present. The main process takes precedence."""
     job = folder.job()
     main = _read_environment(job.pid) if job is not None and lives(job.pid, job.start_time) else {}
     others = () if main.keys() >= set(names) else members(marker(folder.path.name))
-    found = ChainMap(main, *map(_read_environment, others))
-    return {name: found[name] for name in names if name in found}
+    environments = ChainMap(main, *map(_read_environment, others))
+    return {name: environments[name] for name in names if name in environments}
 
 
 def _read_environment(pid: int) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""Keeps the output of jobs from filling the disk of a node."""
+"""Removes old job logs to keep them from filling the node's disk."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ from rmctl.agent.shim import output
 
 CHECK_SECONDS = 60.0
 LEAST_FREE = 0.05
-"""The part of the disk that stays free."""
+"""The fraction of the disk to keep free."""
 KEPT_FILES = 2
-"""The newest files of a job stay, however full the disk is."""
+"""The number of recent files to retain per job, no matter how full the disk is."""
 KEEP_DELETED_SECONDS = 86_400.0
 
 log = structlog.get_logger()
 
 
 async def watch(root: Path, space: int, alive: Callable[[], frozenset[str]]) -> None:
-    """Remove old output again and again. `alive` returns the ids of the running instances."""
+    """Periodically remove old logs. `alive` returns the IDs of the running instances."""
     while True:
         try:
             await to_thread.run_sync(sweep, root, space, alive(), time.time())
-        except OSError as error:  # such as a file that was removed meanwhile
-            log.warning("cannot look through the output of jobs", error=str(error))
+        except OSError as error:  # for example, a file was removed during the scan
+            log.warning("cannot scan the job logs", error=str(error))
         await anyio.sleep(CHECK_SECONDS)
 
 
 def sweep(root: Path, space: int, alive: frozenset[str], now: float) -> None:
-    """Remove the output of jobs deleted a day ago, and the oldest beyond `space` bytes or on a disk almost full."""
+    """Remove the logs of jobs deleted over a day ago, then the oldest logs if over `space` bytes or low on disk."""
     if not root.is_dir():
         return
     folders = sorted(root.iterdir())
@@ -51,12 +51,12 @@ def sweep(root: Path, space: int, alive: frozenset[str], now: float) -> None:
         return
     files = [file for folder in folders for file in list_files(folder)]
     for file in surplus(files, excess, alive):
-        log.info("removed old output", file=str(file.path), bytes=file.bytes)
+        log.info("removed an old log file", file=str(file.path), bytes=file.bytes)
         output.remove(file.folder, file.number)
 
 
 def surplus(files: list[LogFile], excess: int, alive: frozenset[str]) -> Iterator[LogFile]:
-    """The files to remove to free `excess` bytes: first those of ended instances, and of these the oldest first."""
+    """Select files to remove to free `excess` bytes: those of exited instances first, and oldest first."""
     jobs = [list(group) for _, group in groupby(files, key=lambda file: file.folder)]
     removable = [file for job in jobs for file in job[:-KEPT_FILES]]
     for file in sorted(removable, key=lambda file: (file.instance in alive, file.changed)):

@@ -1,4 +1,4 @@
-"""The output that a node keeps of its jobs: where it goes, and how it is read, part by part."""
+"""Locates the job logs stored on a node and reads them in chunks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 
 PART_BYTES = 1024 * 1024
-"""At most so much output goes into one answer."""
+"""The maximum amount of output in one response."""
 BLOCK_BYTES = 64 * 1024
 STAMP_BYTES = len("2026-01-31T10:00:00Z ")
 UNKNOWN = -1
@@ -28,7 +28,7 @@ UNKNOWN = -1
 
 @dataclass(frozen=True)
 class LogFile:
-    """One numbered file, with the instance that wrote it. Times in unix seconds."""
+    """A numbered log file and the instance that wrote it. Times are in Unix seconds."""
 
     folder: Path
     number: int
@@ -39,7 +39,7 @@ class LogFile:
     changed: float
     bytes: int
     before: int = 0
-    """The bytes of the instance's output before this file."""
+    """The number of bytes that the instance wrote before this file."""
 
     @property
     def path(self) -> Path:
@@ -52,7 +52,7 @@ class LogFile:
 
 @dataclass(frozen=True)
 class LogOf:
-    """The output of one instance, in all of its files."""
+    """A summary of one instance's output across all of its log files."""
 
     instance: str
     attempt: int
@@ -63,9 +63,9 @@ class LogOf:
 
 @dataclass(frozen=True)
 class Part:
-    """Some output. `position` is where the next part begins; with `at_end` there is none yet.
+    """A chunk of output. `position` is where the next chunk starts, and `at_end` is True if there is no more yet.
 
-    `removed` bytes right before it were asked for, but are not kept any more. It then begins with a whole line.
+    `removed` counts requested bytes before this chunk that are no longer stored. After a gap, `data` starts on a line.
     """
 
     data: bytes
@@ -75,7 +75,7 @@ class Part:
 
 
 def order_of_output(root: Path, order: Order, secrets: Mapping[str, str]) -> Document:
-    """The facts that the shim needs to write the output of an instance."""
+    """Return the configuration that the shim needs to write an instance's output."""
     return {
         "folder": str(root / order.folder_name),
         "keep": order.log_mib * 1024 * 1024,
@@ -85,30 +85,36 @@ def order_of_output(root: Path, order: Order, secrets: Mapping[str, str]) -> Doc
 
 
 def mark_deleted(folder: Path) -> None:
-    """Let the output of a deleted job be removed after a while, unless a new job of its name writes to it."""
+    """Mark a deleted job's logs for later removal. A new job with the same name clears the mark when it writes."""
     with suppress(OSError):
         if folder.is_dir():
             (folder / DELETED).touch(PRIVATE_FILE)
 
 
 def list_files(folder: Path) -> list[LogFile]:
-    """The files of a job, oldest first. One that is removed meanwhile is left out."""
-    found: list[LogFile] = []
+    """Return a job's log files, oldest first, skipping any that are removed concurrently."""
+    files: list[LogFile] = []
     for number in numbers(folder):
         path = folder / f"{number:06}.log"
         with suppress(OSError, ValueError, KeyError), path.with_suffix(".times").open("rb") as times:
-            facts, state = json.loads(times.readline()), path.stat()
-            written = (facts["uid"], facts["instance"], facts["attempt"], facts["began"])
-            before = facts.get("before", 0)  # a shim of an earlier version does not write it
-            found.append(LogFile(folder, number, *written, state.st_mtime, state.st_size, before))
-    return found
+            header, stat = json.loads(times.readline()), path.stat()
+            written = (header["uid"], header["instance"], header["attempt"], header["began"])
+            before = header.get("before", 0)  # older shims do not write this field
+            files.append(LogFile(folder, number, *written, stat.st_mtime, stat.st_size, before))
+    return files
 
 
 def by_instance(files: list[LogFile]) -> Iterator[LogOf]:
-    """The instances that wrote these files, oldest first."""
+    """Yield a summary for each instance that wrote these files, oldest first."""
     for instance, group in groupby(files, key=lambda file: file.instance):
-        own = list(group)
-        yield LogOf(instance, own[0].attempt, own[0].began, own[-1].changed, sum(file.bytes for file in own))
+        instance_files = list(group)
+        yield LogOf(
+            instance,
+            instance_files[0].attempt,
+            instance_files[0].began,
+            instance_files[-1].changed,
+            sum(file.bytes for file in instance_files),
+        )
 
 
 def read(
@@ -120,9 +126,9 @@ def read(
     last_bytes: int | None = None,
     timestamps: bool = False,
 ) -> Part:
-    """Output from `position` on, or else that since a time, the last lines or bytes, or all.
+    """Read a chunk from `position`, or else from `since`, the last lines or bytes, or the beginning.
 
-    `files` are those of one instance. Raises ValueError for a position that is not one.
+    `files` must belong to a single instance. Raises ValueError if `position` is malformed.
     """
     if not files:
         return Part(b"", position, at_end=True)
@@ -134,29 +140,29 @@ def read(
         is_first = (number, offset) == (files[0].number, 0) and since <= files[0].began
         reached = 0 if is_first else UNKNOWN
     parts: list[bytes] = []
-    most = PART_BYTES // (1 + STAMP_BYTES) if timestamps else PART_BYTES  # each byte may be a line
-    left, removed = most, 0
+    limit = PART_BYTES // (1 + STAMP_BYTES) if timestamps else PART_BYTES  # each byte may be a line
+    remaining, removed = limit, 0
     for file in files:
         if file.number < number:
             continue
         begin = offset if file.number == number else 0
         gap = 0 if reached == UNKNOWN else max(0, file.before + begin - reached)
-        if gap and left < most:
+        if gap and remaining < limit:
             return Part(b"".join(parts), f"{number}:{offset}:{reached}", at_end=False, removed=removed)
-        data = _read(file, begin, left)
-        cut = data.find(b"\n") + 1 if gap else 0
-        removed += gap + cut
+        data = _read(file, begin, remaining)
+        skipped = data.find(b"\n") + 1 if gap else 0
+        removed += gap + skipped
         number, offset = file.number, begin + len(data)
         reached = file.before + offset
-        parts.append(_stamp_lines(files, file, begin + cut, data[cut:]) if timestamps else data[cut:])
-        left -= len(data)
-        if not left:
+        parts.append(_stamp_lines(files, file, begin + skipped, data[skipped:]) if timestamps else data[skipped:])
+        remaining -= len(data)
+        if not remaining:
             break
-    return Part(b"".join(parts), f"{number}:{offset}:{reached}", at_end=bool(left), removed=removed)
+    return Part(b"".join(parts), f"{number}:{offset}:{reached}", at_end=bool(remaining), removed=removed)
 
 
 def _stamp_lines(files: list[LogFile], file: LogFile, offset: int, data: bytes) -> bytes:
-    """`data` from this offset of a file, with a time before each line that begins in it; up to a second early."""
+    """Prefix each line that starts in `data`, read at `offset`, with a timestamp that may be up to a second early."""
     if not data:
         return data
     marks, parts = [(0, file.began), *_times(file)], []
@@ -173,7 +179,7 @@ def _stamp_lines(files: list[LogFile], file: LogFile, offset: int, data: bytes) 
 def _begins_line(files: list[LogFile], file: LogFile, offset: int) -> bool:
     if offset:
         return _read(file, offset - 1, 1) == b"\n"
-    earlier = [one for one in files if one.number < file.number and one.bytes]
+    earlier = [other for other in files if other.number < file.number and other.bytes]
     return not earlier or _begins_line(files, earlier[-1], earlier[-1].bytes)
 
 
@@ -191,7 +197,7 @@ def _read(file: LogFile, offset: int, size: int) -> bytes:
 
 
 def _find_time(files: list[LogFile], since: float) -> tuple[int, int]:
-    """The place that was reached at this time, up to a second earlier."""
+    """Return the file number and offset of the output at time `since`, or up to a second earlier."""
     newest = files[-1]
     for file in files:
         if file.changed >= since:
@@ -200,7 +206,7 @@ def _find_time(files: list[LogFile], since: float) -> tuple[int, int]:
 
 
 def _offset_at(file: LogFile, since: float) -> int:
-    """The output between two notes was written within a second after the first, however late the second one is."""
+    """Output between two time marks was written within a second of the first, regardless of when the second is."""
     return next((offset for offset, at in _times(file) if at > since - TIMES_SECONDS), file.bytes)
 
 
@@ -210,7 +216,7 @@ def _times(file: LogFile) -> Iterator[tuple[int, float]]:
         for line in opened:
             offset, _, at = line.partition(b" ")
             if not line.endswith(b"\n"):
-                return  # it is being written
+                return  # the line is still being written
             yield int(offset), float(at)
 
 
@@ -223,21 +229,21 @@ def _find_bytes(files: list[LogFile], count: int) -> tuple[int, int]:
 
 
 def _find_lines(files: list[LogFile], lines: int) -> tuple[int, int]:
-    """The place so many lines before the end. An unfinished last line counts as one."""
-    left, at_end = lines, True
+    """Return the file number and offset where the last `lines` lines start. An unterminated last line counts."""
+    remaining, at_end = lines, True
     for file in reversed(files):
         end = file.bytes
         while end > 0:
             begin = max(0, end - BLOCK_BYTES)
             block = _read(file, begin, end - begin)
             if at_end and block:
-                left, at_end = left + block.endswith(b"\n"), False
-            found = block.count(b"\n")
-            if found >= left:
+                remaining, at_end = remaining + block.endswith(b"\n"), False
+            newlines = block.count(b"\n")
+            if newlines >= remaining:
                 at = len(block)
-                for _ in range(left):
+                for _ in range(remaining):
                     at = block.rindex(b"\n", 0, at)
                 return file.number, begin + at + 1
-            left -= found
+            remaining -= newlines
             end = begin
     return files[0].number, 0

@@ -1,4 +1,4 @@
-"""Removes secrets from the output of jobs: by their values, or by keyed digests after a restart of the agent."""
+"""Masks secrets in job output by value, or by keyed digest after an agent restart."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from rmctl.agent.shim.files import PRIVATE_FILE, read_json, replace, replace_jso
 from rmctl.agent.shim.secrets import MASK, beginning_at_end
 
 LEAST = 6
-"""Characters. Shorter secrets are not masked, since they also occur in ordinary text."""
+"""In characters. Shorter secrets are not masked, because they also occur in ordinary text."""
 HELD_BACK = 3
-"""A text that ends with so many characters of a secret is cut before them, since the rest may follow."""
+"""If output ends with at least this many characters of a secret, they are dropped, because the rest may follow."""
 KEY_BYTES = 32
 KEY_FILE = "mask-key"
 MASKS_FILE = "masks.json"
 
 
 class Digest(NamedTuple):
-    """A keyed digest of a secret, which may be stored on disk."""
+    """A keyed digest of a secret, which is safe to store on disk."""
 
     length: int
     digest: str
 
 
 class Mask:
-    """The secrets of one instance. `longest` is the length in bytes of the longest one."""
+    """Masks one instance's secrets. `longest` is the length of the longest secret, in bytes."""
 
     def __init__(self, values: Iterable[str] = (), digests: Iterable[Digest] = (), key: bytes = b"") -> None:
         self._needles = needles(values)
@@ -37,7 +37,7 @@ class Mask:
         self.longest = max([*map(len, self._needles), *(digest.length for digest in self._digests)], default=0)
 
     def apply(self, data: bytes) -> bytes:
-        """Replace all secrets in a text, and cut off the beginning of one at its end."""
+        """Replace all secrets in `data`, and drop a partial secret at its end."""
         for needle in self._needles:
             data = data.replace(needle, MASK)
         for digest in self._digests:
@@ -46,17 +46,17 @@ class Mask:
 
 
 def needles(values: Iterable[str]) -> tuple[bytes, ...]:
-    """The texts to replace: each value and each of its lines, the longest first."""
-    found: set[bytes] = set()
+    """Return the strings to mask, longest first: each value and each of its lines."""
+    patterns: set[bytes] = set()
     for value in values:
         for text in (value, value.strip(), *value.splitlines()):
             if len(text) >= LEAST:
-                found.add(text.encode())
-    return tuple(sorted(found, key=lambda text: (-len(text), text)))
+                patterns.add(text.encode())
+    return tuple(sorted(patterns, key=lambda text: (-len(text), text)))
 
 
 def remember(folder: Path, secrets: Mapping[str, str], key: bytes) -> None:
-    """Store the names and digests of an instance's secrets, for an agent that adopts it."""
+    """Store the names and digests of an instance's secrets, so that a restarted agent can mask them."""
     if not secrets:
         return
     digests = [[len(needle), digest_of(needle, key)] for needle in needles(secrets.values())]
@@ -64,20 +64,20 @@ def remember(folder: Path, secrets: Mapping[str, str], key: bytes) -> None:
 
 
 def list_names(folder: Path) -> list[str]:
-    """The variables and file paths of an instance's secrets."""
+    """Return the variable names and file paths of an instance's secrets."""
     return list((read_json(folder / MASKS_FILE) or {}).get("names", ()))
 
 
 def restore(folder: Path, key: bytes) -> Mask:
-    """The mask of an instance whose secrets are not available, from the stored digests."""
-    found = read_json(folder / MASKS_FILE)
-    if found is None:
+    """Rebuild the mask from the stored digests, for an instance whose secrets are unavailable."""
+    record = read_json(folder / MASKS_FILE)
+    if record is None:
         return NOTHING
-    return Mask(digests=[Digest(int(length), str(digest)) for length, digest in found["digests"]], key=key)
+    return Mask(digests=[Digest(int(length), str(digest)) for length, digest in record["digests"]], key=key)
 
 
 def load_key(data: Path) -> bytes:
-    """The key for digests, created on first use and kept in the data folder."""
+    """Load the digest key from the data directory, creating it on first use."""
     path = data / KEY_FILE
     try:
         key = path.read_bytes()
@@ -108,7 +108,7 @@ def _mask_by_digest(data: bytes, digest: Digest, key: bytes) -> bytes:
 
 
 def _partial_length(data: bytes, needle: bytes) -> int:
-    """How many bytes at the end of a text are the beginning of a secret, if they are enough to tell."""
+    """Return the length of a partial secret at the end of `data`, or 0 if it is too short to matter."""
     length = beginning_at_end(data, needle)
     return length if length >= HELD_BACK else 0
 

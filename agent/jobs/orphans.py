@@ -1,4 +1,4 @@
-"""Finds and stops instances that run on this machine although the folder of their agent was lost."""
+"""Finds and stops orphans: instances that are still running after their agent's data directory was lost."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ SCAN_SECONDS = 0.05
 
 
 def find_instances() -> dict[str, int | None]:
-    """The instances of all agents of this user that run on this machine, each with the pid of its shim, if that runs.
+    """Map every instance that this user is running on the machine, under any agent, to its shim's PID or None.
 
-    A job that clears its environment is found by its shim alone.
+    A job that clears its environment can only be found through its shim.
     """
-    found: dict[str, int | None] = {}
+    instances: dict[str, int | None] = {}
     for pid in (int(path.name) for path in Path("/proc").iterdir() if path.name.isdigit()):
-        command = _read_texts(pid, "cmdline")
-        if any(SHIM_MODULE in word for word in command):
-            found[Path(os.fsdecode(command[-1])).name] = pid
-        for variable in _read_texts(pid, "environ"):
+        command = _read_proc_list(pid, "cmdline")
+        if any(SHIM_MODULE in argument for argument in command):
+            instances[Path(os.fsdecode(command[-1])).name] = pid
+        for variable in _read_proc_list(pid, "environ"):
             if variable.startswith(MARK):
-                found.setdefault(os.fsdecode(variable.removeprefix(MARK)), None)
-    return found
+                instances.setdefault(os.fsdecode(variable.removeprefix(MARK)), None)
+    return instances
 
 
-def _read_texts(pid: int, name: str) -> list[bytes]:
-    """A list in /proc; empty if the process has ended or belongs to another user."""
+def _read_proc_list(pid: int, name: str) -> list[bytes]:
+    """Read a null-separated list from /proc. It is empty if the process has exited or belongs to another user."""
     try:
         return Path(f"/proc/{pid}/{name}").read_bytes().rstrip(b"\0").split(b"\0")
     except OSError:
@@ -41,20 +41,20 @@ def _read_texts(pid: int, name: str) -> list[bytes]:
 
 
 async def stop_orphans(instances: Collection[str]) -> None:
-    """Stop all processes of these instances, with the default grace period, since their own is unknown."""
+    """Stop all processes of these instances. Their grace periods are unknown, so the default is used."""
     kill_at = boottime() + Order.stop_grace_seconds
     signalled: set[int] = set()
-    while left := await to_thread.run_sync(_find_processes, instances):
+    while remaining := await to_thread.run_sync(_find_processes, instances):
         if boottime() >= kill_at:
-            signal_each(left, signal.SIGKILL)
+            signal_each(remaining, signal.SIGKILL)
         else:
-            signal_each([pid for pid in left if pid not in signalled], signal.SIGTERM)
-            signalled.update(left)
+            signal_each([pid for pid in remaining if pid not in signalled], signal.SIGTERM)
+            signalled.update(remaining)
         await sleep(SCAN_SECONDS)
 
 
 def _find_processes(instances: Collection[str]) -> list[int]:
-    """The processes of these instances without their shims, which exit after them."""
+    """Return the instances' processes, excluding the shims, which exit once their jobs have."""
     running = find_instances()
     return [
         pid

@@ -1,4 +1,4 @@
-"""Pins each instance that requests cores to logical CPUs that no other instance is pinned to."""
+"""Pins each instance that requests cores to an exclusive set of logical CPUs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rmctl.agent.jobs.folders import Folder
 from rmctl.agent.shim.files import read_json, replace_json
 
 FILE = "pinning.json"
-"""Separate from the order, since an older agent adopts no order with a field that it does not know."""
+"""Stored separately from the start request, because older agents cannot adopt a request with unknown fields."""
 TOPOLOGY_LEVELS = (attrgetter("numa_node"), attrgetter("core"))
 NO_CPUSET = "the container engine cannot use the cpuset controller; delegate it to the engine's user"
 OLDER_AGENT = "an older agent started this instance; restart the job"
@@ -21,7 +21,7 @@ OLDER_AGENT = "an older agent started this instance; restart the job"
 
 @dataclass(frozen=True)
 class Pinning:
-    """The CPUs of an instance, or the reason why it has none although it requests cores."""
+    """The CPUs assigned to an instance, or the reason why it is not pinned despite requesting cores."""
 
     cpus: tuple[int, ...] = ()
     unpinned_reason: str = ""
@@ -36,9 +36,9 @@ class Pinning:
 
 
 def assign(cores: int, offered_cores: int, allowed: Sequence[Cpu], taken: Collection[int]) -> Pinning:
-    """`offered_cores` is the node's total, `allowed` has the agent's CPUs, and `taken` those of other instances.
+    """Choose CPUs from `allowed` that other instances have not `taken`. `offered_cores` is the node's total.
 
-    An overcommitted node pins nothing, or else the order of the starts would decide which jobs are pinned.
+    An overcommitted node pins nothing, because the start order would otherwise decide which jobs are pinned.
     """
     if offered_cores > len(allowed):
         reason = f"the node offers {offered_cores} cores, but its agent may use only {len(allowed)}; lower --capacity"
@@ -50,9 +50,9 @@ def assign(cores: int, offered_cores: int, allowed: Sequence[Cpu], taken: Collec
 
 
 def _best_fit(cpus: Sequence[Cpu], count: int, levels: Sequence[Callable[[Cpu], str]]) -> list[Cpu]:
-    """At each level, use the smallest group that has enough CPUs, or else empty the largest. Ties go to lower ids.
+    """At each level, use the smallest group with enough CPUs, or else all of the largest group. Lower IDs win ties.
 
-    A job thus spans few NUMA nodes and physical cores, and whole ones remain for later jobs.
+    This keeps a job on few NUMA nodes and physical cores, and leaves whole ones free for later jobs.
     """
     if not levels:
         return list(cpus[:count])
@@ -75,7 +75,7 @@ def save(folder: Folder, pinning: Pinning) -> None:
 
 
 def load(folder: Folder, cores: int) -> Pinning:
-    """The pinning of an instance that has started, and requested this number of cores."""
+    """Load the pinning of a started instance that requested `cores` cores."""
     if not cores:
         return Pinning()
     saved = read_json(folder.path / FILE)
@@ -86,9 +86,9 @@ def load(folder: Folder, cores: int) -> Pinning:
 
 @contextmanager
 def inherited_affinity(cpus: Collection[int]) -> Iterator[None]:
-    """Processes that the calling thread starts within this context run on these CPUs, if there are any.
+    """Pin the processes that the calling thread starts in this context to `cpus`. Does nothing if `cpus` is empty.
 
-    Linux keeps an affinity mask per thread, and `preexec_fn` is not safe in a process with threads.
+    This relies on Linux's per-thread affinity masks, because `preexec_fn` is unsafe in a multithreaded process.
     """
     if not cpus:
         yield

@@ -1,4 +1,4 @@
-"""Instances that were admitted for a move, and are waiting for the command to start."""
+"""Instances that have been admitted for a move and are waiting for their start command."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True)
 class Prepared:
-    """What an admitted instance gets when it starts: its environment, its secrets and its files."""
+    """The environment, secrets and files that an admitted instance receives when it starts."""
 
     env: dict[str, str] = field(repr=False)
     secrets: Mapping[str, str] = field(repr=False)
@@ -33,13 +33,13 @@ class Prepared:
 
 
 class PreparedFiles:
-    """Saves prepared instances beside their secret files, so that they outlive the agent and never reach the disk."""
+    """Saves prepared instances next to their secret files, so they survive an agent restart but never touch disk."""
 
     def __init__(self, memory: SecretMemory) -> None:
         self._memory = memory
 
     async def save(self, order: Order, prepared: Prepared) -> None:
-        """If that fails, the instance still starts, unless the agent restarts first."""
+        """Save on a best-effort basis. After a failure, the instance can still start unless the agent restarts."""
         document = {
             "order": order.to_document(),
             "env": prepared.env,
@@ -52,7 +52,7 @@ class PreparedFiles:
             log.warning("cannot save a prepared instance", instance=order.instance, error=str(error))
 
     async def load_all(self) -> list[tuple[Order, Prepared]]:
-        """Includes instances that have started since, until their secret files are removed."""
+        """Load all saved instances. Those that have since started are included until their secret files are removed."""
         documents = await to_thread.run_sync(lambda: [read_json(path / FILE) for path in self._memory.list_all()])
         return [
             (

@@ -1,4 +1,4 @@
-"""Readiness and liveness probes, and the health that follows from their results."""
+"""Runs readiness and liveness probes, and derives an instance's health from their results."""
 
 from __future__ import annotations
 
@@ -27,34 +27,34 @@ from rmctl.agent.tasks import wait_in_thread
 
 ANSWER_SECONDS = 5.0
 END_SECONDS = 0.05
-"""How long the killed processes of a probe get to end before those that have left its session are searched."""
+"""How long to wait for a probe's killed processes to exit before searching for any that left its session."""
 END_ATTEMPTS = 20
-"""A process cannot be found while it executes a program, and never if it clears its environment."""
+"""The search is repeated because it misses a process during exec. One that clears its environment is never found."""
 SETTLING_SECONDS = 1.0
-"""A job without a readiness probe is ready after this time."""
+"""A job without a readiness probe becomes ready after this long."""
 EAGER_SECONDS = 1.0
-"""The longest pause between readiness probes before the job is ready, whatever its period."""
+"""The maximum interval between readiness probes until the job is ready, regardless of the configured period."""
 EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN, errno.ENOBUFS)
-"""Errors that mean that the agent is out of descriptors, memory or processes."""
+"""Errors indicating that the agent has run out of file descriptors, memory or processes."""
 
 
 @dataclass(frozen=True)
 class Inconclusive:
-    """A probe that could not be run properly, which says nothing about the job."""
+    """The probe could not be run, so the job's health is unknown."""
 
     reason: str
 
 
 ProbeResult = str | Inconclusive | None
-"""None for a success, or else why the job has failed the probe."""
+"""None on success; a string is the reason why the job failed the probe."""
 
 
 @dataclass(frozen=True)
 class ProbeTarget:
-    """The folder, environment and address of a job. `port` is its first declared tcp port, or 0.
+    """The directory, environment and address of the probed job. `port` is its first declared TCP port, or 0.
 
-    `wrapper` is the beginning of a command line that runs the rest of it inside of the job's container. `missing`
-    names secret variables of the job that `env` lacks. `cpus` are those that the job is pinned to.
+    `wrapper` is a command prefix that runs a command inside the job's container. `missing` names the job's secret
+    variables that are absent from `env`. `cpus` are the CPUs that the job is pinned to.
     """
 
     folder: Path
@@ -67,7 +67,7 @@ class ProbeTarget:
 
     @property
     def missing_note(self) -> str:
-        return f"{', '.join(self.missing)} not set, since an older agent started this job: restart the job"
+        return f"{', '.join(self.missing)} not set because an older agent started this job: restart the job"
 
 
 async def run_probe(probe: Probe, target: ProbeTarget) -> ProbeResult:
@@ -88,7 +88,7 @@ async def _tcp(address: str, port: int) -> ProbeResult:
     except TimeoutError:
         return f"tcp {port} timed out"
     except OSError as error:
-        return _exhausted(error) or f"tcp {port} refuses connections"
+        return _exhausted(error) or f"tcp {port}: connection refused"
     return None
 
 
@@ -103,15 +103,15 @@ def _http(url: str, target: ProbeTarget) -> ProbeResult:
     except TimeoutError:
         return f"{url} timed out"
     except (OSError, HTTPException, ValueError) as error:
-        return _exhausted(error) or f"{url} cannot be read"
-    return None if 200 <= status < 400 else f"{url} answers {status}"
+        return _exhausted(error) or f"request to {url} failed"
+    return None if 200 <= status < 400 else f"{url} returned HTTP {status}"
 
 
 async def _exec(argv: tuple[str, ...], target: ProbeTarget) -> ProbeResult:
     try:
         command = await to_thread.run_sync(ProbeCommand, argv, target)
     except (OSError, ValueError) as error:
-        return _exhausted(error) or f"{argv[0]} cannot be run: {error}"
+        return _exhausted(error) or f"cannot run {argv[0]}: {error}"
     code = None
     try:
         with anyio.move_on_after(ANSWER_SECONDS):
@@ -121,7 +121,7 @@ async def _exec(argv: tuple[str, ...], target: ProbeTarget) -> ProbeResult:
             await to_thread.run_sync(command.end)
     if code is None:
         return f"{argv[0]} timed out"
-    return None if code == 0 else f"{argv[0]} exited with {code}"
+    return None if code == 0 else f"{argv[0]} exited with code {code}"
 
 
 def _exhausted(error: BaseException) -> Inconclusive | None:
@@ -132,16 +132,16 @@ def _exhausted(error: BaseException) -> Inconclusive | None:
 
 
 class ProbeCommand:
-    """The command of a probe, with all processes that it starts.
+    """An exec probe's command and all of its descendants.
 
-    They inherit the end of a pipe, which shows cheaply whether one is left. They are then found by their session and a
-    variable in their environment.
+    They inherit the write end of a pipe, which is a cheap way to detect survivors. Survivors are then located by their
+    session and by an environment variable.
     """
 
     def __init__(self, argv: tuple[str, ...], target: ProbeTarget) -> None:
-        """Start it. Raises OSError or ValueError."""
-        nothing = subprocess.DEVNULL
-        self._pipe, held = os.pipe()
+        """Start the command. Raises OSError or ValueError."""
+        devnull = subprocess.DEVNULL
+        self._pipe, write_end = os.pipe()
         self._id = uuid.uuid4().hex
         try:
             with inherited_affinity(target.cpus):
@@ -149,32 +149,32 @@ class ProbeCommand:
                     (*target.wrapper, *argv),
                     env={**target.env, "RM_PROBE": self._id},
                     cwd=target.folder,
-                    stdin=nothing,
-                    stdout=nothing,
-                    stderr=nothing,
+                    stdin=devnull,
+                    stdout=devnull,
+                    stderr=devnull,
                     start_new_session=True,
-                    pass_fds=(held,),
+                    pass_fds=(write_end,),
                 )
         except BaseException:
             os.close(self._pipe)
             raise
         finally:
-            os.close(held)
+            os.close(write_end)
 
     def end(self) -> None:
-        """Kill whatever still runs, and wait until it has ended."""
-        if self.process.poll() is None or not self._nothing_runs(0):
+        """Kill any remaining processes and wait for them to exit."""
+        if self.process.poll() is None or not self._all_exited(0):
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
         for _ in range(END_ATTEMPTS):
-            if self._nothing_runs(END_SECONDS):
+            if self._all_exited(END_SECONDS):
                 break
             signal_each(members(f"RM_PROBE={self._id}".encode()), signal.SIGKILL)
         os.close(self._pipe)
 
-    def _nothing_runs(self, seconds: float) -> bool:
-        """Whether all processes have closed the pipe, at the latest after so many seconds."""
+    def _all_exited(self, seconds: float) -> bool:
+        """Wait up to `seconds` for all processes to close the pipe, and return True if they have."""
         poller = select.poll()  # `select` fails for descriptors above 1023, which a busy agent has
         poller.register(self._pipe, select.POLLIN)
         return bool(poller.poll(seconds * 1000))
@@ -184,8 +184,8 @@ class ProbeCommand:
 class ProbeHealth:
     """The health of one instance.
 
-    `misses` counts failed readiness probes in a row, `lively_misses` those of liveness. `detail` is the last failure;
-    `failed` says why the instance must stop.
+    `readiness_failures` and `liveness_failures` count consecutive failed probes. `detail` is the most recent failure.
+    `failed` is the reason why the instance must be stopped.
     """
 
     ready: bool = False
@@ -195,11 +195,11 @@ class ProbeHealth:
     failed: str = ""
     detail: str = ""
     lively: bool = False
-    """Whether a liveness probe has succeeded once."""
+    """True if a liveness probe has ever succeeded."""
 
 
 def after_time(health: ProbeHealth, readiness: Probe | None, age: float) -> ProbeHealth:
-    """The health after `age` seconds, without a new result."""
+    """Return the health at `age` seconds, in the absence of a new probe result."""
     if health.ready or health.failed:
         return health
     if readiness is None:
@@ -210,21 +210,21 @@ def after_time(health: ProbeHealth, readiness: Probe | None, age: float) -> Prob
 
 
 def after_readiness_probe(health: ProbeHealth, probe: Probe, problem: ProbeResult) -> ProbeHealth:
-    """The health after a readiness probe; `problem` is None if it succeeded. Failures never stop the instance."""
+    """Apply a readiness probe result; `problem` is None on success. Failures never stop the instance."""
     if problem is None:
         return replace(health, ready=True, not_ready=False, misses=0, detail="")
     if isinstance(problem, Inconclusive):
         return health if health.ready else replace(health, detail=problem.reason)
     if not health.ready:
         return replace(health, detail=problem)
-    misses = health.misses + 1
-    return replace(health, misses=misses, not_ready=health.not_ready or misses >= probe.failures, detail=problem)
+    failures = health.misses + 1
+    return replace(health, misses=failures, not_ready=health.not_ready or failures >= probe.failures, detail=problem)
 
 
 def after_liveness_probe(health: ProbeHealth, probe: Probe, problem: ProbeResult, age: float) -> ProbeHealth:
-    """The health after a liveness probe; `failures` failed ones in a row stop the instance.
+    """Apply a liveness probe result. The instance is stopped after `probe.failures` consecutive failures.
 
-    Failures count only once the instance is ready, and before the first success only after `graceSeconds`.
+    Failures count only once the instance is ready. Until the first success, they are also ignored for `graceSeconds`.
     """
     if not health.ready:
         return replace(health, lively_misses=0)
@@ -234,6 +234,6 @@ def after_liveness_probe(health: ProbeHealth, probe: Probe, problem: ProbeResult
         return health
     if not health.lively and age < probe.grace_seconds:
         return replace(health, detail=problem)
-    misses = health.lively_misses + 1
-    failed = not_alive(problem) if misses >= probe.failures else health.failed
-    return replace(health, lively_misses=misses, failed=failed, detail=problem)
+    failures = health.lively_misses + 1
+    failed = not_alive(problem) if failures >= probe.failures else health.failed
+    return replace(health, lively_misses=failures, failed=failed, detail=problem)

@@ -1,4 +1,4 @@
-"""Folders in memory for the secret files of instances, so that no secret is written to disk."""
+"""In-memory directories for instances' secret files, so that secrets are never written to disk."""
 
 from __future__ import annotations
 
@@ -16,36 +16,36 @@ from rmctl.agent.shim.files import PRIVATE_FOLDER
 from rmctl.resources.records.effect import NO_PROGRAM
 
 IN_MEMORY = ("tmpfs", "ramfs")
-NO_MEMORY = "files: this node has no file system in memory for secrets; mount a tmpfs at /dev/shm"
+NO_MEMORY = "files: this node has no in-memory file system for secrets; mount a tmpfs at /dev/shm"
 
 
 def usual_places() -> tuple[Path, ...]:
-    own = os.environ.get("XDG_RUNTIME_DIR")
-    return (Path("/dev/shm"), *([Path(own)] if own else []))  # noqa: S108  only folders of this user are used in it
+    runtime_dir = os.environ.get("XDG_RUNTIME_DIR")
+    return (Path("/dev/shm"), *([Path(runtime_dir)] if runtime_dir else []))  # noqa: S108  ownership is checked
 
 
 class SecretMemory:
-    """The folders of one agent, known by its data folder."""
+    """One agent's secret directories, named after a hash of its data directory path."""
 
-    def __init__(self, data: Path, places: Sequence[Path] | None = None) -> None:
+    def __init__(self, data: Path, roots: Sequence[Path] | None = None) -> None:
         digest = hashlib.sha256(os.fsencode(data.absolute())).hexdigest()[:16]
         self._lock = Lock()
-        self._folders = [place / f"rmctl-{os.getuid()}-{digest}" for place in places or usual_places()]
+        self._folders = [root / f"rmctl-{os.getuid()}-{digest}" for root in roots or usual_places()]
 
     def open(self, instance: str) -> Path:
-        """Create the folder of an instance. Raises Refusal if no place on this node is in memory, and OSError."""
+        """Create an instance's directory. Raises JobRejected if the node has no in-memory file system, or OSError."""
         folder = next((folder for folder in self._folders if is_in_memory(folder.parent)), None)
         if folder is None:
             raise Refusal(NO_PROGRAM, NO_MEMORY)
         with self._lock:
-            for made in (folder, folder / instance):
-                made.mkdir(mode=PRIVATE_FOLDER, exist_ok=True)
+            for path in (folder, folder / instance):
+                path.mkdir(mode=PRIVATE_FOLDER, exist_ok=True)
         if not _is_private(folder):
-            raise PermissionError(errno.EPERM, f"others may enter {folder}: remove it")
+            raise PermissionError(errno.EPERM, f"{folder} is accessible to other users: remove it")
         return folder / instance
 
     def list_all(self) -> list[Path]:
-        """The directories of all instances, ignoring any that another user could have created."""
+        """Return all instance directories, ignoring any that another user could have created."""
         directories: list[Path] = []
         for folder in self._folders:
             with suppress(OSError):
@@ -53,14 +53,14 @@ class SecretMemory:
         return directories
 
     def remove(self, instance: str) -> None:
-        """Remove the folder of an instance, and the one above it with the last of them."""
+        """Remove an instance's directory, and its parent if that is now empty."""
         for folder in self._folders:
             shutil.rmtree(folder / instance, ignore_errors=True)
             with self._lock, suppress(OSError):
                 folder.rmdir()
 
     def sweep(self, alive: Collection[str]) -> None:
-        """Remove the folders of all other instances."""
+        """Remove the directories of all instances that are not in `alive`."""
         for folder in self._folders:
             with suppress(OSError):
                 for name in {path.name for path in folder.iterdir()} - set(alive):
@@ -68,13 +68,13 @@ class SecretMemory:
 
 
 def _is_private(folder: Path) -> bool:
-    found = folder.lstat()
-    return found.st_uid == os.getuid() and found.st_mode & 0o777 == PRIVATE_FOLDER
+    stat = folder.lstat()
+    return stat.st_uid == os.getuid() and stat.st_mode & 0o777 == PRIVATE_FOLDER
 
 
-def is_in_memory(place: Path) -> bool:
+def is_in_memory(path: Path) -> bool:
     try:
-        device = place.stat().st_dev
+        device = path.stat().st_dev
         mounts = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:
         return False

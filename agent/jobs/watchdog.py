@@ -1,6 +1,6 @@
-"""A process that kills an `exec` command once the agent stops waiting for it, even if the agent itself was killed.
+"""A helper process that kills an `exec` command when the agent stops waiting for it, even if the agent is killed.
 
-It reads the command's process group from a pipe that only the agent holds open, and acts on end of file.
+It reads the command's process group ID from a pipe that only the agent holds open, and acts on end of file.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ for process in /proc/[0-9]*; do
     done <"$process/environ"
 done
 """
-"""Kills the processes whose environment contains `$0`. It uses only shell builtins, since images have little else."""
+"""Kills processes whose environment contains `$0`. Uses only shell builtins, because images may have nothing else."""
 
 
 class Watchdog:
     def __init__(self, wrapper: Sequence[str], mark: str) -> None:
         """`wrapper` runs a command in the job's container, if it has one. Raises OSError.
 
-        Container engines cannot signal a command that they have started, so a shell in the container finds its
-        processes by `mark`, a NAME=VALUE in their environment.
+        Container engines cannot signal an exec command, so a shell in the container finds the command's processes by
+        `mark`, a NAME=VALUE pair in their environment.
         """
         cleanup = (*wrapper, "sh", "-c", KILL_MARKED, mark) if wrapper else ()
         self._process = subprocess.Popen(
@@ -55,7 +55,7 @@ class Watchdog:
             self._process.stdin.write(str(group).encode())
 
     def release(self, *, kill_command: bool) -> None:
-        """Does not block: killing a command in a container takes as long as its engine does."""
+        """Release the watchdog without blocking, because killing a command in a container depends on the engine."""
         assert self._process.stdin is not None
         if not kill_command:
             self._process.kill()

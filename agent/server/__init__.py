@@ -1,1 +1,1 @@
-"""The agent's side of the connection to the server."""
+"""The agent's side of the server connection."""

@@ -1,4 +1,4 @@
-"""Executes commands of the server, each recorded first and executed once, even if it is sent again."""
+"""Executes server commands. Each command is journaled first and executed once, even if it is redelivered."""
 
 from __future__ import annotations
 
@@ -28,30 +28,30 @@ HANDOVERS = ("pause", "apply", "resume")
 
 
 class Commands:
-    """Executes the commands of a session, those about one instance in the order in which they arrived."""
+    """Executes commands, serializing those for the same instance in arrival order."""
 
     def __init__(self, journal: Journal, supervisor: Supervisor, tails: Tails, images: Images) -> None:
         self._journal = journal
         self._supervisor = supervisor
         self._tails = tails
         self._images = images
-        self._turns: WeakValueDictionary[str, anyio.Lock] = WeakValueDictionary()
+        self._locks: WeakValueDictionary[str, anyio.Lock] = WeakValueDictionary()
         self._open = 0
         self._idle = anyio.Event()
         self._idle.set()
 
     async def wait_until_idle(self) -> None:
-        """Wait until no command is running, so that a Hello lists all instances as they are."""
+        """Wait until no command is running, so that the next Hello reports an accurate list of instances."""
         while self._open:
             await self._idle.wait()
 
     async def execute(self, command: wire.Command, is_connected: Callable[[], bool] = lambda: True) -> wire.Result:
-        """Execute a command after the earlier ones about its instance, except for an Exec and a Handover.
+        """Execute a command after all earlier commands for the same instance have finished.
 
-        These wait for the job, and a stop must not wait for them. Handovers have numbers, so that their order is free.
-        A Pull and a ReadOutput need no record: repeating them does nothing.
+        Exec and Handover are not serialized, because they wait for the job and must not delay a stop. Handovers are
+        numbered, so their order does not matter. Pull and ReadOutput are idempotent and are not journaled.
 
-        `is_connected` tells whether the stream of the command is still open. Otherwise nothing is started, since a
+        `is_connected` returns whether the command's stream is still open. If it is not, nothing is started, because a
         newer Hello may already have reported the instance as missing.
         """
         if command.WhichOneof("action") == "exec":
@@ -59,15 +59,15 @@ class Commands:
         if command.WhichOneof("action") == "handover":
             return _result(command.effect_id, await self._hand_over(command.handover))
         if command.WhichOneof("action") == "pull":
-            return _result(command.effect_id, self._images.pull(_image_of(command)))
+            return _result(command.effect_id, self._images.pull(_image_request(command)))
         if command.WhichOneof("action") == "read_output":
             return await to_thread.run_sync(self._read_output, command)
         if not self._open:
             self._idle = anyio.Event()
         self._open += 1
         try:
-            turn = self._turns.setdefault(_subject(command), anyio.Lock())
-            async with turn:
+            lock = self._locks.setdefault(_subject(command), anyio.Lock())
+            async with lock:
                 outcome = await self._execute_once(command, is_connected)
         finally:
             self._open -= 1
@@ -76,8 +76,8 @@ class Commands:
         return _result(command.effect_id, outcome)
 
     async def recover(self, command: wire.Command, problem: str) -> wire.Result:
-        """After `execute` has failed: re-adopt the command's instance, and have the server send the command again."""
-        async with self._turns.setdefault(_subject(command), anyio.Lock()):
+        """Recover from a failure in `execute`: re-adopt the instance, and have the server resend the command."""
+        async with self._locks.setdefault(_subject(command), anyio.Lock()):
             await self._supervisor.readopt(_subject(command), problem)
         unrepeatable = command.WhichOneof("action") in ("exec", "read_output")
         return _result(
@@ -85,25 +85,25 @@ class Commands:
         )
 
     async def _execute_once(self, command: wire.Command, is_connected: Callable[[], bool]) -> Outcome:
-        known = self._journal.find(command.effect_id)
-        if known is not None and known.fingerprint != command.fingerprint:
+        entry = self._journal.find(command.effect_id)
+        if entry is not None and entry.fingerprint != command.fingerprint:
             return Rejected(OTHER_FINGERPRINT, "the same effect was requested before with different content")
-        if known is not None and known.result is not None:
-            return known.result
+        if entry is not None and entry.result is not None:
+            return entry.result
         kind = command.WhichOneof("action") or ""
-        never_began = known is None or self._supervisor.find(_subject(command)) is None
-        if kind in STARTS and never_began and self._journal.was_stopped(_subject(command)):
+        never_started = entry is None or self._supervisor.find(_subject(command)) is None
+        if kind in STARTS and never_started and self._journal.was_stopped(_subject(command)):
             return Rejected(STOPPED_FIRST, "this instance was already stopped")
         try:
-            if known is None:
+            if entry is None:
                 subject = _subject(command)
                 await to_thread.run_sync(
                     self._journal.record_command, command.effect_id, kind, command.fingerprint, subject
                 )
         except OSError as error:
-            if kind == "stop":  # the job may be what fills the disk, and a stop can be repeated without a record
+            if kind == "stop":  # the job may be filling the disk, and a stop is safe to repeat without the journal
                 await self._dispatch(command)
-            return _unrecorded(error)
+            return _journal_write_failed(error)
         if kind in STARTS and not is_connected():
             return Deferred("the connection closed before the start", RETRY_SECONDS)
         outcome = await self._dispatch(command)
@@ -111,7 +111,7 @@ class Commands:
             try:
                 await to_thread.run_sync(self._journal.record_result, command.effect_id, outcome)
             except OSError as error:
-                return _unrecorded(error)
+                return _journal_write_failed(error)
         return outcome
 
     async def _dispatch(self, command: wire.Command) -> Outcome:
@@ -126,8 +126,10 @@ class Commands:
             case "signal":
                 return await self._signal(command.signal)
             case "write_files":
-                wanted = command.write_files
-                return await self._supervisor.reload(wanted.instance_id, files_from_wire(wanted.files), wanted.signal)
+                message = command.write_files
+                return await self._supervisor.reload(
+                    message.instance_id, files_from_wire(message.files), message.signal
+                )
             case "read_log":
                 instance = self._supervisor.find(command.read_log.instance_id)
                 if instance is not None:
@@ -137,46 +139,48 @@ class Commands:
                 folder = command.forget.folder
                 return await self._supervisor.forget(folder.project, folder.job, folder.job_uid)
             case other:
-                return _unsupported(other or "that was sent")
+                return _unsupported(other or "(unknown type)")
 
     async def _exec(self, command: wire.Command) -> wire.Result:
         instance = self._supervisor.find(command.exec.instance_id)
         if instance is None or not instance.facts.alive or not command.exec.argv:
-            return _result(command.effect_id, Rejected(UNSUPPORTED, "this instance does not run on this node"))
+            return _result(command.effect_id, Rejected(UNSUPPORTED, "this instance is not running on this node"))
         result = _result(command.effect_id, Applied())
         result.executed.CopyFrom(await execute(instance, command.exec))
         return result
 
     def _read_output(self, command: wire.Command) -> wire.Result:
-        """Part of the output of one instance, or the instances that have output here."""
-        wanted = command.read_output
-        folder = folder_name(wanted.folder.project or "default", wanted.folder.job)
+        """Return a chunk of one instance's output, or list the instances that have output on this node."""
+        query = command.read_output
+        folder = folder_name(query.folder.project or "default", query.folder.job)
         if not SAFE_ID.fullmatch(folder):
-            return _result(command.effect_id, Rejected(UNSUPPORTED, "folder: not the name of a job"))
-        files = [file for file in logs.list_files(self._supervisor.logs / folder) if file.uid == wanted.folder.job_uid]
+            return _result(command.effect_id, Rejected(UNSUPPORTED, "folder: invalid job name"))
+        files = [file for file in logs.list_files(self._supervisor.logs / folder) if file.uid == query.folder.job_uid]
         result = _result(command.effect_id, Applied())
-        if not wanted.instance_id:
+        if not query.instance_id:
             result.output.instances.extend(map(_instance_output, logs.by_instance(files)))
             return result
-        mine = [file for file in files if file.instance == wanted.instance_id]
-        last = {name: getattr(wanted, name) for name in ("last_lines", "last_bytes") if wanted.HasField(name)}
+        instance_files = [file for file in files if file.instance == query.instance_id]
+        tail_options = {name: getattr(query, name) for name in ("last_lines", "last_bytes") if query.HasField(name)}
         try:
-            part = logs.read(mine, position=wanted.position, since=wanted.since, timestamps=wanted.timestamps, **last)
+            chunk = logs.read(
+                instance_files, position=query.position, since=query.since, timestamps=query.timestamps, **tail_options
+            )
         except ValueError:
-            return _result(command.effect_id, Rejected(UNSUPPORTED, f"position: {wanted.position!r} is not one"))
+            return _result(command.effect_id, Rejected(UNSUPPORTED, f"position: invalid value {query.position!r}"))
         result.output.MergeFrom(
-            wire.Output(data=part.data, position=part.position, at_end=part.at_end, removed=part.removed)
+            wire.Output(data=chunk.data, position=chunk.position, at_end=chunk.at_end, removed=chunk.removed)
         )
         return result
 
     async def _hand_over(self, message: wire.Handover) -> Outcome:
-        """Pause or resume the source of a move, or let its target start. Repeating it returns the same answer."""
+        """Pause or resume a move's source, or start its target. Repeated calls return the same result."""
         instance = self._supervisor.find(message.instance_id)
         if message.message not in HANDOVERS:
             return _unsupported(f"handover {message.message}".strip())
         if instance is None or not instance.facts.alive or instance.facts.state == "prepared":
-            over = message.message == "resume"
-            return Applied() if over else Rejected(NOT_RUNNING, "this instance does not run on this node")
+            is_resume = message.message == "resume"
+            return Applied() if is_resume else Rejected(NOT_RUNNING, "this instance is not running on this node")
         try:
             match message.message:
                 case "pause":
@@ -192,19 +196,21 @@ class Commands:
     async def _start(self, start: wire.Start) -> Outcome:
         try:
             order = from_wire(start)
-        except Refusal as refusal:
-            return Rejected(refusal.code, refusal.detail)
-        chosen = start.container
+        except Refusal as rejection:
+            return Rejected(rejection.code, rejection.detail)
+        container = start.container
         image = None
         if order.image:
-            image = ImageAsk(order.image, chosen.login, chosen.always_pull, order.instance, chosen.image_digest)
+            image = ImageAsk(
+                order.image, container.login, container.always_pull, order.instance, container.image_digest
+            )
         files = files_from_wire(start.files)
         return await self._supervisor.start(order, start.secret_env, image, files=files, prepare=start.defer_start)
 
     async def _signal(self, message: wire.Signal) -> Outcome:
         instance = self._supervisor.find(message.instance_id)
         if instance is None or not instance.facts.alive or not 1 <= message.signal <= 64:
-            return Rejected(UNSUPPORTED, "the instance does not run on this node, or the signal is invalid")
+            return Rejected(UNSUPPORTED, "the instance is not running on this node, or the signal is invalid")
         try:
             await instance.signal(message.signal)
         except EngineError as error:
@@ -212,12 +218,12 @@ class Commands:
         return Applied()
 
 
-def _unrecorded(error: OSError) -> Deferred:
+def _journal_write_failed(error: OSError) -> Deferred:
     log.warning("cannot write the journal", error=str(error))
-    return Deferred("the agent's journal cannot be written", RETRY_SECONDS)
+    return Deferred("the agent cannot write to its journal", RETRY_SECONDS)
 
 
-def _image_of(command: wire.Command) -> ImageAsk:
+def _image_request(command: wire.Command) -> ImageAsk:
     return ImageAsk(command.pull.image, command.pull.login, command.pull.always, command.effect_id)
 
 
@@ -226,15 +232,19 @@ def _unsupported(command: str) -> Rejected:
 
 
 def _subject(command: wire.Command) -> str:
-    """The instance that a command concerns, or else its effect."""
+    """Return the ID of the instance that a command targets, or the effect ID if it targets none."""
     action = command.WhichOneof("action")
     instance = getattr(getattr(command, action), "instance_id", "") if action else ""
     return instance if SAFE_ID.fullmatch(instance) else command.effect_id
 
 
-def _instance_output(found: logs.LogOf) -> wire.InstanceOutput:
+def _instance_output(instance_log: logs.LogOf) -> wire.InstanceOutput:
     return wire.InstanceOutput(
-        instance_id=found.instance, attempt=found.attempt, began=found.began, changed=found.changed, bytes=found.bytes
+        instance_id=instance_log.instance,
+        attempt=instance_log.attempt,
+        began=instance_log.began,
+        changed=instance_log.changed,
+        bytes=instance_log.bytes,
     )
 
 

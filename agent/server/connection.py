@@ -1,4 +1,4 @@
-"""Keeps a connection to the server, and reconnects with pauses when it breaks."""
+"""Maintains the connection to the server, reconnecting with backoff when it breaks."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 
 FIRST_PAUSE_SECONDS = 0.5
 QUICK_ATTEMPTS = 8
-"""So many attempts follow the first one closely: together they last as long as the restart of a large server."""
+"""The number of fast retries after the first attempt. Together they cover the restart of a large server."""
 ROUND_SECONDS = 9.0
-"""The time between two attempts to reach a server that is down. Agents spread their attempts over it."""
+"""The retry interval while the server is down. Agents spread their attempts across it."""
 SETTLING_SECONDS = 5.0
-"""How long a Hello waits for running commands. Instances of those that take longer are listed as starting."""
+"""How long a Hello waits for running commands. Instances whose commands take longer are reported as starting."""
 MESSAGE_BYTES = 4 * 1024 * 1024
 SOCKET_PATH_BYTES = 107
 OPTIONS = (
@@ -36,16 +36,16 @@ OPTIONS = (
     ("grpc.max_send_message_length", MESSAGE_BYTES),
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
-    ("grpc.http2.bdp_probe", 0),  # else a ping follows each answer to a heartbeat
+    ("grpc.http2.bdp_probe", 0),  # otherwise every heartbeat response triggers a ping
 )
 FAILOVER = (
     ("grpc.keepalive_time_ms", 2000),
     ("grpc.keepalive_timeout_ms", 3000),
     ("grpc.http2.ping_timeout_ms", 3000),
     ("grpc.http2.max_pings_without_data", 0),
-    ("grpc.min_reconnect_backoff_ms", 2000),  # the time limit for connecting
+    ("grpc.min_reconnect_backoff_ms", 2000),  # acts as the connect timeout
 )
-"""With another server to go to, the agent gives up on one that hangs within five seconds."""
+"""With several servers configured, the agent abandons an unresponsive one within five seconds."""
 REFUSED = frozenset({grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED})
 
 log = structlog.get_logger()
@@ -55,7 +55,7 @@ Joined = Callable[[wire.Welcome], None]
 
 
 class Target(NamedTuple):
-    """`name` is the address for gRPC. Host and port are set if the connection uses TLS."""
+    """`name` is the gRPC address. `host` and `port` are set if the connection uses TLS."""
 
     name: str
     host: str = ""
@@ -63,16 +63,18 @@ class Target(NamedTuple):
 
 
 def target(address: str) -> Target:
-    """Parse `unix:/path`, `HOST:PORT` or `tls://HOST:PORT`. Other machines always use TLS. Raises SettingsRefused."""
+    """Parse `unix:/path`, `HOST:PORT` or `tls://HOST:PORT`. Remote hosts always use TLS. Raises InvalidSettings."""
     if address.startswith("unix:"):
         path = address.removeprefix("unix:").removeprefix("//")
         if len(path.encode()) > SOCKET_PATH_BYTES:
-            raise SettingsRefused(f"--server: socket path is {len(path.encode())} bytes, limit {SOCKET_PATH_BYTES}")
-        return Target(f"unix:{quote(path)}")  # gRPC reads it as a URI, in which # begins a fragment
+            raise SettingsRefused(
+                f"--server: socket path is {len(path.encode())} bytes; the limit is {SOCKET_PATH_BYTES}"
+            )
+        return Target(f"unix:{quote(path)}")  # gRPC parses this as a URI, where # starts a fragment
     rest = address.removeprefix("tls://")
     host, _, port = rest.rpartition(":")
     if not host or not port.isascii() or not port.isdigit() or not 1 <= int(port) <= 65535:
-        raise SettingsRefused(f'--server: "{address}" is neither unix:/path nor HOST:PORT')
+        raise SettingsRefused(f'--server: expected unix:/path or HOST:PORT, got "{address}"')
     bare = host.strip("[]")
     if rest == address and is_loopback(bare):
         return Target(rest)
@@ -80,17 +82,17 @@ def target(address: str) -> Target:
 
 
 def targets(addresses: str) -> list[Target]:
-    """Parse addresses that commas separate. The path of a socket may have commas too. Raises SettingsRefused."""
+    """Parse comma-separated addresses. A socket path may itself contain commas. Raises InvalidSettings."""
     separator = r",\s*(?=unix:|tls://|[^/,]+:\d+(?:,|$))" if addresses.startswith("unix:") else r"\s*,\s*"
     return [target(address) for address in re.split(separator, addresses)]
 
 
 class Connection:
-    """The agent's connection to its server, for as long as the agent runs.
+    """Keeps the agent connected to a server.
 
-    `welcome` is called after each Welcome. If the server refuses the node before the first one, the agent exits; after
-    that it retries. `address` may name several servers of one database, separated by commas: the agent tries them in a
-    random order, and stays with the first that answers.
+    `welcome` is called after each Welcome. If the server rejects the node before the first Welcome, the agent exits;
+    later rejections are retried. `address` may be a comma-separated list of servers that share a database. The agent
+    tries them in random order and stays with the first one that responds.
     """
 
     def __init__(self, address: str, parts: Parts, trust: Trust, hello: Hello, welcome: Joined) -> None:
@@ -104,65 +106,65 @@ class Connection:
         self._welcome = welcome
         self._was_welcomed = False
         self._session_scope: CancelScope | None = None
-        self._pauses = pauses(random.uniform)
+        self._delays = pauses(random.uniform)
 
     @property
     def _target(self) -> Target:
         return self._targets[0]
 
     async def run(self) -> None:
-        """Connect again and again until cancelled. Raises JoinRefused if the server refuses this node."""
+        """Connect and reconnect until cancelled. Raises JoinRejected if the server rejects this node."""
         async with create_task_group() as work:
             while True:
                 log.warning("not connected; retrying", reason=await self._connect(work))
-                await sleep(self._turn_to_next())
+                await sleep(self._next_server())
 
-    def _turn_to_next(self) -> float:
-        """Returns the seconds to wait: few, until every server has been tried."""
+    def _next_server(self) -> float:
+        """Switch to the next server and return the delay in seconds, which is short until all have been tried."""
         self._targets.rotate()
         self._untried -= 1
         if self._untried:
             return next(pauses(random.uniform))
         self._untried = len(self._targets)
-        return next(self._pauses)
+        return next(self._delays)
 
     def renew(self) -> None:
-        """Reconnect to send a new Hello, since the inventory has changed."""
+        """Reconnect in order to send a new Hello after an inventory change."""
         if self._session_scope is not None:
             self._session_scope.cancel()
 
     async def _connect(self, work: TaskGroup) -> str:
-        """One connection. Returns the reason for its end."""
+        """Run one session and return the reason why it ended."""
         with move_on_after(SETTLING_SECONDS):
             await self._parts.commands.wait_until_idle()
-        lost: list[BaseException] = []
+        errors: list[BaseException] = []
         try:
-            dialled = await self._channel()
+            new_channel = await self._channel()
         except OSError as unreachable:
             return f"{self._target.name}: {unreachable}"
-        async with dialled as channel:
+        async with new_channel as channel:
             with CancelScope() as self._session_scope:
                 try:
-                    await Session(self._parts, work, self._hello(), self._joined).run(AgentsStub(channel))
+                    await Session(self._parts, work, self._hello(), self._on_welcome).run(AgentsStub(channel))
                 except* (StreamLost, grpc.RpcError) as group:
-                    lost.extend(_leaves(group))
+                    errors.extend(_leaves(group))
             if self._session_scope.cancelled_caught:
-                return "the inventory has changed and is reported again"
-        for error in lost:
+                return "the inventory changed; reconnecting to report it"
+        for error in errors:
             if isinstance(error, NewEpoch):
-                self._pauses = pauses(random.uniform)
+                self._delays = pauses(random.uniform)
             if isinstance(error, aio.AioRpcError) and error.code() in REFUSED and not self._was_welcomed:
                 raise JoinRefused(f"{error.code().name}: {error.details()}")
         if (
             not self._was_welcomed
             and not self._target.host
-            and await to_thread.run_sync(_speaks_tls, self._target.name)
+            and await to_thread.run_sync(_expects_tls, self._target.name)
         ):
-            raise SettingsRefused(f"--server: {self._target.name} speaks TLS: use --server tls://{self._target.name}")
-        return "; ".join(_describe(error) for error in lost)
+            raise SettingsRefused(f"--server: {self._target.name} requires TLS: use --server tls://{self._target.name}")
+        return "; ".join(_describe(error) for error in errors)
 
     async def _channel(self) -> aio.Channel:
-        """Raises OSError if the server is unreachable, JoinRefused if it has another CA."""
+        """Open a channel. Raises OSError if the server is unreachable, and JoinRejected if its CA does not match."""
         name, host, port = self._target
         if not host:
             return aio.insecure_channel(name, options=self._options)
@@ -171,15 +173,15 @@ class Connection:
             name, credentials, options=(*self._options, ("grpc.ssl_target_name_override", SERVER_NAME))
         )
 
-    def _joined(self, welcome: wire.Welcome) -> None:
+    def _on_welcome(self, welcome: wire.Welcome) -> None:
         self._was_welcomed = True
         self._untried = len(self._targets)
-        self._pauses = pauses(random.uniform, round_seconds(welcome.fence_seconds))
+        self._delays = pauses(random.uniform, round_seconds(welcome.fence_seconds))
         self._welcome(welcome)
 
 
-def _speaks_tls(address: str) -> bool:
-    """Whether the server at `unix:/path` or HOST:PORT expects TLS."""
+def _expects_tls(address: str) -> bool:
+    """Return True if the server at `unix:/path` or HOST:PORT expects TLS."""
     host, _, port = address.rpartition(":")
     try:
         return not address.startswith("unix:") and bool(shown_by(host.strip("[]"), int(port)))
@@ -188,16 +190,16 @@ def _speaks_tls(address: str) -> bool:
 
 
 def round_seconds(fence_seconds: float) -> float:
-    """The time over which agents spread their attempts, short enough that their pool does not count them as lost."""
+    """Return the retry interval, shortened if necessary so that the node's pool does not declare it lost."""
     within = fence_seconds / 2 if fence_seconds else ROUND_SECONDS
     return max(FIRST_PAUSE_SECONDS, min(ROUND_SECONDS, within))
 
 
 def pauses(draw: Callable[[float, float], float], within: float = ROUND_SECONDS) -> Iterator[float]:
-    """Seconds to wait before each attempt, without end. `draw` returns a random number between two.
+    """Yield the delay before each connection attempt, forever. `draw` returns a random number within a range.
 
-    The first pauses are short, since the server may only have restarted. The next one is random within `within`, so
-    that a thousand agents do not reconnect in the same moment.
+    The first delays are short, because the server may just be restarting. The next is uniformly distributed over
+    `within`, so that a thousand agents do not reconnect at the same time.
     """
     yield draw(0, FIRST_PAUSE_SECONDS)
     for _ in range(QUICK_ATTEMPTS):
@@ -208,10 +210,10 @@ def pauses(draw: Callable[[float, float], float], within: float = ROUND_SECONDS)
 
 
 def _leaves(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
-    found: list[BaseException] = []
+    leaves: list[BaseException] = []
     for error in group.exceptions:
-        found.extend(_leaves(error) if isinstance(error, BaseExceptionGroup) else [error])
-    return found
+        leaves.extend(_leaves(error) if isinstance(error, BaseExceptionGroup) else [error])
+    return leaves
 
 
 def _describe(error: BaseException) -> str:

@@ -1,4 +1,4 @@
-"""The newest epoch of the server's database that this agent has seen; each restore raises it."""
+"""Stores the latest database epoch that this agent has seen. Each restore increments the epoch."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ log = structlog.get_logger()
 
 
 class EpochFile:
-    """The file is read for every connection, so that deleting it takes effect without a restart."""
+    """The file is reread for every connection, so deleting it takes effect without a restart."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._unsaved: wire.Epoch | None = None
 
     def get(self) -> wire.Epoch:
-        """Empty if the agent has seen none."""
+        """Return the epoch, which is empty if the agent has not seen one."""
         return self._read() if self._unsaved is None else self._unsaved
 
     def announce(self, epoch: wire.Epoch) -> None:
-        """Use the epoch from now on, without saving it: an agent that restarts is told of the restore again."""
+        """Use the epoch without saving it, so that a restarted agent is notified of the restore again."""
         self._unsaved = epoch
 
     def save(self, epoch: wire.Epoch) -> None:

@@ -1,4 +1,4 @@
-"""The credential of the node, and the CA of its server."""
+"""The node's credential and the server's CA certificate."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from rmctl.agent.shim.files import replace
 
 TOKEN = re.compile(r"([A-Za-z0-9_-]{16,128})(?:\.([0-9a-f]{64}))?", re.ASCII)
 SERVER_NAME = "server.rmctl"
-"""The name in every server certificate, whatever its address."""
+"""The name in every server certificate, regardless of the server's address."""
 CONNECT_SECONDS = 10.0
 DER = 2
-"""The value of this encoding in the ssl module, which does not name it in Python 3.11 and 3.12."""
+"""The ssl module's value for DER encoding, which has no public constant in Python 3.11 and 3.12."""
 
 
 class Token(NamedTuple):
-    """A join token: its secret, and the digest of the server's CA when the server is on another machine."""
+    """A join token: a secret, plus the digest of the server's CA if the server is remote."""
 
     secret: str
     ca_sha256: str
 
 
 def parse_token(text: str) -> Token:
-    """Raises SettingsRefused. The message does not contain the token."""
+    """Parse a join token. Raises InvalidSettings, without including the token in the message."""
     match = TOKEN.fullmatch(text.strip())
     if match is None:
         raise SettingsRefused("the join token is malformed: create one with `rmctl node token NODE`")
@@ -39,55 +39,55 @@ def parse_token(text: str) -> Token:
 
 
 def load_credential(path: Path) -> str:
-    """Read the credential from its file, or create one of 256 bits."""
+    """Read the credential from its file, generating a 256-bit one if there is none."""
     try:
-        found = path.read_text(encoding="ascii").strip()
+        credential = path.read_text(encoding="ascii").strip()
     except FileNotFoundError:
-        found = ""
-    if not found:
-        found = secrets.token_urlsafe(32)
-        replace(path, found.encode() + b"\n")
-    return found
+        credential = ""
+    if not credential:
+        credential = secrets.token_urlsafe(32)
+        replace(path, credential.encode() + b"\n")
+    return credential
 
 
 class Trust:
-    """The CA certificate of the server, stored once its digest has matched that of the join token."""
+    """The server's CA certificate, which is stored once it has been verified against the join token's digest."""
 
     def __init__(self, path: Path, digest: str) -> None:
         self._path = path
         self._digest = digest
-        self._known = b""
-        """The certificate once it was loaded, in case the folder is removed."""
+        self._cached_pem = b""
+        """The cached certificate, which remains usable if the data directory is removed."""
 
     def credentials(self, host: str, port: int) -> grpc.ChannelCredentials:
-        """Credentials for gRPC. Blocks, since the first call gets the CA from the server.
+        """Return gRPC channel credentials. The first call may block while it fetches the CA from the server.
 
-        Raises JoinRefused, SettingsRefused or OSError.
+        Raises JoinRejected, InvalidSettings or OSError.
         """
-        self._known = self._known or self._load_ca(host, port)
-        return grpc.ssl_channel_credentials(self._known)
+        self._cached_pem = self._cached_pem or self._load_ca(host, port)
+        return grpc.ssl_channel_credentials(self._cached_pem)
 
     def _load_ca(self, host: str, port: int) -> bytes:
         try:
-            known = self._path.read_bytes()
+            stored = self._path.read_bytes()
         except FileNotFoundError:
-            known = b""
-        if known and self._digest in ("", _digest(ssl.PEM_cert_to_DER_cert(known.decode()))):
-            return known
+            stored = b""
+        if stored and self._digest in ("", _digest(ssl.PEM_cert_to_DER_cert(stored.decode()))):
+            return stored
         if not self._digest:
             raise SettingsRefused(
-                f"--server: {host} is another machine: the first connection needs a join token that names its CA"
+                f"--server: {host} is a remote host: the first connection needs a join token that identifies its CA"
             )
-        found = next((der for der in shown_by(host, port) if _digest(der) == self._digest), None)
-        if found is None:
-            raise JoinRefused(f"{host}:{port} is not the server that issued the join token: its CA differs")
-        pem = ssl.DER_cert_to_PEM_cert(found).encode()
+        matching = next((der for der in shown_by(host, port) if _digest(der) == self._digest), None)
+        if matching is None:
+            raise JoinRefused(f"{host}:{port} is not the server that issued the join token: its CA does not match")
+        pem = ssl.DER_cert_to_PEM_cert(matching).encode()
         replace(self._path, pem)
         return pem
 
 
 def shown_by(host: str, port: int) -> list[bytes]:
-    """The unverified certificate chain of a server, in DER. Nothing else is sent to it. Raises OSError."""
+    """Fetch a server's certificate chain in DER, without verifying it or sending any data. Raises OSError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -100,10 +100,10 @@ def shown_by(host: str, port: int) -> list[bytes]:
 
 
 def _chain(tls: Any) -> list[bytes]:
-    """The method is public since Python 3.13, and private before."""
+    """`get_unverified_chain` is private before Python 3.13."""
     if hasattr(tls, "get_unverified_chain"):
         return list(tls.get_unverified_chain())
-    return [one.public_bytes(DER) for one in tls._sslobj.get_unverified_chain()]  # noqa: SLF001
+    return [certificate.public_bytes(DER) for certificate in tls._sslobj.get_unverified_chain()]  # noqa: SLF001
 
 
 def _digest(der: bytes) -> str:

@@ -1,8 +1,8 @@
-"""The journal of the agent: commands with their results, and reports that the server has not acknowledged.
+"""The agent's write-ahead journal of commands, their results, and unacknowledged reports.
 
-Each line is a record, `crc32 json`, synced to disk before the agent acts on it. An incomplete last line is dropped; a
-damaged line before it is skipped and saved elsewhere. Writes block, so call them in a thread. Lookups are thread-safe
-and never wait for the disk.
+Each line is a record in the form `crc32 json`, and is synced to disk before the agent acts on it. An incomplete last
+line is discarded; any other corrupt line is skipped and saved to a separate file. Writes block, so call them from a
+worker thread. Lookups are thread-safe and never wait for the disk.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from rmctl.agent.shim.files import replace as replace_file
 from rmctl.resources.canonical_json import Document
 
 KEPT_COMMANDS = 4096
-"""A compaction retains this many commands with a result, and as many without one."""
+"""Compaction retains this many completed commands, and the same number of incomplete ones."""
 COMPACT_BYTES = 1024 * 1024
 
 log = structlog.get_logger()
@@ -33,7 +33,7 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True)
 class Entry:
-    """A recorded command, the instance that it concerns, and its result once it has one."""
+    """A journaled command, its target instance, and its result once it has completed."""
 
     kind: str
     fingerprint: str
@@ -42,19 +42,19 @@ class Entry:
 
 
 class Journal:
-    """The journal file and its content in memory. `last_report` is the number of the newest report, from 1 on."""
+    """The journal file and its in-memory state. `last_report` is the latest report's sequence number, starting at 1."""
 
     def __init__(self, path: Path, *, kept: int = KEPT_COMMANDS, compact_bytes: int = COMPACT_BYTES) -> None:
         self._path = path
-        self._kept = kept
+        self._max_commands = kept
         self._compact_bytes = self._compact_at = compact_bytes
         self._writing = threading.Lock()
         """Serializes writers, and is held during disk I/O."""
-        self._memory = threading.Lock()
-        """Held for lookups, and by the one writer while it changes the fields below."""
+        self._state_lock = threading.Lock()
+        """Held during lookups, and by the writer while it updates the fields below."""
         self._commands: dict[str, Entry] = {}
         self._effects: dict[tuple[str, str], str] = {}
-        """The newest effect by kind and instance."""
+        """The latest effect for each command kind and instance."""
         self._reports: dict[int, Document] = {}
         self.last_report = 0
         self.damaged: list[bytes] = []
@@ -63,22 +63,22 @@ class Journal:
         self._compact()
 
     def find(self, effect: str) -> Entry | None:
-        with self._memory:
+        with self._state_lock:
             return self._commands.get(effect)
 
     def was_stopped(self, instance: str) -> bool:
-        """Whether a stop of this instance is recorded, so that a later start must be refused."""
-        with self._memory:
+        """Return True if a stop was recorded for this instance, in which case a later start must be rejected."""
+        with self._state_lock:
             return ("stop", instance) in self._effects
 
     def start_of(self, instance: str) -> str:
-        """The effect that started this instance, or an empty string."""
-        with self._memory:
+        """Return the ID of the effect that started this instance, or an empty string."""
+        with self._state_lock:
             return self._effects.get(("start", instance), "")
 
     def reports_after(self, seq: int) -> list[tuple[int, Document]]:
-        """The reports with numbers above `seq`, in order."""
-        with self._memory:
+        """Return the reports with sequence numbers greater than `seq`, in order."""
+        with self._state_lock:
             return list(takewhile(lambda report: report[0] > seq, reversed(self._reports.items())))[::-1]
 
     def record_command(self, effect: str, kind: str, fingerprint: str, instance: str) -> None:
@@ -92,7 +92,7 @@ class Journal:
             self._commit({"t": "result", "effect": effect, "result": to_document(result)})
 
     def add_report(self, body: Document) -> int:
-        """Number and store a report. Raises OSError if the disk is full; the report is then held in memory only."""
+        """Store a report and return its sequence number. On a full disk, keep it in memory and raise OSError."""
         with self._writing:
             record = {"t": "report", "seq": self.last_report + 1, "body": body}
             try:
@@ -114,7 +114,7 @@ class Journal:
         os.close(self._file)
 
     def _commit(self, record: Document) -> None:
-        """Sync a record to disk, then apply it. Compaction comes last, since it writes a snapshot of the memory."""
+        """Sync a record to disk, then apply it. Compaction runs last, because it snapshots the in-memory state."""
         line = _line(record)
         size = os.fstat(self._file).st_size
         try:
@@ -141,13 +141,13 @@ class Journal:
                 elif line:
                     self.damaged.append(line)
             if self.damaged and data.endswith(self.damaged[-1]):
-                self.damaged.pop()  # incomplete after a crash, so that the agent never acted on it
+                self.damaged.pop()  # a torn write from a crash, which the agent never acted on
         if self.damaged:
             replace_file(self._path.with_name("journal.damaged"), b"\n".join(self.damaged) + b"\n")
 
     def _apply(self, record: Document) -> None:
-        """Apply a new or replayed record to the memory."""
-        with self._memory:
+        """Apply a new or replayed record to the in-memory state."""
+        with self._state_lock:
             match record:
                 case {"t": "journal", "last": int(last)}:
                     self.last_report = max(last, self.last_report)
@@ -164,13 +164,13 @@ class Journal:
                         del self._reports[number]
 
     def _compact(self) -> None:
-        """Rewrite the file with the newest commands and the unacknowledged reports."""
-        settled = [effect for effect, entry in self._commands.items() if entry.result is not None]
-        unsettled = [effect for effect, entry in self._commands.items() if entry.result is None]
-        expired = {*settled[: -self._kept], *unsettled[: -self._kept]}
+        """Rewrite the file with only the most recent commands and the unacknowledged reports."""
+        completed = [effect for effect, entry in self._commands.items() if entry.result is not None]
+        incomplete = [effect for effect, entry in self._commands.items() if entry.result is None]
+        expired = {*completed[: -self._max_commands], *incomplete[: -self._max_commands]}
         commands = {effect: entry for effect, entry in self._commands.items() if effect not in expired}
         effects = {(entry.kind, entry.instance): effect for effect, entry in commands.items()}
-        with self._memory:
+        with self._state_lock:
             self._commands, self._effects = commands, effects
         data = b"".join(_line(record) for record in self._records())
         try:
@@ -183,8 +183,8 @@ class Journal:
     def _records(self) -> Iterator[Document]:
         yield {"t": "journal", "last": self.last_report}
         for effect, entry in self._commands.items():
-            about = {"kind": entry.kind, "fingerprint": entry.fingerprint, "instance": entry.instance}
-            yield {"t": "command", "effect": effect} | about
+            fields = {"kind": entry.kind, "fingerprint": entry.fingerprint, "instance": entry.instance}
+            yield {"t": "command", "effect": effect} | fields
             if entry.result is not None:
                 yield {"t": "result", "effect": effect, "result": to_document(entry.result)}
         for seq, body in self._reports.items():
@@ -202,7 +202,7 @@ def _line(record: Document) -> bytes:
 
 
 def _record(line: bytes) -> Document | None:
-    """The record of a line, or None if the line is damaged."""
+    """Parse a line, or return None if it is corrupt."""
     checksum, _, text = line.partition(b" ")
     try:
         if int(checksum, 16) != zlib.crc32(text):

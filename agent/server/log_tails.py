@@ -1,4 +1,4 @@
-"""Sends the end of each job's log to the server, whenever it has changed."""
+"""Sends the tail of each job's log to the server whenever it changes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NO_OUTPUT: Mark = (0, 0, 0)
 
 
 class Tails:
-    """Sends log tails, and remembers which the server has acknowledged."""
+    """Sends log tails and tracks which ones the server has acknowledged."""
 
     def __init__(self, supervisor: Supervisor, outbox: Outbox) -> None:
         self._supervisor = supervisor
@@ -29,10 +29,10 @@ class Tails:
         self._pending: dict[int, tuple[str, Mark]] = {}
         self._seq = 0
         self._complete: WeakSet[JobInstance] = WeakSet()
-        """Ended instances with nothing left to send, whose files are no longer checked."""
+        """Exited instances with nothing left to send. Their files are no longer checked."""
 
     def rewind(self) -> None:
-        """After a reconnect: send tails that were not acknowledged again."""
+        """Arrange for unacknowledged tails to be resent after a reconnect."""
         for instance_id, _ in self._pending.values():
             self._shipped.pop(instance_id, None)
         self._pending.clear()
@@ -45,7 +45,7 @@ class Tails:
                 instance.folder.set_output_acknowledged()
 
     async def run(self) -> None:
-        """Send tails until the connection ends."""
+        """Send tails until the connection closes."""
         while True:
             for instance in self._supervisor.instances():
                 if instance in self._complete:
@@ -59,16 +59,16 @@ class Tails:
 
     async def ship(self, instance: JobInstance) -> None:
         """Send the tail if it changed since it was last sent."""
-        now = mark(instance.folder.path)
-        if now == self._shipped.get(instance.facts.id, NO_OUTPUT):
-            if not instance.facts.alive and (instance.facts.id, now) not in self._pending.values():
+        current = mark(instance.folder.path)
+        if current == self._shipped.get(instance.facts.id, NO_OUTPUT):
+            if not instance.facts.alive and (instance.facts.id, current) not in self._pending.values():
                 self._complete.add(instance)
             return
         tail = await to_thread.run_sync(_read_masked_tail, instance)
         self._seq += 1
-        self._shipped[instance.facts.id] = now
-        self._pending[self._seq] = (instance.facts.id, now)
-        later = any(
+        self._shipped[instance.facts.id] = current
+        self._pending[self._seq] = (instance.facts.id, current)
+        has_successor = any(
             other.facts.attempt > instance.facts.attempt for other in self._supervisor.instances_of(instance.order)
         )
         self._outbox.add_tail(
@@ -78,10 +78,10 @@ class Tails:
                 job=instance.facts.job,
                 instance_id=instance.facts.id,
                 attempt=instance.facts.attempt,
-                previous=later,
+                previous=has_successor,
                 bytes=tail.data,
                 truncated=tail.truncated,
-                at=now[2] / 1e9,
+                at=current[2] / 1e9,
             )
         )
 
@@ -95,7 +95,7 @@ def _has_unacknowledged_output(instance: JobInstance) -> bool:
 
 
 def _read_masked_tail(instance: JobInstance) -> Tail:
-    """The tail without secrets. More than the tail is read, so that a secret cut in half is masked too."""
-    found = read_tail(instance.folder.path, instance.mask.longest)
-    data = instance.mask.apply(found.data)
-    return Tail(data[-TAIL_BYTES:], found.truncated or len(data) > TAIL_BYTES)
+    """Return the tail with secrets masked. Extra bytes are read so that a secret on the boundary is masked too."""
+    tail = read_tail(instance.folder.path, instance.mask.longest)
+    data = instance.mask.apply(tail.data)
+    return Tail(data[-TAIL_BYTES:], tail.truncated or len(data) > TAIL_BYTES)

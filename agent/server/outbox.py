@@ -1,4 +1,4 @@
-"""Messages that wait to be sent: log tails, reports and results of commands."""
+"""The queue of outgoing messages: log tails, reports and command results."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ log = structlog.get_logger()
 class Outbox:
     """Messages for the server.
 
-    Reports and the latest notice are kept until they are acknowledged. Results and tails are dropped with the
-    connection: the server sends the command again, and the tail is read again.
+    Reports and the latest notice are retained until they are acknowledged. Results and tails are discarded when the
+    connection closes, because the server resends the command and the agent rereads the tail.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -37,7 +37,7 @@ class Outbox:
         self._added = anyio.Event()
 
     async def report(self, facts: Instance) -> None:
-        """Store a report in the journal and send it, also if the disk is full: the next Hello repeats its content."""
+        """Journal and send a report. It is sent even on a full disk, since the next Hello repeats its content."""
         body = {"effect": self._journal.start_of(facts.id), "instance": asdict(facts)}
         async with self._numbering:
             try:
@@ -57,7 +57,7 @@ class Outbox:
         self._notify()
 
     def add_notice(self, notice: wire.Notice) -> None:
-        """Send it until it is acknowledged, or until a later notice replaces it."""
+        """Queue a notice, which is resent until it is acknowledged or replaced by a later one."""
         self._notice, self._notice_sent = notice, False
         self._notify()
 
@@ -66,7 +66,7 @@ class Outbox:
             self._notice = None
 
     def rewind(self, stored: int) -> None:
-        """After a reconnect: send reports after number `stored` and the notice again, and drop results and tails."""
+        """Reset after a reconnect: resend the notice and the reports after `stored`, and discard results and tails."""
         self._sent = stored
         self._notice_sent = False
         self._results.clear()
@@ -74,7 +74,7 @@ class Outbox:
         self._notify()
 
     def take(self) -> Iterator[wire.Up]:
-        """The messages to send: a notice, log tails, reports, then the results that depend on them."""
+        """Yield the pending messages in order: the notice, log tails, reports, then the results that depend on them."""
         if self._notice is not None and not self._notice_sent:
             self._notice_sent = True
             yield wire.Up(notice=self._notice)
@@ -101,6 +101,6 @@ def _report(seq: int, body: Document) -> wire.Report:
 
 
 def instance_of(body: Document) -> Instance:
-    """The instance in a stored report."""
+    """Return the instance that a journaled report describes."""
     facts = body["instance"]
     return Instance(**(facts | {"ports": tuple(facts["ports"])}))

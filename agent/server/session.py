@@ -1,4 +1,4 @@
-"""One connection to the server: Hello, heartbeats, commands and reports."""
+"""One session with the server: the Hello, heartbeats, commands and reports."""
 
 from __future__ import annotations
 
@@ -37,16 +37,16 @@ if TYPE_CHECKING:
 WELCOME_SECONDS = 10.0
 MISSED_HEARTBEATS = 3
 TICKS = 5
-"""Heartbeats of a fleet are sent at so many instants of each interval."""
+"""The number of points in each interval at which a fleet's heartbeats are aligned."""
 DIRECTORY_CHECK_SECONDS = 60.0
-"""How often the agent asks whether the jobs that have data on this node still exist."""
+"""How often the agent checks with the server that the jobs with data on this node still exist."""
 DIRECTORIES_PER_HEARTBEAT = 200
 log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
 class Parts:
-    """The parts of the agent that a session uses, and that outlive it."""
+    """The long-lived agent components that a session uses."""
 
     journal: Journal
     outbox: Outbox
@@ -66,24 +66,24 @@ class Session:
         self._parts = parts
         self._work = work
         self._hello = hello
-        self._joined = joined
+        self._on_welcome = joined
         self._welcome = wire.Welcome()
         self._welcomed = anyio.Event()
         self._heartbeats = Heartbeats(boottime())
         self._reported_images = tuple(hello.inventory.images)
         self._notice: tuple[int, wire.Notice] | None = None
-        """The last notice, with the number of the next heartbeat, whose acknowledgement is also that of the notice."""
-        self._over = False
+        """The last notice sent, and the number of the next heartbeat. That heartbeat's ack also covers the notice."""
+        self._closed = False
         self._unchecked: list[wire.JobFolder] = []
         self._check_at = boottime() + DIRECTORY_CHECK_SECONDS
 
     async def run(self, stub: AgentsAsyncStub) -> None:
-        """Serve the connection until it breaks, which raises StreamLost or an error of gRPC.
+        """Serve the connection until it breaks, then raise StreamLost or a gRPC error.
 
-        A task of this session sends the messages of the outbox. A task of gRPC would not stop when the server ends the
-        call, and would lose messages that are meant for the next session.
+        The session sends outbox messages from its own task. A task managed by gRPC would keep running after the server
+        ends the call, and would consume messages meant for the next session.
         """
-        call: Call = stub.Session()  # type: ignore[call-arg]  # the stubs know only calls with an iterator
+        call: Call = stub.Session()  # type: ignore[call-arg]  # the type stubs require a request iterator
         try:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self._send_until_closed, call)
@@ -96,11 +96,11 @@ class Session:
                         raise
                 raise StreamLost("the stream ended")
         finally:
-            self._over = True
+            self._closed = True
             call.cancel()
 
     async def _send_until_closed(self, call: Call) -> None:
-        """Send messages. Errors of the call are ignored here, since reading from it raises them too."""
+        """Send messages, ignoring call errors, because the reader raises them too."""
         try:
             await self._send(call.write)
         except InvalidStateError:
@@ -110,7 +110,7 @@ class Session:
                 raise
 
     async def _send(self, write: Callable[[wire.Up], Awaitable[None]]) -> None:
-        """Send Hello, then heartbeats on time, and other messages between them."""
+        """Send the Hello, then heartbeats on schedule, with other messages in between."""
         self._heartbeats.send(0, boottime())
         self._hello.uptime_ms = int(boottime() * 1000)
         await write(wire.Up(hello=self._hello))
@@ -132,7 +132,7 @@ class Session:
                 await self._parts.outbox.wait()
 
     def _changed_images(self) -> wire.Images | None:
-        """The images of the node, unless this connection has reported them already."""
+        """Return the node's images if they have changed since this connection last reported them."""
         images = self._parts.images.references
         if images == self._reported_images:
             return None
@@ -140,7 +140,7 @@ class Session:
         return wire.Images(references=images)
 
     def _directories_to_check(self) -> list[wire.JobFolder]:
-        """The next batch of job directories. Checking them makes up for a missed Forget or a failed removal."""
+        """Return the next batch of job directories to verify, to recover from a missed Forget or a failed removal."""
         if not self._unchecked and boottime() >= self._check_at:
             self._unchecked = list_job_directories(self._parts.supervisor)
             self._check_at = boottime() + DIRECTORY_CHECK_SECONDS
@@ -154,18 +154,18 @@ class Session:
         with anyio.move_on_after(WELCOME_SECONDS):
             await self._welcomed.wait()
         if not self._welcomed.is_set():
-            raise StreamLost("timed out: the server did not answer the Hello")
-        patience = MISSED_HEARTBEATS * self._welcome.heartbeat_seconds
+            raise StreamLost("timed out: the server did not respond to the Hello")
+        timeout = MISSED_HEARTBEATS * self._welcome.heartbeat_seconds
         while True:
-            left = self._heartbeats.answered + patience - boottime()
-            if left <= 0:
+            remaining = self._heartbeats.answered + timeout - boottime()
+            if remaining <= 0:
                 raise StreamLost("timed out: the server did not acknowledge the heartbeats")
-            await anyio.sleep(left)
+            await anyio.sleep(remaining)
 
     async def _receive(self, down: wire.Down, tasks: TaskGroup) -> None:
         match down.WhichOneof("message"):
             case "welcome" if down.welcome.HasField("restored"):
-                await self._follow_restore(down.welcome)
+                await self._handle_restore(down.welcome)
             case "welcome":
                 await self._resume(down.welcome)
                 tasks.start_soon(supervised, self._parts.tails.run)
@@ -178,25 +178,25 @@ class Session:
             case "ack":
                 await self._receive_ack(down.ack)
 
-    async def _follow_restore(self, welcome: wire.Welcome) -> None:
+    async def _handle_restore(self, welcome: wire.Welcome) -> None:
         try:
             await self._parts.supervisor.follow_restore(welcome.restored.instances, welcome.restored.lost_jobs)
         except OSError as error:
-            raise StreamLost(f"cannot follow the server's new epoch: {error}") from error
+            raise StreamLost(f"cannot switch to the server's new epoch: {error}") from error
         self._parts.epoch.announce(welcome.epoch)
-        raise NewEpoch("the server's epoch is new to this agent, as after a restore; reporting all instances again")
+        raise NewEpoch("the server has a new epoch, probably after a restore; reporting all instances again")
 
     async def _resume(self, welcome: wire.Welcome) -> None:
         if welcome.HasField("epoch"):
             await to_thread.run_sync(self._parts.epoch.save, welcome.epoch)
         self._welcome = welcome
         self._acknowledge_heartbeat(0)
-        self._joined(welcome)
+        self._on_welcome(welcome)
         await to_thread.run_sync(self._acknowledge_reports, welcome.report_seq)
         self._parts.tails.rewind()
         self._parts.outbox.rewind(welcome.report_seq)
         for instance in set(welcome.superseded) - self._parts.supervisor.orphans:
-            log.info("stopping an instance: a newer one has replaced it", instance=instance)
+            log.info("stopping an instance: a newer instance has replaced it", instance=instance)
             self._work.start_soon(supervised, self._parts.supervisor.supersede, instance)
         self._forget(welcome.gone)
         self._welcomed.set()
@@ -206,18 +206,18 @@ class Session:
             self._work.start_soon(supervised, self._parts.supervisor.forget, folder.project, folder.job, folder.job_uid)
 
     async def _stop_orphans(self, instances: frozenset[str]) -> None:
-        """Stop instances whose folder was lost. The next Hello reports their end, since it does not list them."""
+        """Stop instances whose directory was lost. The next Hello reports their exit implicitly, by omitting them."""
         await self._parts.supervisor.stop_orphans(instances)
-        raise StreamLost("the instances without a folder have stopped, which the next connection reports")
+        raise StreamLost("the orphaned instances have stopped; reconnecting to report it")
 
     async def _execute(self, command: wire.Command) -> None:
-        self._respond(await self._parts.commands.execute(command, lambda: not self._over))
+        self._respond(await self._parts.commands.execute(command, lambda: not self._closed))
 
     async def _recover(self, command: wire.Command, problem: str) -> None:
         self._respond(await self._parts.commands.recover(command, problem))
 
     def _respond(self, result: wire.Result) -> None:
-        if not self._over:
+        if not self._closed:
             self._parts.outbox.add_result(result)
 
     async def _receive_ack(self, ack: wire.Ack) -> None:
@@ -239,7 +239,7 @@ class Session:
             try:
                 write_fence(self._parts.supervisor.fence, sent + self._welcome.fence_seconds)
             except OSError as error:
-                log.warning("cannot write the fence; jobs with onDisconnect: stop will end", error=str(error))
+                log.warning("cannot write the fence; jobs with onDisconnect: stop will be stopped", error=str(error))
 
     def _acknowledge_reports(self, seq: int) -> None:
         try:
@@ -253,27 +253,27 @@ class Session:
 
 
 def list_job_directories(supervisor: Supervisor) -> list[wire.JobFolder]:
-    found = supervisor.list_job_directories()
-    return [wire.JobFolder(project=project, job=job, job_uid=uid) for project, job, uid in found]
+    directories = supervisor.list_job_directories()
+    return [wire.JobFolder(project=project, job=job, job_uid=uid) for project, job, uid in directories]
 
 
 def until_heartbeat(interval: float, now: float) -> float:
-    """Seconds to the next heartbeat: the interval, shortened to end on a tick of the wall clock.
+    """Return the seconds until the next heartbeat: the interval, shortened to align with a wall-clock tick.
 
-    Nodes whose clocks agree send in groups then. Waking up costs a server more than a heartbeat does.
+    Nodes with synchronized clocks then send in bursts. A wakeup costs the server more than handling a heartbeat does.
     """
     tick = interval / TICKS
     return interval - now % tick if tick else 0.0
 
 
 def _cancelled() -> bool:
-    """Whether this task itself is being cancelled."""
+    """Return True if the current task is being cancelled."""
     task = current_task()
     return task is not None and task.cancelling() > 0
 
 
 class Heartbeats:
-    """The times of heartbeats that are not acknowledged, in seconds of a monotonic clock. Number 0 is the Hello."""
+    """Tracks the send times of unacknowledged heartbeats, in monotonic seconds. Sequence number 0 is the Hello."""
 
     def __init__(self, now: float) -> None:
         self._sent = {0: now}
@@ -284,9 +284,9 @@ class Heartbeats:
         self._sent[seq] = now
 
     def acknowledge(self, seq: int, now: float) -> float | None:
-        """When the heartbeat was sent, from which the fence counts, since the server received it later.
+        """Return when the heartbeat was sent, or None if it is unknown or already acknowledged.
 
-        None if it is unknown or was acknowledged before.
+        The fence is measured from the send time, which is always earlier than the time the server received it.
         """
         sent = self._sent.get(seq)
         if sent is None:

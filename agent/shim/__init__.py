@@ -1,1 +1,1 @@
-"""The parent process of one job, standard library only."""
+"""The shim: the parent process of one job. It imports only the standard library."""

@@ -1,7 +1,7 @@
-"""Limits the memory and the CPUs of jobs with control groups, if the machine delegates them to the agent.
+"""Enforces memory and CPU limits with cgroups, if a cgroup is delegated to the agent.
 
-A systemd unit does so with `Delegate=yes` and `DelegateSubgroup=agent`. Each job that requests memory or cores then
-gets a group beside that of the agent. Uses only the standard library, as everything that the shim imports.
+A systemd unit delegates one with `Delegate=yes` and `DelegateSubgroup=agent`. Each job that requests memory or cores
+then gets a sibling of the agent's cgroup. Like every module that the shim imports, this uses only the standard library.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ import os
 from contextlib import suppress
 
 OWN = "agent"
-"""The name of the agent's own group."""
+"""The name of the agent's own cgroup."""
 HIERARCHY = "/sys/fs/cgroup"
 MIB = 1024 * 1024
 
 
 def delegated(own: str = "/proc/self/cgroup", hierarchy: str = HIERARCHY) -> str:
-    """The group in which the agent may create others with a memory limit, or an empty text."""
+    """Return the cgroup under which the agent can create memory-limited cgroups, or an empty string."""
     try:
         with open(own, encoding="ascii") as file:
             path = next((line[3:].strip() for line in file if line.startswith("0::")), "")
@@ -34,7 +34,7 @@ def delegated(own: str = "/proc/self/cgroup", hierarchy: str = HIERARCHY) -> str
 
 
 def make(root: str, instance: str, memory_mib: int, cpu_list: str = "") -> str:
-    """Create a group for an instance. Returns an empty text on failure; the instance then runs without a limit."""
+    """Create an instance's cgroup. Return an empty string on failure, in which case it runs without limits."""
     if not root or not (memory_mib or cpu_list):
         return ""
     path = os.path.join(root, f"job-{instance}")
@@ -56,7 +56,7 @@ def make(root: str, instance: str, memory_mib: int, cpu_list: str = "") -> str:
 
 
 def enter(path: str) -> None:
-    """Move the calling process into a group. On failure it continues without a limit."""
+    """Move the calling process into a cgroup. On failure, the process continues without limits."""
     try:
         _write(path, "cgroup.procs", "0")
     except OSError:
@@ -64,21 +64,21 @@ def enter(path: str) -> None:
 
 
 def exceeded(path: str) -> str:
-    """The reason if the kernel has killed the group for its memory, or an empty text."""
+    """Return the exit reason if the cgroup was OOM-killed, or an empty string."""
     try:
         with open(os.path.join(path, "memory.events"), encoding="ascii") as file:
             counts = dict(line.split() for line in file)
         if counts.get("oom_kill", "0") == "0":
             return ""
         with open(os.path.join(path, "memory.max"), encoding="ascii") as file:
-            most = int(file.read()) // MIB
+            limit_mib = int(file.read()) // MIB
     except (OSError, ValueError):
         return ""
-    return f"over its {most} MiB of memory"
+    return f"over its {limit_mib} MiB of memory"
 
 
 def sweep(root: str) -> None:
-    """Remove the empty groups that a killed agent or shim has left."""
+    """Remove empty cgroups left behind by a killed agent or shim."""
     try:
         names = os.listdir(root) if root else []
     except OSError:
@@ -89,7 +89,7 @@ def sweep(root: str) -> None:
 
 
 def remove(path: str) -> None:
-    """Remove a group if it is empty."""
+    """Remove a cgroup if it is empty."""
     try:
         os.rmdir(path)
     except OSError:
@@ -97,7 +97,7 @@ def remove(path: str) -> None:
 
 
 def _write(path: str, name: str, text: str) -> None:
-    """The kernel requires the whole text in one write."""
+    """The kernel requires the whole value in a single write."""
     handle = os.open(os.path.join(path, name), os.O_WRONLY | os.O_CLOEXEC)
     try:
         os.write(handle, text.encode())

@@ -1,6 +1,6 @@
-"""The process of a job, as its shim starts, stops and reaps it.
+"""Starts, stops and reaps a job's process on behalf of the shim.
 
-Uses only the standard library, as everything that the shim imports.
+Like every module that the shim imports, this one uses only the standard library.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from rmctl.agent.shim.processes import boottime, marker, members, signal_each, s
 PR_SET_PDEATHSIG = 1
 FAILED_TO_RUN = 127
 SHIM_FAULT = 0
-"""Takes the place of an errno if the shim has failed, rather than the job's program."""
+"""Reported instead of an errno if the failure is in the shim rather than in the job's program."""
 
 
 class Child:
-    """The main process of a job.
+    """A job's main process.
 
-    Once it has exited, `status` is its wait status, and `ended` the time, by the wall clock and in seconds since boot.
+    After it exits, `status` is its wait status and `ended` is the exit time as (wall-clock time, seconds since boot).
     """
 
     def __init__(self, folder: str, order: dict[str, Any]) -> None:
@@ -44,35 +44,35 @@ class Child:
         os.set_blocking(self.output, False)
 
     def start(self) -> tuple[int, str] | None:
-        """Fork, record the job, then let it run. Returns None, or errno and message if it failed."""
+        """Fork, record the job, then let it run. Return None on success, or the errno and message on failure."""
         gate, gate_end = os.pipe2(os.O_CLOEXEC)
         failure, failure_end = os.pipe2(os.O_CLOEXEC)
         self.pid = os.fork()
         if self.pid == 0:
             os.close(gate_end)
-            self._become(gate, failure_end)
+            self._run_child(gate, failure_end)
         os.close(gate)
         os.close(failure_end)
         os.close(self._output_end)
         self.started = boottime()
-        facts = {"pid": self.pid, "start_time": start_time(self.pid), "at": time.time(), "started": self.started}
-        replace_json(os.path.join(self._folder, "job.json"), facts)
+        record = {"pid": self.pid, "start_time": start_time(self.pid), "at": time.time(), "started": self.started}
+        replace_json(os.path.join(self._folder, "job.json"), record)
         with suppress(BrokenPipeError):  # the child has already failed, and reports why
             os.write(gate_end, b"g")
         os.close(gate_end)
         with os.fdopen(failure, "rb") as pipe:
-            words = pipe.read().decode(errors="replace")
-        if not words:
+            report = pipe.read().decode(errors="replace")
+        if not report:
             return None
         os.waitpid(self.pid, 0)
-        number, _, text = words.partition(" ")
+        number, _, text = report.partition(" ")
         return int(number), text
 
-    def _become(self, gate: int, failure: int) -> None:
-        """In the child: execute the job, or report the error. Never returns."""
+    def _run_child(self, gate: int, failure: int) -> None:
+        """Execute the job in the forked child, or report the error. Never returns."""
         try:
             self._set_up()
-            if os.read(gate, 1) == b"g":  # otherwise the shim died before it had recorded the job
+            if os.read(gate, 1) == b"g":  # otherwise the shim died before recording the job
                 os.write(failure, self._execute().encode())
         except Exception as error:  # noqa: BLE001 - reported to the agent
             os.write(failure, f"{SHIM_FAULT} {type(error).__name__}: {error}".encode(errors="replace"))
@@ -95,7 +95,7 @@ class Child:
         os.dup2(self._output_end, 2)
 
     def _execute(self) -> str:
-        """Returns errno and message if the job's program cannot be run."""
+        """Execute the job's program. Returns only on failure, with the errno and message."""
         command = self._order["command"]
         try:
             os.fchdir(self._order["cwd"])
@@ -106,13 +106,13 @@ class Child:
             return f"{errno.EINVAL} {error}"
 
     def record_cause(self, cause: str, reason: str) -> None:
-        """`cause` is empty if an older agent has given only a reason."""
+        """Record why the job is ending. `cause` is empty if an older agent supplied only a reason."""
         self.cause, self.reason = cause, reason
         with suppress(OSError):  # the job must stop regardless, and exit.json repeats the reason
             replace_json(os.path.join(self._folder, "cause.json"), {"cause": cause, "reason": reason})
 
     def stop(self, grace: float) -> None:
-        """Send SIGTERM now, and SIGKILL after `grace` seconds, which another call can shorten."""
+        """Send SIGTERM now and SIGKILL after `grace` seconds. A later call can shorten the grace period."""
         kill_at = boottime() + max(0.0, grace)
         if self.kill_at is not None:
             self.kill_at = min(self.kill_at, kill_at)
@@ -125,7 +125,7 @@ class Child:
         signal_each([self.pid, *self.others()], signal.SIGKILL)
 
     def reap(self) -> None:
-        """Reap exited processes, including orphans of the job."""
+        """Reap exited processes, including the job's orphaned descendants."""
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
@@ -138,12 +138,12 @@ class Child:
                 self.ended = (time.time(), boottime())
 
     def others(self) -> list[int]:
-        """The other processes of the job, and also the main one while it runs."""
+        """Return all of the job's running processes, including the main process if it has not exited."""
         return members(self._mark, session=self.pid, root=os.getpid())
 
 
 def input_of(order: dict[str, Any]) -> int:
-    """A descriptor of the text that the job reads, which is never written to disk; else of /dev/null."""
+    """Return a descriptor for the job's standard input: an in-memory file, or /dev/null if there is no input."""
     return memory_file(order["input"].encode()) if order["input"] else os.open("/dev/null", os.O_RDONLY)
 
 

@@ -1,8 +1,8 @@
-"""Writes files that survive a crash: replaced atomically and synced, or for the fence overwritten in place.
+"""Crash-safe file writes: files are synced and replaced atomically, except for the fence, which is written in place.
 
-A reserved file can also be written when the disk is full.
+Space can be reserved for a file, so that it can be written even when the disk is full.
 
-Uses only the standard library, as everything that the shim imports.
+Like every module that the shim imports, this one uses only the standard library.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ MFD_CLOEXEC = 1
 
 
 def replace(path: str | os.PathLike[str], data: bytes) -> None:
-    """Replace a file atomically. Even after a power loss it has its old or its new content."""
+    """Replace a file atomically. After a power loss, it has either the old or the new content."""
     path = os.fspath(path)
     with _open_new(path) as file:
         file.write(data)
-        file.truncate()  # only now, to use the space that `reserve` has taken
+        file.truncate()  # truncate after writing, to reuse the space that `reserve` allocated
         file.flush()
         os.fsync(file.fileno())
     os.replace(path + ".new", path)
@@ -33,13 +33,13 @@ def replace(path: str | os.PathLike[str], data: bytes) -> None:
 
 
 def reserve(path: str | os.PathLike[str]) -> None:
-    """Take the space for the next `replace` of this file, at most RESERVED_BYTES, so that it works on a full disk."""
+    """Preallocate RESERVED_BYTES for the next `replace` of this file, so that it succeeds on a full disk."""
     with _open_new(os.fspath(path)) as file:
         file.write(bytes(RESERVED_BYTES))
 
 
 def _open_new(path: str) -> BinaryIO:
-    """The file that becomes `path` once it is complete, with the content that it may have."""
+    """Open the temporary file for `path`, without truncating it."""
     return os.fdopen(os.open(path + ".new", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE), "wb")
 
 
@@ -56,7 +56,7 @@ def sync_folder(path: str | os.PathLike[str]) -> None:
 
 
 def read_json(path: str | os.PathLike[str]) -> dict[str, Any] | None:
-    """The JSON object in a file, or None if there is none."""
+    """Return the JSON object in a file, or None if the file is missing or invalid."""
     try:
         with open(path, "rb") as file:
             value = json.load(file)
@@ -66,7 +66,7 @@ def read_json(path: str | os.PathLike[str]) -> dict[str, Any] | None:
 
 
 def memory_file(data: bytes) -> int:
-    """A descriptor of an unnamed file in memory, positioned at the start of `data`. Raises OSError.
+    """Return a descriptor of an anonymous in-memory file that holds `data`, at offset 0. Raises OSError.
 
     Some builds of Python lack `os.memfd_create`, and glibc has had the function only since 2.27.
     """
@@ -85,7 +85,7 @@ def memory_file(data: bytes) -> int:
 
 
 def write_fence(path: str | os.PathLike[str], deadline: float) -> None:
-    """Store the deadline, in seconds since boot. Written in place, so that it also works on a full disk."""
+    """Store the deadline, in seconds since boot. It is written in place so that this works on a full disk."""
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE)
     try:
         os.pwrite(handle, FENCE.pack(deadline, deadline), 0)
@@ -94,7 +94,7 @@ def write_fence(path: str | os.PathLike[str], deadline: float) -> None:
 
 
 def read_fence(path: str | os.PathLike[str]) -> float:
-    """The deadline. During a write it is the earlier one; 0, which has passed, if there is none."""
+    """Return the deadline, or 0 (already expired) if there is none. A torn read returns the earlier value."""
     try:
         with open(path, "rb") as file:
             return float(min(FENCE.unpack(file.read(FENCE.size))))

@@ -1,19 +1,19 @@
-"""The shim, the parent process of one job, which outlives the agent, stores the job's output and records its exit.
+"""The shim: a job's parent process, which outlives the agent, stores the job's output and records its exit.
 
-agent/jobs/launch.py starts it with the order as JSON on standard input. That is a file in memory, and stays open: the
-next agent reads the job's environment and secrets from it. The shim uses only the standard library. The
-descriptor `order["lock"]` is an flock that it holds while it runs, `order["cwd"]` the open working folder. Files:
+agent/jobs/launch.py starts it with a JSON request on standard input. Standard input is an in-memory file that stays
+open, so a restarted agent can read the job's environment and secrets from it. The shim uses only the standard library.
+It holds the flock `request["lock"]` for as long as it runs; `request["cwd"]` is the open working directory. Its files:
 
-    shim.json   this process: pid, start time, boot id           before the job is forked
-    job.json    the job: pid, start time, when it was started    before the job runs its first instruction
-    stop.json   read after SIGTERM: a request to stop the job, with its grace period, cause and reason
-    reason.json cause and reason, if a container has ended for one that its exit code does not tell
-    cause.json  why the job ends, unless it simply exits   before the job is signalled, and before exit.json
-    exit.json   how the job ended, once no process of it is left
-    log, log.1  links to the two newest files of its output: see output.py
+    shim.json   the shim's PID, start time and boot ID; written before the job is forked
+    job.json    the job's PID and start times; written before the job executes its first instruction
+    stop.json   a stop request with its grace period, cause and reason; read after SIGTERM
+    reason.json the cause and reason of a container's exit, if the exit code does not convey them
+    cause.json  why the job is ending, unless it exits on its own; written before the signal and before exit.json
+    exit.json   how the job exited; written once all of its processes are gone
+    log, log.1  links to the two most recent log files; see output.py
 
-The agent writes stop.json before it sends SIGTERM, so a SIGTERM without one means that the machine is shutting down.
-The cause is not part of exit.json, since older agents reject unknown fields there.
+The agent writes stop.json before sending SIGTERM, so a SIGTERM without it means that the machine is shutting down.
+The cause is not part of exit.json, because older agents reject unknown fields there.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ def main(folder: str) -> int:
     try:
         order = json.loads(sys.stdin.buffer.read())
     except ValueError:
-        return 1  # an older agent, which uses a pipe, died while it wrote the order
+        return 1  # an older agent, which uses a pipe, died while writing the request
     for handle in (order["lock"], order["cwd"]):
         fcntl.fcntl(handle, fcntl.F_SETFD, fcntl.FD_CLOEXEC)
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-    wake = _signals()
-    me = os.getpid()
-    replace_json(os.path.join(folder, "shim.json"), {"pid": me, "start_time": start_time(me), "boot_id": boot_id()})
+    wakeup_fd = _install_signal_handlers()
+    pid = os.getpid()
+    replace_json(os.path.join(folder, "shim.json"), {"pid": pid, "start_time": start_time(pid), "boot_id": boot_id()})
     for name in ("exit.json", "stop.json", "cause.json"):
         reserve(os.path.join(folder, name))
     if order["fence"] is not None and boottime() >= read_fence(order["fence"]):
@@ -67,49 +67,49 @@ def main(folder: str) -> int:
         _answer({"errno": failure[0], "error": failure[1]})
         return 1
     _answer({"pid": child.pid})
-    Watch(folder, order, child, wake).run()
+    Watch(folder, order, child, wakeup_fd).run()
     _explain_exit(child, order["group"], folder)
     if order["clear"]:
-        _clear(order)
+        _run_cleanup(order)
     replace_json(os.path.join(folder, "exit.json"), _exit_record(child))
     cgroups.remove(order["group"])
     return 0
 
 
-def _signals() -> int:
-    """A descriptor that becomes readable after SIGTERM and SIGCHLD."""
-    wake, wake_end = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-    signal.set_wakeup_fd(wake_end, warn_on_full_buffer=False)
+def _install_signal_handlers() -> int:
+    """Install the signal handlers, and return a descriptor that becomes readable on SIGTERM or SIGCHLD."""
+    wakeup_fd, write_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+    signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)
     for number in (signal.SIGTERM, signal.SIGCHLD):
         signal.signal(number, lambda *_: None)
     for number in (signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
-    return wake
+    return wakeup_fd
 
 
 def _answer(value: object) -> None:
-    """Send one line to the agent, if it still runs, and close the pipe."""
+    """Send one line to the agent, if it is still running, and close the pipe."""
     with suppress(OSError):
         os.write(1, json.dumps(value).encode() + b"\n")
     os.dup2(os.open("/dev/null", os.O_WRONLY | os.O_CLOEXEC), 1)
 
 
-def _clear(order: dict[str, Any]) -> None:
-    """Run the command that removes what the job may have left outside of its processes, and wait for it."""
+def _run_cleanup(order: dict[str, Any]) -> None:
+    """Run the cleanup command, which removes anything that outlives the job's processes, and wait for it."""
     command, handle = order["clear"], input_of(order)
     pid = os.posix_spawnp(command[0], command, order["env"], file_actions=[(os.POSIX_SPAWN_DUP2, handle, 0)])
     os.waitpid(pid, 0)
 
 
 def _explain_exit(child: Child, group: str, folder: str) -> None:
-    """Record the cause of an exit that no stop has brought about, if the kernel or the container engine knows one."""
+    """Record the cause of an unrequested exit, if the kernel or the container engine reports one."""
     if child.cause is not None:
         return
     killed = os.waitstatus_to_exitcode(child.status or 0) == -signal.SIGKILL
     if group and killed and (reason := cgroups.exceeded(group)):
         child.record_cause("outOfMemory", reason)
-    elif (found := read_json(os.path.join(folder, "reason.json"))) is not None:
-        child.record_cause(found.get("cause", ""), found["reason"])
+    elif (record := read_json(os.path.join(folder, "reason.json"))) is not None:
+        child.record_cause(record.get("cause", ""), record["reason"])
 
 
 def _exit_record(child: Child) -> dict[str, Any]:
@@ -124,9 +124,9 @@ def _exit_record(child: Child) -> dict[str, Any]:
 
 
 class Watch:
-    """Waits for the job to exit, and stops it on request or when the fence has passed."""
+    """Waits for the job to exit, and stops it on request or when the fence expires."""
 
-    def __init__(self, folder: str, order: dict[str, Any], child: Child, wake: int) -> None:
+    def __init__(self, folder: str, order: dict[str, Any], child: Child, wakeup_fd: int) -> None:
         self._stop_file = os.path.join(folder, "stop.json")
         self._grace: float = order["grace"]
         self._fence: str | None = order["fence"]
@@ -134,17 +134,17 @@ class Watch:
         self._strays_at: float | None = None
         self._child = child
         self._log = Writer(folder, order["output"])
-        self._wake = wake
+        self._wakeup_fd = wakeup_fd
         self._selector = selectors.DefaultSelector()
-        self._selector.register(wake, selectors.EVENT_READ)
+        self._selector.register(wakeup_fd, selectors.EVENT_READ)
         self._selector.register(child.output, selectors.EVENT_READ)
 
     def run(self) -> None:
-        """Run until no process of the job is left."""
+        """Run until all of the job's processes have exited."""
         self._read_stop_request(running=True, terminated=False)
         while not self._has_ended():
             for key, _ in self._selector.select(self._next_timeout()):
-                if key.fd == self._wake:
+                if key.fd == self._wakeup_fd:
                     self._handle_signals()
                 else:
                     self._drain(16)
@@ -155,20 +155,20 @@ class Watch:
     def _has_ended(self) -> bool:
         if self._child.status is None:
             return False
-        left = self._child.others()
+        remaining = self._child.others()
         now = boottime()
         if self._strays_at is None:
-            if left and self._child.status == 0 and not self._child.reason:
-                self._child.reason = stopped_in_background(len(left))
-            signal_each(left, signal.SIGTERM)
+            if remaining and self._child.status == 0 and not self._child.reason:
+                self._child.reason = stopped_in_background(len(remaining))
+            signal_each(remaining, signal.SIGTERM)
             limit = now + STRAY_GRACE_SECONDS
             self._strays_at = limit if self._child.kill_at is None else min(limit, self._child.kill_at)
         if now >= self._strays_at:
-            signal_each(left, signal.SIGKILL)
-        return not left
+            signal_each(remaining, signal.SIGKILL)
+        return not remaining
 
     def _next_timeout(self) -> float | None:
-        """Seconds until the next deadline, or None if there is none."""
+        """Return the seconds until the next deadline, or None if there is none."""
         if self._child.status is not None:
             return SCAN_SECONDS
         due = [at for at in (self._child.kill_at, self._fence_at) if at is not None]
@@ -187,22 +187,22 @@ class Watch:
             self._child.kill_at = now + SCAN_SECONDS
 
     def _handle_signals(self) -> None:
-        """At shutdown the job gets its own SIGTERM, and may exit before the shim has read the one that it got."""
+        """At shutdown the job receives its own SIGTERM, and may exit before the shim has handled its signal."""
         running = self._child.status is None
         with suppress(BlockingIOError):
-            while received := os.read(self._wake, 4096):
+            while received := os.read(self._wakeup_fd, 4096):
                 self._read_stop_request(running=running, terminated=signal.SIGTERM in received)
                 self._child.reap()
 
     def _read_stop_request(self, *, running: bool, terminated: bool) -> None:
-        request = read_json(self._stop_file)
-        if request is not None:
-            self._stop(request.get("cause", ""), request["reason"], request["grace"], running=running)
+        stop_request = read_json(self._stop_file)
+        if stop_request is not None:
+            self._stop(stop_request.get("cause", ""), stop_request["reason"], stop_request["grace"], running=running)
         elif terminated:
             self._stop("nodeShutdown", NODE_SHUTDOWN, self._grace, running=running)
 
     def _stop(self, cause: str, reason: str, grace: float, *, running: bool) -> None:
-        """The first cause stands. A job that was no longer `running` has ended for its own."""
+        """Stop the job. The first cause wins, and none is recorded if the job had already exited on its own."""
         if running and self._child.cause is None:
             self._child.record_cause(cause, reason)
         self._child.stop(grace)

@@ -1,13 +1,13 @@
-"""Writes the output of a job to numbered files, which are never renamed, and reads the end of it.
+"""Writes a job's output to numbered log files, which are never renamed, and reads the tail.
 
-All instances of a job on a node share one folder:
+All instances of a job on a node share one log directory:
 
     000017.log     output, with secrets masked
-    000017.times   the instance that wrote it, and the bytes of its output before this file, as JSON; then lines with
-                   an offset and the time at which it was reached
+    000017.times   a JSON header with the writing instance and its byte count before this file, followed by lines
+                   that each hold an offset and the time at which it was reached
 
-The folder of an instance has links to its two newest files, `log` and `log.1`. Shims of version 0.1 wrote these two
-files only. Uses only the standard library, as everything that the shim imports.
+The instance directory has links to the two most recent files, `log` and `log.1`. Version 0.1 shims wrote only these two
+files. Like every module that the shim imports, this one uses only the standard library.
 """
 
 from __future__ import annotations
@@ -23,37 +23,37 @@ from rmctl.agent.shim.secrets import SecretFilter
 
 FILE_BYTES = 8 * 1024 * 1024
 FILES = 4
-"""A job has at least so many files, however little output it keeps."""
+"""A job's log is split into at least this many files, however small its size limit is."""
 LINE_RESERVE_DIVISOR = 8
-"""A file ends with the first line that reaches its last eighth. Only a longer line is split, at the size limit."""
+"""A file is rotated at the first line break in its last eighth. Only longer lines are split, at the size limit."""
 TAIL_BYTES = 64 * 1024
 NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC
 TIMES_SECONDS = 1.0
-"""How often the time of the output is noted."""
+"""How often a time mark is recorded for the output."""
 DELETED = "deleted"
-"""Exists once the job was deleted; the agent removes such a folder after a while."""
+"""A marker file for a deleted job. The agent removes marked directories after a retention period."""
 
 
 class Writer:
-    """Writes output. It never blocks the job: output that the disk has no room for is dropped, and a line says so.
+    """Writes a job's output without ever blocking the job. On a full disk, output is dropped and the loss is logged.
 
-    `order` has the folder, the bytes to keep there, the secrets, and the facts of the instance.
+    `config` holds the log directory, the number of bytes to retain, the secrets, and the instance's identity.
     """
 
-    def __init__(self, instance: str, order: dict[str, Any]) -> None:
+    def __init__(self, instance: str, config: dict[str, Any]) -> None:
         self._instance = instance
-        self._folder: str = order["folder"]
-        self._keep: int = order["keep"]
-        self._most: int = min(FILE_BYTES, self._keep // FILES)
-        self._rotate_from: int = self._most - self._most // LINE_RESERVE_DIVISOR
+        self._folder: str = config["folder"]
+        self._retained_bytes: int = config["keep"]
+        self._max_file_bytes: int = min(FILE_BYTES, self._retained_bytes // FILES)
+        self._rotate_from: int = self._max_file_bytes - self._max_file_bytes // LINE_RESERVE_DIVISOR
         self._at_line_end = True
-        self._facts: dict[str, Any] = order["facts"]
-        self._secrets = SecretFilter(text.encode("utf-8", "surrogateescape") for text in order["secrets"])
+        self._facts: dict[str, Any] = config["facts"]
+        self._secrets = SecretFilter(text.encode("utf-8", "surrogateescape") for text in config["secrets"])
         self._file = self._times = -1
         self._size = 0
         self._before = 0
-        """The bytes of output before this file, with those that were lost."""
-        self._noted = 0.0
+        """The number of output bytes before this file, including lost ones."""
+        self._last_mark_at = 0.0
         self._lost = 0
         self._lost_since = 0.0
         self._problem = ""
@@ -62,22 +62,22 @@ class Writer:
         self._write(self._secrets.mask(data))
 
     def finish(self) -> None:
-        """Write the rest once the job has ended."""
+        """Flush the remaining output after the job has exited."""
         self._write(self._secrets.flush())
         if self._lost:
             with suppress(OSError):
-                self._begin_file()
-                self._end_loss()
+                self._rotate()
+                self._log_lost_output()
 
     def _write(self, data: bytes) -> None:
         written = 0
         try:
             while written < len(data):
                 if self._file < 0 or self._is_full() or (self._lost and self._size):
-                    self._begin_file()
+                    self._rotate()
                 if self._lost:
-                    self._end_loss()
-                self._note_time()
+                    self._log_lost_output()
+                self._write_time_mark()
                 written += self._append(data[written : self._find_cut(data, written)])
         except OSError as error:
             self._problem = error.strerror or str(error)
@@ -86,15 +86,15 @@ class Writer:
             self._lost += len(data) - written
 
     def _is_full(self) -> bool:
-        return self._size >= (self._rotate_from if self._at_line_end else self._most)
+        return self._size >= (self._rotate_from if self._at_line_end else self._max_file_bytes)
 
     def _find_cut(self, data: bytes, start: int) -> int:
-        """The end of the part of `data[start:]` that belongs in the current file."""
-        limit = start + max(self._most - self._size, 1)
+        """Return the end offset of the part of `data[start:]` that belongs in the current file."""
+        limit = start + max(self._max_file_bytes - self._size, 1)
         newline = data.find(b"\n", start + max(self._rotate_from - self._size - 1, 0), limit)
         return limit if newline < 0 else newline + 1
 
-    def _end_loss(self) -> None:
+    def _log_lost_output(self) -> None:
         self._append(_lost_line(self._lost, self._lost_since, time.time(), self._problem))
         self._lost = 0
 
@@ -104,10 +104,10 @@ class Writer:
         self._at_line_end = data.endswith(b"\n", 0, written)
         return written
 
-    def _begin_file(self) -> None:
-        """Begin the next file, and remove the oldest ones beyond the limit of the job.
+    def _rotate(self) -> None:
+        """Start the next file, and remove the oldest files that exceed the job's limit.
 
-        After a loss there is always a new one, so that readers find the gap between the files.
+        A new file is always started after output was lost, so that readers see the gap between files.
         """
         os.makedirs(self._folder, PRIVATE_FOLDER, exist_ok=True)
         with suppress(FileNotFoundError):
@@ -126,12 +126,12 @@ class Writer:
         for handle in (self._file, self._times):
             if handle >= 0:
                 os.close(handle)
-        self._file, self._times, self._size, self._noted, self._before = file, times, 0, 0.0, before
+        self._file, self._times, self._size, self._last_mark_at, self._before = file, times, 0, 0.0, before
         self._link(f"{path}.log")
-        _trim(self._folder, self._keep - self._most)
+        _trim(self._folder, self._retained_bytes - self._max_file_bytes)
 
     def _link(self, path: str) -> None:
-        """Make `log` the newest file, and `log.1` the one before it."""
+        """Point `log` at the newest file, and `log.1` at the previous one."""
         newest = os.path.join(self._instance, "log")
         with suppress(OSError):
             os.link(path, f"{newest}.new")
@@ -139,10 +139,10 @@ class Writer:
                 os.replace(newest, f"{newest}.1")
             os.replace(f"{newest}.new", newest)
 
-    def _note_time(self) -> None:
+    def _write_time_mark(self) -> None:
         now = time.time()
-        if abs(now - self._noted) >= TIMES_SECONDS:
-            self._noted = now
+        if abs(now - self._last_mark_at) >= TIMES_SECONDS:
+            self._last_mark_at = now
             os.write(self._times, f"{self._size} {now:.3f}\n".encode())
 
 
@@ -152,7 +152,7 @@ def _lost_line(count: int, since: float, until: float, problem: str) -> bytes:
 
 
 def numbers(folder: str | os.PathLike[str]) -> list[int]:
-    """The numbers of the files in the folder of a job, in their order."""
+    """Return the numbers of the files in a job's log directory, in ascending order."""
     try:
         names = os.listdir(folder)
     except FileNotFoundError:
@@ -161,17 +161,17 @@ def numbers(folder: str | os.PathLike[str]) -> list[int]:
 
 
 def remove(folder: str | os.PathLike[str], number: int) -> None:
-    """Remove one file of output."""
+    """Remove a log file and its time marks."""
     for name in (f"{number:06}.log", f"{number:06}.times"):
         with suppress(FileNotFoundError):
             os.unlink(os.path.join(folder, name))
 
 
 def _trim(folder: str, keep: int) -> None:
-    """Remove the oldest files until the others have at most `keep` bytes. The newest one stays."""
-    found = numbers(folder)
-    sizes = {number: os.stat(os.path.join(folder, f"{number:06}.log")).st_size for number in found}
-    for number in found[:-1]:
+    """Remove the oldest files until the rest total at most `keep` bytes. The newest file is never removed."""
+    file_numbers = numbers(folder)
+    sizes = {number: os.stat(os.path.join(folder, f"{number:06}.log")).st_size for number in file_numbers}
+    for number in file_numbers[:-1]:
         if sum(sizes.values()) <= keep:
             return
         remove(folder, number)
@@ -179,35 +179,35 @@ def _trim(folder: str, keep: int) -> None:
 
 
 class Tail(NamedTuple):
-    """The end of an instance's output. `truncated` means that there was more before it."""
+    """The tail of an instance's output. `truncated` is True if earlier output was omitted."""
 
     data: bytes
     truncated: bool
 
 
 def mark(folder: str | os.PathLike[str]) -> tuple[int, int, int]:
-    """Changes whenever output was written. It is cheap enough to call every second."""
+    """Return a value that changes whenever output is written. Cheap enough to call every second."""
     try:
-        found = os.stat(os.path.join(folder, "log"))
+        stat = os.stat(os.path.join(folder, "log"))
     except FileNotFoundError:
         return (0, 0, 0)
-    return (found.st_ino, found.st_size, found.st_mtime_ns)
+    return (stat.st_ino, stat.st_size, stat.st_mtime_ns)
 
 
 def read_tail(folder: str | os.PathLike[str], more_bytes: int = 0) -> Tail:
-    """The last TAIL_BYTES of the output, and `more_bytes` before them for the caller to cut off.
+    """Return the last TAIL_BYTES of output, preceded by `more_bytes` that the caller is expected to trim.
 
-    If a new file begins meanwhile, the older part is missing until the next call.
+    If the log is rotated concurrently, the older part is missing until the next call.
     """
     size = TAIL_BYTES + more_bytes
-    newest, more = _last(os.path.join(folder, "log"), size)
+    newest, more = _read_last_bytes(os.path.join(folder, "log"), size)
     if len(newest) >= size:
         return Tail(newest, more or os.path.exists(os.path.join(folder, "log.1")))
-    older, earlier = _last(os.path.join(folder, "log.1"), size - len(newest))
+    older, earlier = _read_last_bytes(os.path.join(folder, "log.1"), size - len(newest))
     return Tail(older + newest, bool(older) or earlier)
 
 
-def _last(path: str, count: int) -> tuple[bytes, bool]:
+def _read_last_bytes(path: str, count: int) -> tuple[bytes, bool]:
     try:
         with open(path, "rb") as file:
             size = file.seek(0, os.SEEK_END)

@@ -1,6 +1,7 @@
-"""Finds and signals the processes of a job, and words the reasons for which one is stopped.
+"""Finds and signals a job's processes, and defines the messages that explain why a job was stopped.
 
-Uses only the standard library, as everything that the shim imports.
+Like every module that the shim imports, this one uses only the standard library. Older releases derive the exit cause
+from these messages, so their prefixes must match LEGACY_REASONS in resources/records/exits.py.
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ FENCED = "cut off from the server"
 SHIM_LOST = "its shim was killed"
 RESTARTED = "node restarted"
 MARK = b"RM_INSTANCE="
-"""The environment variable with the id of its instance, which all processes of a job inherit."""
+"""The environment variable that holds the instance ID. All of a job's processes inherit it."""
 
 
 class Stat(NamedTuple):
-    """A process in /proc. `start_time`, in clock ticks since boot, distinguishes it from others with the same pid."""
+    """Fields of /proc/PID/stat. `start_time`, in clock ticks since boot, guards against PID reuse."""
 
     state: str
     parent: int
@@ -28,7 +29,7 @@ class Stat(NamedTuple):
 
 
 def boottime() -> float:
-    """Seconds since boot, including suspended time, which also counts for a fence."""
+    """Return the seconds since boot, including time spent suspended, which must count toward a fence."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
@@ -47,20 +48,20 @@ def stat(pid: int) -> Stat | None:
 
 
 def start_time(pid: int) -> int | None:
-    found = stat(pid)
-    return None if found is None else found.start_time
+    process = stat(pid)
+    return None if process is None else process.start_time
 
 
 def lives(pid: int, started: int) -> bool:
-    """Whether the process with this pid and start time runs, and is not a zombie."""
-    found = stat(pid)
-    return found is not None and found.start_time == started and found.state not in "ZX"
+    """Return True if the process with this PID and start time is running and is not a zombie."""
+    process = stat(pid)
+    return process is not None and process.start_time == started and process.state not in "ZX"
 
 
 def exists(pid: int) -> bool:
-    """For a job's main process, which its shim reaps immediately.
+    """Return True if the PID exists. Meant for a job's main process, which its shim reaps immediately.
 
-    Unlike `lives`, it is also true if only the main thread has exited, or if /proc hides a setuid program.
+    Unlike `is_running`, this is also True if only the main thread has exited, or if /proc hides a setuid program.
     """
     try:
         os.kill(pid, 0)
@@ -72,7 +73,7 @@ def exists(pid: int) -> bool:
 
 
 def marker(instance: str) -> bytes:
-    """The variable in the environment of an instance's processes, unless they clear it."""
+    """Return the environment entry that identifies an instance's processes, unless they clear it."""
     return MARK + os.fsencode(instance)
 
 
@@ -85,17 +86,17 @@ def carries(pid: int, mark: bytes) -> bool:
 
 
 def members(mark: bytes, *, session: int | None = None, root: int | None = None) -> list[int]:
-    """The running processes of a job: those with its mark, in its session, or descended from its shim `root`.
+    """Return a job's running processes: those that have its marker, are in its session, or descend from `root`.
 
-    Neither `root` nor the caller is included.
+    `root` is the job's shim. Neither it nor the calling process is included.
     """
-    processes = {int(name): found for name in os.listdir("/proc") if name.isdigit() and (found := stat(int(name)))}
+    processes = {int(name): process for name in os.listdir("/proc") if name.isdigit() and (process := stat(int(name)))}
     return [
         pid
-        for pid, found in processes.items()
-        if found.state not in "ZX"
+        for pid, process in processes.items()
+        if process.state not in "ZX"
         and pid not in (root, os.getpid())
-        and (found.session == session or carries(pid, mark) or (root is not None and _descends(pid, root, processes)))
+        and (process.session == session or carries(pid, mark) or (root is not None and _descends(pid, root, processes)))
     ]
 
 
@@ -118,7 +119,7 @@ def signal_each(pids: list[int], number: int) -> None:
 
 
 def stopped_in_background(count: int) -> str:
-    return f"it left {count} process{'es' * (count != 1)} in the background, which rmctl stopped"
+    return f"it left {count} process{'es' * (count != 1)} running in the background, which rmctl stopped"
 
 
 def shim_failed(error: str) -> str:

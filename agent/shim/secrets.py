@@ -1,6 +1,6 @@
-"""Removes secrets from a stream of output before it is written.
+"""Masks secrets in an output stream before it is written.
 
-Uses only the standard library, as everything that the shim imports.
+Like every module that the shim imports, this one uses only the standard library.
 """
 
 from __future__ import annotations
@@ -11,23 +11,23 @@ MASK = b"***"
 
 
 class SecretFilter:
-    """Replaces secrets, also those that arrive in two parts. Longer secrets come first in `needles`."""
+    """Masks secrets, including those that span two chunks. `needles` must be sorted longest first."""
 
     def __init__(self, needles: Iterable[bytes]) -> None:
         self._needles = tuple(needles)
         self._rest = b""
 
     def mask(self, data: bytes) -> bytes:
-        """The output so far, less an end that may be the beginning of a secret."""
+        """Return the masked output so far, holding back a suffix that may be the start of a secret."""
         if not self._needles:
             return data
         data = self._replace(self._rest + data)
-        kept = max(beginning_at_end(data, needle) for needle in self._needles)
-        self._rest = data[len(data) - kept :]
-        return data[: len(data) - kept]
+        held_back = max(beginning_at_end(data, needle) for needle in self._needles)
+        self._rest = data[len(data) - held_back :]
+        return data[: len(data) - held_back]
 
     def flush(self) -> bytes:
-        """The end that was kept back, once no more output comes."""
+        """Return the held-back suffix. Call this at the end of the stream."""
         rest, self._rest = self._rest, b""
         return rest
 
@@ -38,7 +38,7 @@ class SecretFilter:
 
 
 def beginning_at_end(data: bytes, needle: bytes) -> int:
-    """How many bytes at the end of `data` are the beginning of a secret."""
+    """Return the length of the longest suffix of `data` that is a proper prefix of `needle`."""
     end = data[-(len(needle) - 1) :]
     at = end.find(needle[:1])
     while at >= 0:

@@ -1,4 +1,4 @@
-"""Batches the writes of all agent streams: values that arrive during one write share the next."""
+"""Batches writes across all agent streams: values that arrive during one write are combined into the next."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 R = TypeVar("R")
 BUSY_BATCH_SIZE = 256
-"""After a batch of this size, the next one does not wait to gather more values."""
+"""After a batch of at least this size, the next batch is flushed without waiting for more values."""
 
 
 class Batcher(Generic[T]):
-    """Passes values to `flush` in their order of arrival, one batch at a time. `flush` must not raise."""
+    """Passes values to `flush` in arrival order, one batch at a time. `flush` must not raise."""
 
     def __init__(
         self, flush: Callable[[list[T]], Awaitable[None]], max_size: int | None = None, gather_seconds: float = 0.0
@@ -29,7 +29,7 @@ class Batcher(Generic[T]):
         self._arrived.set()
 
     async def run(self) -> None:
-        """Runs until it is cancelled."""
+        """Flush batches until cancelled."""
         batch: list[T] = []
         while True:
             if not self._pending:
@@ -55,7 +55,7 @@ class SharedWrites(Batcher[tuple[T, asyncio.Future[R]]]):
         self._write = write
 
     def store(self, value: T) -> Awaitable[R]:
-        """The result, once it is durable. The value is dropped if the caller is cancelled before its turn."""
+        """Queue a value and await its durable result. It is dropped if the caller is cancelled before the write."""
         future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
         self.add((value, future))
         return future
@@ -75,7 +75,7 @@ class SharedWrites(Batcher[tuple[T, asyncio.Future[R]]]):
 async def results_or_errors(
     write: Callable[[list[T]], Awaitable[Sequence[R]]], values: list[T]
 ) -> Sequence[R | Exception]:
-    """If the whole write fails, its error is the result for every value."""
+    """Call `write`. If it raises, return the exception as the result for every value."""
     try:
         return await write(values) if values else ()
     except Exception as error:  # noqa: BLE001 (each stream reports it)

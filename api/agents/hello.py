@@ -1,4 +1,4 @@
-"""Accepts the Hello of an agent: stores the node's facts and instances, and finds those that the agent must stop."""
+"""Handles an agent's Hello: stores the node's facts and instances, and determines which instances it must stop."""
 
 from __future__ import annotations
 
@@ -29,54 +29,54 @@ from rmctl.store.maintenance.epochs import Epoch
 
 DRIVER_KIND_PREFIX = "rmctl/driver-kind."
 REPORTED_PREFIXES = (CAPABILITY_PREFIX, DRIVER_PREFIX, DRIVER_KIND_PREFIX)
-"""Labels under these prefixes are replaced by each Hello."""
+"""Each Hello replaces the labels with these prefixes."""
 UNCHANGED_SECONDS = 5.0
-"""The pass of a node that is back as it was waits this long: after a restart, all agents are welcomed first."""
+"""Delays the reconcile of a node that reconnects unchanged, so that a restarted server welcomes all agents first."""
 ADDRESS_KEPT = (
-    "the agent reports the address {}, but the node joined with {} and keeps it; "
+    "the agent reports the address {}, but the node keeps the address that it joined with, {}; "
     "to change the address, join the machine as a new node: rmctl node join OTHER-NAME"
 )
 STALE_DATABASE = (
-    "this server's database (epoch {ours}) was replaced by a restore (epoch {theirs}), which node {node} has followed; "
-    "its jobs would run twice. Stop this server. To go back to this database instead, back it up and restore it, "
+    "this server's database (epoch {ours}) was superseded by a restore (epoch {theirs}) that node {node} has switched "
+    "to, so its jobs would run twice. Stop this server. To return to this database instead, back it up and restore it, "
     'or delete the file "epoch" in the agent\'s data directory'
 )
 
 
 class MissingExit(NamedTuple):
-    """The exit that is recorded for a running instance that its agent no longer lists."""
+    """The exit to record for a running instance that its agent no longer reports."""
 
     cause: ExitCause
     reason: str
 
 
 NODE_RESTARTED = MissingExit("nodeLost", "node restarted")
-FORGOTTEN = MissingExit("nodeLost", "lost with its agent's memory")
-ENDED_SINCE_BACKUP = MissingExit("stopped", "ended after the backup was taken")
-"""The replaced database has handled that exit, and the node has since removed the instance. Nothing was lost."""
+FORGOTTEN = MissingExit("nodeLost", "lost with the agent's state")
+ENDED_SINCE_BACKUP = MissingExit("stopped", "exited after the backup was taken")
+"""The exit was handled before the restore, and the node has since removed the instance, so nothing was lost."""
 
 
 @dataclass(frozen=True)
 class Welcomed:
-    """The answer to a Hello that was accepted. The agent stops the instances in `superseded`."""
+    """The response to an accepted Hello. The agent must stop the instances in `superseded`."""
 
     fence_seconds: float
     superseded: tuple[str, ...] = ()
     credential: str = ""
-    """Made here for an agent that brought none."""
+    """A newly generated credential, if the agent did not supply one."""
     strays: tuple[Instance, ...] = ()
     """Instances that would be in `superseded` if effects were not held."""
     stale_folders: tuple[JobFolder, ...] = ()
-    """Folders on the node whose job was deleted."""
+    """The node's directories that belong to deleted jobs."""
     kept_jobs: tuple[str, ...] = ()
-    """Uids of the existing jobs that have a folder on the node."""
+    """The UIDs of existing jobs that have a directory on the node."""
     heartbeat_seconds: float = Disconnect().beat_seconds
     """The longest interval between heartbeats that the node's pool allows."""
 
 
 @dataclass(frozen=True)
 class StaleDatabase:
-    """The agent has seen a newer epoch, so this server must not give it commands."""
+    """The agent has seen a newer epoch, so this server must not send it commands."""
 
     text: str
 
@@ -85,8 +85,8 @@ class StaleDatabase:
 class Restored:
     """The database may have been restored since the agent's last connection, so the agent must send another Hello.
 
-    It has to list `instances` even if they have exited: the backup does not know that. `lost_jobs` are the uids of jobs
-    with data on the node that the backup lacks.
+    That Hello must list `instances` even if they have exited, because the backup predates their exits. `lost_jobs`
+    holds the UIDs of jobs that have data on the node but are missing from the backup.
     """
 
     instances: tuple[str, ...]
@@ -124,25 +124,25 @@ def accept_hello(
         missing = ENDED_SINCE_BACKUP
     superseded = _store_instances(tx, hello, claims, missing)
     retry_refused_jobs(tx, hello, before)
-    as_before = before is not None and not restarted and before.inventory == hello.inventory
-    queue.enqueue(tx, node.ref, tx.now + (UNCHANGED_SECONDS if as_before and node.status.phase == "running" else 0.0))
-    kept_jobs, stale_folders = _sort_folders(tx, hello.kept, claims)
+    unchanged = before is not None and not restarted and before.inventory == hello.inventory
+    queue.enqueue(tx, node.ref, tx.now + (UNCHANGED_SECONDS if unchanged and node.status.phase == "running" else 0.0))
+    existing_jobs, stale_folders = _partition_directories(tx, hello.kept, claims)
     held = pauses.find_hold(tx) is not None
     if epoch.number:
-        restart_audit.record_leftovers(tx, hello.node, [(one.project, one.job) for one in stale_folders])
+        restart_audit.record_leftovers(tx, hello.node, [(folder.project, folder.job) for folder in stale_folders])
     return Welcomed(
         fence_seconds=limits.fence_seconds,
         superseded=() if held else superseded,
         credential=identity.credential,
         strays=tuple(i for i in hello.instances if i.id in superseded) if held else (),
         stale_folders=() if held else stale_folders,
-        kept_jobs=kept_jobs,
+        kept_jobs=existing_jobs,
         heartbeat_seconds=limits.beat_seconds,
     )
 
 
 def _record_mismatch(tx: Tx, facts: NodeFacts | None, mismatch: DatabaseMismatch) -> None:
-    """The caller may be unauthenticated, so this never affects a connected node, and writes once until it connects."""
+    """Record a mismatch. The caller may be unauthenticated, so skip connected nodes and write only once per outage."""
     if facts is not None and not facts.connected and facts.mismatch not in (mismatch, "StaleDatabase"):
         nodes.put_facts(tx, replace(facts, mismatch=mismatch))
         queue.enqueue(tx, Ref("node", facts.node))
@@ -151,7 +151,7 @@ def _record_mismatch(tx: Tx, facts: NodeFacts | None, mismatch: DatabaseMismatch
 def _announce_restore(tx: Tx, hello: Hello) -> Restored:
     claims = ledger.list_job_claims(tx, hello.node)
     running = {instance.id for instance in nodes.list_instances(tx, node=hello.node) if instance.alive}
-    _, lost = _sort_folders(tx, hello.kept, claims)
+    _, lost = _partition_directories(tx, hello.kept, claims)
     return Restored(
         instances=tuple(sorted(running | {claim.instance for claim in claims if claim.instance})),
         lost_jobs=tuple(folder.uid for folder in lost if folder.uid),
@@ -159,12 +159,12 @@ def _announce_restore(tx: Tx, hello: Hello) -> Restored:
 
 
 def find_stale_folders(tx: Tx, folders: Iterable[JobFolder]) -> tuple[JobFolder, ...]:
-    """The folders whose job was deleted; none while effects are held."""
-    return () if pauses.find_hold(tx) is not None else _sort_folders(tx, folders, ())[1]
+    """Return the directories that belong to deleted jobs, or none while effects are held."""
+    return () if pauses.find_hold(tx) is not None else _partition_directories(tx, folders, ())[1]
 
 
 def _replace_reported_labels(tx: Tx, node: Resource[NodeSpec, NodeStatus], inventory: Inventory) -> None:
-    """Label the node with its capabilities and drivers; labels from an earlier Hello go."""
+    """Label the node with its capabilities and drivers, replacing the labels from any earlier Hello."""
     others = {key: value for key, value in node.labels.items() if not key.startswith(REPORTED_PREFIXES)}
     reported = {f"{CAPABILITY_PREFIX}{name}": "1" for name in inventory.capabilities}
     for driver in inventory.drivers:
@@ -174,9 +174,9 @@ def _replace_reported_labels(tx: Tx, node: Resource[NodeSpec, NodeStatus], inven
 
 
 def _store_facts(tx: Tx, hello: Hello, before: NodeFacts | None, limits: Disconnect, epoch: Epoch) -> None:
-    """Store the inventory; `before` is the stored one, None for a node that joins now.
+    """Store the node's inventory. `before` holds the stored facts, or None if the node is joining.
 
-    Labels and address are those of the join, and the capacity never grows after it.
+    The labels and address are fixed at join time, and the capacity can never increase afterwards.
     """
     inventory = hello.inventory
     if before is not None:
@@ -208,20 +208,20 @@ def _store_facts(tx: Tx, hello: Hello, before: NodeFacts | None, limits: Disconn
 
 
 def warn(tx: Tx, node: str, type_: str, message: str) -> None:
-    found = resources.find(tx, Ref("node", node))
-    if found is not None:
-        events.add(tx, found.ref, found.uid, Event(type_, message, "Warning"))
+    resource = resources.find(tx, Ref("node", node))
+    if resource is not None:
+        events.add(tx, resource.ref, resource.uid, Event(type_, message, "Warning"))
 
 
 def _store_instances(tx: Tx, hello: Hello, claims: Sequence[JobClaim], missing: MissingExit) -> tuple[str, ...]:
-    """Make the stored instances of the node match its Hello; returns the ids of those that it must stop.
+    """Sync the node's stored instances with its Hello, and return the IDs of the instances that it must stop.
 
-    A stored instance that the Hello does not name has exited, as `missing` says. An orphan of this node still
-    runs, and must stop first.
+    A stored instance that the Hello omits is marked as exited, with the cause in `missing`. Orphans are the exception:
+    they are still running and must be stopped first.
     """
     stored = {(i.uid, i.id): i for i in nodes.list_instances(tx, node=hello.node)}
     reported = {(i.uid, i.id) for i in hello.instances}
-    orphans = hello.orphans & {*(one.id for one in stored.values()), *(claim.instance for claim in claims)}
+    orphans = hello.orphans & {*(instance.id for instance in stored.values()), *(claim.instance for claim in claims)}
     for key, instance in stored.items():
         if instance.alive and key not in reported and instance.id not in orphans:
             at = max(instance.at, tx.now)
@@ -232,17 +232,21 @@ def _store_instances(tx: Tx, hello: Hello, claims: Sequence[JobClaim], missing: 
     for instance in hello.instances:
         key = instance.uid, instance.id
         known = stored.get(key)
-        found = standing(tx, hello.node, *key) if known is None else Standing(known, ours=True, claimed=key in claimed)
-        if found.ours:
+        ownership = (
+            standing(tx, hello.node, *key) if known is None else Standing(known, ours=True, claimed=key in claimed)
+        )
+        if ownership.ours:
             put_newer(tx, instance, known)
-        if instance.alive and not (found.ours and found.claimed and (key in current or _is_wanted(tx, instance))):
+        if instance.alive and not (
+            ownership.ours and ownership.claimed and (key in current or _is_wanted(tx, instance))
+        ):
             superseded.append(instance.id)
             wake_job(tx, instance.uid)
     return (*superseded, *sorted(orphans))
 
 
 def _is_wanted(tx: Tx, instance: Instance) -> bool:
-    """Whether its job wants it: it is the current instance or a part of a move."""
+    """Return True if the instance is its job's current instance or is part of an active move."""
     status = resource_rows.find_status(tx, "job", instance.uid)
     if not isinstance(status, JobStatus):
         return False
@@ -251,18 +255,18 @@ def _is_wanted(tx: Tx, instance: Instance) -> bool:
     return status.instance_id in (None, instance.id) or instance.id in moving
 
 
-def _sort_folders(
+def _partition_directories(
     tx: Tx, folders: Iterable[JobFolder], claims: Iterable[JobClaim]
 ) -> tuple[tuple[str, ...], tuple[JobFolder, ...]]:
-    """(uids of the existing jobs behind the folders, folders whose job was deleted)."""
-    kept_jobs, stale = [], []
-    here = {(claim.project, claim.job): claim.uid for claim in claims}
+    """Return the UIDs of the existing jobs that own these directories, and the directories of deleted jobs."""
+    existing_jobs, stale = [], []
+    uids_on_node = {(claim.project, claim.job): claim.uid for claim in claims}
     for folder in folders:
-        uid = here.get((folder.project, folder.job)) or resource_rows.find_uid(
+        uid = uids_on_node.get((folder.project, folder.job)) or resource_rows.find_uid(
             tx, Ref("job", folder.job, folder.project)
         )
         if uid is None or folder.uid not in ("", uid):
             stale.append(folder)
         else:
-            kept_jobs.append(uid)
-    return tuple(kept_jobs), tuple(stale)
+            existing_jobs.append(uid)
+    return tuple(existing_jobs), tuple(stale)

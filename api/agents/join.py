@@ -1,4 +1,4 @@
-"""Identification of nodes: by their credential, or by a join token that is used up."""
+"""Authenticates nodes by their credential or by a single-use join token."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NOT_KNOWN = "the node's credential or join token is not valid"
 
 @dataclass(frozen=True)
 class Identified:
-    """`joined` is True for a node that has just joined; `credential` was made here for an agent that brought none."""
+    """`joined` is True if the node has just joined. `credential` is newly generated if the agent did not supply one."""
 
     joined: bool
     credential: str = ""
@@ -28,7 +28,7 @@ class Identified:
 
 @dataclass(frozen=True)
 class NotKnown:
-    """Neither credential nor token is valid. The text is the same whether the node exists or not."""
+    """Neither the credential nor the token is valid. The message does not reveal whether the node exists."""
 
     node: str
 
@@ -47,26 +47,26 @@ class NotAllowed:
 def identify(
     tx: Tx, hello: Hello, spare_credential: str, machine_token: Callable[[str], str] | None = None
 ) -> Identified | NotKnown | NotAllowed:
-    """Find the node by its credential, or let it join. Writes nothing unless it returns Identified.
+    """Authenticate the node by its credential, or let it join. Writes nothing unless it returns Identified.
 
-    `machine_token` gives the join token of a machine that this server has started, by the id of that effect.
+    `machine_token` maps a launch effect's ID to the join token of the cloud instance that this server launched.
     """
     owner = node_credentials.node_of(tx, hello.credential) if hello.credential else None
     if owner is not None:
         if owner != hello.node:
             return NotAllowed(f"this credential is not for node {hello.node}")
         return Identified(joined=False)
-    started_here = machine_token is not None and _is_ordered_machine(tx, hello, machine_token)
-    if started_here:
+    launched_here = machine_token is not None and _is_launched_machine(tx, hello, machine_token)
+    if launched_here:
         _add_agent_labels(tx, hello)
-    elif (refusal := _join(tx, hello)) is not None:
-        return refusal
+    elif (rejection := _join(tx, hello)) is not None:
+        return rejection
     node_credentials.issue_node(tx, hello.credential or spare_credential, hello.node)
     return Identified(joined=True, credential="" if hello.credential else spare_credential)
 
 
-def _is_ordered_machine(tx: Tx, hello: Hello, machine_token: Callable[[str], str]) -> bool:
-    """Whether the token is that of the node's own machine, which has not connected yet."""
+def _is_launched_machine(tx: Tx, hello: Hello, machine_token: Callable[[str], str]) -> bool:
+    """Return True if the token belongs to the cloud instance launched for this node, which has not connected yet."""
     node = resources.find(tx, Ref("node", hello.node))
     if node is None or node.spec.provider == "agent" or nodes.facts(tx, hello.node) is not None:
         return False
@@ -74,13 +74,13 @@ def _is_ordered_machine(tx: Tx, hello: Hello, machine_token: Callable[[str], str
 
 
 def _add_agent_labels(tx: Tx, hello: Hello) -> None:
-    """A launched node exists before its agent joins. The labels that it was planned with take precedence."""
+    """Add the agent's labels to a launched node, which already exists. The planned labels take precedence."""
     node = resources.get(tx, Ref("node", hello.node))
     resources.replace(tx, node, labels={**_without_system_labels(hello.inventory.labels), **node.labels})
 
 
 def _join(tx: Tx, hello: Hello) -> NotKnown | NotAllowed | None:
-    """Use up the join token and create the node. Returns the refusal, which leaves everything unwritten."""
+    """Consume the join token and create the node. On failure, write nothing and return the reason."""
     token = node_credentials.join_token(tx, hello.join_token) if hello.join_token else None
     if token is None:
         return NotKnown(hello.node)
@@ -92,19 +92,19 @@ def _join(tx: Tx, hello: Hello) -> NotKnown | NotAllowed | None:
         return NotAllowed(f"this join token is for pool {token.pool}, not {hello.pool}")
     ref = Ref("node", hello.node)
     pool = token.pool or hello.pool or DEFAULT_POOL
-    known = resources.find(tx, ref)
-    if known is not None and known.spec.pool != pool and (token.pool or hello.pool):
-        return NotAllowed(f"node {hello.node} is in pool {known.spec.pool} and cannot move to pool {pool}")
-    if known is None and not resources.contains(tx, Ref("pool", pool)):
+    existing = resources.find(tx, ref)
+    if existing is not None and existing.spec.pool != pool and (token.pool or hello.pool):
+        return NotAllowed(f"node {hello.node} is in pool {existing.spec.pool} and cannot move to pool {pool}")
+    if existing is None and not resources.contains(tx, Ref("pool", pool)):
         return NotAllowed(f"pool {pool} does not exist")
     if not node_credentials.spend(tx, hello.join_token):
         return NotKnown(hello.node)
-    if known is None:
+    if existing is None:
         spec = {"pool": pool, "provider": "agent"} | ({"zone": hello.inventory.zone} if hello.inventory.zone else {})
         resources.create(tx, ref, spec, labels=_without_system_labels(hello.inventory.labels) | token.labels)
     return None
 
 
 def _without_system_labels(labels: dict[str, str]) -> dict[str, str]:
-    """An agent cannot give itself labels under rmctl/."""
+    """Drop labels with the rmctl/ prefix, which an agent may not set."""
     return {key: value for key, value in labels.items() if not key.startswith("rmctl/")}

@@ -1,4 +1,4 @@
-"""Protobuf messages of agents as values, and commands as protobuf; an invalid message is refused by its field."""
+"""Parses and validates agents' protobuf messages, and serializes commands to protobuf."""
 
 from __future__ import annotations
 
@@ -49,12 +49,12 @@ NOTICES: Mapping[str, Document] = {
 
 
 class Malformed(Exception):
-    """A message that breaks the agent protocol; the text names the field."""
+    """A message violates the agent protocol. The error names the invalid field."""
 
 
 @dataclass(frozen=True)
 class JobFolder:
-    """A folder that a node keeps for a job (BUNDLE.ROLE.JOB); `uid` is empty if the agent does not know it."""
+    """A node's directory for a job (BUNDLE.ROLE.JOB). `uid` is empty if the agent does not know it."""
 
     project: str
     job: str
@@ -65,8 +65,8 @@ class JobFolder:
 class Hello:
     """The first message of a stream.
 
-    `instances` are all instances on the node, and include every report up to `report_seq`. The inventory's labels are
-    read only when the node joins.
+    `instances` lists all instances on the node, and reflects every report up to `report_seq`. The inventory's labels
+    are read only when the node joins.
     """
 
     node: str
@@ -79,21 +79,21 @@ class Hello:
     report_seq: int = 0
     kept: tuple[JobFolder, ...] = ()
     orphans: frozenset[str] = frozenset()
-    """Ids of instances that run on the machine without a folder of this agent; some may belong to other nodes."""
+    """IDs of instances running on the machine without a directory in this agent. Some may belong to other nodes."""
     uptime: float = 0.0
-    """Seconds since the machine booted; 0 from an older agent."""
+    """Seconds since the machine booted. Older agents send 0."""
     epoch: Epoch | None = None
-    """The last one that the agent has seen; its store id is empty if there was none. None from an older agent."""
+    """The last epoch that the agent has seen, with an empty store ID if there was none. None for older agents."""
 
 
 def parse_message(data: bytes) -> wire.Up:
-    """Raises Malformed for bytes that are not a message, and for a message without content."""
+    """Parse an upstream message. Raises Malformed if it is undecodable or has no content."""
     try:
         message = wire.Up.FromString(data)
     except DecodeError as error:
-        raise Malformed("not a message of rmctl.agent.v1") from error
+        raise Malformed("not a valid rmctl.agent.v1 message") from error
     if message.WhichOneof("message") is None:
-        raise Malformed("message: of a type that this server does not know")
+        raise Malformed("message: unknown message type")
     return message
 
 
@@ -104,9 +104,9 @@ def hello_of(message: wire.Hello, now: float) -> Hello:
     if len(message.instances) > MAX_INSTANCES:
         raise Malformed(f"hello.instances: at most {MAX_INSTANCES}, got {len(message.instances)}")
     if len(message.inventory.labels) > MAX_LABELS or len(message.inventory.capabilities) > MAX_LABELS:
-        raise Malformed(f"hello.inventory: at most {MAX_LABELS} labels and as many capabilities")
+        raise Malformed(f"hello.inventory: at most {MAX_LABELS} labels and {MAX_LABELS} capabilities")
     pairs = message.inventory.labels.items()
-    problem = next((f"{key!r}: {wrong}" for key, value in pairs if (wrong := pair_problem(key, value))), None)
+    problem = next((f"{key!r}: {invalid}" for key, value in pairs if (invalid := pair_problem(key, value))), None)
     if problem is not None:
         raise Malformed(f"hello.inventory.labels: {problem}")
     capability = next((name for name in message.inventory.capabilities if capability_problem(name)), None)
@@ -115,7 +115,7 @@ def hello_of(message: wire.Hello, now: float) -> Hello:
     names = [*(d.id for d in message.inventory.drivers), *(k for d in message.inventory.drivers for k in d.kinds)]
     problem = next((label_problem(name) for name in names if label_problem(name)), None)
     if problem is not None or len(names) > MAX_LABELS:
-        raise Malformed(f"hello.inventory.drivers: {problem or f'at most {MAX_LABELS}, their kinds included'}")
+        raise Malformed(f"hello.inventory.drivers: {problem or f'at most {MAX_LABELS}, including their kinds'}")
     try:
         return Hello(
             node=message.node,
@@ -162,7 +162,7 @@ def parse_log_tail(message: wire.LogTail, now: float) -> LogTail:
 
 
 def parse_notice(message: wire.Notice) -> Document | None:
-    """The spec of the interruption; None for a kind that this server does not know. Times of 0 are not set."""
+    """Return the interruption's spec, or None for an unknown kind of notice. A time of 0 means unset."""
     if message.kind not in NOTICES:
         return None
     document: Document = {**NOTICES[message.kind], "source": "agent"}
@@ -175,7 +175,7 @@ def parse_notice(message: wire.Notice) -> Document | None:
 
 
 def parse_result(message: wire.Result, ref: str) -> Answer:
-    """The answer to an effect. Its external reference is the position of a paused job, or else `ref`."""
+    """Parse an effect's result. Its external reference is the paused job's position if there is one, or else `ref`."""
     match message.outcome:
         case wire.Result.APPLIED if message.HasField("executed"):
             return Applied(ref, _executed(message.executed))
@@ -194,7 +194,7 @@ def parse_result(message: wire.Result, ref: str) -> Answer:
         case wire.Result.DEFERRED:
             after = message.retry_after_seconds
             return Deferred(message.detail, after if math.isfinite(after) and after > 0 else 1.0, message.code)
-    raise Malformed(f"result.outcome: {message.outcome} is not an outcome")
+    raise Malformed(f"result.outcome: unknown value {message.outcome}")
 
 
 def _executed(message: wire.Executed) -> Document:
@@ -209,18 +209,21 @@ def _executed(message: wire.Executed) -> Document:
 
 
 def _output(message: wire.Output) -> Document:
-    listed = [(one.instance_id, one.attempt, one.began, one.changed, one.bytes) for one in message.instances]
+    instances = [
+        (instance.instance_id, instance.attempt, instance.began, instance.changed, instance.bytes)
+        for instance in message.instances
+    ]
     return {
         "data": message.data,
         "position": message.position,
         "atEnd": message.at_end,
         "removed": message.removed,
-        "instances": listed,
+        "instances": instances,
     }
 
 
 def stop_stray(instance: str) -> StopJob:
-    """Stops an instance that no job wants and no effect will stop. It may be sent twice."""
+    """Return a command to stop an unwanted instance that no effect will stop. It is safe to send more than once."""
     return StopJob(f"stray:{instance}", "stray", instance)
 
 
@@ -243,21 +246,21 @@ def command_to_wire(command: Command) -> wire.Command:
             message.exec.timeout_seconds = command.timeout_seconds
             message.exec.input = command.input
         case WriteFiles(instance=instance, files=files, signal=signal):
-            written = wire.WriteFiles(instance_id=instance, files=map(_file, files), signal=signal)
-            message.write_files.CopyFrom(written)
+            write_files = wire.WriteFiles(instance_id=instance, files=map(_file, files), signal=signal)
+            message.write_files.CopyFrom(write_files)
         case PullImage(image=image, login=login, always=always):
             message.pull.CopyFrom(wire.Pull(image=image, login=login, always=always))
         case ReadOutput():
             folder = wire.JobFolder(project=command.project, job=command.job, job_uid=command.job_uid)
-            wanted = wire.ReadOutput(folder=folder, instance_id=command.instance, since=command.since)
-            wanted.position, wanted.timestamps = command.position, command.timestamps
+            query = wire.ReadOutput(folder=folder, instance_id=command.instance, since=command.since)
+            query.position, query.timestamps = command.position, command.timestamps
             if command.last_lines is not None:
-                wanted.last_lines = command.last_lines
+                query.last_lines = command.last_lines
             if command.last_bytes is not None:
-                wanted.last_bytes = command.last_bytes
-            message.read_output.CopyFrom(wanted)
-        case Handover(instance=instance, message=words, move=move, payload=payload):
-            message.handover.CopyFrom(wire.Handover(instance_id=instance, message=words, move=move, payload=payload))
+                query.last_bytes = command.last_bytes
+            message.read_output.CopyFrom(query)
+        case Handover(instance=instance, message=action, move=move, payload=payload):
+            message.handover.CopyFrom(wire.Handover(instance_id=instance, message=action, move=move, payload=payload))
     return message
 
 
@@ -308,16 +311,16 @@ def _file(file: File) -> wire.File:
 
 def _container(command: StartJob) -> wire.Container:
     spec = command.spec
-    given = spec.container or Container()
+    container = spec.container or Container()
     ports = {host_port(port): inner_port(port) for port in spec.requirements.required_host_ports}
     return wire.Container(
-        network=given.network or "",
-        user=given.user or "",
-        entrypoint=given.entrypoint or (),
-        volumes=given.volumes,
+        network=container.network or "",
+        user=container.user or "",
+        entrypoint=container.entrypoint or (),
+        volumes=container.volumes,
         inner_ports={port: inner for port, inner in ports.items() if not port.startswith(f"{inner}/")},
         login=command.login,
-        always_pull=given.pull == "always" and not (command.image_digest or command.pulled),
+        always_pull=container.pull == "always" and not (command.image_digest or command.pulled),
         image_digest=command.image_digest,
     )
 

@@ -1,4 +1,4 @@
-"""Compatibility with older agents: variables that they do not set, and starts that they refused before an upgrade."""
+"""Compatibility with older agents: sets variables that they lack, and retries rejected starts after an upgrade."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ MEMBER = "RM_MEMBER"
 RUN_TIME = "RM_RUN_TIME"
 PORT = "RM_PORT"
 REFUSAL_SECONDS = 3600.0
-"""How long a job avoids a node that refused it."""
+"""How long a job avoids a node that rejected it."""
 Translator = Callable[[Command], wire.Command]
 
 
 def translator_for(hello: Hello) -> Translator:
-    """Translates commands into the form that this agent understands."""
-    # Two releases call themselves 0.1.0. Only the second one reports the uptime of its machine.
+    """Return a function that translates commands into the form that this agent understands."""
+    # Two releases identify as 0.1.0. Only the second one reports the machine's uptime.
     is_first_release = hello.inventory.agent_version == "0.1.0" and not hello.uptime
     return _for_first_release if is_first_release else command_to_wire
 
 
 def _for_first_release(command: Command) -> wire.Command:
-    """These agents ignore the fields for replicas and cron runs, and refuse variables named `RM_…`.
+    """Translate a command for the first release, which ignores the replica and cron fields and rejects `RM_…` names.
 
-    A shell sets the variables instead, and replaces itself with the job.
+    A wrapper shell sets the variables instead, and then execs the job.
     """
     message = command_to_wire(command)
     if isinstance(command, StartJob) and (variables := _missing_variables(command)):
@@ -40,14 +40,14 @@ def _for_first_release(command: Command) -> wire.Command:
 
 
 def _missing_variables(start: StartJob) -> dict[str, str]:
-    """Empty for a job that needs none: behind a shell, a missing program is a crash rather than a refused start."""
+    """Return the variables to set, if needed. The wrapper is avoided because it turns a missing program into a crash."""
     spec = start.spec
     if spec.image is not None or not spec.command:
         return {}
-    # The spec of a first replica has no trace of `count`, except that replicas are not essential by default.
+    # The first replica's spec has no sign of `count`, except that replicas are non-essential by default.
     replica = spec.member > 1 or not spec.requirements.essential
-    named = any(name in word for word in spec.command for name in (MEMBER, PORT))
-    if not (replica or named or start.run_time):
+    referenced = any(name in argument for argument in spec.command for name in (MEMBER, PORT))
+    if not (replica or referenced or start.run_time):
         return {}
     port = next(iter(spec.requirements.host_ports), "").partition("/")[0]
     variables = {MEMBER: str(spec.member), RUN_TIME: start.run_time, PORT: port}
@@ -55,12 +55,12 @@ def _missing_variables(start: StartJob) -> dict[str, str]:
 
 
 def retry_refused_jobs(tx: Tx, hello: Hello, before: NodeFacts | None) -> None:
-    """If the agent has changed its version, let the jobs that it refused try its node again immediately."""
+    """If the agent's version has changed, let the jobs that it rejected retry its node immediately."""
     if before is None or before.inventory.agent_version == hello.inventory.agent_version:
         return
     for uid in effects.owners_of_lacking_starts(tx, hello.node, tx.now - REFUSAL_SECONDS):
         job = resources.by_uid(tx, uid)
-        # Writing the status would mark a new generation as observed. Its controller starts afresh anyway.
+        # Writing the status would mark a new generation as observed. The controller resets it anyway.
         if job is None or job.status.observed_generation != job.generation:
             continue
         others = tuple(refusal for refusal in job.status.refusals if refusal.node != hello.node)

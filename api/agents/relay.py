@@ -1,4 +1,4 @@
-"""Passes `exec` and reads of output on to the server that has the stream of the node, once and never further."""
+"""Forwards `exec` and log reads to the server that holds the node's stream. Requests travel at most one hop."""
 
 from __future__ import annotations
 
@@ -48,25 +48,25 @@ class Reply(BaseModel):
 
     answer: Answer
     output: dict[str, bytes] = {}
-    """The details of the answer that are bytes."""
+    """The binary fields of the result's detail."""
 
 
-def encode_answer(answer: Answer) -> bytes:
+def encode_answer(result: Answer) -> bytes:
     output = {}
-    if isinstance(answer, Applied):
-        output = {key: value for key, value in answer.detail.items() if isinstance(value, bytes)}
-        answer = Applied(answer.ref, without(answer.detail, *output))
-    return Reply(answer=answer, output=output).model_dump_json().encode()
+    if isinstance(result, Applied):
+        output = {key: value for key, value in result.detail.items() if isinstance(value, bytes)}
+        result = Applied(result.ref, without(result.detail, *output))
+    return Reply(answer=result, output=output).model_dump_json().encode()
 
 
 def decode_answer(data: bytes) -> Answer:
     reply = Reply.model_validate_json(data)
-    answer = reply.answer
-    return Applied(answer.ref, answer.detail | reply.output) if isinstance(answer, Applied) else answer
+    result = reply.answer
+    return Applied(result.ref, result.detail | reply.output) if isinstance(result, Applied) else result
 
 
 class Relay:
-    """Both ends of the call. Servers know each other by `token`, and over TLS also by the certificate `ca`."""
+    """The relay's client and server. Servers authenticate with `token`, and over TLS also with the `ca` certificate."""
 
     def __init__(self, store: Store, connections: Connections, token: str, ca: bytes | None) -> None:
         self._store = store
@@ -76,23 +76,25 @@ class Relay:
         self._limiter = anyio.CapacityLimiter(AT_ONCE)
 
     def handler(self) -> grpc.GenericRpcHandler[bytes, bytes]:
-        """For the listeners of agents."""
+        """Return the gRPC handler to register on the agent listeners."""
         return grpc.method_handlers_generic_handler(SERVICE, {"Send": grpc.unary_unary_rpc_method_handler(self._serve)})
 
     def send(self, node: str, command: Command, seconds: float) -> Answer:
-        """Like `Connections.send`, for a node of any server."""
+        """Like `Connections.send`, but the node may be connected to any server."""
         other = None
-        with suppress(Failed), self._store.read() as tx:  # without the database only own nodes can be reached
+        with suppress(Failed), self._store.read() as tx:  # without the database only local nodes are reachable
             owner = streams.find_server(tx, node)
-            other = next((one for one in servers.list_live(tx) if one.id == owner != tx.server and one.address), None)
+            other = next(
+                (server for server in servers.list_live(tx) if server.id == owner != tx.server and server.address), None
+            )
         if other is None:
             return self._connections.send(node, command, seconds=seconds)
-        assert isinstance(command, ExecJob | ReadOutput), "effects are claimed by the server of their node"
-        order = Order(node=node, command=command, seconds=seconds).model_dump_json().encode()
+        assert isinstance(command, ExecJob | ReadOutput), "effects are claimed by their node's server"
+        request = Order(node=node, command=command, seconds=seconds).model_dump_json().encode()
         try:
             with self._dial(other.address) as channel:
                 call: Any = channel.unary_unary(f"/{SERVICE}/Send", None, None)
-                reply = call(order, timeout=seconds + MARGIN_SECONDS, metadata=(("token", self._token),))
+                reply = call(request, timeout=seconds + MARGIN_SECONDS, metadata=(("token", self._token),))
         except grpc.RpcError as error:
             reason = error.code().name.lower().replace("_", " ")
             return Unknown(
@@ -112,7 +114,9 @@ class Relay:
     async def _serve(self, request: bytes, context: aio.ServicerContext[bytes, bytes]) -> bytes:
         metadata: Any = context.invocation_metadata()
         if not hmac.compare_digest(str(dict(metadata).get("token")).encode(), self._token.encode()):
-            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "only servers of the same database may call this")
-        order = Order.model_validate_json(request)
-        send = partial(self._connections.send, order.node, order.command, seconds=order.seconds)
+            await context.abort(
+                grpc.StatusCode.UNAUTHENTICATED, "only servers that share this database may call this method"
+            )
+        relayed = Order.model_validate_json(request)
+        send = partial(self._connections.send, relayed.node, relayed.command, seconds=relayed.seconds)
         return encode_answer(await to_thread.run_sync(send, limiter=self._limiter))

@@ -1,4 +1,4 @@
-"""The gRPC service for agents: one stream a node, and every message is stored before it is acknowledged."""
+"""The gRPC service for agents: one stream per node, with every message stored before it is acknowledged."""
 
 from __future__ import annotations
 
@@ -56,22 +56,22 @@ METADATA_BYTES = 16 * 1024
 HELLO_SECONDS = 10.0
 HEARTBEAT_SECONDS = 5.0
 QUIET_HEARTBEATS = 6
-"""A stream is closed after so many heartbeats without a message."""
+"""A stream is closed after this many heartbeat intervals without a message."""
 WRITES_AT_ONCE = 32
 HELLOS_AT_ONCE = 64
 HEARTBEATS_AT_ONCE = 10_000
 GATHER_SECONDS = 0.1
-"""A heartbeat waits this long for others."""
+"""How long a heartbeat waits to be batched with others."""
 MOST_REPORTS = 256
-"""At most so many reports of a node wait to be stored."""
-RESYNC = "the server asks every node again for its instances"
+"""The maximum number of reports per node that may be waiting to be stored."""
+RESYNC = "the server is asking every node to report its instances again"
 OPTIONS = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES),
     ("grpc.max_send_message_length", MESSAGE_BYTES),
     ("grpc.max_metadata_size", METADATA_BYTES),
     ("grpc.absolute_max_metadata_size", METADATA_BYTES),
     ("grpc.so_reuseport", 0),
-    ("grpc.http2.bdp_probe", 0),  # else a ping follows each heartbeat, to measure a bandwidth that no stream needs
+    ("grpc.http2.bdp_probe", 0),  # otherwise every heartbeat triggers a needless bandwidth probe
     ("grpc.http2.min_ping_interval_without_data_ms", 1000),
 )
 log = structlog.get_logger("rmctl.agents")
@@ -81,7 +81,7 @@ SOCKET_PATH_BYTES = 107
 
 
 class StreamEnded(Exception):
-    """Ends a stream with this status; the text is for the agent's log."""
+    """Closes a stream with this status code. The message appears in the agent's log."""
 
     def __init__(self, code: grpc.StatusCode, text: str) -> None:
         super().__init__(text)
@@ -96,35 +96,36 @@ def build(
     heartbeat_seconds: float = HEARTBEAT_SECONDS,
     machine_token: Callable[[str], str] | None = None,
 ) -> AgentService:
-    """The service over a store, as the server composes it."""
+    """Build the service on top of a store, wired up as in the server."""
     facts = AgentFacts(store, lambda node, folder: connections.tell(node, forget_command(folder)), machine_token)
-    made = AgentService(facts, connections, heartbeat_seconds=heartbeat_seconds)
+    service = AgentService(facts, connections, heartbeat_seconds=heartbeat_seconds)
     if store.server:
-        store.subscribe(partial(follow_servers, store.server, connections, made.ask_anew))
-    return made
+        store.subscribe(partial(follow_servers, store.server, connections, service.ask_anew))
+    return service
 
 
-def follow_servers(own: str, connections: Connections, resync: Callable[[], None], notes: Sequence[object]) -> None:
-    """Close the streams of server `own` that another server's write has outdated. `resync` closes all streams."""
-    for note in notes:
-        match note:
-            case StreamOwned(node=node, server=server) if server != own:
+def follow_servers(
+    server_id: str, connections: Connections, resync: Callable[[], None], notifications: Sequence[object]
+) -> None:
+    """Close this server's streams when another server's write makes them stale. `resync` closes all of them."""
+    for notification in notifications:
+        match notification:
+            case StreamOwned(node=node, server=server) if server != server_id:
                 connections.close_one(node, str(StreamMoved(node)))
-            case EffectsResumed(server=server) if server != own:
+            case EffectsResumed(server=server) if server != server_id:
                 resync()
 
 
 def forget_command(folder: JobFolder) -> ForgetJob:
-    """Its id depends on the job alone, so that the agent carries it out once however often it is sent."""
+    """Build a Forget command. Its ID depends only on the job, so the agent executes it once even if it is resent."""
     return ForgetJob(f"{folder.uid}:forget", folder.uid, folder.project, folder.job, folder.uid)
 
 
 class AgentService:
-    """The server's side of the agent protocol, in the running loop.
+    """The server's side of the agent protocol. It runs on the current event loop, and is started and stopped once.
 
-    The server starts it once and stops it at the end. Each agent holds one stream open; a newer stream of the same node
-    replaces the older one. Messages of a stream are stored one after the other in worker threads, and acknowledged only
-    then. Commands of the drivers reach the agents through `connections`.
+    Each agent holds one stream open, and a node's new stream replaces its old one. A stream's messages are stored in
+    order by worker threads, and acknowledged only afterwards. Drivers send commands to agents through `connections`.
     """
 
     def __init__(
@@ -146,12 +147,12 @@ class AgentService:
         self.ports: tuple[int, ...] = ()
 
     def ask_anew(self) -> None:
-        """Close every stream: the agents connect again, report their instances, and learn which ones to stop."""
+        """Close every stream, so that the agents reconnect, report their instances, and learn which ones to stop."""
         self._resyncs += 1
         self._connections.close(RESYNC)
 
     def strays(self) -> tuple[Instance, ...]:
-        """Instances that would be stopped if effects were not held."""
+        """Return the instances that would be stopped if effects were not held."""
         return self._facts.strays()
 
     async def start(
@@ -160,24 +161,24 @@ class AgentService:
         credentials: grpc.ServerCredentials | None = None,
         others: Sequence[grpc.GenericRpcHandler[bytes, bytes]] = (),
     ) -> None:
-        """Listen on addresses such as `unix:/path`, `HOST:PORT` or `tls://HOST:PORT`; sets `ports`.
+        """Listen on addresses such as `unix:/path`, `HOST:PORT` or `tls://HOST:PORT`, and set `ports`.
 
-        `others` are more services on the same addresses. Raises AddressRefused.
+        `others` are additional services to serve on the same addresses. Raises AddressRefused.
         """
         targets = [target(address) for address in addresses]
         if credentials is None and any(tls for _, tls in targets):
-            raise AddressRefused("agents on other machines need TLS, and this server has no certificate")
+            raise AddressRefused("remote agents require TLS, but this server has no certificate")
         self._limiter = anyio.CapacityLimiter(WRITES_AT_ONCE)
-        self._leaving = anyio.CapacityLimiter(WRITES_AT_ONCE)
-        """Agents that leave wait apart: behind thousands of them, connected nodes would count as silent."""
+        self._disconnect_limiter = anyio.CapacityLimiter(WRITES_AT_ONCE)
+        """Disconnects have their own limiter, so that thousands of them cannot starve connected nodes' heartbeats."""
         self._heartbeats = SharedWrites[str, None](self._store_heartbeats, HEARTBEATS_AT_ONCE, GATHER_SECONDS)
         self._hellos = SharedWrites[Hello, Greeting](partial(self._write, self._facts.hello_all), HELLOS_AT_ONCE)
-        self._hurries = SharedWrites[str, None](partial(self._write, self._facts.hurry_all), HEARTBEATS_AT_ONCE)
+        self._effect_retries = SharedWrites[str, None](partial(self._write, self._facts.hurry_all), HEARTBEATS_AT_ONCE)
         self._reports = Batcher[tuple[Report, _Stream]](
             partial(store_reports, partial(self._write, self._facts.report_all))
         )
-        self._late = Batcher(self._hurry_late)
-        batchers = (self._heartbeats, self._hellos, self._hurries, self._reports, self._late)
+        self._late_results = Batcher(self._retry_after_late_results)
+        batchers = (self._heartbeats, self._hellos, self._effect_retries, self._reports, self._late_results)
         tasks = (*(batcher.run() for batcher in batchers), self._close_silent_streams())
         self._tasks = [asyncio.create_task(task) for task in tasks]
         server = aio.server(options=OPTIONS)
@@ -188,7 +189,7 @@ class AgentService:
         self._server = server
 
     async def stop(self, grace: float = 1.0) -> None:
-        """Close the streams with a reason first, so that the agents keep dialling until a server answers."""
+        """Stop the service. Streams are closed with a reason first, so agents keep retrying until a server responds."""
         self._connections.close("the server is stopping")
         if self._server is not None:
             await self._server.stop(grace)
@@ -205,7 +206,7 @@ class AgentService:
         except StreamMoved as moved:
             await _abort(context, grpc.StatusCode.UNAVAILABLE, str(moved))
         except StoreError as error:
-            log.warning("the store refuses writes", error=str(error))
+            log.warning("cannot write to the store", error=str(error))
             await _abort(context, grpc.StatusCode.UNAVAILABLE, str(error))
 
     async def _session(self, requests: Requests, context: Context) -> None:
@@ -225,7 +226,7 @@ class AgentService:
             if resyncs != self._resyncs:
                 raise StreamEnded(grpc.StatusCode.UNAVAILABLE, RESYNC)
             await stream.write(wire.Down(welcome=welcome))
-            await self._hurries.store(hello.node)
+            await self._effect_retries.store(hello.node)
             self._streams.add(stream)
             try:
                 async with anyio.create_task_group() as tasks:
@@ -241,7 +242,7 @@ class AgentService:
                 async with lock:
                     if self._connections.unregister(hello.node, stream):
                         log.info("node disconnected", node=hello.node)
-                        await to_thread.run_sync(self._facts.disconnected, hello.node, limiter=self._leaving)
+                        await to_thread.run_sync(self._facts.disconnected, hello.node, limiter=self._disconnect_limiter)
         if failures:
             raise failures[0]
 
@@ -264,7 +265,7 @@ class AgentService:
             case NotAllowed(text=text):
                 raise StreamEnded(grpc.StatusCode.PERMISSION_DENIED, text)
             case StaleDatabase(text=text):
-                log.error("refusing a node", node=hello.node, reason=text)
+                log.error("rejecting a node", node=hello.node, reason=text)
                 raise StreamEnded(grpc.StatusCode.FAILED_PRECONDITION, text)
             case Restored(instances=instances, lost_jobs=lost_jobs):
                 return wire.Welcome(epoch=epoch, restored=wire.Restored(instances=instances, lost_jobs=lost_jobs))
@@ -280,7 +281,7 @@ class AgentService:
                 )
 
     async def _receive(self, requests: Requests, node: str, stream: _Stream) -> None:
-        """Returns when the agent ends the stream. Raises StreamEnded for a message that breaks the protocol."""
+        """Handle messages until the agent closes the stream. Raises StreamEnded on a protocol violation."""
         loop = asyncio.get_running_loop()
         while True:
             stream.waiting_since = loop.time()
@@ -294,14 +295,14 @@ class AgentService:
                 raise StreamEnded(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from error
 
     async def _close_silent_streams(self) -> None:
-        """One check of all streams for each heartbeat interval is cheaper than a timer for each stream."""
+        """Close idle streams. One scan per heartbeat interval is cheaper than a timer per stream."""
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(self._heartbeat_seconds)
             limit = loop.time() - QUIET_HEARTBEATS * self._heartbeat_seconds
             for stream in tuple(self._streams):
                 if stream.waiting_since is not None and stream.waiting_since < limit:
-                    stream.put(StreamEnded(grpc.StatusCode.DEADLINE_EXCEEDED, "no heartbeat arrived"))
+                    stream.put(StreamEnded(grpc.StatusCode.DEADLINE_EXCEEDED, "timed out waiting for a heartbeat"))
 
     async def _take(self, up: wire.Up, node: str, stream: _Stream) -> None:
         match up.WhichOneof("message"):
@@ -327,8 +328,8 @@ class AgentService:
                 await self._write(self._facts.log_tail, node, parse_log_tail(up.log_tail, self._now()))
                 stream.put(wire.Down(ack=wire.Ack(log_tail=up.log_tail.seq)))
             case "result":
-                answer = parse_result(up.result, up.result.effect_id)
-                stream.after_reports(partial(self._settle, node, up.result.effect_id, answer))
+                result = parse_result(up.result, up.result.effect_id)
+                stream.after_reports(partial(self._settle, node, up.result.effect_id, result))
             case "hello":
                 raise Malformed("hello: sent twice on one stream")
             case _:
@@ -337,11 +338,11 @@ class AgentService:
                 if notice is not None:
                     await self._write(self._facts.notice, node, notice)
 
-    def _settle(self, node: str, effect: str, answer: Answer) -> None:
-        if not self._connections.settle(node, effect, answer):
-            self._late.add(node)
+    def _settle(self, node: str, effect: str, result: Answer) -> None:
+        if not self._connections.settle(node, effect, result):
+            self._late_results.add(node)
 
-    async def _hurry_late(self, nodes: list[str]) -> None:
+    async def _retry_after_late_results(self, nodes: list[str]) -> None:
         """Retry the effects of nodes that responded after their command had timed out."""
         with suppress(StoreError):  # the effects are retried later anyway
             await self._write(self._facts.hurry_all, sorted(set(nodes)))
@@ -355,20 +356,20 @@ class AgentService:
 
 
 def target(address: str) -> tuple[str, bool]:
-    """(the address as gRPC binds it, which is a URI, whether TLS is needed). Raises AddressRefused."""
+    """Return the gRPC URI to bind and whether it requires TLS. Raises AddressRefused."""
     if not address.startswith("unix:"):
         parsed = listener(address)
         return parsed.address, parsed.tls
     path = address.removeprefix("unix:").removeprefix("//")
     length = len(os.fsencode(path))
     if length > SOCKET_PATH_BYTES:
-        raise AddressRefused(f"socket path is {length} bytes, limit {SOCKET_PATH_BYTES}")
+        raise AddressRefused(f"socket path is {length} bytes; the limit is {SOCKET_PATH_BYTES}")
     return f"unix:{quote(path)}", False
 
 
 def bind(server: aio.Server, address: str, credentials: grpc.ServerCredentials | None) -> int:
-    """Returns the port. A socket file is private to this user from the moment it exists."""
-    before = os.umask(0o177)
+    """Bind the address and return the port. A socket file is created with owner-only permissions."""
+    previous_umask = os.umask(0o177)
     try:
         if credentials is None:
             port = server.add_insecure_port(address)
@@ -377,14 +378,14 @@ def bind(server: aio.Server, address: str, credentials: grpc.ServerCredentials |
     except RuntimeError as error:
         raise AddressRefused(f"cannot listen on {address}: it is in use, or not an address of this machine") from error
     finally:
-        os.umask(before)
+        os.umask(previous_umask)
     if address.startswith("unix:"):
         Path(unquote(address.removeprefix("unix:"))).chmod(0o600)
     return port
 
 
 async def _abort(context: Context, code: grpc.StatusCode, text: str) -> None:
-    with suppress(aio.InternalError):  # the agent has left
+    with suppress(aio.InternalError):  # the agent has disconnected
         await context.abort(code, text)
 
 
@@ -398,7 +399,7 @@ async def store_reports(
 ) -> None:
     """Store reports in one write, then acknowledge each stream once.
 
-    A node resends only what follows its last stored report, so nothing may be stored after a failed one.
+    A node resends only the reports after its last stored one, so nothing may be stored after a failure.
     """
     batch = [(report, stream) for report, stream in reports if not stream.failed]
     for report, stream in reports:
@@ -412,11 +413,11 @@ async def store_reports(
 
 
 class _Stream:
-    """The messages to one agent. `deliver` and `close` may be called from any thread.
+    """The stream to one agent. `deliver` and `close` may be called from any thread.
 
-    Reports of the node are stored in their order, many at once. Answers wait until the reports before them are stored.
-    `waiting_since` is when the server began to wait for the next message, by the loop's clock.
-    It is None while the server handles one.
+    The node's reports are stored in order, in batches. A command result is held until all earlier reports are stored.
+    `waiting_since` is the loop time at which the server started waiting for the next message, or None while it is
+    handling one.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, context: Context, to_wire: Translator) -> None:
@@ -424,61 +425,61 @@ class _Stream:
         self._to_wire = to_wire
         self._context = context
         self._queue: asyncio.Queue[wire.Down | StreamEnded] = asyncio.Queue()
-        self._arrived: deque[wire.Down | StreamEnded] = deque()
-        """Messages of other threads, for the loop to fetch."""
+        self._inbox: deque[wire.Down | StreamEnded] = deque()
+        """Messages from other threads, waiting to be moved to the queue by the event loop."""
         self._fetching = False
         self._writing = asyncio.Lock()
         self.waiting_since: float | None = None
         self.failed = False
         self._stored = 0
-        """The number of the last report that is stored."""
-        self._taken = self._done = 0
-        """Counts of reports that have arrived, and of those that are stored or have failed."""
-        self._few = asyncio.Event()
-        self._none = asyncio.Event()
-        self._few.set()
-        self._none.set()
-        self._after: deque[tuple[int, Callable[[], None]]] = deque()
-        """Work that waits until so many reports are done."""
+        """The sequence number of the last stored report."""
+        self._received = self._done = 0
+        """The number of reports received, and the number that have been stored or have failed."""
+        self._has_capacity = asyncio.Event()
+        self._drained = asyncio.Event()
+        self._has_capacity.set()
+        self._drained.set()
+        self._callbacks: deque[tuple[int, Callable[[], None]]] = deque()
+        """Callbacks, each with the number of reports that must be finished before it runs."""
 
     async def may_report(self) -> None:
-        """Wait until another report may be taken, and count it."""
-        await self._few.wait()
-        self._taken += 1
-        self._none.clear()
-        if self._taken - self._done >= MOST_REPORTS:
-            self._few.clear()
+        """Wait until there is capacity for another report, and count it as received."""
+        await self._has_capacity.wait()
+        self._received += 1
+        self._drained.clear()
+        if self._received - self._done >= MOST_REPORTS:
+            self._has_capacity.clear()
 
-    def stored(self, seq: int, answer: ReportResult) -> None:
-        """Stop an instance that must not run. A report that failed ends the stream."""
-        if isinstance(answer, Exception):
+    def stored(self, seq: int, result: ReportResult) -> None:
+        """Handle a report's result: stop the instance if it must not run, or close the stream if the write failed."""
+        if isinstance(result, Exception):
             self.failed = True
-            self.put(StreamEnded(grpc.StatusCode.UNAVAILABLE, str(answer)))
+            self.put(StreamEnded(grpc.StatusCode.UNAVAILABLE, str(result)))
         else:
             self._stored = seq
-            if answer is not None:
-                self.deliver(answer)
+            if result is not None:
+                self.deliver(result)
         self._done += 1
-        self._few.set()
-        while self._after and self._after[0][0] <= self._done:
-            self._after.popleft()[1]()
-        if self._taken == self._done:
-            self._none.set()
+        self._has_capacity.set()
+        while self._callbacks and self._callbacks[0][0] <= self._done:
+            self._callbacks.popleft()[1]()
+        if self._received == self._done:
+            self._drained.set()
 
     def acknowledge(self) -> None:
         if not self.failed:
             self.put(wire.Down(ack=wire.Ack(seq=self._stored)))
 
     def after_reports(self, call: Callable[[], None]) -> None:
-        """Call it once the reports so far are stored."""
-        if self._taken > self._done:
-            self._after.append((self._taken, call))
+        """Call `call` once all reports received so far have been stored."""
+        if self._received > self._done:
+            self._callbacks.append((self._received, call))
         else:
             call()
 
     async def reported(self) -> None:
-        """Returns when every report is stored, or has failed."""
-        await self._none.wait()
+        """Wait until every report has been stored or has failed."""
+        await self._drained.wait()
 
     def deliver(self, command: Command) -> None:
         self._from_thread(wire.Down(command=self._to_wire(command)))
@@ -490,27 +491,27 @@ class _Stream:
         self._queue.put_nowait(message)
 
     async def write(self, message: wire.Down) -> None:
-        """Send at once, past the queue: the answer to a heartbeat needs no second task."""
+        """Send immediately, bypassing the queue, so that a heartbeat ack does not need a task switch."""
         async with self._writing:
             try:
                 await self._context.write(message.SerializeToString())
             except aio.InternalError as error:
-                raise StreamEnded(grpc.StatusCode.UNAVAILABLE, "the agent has left") from error
+                raise StreamEnded(grpc.StatusCode.UNAVAILABLE, "the agent has disconnected") from error
 
     def _from_thread(self, item: wire.Down | StreamEnded) -> None:
-        self._arrived.append(item)
+        self._inbox.append(item)
         if not self._fetching:
             self._fetching = True
-            with suppress(RuntimeError):  # the loop has ended, and the stream with it
+            with suppress(RuntimeError):  # the event loop is closed, so the stream is gone too
                 self._loop.call_soon_threadsafe(self._fetch)
 
     def _fetch(self) -> None:
-        self._fetching = False  # first: what arrives from now on is fetched here or by the next call
-        while self._arrived:
-            self._queue.put_nowait(self._arrived.popleft())
+        self._fetching = False  # clear first, so that new items are drained here or by the next call
+        while self._inbox:
+            self._queue.put_nowait(self._inbox.popleft())
 
     async def next(self) -> wire.Down:
-        """Raises Ended once the stream was closed."""
+        """Return the next queued message. Raises StreamEnded once the stream has been closed."""
         item = await self._queue.get()
         if isinstance(item, StreamEnded):
             raise item
@@ -518,7 +519,7 @@ class _Stream:
 
 
 async def _next(requests: Requests) -> wire.Up | None:
-    """None at the end of the stream."""
+    """Return the next message, or None at the end of the stream."""
     async for data in requests:
         try:
             return parse_message(data)

@@ -1,1 +1,1 @@
-"""The wire between the server and its nodes: agent.proto and its committed stubs."""
+"""The wire protocol between the server and its agents: agent.proto and its checked-in stubs."""

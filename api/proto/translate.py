@@ -1,4 +1,4 @@
-"""Instances, inventories and devices as protobuf and back, for both ends of the agent protocol."""
+"""Converts instances, inventories and devices to and from protobuf, for both ends of the agent protocol."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from rmctl.resources.records.exits import CAUSES
 from rmctl.resources.records.images import DIGEST
 
 MOST_DEVICES = 256
-"""The most devices of one node."""
+"""The maximum number of devices per node."""
 MAX_NICS = 64
 MAX_HANDOVER_BYTES = 64 * 1024
-"""For the texts with which two instances of a job hand its output over."""
+"""The size limit for the payloads that two instances exchange during a handover."""
 MOST_IMAGES = 250
 MAX_REFERENCE = 512
-"""For the images of one node; longer references and later ones are left out."""
+"""Limits for a node's image list. Longer references and excess images are dropped."""
 MAX_VERSION = 63
 MAX_TEXT = 128
 MAX_PROBLEM = 512
-"""Longer names and addresses from a node are cut."""
+"""Longer names, addresses and messages from a node are truncated."""
 TOO_OLD = "RM_AGENT_TOO_OLD_FOR_HANDOVER"
-"""A variable in the order for the target of a handover. An agent that does not know handovers refuses its prefix."""
+"""A variable set when starting a handover target. Agents without handover support reject its reserved prefix."""
 TOO_OLD_FOR_FILES = "RM_AGENT_TOO_OLD_FOR_FILES"
-"""As TOO_OLD, in the order for a job with files."""
+"""The equivalent variable for starting a job that has files."""
 CPU_LIST = re.compile(r"[0-9]{1,5}([-,][0-9]{1,5}){0,8191}")
 STATES: tuple[InstanceState, ...] = get_args(InstanceState)
 TO_WIRE = {name: wire.State.Value(name.upper()) for name in STATES}
@@ -68,10 +68,10 @@ def instance_to_wire(facts: Instance) -> wire.Instance:
 
 
 def instance_from_wire(message: wire.Instance, node: str, *, now: float) -> Instance:
-    """`node` is the sender. A time after `now` is read as `now`. Raises ValueError with the field's name."""
+    """Parse an instance sent by `node`, clamping future times to `now`. Raises ValueError with the field name."""
     state = FROM_WIRE.get(message.state)
     if state is None:
-        raise ValueError(f"instance.state: {message.state} is not a state")
+        raise ValueError(f"instance.state: unknown value {message.state}")
     for name in ("job_uid", "instance_id", "instance_key"):
         if not getattr(message, name):
             raise ValueError(f"instance.{name}: required")
@@ -104,7 +104,7 @@ def instance_from_wire(message: wire.Instance, node: str, *, now: float) -> Inst
 
 def _cpu_list(text: str) -> str | None:
     if text and not CPU_LIST.fullmatch(text):
-        raise ValueError(f"instance.cpus: {text[:MAX_TEXT]!r} is not a list of CPUs such as 2-3,6")
+        raise ValueError(f"instance.cpus: {text[:MAX_TEXT]!r} is not a CPU list such as 2-3,6")
     return text or None
 
 
@@ -121,9 +121,9 @@ def _handover(text: str) -> str:
 
 
 def inventory_from_wire(message: wire.Inventory, agent_version: str) -> Inventory:
-    """A utilization cap outside (0, 1] is read as 1. Raises ValueError with the field's name."""
+    """Parse an inventory, treating a utilization cap outside (0, 1] as 1. Raises ValueError with the field name."""
     if message.capacity_milli <= 0 or message.cores < 0 or message.memory_mib < 0:
-        raise ValueError("inventory: capacity must be above 0; cores and memory must not be negative")
+        raise ValueError("inventory: capacity must be greater than 0; cores and memory must not be negative")
     cap = message.utilization_cap
     return Inventory(
         capacity_milli=message.capacity_milli,
@@ -147,7 +147,7 @@ def inventory_from_wire(message: wire.Inventory, agent_version: str) -> Inventor
 
 
 def images_from_wire(references: Iterable[str]) -> tuple[str, ...]:
-    return tuple(sorted({one for one in references if len(one) <= MAX_REFERENCE})[:MOST_IMAGES])
+    return tuple(sorted({reference for reference in references if len(reference) <= MAX_REFERENCE})[:MOST_IMAGES])
 
 
 def device_to_wire(device: Device) -> wire.Device:
@@ -166,16 +166,16 @@ def device_to_wire(device: Device) -> wire.Device:
 
 
 def _devices(messages: Iterable[wire.Device]) -> tuple[Device, ...]:
-    found: dict[str, Device] = {}
+    devices: dict[str, Device] = {}
     for message in messages:
         kind = getattr(message, "class")
         if not ID.fullmatch(message.id):
             raise ValueError(f"inventory.devices.id: {message.id!r} is not {IDS}")
         if not CLASS.fullmatch(kind):
             raise ValueError(f"inventory.devices.class: {kind!r} is not {CLASSES}")
-        if message.id in found:
+        if message.id in devices:
             raise ValueError(f'inventory.devices: "{message.id}" is listed twice')
-        found[message.id] = Device(
+        devices[message.id] = Device(
             id=message.id,
             kind=kind,
             attributes=dict(message.attributes),
@@ -185,9 +185,9 @@ def _devices(messages: Iterable[wire.Device]) -> tuple[Device, ...]:
             parent=message.parent or None,
             links=dict.fromkeys(message.links, "NV") | dict(message.link_words),
         )
-    if len(found) > MOST_DEVICES:
+    if len(devices) > MOST_DEVICES:
         raise ValueError(f"inventory.devices: at most {MOST_DEVICES}")
-    return tuple(found.values())
+    return tuple(devices.values())
 
 
 def _nic(message: wire.Nic) -> Nic:
