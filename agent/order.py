@@ -135,7 +135,7 @@ def _stored_probe(document: Document | None) -> Probe | None:
 
 def from_wire(start: wire.Start) -> Order:
     """Parse and validate a Start message. Raises InvalidSpec with the name of the invalid field."""
-    order = Order(
+    request = Order(
         project=start.project or "default",
         job=start.job,
         job_uid=start.job_uid,
@@ -168,10 +168,10 @@ def from_wire(start: wire.Start) -> Order:
         ),
         log_mib=start.log_mib or LOG_MIB,
     )
-    _check(order)
+    _validate(request)
     if start.run_as:
         raise InvalidSpec("runAs: this node can only run jobs as the agent's user")
-    return order
+    return request
 
 
 def files_from_wire(files: Iterable[wire.File]) -> tuple[JobFile, ...]:
@@ -189,37 +189,37 @@ def _environment(start: wire.Start) -> dict[str, str]:
     return env | {name: value for name, value in extra.items() if value}
 
 
-def _check(order: Order) -> None:
-    if not SAFE_ID.fullmatch(order.instance):
+def _validate(request: Order) -> None:
+    if not SAFE_ID.fullmatch(request.instance):
         raise InvalidSpec(
             "instance id: must be at most 128 characters, using only letters, digits, `.`, `_`, `@` and `-`"
         )
-    if label_problem(order.project):
-        raise InvalidSpec(f"project: {label_problem(order.project)}")
-    assert order.key  # raises InvalidSpec for an invalid name
-    if not order.image and not (order.command and order.command[0]):
+    if label_problem(request.project):
+        raise InvalidSpec(f"project: {label_problem(request.project)}")
+    assert request.key  # raises InvalidSpec for an invalid name
+    if not request.image and not (request.command and request.command[0]):
         raise InvalidSpec("command: expected a non-empty list of strings")
-    if any("\0" in part for part in order.command):
+    if any("\0" in part for part in request.command):
         raise InvalidSpec("command: must not contain a null character")
-    for port in order.ports:
+    for port in request.ports:
         match = PORT.fullmatch(port)
         if match is None or not 1 <= int(match[1]) <= 65535:
             raise InvalidSpec(f'ports: "{port}" is not PORT/tcp, PORT/udp or PORT/sctp')
-    if any("\0" in device or "," in device for device in order.devices):
+    if any("\0" in device or "," in device for device in request.devices):
         raise InvalidSpec("devices: ids must not contain a comma or a null character")
-    if order.container.image_digest and not DIGEST.fullmatch(order.container.image_digest):
+    if request.container.image_digest and not DIGEST.fullmatch(request.container.image_digest):
         raise InvalidSpec("container.image_digest: expected a digest such as sha256:…")
-    if any(set(path + split_mode(source)[0]) & {"\0", ":"} for path, source in order.container.volumes.items()):
+    if any(set(path + split_mode(source)[0]) & {"\0", ":"} for path, source in request.container.volumes.items()):
         raise InvalidSpec("container.volumes: must not contain a colon or a null character")
-    if min(order.capacity_milli, order.cores, order.memory_mib, order.attempt) < 0:
+    if min(request.capacity_milli, request.cores, request.memory_mib, request.attempt) < 0:
         raise InvalidSpec("resource requests and the attempt number must not be negative")
-    if not _seconds(order.stop_grace_seconds):
+    if not _is_valid_duration(request.stop_grace_seconds):
         raise InvalidSpec("stopGraceSeconds: expected a number of seconds from 0 to 86400")
-    if order.on_disconnect not in ON_DISCONNECT:
-        raise InvalidSpec(f'onDisconnect: "{order.on_disconnect}" is not one of {", ".join(ON_DISCONNECT)}')
+    if request.on_disconnect not in ON_DISCONNECT:
+        raise InvalidSpec(f'onDisconnect: "{request.on_disconnect}" is not one of {", ".join(ON_DISCONNECT)}')
 
 
-def _seconds(value: float) -> bool:
+def _is_valid_duration(value: float) -> bool:
     return math.isfinite(value) and 0 <= value <= 86400
 
 
@@ -229,7 +229,9 @@ def _probe(message: wire.Probe) -> Probe:
         grace_seconds=message.grace_seconds or Probe.grace_seconds,
         failures=message.failures or Probe.failures,
     )
-    if not (_seconds(probe.period_seconds) and _seconds(probe.grace_seconds) and probe.failures > 0):
+    if not (
+        _is_valid_duration(probe.period_seconds) and _is_valid_duration(probe.grace_seconds) and probe.failures > 0
+    ):
         raise InvalidSpec("probe: periodSeconds, graceSeconds and failures must be greater than 0")
     match message.WhichOneof("check"):
         case "exec" if message.exec.argv and message.exec.argv[0]:

@@ -23,7 +23,7 @@ Every command accepts these options, anywhere on the command line:
 | `-p`, `-n`, `--project NAME` | project [default: the context's project, or `default`]; `--namespace` is an alias |
 | `--server ADDRESS` | `unix:PATH`, `HOST:PORT` or a URL [default: `RMCTL_SERVER`, the context, the local socket] |
 | `--context NAME` | context to use; see `rmctl config contexts` |
-| `-o`, `--output FORMAT` | `json`, `yaml`, `name`, `wide` or `jsonpath=EXPRESSION`; not every command supports every format |
+| `-o`, `--output FORMAT` | `json`, `yaml`, `name`, `wide` or `jsonpath=EXPRESSION`; support varies by command |
 
 `KIND NAME` and `KIND/NAME` are equivalent. A job is named `BUNDLE/ROLE/JOB` or `BUNDLE.ROLE.JOB`.
 

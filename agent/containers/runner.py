@@ -46,11 +46,11 @@ EXEC_ID = "RM_EXEC"
 def main(args: list[str]) -> int:
     if args[:1] == ["exec"]:
         return execute(Path(args[1]), args[2], args[3:], sys.stdin.buffer.read())
-    order = json.loads(sys.stdin.buffer.read())
+    request = json.loads(sys.stdin.buffer.read())
     if args == ["clear"]:
-        clear(Path(order["socket"]), order["name"])
+        clear(Path(request["socket"]), request["name"])
         return 0
-    runner = Runner(order)
+    runner = Runner(request)
     signal.signal(signal.SIGTERM, lambda *_: threading.Thread(target=runner.stop, daemon=True).start())
     try:
         return runner.run()
@@ -70,14 +70,14 @@ class Runner:
     The runner tolerates an engine restart, and keeps waiting for as long as it can see the container's processes.
     """
 
-    def __init__(self, order: Mapping[str, Any]) -> None:
-        self._socket = Path(order["socket"])
-        self._name: str = order["name"]
-        self._grace: float = order["grace"]
-        self._started = Path(order["started"])
-        self._reason = Path(order["reason"])
-        self._volumes: Mapping[str, Mapping[str, str]] = order["volumes"]
-        self._settings: Mapping[str, Any] = order["container"]
+    def __init__(self, request: Mapping[str, Any]) -> None:
+        self._socket = Path(request["socket"])
+        self._name: str = request["name"]
+        self._grace: float = request["grace"]
+        self._started = Path(request["started"])
+        self._reason = Path(request["reason"])
+        self._volumes: Mapping[str, Mapping[str, str]] = request["volumes"]
+        self._settings: Mapping[str, Any] = request["container"]
         self._stopping = threading.Event()
         self._was_unreachable = False
         self._relay = Relay(partial(_write, 1))

@@ -96,20 +96,20 @@ def _device(entry: Any, where: str) -> Device:
     if numa is not None and (type(numa) is not int or not 0 <= numa <= MOST_NUMA):
         raise InvalidFile(f"{where}.numa: expected an integer from 0 to {MOST_NUMA}")
     parent = entry.get("parent")
-    name = _text(entry.get("id"), ID, IDS, f"{where}.id")
+    name = _string(entry.get("id"), ID, IDS, f"{where}.id")
     return Device(
         id=name,
-        kind=_text(entry.get("class"), CLASS, CLASSES, f"{where}.class"),
+        kind=_string(entry.get("class"), CLASS, CLASSES, f"{where}.class"),
         attributes=_attributes(entry.get("attributes", {}), f"{where}.attributes"),
         healthy=_flag(entry, "healthy", where),
         bookable=_flag(entry, "bookable", where),
         numa=numa,
-        parent=None if parent is None else _text(parent, ID, IDS, f"{where}.parent"),
+        parent=None if parent is None else _string(parent, ID, IDS, f"{where}.parent"),
         links=_links(entry.get("links", {}), name, f"{where}.links"),
     )
 
 
-def _text(value: Any, pattern: re.Pattern[str], allowed: str, where: str) -> str:
+def _string(value: Any, pattern: re.Pattern[str], allowed: str, where: str) -> str:
     if not isinstance(value, str) or not pattern.fullmatch(value):
         raise InvalidFile(f"{where}: expected {allowed}")
     return value

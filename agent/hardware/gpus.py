@@ -244,12 +244,12 @@ class Nvml:
             links: dict[str, str] = {}
             for other, (other_peers, other_switched) in nvlinks.items():
                 has_nvlink = gpus[other].bus in peers or gpus[name].bus in other_peers or (switched and other_switched)
-                link_type = "NV" if has_nvlink else self._level(handles[name], handles[other])
+                link_type = "NV" if has_nvlink else self._topology_level(handles[name], handles[other])
                 if other != name and link_type is not None:
                     links[other] = link_type
             gpus[name] = gpus[name]._replace(links=links)
 
-    def _level(self, handle: Any, other: Any) -> str | None:
+    def _topology_level(self, handle: Any, other: Any) -> str | None:
         try:
             return LEVELS.get(self._library.nvmlDeviceGetTopologyCommonAncestor(handle, other))
         except self._library.NVMLError:

@@ -33,26 +33,26 @@ class NodeResources:
     memory_mib: int
 
 
-def admit(order: Order, node: NodeResources, alive: Sequence[Order], *, has_engine: bool = False) -> None:
+def admit(request: Order, node: NodeResources, alive: Sequence[Order], *, has_engine: bool = False) -> None:
     """Raise JobRejected if the job does not fit alongside the running jobs, or needs a missing container engine."""
-    if order.image and not has_engine:
-        raise Refusal(NO_RUNTIME, f"image {order.image}: this node has no container engine")
+    if request.image and not has_engine:
+        raise Refusal(NO_RUNTIME, f"image {request.image}: this node has no container engine")
     for unit, requested, total, used in (
-        ("vcpu", order.capacity_milli, node.capacity_milli, sum(o.capacity_milli for o in alive)),
-        ("cores", order.cores * 1000, node.cores * 1000, sum(o.cores for o in alive) * 1000),
-        ("MiB", order.memory_mib * 1000, node.memory_mib * 1000, sum(o.memory_mib for o in alive) * 1000),
+        ("vcpu", request.capacity_milli, node.capacity_milli, sum(o.capacity_milli for o in alive)),
+        ("cores", request.cores * 1000, node.cores * 1000, sum(o.cores for o in alive) * 1000),
+        ("MiB", request.memory_mib * 1000, node.memory_mib * 1000, sum(o.memory_mib for o in alive) * 1000),
     ):
         if requested > total - used:
             raise Refusal(NO_CAPACITY, f"{plain(total - used)} of {plain(requested)} {unit} free")
     claimed = {port: other.job for other in alive for port in other.ports}
-    for port in order.ports:
+    for port in request.ports:
         if port in claimed:
             raise Refusal(PORT_TAKEN, f"{port} is already declared by {claimed[port]}")
 
 
-def resolve_shares(order: Order, shares: Sequence[Path]) -> Order:
+def resolve_shares(request: Order, shares: Sequence[Path]) -> Order:
     """Resolve the request's host volumes to real paths. Raises JobRejected if a directory is not shared."""
-    volumes = dict(order.container.volumes)
+    volumes = dict(request.container.volumes)
     for path, volume in volumes.items():
         source, mode = split_mode(volume)
         if not source.startswith("/"):
@@ -63,7 +63,7 @@ def resolve_shares(order: Order, shares: Sequence[Path]) -> Order:
         if not real.is_dir():
             raise Refusal(NOT_SHARED, f"container.volumes: {source} is not a directory on this node")
         volumes[path] = f"{real}{mode}"
-    return replace(order, container=replace(order.container, volumes=volumes))
+    return replace(request, container=replace(request.container, volumes=volumes))
 
 
 def find_taken_port(ports: tuple[str, ...], address: str) -> str | None:

@@ -41,18 +41,18 @@ class Found:
     facts: Instance
 
 
-def first_facts(order: Order, node: str) -> Instance:
+def first_facts(request: Order, node: str) -> Instance:
     """Return an instance's initial status, before it starts."""
     return Instance(
-        uid=order.job_uid,
-        id=order.instance,
-        key=order.instance_key,
+        uid=request.job_uid,
+        id=request.instance,
+        key=request.instance_key,
         node=node,
-        attempt=order.attempt,
+        attempt=request.attempt,
         state="starting",
-        ports=order.ports,
+        ports=request.ports,
         at=time.time(),
-        job=order.job,
+        job=request.job,
     )
 
 
@@ -65,12 +65,12 @@ def read_instance(folder: Folder, node: str) -> Found | None:
     document = folder.order()
     if document is None:
         return None
-    order = from_document(document)
+    request = from_document(document)
     alive = _is_shim_running(folder)
     job = folder.job()
     if job is None:
         return None
-    facts = replace(first_facts(order, node), state="running", pid=job.pid, started_at=job.at, at=job.at)
+    facts = replace(first_facts(request, node), state="running", pid=job.pid, started_at=job.at, at=job.at)
     ready_at = folder.ready_at()
     if ready_at is not None:
         facts = replace(facts, state="ready", ready_at=ready_at, at=ready_at)
@@ -80,13 +80,13 @@ def read_instance(folder: Folder, node: str) -> Found | None:
     progress = folder.handover()
     if progress is not None:
         facts = replace(facts, handover=progress["ready"])
-    if not alive and needs_clearing(folder, order):
-        return Found(order, replace(facts, state="stopping", at=time.time()))
+    if not alive and needs_clearing(folder, request):
+        return Found(request, replace(facts, state="stopping", at=time.time()))
     if not alive:
-        return Found(order, exited(facts, determine_exit(folder)))
+        return Found(request, exited(facts, determine_exit(folder)))
     if folder.stop_asked or not exists(job.pid):  # the shim is still cleaning up
         facts = replace(facts, state="stopping", at=time.time())
-    return Found(order, facts)
+    return Found(request, facts)
 
 
 def save_readiness(folder: Folder, *, ready: bool, detail: str) -> None:
@@ -97,10 +97,10 @@ def save_readiness(folder: Folder, *, ready: bool, detail: str) -> None:
         log.warning("cannot write an instance's readiness state", instance=folder.path.name, error=str(error))
 
 
-def needs_clearing(folder: Folder, order: Order) -> bool:
+def needs_clearing(folder: Folder, request: Order) -> bool:
     """Return True if the shim was killed but its container may still be running, which a reboot rules out."""
     shim = folder.shim()
-    return bool(order.image) and folder.exit() is None and shim is not None and shim.boot_id == boot_id()
+    return bool(request.image) and folder.exit() is None and shim is not None and shim.boot_id == boot_id()
 
 
 def _is_shim_running(folder: Folder) -> bool:

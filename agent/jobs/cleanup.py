@@ -33,8 +33,8 @@ def shut_down(data: Path) -> list[str]:
     """Stop all jobs concurrently, each with its own grace period. Return the instances that did not exit in time."""
     running, longest = _running(data), 0.0
     for folder in running:
-        order = folder.order()
-        grace = 0.0 if order is None else from_document(order).stop_grace_seconds
+        request = folder.order()
+        grace = 0.0 if request is None else from_document(request).stop_grace_seconds
         longest = max(longest, grace)
         if not folder.stop_asked:
             with suppress(OSError):  # without a stop request, the shim still treats SIGTERM as a shutdown

@@ -29,7 +29,7 @@ INSTANCE, OWNER, JOB = "rmctl.instance", "rmctl.agent", "rmctl.job"
 
 
 def runner_input(
-    order: Order,
+    request: Order,
     env: Mapping[str, str],
     *,
     engine: Path,
@@ -45,46 +45,49 @@ def runner_input(
     `engine` is the engine's socket, and `image` is a name that the engine can resolve. `binds` lists the agent
     directories to mount, in the engine's API format. `own` is the instance directory.
     """
-    labels = {OWNER: owner, JOB: order.folder_name}
+    labels = {OWNER: owner, JOB: request.folder_name}
     return json.dumps(
         {
             "socket": str(engine),
-            "name": order.instance,
-            "grace": order.stop_grace_seconds,
+            "name": request.instance,
+            "grace": request.stop_grace_seconds,
             "started": str(own.container),
             "reason": str(own.reason),
-            "volumes": {volume_name(order, name): labels for name in named_volumes(order)},
+            "volumes": {volume_name(request, name): labels for name in named_volumes(request)},
             "container": {
-                **settings_of(order, env, binds, address, cpu_list),
+                **settings_of(request, env, binds, address, cpu_list),
                 "Image": image,
-                "Labels": {**labels, INSTANCE: order.instance},
+                "Labels": {**labels, INSTANCE: request.instance},
             },
         }
     )
 
 
-def named_volumes(order: Order) -> list[str]:
-    return [source for source in order.container.volumes.values() if not source.startswith("/")]
+def named_volumes(request: Order) -> list[str]:
+    return [source for source in request.container.volumes.values() if not source.startswith("/")]
 
 
-def volume_name(order: Order, name: str) -> str:
+def volume_name(request: Order, name: str) -> str:
     """Return the engine's name for a volume. It is unique because project, job and volume names contain no dots."""
-    return f"{order.folder_name}.{name}"
+    return f"{request.folder_name}.{name}"
 
 
 def settings_of(
-    order: Order, env: Mapping[str, str], binds: Sequence[str], address: str, cpu_list: str = ""
+    request: Order, env: Mapping[str, str], binds: Sequence[str], address: str, cpu_list: str = ""
 ) -> Document:
     """Return the container's configuration in the engine's API format, without the image."""
-    container = order.container
-    all_binds = [*map(_relabelled, binds), *(_bind(order, path, source) for path, source in container.volumes.items())]
+    container = request.container
+    all_binds = [
+        *map(_relabelled, binds),
+        *(_bind(request, path, source) for path, source in container.volumes.items()),
+    ]
     bindings: dict[str, list[Document]] = {}
-    for port in order.ports:
-        bindings.setdefault(_container_port(order, port), []).append(_binding(port, address))
-    memory_bytes = order.memory_mib * 1024 * 1024
+    for port in request.ports:
+        bindings.setdefault(_container_port(request, port), []).append(_binding(port, address))
+    memory_bytes = request.memory_mib * 1024 * 1024
     settings: Document = {
         "Env": [f"{name}={text}" for name, text in env.items()],
-        "StopTimeout": math.ceil(order.stop_grace_seconds),  # for when the engine itself stops the container
+        "StopTimeout": math.ceil(request.stop_grace_seconds),  # for when the engine itself stops the container
         "ExposedPorts": {port: {} for port in bindings},
         "HostConfig": {
             "Binds": all_binds,
@@ -94,7 +97,7 @@ def settings_of(
             "LogConfig": LOG,
         },
     }
-    if gpus := gpus_of(order.devices):
+    if gpus := gpus_of(request.devices):
         settings["HostConfig"]["DeviceRequests"] = [{"DeviceIDs": list(gpus), "Capabilities": [["gpu"]]}]
     if cpu_list:
         settings["HostConfig"]["CpusetCpus"] = cpu_list
@@ -104,11 +107,11 @@ def settings_of(
         settings["User"] = container.user
     if container.entrypoint:
         settings["Entrypoint"] = list(container.entrypoint)
-    if order.command:
-        settings["Cmd"] = list(order.command)
-    if order.working_dir != ".":
-        absolute = order.working_dir.startswith("/")
-        settings["WorkingDir"] = order.working_dir if absolute else f"{JOB_FOLDER}/{order.working_dir}"
+    if request.command:
+        settings["Cmd"] = list(request.command)
+    if request.working_dir != ".":
+        absolute = request.working_dir.startswith("/")
+        settings["WorkingDir"] = request.working_dir if absolute else f"{JOB_FOLDER}/{request.working_dir}"
     return settings
 
 
@@ -121,17 +124,17 @@ def _relabelled(bind: str) -> str:
     return f"{mount}{mode},z" if mode else f"{mount}:z"
 
 
-def _bind(order: Order, path: str, source: str) -> str:
+def _bind(request: Order, path: str, source: str) -> str:
     if not source.startswith("/"):
-        return f"{volume_name(order, source)}:{path}"
+        return f"{volume_name(request, source)}:{path}"
     folder, mode = split_mode(source)
     return f"{folder}:{path}{mode}"
 
 
-def _container_port(order: Order, port: str) -> str:
+def _container_port(request: Order, port: str) -> str:
     """Return the container port for a host port, such as `80/tcp` for `8101/tcp` if the job maps it."""
     number, _, protocol = port.partition("/")
-    return f"{order.container.inner_ports.get(port, number)}/{protocol}"
+    return f"{request.container.inner_ports.get(port, number)}/{protocol}"
 
 
 def _binding(port: str, address: str) -> Document:

@@ -19,26 +19,26 @@ UUID_OF_GPU = re.compile(r"(GPU|MIG)-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 """Matches the ID of a GPU or MIG instance."""
 
 
-def resolve_references(order: Order, address: str) -> Order:
+def resolve_references(request: Order, address: str) -> Order:
     """Resolve the references in the command, environment and probes. Raises InvalidSpec for an unknown reference."""
-    values = reference_values(order, address)
+    values = reference_values(request, address)
     return replace(
-        order,
-        command=tuple(fill(text, values, f"command[{index}]") for index, text in enumerate(order.command)),
-        env={name: fill(text, values, f"env.{name}") for name, text in order.env.items()},
-        readiness=_resolve_probe(order.readiness, values, "readiness"),
-        liveness=_resolve_probe(order.liveness, values, "liveness"),
+        request,
+        command=tuple(fill(text, values, f"command[{index}]") for index, text in enumerate(request.command)),
+        env={name: fill(text, values, f"env.{name}") for name, text in request.env.items()},
+        readiness=_resolve_probe(request.readiness, values, "readiness"),
+        liveness=_resolve_probe(request.liveness, values, "liveness"),
     )
 
 
-def reference_values(order: Order, address: str) -> Mapping[str, str]:
+def reference_values(request: Order, address: str) -> Mapping[str, str]:
     """Return the values of the references that are resolved on the node."""
-    return {f"{PARAMETER}{name}": value for name, value in order.parameters.items()} | {NODE_ADDRESS: address}
+    return {f"{PARAMETER}{name}": value for name, value in request.parameters.items()} | {NODE_ADDRESS: address}
 
 
-def resolve_files(files: Iterable[JobFile], order: Order, address: str) -> tuple[JobFile, ...]:
+def resolve_files(files: Iterable[JobFile], request: Order, address: str) -> tuple[JobFile, ...]:
     """Resolve the references in files that have `fill` set. Raises InvalidSpec for an unknown reference."""
-    values = reference_values(order, address)
+    values = reference_values(request, address)
     return tuple(
         replace(file, text=fill(file.text, values, f"files.{file.path}"), fill=False) if file.fill else file
         for file in files
@@ -70,7 +70,7 @@ def fill(text: str, values: Mapping[str, str], where: str) -> str:
 
 
 def build(
-    order: Order,
+    request: Order,
     secrets: Mapping[str, str],
     agent: Mapping[str, str],
     *,
@@ -83,33 +83,33 @@ def build(
     `node_gpus` holds the IDs of all GPUs that the node reports. Raises InvalidSpec.
     """
     inherited = {name: text for name, text in agent.items() if name in INHERITED or name.startswith(INHERITED_PREFIX)}
-    for field, variables in (("env", order.env), ("secretEnv", secrets)):
+    for field, variables in (("env", request.env), ("secretEnv", secrets)):
         for name, text in variables.items():
             _check_variable(field, name, text)
     provided = {
-        "RM_JOB": order.key.people,
-        "RM_INSTANCE": order.instance,
-        "RM_ATTEMPT": str(order.attempt),
-        "RM_RUNTIME_ROLE": order.key.role,
-        "NORSK_RUNTIME_ROLE": order.key.role,
+        "RM_JOB": request.key.people,
+        "RM_INSTANCE": request.instance,
+        "RM_ATTEMPT": str(request.attempt),
+        "RM_RUNTIME_ROLE": request.key.role,
+        "NORSK_RUNTIME_ROLE": request.key.role,
         "RM_NODE_ADDRESS": address,
-        MEMBER: order.env.get(MEMBER, "1"),
+        MEMBER: request.env.get(MEMBER, "1"),
     }
-    if order.ports:
-        provided["RM_PORT"] = order.ports[0].partition("/")[0]
+    if request.ports:
+        provided["RM_PORT"] = request.ports[0].partition("/")[0]
     if socket:
         provided["RM_JOB_SOCKET"] = socket
-    if order.devices:
-        provided["RM_DEVICES"] = ",".join(order.devices)
-    if order.gpu_index is not None:
-        provided["RM_GPU_INDEX"] = str(order.gpu_index)
+    if request.devices:
+        provided["RM_DEVICES"] = ",".join(request.devices)
+    if request.gpu_index is not None:
+        provided["RM_GPU_INDEX"] = str(request.gpu_index)
     return (
         inherited
-        | dict(order.env)
+        | dict(request.env)
         | dict(secrets)
-        | _visible_gpus(order.devices, node_gpus)
+        | _visible_gpus(request.devices, node_gpus)
         | provided
-        | _parameters(order.parameters)
+        | _parameters(request.parameters)
     )
 
 

@@ -35,7 +35,7 @@ class _OutputBuffer:
     """Buffers the beginning of a stream, up to the output limit."""
 
     data: bytearray = field(default_factory=bytearray)
-    cut: bool = False
+    truncated: bool = False
 
     def fill(self, stream: int, max_chunks: int) -> bool:
         """Read up to `max_chunks` chunks without blocking. Return False at end of file."""
@@ -48,7 +48,7 @@ class _OutputBuffer:
                 return False
             remaining = OUTPUT_BYTES - len(self.data)
             self.data += chunk[:remaining]
-            self.cut = self.cut or len(chunk) > remaining
+            self.truncated = self.truncated or len(chunk) > remaining
         return True
 
 
@@ -78,7 +78,7 @@ async def execute(instance: JobInstance, command: wire.Exec) -> wire.Executed:
         signal=max(-code, 0),
         output=output,
         error=error_output,
-        truncated=any(sink.cut for sink in sinks),
+        truncated=any(sink.truncated for sink in sinks),
         timed_out=not exited,
     )
 

@@ -70,9 +70,9 @@ class Folder:
         """The file that is written if a container's exit code does not explain why it exited."""
         return self.path / "reason.json"
 
-    def create(self, order: Document) -> None:
+    def create(self, request: Document) -> None:
         self.path.mkdir(mode=PRIVATE_FOLDER, parents=True, exist_ok=True)
-        replace_json(self.path / "instance.json", order)
+        replace_json(self.path / "instance.json", request)
 
     def order(self) -> Document | None:
         return read_json(self.path / "instance.json")

@@ -61,7 +61,7 @@ class JobInstance:
 
     def __init__(
         self,
-        order: Order,
+        request: Order,
         folder: Folder,
         facts: Instance,
         target: ProbeTarget,
@@ -72,14 +72,14 @@ class JobInstance:
         mask: Mask = NOTHING,
         started: float = 0.0,
     ) -> None:
-        self.order = order
+        self.order = request
         self.folder = folder
         self.facts = facts
         self.target = target
         self.mask = mask
         self.pinning = Pinning()
         self.handover = Handover(
-            folder, socket, self._report_handover, takes_over=order.takes_over, in_container=bool(engine)
+            folder, socket, self._report_handover, takes_over=request.takes_over, in_container=bool(engine)
         )
         self._report = report
         self._engine = engine
@@ -100,7 +100,7 @@ class JobInstance:
         """True if a task has been started to call `run`."""
         self.recalled = False
         """True if a restored server has requested the exit, which was acknowledged only before the restore."""
-        self.owner = "" if (folder.path / DISOWNED_FILE).exists() else order.job_uid
+        self.owner = "" if (folder.path / DISOWNED_FILE).exists() else request.job_uid
         """The UID of the job that owns the data in the job directory and volumes; empty after `disown`."""
         self._inconclusive = ""
         self._watches_exit = False

@@ -29,27 +29,27 @@ class InstanceFiles:
         self._memory = SecretMemory(data)
         self.prepared = PreparedFiles(self._memory)
 
-    async def write(self, order: Order, folder: Folder, files: Sequence[JobFile]) -> Mapping[str, str]:
+    async def write(self, request: Order, folder: Folder, files: Sequence[JobFile]) -> Mapping[str, str]:
         """Write a starting instance's files and return its container mounts.
 
         Raises JobRejected, EngineError and OSError.
         """
-        locations = self._locations(order, folder)
+        locations = self._locations(request, folder)
         if not files and not locations.record.exists():
             return {}
-        user = order.container.user if order.image else None
+        user = request.container.user if request.image else None
         if user == "" and any(file.secret for file in files):
-            image = self._images.name_for_engine(order.image, order.container.image_digest)
+            image = self._images.name_for_engine(request.image, request.container.image_digest)
             user = await self._images.call(lambda engine: engine.user_of_image(image))
         return await to_thread.run_sync(
-            lambda: job_files.write(files, locations, lambda: self._memory.open(order.instance), user)
+            lambda: job_files.write(files, locations, lambda: self._memory.open(request.instance), user)
         )
 
     async def reload(self, instance: JobInstance, files: Sequence[JobFile], signal: int) -> None:
         """Rewrite a running instance's files and send it a signal. Raises the same errors as `write`."""
-        order = instance.order
-        resolved = resolve_files(files, order, self._address)
-        await to_thread.run_sync(job_files.write_again, resolved, self._locations(order, instance.folder))
+        request = instance.order
+        resolved = resolve_files(files, request, self._address)
+        await to_thread.run_sync(job_files.write_again, resolved, self._locations(request, instance.folder))
         await instance.signal(signal)
 
     async def remove_secrets(self, instance: str) -> None:
@@ -63,8 +63,8 @@ class InstanceFiles:
         """Remove a deleted job's file list. The files themselves are removed with the job directory."""
         self._record(name).unlink(missing_ok=True)
 
-    def _locations(self, order: Order, folder: Folder) -> FileFolders:
-        return FileFolders(self._jobs, order.folder_name, folder.path / "files", self._record(order.folder_name))
+    def _locations(self, request: Order, folder: Folder) -> FileFolders:
+        return FileFolders(self._jobs, request.folder_name, folder.path / "files", self._record(request.folder_name))
 
     def _record(self, name: str) -> Path:
         return self._records / f"{name}.json"

@@ -23,11 +23,11 @@ class InstanceTable:
 
     def remove(self, instance: JobInstance) -> None:
         """Remove an instance. Idempotent."""
-        order = instance.order
-        if self._by_id.get(order.instance) is instance:
-            del self._by_id[order.instance], self._by_directory[order.folder_name][order.instance]
-            if not self._by_directory[order.folder_name]:
-                del self._by_directory[order.folder_name]
+        request = instance.order
+        if self._by_id.get(request.instance) is instance:
+            del self._by_id[request.instance], self._by_directory[request.folder_name][request.instance]
+            if not self._by_directory[request.folder_name]:
+                del self._by_directory[request.folder_name]
 
     def find(self, instance_id: str) -> JobInstance | None:
         return self._by_id.get(instance_id)
@@ -45,10 +45,10 @@ class InstanceTable:
         """Return the UIDs of the jobs that own data in a directory."""
         return {instance.owner for instance in self.in_directory(name)} - {""}
 
-    def predecessors(self, order: Order) -> set[str]:
+    def predecessors(self, request: Order) -> set[str]:
         """Return the UIDs of deleted jobs whose data the requested job would inherit.
 
         The set is empty once the job has run on this node, because it then owns the data.
         """
-        has_run = any(instance.order.job_uid == order.job_uid for instance in self.in_directory(order.folder_name))
-        return set() if has_run else self.owners(order.folder_name)
+        has_run = any(instance.order.job_uid == request.job_uid for instance in self.in_directory(request.folder_name))
+        return set() if has_run else self.owners(request.folder_name)

@@ -58,13 +58,13 @@ class JobData:
             self._unreleased[name] = has_volumes
         return await self._try_to_release(name)
 
-    async def prepare(self, order: Order) -> None:
+    async def prepare(self, request: Order) -> None:
         """Call before each start. Raises EngineError or OSError if the job would inherit a deleted job's data."""
-        name = order.folder_name
+        name = request.folder_name
         async with self._lock(name):
             try:
                 await self._release(name)
-                if containers.named_volumes(order):
+                if containers.named_volumes(request):
                     await self._remove_marked_volumes(name)
             except EngineError as error:
                 raise EngineError(f"cannot remove the volumes of a deleted job with the same name: {error}") from error

@@ -76,7 +76,7 @@ def launch(
     if lock is None:
         return NotLaunched("this instance is already being started")
     try:
-        order = {
+        request = {
             "instance": folder.path.name,
             "command": command,
             "env": dict(env),
@@ -91,7 +91,7 @@ def launch(
             "input": text,
             "clear": clear,
         }
-        shim = _spawn(folder, order, (lock, cwd))
+        shim = _spawn(folder, request, (lock, cwd))
         assert shim.stdout is not None
         with shim.stdout as stdout:
             line = stdout.readline()
@@ -100,10 +100,10 @@ def launch(
     return _parse_response(folder, line, command[0], shim)
 
 
-def _spawn(folder: Folder, order: Document, pass_fds: tuple[int, ...]) -> subprocess.Popen[bytes]:
+def _spawn(folder: Folder, request: Document, pass_fds: tuple[int, ...]) -> subprocess.Popen[bytes]:
     with (
         (folder.path / SHIM_ERRORS).open("ab") as errors,
-        os.fdopen(memory_file(json.dumps(order).encode()), "rb") as stdin,
+        os.fdopen(memory_file(json.dumps(request).encode()), "rb") as stdin,
     ):
         return subprocess.Popen(
             (*INTERPRETER, str(folder.path)),

@@ -35,9 +35,9 @@ def recover(folder: Folder, job_directory: Path, public: Mapping[str, str], key:
     The shim keeps its launch request in memory. Older shims do not, so their secrets are read from the job's processes
     instead. That fails if the processes have overwritten their environment, as Redis and nginx do.
     """
-    order = _read_launch_request(folder)
-    if order is not None:
-        return LaunchContext(order["env"], Mask(order["output"]["secrets"]))
+    request = _read_launch_request(folder)
+    if request is not None:
+        return LaunchContext(request["env"], Mask(request["output"]["secrets"]))
     names = masking.list_names(folder.path)
     variables = [name for name in names if not os.path.islink(job_directory / name)]  # noqa: PTH114 - never raises
     secrets = _read_variables(folder, variables) if variables else {}

@@ -74,12 +74,12 @@ class Part:
     removed: int = 0
 
 
-def order_of_output(root: Path, order: Order, secrets: Mapping[str, str]) -> Document:
+def order_of_output(root: Path, request: Order, secrets: Mapping[str, str]) -> Document:
     """Return the configuration that the shim needs to write an instance's output."""
     return {
-        "folder": str(root / order.folder_name),
-        "keep": order.log_mib * 1024 * 1024,
-        "facts": {"uid": order.job_uid, "instance": order.instance, "attempt": order.attempt},
+        "folder": str(root / request.folder_name),
+        "keep": request.log_mib * 1024 * 1024,
+        "facts": {"uid": request.job_uid, "instance": request.instance, "attempt": request.attempt},
         "secrets": [needle.decode("utf-8", "surrogateescape") for needle in needles(secrets.values())],
     }
 

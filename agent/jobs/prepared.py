@@ -38,18 +38,18 @@ class PreparedFiles:
     def __init__(self, memory: SecretMemory) -> None:
         self._memory = memory
 
-    async def save(self, order: Order, prepared: Prepared) -> None:
+    async def save(self, request: Order, prepared: Prepared) -> None:
         """Save on a best-effort basis. After a failure, the instance can still start unless the agent restarts."""
         document = {
-            "order": order.to_document(),
+            "order": request.to_document(),
             "env": prepared.env,
             "secrets": dict(prepared.secrets),
             "files": [asdict(file) for file in prepared.files],
         }
         try:
-            await to_thread.run_sync(lambda: replace_json(self._memory.open(order.instance) / FILE, document))
+            await to_thread.run_sync(lambda: replace_json(self._memory.open(request.instance) / FILE, document))
         except (OSError, Refusal) as error:
-            log.warning("cannot save a prepared instance", instance=order.instance, error=str(error))
+            log.warning("cannot save a prepared instance", instance=request.instance, error=str(error))
 
     async def load_all(self) -> list[tuple[Order, Prepared]]:
         """Load all saved instances. Those that have since started are included until their secret files are removed."""

@@ -92,7 +92,7 @@ class Supervisor:
         """The host directories that containers may mount."""
         self._table = InstanceTable()
         self._prepared: dict[str, Prepared] = {}
-        self._folders: WeakValueDictionary[str, Lock] = WeakValueDictionary()
+        self._directory_locks: WeakValueDictionary[str, Lock] = WeakValueDictionary()
         self.orphans: frozenset[str] = frozenset()
         """Running instances with no directory here, because another agent owns them or the directory was lost."""
         self._tasks: TaskGroup | None = None
@@ -112,10 +112,10 @@ class Supervisor:
     def find(self, instance_id: str) -> JobInstance | None:
         return self._table.find(instance_id)
 
-    def instances_of(self, order: Order) -> tuple[JobInstance, ...]:
+    def instances_of(self, request: Order) -> tuple[JobInstance, ...]:
         """Return the instances of the requested job."""
         return tuple(
-            other for other in self._table.in_directory(order.folder_name) if other.order.job_uid == order.job_uid
+            other for other in self._table.in_directory(request.folder_name) if other.order.job_uid == request.job_uid
         )
 
     def list_reportable(self) -> tuple[Instance, ...]:
@@ -136,9 +136,9 @@ class Supervisor:
         await to_thread.run_sync(remove_sockets, self._data, [path.name for path in paths])
         for path in paths:
             await self._adopt(Folder(path))
-        for order, prepared in await self._files.prepared.load_all():
-            if self._table.find(order.instance) is None:
-                await self._mark_prepared(self._add_instance(order, prepared), prepared)
+        for request, prepared in await self._files.prepared.load_all():
+            if self._table.find(request.instance) is None:
+                await self._mark_prepared(self._add_instance(request, prepared), prepared)
         self.orphans = frozenset(await to_thread.run_sync(find_instances)) - {
             instance.facts.id for instance in self.instances()
         }
@@ -173,7 +173,7 @@ class Supervisor:
 
     async def start(
         self,
-        order: Order,
+        request: Order,
         secrets: Mapping[str, str],
         image: ImageAsk | None = None,
         *,
@@ -184,39 +184,39 @@ class Supervisor:
 
         With `prepare`, only reserve its resources and ports until `start_prepared` is called.
         """
-        existing = self._table.find(order.instance)
+        existing = self._table.find(request.instance)
         if existing is not None:
             return Applied(existing.facts.pid or 0)
-        if order.instance in self.orphans:
+        if request.instance in self.orphans:
             return Deferred("this instance is running without its directory and must stop first", RETRY_SECONDS)
         if not self._instances.is_dir():
             return Rejected(FOLDER_GONE, "the agent's data directory is missing")
         if image is not None:
             await self._images.refresh()
-        if (delay := await self._remove_predecessors(order)) is not None:
+        if (delay := await self._remove_predecessors(request)) is not None:
             return delay
         try:
-            order = admission.resolve_shares(environment.resolve_references(order, self._address), self._shares)
-            resolved = environment.resolve_files(files, order, self._address)
-            prepared = Prepared(self._admit(order, secrets), secrets, resolved)
+            request = admission.resolve_shares(environment.resolve_references(request, self._address), self._shares)
+            resolved = environment.resolve_files(files, request, self._address)
+            prepared = Prepared(self._admit(request, secrets), secrets, resolved)
         except Refusal as rejection:
             return Rejected(rejection.code, rejection.detail)
         pulled = Applied() if image is None else self._images.pull(image)
         if isinstance(pulled, Deferred):
             return Rejected(NO_IMAGE, pulled.detail) if pulled.code == LASTS else pulled
-        instance = self._add_instance(order, prepared)
+        instance = self._add_instance(request, prepared)
         if prepare:
-            await self._files.prepared.save(order, prepared)
+            await self._files.prepared.save(request, prepared)
             await self._mark_prepared(instance, prepared)
             return Applied()
         return await self._start_admitted(instance, prepared)
 
-    def _add_instance(self, order: Order, prepared: Prepared) -> JobInstance:
+    def _add_instance(self, request: Order, prepared: Prepared) -> JobInstance:
         folder, context = (
-            Folder(self._instances / order.instance),
+            Folder(self._instances / request.instance),
             LaunchContext(prepared.env, Mask(prepared.masked.values())),
         )
-        instance = self._new_instance(order, folder, first_facts(order, self._node), context)
+        instance = self._new_instance(request, folder, first_facts(request, self._node), context)
         self._table.add(instance)
         return instance
 
@@ -234,14 +234,14 @@ class Supervisor:
         return await self._start_admitted(instance, prepared)
 
     async def _start_admitted(self, instance: JobInstance, prepared: Prepared) -> Outcome:
-        order = instance.order
+        request = instance.order
         with CancelScope(shield=True):  # finish in-flight starts even if the agent is shutting down
-            async with self._folder(order.folder_name):
-                outcome = await _answer(self._launch(instance, prepared))
+            async with self._directory_lock(request.folder_name):
+                outcome = await _to_outcome(self._launch(instance, prepared))
             if isinstance(outcome, Applied):
                 await instance.change(state="running")
                 self._watch(instance)
-                await self._prune_exited(order)
+                await self._prune_exited(request)
             else:
                 await self._discard(instance, "exited", outcome.detail)
         return outcome
@@ -291,7 +291,7 @@ class Supervisor:
         instance = self._table.find(instance_id)
         if instance is None or not instance.facts.alive:
             return Applied()
-        return await _answer(self._files.reload(instance, files, signal))
+        return await _to_outcome(self._files.reload(instance, files, signal))
 
     async def _stop_without_folder(self, instance: JobInstance) -> None:
         """Stop an instance's processes directly, since a stop request cannot be written without the data directory."""
@@ -333,7 +333,7 @@ class Supervisor:
             if instance.order.instance in self._prepared:
                 await self.stop(instance.order.instance, STOPPED, 0)
             await instance.ended.wait()
-        async with self._folder(name):
+        async with self._directory_lock(name):
             if set(self._table.in_directory(name)) <= set(deleted):
                 problem = await self.job_data.remove(
                     name, has_volumes=any(instance.order.image for instance in deleted)
@@ -346,12 +346,12 @@ class Supervisor:
                 await self._remove(instance)
         return Applied()
 
-    async def _remove_predecessors(self, order: Order) -> Deferred | None:
+    async def _remove_predecessors(self, request: Order) -> Deferred | None:
         """Remove the leftovers of deleted jobs with the same name, so that a new job does not inherit their data."""
-        for uid in sorted(self._table.predecessors(order)):
+        for uid in sorted(self._table.predecessors(request)):
             running = [
                 instance
-                for instance in self._table.in_directory(order.folder_name)
+                for instance in self._table.in_directory(request.folder_name)
                 if instance.owner == uid and instance.facts.alive
             ]
             for instance in running:
@@ -359,7 +359,7 @@ class Supervisor:
                     await self.supersede(instance.order.instance)
             if running:
                 return Deferred("a deleted job with the same name is still stopping", PREDECESSOR_RETRY_SECONDS)
-            outcome = await self.forget(order.project, order.job, uid)
+            outcome = await self.forget(request.project, request.job, uid)
             if isinstance(outcome, Deferred):
                 return outcome
         return None
@@ -383,49 +383,49 @@ class Supervisor:
         if instance is not None:
             instance.folder.set_end_acknowledged()
 
-    def _admit(self, order: Order, secrets: Mapping[str, str]) -> dict[str, str]:
+    def _admit(self, request: Order, secrets: Mapping[str, str]) -> dict[str, str]:
         """Check that the job fits on this node, and return its environment. Raises JobRejected."""
-        env = self._environment(order, secrets, self._list_gpus())
+        env = self._environment(request, secrets, self._list_gpus())
         alive = [instance.order for instance in self.instances() if instance.facts.alive]
-        admit(order, self._resources, alive, has_engine=bool(order.image and self._images.find_socket()))
+        admit(request, self._resources, alive, has_engine=bool(request.image and self._images.find_socket()))
         return env
 
     async def _launch(self, instance: JobInstance, prepared: Prepared) -> Outcome:
-        order, folder, env = instance.order, instance.folder, prepared.env
-        relative_cwd = "." if order.image and order.working_dir.startswith("/") else order.working_dir
-        await self.job_data.prepare(order)
-        cwd = await to_thread.run_sync(folders.open_folder, self._jobs, order.folder_name, relative_cwd)
+        request, folder, env = instance.order, instance.folder, prepared.env
+        relative_cwd = "." if request.image and request.working_dir.startswith("/") else request.working_dir
+        await self.job_data.prepare(request)
+        cwd = await to_thread.run_sync(folders.open_folder, self._jobs, request.folder_name, relative_cwd)
         try:
-            await to_thread.run_sync(folder.create, order.to_document())
+            await to_thread.run_sync(folder.create, request.to_document())
             await to_thread.run_sync(masking.remember, folder.path, prepared.masked, self._key)
-            problem = await to_thread.run_sync(admission.find_taken_port, order.ports, self._address)
+            problem = await to_thread.run_sync(admission.find_taken_port, request.ports, self._address)
             if problem is not None:
                 return Rejected(PORT_TAKEN, problem)
-            if order.cores:
+            if request.cores:
                 await self._pin(instance)
                 env = env | instance.pinning.env
             has_socket = await instance.handover.open()
-            if order.takes_over and not has_socket:
+            if request.takes_over and not has_socket:
                 return Deferred("cannot open this instance's socket: see the agent's log", RETRY_SECONDS)
             if not has_socket:
                 env = {name: runner_input for name, runner_input in env.items() if name != "RM_JOB_SOCKET"}
-            fence = self.fence if order.on_disconnect == "stop" else None
+            fence = self.fence if request.on_disconnect == "stop" else None
             runner_input, group = "", ""
-            mounts = await self._files.write(order, folder, prepared.files)
-            if order.image:
+            mounts = await self._files.write(request, folder, prepared.files)
+            if request.image:
                 runner_input = self._runner_input(instance, prepared.secrets, mounts, has_socket=has_socket)
             else:
-                limits = (order.memory_mib, instance.pinning.cpu_list)
-                group = await to_thread.run_sync(cgroups.make, self._cgroup_root, order.instance, *limits)
+                limits = (request.memory_mib, instance.pinning.cpu_list)
+                group = await to_thread.run_sync(cgroups.make, self._cgroup_root, request.instance, *limits)
             result = await to_thread.run_sync(
                 lambda: launch(
                     folder,
-                    command=containers.RUNNER if runner_input else order.command,
-                    env={"RM_INSTANCE": order.instance} if runner_input else env,
+                    command=containers.RUNNER if runner_input else request.command,
+                    env={"RM_INSTANCE": request.instance} if runner_input else env,
                     cwd=cwd,
-                    grace=order.stop_grace_seconds,
+                    grace=request.stop_grace_seconds,
                     fence=fence,
-                    output=logs.order_of_output(self.logs, order, prepared.masked),
+                    output=logs.order_of_output(self.logs, request, prepared.masked),
                     group=group,
                     cpus=() if runner_input else instance.pinning.cpus,
                     text=runner_input,
@@ -443,37 +443,37 @@ class Supervisor:
 
     async def _pin(self, instance: JobInstance) -> None:
         """Assign CPUs to an instance, and record them before it starts. Raises EngineError and OSError."""
-        order = instance.order
-        if order.image and not await self._images.call(Engine.supports_cpusets):
+        request = instance.order
+        if request.image and not await self._images.call(Engine.supports_cpusets):
             assigned = Pinning(unpinned_reason=NO_CPUSET)
         else:
             allowed = await to_thread.run_sync(list_allowed_cpus)
             # Nothing is awaited between here and `pin`, so concurrent starts cannot choose the same CPUs.
             taken = {cpu for other in self.instances() if other.facts.alive for cpu in other.pinning.cpus}
-            assigned = pinning.assign(order.cores, self._resources.cores, allowed, taken)
+            assigned = pinning.assign(request.cores, self._resources.cores, allowed, taken)
         instance.pin(assigned)
         if assigned.unpinned_reason:
-            log.warning("cannot pin a job to cores", job=order.job, reason=assigned.unpinned_reason)
+            log.warning("cannot pin a job to cores", job=request.job, reason=assigned.unpinned_reason)
         await to_thread.run_sync(pinning.save, instance.folder, assigned)
 
     def _runner_input(
         self, instance: JobInstance, secrets: Mapping[str, str], mounts: Mapping[str, str], *, has_socket: bool
     ) -> str:
         """Return the container runner's input. Raises JobRejected if the engine has disappeared."""
-        order, engine = instance.order, self._images.find_socket()
+        request, engine = instance.order, self._images.find_socket()
         if engine is None:
-            raise Refusal(NO_RUNTIME, f"image {order.image}: this node has no container engine")
+            raise Refusal(NO_RUNTIME, f"image {request.image}: this node has no container engine")
         socket = f"{SOCKET_FOLDER}/{SOCKET}" if has_socket else ""
-        env = environment.build(order, secrets, {}, address=self._address, socket=socket, node_gpus=self._list_gpus())
-        binds = [f"{self._jobs / order.folder_name}:{JOB_FOLDER}"]
+        env = environment.build(request, secrets, {}, address=self._address, socket=socket, node_gpus=self._list_gpus())
+        binds = [f"{self._jobs / request.folder_name}:{JOB_FOLDER}"]
         binds += [f"{source}:{path}" for path, source in mounts.items()]
         if has_socket:  # read-only: the job can connect to the socket but cannot replace it
-            binds.append(f"{self._socket(order).parent}:{SOCKET_FOLDER}:ro")
+            binds.append(f"{self._socket(request).parent}:{SOCKET_FOLDER}:ro")
         return containers.runner_input(
-            order,
+            request,
             env | instance.pinning.env,
             engine=engine,
-            image=self._images.name_for_engine(order.image, order.container.image_digest),
+            image=self._images.name_for_engine(request.image, request.container.image_digest),
             binds=binds,
             own=instance.folder,
             address=self._address,
@@ -481,24 +481,26 @@ class Supervisor:
             cpu_list=instance.pinning.cpu_list,
         )
 
-    def _socket(self, order: Order) -> Path:
-        return socket_path(self._data, order.instance, in_container=bool(order.image))
+    def _socket(self, request: Order) -> Path:
+        return socket_path(self._data, request.instance, in_container=bool(request.image))
 
-    def _environment(self, order: Order, secrets: Mapping[str, str], node_gpus: Collection[str]) -> dict[str, str]:
-        socket = str(self._socket(order))
-        return environment.build(order, secrets, os.environ, address=self._address, socket=socket, node_gpus=node_gpus)
+    def _environment(self, request: Order, secrets: Mapping[str, str], node_gpus: Collection[str]) -> dict[str, str]:
+        socket = str(self._socket(request))
+        return environment.build(
+            request, secrets, os.environ, address=self._address, socket=socket, node_gpus=node_gpus
+        )
 
-    def _new_instance(self, order: Order, folder: Folder, facts: Instance, context: LaunchContext) -> JobInstance:
-        tcp = next((int(port.partition("/")[0]) for port in order.ports if port.endswith("/tcp")), 0)
-        directory = self._jobs / order.folder_name
-        if order.image:  # the container has its own environment
-            wrapper = (*containers.RUNNER, "exec", str(folder.container), order.instance)
+    def _new_instance(self, request: Order, folder: Folder, facts: Instance, context: LaunchContext) -> JobInstance:
+        tcp = next((int(port.partition("/")[0]) for port in request.ports if port.endswith("/tcp")), 0)
+        directory = self._jobs / request.folder_name
+        if request.image:  # the container has its own environment
+            wrapper = (*containers.RUNNER, "exec", str(folder.container), request.instance)
             target = ProbeTarget(directory, {"PATH": os.defpath}, self._address, tcp, wrapper)
         else:
             target = ProbeTarget(directory, context.env, self._address, tcp, missing=context.missing)
-        engine = self._images if order.image else None
+        engine = self._images if request.image else None
         return JobInstance(
-            order, folder, facts, target, self._report, socket=self._socket(order), engine=engine, mask=context.mask
+            request, folder, facts, target, self._report, socket=self._socket(request), engine=engine, mask=context.mask
         )
 
     def sweep_containers(self) -> None:
@@ -515,9 +517,9 @@ class Supervisor:
                     log.info("removing a leftover container", instance=name)
                     await self._images.call(partial(Engine.remove_container, name=name))
 
-    def _folder(self, name: str) -> Lock:
+    def _directory_lock(self, name: str) -> Lock:
         """Return the lock that guards the creation and removal of a job directory."""
-        return self._folders.setdefault(name, Lock())
+        return self._directory_locks.setdefault(name, Lock())
 
     def _watch(self, instance: JobInstance, failures: tuple[float, ...] = ()) -> None:
         """Start an instance's monitoring task. `failures` holds the times at which previous tasks failed."""
@@ -541,18 +543,18 @@ class Supervisor:
         await instance.run()
         await self._files.remove_secrets(instance.order.instance)
 
-    async def _prune_exited(self, order: Order) -> None:
+    async def _prune_exited(self, request: Order) -> None:
         """Remove a restarted job's exited instances, except for the latest and those with an unacknowledged exit."""
         ended = [
             instance
-            for instance in self._table.in_directory(order.folder_name)
+            for instance in self._table.in_directory(request.folder_name)
             if instance.ended.is_set() and instance.folder.end_acknowledged
         ]
         for instance in sorted(ended, key=lambda instance: instance.facts.at)[:-1]:
             await self._remove(instance)
 
 
-async def _answer(work: Awaitable[Outcome | None]) -> Outcome:
+async def _to_outcome(work: Awaitable[Outcome | None]) -> Outcome:
     """Await `work` and return its outcome, converting expected errors to Rejected or Deferred."""
     try:
         return await work or Applied()

@@ -36,13 +36,13 @@ class Commands:
         self._tails = tails
         self._images = images
         self._locks: WeakValueDictionary[str, anyio.Lock] = WeakValueDictionary()
-        self._open = 0
+        self._in_flight = 0
         self._idle = anyio.Event()
         self._idle.set()
 
     async def wait_until_idle(self) -> None:
         """Wait until no command is running, so that the next Hello reports an accurate list of instances."""
-        while self._open:
+        while self._in_flight:
             await self._idle.wait()
 
     async def execute(self, command: wire.Command, is_connected: Callable[[], bool] = lambda: True) -> wire.Result:
@@ -62,16 +62,16 @@ class Commands:
             return _result(command.effect_id, self._images.pull(_image_request(command)))
         if command.WhichOneof("action") == "read_output":
             return await to_thread.run_sync(self._read_output, command)
-        if not self._open:
+        if not self._in_flight:
             self._idle = anyio.Event()
-        self._open += 1
+        self._in_flight += 1
         try:
             lock = self._locks.setdefault(_subject(command), anyio.Lock())
             async with lock:
                 outcome = await self._execute_once(command, is_connected)
         finally:
-            self._open -= 1
-            if not self._open:
+            self._in_flight -= 1
+            if not self._in_flight:
                 self._idle.set()
         return _result(command.effect_id, outcome)
 
@@ -195,17 +195,17 @@ class Commands:
 
     async def _start(self, start: wire.Start) -> Outcome:
         try:
-            order = from_wire(start)
+            request = from_wire(start)
         except Refusal as rejection:
             return Rejected(rejection.code, rejection.detail)
         container = start.container
         image = None
-        if order.image:
+        if request.image:
             image = ImageAsk(
-                order.image, container.login, container.always_pull, order.instance, container.image_digest
+                request.image, container.login, container.always_pull, request.instance, container.image_digest
             )
         files = files_from_wire(start.files)
-        return await self._supervisor.start(order, start.secret_env, image, files=files, prepare=start.defer_start)
+        return await self._supervisor.start(request, start.secret_env, image, files=files, prepare=start.defer_start)
 
     async def _signal(self, message: wire.Signal) -> Outcome:
         instance = self._supervisor.find(message.instance_id)

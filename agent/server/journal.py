@@ -115,7 +115,7 @@ class Journal:
 
     def _commit(self, record: Document) -> None:
         """Sync a record to disk, then apply it. Compaction runs last, because it snapshots the in-memory state."""
-        line = _line(record)
+        line = _encode_record(record)
         size = os.fstat(self._file).st_size
         try:
             _write(self._file, line)
@@ -135,7 +135,7 @@ class Journal:
         if self._path.exists():
             data = self._path.read_bytes()
             for line in data.split(b"\n"):
-                record = _record(line)
+                record = _decode_record(line)
                 if record is not None:
                     self._apply(record)
                 elif line:
@@ -172,7 +172,7 @@ class Journal:
         effects = {(entry.kind, entry.instance): effect for effect, entry in commands.items()}
         with self._state_lock:
             self._commands, self._effects = commands, effects
-        data = b"".join(_line(record) for record in self._records())
+        data = b"".join(_encode_record(record) for record in self._records())
         try:
             replace_file(self._path, data)
         finally:  # a failure may come after the rename
@@ -196,12 +196,12 @@ def _write(handle: int, data: bytes) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def _line(record: Document) -> bytes:
+def _encode_record(record: Document) -> bytes:
     text = dumps(record, separators=(",", ":")).encode()
     return b"%08x %s\n" % (zlib.crc32(text), text)
 
 
-def _record(line: bytes) -> Document | None:
+def _decode_record(line: bytes) -> Document | None:
     """Parse a line, or return None if it is corrupt."""
     checksum, _, text = line.partition(b" ")
     try:

@@ -29,10 +29,10 @@ class Child:
     After it exits, `status` is its wait status and `ended` is the exit time as (wall-clock time, seconds since boot).
     """
 
-    def __init__(self, folder: str, order: dict[str, Any]) -> None:
+    def __init__(self, folder: str, request: dict[str, Any]) -> None:
         self._folder = folder
-        self._order = order
-        self._mark = marker(order["instance"])
+        self._request = request
+        self._mark = marker(request["instance"])
         self.pid = 0
         self.started = 0.0
         self.status: int | None = None
@@ -85,21 +85,21 @@ class Child:
         for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
             signal.signal(number, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
-        os.umask(self._order["umask"])
-        if self._order["group"]:
-            cgroups.enter(self._order["group"])
-        if cpus := self._order.get("cpus"):  # an older agent may still be running while its package is upgraded
+        os.umask(self._request["umask"])
+        if self._request["group"]:
+            cgroups.enter(self._request["group"])
+        if cpus := self._request.get("cpus"):  # an older agent may still be running while its package is upgraded
             os.sched_setaffinity(0, cpus)
-        os.dup2(input_of(self._order), 0)
+        os.dup2(input_of(self._request), 0)
         os.dup2(self._output_end, 1)
         os.dup2(self._output_end, 2)
 
     def _execute(self) -> str:
         """Execute the job's program. Returns only on failure, with the errno and message."""
-        command = self._order["command"]
+        command = self._request["command"]
         try:
-            os.fchdir(self._order["cwd"])
-            os.execvpe(command[0], command, self._order["env"])  # noqa: S606
+            os.fchdir(self._request["cwd"])
+            os.execvpe(command[0], command, self._request["env"])  # noqa: S606
         except OSError as error:
             return f"{error.errno} {error.strerror}"
         except ValueError as error:
@@ -142,9 +142,9 @@ class Child:
         return members(self._mark, session=self.pid, root=os.getpid())
 
 
-def input_of(order: dict[str, Any]) -> int:
+def input_of(request: dict[str, Any]) -> int:
     """Return a descriptor for the job's standard input: an in-memory file, or /dev/null if there is no input."""
-    return memory_file(order["input"].encode()) if order["input"] else os.open("/dev/null", os.O_RDONLY)
+    return memory_file(request["input"].encode()) if request["input"] else os.open("/dev/null", os.O_RDONLY)
 
 
 def signal_group(group: int, number: int) -> None:

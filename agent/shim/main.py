@@ -45,10 +45,10 @@ CHUNK = 64 * 1024
 
 def main(folder: str) -> int:
     try:
-        order = json.loads(sys.stdin.buffer.read())
+        request = json.loads(sys.stdin.buffer.read())
     except ValueError:
         return 1  # an older agent, which uses a pipe, died while writing the request
-    for handle in (order["lock"], order["cwd"]):
+    for handle in (request["lock"], request["cwd"]):
         fcntl.fcntl(handle, fcntl.F_SETFD, fcntl.FD_CLOEXEC)
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     wakeup_fd = _install_signal_handlers()
@@ -56,23 +56,23 @@ def main(folder: str) -> int:
     replace_json(os.path.join(folder, "shim.json"), {"pid": pid, "start_time": start_time(pid), "boot_id": boot_id()})
     for name in ("exit.json", "stop.json", "cause.json"):
         reserve(os.path.join(folder, name))
-    if order["fence"] is not None and boottime() >= read_fence(order["fence"]):
-        _answer({"errno": errno.EHOSTUNREACH, "error": "cut off from the server"})
+    if request["fence"] is not None and boottime() >= read_fence(request["fence"]):
+        _respond({"errno": errno.EHOSTUNREACH, "error": "cut off from the server"})
         return 1
-    child = Child(folder, order)
+    child = Child(folder, request)
     failure = child.start()
     if failure is not None:
         os.unlink(os.path.join(folder, "job.json"))
-        cgroups.remove(order["group"])
-        _answer({"errno": failure[0], "error": failure[1]})
+        cgroups.remove(request["group"])
+        _respond({"errno": failure[0], "error": failure[1]})
         return 1
-    _answer({"pid": child.pid})
-    Watch(folder, order, child, wakeup_fd).run()
-    _explain_exit(child, order["group"], folder)
-    if order["clear"]:
-        _run_cleanup(order)
+    _respond({"pid": child.pid})
+    Watch(folder, request, child, wakeup_fd).run()
+    _explain_exit(child, request["group"], folder)
+    if request["clear"]:
+        _run_cleanup(request)
     replace_json(os.path.join(folder, "exit.json"), _exit_record(child))
-    cgroups.remove(order["group"])
+    cgroups.remove(request["group"])
     return 0
 
 
@@ -87,17 +87,17 @@ def _install_signal_handlers() -> int:
     return wakeup_fd
 
 
-def _answer(value: object) -> None:
+def _respond(value: object) -> None:
     """Send one line to the agent, if it is still running, and close the pipe."""
     with suppress(OSError):
         os.write(1, json.dumps(value).encode() + b"\n")
     os.dup2(os.open("/dev/null", os.O_WRONLY | os.O_CLOEXEC), 1)
 
 
-def _run_cleanup(order: dict[str, Any]) -> None:
+def _run_cleanup(request: dict[str, Any]) -> None:
     """Run the cleanup command, which removes anything that outlives the job's processes, and wait for it."""
-    command, handle = order["clear"], input_of(order)
-    pid = os.posix_spawnp(command[0], command, order["env"], file_actions=[(os.POSIX_SPAWN_DUP2, handle, 0)])
+    command, handle = request["clear"], input_of(request)
+    pid = os.posix_spawnp(command[0], command, request["env"], file_actions=[(os.POSIX_SPAWN_DUP2, handle, 0)])
     os.waitpid(pid, 0)
 
 
@@ -126,14 +126,14 @@ def _exit_record(child: Child) -> dict[str, Any]:
 class Watch:
     """Waits for the job to exit, and stops it on request or when the fence expires."""
 
-    def __init__(self, folder: str, order: dict[str, Any], child: Child, wakeup_fd: int) -> None:
+    def __init__(self, folder: str, request: dict[str, Any], child: Child, wakeup_fd: int) -> None:
         self._stop_file = os.path.join(folder, "stop.json")
-        self._grace: float = order["grace"]
-        self._fence: str | None = order["fence"]
+        self._grace: float = request["grace"]
+        self._fence: str | None = request["fence"]
         self._fence_at = read_fence(self._fence) if self._fence else None
         self._strays_at: float | None = None
         self._child = child
-        self._log = Writer(folder, order["output"])
+        self._log = Writer(folder, request["output"])
         self._wakeup_fd = wakeup_fd
         self._selector = selectors.DefaultSelector()
         self._selector.register(wakeup_fd, selectors.EVENT_READ)

@@ -40,7 +40,7 @@ def _for_first_release(command: Command) -> wire.Command:
 
 
 def _missing_variables(start: StartJob) -> dict[str, str]:
-    """Return the variables to set, if needed. The wrapper is avoided because it turns a missing program into a crash."""
+    """Return no variables unless needed: behind the wrapper, a missing program is a crash, not a rejected start."""
     spec = start.spec
     if spec.image is not None or not spec.command:
         return {}

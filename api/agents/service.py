@@ -290,7 +290,7 @@ class AgentService:
             if message is None:
                 return
             try:
-                await self._take(message, node, stream)
+                await self._handle_message(message, node, stream)
             except Malformed as error:
                 raise StreamEnded(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from error
 
@@ -304,7 +304,7 @@ class AgentService:
                 if stream.waiting_since is not None and stream.waiting_since < limit:
                     stream.put(StreamEnded(grpc.StatusCode.DEADLINE_EXCEEDED, "timed out waiting for a heartbeat"))
 
-    async def _take(self, up: wire.Up, node: str, stream: _Stream) -> None:
+    async def _handle_message(self, up: wire.Up, node: str, stream: _Stream) -> None:
         match up.WhichOneof("message"):
             case "heartbeat":
                 if up.heartbeat.HasField("images"):
@@ -428,7 +428,7 @@ class _Stream:
         self._inbox: deque[wire.Down | StreamEnded] = deque()
         """Messages from other threads, waiting to be moved to the queue by the event loop."""
         self._fetching = False
-        self._writing = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
         self.waiting_since: float | None = None
         self.failed = False
         self._stored = 0
@@ -492,7 +492,7 @@ class _Stream:
 
     async def write(self, message: wire.Down) -> None:
         """Send immediately, bypassing the queue, so that a heartbeat ack does not need a task switch."""
-        async with self._writing:
+        async with self._write_lock:
             try:
                 await self._context.write(message.SerializeToString())
             except aio.InternalError as error:
