@@ -1,4 +1,4 @@
-"""The environment variables of a job, and the `${…}` references in its order."""
+"""Builds a job's environment variables and resolves the `${…}` references in its start request."""
 
 from __future__ import annotations
 
@@ -16,29 +16,29 @@ INHERITED_PREFIX = "LC_"
 RESERVED = ("RM_", "NORSK_")
 NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 UUID_OF_GPU = re.compile(r"(GPU|MIG)-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-"""The id of a GPU or of a MIG instance."""
+"""Matches the ID of a GPU or MIG instance."""
 
 
-def resolve_references(order: Order, address: str) -> Order:
-    """The order with every reference replaced in command, env and probes. Raises InvalidSpec for an unknown one."""
-    values = reference_values(order, address)
+def resolve_references(request: Order, address: str) -> Order:
+    """Resolve the references in the command, environment and probes. Raises InvalidSpec for an unknown reference."""
+    values = reference_values(request, address)
     return replace(
-        order,
-        command=tuple(fill(text, values, f"command[{index}]") for index, text in enumerate(order.command)),
-        env={name: fill(text, values, f"env.{name}") for name, text in order.env.items()},
-        readiness=_resolve_probe(order.readiness, values, "readiness"),
-        liveness=_resolve_probe(order.liveness, values, "liveness"),
+        request,
+        command=tuple(fill(text, values, f"command[{index}]") for index, text in enumerate(request.command)),
+        env={name: fill(text, values, f"env.{name}") for name, text in request.env.items()},
+        readiness=_resolve_probe(request.readiness, values, "readiness"),
+        liveness=_resolve_probe(request.liveness, values, "liveness"),
     )
 
 
-def reference_values(order: Order, address: str) -> Mapping[str, str]:
-    """The values of the references that a node replaces."""
-    return {f"{PARAMETER}{name}": value for name, value in order.parameters.items()} | {NODE_ADDRESS: address}
+def reference_values(request: Order, address: str) -> Mapping[str, str]:
+    """Return the values of the references that are resolved on the node."""
+    return {f"{PARAMETER}{name}": value for name, value in request.parameters.items()} | {NODE_ADDRESS: address}
 
 
-def resolve_files(files: Iterable[JobFile], order: Order, address: str) -> tuple[JobFile, ...]:
-    """The files with every reference replaced in texts to fill. Raises InvalidSpec for an unknown one."""
-    values = reference_values(order, address)
+def resolve_files(files: Iterable[JobFile], request: Order, address: str) -> tuple[JobFile, ...]:
+    """Resolve the references in files that have `fill` set. Raises InvalidSpec for an unknown reference."""
+    values = reference_values(request, address)
     return tuple(
         replace(file, text=fill(file.text, values, f"files.{file.path}"), fill=False) if file.fill else file
         for file in files
@@ -54,12 +54,12 @@ def _resolve_probe(probe: Probe | None, values: Mapping[str, str], where: str) -
 
 
 def url_host(address: str) -> str:
-    """The address as a URL names it: in brackets if it is of IPv6."""
+    """Format an address for use in a URL, adding brackets for IPv6."""
     return f"[{address}]" if ":" in address else address
 
 
 def fill(text: str, values: Mapping[str, str], where: str) -> str:
-    """`${NAME}` becomes its value, `$${` a literal `${`; inserted values are not searched for references."""
+    """Replace `${NAME}` with its value and `$${` with a literal `${`. Substitution is not recursive."""
 
     def value(name: str) -> str:
         if name not in values:
@@ -70,7 +70,7 @@ def fill(text: str, values: Mapping[str, str], where: str) -> str:
 
 
 def build(
-    order: Order,
+    request: Order,
     secrets: Mapping[str, str],
     agent: Mapping[str, str],
     *,
@@ -78,53 +78,53 @@ def build(
     socket: str = "",
     node_gpus: Collection[str] = (),
 ) -> dict[str, str]:
-    """The environment of a job: some variables of the `agent`, its own, and those of rmctl, which take precedence.
+    """Build a job's environment from inherited `agent` variables, the job's own, and rmctl's, which take precedence.
 
-    `node_gpus` has the ids of all GPUs that the node reports. Raises InvalidSpec.
+    `node_gpus` holds the IDs of all GPUs that the node reports. Raises InvalidSpec.
     """
     inherited = {name: text for name, text in agent.items() if name in INHERITED or name.startswith(INHERITED_PREFIX)}
-    for field, given in (("env", order.env), ("secretEnv", secrets)):
-        for name, text in given.items():
+    for field, variables in (("env", request.env), ("secretEnv", secrets)):
+        for name, text in variables.items():
             _check_variable(field, name, text)
     provided = {
-        "RM_JOB": order.key.people,
-        "RM_INSTANCE": order.instance,
-        "RM_ATTEMPT": str(order.attempt),
-        "RM_RUNTIME_ROLE": order.key.role,
-        "NORSK_RUNTIME_ROLE": order.key.role,
+        "RM_JOB": request.key.people,
+        "RM_INSTANCE": request.instance,
+        "RM_ATTEMPT": str(request.attempt),
+        "RM_RUNTIME_ROLE": request.key.role,
+        "NORSK_RUNTIME_ROLE": request.key.role,
         "RM_NODE_ADDRESS": address,
-        MEMBER: order.env.get(MEMBER, "1"),
+        MEMBER: request.env.get(MEMBER, "1"),
     }
-    if order.ports:
-        provided["RM_PORT"] = order.ports[0].partition("/")[0]
+    if request.ports:
+        provided["RM_PORT"] = request.ports[0].partition("/")[0]
     if socket:
         provided["RM_JOB_SOCKET"] = socket
-    if order.devices:
-        provided["RM_DEVICES"] = ",".join(order.devices)
-    if order.gpu_index is not None:
-        provided["RM_GPU_INDEX"] = str(order.gpu_index)
+    if request.devices:
+        provided["RM_DEVICES"] = ",".join(request.devices)
+    if request.gpu_index is not None:
+        provided["RM_GPU_INDEX"] = str(request.gpu_index)
     return (
         inherited
-        | dict(order.env)
+        | dict(request.env)
         | dict(secrets)
-        | _visible_gpus(order.devices, node_gpus)
+        | _visible_gpus(request.devices, node_gpus)
         | provided
-        | _parameters(order.parameters)
+        | _parameters(request.parameters)
     )
 
 
 def gpus_of(devices: Sequence[str]) -> tuple[str, ...]:
-    """The GPUs of NVIDIA among the devices of a job."""
+    """Return the NVIDIA GPUs among a job's devices."""
     return tuple(device for device in devices if UUID_OF_GPU.fullmatch(device))
 
 
 def _visible_gpus(devices: Sequence[str], node_gpus: Collection[str]) -> dict[str, str]:
-    """Variables that restrict CUDA and container runtimes to the job's GPUs, or hide all if it has none.
+    """Return variables that restrict CUDA and container runtimes to the job's GPUs, or hide all GPUs if it has none.
 
-    They are not set for GPUs that a device file lists under other ids than UUIDs, which CUDA would not recognize.
+    They are not set if a devices file identifies the GPUs by something other than UUIDs, which CUDA would reject.
     """
-    if own := gpus_of(devices):
-        return dict.fromkeys(GPU_VARIABLES, ",".join(own))
+    if gpus := gpus_of(devices):
+        return dict.fromkeys(GPU_VARIABLES, ",".join(gpus))
     has_gpu = any(device in node_gpus for device in devices)
     return dict(GPU_VARIABLES) if node_gpus and not has_gpu else {}
 
@@ -144,7 +144,7 @@ def _parameters(parameters: Mapping[str, str]) -> dict[str, str]:
     for name, text in parameters.items():
         upper = "RM_PARAM_" + re.sub(r"[^A-Za-z0-9]", "_", name).upper()
         if upper in names:
-            raise InvalidSpec(f'parameters: "{names[upper]}" and "{name}" both become {upper}: rename one')
+            raise InvalidSpec(f'parameters: "{names[upper]}" and "{name}" both map to {upper}: rename one of them')
         if "\0" in text:
             raise InvalidSpec(f"parameters.{name}: must not contain a null character")
         names[upper] = name
