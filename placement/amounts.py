@@ -1,4 +1,4 @@
-"""Amounts of resources as integers, and how full a node would be."""
+"""Integer resource amounts, and the utilization measure used for bin packing."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import NamedTuple
 RESOURCES = ("vcpu", "cores", "memory")
 SCALE = 1 << 20
 Figures = tuple[int, ...]
-"""Amounts by resource, then by class of device. Resources that are not requested may be 0 or left out."""
+"""Amounts per resource, then per device class. Resources that are not requested may be 0 or omitted."""
 
 
 class Amounts(NamedTuple):
-    """Thousandths of a vCPU, whole cores, and MiB of memory, in the order of RESOURCES."""
+    """CPU in millicores, whole cores, and memory in MiB, in RESOURCES order."""
 
     capacity_milli: int = 0
     cores: int = 0
@@ -24,22 +24,22 @@ class Amounts(NamedTuple):
         return Amounts(self[0] - other[0], self[1] - other[1], self[2] - other[2])
 
     def covers(self, asked: Amounts) -> bool:
-        """Whether every requested amount is available; a resource that is not requested may be overbooked."""
+        """Return True if every requested amount is available. Resources that are not requested may be overcommitted."""
         return all(have >= want for have, want in zip(self, asked, strict=True) if want)
 
 
 NOTHING = Amounts()
 
 
-def fullness(asked: Figures, used: Figures, capacity: Figures) -> int:
-    """How full a node would be with the request on it, from 0 to SCALE: the mean over the requested resources.
+def fullness(requested: Figures, used: Figures, capacity: Figures) -> int:
+    """Return the node's mean utilization of the requested resources after placement, from 0 to SCALE.
 
-    The request must fit. The sum is an exact fraction that is rounded down once, so equal means give equal results.
+    The request must fit. The sum is an exact fraction that is rounded down only once, so equal means compare equal.
     """
     numerator, denominator, count = 0, 1, 0
-    for want, taken, most in zip(asked, used, capacity, strict=True):
+    for want, taken, total in zip(requested, used, capacity, strict=True):
         if want:
-            numerator = numerator * most + (taken + want) * denominator
-            denominator *= most
+            numerator = numerator * total + (taken + want) * denominator
+            denominator *= total
             count += 1
     return numerator * SCALE // (denominator * count) if count else 0

@@ -1,4 +1,4 @@
-"""The devices that a request gets on a node, and the claim for its place."""
+"""Assigns a node's devices to a request, and builds the resulting claim."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NO_DEVICES = DeviceVerdict()
 
 
 def devices_on(request: Request, node: NodeView, *, binpack: bool, plugins: PluginRun | None = None) -> DeviceVerdict:
-    """The devices that the request gets on this node, or why it gets none."""
+    """Return the devices that the request would get on this node, or the reason for rejecting the node."""
     want = request.want
     if want is None:
         return NO_DEVICES
@@ -34,45 +34,45 @@ def devices_on(request: Request, node: NodeView, *, binpack: bool, plugins: Plug
         return DeviceVerdict(filter="fits", reason=_no_devices(want.asks[0]))
     labels = tuple([node.label(key) for key in want.keys])
     free = node.free_units
-    found = match_devices(board.layout, free, want, labels, binpack=binpack)
-    if plugins is None or found.filter == "fits" or plugins.pickers.keys().isdisjoint(want.kinds):
-        return found
+    verdict = match_devices(board.layout, free, want, labels, binpack=binpack)
+    if plugins is None or verdict.filter == "fits" or plugins.pickers.keys().isdisjoint(want.kinds):
+        return verdict
     return _pick_with_plugins(request, node, plugins, binpack=binpack)
 
 
 def _pick_with_plugins(request: Request, node: NodeView, plugins: PluginRun, *, binpack: bool) -> DeviceVerdict:
-    """Let plugins pick the devices of their classes. Only for a node with enough devices."""
+    """Let plugins pick the devices of the classes they handle. The node must have enough free devices."""
     want, board = request.want, node.board
     assert want is not None
     assert board is not None
     free = list(node.free_units)
     picks: dict[int, tuple[int, ...]] = {}
-    for at, ask in enumerate(want.asks):
+    for index, ask in enumerate(want.asks):
         if ask.kind not in plugins.pickers:
             continue
         try:
-            chosen = _ask_picker(request, node, board, plugins, ask, free, want)
-        except Unanswered as why:
-            return DeviceVerdict(filter="pick", reason=refused_by(f"the picker for {ask.kind}", str(why)))
+            chosen = _call_picker(request, node, board, plugins, ask, free, want)
+        except Unanswered as error:
+            return DeviceVerdict(filter="pick", reason=refused_by(f"the picker for {ask.kind}", str(error)))
         except PluginFailed:
             return DeviceVerdict(
-                filter="pick", reason=refused_by(f"the picker for {ask.kind}", "returned no valid set")
+                filter="pick", reason=refused_by(f"the picker for {ask.kind}", "returned an invalid selection")
             )
-        picks[at] = chosen
-        for atom in chosen:
-            free[atom] = 0
-    rest = [at for at in range(len(want.asks)) if at not in picks]
-    if rest:
-        others = device_request(tuple(want.asks[at] for at in rest), len(rest))
+        picks[index] = chosen
+        for device in chosen:
+            free[device] = 0
+    remaining = [index for index in range(len(want.asks)) if index not in picks]
+    if remaining:
+        others = device_request(tuple(want.asks[index] for index in remaining), len(remaining))
         labels = tuple(node.label(key) for key in others.keys)
-        found = match_devices(board.layout, tuple(free), others, labels, binpack=binpack)
-        if found.filter:
-            return found
-        picks |= dict(zip(rest, found.picks, strict=True))
-    return _judge_picks(board, want, picks)
+        verdict = match_devices(board.layout, tuple(free), others, labels, binpack=binpack)
+        if verdict.filter:
+            return verdict
+        picks |= dict(zip(remaining, verdict.picks, strict=True))
+    return _validate_picks(board, want, picks)
 
 
-def _ask_picker(
+def _call_picker(
     request: Request,
     node: NodeView,
     board: NodeDevices,
@@ -81,25 +81,25 @@ def _ask_picker(
     free: list[int],
     want: DeviceRequest,
 ) -> tuple[int, ...]:
-    """Ask the plugin if there is a choice. Raises PluginFailed."""
+    """Call the plugin's picker, unless the candidates leave no choice. Raises PluginFailed."""
     labels = {key: node.label(key) for key in want.keys}
-    able = tuple(bits(candidates(board.layout, tuple(free), ask, labels)))
-    if len(able) < ask.count:
-        raise PluginFailed("left too few")
-    if len(able) == ask.count:
-        return able
-    names = plugins.pick(ask.kind, request, node, [board.ids[atom] for atom in able], ask.count)
-    return tuple(atom for atom in able if board.ids[atom] in names)
+    eligible = tuple(bits(candidates(board.layout, tuple(free), ask, labels)))
+    if len(eligible) < ask.count:
+        raise PluginFailed("too few devices remain")
+    if len(eligible) == ask.count:
+        return eligible
+    names = plugins.pick(ask.kind, request, node, [board.ids[device] for device in eligible], ask.count)
+    return tuple(device for device in eligible if board.ids[device] in names)
 
 
-def _judge_picks(board: NodeDevices, want: DeviceRequest, picks: dict[int, tuple[int, ...]]) -> DeviceVerdict:
-    links = {at: worst_link(board.layout, atoms) for at, atoms in sorted(picks.items()) if len(atoms) > 1}
-    for at, link in links.items():
-        ask = want.asks[at]
+def _validate_picks(board: NodeDevices, want: DeviceRequest, picks: dict[int, tuple[int, ...]]) -> DeviceVerdict:
+    links = {index: worst_link(board.layout, devices) for index, devices in sorted(picks.items()) if len(devices) > 1}
+    for index, link in links.items():
+        ask = want.asks[index]
         if ask.topology == "nvlink-all" and link < NV:
             return DeviceVerdict(filter="topology", reason=short_of_joined(ask.count, ask.kind))
     worst = UNKNOWN if UNKNOWN in links.values() else min(links.values(), default=None)
-    return DeviceVerdict(tuple(picks[at] for at in range(len(want.asks))), worst)
+    return DeviceVerdict(tuple(picks[index] for index in range(len(want.asks))), worst)
 
 
 def _no_devices(ask: Ask) -> str:
@@ -109,32 +109,32 @@ def _no_devices(ask: Ask) -> str:
 def granted_devices(
     request: Request, node: NodeView, *, binpack: bool, plugins: PluginRun | None = None
 ) -> tuple[Granted, ...]:
-    """The devices for the job itself, without those for its group. Empty if the request does not fit."""
+    """Return the job's own devices, excluding those of its group. Empty if the request does not fit."""
     want, board = request.want, node.board
     if want is None or board is None:
         return ()
     picks = devices_on(request, node.over(request), binpack=binpack, plugins=plugins).picks[: want.own]
     return tuple(
-        Granted(board.ids[atom], ask.kind, ask.units, board.layout.positions[atom])
-        for ask, atoms in zip(want.asks, picks, strict=False)
-        for atom in atoms
+        Granted(board.ids[device], ask.kind, ask.units, board.layout.positions[device])
+        for ask, devices in zip(want.asks, picks, strict=False)
+        for device in devices
     )
 
 
 def leased(node: NodeView) -> tuple[Granted, ...]:
-    """All devices of a node that can be booked."""
+    """Return all of the node's bookable devices, as granted to a whole-node lease."""
     if node.board is None:
         return ()
     layout = node.board.layout
     return tuple(
-        Granted(name, layout.kinds[at], WHOLE, layout.positions[at])
-        for at, name in enumerate(node.board.ids)
-        if layout.usable[at]
+        Granted(name, layout.kinds[index], WHOLE, layout.positions[index])
+        for index, name in enumerate(node.board.ids)
+        if layout.usable[index]
     )
 
 
 class Granted(NamedTuple):
-    """A device, or a part of one, for a placed job. `position` counts the node's devices of that class."""
+    """A device, or a slice of one, granted to a job. `position` is its index among the node's devices of that class."""
 
     id: str
     kind: str
@@ -143,7 +143,7 @@ class Granted(NamedTuple):
 
 
 class ReservationShare(NamedTuple):
-    """The reservation that a place belongs to. `tenant` is the one whose dedicated nodes it may use."""
+    """The reservation that a placement belongs to. The job may use nodes that are dedicated to `tenant`."""
 
     reservation: str
     name: str
@@ -158,7 +158,7 @@ def claim_for(
     devices: tuple[Granted, ...] = (),
     inside: ReservationShare | None = None,
 ) -> Claim:
-    """The claim of this request on a node: the amounts of the job itself, without those of its group."""
+    """Build the request's claim on a node. It covers the job's own amounts, not those of its group."""
     end = request.end if inside is None else inside.end
     return Claim(
         allocation,
@@ -168,7 +168,7 @@ def claim_for(
         request.ports,
         request.exclusive,
         request.tenant if inside is None else inside.tenant,
-        tuple((atom.id, atom.units) for atom in devices),
+        tuple((device.id, device.units) for device in devices),
         request.start if end is not None or inside is not None else None,
         end,
         None if inside is None else inside.reservation,
@@ -177,7 +177,7 @@ def claim_for(
 
 
 def device_amounts(request: Request, node: NodeView) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Units in use and units in total, by requested class of devices."""
+    """Return the used and total units of each requested device class."""
     if request.want is None or node.board is None:
         return (), ()
     return count_units(request.want, node.board.layout, node.free_units)
@@ -186,11 +186,11 @@ def device_amounts(request: Request, node: NodeView) -> tuple[tuple[int, ...], t
 def count_units(
     want: DeviceRequest, layout: Topology, free: tuple[int, ...]
 ) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """The same for devices with these free units."""
-    used, has = [], []
+    """Return the used and total units of each requested device class, given each device's free units."""
+    used, totals = [], []
     for kind in want.kinds:
         mask = layout.by_kind.get(kind, 0)
-        most = mask.bit_count() * WHOLE
-        has.append(most)
-        used.append(most - sum(max(units, 0) for at, units in enumerate(free) if mask >> at & 1))
-    return tuple(used), tuple(has)
+        total = mask.bit_count() * WHOLE
+        totals.append(total)
+        used.append(total - sum(max(units, 0) for index, units in enumerate(free) if mask >> index & 1))
+    return tuple(used), tuple(totals)

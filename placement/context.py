@@ -1,4 +1,4 @@
-"""The context of one plan: the tier, and where related jobs are placed."""
+"""Per-plan context: the current tier, and where related jobs are placed."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from rmctl.placement.services import Service
 
 
 class PlanContext(NamedTuple):
-    """Made once for each plan. Filters and criteria read it beside the request and the node."""
+    """Inputs that filters and criteria need besides the request and the node. Built once per plan."""
 
     tier: TierPolicy
     group: frozenset[str] | None
-    """Nodes with a placed member of the co-located group; None if no member is placed yet."""
+    """Nodes that host a member of the co-located group, or None if no member has been placed yet."""
     group_reason: str
     zones: tuple[tuple[str, frozenset[str]], ...]
-    """Each placed peer with the zones of its claims."""
+    """Each placed peer, paired with the zones of its claims."""
     near: frozenset[str]
-    """Named zones with a placed peer."""
+    """Named zones that contain a placed peer."""
     plugins: PluginRun | None = None
-    """None without plugins."""
+    """None if no plugins are configured."""
     services: tuple[Service, ...] = ()
-    """The node services, which take capacity of new machines too."""
+    """Node services, which also consume capacity on newly launched instances."""
 
 
 def context_of(request: Request, fleet: FleetView, tier: TierPolicy, plugins: Sequence[Plugin] = ()) -> PlanContext:
@@ -35,16 +35,16 @@ def context_of(request: Request, fleet: FleetView, tier: TierPolicy, plugins: Se
     for owner in sorted(request.together - {request.owner}):
         nodes = fleet.nodes_of(owner)
         if nodes and not group_reason:
-            group_reason = f"the job must join {spoken(owner)} on {nodes[0]}"
+            group_reason = f"the job must run with {spoken(owner)} on {nodes[0]}"
         group.update(nodes)
     peers = request.peers - {request.owner} if request.same_zone != "off" else ()
     zones = []
     for owner in sorted(peers):
-        nodes_seen = (fleet.node(name) for name in fleet.nodes_of(owner))
-        found = frozenset(node.zone for node in nodes_seen if node is not None)
-        if found:
-            zones.append((owner, found))
-    near = frozenset(zone for _, found in zones for zone in found if zone)
+        peer_nodes = (fleet.node(name) for name in fleet.nodes_of(owner))
+        peer_zones = frozenset(node.zone for node in peer_nodes if node is not None)
+        if peer_zones:
+            zones.append((owner, peer_zones))
+    near = frozenset(zone for _, peer_zones in zones for zone in peer_zones if zone)
     return PlanContext(
         tier,
         frozenset(group) if group_reason else None,

@@ -1,9 +1,9 @@
-"""The criteria of a ranking: each one measures a node from 0 to SCALE, higher is better.
+"""Ranking criteria. Each scores a node from 0 to SCALE, and higher is better.
 
-Measures are whole numbers, so sums are exact, and the quick plan and the full plan agree.
+Scores are integers, so sums are exact and the indexed search always agrees with the full plan.
 """
 
-# ruff: noqa: ARG001  all criteria have the same signature, whatever they read
+# ruff: noqa: ARG001  all criteria share one signature
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Criterion = Callable[[Request, NodeView, PlanContext], int]
 
 
 def ranking_key(ranking: Ranking, request: Request, node: NodeView, context: PlanContext) -> tuple[int, ...]:
-    """One weighted sum for each level. The greater tuple is the better node; equal nodes are sorted by name."""
+    """Return one weighted sum per level. The greater tuple is the better node; callers break ties by name."""
     node = node.over(request)
     key = []
     for level in ranking.levels:
@@ -33,7 +33,7 @@ def ranking_key(ranking: Ranking, request: Request, node: NodeView, context: Pla
 
 
 def _measure(name: str, request: Request, node: NodeView, context: PlanContext) -> int:
-    """Measure a node by a built-in criterion or by the scorer of a plugin."""
+    """Score a node with a built-in criterion or a plugin's scorer."""
     rule = CRITERIA.get(name)
     if rule is not None:
         return rule(request, node, context)
@@ -41,47 +41,47 @@ def _measure(name: str, request: Request, node: NodeView, context: PlanContext) 
 
 
 def shares(ranking: Ranking, key: tuple[int, ...]) -> dict[str, float]:
-    """A ranking key for people: each level by name, from 0 to 1."""
-    return _shares(ranking.levels, key).copy()
+    """Return a ranking key in readable form: a score from 0 to 1 for each level name."""
+    return _level_scores(ranking.levels, key).copy()
 
 
 @lru_cache(1024)
-def _shares(levels: tuple[Level, ...], key: tuple[int, ...]) -> dict[str, float]:
-    return {name: round(value / most, 6) for (name, most), value in zip(_scales(levels), key, strict=True)}
+def _level_scores(levels: tuple[Level, ...], key: tuple[int, ...]) -> dict[str, float]:
+    return {name: round(value / max_score, 6) for (name, max_score), value in zip(_scales(levels), key, strict=True)}
 
 
 @lru_cache(64)
 def _scales(levels: tuple[Level, ...]) -> tuple[tuple[str, int], ...]:
-    """The name of each level, and the key of a node that is best in it."""
-    most = (SCALE * sum(weight for _, weight in level) for level in levels)
-    return tuple(zip(Ranking(levels).names, most, strict=True))
+    """Return each level's name and maximum score."""
+    max_scores = (SCALE * sum(weight for _, weight in level) for level in levels)
+    return tuple(zip(Ranking(levels).names, max_scores, strict=True))
 
 
 def violations(request: Request, node: NodeView) -> tuple[str, ...]:
-    """Flags of the resilience policy that this node would break. Only a backup copy can break one."""
+    """Return the resilience flags that this node would violate. Only backup replicas can violate them."""
     if request.role != "backup":
         return ()
     return find_broken_flags(request, node.name, node.zone, node.cloud)
 
 
 def find_broken_flags(request: Request, name: str | None, zone: str, cloud: str) -> tuple[str, ...]:
-    """The same for a place that is described by its failure domains. A new instance has no name yet."""
+    """Return the resilience flags violated by these failure domains. `name` is None for a new instance."""
     forbid = request.forbid
     flags = (
         ("sameNode", name in forbid.nodes),
         ("sameAz", forbid.may_share_zone(zone, cloud)),
         ("sameCloud", cloud in forbid.clouds),
     )
-    return tuple(flag for flag, broken in flags if broken)
+    return tuple(flag for flag, is_violated in flags if is_violated)
 
 
 def resilience(request: Request, node: NodeView, context: PlanContext) -> int:
-    """A third less for each flag that the node would break, and up to a third for jobs there that do the same work."""
-    kept = (3 - len(violations(request, node))) * SCALE // 3
+    """Deduct a third per violated flag, and up to a third for sibling jobs that already run on the node."""
+    score = (3 - len(violations(request, node))) * SCALE // 3
     if not request.members:
-        return kept
-    same = len({claim.owner for claim in node.claims.values()} & request.members)
-    return max(kept - SCALE * same // (3 * (same + 1)), 0)
+        return score
+    siblings = len({claim.owner for claim in node.claims.values()} & request.members)
+    return max(score - SCALE * siblings // (3 * (siblings + 1)), 0)
 
 
 def booted(request: Request, node: NodeView, context: PlanContext) -> int:
@@ -107,13 +107,13 @@ def prefer_spare(request: Request, node: NodeView, context: PlanContext) -> int:
 
 
 def packing(request: Request, node: NodeView, context: PlanContext) -> int:
-    """How full the node would be with the job on it. A tier that spreads prefers emptier nodes."""
+    """Score the node's utilization after placement. A tier with `spread` packing prefers emptier nodes."""
     if request.want is None:
-        full = fullness(request.asked, node.used, node.capacity)
+        utilization = fullness(request.asked, node.used, node.capacity)
     else:
-        used, has = device_amounts(request, node)
-        full = fullness(request.asked + request.want.units, node.used + used, node.capacity + has)
-    return full if context.tier.packing == "binpack" else SCALE - full
+        used, totals = device_amounts(request, node)
+        utilization = fullness(request.asked + request.want.units, node.used + used, node.capacity + totals)
+    return utilization if context.tier.packing == "binpack" else SCALE - utilization
 
 
 def same_zone(request: Request, node: NodeView, context: PlanContext) -> int:
@@ -121,13 +121,15 @@ def same_zone(request: Request, node: NodeView, context: PlanContext) -> int:
 
 
 def spread(request: Request, node: NodeView, context: PlanContext) -> int:
-    """Prefers nodes with fewer claims of the same tenant."""
-    mine = sum(claim.tenant == request.tenant for claim in node.claims.values()) if request.tenant is not None else 0
-    return SCALE // (1 + mine)
+    """Prefer nodes with fewer claims from the same tenant."""
+    tenant_claims = (
+        sum(claim.tenant == request.tenant for claim in node.claims.values()) if request.tenant is not None else 0
+    )
+    return SCALE // (1 + tenant_claims)
 
 
 def topology(request: Request, node: NodeView, context: PlanContext) -> int:
-    """The worst link between the devices that the job would get; neutral without links or if one is unknown."""
+    """Score the worst link among the job's devices. The score is neutral if there are no links or one is unknown."""
     return devices_on(request, node, binpack=context.tier.packing == "binpack", plugins=context.plugins).score
 
 

@@ -1,14 +1,14 @@
-"""Errors of the placer."""
+"""Placement errors."""
 
 from __future__ import annotations
 
 
 class PlacementError(Exception):
-    """Base of all errors of this package."""
+    """Base class for all placement errors."""
 
 
 class InvalidRequest(PlacementError):
-    """A request or policy that is invalid whatever the fleet; nothing was planned."""
+    """The request or policy is invalid regardless of fleet state, so nothing was planned."""
 
     code = "INVALID_INPUT"
 

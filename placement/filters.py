@@ -1,6 +1,6 @@
-"""The filters: each one keeps a node with None, or refuses it with a reason for people."""
+"""Node filters. Each returns None to accept a node, or a human-readable reason to reject it."""
 
-# ruff: noqa: ARG001  all filters have the same signature, whatever they read
+# ruff: noqa: ARG001  all filters share one signature
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Filter = Callable[[Request, NodeView, PlanContext], str | None]
 
 
 class Rejection(NamedTuple):
-    """Why one node is refused. The text follows the name of the node: `is cordoned`."""
+    """The reason a node was rejected. `text` is written to follow the node's name: `is cordoned`."""
 
     node: str
     filter: str
@@ -27,34 +27,34 @@ class Rejection(NamedTuple):
 
 
 def refusal(request: Request, node: NodeView, context: PlanContext) -> Rejection | None:
-    """The first filter that refuses this node; None if all keep it."""
+    """Return the first rejection for this node, or None if it passes every filter."""
     return next(_rejections(request, node, context), None)
 
 
 def refusals(request: Request, node: NodeView, context: PlanContext) -> tuple[Rejection, ...]:
-    """All filters that refuse this node; the first one is counted. Plugins see only nodes that all others keep."""
+    """Return all rejections for this node; only the first is counted. Plugins run only if all other filters pass."""
     return tuple(_rejections(request, node, context))
 
 
 def may_host(request: Request, node: NodeView) -> bool:
-    """A quick test with the filters that need no context. False means that the node is certain to be refused."""
+    """Run only the filters that need no context. False means that the node would definitely be rejected."""
     node, unused = node.over(request), cast("PlanContext", None)
     return all(rule(request, node, unused) is None for rule in (pin, schedulable, reserved, labels, fits, ports))
 
 
 def _rejections(request: Request, node: NodeView, context: PlanContext) -> Iterator[Rejection]:
     node = node.over(request)
-    kept = True
+    passed = True
     for name, rule in FILTERS:
         reason = rule(request, node, context)
         if reason is not None:
-            kept = False
+            passed = False
             yield Rejection(node.name, name, reason)
-    if not kept or context.plugins is None:
+    if not passed or context.plugins is None:
         return
-    refused = context.plugins.refusal(request, node)
-    if refused is not None:
-        yield Rejection(node.name, refused[0], wording.refused_by(*refused))
+    plugin_rejection = context.plugins.refusal(request, node)
+    if plugin_rejection is not None:
+        yield Rejection(node.name, plugin_rejection[0], wording.refused_by(*plugin_rejection))
         return
     reason = pick(request, node, context)
     if reason is not None:
@@ -76,15 +76,15 @@ def tier(request: Request, node: NodeView, context: PlanContext) -> str | None:
 
 
 def excluded(request: Request, node: NodeView, context: PlanContext) -> str | None:
-    why = request.excluded.get(node.name)
-    return None if why is None else wording.excluded(why)
+    reason = request.excluded.get(node.name)
+    return None if reason is None else wording.excluded(reason)
 
 
 def schedulable(request: Request, node: NodeView, context: PlanContext) -> str | None:
-    """The first reason against new jobs that the request does not tolerate.
+    """Reject the node for the first NoSchedule reason that the request does not tolerate.
 
-    It tolerates its own tenant's dedication. A lease of the whole node tolerates everything but dedications and drains,
-    and a node service everything but an unusable node.
+    A request tolerates a dedication to its own tenant. A whole-node lease tolerates everything except dedications and
+    drains, and a node service tolerates everything except an unusable node.
     """
     for reason in node.no_schedule:
         if request.service and reason not in UNUSABLE:
@@ -97,7 +97,7 @@ def schedulable(request: Request, node: NodeView, context: PlanContext) -> str |
 
 
 def accepts_some_tenant(no_schedule: Sequence[str]) -> bool:
-    """Whether some tenant could be placed there: the node has no such reason, or only one dedication."""
+    """Return True if some tenant could use the node: it has no NoSchedule reasons, or only a single dedication."""
     return not no_schedule or (len(no_schedule) == 1 and no_schedule[0].startswith(DEDICATED))
 
 
@@ -113,8 +113,8 @@ def reserved(request: Request, node: NodeView, context: PlanContext) -> str | No
 
 def labels(request: Request, node: NodeView, context: PlanContext) -> str | None:
     for key, value in request.labels.items():
-        found = node.label(key)
-        if found is None or value not in (ANY_VALUE, found):
+        actual = node.label(key)
+        if actual is None or value not in (ANY_VALUE, actual):
             return f"lacks {label_text(key, value)}"
     return None
 
@@ -145,25 +145,25 @@ def pick(request: Request, node: NodeView, context: PlanContext) -> str | None:
 def _device_reason(name: str, request: Request, node: NodeView, context: PlanContext) -> str | None:
     if request.want is None:
         return None
-    found = devices_on(request, node, binpack=context.tier.packing == "binpack", plugins=context.plugins)
-    return found.reason if found.filter == name else None
+    verdict = devices_on(request, node, binpack=context.tier.packing == "binpack", plugins=context.plugins)
+    return verdict.reason if verdict.filter == name else None
 
 
 def exclusive(request: Request, node: NodeView, context: PlanContext) -> str | None:
-    """Refuses a node that another job has to itself, and a node with other jobs to a job that needs its own."""
+    """Reject a node that another job uses exclusively, or an occupied node if the request is exclusive."""
     if not node.owners or request.service:
         return None
-    held = node.holders - request.allies
-    if held:
-        return wording.used_exclusively(spoken_to(request, min(held)))
+    other_holders = node.holders - request.allies
+    if other_holders:
+        return wording.used_exclusively(spoken_to(request, min(other_holders)))
     if request.exclusive and node.owners - request.allies:
         return wording.SHARED
     return None
 
 
 def separate(request: Request, node: NodeView, context: PlanContext) -> str | None:
-    here = request.separate & node.owners
-    return wording.excluded(f"the job must avoid {spoken(min(here))}") if here else None
+    conflicts = request.separate & node.owners
+    return wording.excluded(f"the job must avoid {spoken(min(conflicts))}") if conflicts else None
 
 
 def together(request: Request, node: NodeView, context: PlanContext) -> str | None:
@@ -173,13 +173,13 @@ def together(request: Request, node: NodeView, context: PlanContext) -> str | No
 
 
 def zone(request: Request, node: NodeView, context: PlanContext) -> str | None:
-    """Every placed peer has a claim in this node's zone. A peer that is being moved may be in two zones."""
+    """Require every placed peer to have a claim in this node's zone. A migrating peer may be in two zones."""
     if request.same_zone != "hard":
         return None
     for owner, zones in context.zones:
         if node.zone not in zones:
-            where = f"in zone {min(zones)}" if min(zones) else "outside of all zones"
-            return wording.excluded(f"the job must join {spoken(owner)} {where}")
+            where = f"in zone {min(zones)}" if min(zones) else "on a node without a zone"
+            return wording.excluded(f"the job must run with {spoken(owner)} {where}")
     return None
 
 

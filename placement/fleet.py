@@ -1,4 +1,4 @@
-"""The fleet view: every node and claim of the server, kept up to date by its writer."""
+"""The fleet view: an in-memory index of all nodes and claims, updated by a single writer."""
 
 from __future__ import annotations
 
@@ -11,79 +11,83 @@ from rmctl.placement.node import Claim, NodeView, with_new_claim
 from rmctl.placement.services import Service, claims_to_come
 
 _NO_CLAIMS: Mapping[str, Claim] = {}
-_NOWHERE: Mapping[str, str] = {}
+_NO_NODES: Mapping[str, str] = {}
 
 
 class FleetView:
-    """Nodes by pool and claims by allocation; callers guard it with a lock.
+    """Nodes by pool and claims by allocation. Not thread-safe: callers must hold a lock.
 
-    Writes may come in any order: a claim may be added before its node and stay after it. Values are never changed in
-    place, so copies are cheap and independent.
+    Writes may arrive in any order: a claim can be added before its node, and can outlive it. Values are never mutated,
+    so copies are cheap and independent.
     """
 
     __slots__ = (
-        "_claims", "_held", "_indexes", "_nodes", "_on", "_owners", "_pools", "revision", "services",
+        "_claims", "_claims_by_holder", "_claims_by_node", "_indexes", "_nodes", "_owners", "_pools", "revision",
+        "services",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self._nodes: dict[str, NodeView] = {}
         self._pools: dict[str, dict[str, NodeView]] = {}
         self._claims: dict[str, Claim] = {}
-        self._on: dict[str, Mapping[str, Claim]] = {}
+        self._claims_by_node: dict[str, Mapping[str, Claim]] = {}
         self._owners: dict[str, Mapping[str, str]] = {}
-        self._held: dict[str, Mapping[str, Claim]] = {}
-        """Claims of reservations by the jobs that may use them."""
+        self._claims_by_holder: dict[str, Mapping[str, Claim]] = {}
+        """Reservation claims, keyed by the holder that may use them."""
         self._indexes: dict[str, PoolIndex] = {}
         self.revision = 0
         self.services: tuple[Service, ...] = ()
-        """The node services: see `put_services`."""
+        """The node services. See `put_services`."""
 
     def put_services(self, services: Iterable[Service]) -> None:
-        """Replace the node services, for which every node that they select keeps capacity free."""
+        """Replace the node services. Every node that a service selects sets capacity aside for it."""
         self.services = tuple(services)
         for node in list(self._nodes.values()):
             self.put_node(node)
 
     def put_node(self, node: NodeView) -> None:
-        """Add or replace a node's facts. Its claims are those of `put_claim`; claims of the argument are ignored.
+        """Add or replace a node. The argument's claims and services are ignored.
 
-        The same holds for its node services. Equal facts do not change the revision.
+        Those come from `put_claim` and `put_services`. Writing an unchanged node does not bump the revision.
         """
         if self.services or node.services:
             node = replace(node, services=claims_to_come(self.services, node))
-        claims = self._on.get(node.name, _NO_CLAIMS)
+        claims = self._claims_by_node.get(node.name, _NO_CLAIMS)
         new = node if node.claims == claims else node.with_claims(claims)
         old = self._nodes.get(node.name)
         if old == new:
             return
         if old is not None and old.pool != node.pool:
-            self._leave(old)
-        self._enter(new)
+            self._delete_node(old)
+        self._store_node(new)
 
     def remove_node(self, name: str) -> None:
-        """Remove a node's facts. Its claims stay until they are dropped. Unknown names are ignored."""
+        """Remove a node, if present. Its claims remain until they are dropped."""
         node = self._nodes.get(name)
         if node is not None:
-            self._leave(node)
+            self._delete_node(node)
 
     def put_claim(self, claim: Claim) -> None:
-        """Add a claim, or replace the claim of the same allocation, also on another node."""
+        """Add a claim, replacing any claim with the same allocation, even on another node."""
         self.drop_claim(claim.allocation)
         self._claims[claim.allocation] = claim
-        owned = self._owners.get(claim.owner, _NOWHERE)
+        owned = self._owners.get(claim.owner, _NO_NODES)
         self._owners[claim.owner] = {**owned, claim.allocation: claim.node}
         if claim.holder is not None:
-            self._held[claim.holder] = {**self._held.get(claim.holder, _NO_CLAIMS), claim.allocation: claim}
+            self._claims_by_holder[claim.holder] = {
+                **self._claims_by_holder.get(claim.holder, _NO_CLAIMS),
+                claim.allocation: claim,
+            }
         node = self._nodes.get(claim.node)
         if node is None:
-            self._set_claims(claim.node, {**self._on.get(claim.node, _NO_CLAIMS), claim.allocation: claim})
+            self._set_claims(claim.node, {**self._claims_by_node.get(claim.node, _NO_CLAIMS), claim.allocation: claim})
         else:
             new = with_new_claim(node, claim)
-            self._on[claim.node] = new.claims
-            self._enter(new)
+            self._claims_by_node[claim.node] = new.claims
+            self._store_node(new)
 
     def drop_claim(self, allocation: str) -> None:
-        """Release the claim of an allocation. Unknown ids are ignored."""
+        """Release an allocation's claim. Unknown ids are ignored."""
         claim = self._claims.pop(allocation, None)
         if claim is None:
             return
@@ -93,14 +97,14 @@ class FleetView:
         else:
             del self._owners[claim.owner]
         if claim.holder is not None:
-            held = self._held[claim.holder]
-            self._held[claim.holder] = {key: other for key, other in held.items() if key != allocation}
-        rest = {key: other for key, other in self._on[claim.node].items() if key != allocation}
-        self._set_claims(claim.node, rest)
+            held = self._claims_by_holder[claim.holder]
+            self._claims_by_holder[claim.holder] = {key: other for key, other in held.items() if key != allocation}
+        remaining = {key: other for key, other in self._claims_by_node[claim.node].items() if key != allocation}
+        self._set_claims(claim.node, remaining)
 
     @contextmanager
     def without(self, allocations: Iterable[str]) -> Iterator[FleetView]:
-        """Drop some claims within a `with` block. Cheaper than a copy, since the indexes can be used."""
+        """Drop claims for the duration of a `with` block. Cheaper than a copy, because the indexes are reused."""
         held = [claim for claim in map(self.claim, allocations) if claim is not None]
         for claim in held:
             self.drop_claim(claim.allocation)
@@ -112,7 +116,7 @@ class FleetView:
 
     @contextmanager
     def with_node(self, node: NodeView) -> Iterator[FleetView]:
-        """Add or replace a node's facts within a `with` block."""
+        """Add or replace a node for the duration of a `with` block."""
         before = self.node(node.name)
         self.put_node(node)
         try:
@@ -130,40 +134,42 @@ class FleetView:
         return self._claims.get(allocation)
 
     def pool(self, name: str) -> tuple[NodeView, ...]:
-        """The pool's nodes by name."""
+        """Return the pool's nodes, sorted by name."""
         members = self._pools.get(name, {})
         return tuple(members[key] for key in sorted(members))
 
     def nodes_of(self, owner: str) -> tuple[str, ...]:
-        """Names of the nodes that hold a claim of this owner, sorted."""
-        return tuple(sorted(set(self._owners.get(owner, _NOWHERE).values())))
+        """Return the sorted names of the nodes on which this owner has a claim."""
+        return tuple(sorted(set(self._owners.get(owner, _NO_NODES).values())))
 
     def held_for(self, holders: Iterable[str]) -> tuple[Claim, ...]:
-        """Claims of reservations that one of these holders may use, sorted by allocation."""
-        found = {name: claim for holder in holders for name, claim in self._held.get(holder, _NO_CLAIMS).items()}
-        return tuple(found[name] for name in sorted(found))
+        """Return the reservation claims that any of these holders may use, sorted by allocation."""
+        claims = {
+            name: claim for holder in holders for name, claim in self._claims_by_holder.get(holder, _NO_CLAIMS).items()
+        }
+        return tuple(claims[name] for name in sorted(claims))
 
     def index(self, pool: str) -> PoolIndex:
-        """The index of a pool. It is created on first use and kept up to date from then on."""
+        """Return the pool's index, which is built on first use and then maintained incrementally."""
         if pool not in self._indexes:
             self._indexes[pool] = PoolIndex(self._pools.setdefault(pool, {}))
         return self._indexes[pool]
 
     def copy(self) -> FleetView:
-        """An independent view of the same state, to try changes on. It has its own indexes."""
-        twin = FleetView()
-        twin._nodes = dict(self._nodes)
-        twin._pools = {name: dict(members) for name, members in self._pools.items()}
-        twin._claims = dict(self._claims)
-        twin._on = dict(self._on)
-        twin._owners = dict(self._owners)
-        twin._held = dict(self._held)
-        twin.revision = self.revision
-        twin.services = self.services
-        return twin
+        """Return an independent copy for trying out changes. The copy builds its own indexes."""
+        clone = FleetView()
+        clone._nodes = dict(self._nodes)
+        clone._pools = {name: dict(members) for name, members in self._pools.items()}
+        clone._claims = dict(self._claims)
+        clone._claims_by_node = dict(self._claims_by_node)
+        clone._owners = dict(self._owners)
+        clone._claims_by_holder = dict(self._claims_by_holder)
+        clone.revision = self.revision
+        clone.services = self.services
+        return clone
 
     def __eq__(self, other: object) -> bool:
-        """Equal nodes and claims, whatever the writes that led there."""
+        """Compare nodes and claims only, ignoring the revision."""
         if not isinstance(other, FleetView):
             return NotImplemented
         return self._nodes == other._nodes and self._claims == other._claims
@@ -172,21 +178,21 @@ class FleetView:
 
     def _set_claims(self, name: str, claims: Mapping[str, Claim]) -> None:
         if claims:
-            self._on[name] = claims
+            self._claims_by_node[name] = claims
         else:
-            self._on.pop(name, None)
+            self._claims_by_node.pop(name, None)
         node = self._nodes.get(name)
         if node is None:
             self.revision += 1
         else:
-            self._enter(node.with_claims(claims))
+            self._store_node(node.with_claims(claims))
 
-    def _enter(self, node: NodeView) -> None:
+    def _store_node(self, node: NodeView) -> None:
         self._nodes[node.name] = node
         self._pools.setdefault(node.pool, {})[node.name] = node
         self._touch(node)
 
-    def _leave(self, node: NodeView) -> None:
+    def _delete_node(self, node: NodeView) -> None:
         del self._nodes[node.name]
         members = self._pools[node.pool]
         del members[node.name]

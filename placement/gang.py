@@ -1,4 +1,4 @@
-"""Gang scheduling: places for all members at once or for none, close to each other if possible."""
+"""Gang scheduling: places all members or none, as close together as possible."""
 
 from __future__ import annotations
 
@@ -18,34 +18,34 @@ FABRIC = "fabric.domain"
 
 
 class Gang(NamedTuple):
-    """The places of all members, in order. If a member has no place there are none, and `reason` says why."""
+    """The members' placements, in order. If any member does not fit, `members` is empty and `reason` says why."""
 
     members: tuple[Placed, ...]
     reason: str = ""
     domain: str | None = None
-    """The domain that all members share, if there is one."""
+    """The domain shared by all members, if any."""
 
 
 def gang(
     request: Request, fleet: FleetView, policy: PoolPolicy, *, size: int, domain: str = FABRIC, seed: Seed = None
 ) -> Gang:
-    """Place a gang, in a single domain if possible, else in few domains. The fleet view is not changed."""
-    together = [
-        found
+    """Place a gang in a single domain if possible, otherwise in few domains. Does not modify the fleet view."""
+    candidates = [
+        candidate
         for value in _list_domains(request, fleet, domain)
-        if (found := _place_in_domain(request, fleet, policy, size, domain, value, seed)) is not None
+        if (candidate := _place_in_domain(request, fleet, policy, size, domain, value, seed)) is not None
     ]
-    if together:
-        return min(together, key=lambda found: (_sort_key(found), found[0].domain))[0]
+    if candidates:
+        return min(candidates, key=lambda candidate: (_sort_key(candidate), candidate[0].domain))[0]
     return _place_anywhere(request, fleet, policy, size, domain, seed)
 
 
 Group = tuple[Gang, tuple[tuple[int, ...], ...]]
-"""A gang in one domain, and the ranking keys of its members."""
+"""A gang placed in a single domain, with its members' ranking keys."""
 
 
 def _sort_key(group: Group) -> tuple[int, ...]:
-    """Sorts gangs by the sums of their members' keys, the greatest first."""
+    """Sort key that orders gangs by the sum of their members' ranking keys, greatest first."""
     return tuple(-sum(level) for level in zip(*group[1], strict=True))
 
 
@@ -57,57 +57,56 @@ def _list_domains(request: Request, fleet: FleetView, domain: str) -> list[str]:
 def _place_in_domain(
     request: Request, fleet: FleetView, policy: PoolPolicy, size: int, domain: str, value: str, seed: Seed
 ) -> Group | None:
-    inside = replace(request, labels={**request.labels, domain: value})
+    domain_request = replace(request, labels={**request.labels, domain: value})
     scratch = fleet.copy()
     members, keys = [], []
     for number in range(size):
-        done = place(member_request(inside, number), scratch, policy, seed=seed, first=policy.ranking.top_n)
-        if not isinstance(done.answer, Placed):
+        result = place(member_request(domain_request, number), scratch, policy, seed=seed, first=policy.ranking.top_n)
+        if not isinstance(result.answer, Placed):
             return None
-        members.append(done.answer)
-        keys.append(next(entry.key for entry in done.ranked if entry.node == done.answer.node))
-        book_member(scratch, inside, done.answer, number)
+        members.append(result.answer)
+        keys.append(next(entry.key for entry in result.ranked if entry.node == result.answer.node))
+        book_member(scratch, domain_request, result.answer, number)
     return Gang(tuple(members), domain=value), tuple(keys)
 
 
 def _place_anywhere(request: Request, fleet: FleetView, policy: PoolPolicy, size: int, domain: str, seed: Seed) -> Gang:
-    """Place member by member, each in the domain with the most members so far that has room."""
+    """Place members one at a time, each in the domain that already has the most members and still has capacity."""
     scratch = fleet.copy()
     members: list[Placed] = []
-    held: dict[str, int] = {}
+    members_by_domain: dict[str, int] = {}
     for number in range(size):
-        own = member_request(request, number)
-        near = sorted(held, key=lambda value: (-held[value], value))
-        tries: Iterable[Request] = (
-            *(replace(own, labels={**own.labels, domain: value}) for value in near),
-            own,
+        member = member_request(request, number)
+        preferred = sorted(members_by_domain, key=lambda value: (-members_by_domain[value], value))
+        attempts: Iterable[Request] = (
+            *(replace(member, labels={**member.labels, domain: value}) for value in preferred),
+            member,
         )
-        for asked in tries:
-            answer = place(asked, scratch, policy, seed=seed).answer
-            if isinstance(answer, Placed):
+        for attempt in attempts:
+            result = place(attempt, scratch, policy, seed=seed).answer
+            if isinstance(result, Placed):
                 break
-        if not isinstance(answer, Placed):
+        if not isinstance(result, Placed):
             reason = (
-                answer.reason if isinstance(answer, Unschedulable) else f"no node of tier {answer.tier} is there yet"
+                result.reason if isinstance(result, Unschedulable) else f"tier {result.tier} has no suitable node yet"
             )
-            some = f"{number} of {size} members have a place; for the next: " if number else ""
-            return Gang((), some + reason)
-        members.append(answer)
-        book_member(scratch, own, answer, number)
-        node = scratch.node(answer.node)
+            prefix = f"{number} of {size} members fit; for the next member, " if number else ""
+            return Gang((), prefix + reason)
+        members.append(result)
+        book_member(scratch, member, result, number)
+        node = scratch.node(result.node)
         value = None if node is None else node.label(domain)
         if value is not None:
-            held[value] = held.get(value, 0) + 1
+            members_by_domain[value] = members_by_domain.get(value, 0) + 1
     return Gang(tuple(members))
 
 
 def member_request(request: Request, number: int) -> Request:
-    """The request for one member of the gang."""
     return replace(request, owner=f"{request.owner}#{number}")
 
 
 def book_member(scratch: FleetView, request: Request, placed: Placed, number: int) -> None:
-    """Claim the place of one member, so that the next member does not get it."""
+    """Claim a member's resources in the scratch view, so that later members cannot use them."""
     claim = claim_for(member_request(request, number), placed.node, f"gang/{number}", placed.devices)
     if request.lease:
         node = scratch.node(placed.node)

@@ -1,4 +1,4 @@
-"""A node as the placer sees it: its facts, and the claims on it."""
+"""The placer's view of a node: its properties and its claims."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NO_SCHEDULE_ORDER = (
 
 
 class Claim(NamedTuple):
-    """The resources of a node that one allocation holds. A job that is being moved has two claims."""
+    """The resources that one allocation holds on a node. A migrating job has two claims."""
 
     allocation: str
     node: str
@@ -35,30 +35,30 @@ class Claim(NamedTuple):
     exclusive: bool = False
     tenant: str | None = None
     devices: tuple[tuple[str, int], ...] = ()
-    """Device ids with the booked units of each."""
+    """Pairs of device id and allocated units."""
     start: float | None = None
     end: float | None = None
-    """The claim holds from `start` until before `end`. None: without a limit."""
+    """The claim covers the half-open interval [`start`, `end`). None means unbounded."""
     reservation: str | None = None
-    """The uid of the reservation that holds the claim, or in which the job runs."""
+    """The uid of the reservation that holds the claim, or that the job runs in."""
     inside: bool = False
-    """Whether a job holds the claim, as a part of what the reservation holds."""
+    """True for a job's claim that uses part of a reservation."""
     holder: str | None = None
-    """The jobs that may use the reservation: PROJECT/BUNDLE, or PROJECT/BUNDLE.ROLE.JOB for one job."""
+    """The jobs that may use the reservation: PROJECT/BUNDLE, or PROJECT/BUNDLE.ROLE.JOB for a single job."""
     service: bool = False
-    """Of a node service: it does not count as use of the node."""
+    """True for a node service's claim, which does not make the node count as in use."""
 
     @property
     def timed(self) -> bool:
         return self.start is not None or self.end is not None
 
     def overlaps(self, start: float | None, end: float | None) -> bool:
-        """Whether the claim and the window have an instant in common."""
+        """Return True if the claim overlaps the window."""
         return overlap(self.start, self.end, start, end)
 
 
 class Spare(NamedTuple):
-    """The spare tag of a node. A consumed spare is an ordinary node from then on."""
+    """Marks a node as a spare. Once consumed, a spare is an ordinary node."""
 
     reserved_for: tuple[str, ...] = ()
     exclusive: bool = False
@@ -67,7 +67,7 @@ class Spare(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeView:
-    """The facts of a node and its claims. The capacity is total x utilizationCap, rounded down."""
+    """A node's properties and claims. `capacity` is the total times utilizationCap, rounded down."""
 
     name: str
     pool: str
@@ -75,32 +75,32 @@ class NodeView:
     tier: str = ""
     zone: str = ""
     cloud: str = ""
-    """Kind of its tier: aws, oci, local-servers."""
+    """The kind of the node's tier: aws, oci or local-servers."""
     booted: bool = True
     labels: Mapping[str, tuple[str, str]] = field(default_factory=dict)
-    """Key to (value, source); a label of the system's own prefix counts only from the source "system"."""
+    """Maps each key to (value, source). Labels with the system prefix are honored only if their source is "system"."""
     no_schedule: tuple[str, ...] = ()
     images: frozenset[str] = frozenset()
     spare: Spare | None = None
     board: NodeDevices | None = None
-    """Its devices; None without any."""
+    """The node's devices, or None if it has none."""
     services: tuple[Claim, ...] = ()
-    """The claims that node services will make here. Until then their amounts and ports are kept free of other jobs."""
+    """Claims that node services will make on this node. Their amounts and ports are set aside until then."""
     claims: Mapping[str, Claim] = field(default_factory=dict)
     used: Amounts = field(init=False, repr=False, compare=False)
     taken_ports: frozenset[str] = field(init=False, repr=False, compare=False)
     owners: frozenset[str] = field(init=False, repr=False, compare=False)
-    """Of all claims but those of node services."""
+    """The owners of all claims, excluding node services."""
     holders: frozenset[str] = field(init=False, repr=False, compare=False)
     """Owners that use the node exclusively, alone or with their group."""
     free_units: tuple[int, ...] = field(init=False, repr=False, compare=False)
-    """The free units of each device, less all bookings whatever their time."""
+    """Each device's free units after subtracting all bookings, regardless of their time windows."""
     timed: bool = field(init=False, repr=False, compare=False)
-    """Whether a claim has a start or an end."""
+    """Whether any claim has a start or end time."""
     seen: Any = field(init=False, repr=False, compare=False)
-    """The window that was asked about last, and the node over it."""
+    """Cache for `over`: the most recent window and its result."""
     stamp: object = field(init=False, repr=False, compare=False)
-    """The same object for as long as only claims change."""
+    """An identity token that is preserved by copies that change only the claims."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "stamp", object())
@@ -111,7 +111,7 @@ class NodeView:
         timed = any(claim.start is not None or claim.end is not None for claim in claims)
         used = Amounts(*map(sum, zip(NOTHING, *[claim.amounts for claim in claims], strict=True)))
         put = object.__setattr__
-        put(self, "used", _held(claims, None, None) if timed else used)
+        put(self, "used", _peak_usage(claims, None, None) if timed else used)
         put(self, "taken_ports", frozenset(port for claim in claims for port in claim.ports))
         put(self, "owners", frozenset(claim.owner for claim in claims if not claim.service))
         put(self, "holders", frozenset(claim.owner for claim in claims if claim.exclusive))
@@ -120,69 +120,69 @@ class NodeView:
         put(self, "seen", None)
 
     def awaited(self) -> tuple[Claim, ...]:
-        """The claims of node services that are still to come, and can once other jobs have left.
+        """Return the pending node service claims that would fit once other jobs have left.
 
-        A service that is too large for the node, or whose port is taken, keeps nothing free.
+        Nothing is set aside for a service that is too large for the node, or whose port is in use.
         """
         if not self.services:
             return ()
-        here = {claim.owner for claim in self.claims.values()}
+        owners = {claim.owner for claim in self.claims.values()}
         ports = {port for claim in self.claims.values() for port in claim.ports}
         held = NOTHING
         for claim in self.claims.values():
             held = held.plus(claim.amounts) if claim.service else held
-        found = []
+        pending = []
         for claim in self.services:
             after = held.plus(claim.amounts)
-            if claim.owner not in here and self.capacity.covers(after) and ports.isdisjoint(claim.ports):
-                found.append(claim)
+            if claim.owner not in owners and self.capacity.covers(after) and ports.isdisjoint(claim.ports):
+                pending.append(claim)
                 held = after
                 ports.update(claim.ports)
-        return tuple(found)
+        return tuple(pending)
 
     @property
     def free(self) -> Amounts:
-        """Capacity less claims. Negative if the node has become smaller than its claims."""
+        """Capacity minus claims. Negative if the node has shrunk below its claims."""
         return self.capacity.minus(self.used)
 
     def over(self, request: Request) -> NodeView:
-        """The node with only the claims that overlap the request's window.
+        """Return a view of the node that counts only the claims overlapping the request's window.
 
-        For a request that starts at once, a job that overstays its window still counts.
+        If the request starts immediately, jobs that have overrun their window still count.
         """
         if request.service and self.services:
             return self.without_awaited().over(request)
         if not self.timed:
             return self
-        asked = start, end, _ = (request.start, request.end, request.at_once)
-        if self.seen is not None and self.seen[0] == asked:
-            found: NodeView = self.seen[1]
-            return found
-        claims = [_lasting(claim, start) if request.at_once else claim for claim in self.claims.values()]
+        window = start, end, _ = (request.start, request.end, request.at_once)
+        if self.seen is not None and self.seen[0] == window:
+            cached: NodeView = self.seen[1]
+            return cached
+        claims = [_extend_if_overrun(claim, start) if request.at_once else claim for claim in self.claims.values()]
         claims += self.awaited()
-        there = [claim for claim in claims if claim.overlaps(start, end)]
-        twin = self.like(
-            used=_held(there, start, end),
-            taken_ports=frozenset(port for claim in there for port in claim.ports),
-            owners=frozenset(claim.owner for claim in there if not claim.service),
-            holders=frozenset(claim.owner for claim in there if claim.exclusive),
-            free_units=() if self.board is None else _free(self.board, there, start, end),
+        overlapping = [claim for claim in claims if claim.overlaps(start, end)]
+        view = self.like(
+            used=_peak_usage(overlapping, start, end),
+            taken_ports=frozenset(port for claim in overlapping for port in claim.ports),
+            owners=frozenset(claim.owner for claim in overlapping if not claim.service),
+            holders=frozenset(claim.owner for claim in overlapping if claim.exclusive),
+            free_units=() if self.board is None else _free(self.board, overlapping, start, end),
             timed=False,
         )
-        object.__setattr__(self, "seen", (asked, twin))
-        return twin
+        object.__setattr__(self, "seen", (window, view))
+        return view
 
     def like(self, **other: Any) -> NodeView:
-        """A copy with other values, also of computed fields, which must match."""
-        twin = object.__new__(NodeView)
+        """Return a copy with these fields replaced. Derived fields are not recomputed, so callers must update them."""
+        clone = object.__new__(NodeView)
         put = object.__setattr__
-        for name in _ALL:
-            put(twin, name, other[name] if name in other else getattr(self, name))
-        return twin
+        for name in _ALL_FIELDS:
+            put(clone, name, other[name] if name in other else getattr(self, name))
+        return clone
 
     @property
     def odd(self) -> bool:
-        """Whether a temporary claim holds more than devices."""
+        """Whether any timed claim holds something other than devices."""
         if not self.timed:
             return False
         timed = (claim for claim in self.claims.values() if claim.timed)
@@ -190,45 +190,45 @@ class NodeView:
 
     @property
     def free_always(self) -> tuple[int, ...]:
-        """The free units of each device, less bookings without a start and an end."""
+        """Each device's free units after subtracting only the untimed bookings."""
         if not self.timed or self.board is None:
             return self.free_units
         return _free(self.board, [claim for claim in self.claims.values() if not claim.timed], None, None)
 
     @property
     def unconsumed_spare(self) -> bool:
-        """Whether it is a spare that has never had a job."""
+        """Whether the node is a spare that has never run a job."""
         return self.spare is not None and not self.spare.consumed and not self.in_use
 
     @property
     def in_use(self) -> bool:
-        """Whether anything but node services holds a claim."""
+        """Whether the node has any claim other than those of node services."""
         return any(not claim.service for claim in self.claims.values())
 
     def label(self, key: str) -> str | None:
-        """The value of a label. Labels with the system's prefix count only if the system set them."""
-        found = self.labels.get(key)
-        if found is None or (key.startswith(SYSTEM_PREFIX) and found[1] != "system"):
+        """Return a label's value. Labels with the system prefix are ignored unless the system set them."""
+        entry = self.labels.get(key)
+        if entry is None or (key.startswith(SYSTEM_PREFIX) and entry[1] != "system"):
             return None
-        return found[0]
+        return entry[0]
 
     def without_awaited(self) -> NodeView:
-        """The node as a node service sees it: nothing is kept free of that."""
+        """Return the node as seen by a node service, with no capacity set aside for pending services."""
         return self.like(services=()).with_claims(self.claims)
 
     def with_claims(self, claims: Mapping[str, Claim]) -> NodeView:
-        """A copy with other claims. `replace` would double the cost of a write to the fleet view."""
-        twin = object.__new__(NodeView)
+        """Return a copy with different claims. Avoids `replace`, which would double the cost of a fleet view write."""
+        clone = object.__new__(NodeView)
         put = object.__setattr__
-        for name in _FACTS:
-            put(twin, name, getattr(self, name))
-        put(twin, "claims", claims)
-        twin._count_claims()
-        return twin
+        for name in _STATIC_FIELDS:
+            put(clone, name, getattr(self, name))
+        put(clone, "claims", claims)
+        clone._count_claims()
+        return clone
 
 
 def with_new_claim(node: NodeView, claim: Claim) -> NodeView:
-    """A copy with one more claim, without counting the others again where that makes no difference."""
+    """Return a copy with one more claim, updating the totals incrementally where possible."""
     claims = {**node.claims, claim.allocation: claim}
     if node.timed or claim.timed or claim.devices or node.services or claim.service:
         return node.with_claims(claims)
@@ -242,13 +242,13 @@ def with_new_claim(node: NodeView, claim: Claim) -> NodeView:
     )
 
 
-def _lasting(claim: Claim, now: float | None) -> Claim:
+def _extend_if_overrun(claim: Claim, now: float | None) -> Claim:
     return claim._replace(end=lasting(claim.end, now)) if claim.inside else claim
 
 
-def _held(claims: Sequence[Claim], start: float | None, end: float | None) -> Amounts:
-    """The most of each amount that the claims hold at once."""
-    return Amounts(*(peak([_hold(c, c.amounts[at]) for c in claims], start, end) for at in range(len(NOTHING))))
+def _peak_usage(claims: Sequence[Claim], start: float | None, end: float | None) -> Amounts:
+    """Return the peak concurrent usage of each resource within the window."""
+    return Amounts(*(peak([_hold(c, c.amounts[index]) for c in claims], start, end) for index in range(len(NOTHING))))
 
 
 def _hold(claim: Claim, amount: int) -> Hold:
@@ -256,21 +256,21 @@ def _hold(claim: Claim, amount: int) -> Hold:
 
 
 def _free(board: NodeDevices, claims: Iterable[Claim], start: float | None, end: float | None) -> tuple[int, ...]:
-    """The free units of each device. Negative if overbooked. Bookings of missing devices are ignored."""
-    holds: dict[str, list[Hold]] = {atom: [] for atom in board.ids}
+    """Return each device's free units, which are negative if overbooked. Bookings of missing devices are ignored."""
+    holds: dict[str, list[Hold]] = {device_id: [] for device_id in board.ids}
     for claim in claims:
-        for atom, units in claim.devices:
-            if atom in holds:
-                holds[atom].append(_hold(claim, units))
+        for device_id, units in claim.devices:
+            if device_id in holds:
+                holds[device_id].append(_hold(claim, units))
     return tuple(WHOLE - peak(held, start, end) if held else WHOLE for held in holds.values())
 
 
-_ALL = tuple(each.name for each in fields(NodeView))
-_FACTS = (*(each.name for each in fields(NodeView) if each.init and each.name != "claims"), "stamp")
+_ALL_FIELDS = tuple(spec.name for spec in fields(NodeView))
+_STATIC_FIELDS = (*(spec.name for spec in fields(NodeView) if spec.init and spec.name != "claims"), "stamp")
 
 
 def in_order(reasons: Iterable[str]) -> tuple[str, ...]:
-    """NoSchedule reasons without duplicates, in the order in which they are reported; unknown ones last."""
+    """Deduplicate NoSchedule reasons and sort them in reporting order, with unknown reasons last."""
 
     def rank(reason: str) -> tuple[int, str]:
         kind = reason.partition("=")[0]

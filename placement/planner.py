@@ -1,4 +1,4 @@
-"""The full plan: tiers in order, and each node kept or refused with a reason."""
+"""The full planner, which tries tiers in order and records why each node was accepted or rejected."""
 
 from __future__ import annotations
 
@@ -32,43 +32,43 @@ from rmctl.placement.wording import no_node_fits, outside_tiers
 
 Seed = int | str | None
 STRAY = TierPolicy(name="")
-"""Stands for the tier of a node if the policy does not have that tier."""
+"""Placeholder for a node's tier when the policy does not define that tier."""
 
 
 def plan(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed = None) -> Plan:
-    """Plan one request and account for every node. With a `seed`, a ranking may draw among equally good nodes."""
+    """Plan one request and account for every node. With a `seed`, the ranking may break near-ties at random."""
     if policy.archived:
         return Plan(Unschedulable(ARCHIVED), len(fleet.pool(request.pool)))
     survey = Survey(request, fleet, policy, seed)
-    barred = None if survey.context.plugins is None else survey.context.plugins.inadmissible(request)
-    if barred is not None:
-        return Plan(Unschedulable(barred, NOT_ADMITTED), len(survey.pool))
+    admission_error = None if survey.context.plugins is None else survey.context.plugins.inadmissible(request)
+    if admission_error is not None:
+        return Plan(Unschedulable(admission_error, NOT_ADMITTED), len(survey.pool))
     cascade = Cascade(request, fleet, policy, seed, survey)
     answer = cascade.answer()
-    looked_at = [survey.made[tier.name] for tier in policy.tiers if tier.name in survey.made]
-    kept = [entry for made in looked_at for entry in made.kept]
-    rejections = [rejection for made in looked_at for rejection in made.refused]
+    searched = [survey.made[tier.name] for tier in policy.tiers if tier.name in survey.made]
+    feasible = [entry for tier_scan in searched for entry in tier_scan.kept]
+    rejections = [rejection for tier_scan in searched for rejection in tier_scan.refused]
     if cascade.special_choice is not None:
-        kept = [entry for entry in kept if entry.node != cascade.special_choice.node]
-        kept.append(cascade.special_choice)
+        feasible = [entry for entry in feasible if entry.node != cascade.special_choice.node]
+        feasible.append(cascade.special_choice)
         rejections = [rejection for rejection in rejections if rejection.node != cascade.special_choice.node]
     if answer is None:
-        final = {one.node: one for one in rejections if one.node not in request.second_chance}
+        final = {rejection.node: rejection for rejection in rejections if rejection.node not in request.second_chance}
         rejections = [final.get(node.name) or final_refusal(node, cascade, survey.context) for node in survey.pool]
-    refused = count_reasons(rejections)
+    reason_counts = count_reasons(rejections)
     return Plan(
-        answer or Unschedulable(no_node_fits(refused, len(survey.pool)) if survey.pool else NO_NODES),
+        answer or Unschedulable(no_node_fits(reason_counts, len(survey.pool)) if survey.pool else NO_NODES),
         len(survey.pool),
-        tuple(kept),
+        tuple(feasible),
         tuple(sorted(rejections)),
-        refused,
+        reason_counts,
         tuple(survey.outcomes()),
         policy.ranking.names,
     )
 
 
 class Survey:
-    """Searches tiers node by node, each tier once."""
+    """Searches tiers by checking every node, and caches the result per tier."""
 
     def __init__(self, request: Request, fleet: FleetView, policy: PoolPolicy, seed: Seed) -> None:
         self.request = request
@@ -80,10 +80,10 @@ class Survey:
         self.made: dict[str, TierSurvey] = {}
 
     def best(self, tier: TierPolicy, *, compliant: bool) -> Ranked | None:
-        kept = self.survey_tier(tier).kept
+        feasible = self.survey_tier(tier).kept
         if compliant:
-            kept = [entry for entry in kept if not entry.violated]
-        return choose_node(kept, self.policy.ranking, self.seed) if kept else None
+            feasible = [entry for entry in feasible if not entry.violated]
+        return choose_node(feasible, self.policy.ranking, self.seed) if feasible else None
 
     def machine(self, tier: TierPolicy) -> NewMachine | str:
         return self.survey_tier(tier).machine
@@ -110,7 +110,7 @@ class Survey:
 
 
 class TierSurvey:
-    """The nodes of one tier, kept or refused."""
+    """One tier's nodes, split into feasible and rejected."""
 
     __slots__ = ("kept", "machine", "nodes", "refused")
 
@@ -129,7 +129,7 @@ class TierSurvey:
 
 
 class Cascade:
-    """Tries the tiers of a pool in order, for one request."""
+    """Tries a pool's tiers in order for one request."""
 
     def __init__(self, request: Request, fleet: FleetView, policy: PoolPolicy, seed: Seed, finder: Finder) -> None:
         self.request = request
@@ -140,47 +140,47 @@ class Cascade:
         self.chances = request.second_chance & request.excluded.keys()
         self.with_second_chances = with_second_chances(request)
         self.special_choice: Ranked | None = None
-        """A node that was chosen without a search of its tier: from a reservation, or by a second chance."""
+        """A node chosen without searching its tier: either from a reservation or as a second chance."""
 
     def answer(self) -> Placed | Provision | None:
-        """The place, or the machine to start. Reservations for the job come first. None if there is neither."""
+        """Return a placement or an instance to launch, or None if there is neither. Reservations are tried first."""
         if self.request.role == "backup" and any(self.request.forbid):
-            found = self._use_reservation(compliant=True) or self._try_tiers(compliant=True)
-            if found is not None:
-                return found
+            result = self._use_reservation(compliant=True) or self._try_tiers(compliant=True)
+            if result is not None:
+                return result
         return self._use_reservation(compliant=False) or self._try_tiers(compliant=False)
 
     def _use_reservation(self, *, compliant: bool) -> Placed | None:
-        """The best place in a reservation that is meant for this job. Nodes with a second chance count as allowed."""
-        asked, found = self.with_second_chances, list[tuple[Ranked, ReservedShare, TierPolicy]]()
-        for part in reserved_shares(asked, self.fleet):
-            tier = next((tier for tier in self.policy.tiers if tier.name == part.node.tier), None)
-            if tier is None or refusal(asked, part.node, self.finder.context_for(tier)) is not None:
+        """Return the best placement in one of the job's reservations. Second-chance nodes are allowed."""
+        request, candidates = self.with_second_chances, list[tuple[Ranked, ReservedShare, TierPolicy]]()
+        for share in reserved_shares(request, self.fleet):
+            tier = next((tier for tier in self.policy.tiers if tier.name == share.node.tier), None)
+            if tier is None or refusal(request, share.node, self.finder.context_for(tier)) is not None:
                 continue
-            entry = rank_node(asked, part.node, self.finder.context_for(tier), self.policy.ranking)
+            entry = rank_node(request, share.node, self.finder.context_for(tier), self.policy.ranking)
             if not (compliant and entry.violated):
-                found.append((entry, part, tier))
-        if not found:
+                candidates.append((entry, share, tier))
+        if not candidates:
             return None
-        best, part, tier = min(found, key=lambda entry: (*sort_key(entry[0]), entry[1].inside))
+        best, share, tier = min(candidates, key=lambda entry: (*sort_key(entry[0]), entry[1].inside))
         self.special_choice = best
-        atoms = self._devices_on(part.node, tier)
-        return Placed(best.node, tier.name, best.violated, atoms, part.inside)
+        devices = self._devices_on(share.node, tier)
+        return Placed(best.node, tier.name, best.violated, devices, share.inside)
 
     def _try_tiers(self, *, compliant: bool) -> Placed | Provision | None:
-        """A place that breaks the fewest flags, in the first tier that has one. A node goes before a new machine."""
-        least = None
-        for found in self._find_in_tiers(compliant=compliant):
-            if least is None or len(found.violated) < len(least.violated):
-                least = found
-            if not found.violated:
+        """Return the first option with the fewest violated flags. Existing nodes are preferred over new instances."""
+        best = None
+        for option in self._find_in_tiers(compliant=compliant):
+            if best is None or len(option.violated) < len(best.violated):
+                best = option
+            if not option.violated:
                 break
-        if isinstance(least, Placed):
-            return least
-        return self._give_second_chance(compliant=compliant) or least
+        if isinstance(best, Placed):
+            return best
+        return self._give_second_chance(compliant=compliant) or best
 
     def _find_in_tiers(self, *, compliant: bool) -> Iterator[Placed | Provision]:
-        """The best node of each tier, and the machine that it can start unless that node breaks no flag."""
+        """Yield each tier's best node, then the instance it could launch unless that node violates no flags."""
         for tier in self.policy.tiers:
             best = self.finder.best(tier, compliant=compliant)
             if best is not None:
@@ -194,7 +194,7 @@ class Cascade:
                 yield Provision(tier.name, machine.shape, machine.zones, machine.violated)
 
     def _is_undercut(self, machine: NewMachine, tier: TierPolicy) -> bool:
-        """When a tier's small types are sold out, a small job must not get a huge one that a later tier undercuts."""
+        """Return True if a later tier is cheaper than this substitute, so a small job does not get a huge instance."""
         if not (tier.by_price and machine.is_substitute):
             return False
         later_tiers = self.policy.tiers[self.policy.tiers.index(tier) + 1 :]
@@ -202,14 +202,14 @@ class Cascade:
         return any(isinstance(offer, NewMachine) and machine.is_undercut_by(offer) for offer in offers)
 
     def _give_second_chance(self, *, compliant: bool) -> Placed | None:
-        """Try excluded nodes again before a machine is started or the request is refused."""
+        """Retry excluded nodes before launching an instance or declaring the request unschedulable."""
         for tier in self.policy.tiers if self.chances else ():
             nodes = find_nodes(self.chances, self.fleet, self.request.pool, tier)
-            kept = rank_nodes(
+            feasible = rank_nodes(
                 self.with_second_chances, nodes, self.finder.context_for(tier), self.policy.ranking, compliant=compliant
             )
-            if kept:
-                self.special_choice = choose_node(kept, self.policy.ranking, self.seed)
+            if feasible:
+                self.special_choice = choose_node(feasible, self.policy.ranking, self.seed)
                 return self._place_on(self.special_choice, tier)
         return None
 
@@ -228,53 +228,53 @@ class Cascade:
 
 
 class Finder(Protocol):
-    """Searches one tier for the cascade: node by node, or through an index."""
+    """Searches one tier on behalf of the cascade, either node by node or through an index."""
 
     def best(self, tier: TierPolicy, *, compliant: bool) -> Ranked | None:
-        """The best node. With `compliant` it breaks no flag of the resilience policy."""
+        """Return the best node. If `compliant` is set, it must not violate any resilience flag."""
         ...
 
     def machine(self, tier: TierPolicy) -> NewMachine | str:
-        """The machine that this tier can start, or why it cannot start one."""
+        """Return the instance that this tier can launch, or the reason it cannot launch one."""
         ...
 
     def context_for(self, tier: TierPolicy) -> PlanContext: ...
 
 
 def final_refusal(node: NodeView, cascade: Cascade, context: PlanContext) -> Rejection:
-    """Why a node is refused in its own tier, even with a second chance."""
+    """Return the reason a node is rejected in its own tier, even after a second chance."""
     tier = next((tier for tier in cascade.policy.tiers if tier.name == node.tier), STRAY)
     rejection = refusal(cascade.with_second_chances, node, context._replace(tier=tier))
     return rejection or Rejection(node.name, "tier", outside_tiers(node.tier))
 
 
 def with_second_chances(request: Request) -> Request:
-    """The request without the exclusions of nodes that get a second chance."""
+    """Return the request with its second-chance nodes no longer excluded."""
     if not request.second_chance:
         return request
-    excluded = {name: why for name, why in request.excluded.items() if name not in request.second_chance}
+    excluded = {name: reason for name, reason in request.excluded.items() if name not in request.second_chance}
     return replace(request, excluded=excluded)
 
 
 def choose_node(candidates: list[Ranked], ranking: Ranking, seed: Seed) -> Ranked:
-    """The best node, or a random one of those that are as good on all levels but the last."""
+    """Return the best node, or a random pick among the nodes that tie with it on all but the last level."""
     if ranking.top_n == 1:
         return candidates[0]
-    equals = equal_to_best(candidates, ranking)
-    return equals[draw(seed, len(equals))]
+    ties = equal_to_best(candidates, ranking)
+    return ties[draw(seed, len(ties))]
 
 
 def equal_to_best(candidates: list[Ranked], ranking: Ranking) -> list[Ranked]:
-    """Those of the first `top_n` nodes that are as good as the best one on all levels but the last."""
+    """Return the nodes among the first `top_n` that tie with the best on all but the last level."""
     return [entry for entry in candidates[: ranking.top_n] if entry.key[:-1] == candidates[0].key[:-1]]
 
 
 def rank_nodes(
     request: Request, nodes: Iterable[NodeView], context: PlanContext, ranking: Ranking, *, compliant: bool
 ) -> list[Ranked]:
-    """The nodes that all filters keep, the best first."""
-    kept = [rank_node(request, node, context, ranking) for node in nodes if refusal(request, node, context) is None]
-    return sorted((entry for entry in kept if not (compliant and entry.violated)), key=sort_key)
+    """Return the nodes that pass every filter, best first."""
+    feasible = [rank_node(request, node, context, ranking) for node in nodes if refusal(request, node, context) is None]
+    return sorted((entry for entry in feasible if not (compliant and entry.violated)), key=sort_key)
 
 
 def rank_node(request: Request, node: NodeView, context: PlanContext, ranking: Ranking) -> Ranked:
@@ -286,5 +286,5 @@ def sort_key(entry: Ranked) -> tuple[tuple[int, ...], str]:
 
 
 def find_nodes(names: Iterable[str], fleet: FleetView, pool: str, tier: TierPolicy) -> list[NodeView]:
-    found = (fleet.node(name) for name in names)
-    return [node for node in found if node is not None and node.pool == pool and node.tier == tier.name]
+    nodes = (fleet.node(name) for name in names)
+    return [node for node in nodes if node is not None and node.pool == pool and node.tier == tier.name]

@@ -1,4 +1,4 @@
-"""Whether a tier can start a new machine for a request, and which one."""
+"""Decides whether a tier can launch an instance for a request, and of which type."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ MAX_NAMED_TYPES = 4
 
 
 class NewMachine(NamedTuple):
-    """The first shape that fits, and the zones in which it may be started."""
+    """The first shape that fits, and the zones where it may be launched."""
 
     shape: Shape
     zones: tuple[str, ...]
     violated: tuple[str, ...]
     is_substitute: bool = False
-    """An earlier shape fits too, but is closed."""
+    """True if an earlier shape also fits, but is unavailable."""
 
     def is_undercut_by(self, other: NewMachine) -> bool:
         price, other_price = self.shape.price, other.shape.price
@@ -35,7 +35,7 @@ class NewMachine(NamedTuple):
 
 
 def machine_for(request: Request, context: PlanContext, policy: PoolPolicy, nodes: int) -> NewMachine | str:
-    """A machine for this request, or why this tier cannot start one. `nodes` is the size of the tier."""
+    """Return an instance for this request, or the reason the tier cannot launch one. `nodes` is the tier's size."""
     tier = context.tier
     if not tier.elastic:
         return "fixed"
@@ -44,30 +44,30 @@ def machine_for(request: Request, context: PlanContext, policy: PoolPolicy, node
     if tier.closed:
         return tier.closed
     if not policy.provisioning:
-        return "the server cannot start machines"
+        return "the server cannot launch instances"
     if context.group is not None:
         return context.group_reason
     problems = []
     if tier.max_nodes is not None and nodes >= tier.max_nodes:
-        problems.append(f"it has {nodes} of at most {tier.max_nodes} nodes")
+        problems.append(f"it is at its node limit ({nodes} of {tier.max_nodes})")
     if _allowed_zones(request, context, tier.zones) is None:
-        problems.append("none of its zones has the jobs that this one must join")
+        problems.append("the job must run in the same zone as its peers, and the tier does not cover that zone")
     misfits = [misfit(request, shape, tier.name, context.services) for shape in tier.shapes]
     if all(misfits):
-        problems += _summarize(request, tier.shapes, list(filter(None, misfits))) or ["it has no instance type"]
+        problems += _summarize(request, tier.shapes, list(filter(None, misfits))) or ["it has no instance types"]
     if problems:
         return "; ".join(problems)
     fitting = (shape for shape, problem in zip(tier.shapes, misfits, strict=True) if problem is None)
     options = [option for shape in fitting if (option := _in_best_zones(request, context, shape)) is not None]
     if not options:
-        return "no instance type is available in the zone of the jobs that this one must join"
+        return "no instance type is available in the zone where the job's peers are running"
     best = min(options, key=lambda option: len(option.violated))
     earlier = takewhile(lambda pair: pair[0] is not best.shape, zip(tier.shapes, misfits, strict=True))
     return best._replace(is_substitute=any(problem == shape.closed for shape, problem in earlier))
 
 
 def _in_best_zones(request: Request, context: PlanContext, shape: Shape) -> NewMachine | None:
-    """A backup avoids the primary's zones where it can. None if a hard zone rule leaves no zone."""
+    """Choose zones, avoiding the primary's for a backup if possible. None if a hard zone rule excludes all zones."""
     tier = context.tier
     zones = _allowed_zones(request, context, tier.zones if shape.zones is None else shape.zones)
     if zones is None:
@@ -79,9 +79,9 @@ def _in_best_zones(request: Request, context: PlanContext, shape: Shape) -> NewM
 
 
 def misfit(request: Request, shape: Shape, tier: str, services: tuple[Service, ...] = ()) -> str | None:
-    """Why the request gets no machine of this shape; None if it fits on an empty one, and one can be started.
+    """Return the reason this shape cannot serve the request, or None if it fits and can be launched.
 
-    An empty machine has only node services.
+    The request is checked against a new instance that runs only node services.
     """
     if shape.gpu_only and not _wants_gpus(request):
         return f"{shape.instance_type} is launched only for jobs with GPUs"
@@ -89,24 +89,24 @@ def misfit(request: Request, shape: Shape, tier: str, services: tuple[Service, .
     empty = NodeView(name="", pool=request.pool, tier=tier, labels=labels, capacity=shape.capacity, board=shape.board)
     if services:
         empty = replace(empty, services=claims_to_come(services, empty))
-    short = shortage(empty.free, request.asked)
+    shortfall = shortage(empty.free, request.asked)
     taken = next((port for port in request.asked_ports if port in empty.taken_ports), None)
-    if short is not None or taken is not None:
-        return f"an empty {shape.instance_type} {short or port_in_use(taken or '')}"
+    if shortfall is not None or taken is not None:
+        return f"an empty {shape.instance_type} {shortfall or port_in_use(taken or '')}"
     if request.want is not None:
-        refused = devices_on(request, empty, binpack=True)
-        if refused.filter:
-            return f"an empty {shape.instance_type} {refused.reason}"
+        verdict = devices_on(request, empty, binpack=True)
+        if verdict.filter:
+            return f"an empty {shape.instance_type} {verdict.reason}"
     for key, value in request.labels.items():
-        found = shape.labels.get(key)
-        if found is None or value not in (ANY_VALUE, found):
+        actual = shape.labels.get(key)
+        if actual is None or value not in (ANY_VALUE, actual):
             hint = " (set machine.containers)" if key == driver_label(CONTAINER) else ""
             return f"{shape.instance_type} lacks {label_text(key, value)}{hint}"
     return shape.closed or None
 
 
 def _allowed_zones(request: Request, context: PlanContext, zones: tuple[str, ...]) -> tuple[str, ...] | None:
-    """Those of `zones` that a hard zone rule allows. An empty tuple stands for any zone, None for no zone."""
+    """Return the zones that a hard zone rule allows. An empty tuple means any zone, and None means no zone."""
     if request.same_zone != "hard" or not context.zones:
         return zones
     shared = frozenset.intersection(*(peer_zones for _, peer_zones in context.zones))
@@ -118,24 +118,24 @@ def _wants_gpus(request: Request) -> bool:
 
 
 def _summarize(request: Request, shapes: Sequence[Shape], reasons: Sequence[str]) -> list[str]:
-    """Why none of a tier's instance types can be launched, in a few clauses however many types there are.
+    """Summarize why none of a tier's instance types can be launched, in a few clauses regardless of their number.
 
-    `reasons` has the refusal of each shape. Of many, name the first type that would fit, or else the closest.
+    `reasons` has one entry per shape. If there are many, report the first type that would fit, or else the closest.
     """
     if len(shapes) <= MAX_NAMED_TYPES:
         return list(reasons)
-    refusals = list(zip(shapes, reasons, strict=True))
-    closed = [reason for shape, reason in refusals if reason == shape.closed]
-    if len(closed) > 1:
-        return [f"all {len(closed)} instance types that fit are unavailable, and for the first, {closed[0]}"]
-    if closed:
-        return closed
-    _, reason = max(refusals, key=lambda refusal: _closeness(request, refusal[0]))
-    return [f"none of its {len(shapes)} instance types fits, and of the closest, {reason}"]
+    rejections = list(zip(shapes, reasons, strict=True))
+    unavailable = [reason for shape, reason in rejections if reason == shape.closed]
+    if len(unavailable) > 1:
+        return [f"all {len(unavailable)} suitable instance types are unavailable (first choice: {unavailable[0]})"]
+    if unavailable:
+        return unavailable
+    _, reason = max(rejections, key=lambda rejection: _closeness(request, rejection[0]))
+    return [f"none of its {len(shapes)} instance types fits (closest: {reason})"]
 
 
 def _closeness(request: Request, shape: Shape) -> tuple[object, ...]:
-    """A type with devices if any are wanted; then the first that is large enough, or else the largest."""
+    """Sort key that prefers types with devices, if requested, then the first sufficient type, then the largest."""
     devices = 0 if shape.board is None or request.want is None else len(shape.board.ids)
     is_large_enough = shape.capacity.covers(request.asked)
     is_eligible = not shape.gpu_only or _wants_gpus(request)

@@ -1,4 +1,4 @@
-"""Rules by which a booking keeps its place or preempts others."""
+"""Keeps an existing booking on its nodes, or finds the reservations to preempt for it."""
 
 from __future__ import annotations
 
@@ -19,29 +19,29 @@ from rmctl.placement.result import Placed
 
 
 class CurrentPlacement(NamedTuple):
-    """The place of one member, and its devices: those to keep come first."""
+    """A member's current node and devices. The devices to retain are listed first."""
 
     node: str
     devices: tuple[str, ...] = ()
     kept: int = 0
-    """How many of the devices are in use and should be kept."""
+    """The number of leading devices that are in use and should be retained."""
 
 
 def keep_in_place(
     request: Request, fleet: FleetView, policy: PoolPolicy, current: Sequence[CurrentPlacement]
 ) -> tuple[Placed, ...]:
-    """A place for each member on its present node. Empty if one of them no longer fits there."""
+    """Place each member on its current node. Returns an empty tuple if any member no longer fits."""
     if len(current) == 1:
-        found = _keep_member(request, current[0], fleet, policy)
-        return () if found is None else (found,)
+        placed = _keep_member(request, current[0], fleet, policy)
+        return () if placed is None else (placed,)
     scratch = fleet.copy()
     members: list[Placed] = []
     for number, placement in enumerate(current):
-        found = _keep_member(member_request(request, number), placement, scratch, policy)
-        if found is None:
+        placed = _keep_member(member_request(request, number), placement, scratch, policy)
+        if placed is None:
             return ()
-        members.append(found)
-        book_member(scratch, request, found, number)
+        members.append(placed)
+        book_member(scratch, request, placed, number)
     return tuple(members)
 
 
@@ -53,34 +53,34 @@ def _keep_member(request: Request, placement: CurrentPlacement, fleet: FleetView
     context = context_of(request, fleet, tier, policy.plugins)
     for view in _views_with_devices(request, node, placement):
         if refusal(request, view, context) is None:
-            broken = violations(request, node)
+            violated = violations(request, node)
             if request.lease:
-                return Placed(node.name, tier.name, broken, leased(node))
-            atoms = granted_devices(request, view, binpack=tier.packing == "binpack", plugins=context.plugins)
-            return Placed(node.name, tier.name, broken, atoms)
+                return Placed(node.name, tier.name, violated, leased(node))
+            devices = granted_devices(request, view, binpack=tier.packing == "binpack", plugins=context.plugins)
+            return Placed(node.name, tier.name, violated, devices)
     return None
 
 
 def _views_with_devices(request: Request, node: NodeView, placement: CurrentPlacement) -> Iterator[NodeView]:
-    """The node with only the used devices free, then with more and more of the others, and at last with all."""
+    """Yield views of the node with more and more devices free, from only those in use up to all of them."""
     if request.want is not None and node.board is not None and not request.lease:
-        bare = node.over(request)
-        for most in range(max(placement.kept, 1), len(placement.devices) + 1):
-            some = frozenset(placement.devices[:most])
+        view = node.over(request)
+        for count in range(max(placement.kept, 1), len(placement.devices) + 1):
+            allowed = frozenset(placement.devices[:count])
             ids = node.board.ids
-            free = tuple(units if name in some else 0 for name, units in zip(ids, bare.free_units, strict=True))
-            yield bare.like(free_units=free)
+            free = tuple(units if name in allowed else 0 for name, units in zip(ids, view.free_units, strict=True))
+            yield view.like(free_units=free)
     yield node
 
 
 class Preemption(NamedTuple):
-    """The reservations to preempt for a request, and the jobs that may still be stopping where it then fits."""
+    """The reservations to preempt for a request, and the jobs that may still be stopping where it will run."""
 
     victims: tuple[str, ...]
     leaving: tuple[str, ...]
-    """Claims of those jobs."""
+    """The allocation ids of the stopping jobs."""
     fleet: FleetView
-    """The fleet without both. The request fits there."""
+    """The fleet with both removed, in which the request fits."""
 
 
 def preempt(
@@ -90,30 +90,33 @@ def preempt(
     leaving: Sequence[str],
     at: float,
 ) -> Preemption | None:
-    """Preempt no more than needed. None if the request never fits.
+    """Find a minimal set of reservations to preempt. Returns None if the request does not fit even without them all.
 
-    `preemptible` has the claims of each reservation and of the jobs inside of it; the first reservations are the last
-    to be preempted. `leaving` are claims of jobs whose time is over. `at` is the start of the request.
+    `preemptible` maps each reservation to its allocations, including those of the jobs inside it. Earlier entries are
+    preempted last. `leaving` lists the allocations of jobs whose time has expired. `at` is the request's start time.
     """
     scratch = fleet.copy()
-    claims = {name: [claim for one in own if (claim := fleet.claim(one))] for name, own in preemptible.items()}
-    stopping = [claim for one in leaving if (claim := fleet.claim(one))]
+    claims = {
+        name: [claim for allocation in allocations if (claim := fleet.claim(allocation))]
+        for name, allocations in preemptible.items()
+    }
+    stopping = [claim for allocation in leaving if (claim := fleet.claim(allocation))]
     for claim in chain(stopping, *claims.values()):
         scratch.drop_claim(claim.allocation)
     if not fits(scratch):
         return None
-    victims = _in_the_way(fits, scratch, [(name, own) for name, own in claims.items() if own])
+    victims = _find_conflicting(fits, scratch, [(name, held) for name, held in claims.items() if held])
     stopping += [claim._replace(end=at) for name in victims for claim in claims[name] if claim.inside]
-    inside = _in_the_way(fits, scratch, [(claim.allocation, [claim]) for claim in stopping])
-    return Preemption(tuple(victims), tuple(inside), scratch)
+    blocking = _find_conflicting(fits, scratch, [(claim.allocation, [claim]) for claim in stopping])
+    return Preemption(tuple(victims), tuple(blocking), scratch)
 
 
-def _in_the_way(
+def _find_conflicting(
     fits: Callable[[FleetView], bool], scratch: FleetView, groups: Sequence[tuple[str, Sequence[Claim]]]
 ) -> list[str]:
-    """Add the claims of each group to the view if the request still fits, and return the names of the other groups.
+    """Restore each group's claims if the request still fits afterwards, and return the names of the other groups.
 
-    Earlier groups are preferred. Many are tried at once, since most are not in the way.
+    Earlier groups take precedence. Groups are tested by bisection, since most do not conflict.
     """
     for claim in chain.from_iterable(claims for _, claims in groups):
         scratch.put_claim(claim)
@@ -124,4 +127,4 @@ def _in_the_way(
     if len(groups) == 1:
         return [groups[0][0]]
     middle = len(groups) // 2
-    return _in_the_way(fits, scratch, groups[:middle]) + _in_the_way(fits, scratch, groups[middle:])
+    return _find_conflicting(fits, scratch, groups[:middle]) + _find_conflicting(fits, scratch, groups[middle:])

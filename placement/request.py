@@ -1,4 +1,4 @@
-"""The request to place one job."""
+"""The placement request for a single job."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ SparePreference = Literal["avoid", "prefer", "any"]
 
 
 class Forbid(NamedTuple):
-    """Failure domains of the primary copy that a backup copy avoids if it can."""
+    """The primary replica's failure domains, which the backup replica avoids if possible."""
 
     nodes: frozenset[str] = frozenset()
     zones: frozenset[str] = frozenset()
-    """With "" if the zone of one of the primary's nodes is unknown."""
+    """Includes "" if any of the primary's nodes has an unknown zone."""
     clouds: frozenset[str] = frozenset()
     zone_clouds: frozenset[str] = frozenset()
-    """The clouds that `zones` are in."""
+    """The clouds that `zones` belong to."""
 
     def may_share_zone(self, zone: str, cloud: str) -> bool:
-        """An unknown zone, on either side, may be any zone of its cloud."""
+        """Return True if the zones might coincide. An unknown zone, on either side, could be any zone in its cloud."""
         if zone and zone in self.zones:
             return True
         return cloud in self.zone_clouds and (not zone or "" in self.zones)
@@ -42,7 +42,7 @@ NO_FORBID = Forbid()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
-    """One job to place. Owners are written as PROJECT/BUNDLE.ROLE.JOB. The caller decides when it is time to start."""
+    """A job to place. Owners have the form PROJECT/BUNDLE.ROLE.JOB. The caller decides when the job should start."""
 
     owner: str
     pool: str
@@ -51,51 +51,51 @@ class Request:
     job: str
     amounts: Amounts
     room: Amounts | None = None
-    """The amounts that a node must have free: for the first job of a co-located group those of all. None: `amounts`."""
+    """The free capacity required, if not `amounts`. The first job of a co-located group needs the group's total."""
     ports: tuple[str, ...] = ()
     group_ports: tuple[str, ...] = ()
-    """Ports of the whole co-located group, for its first job."""
+    """The ports of the whole co-located group. Set only for the group's first job."""
     labels: Mapping[str, str] = field(default_factory=dict)
-    """Required labels with their values, "*" for any value. The first one that a node lacks is reported."""
+    """Required labels and their values; "*" matches any value. The first missing label is reported."""
     pin: str | None = None
     """The only node that may be used."""
     excluded: Mapping[str, str] = field(default_factory=dict)
-    """Nodes that must not be used, with the reason."""
+    """Nodes that must not be used, each with a reason."""
     second_chance: frozenset[str] = frozenset()
-    """Excluded nodes that are tried again before a machine is started or the request is refused."""
+    """Excluded nodes to retry before launching an instance or declaring the request unschedulable."""
     exclusive: bool = False
     together: frozenset[str] = frozenset()
     """Owners that must be on the same node."""
     separate: frozenset[str] = frozenset()
-    """Owners that must be on other nodes."""
+    """Owners that must be on different nodes."""
     members: frozenset[str] = frozenset()
-    """Owners that do the same work, and are better on other nodes."""
+    """Sibling jobs, which should preferably run on different nodes."""
     forbid: Forbid = NO_FORBID
     same_zone: SameZone = "off"
     peers: frozenset[str] = frozenset()
-    """Owners of the same copy of the bundle, for `same_zone`."""
+    """Owners in the same replica of the bundle, used by `same_zone`."""
     images: frozenset[str] = frozenset()
     template: str | None = None
     override_reservation: bool = False
-    """Whether a spare that is reserved for other templates may be used."""
+    """Whether the job may use a spare that is reserved for other templates."""
     spare: SparePreference = "any"
     tenant: str | None = None
     devices: tuple[Ask, ...] = ()
     group_devices: tuple[Ask, ...] = ()
-    """Devices for the rest of the co-located group, for its first job."""
+    """The devices for the rest of the co-located group. Set only for the group's first job."""
     lease: bool = False
-    """Takes the whole node, even if it is closed to new jobs, but not if it is dedicated to another tenant."""
+    """Take the whole node, even if it is cordoned, but not if it is dedicated to another tenant."""
     start: float | None = None
     end: float | None = None
-    """Everything must be free from `start` until before `end`, in unix seconds. None: without a limit."""
+    """Resources must be free during [`start`, `end`), in Unix seconds. None means unbounded."""
     at_once: bool = True
-    """The job starts as soon as it is placed, so a job that should have left by now is still in its way."""
+    """The job starts as soon as it is placed, so it still conflicts with jobs that have overrun their window."""
     service: bool = False
-    """Of a node service. Its node is the one that `pin` names, also if that takes no other jobs."""
+    """True for a node service's job, which runs on the `pin` node even if that node accepts no other jobs."""
     holders: frozenset[str] = frozenset()
-    """The names by which a reservation can be meant for this job: PROJECT/BUNDLE and the job's own."""
+    """The holder names under which a reservation applies to this job: PROJECT/BUNDLE, and the job's own name."""
     want: DeviceRequest | None = field(init=False, repr=False, compare=False)
-    """All devices that must be free; None if no devices are requested."""
+    """All devices that must be free, or None if no devices are requested."""
 
     def __post_init__(self) -> None:
         asks = self.devices + self.group_devices
@@ -105,7 +105,7 @@ class Request:
         for name, amounts in (("amounts", self.amounts), ("room", self.asked)):
             _check_amounts(name, amounts)
             if self.want is None and not self.lease and not any(amounts):
-                raise InvalidRequest(name, "requests nothing")
+                raise InvalidRequest(name, "must request at least one resource")
         if not self.asked.covers(self.amounts):
             raise InvalidRequest("room", "must not be less than the job's own amounts")
         for port in self.asked_ports:
@@ -114,12 +114,12 @@ class Request:
 
     @property
     def asked(self) -> Amounts:
-        """The amounts that a node must have free."""
+        """The capacity that a node must have free."""
         return self.amounts if self.room is None else self.room
 
     @property
     def asked_ports(self) -> tuple[str, ...]:
-        """Ports that must be free: the job's own, then those of the rest of its group."""
+        """The ports that must be free: the job's own, followed by the rest of its group's."""
         if not self.group_ports:
             return self.ports
         return tuple(dict.fromkeys(self.ports + self.group_ports))
@@ -133,25 +133,27 @@ class Request:
 def _check_amounts(name: str, amounts: Amounts) -> None:
     for resource, amount in zip(RESOURCES, amounts, strict=True):
         if type(amount) is not int or amount < 0:
-            raise InvalidRequest(name, f"{resource} must be a whole number of its smallest unit, not {amount!r}")
+            raise InvalidRequest(
+                name, f"{resource} must be a non-negative integer in its smallest unit, not {amount!r}"
+            )
 
 
 def capability_labels(capabilities: tuple[str, ...]) -> dict[str, str]:
-    """The labels to require for a list of capabilities."""
+    """Return the labels that a node needs in order to provide these capabilities."""
     return {CAPABILITY_PREFIX + name: ANY_VALUE for name in capabilities}
 
 
 CONTAINER = "container"
-"""The driver that starts images."""
+"""The driver that runs container images."""
 
 
 def driver_label(driver: str) -> str:
-    """The label of nodes whose agent can start jobs with this driver."""
+    """Return the label that marks nodes whose agent supports this driver."""
     return DRIVER_PREFIX + driver
 
 
 def label_text(key: str, value: str) -> str:
-    """A required label as people know it: `capability nvenc`, `a container engine`, `label disk=ssd`."""
+    """Describe a required label for users: `capability nvenc`, `a container engine`, `label disk=ssd`."""
     if key == driver_label(CONTAINER):
         return "a container engine"
     noun, name = "label", key
@@ -166,10 +168,10 @@ def project_of(owner: str) -> str:
 
 
 def spoken_to(request: Request, owner: str) -> str:
-    """An owner as the explanation of a request names it. Readers of one project never learn the names in another."""
+    """Return the owner's display name for this request's messages. Names in other projects are never revealed."""
     return spoken(owner) if project_of(owner) == project_of(request.owner) else "a job in another project"
 
 
 def spoken(owner: str) -> str:
-    """An owner as people write it: BUNDLE/ROLE/JOB."""
+    """Return the owner's display name, BUNDLE/ROLE/JOB."""
     return owner.rpartition("/")[2].replace(".", "/")

@@ -1,4 +1,4 @@
-"""The share of a node that a reservation holds, less what its jobs use already."""
+"""Computes a reservation's share of a node, minus what its jobs already use."""
 
 from __future__ import annotations
 
@@ -17,59 +17,68 @@ CORDONED = "cordoned"
 
 
 class ReservedShare(NamedTuple):
-    """The share of one node that a reservation holds, as a node of its own."""
+    """A reservation's share of one node, presented as a node in its own right."""
 
     node: NodeView
     inside: ReservationShare
 
 
 def reserved_shares(request: Request, fleet: FleetView) -> Iterator[ReservedShare]:
-    """Shares that the request may use: of active reservations that are meant for it and hold something it asks for."""
+    """Yield the shares of active reservations that apply to the request and hold a resource that it needs."""
     groups: dict[tuple[str, str], list[Claim]] = {}
     for claim in fleet.held_for(request.holders) if request.holders else ():
         if claim.reservation is not None and _is_active(claim, request.start):
             groups.setdefault((claim.reservation, claim.node), []).append(claim)
-    for (reservation, name), own in groups.items():
+    for (reservation, name), claims in groups.items():
         node = fleet.node(name)
-        if node is not None and node.pool == request.pool and _asks_for_any(request, own):
-            ends = [claim.end for claim in own if claim.end is not None]
-            called = own[0].owner.rpartition("/")[2]
-            inside = ReservationShare(reservation, called, min(ends, default=None), own[0].tenant)
-            yield ReservedShare(reserved_share(request, node, own, inside), inside)
+        if node is not None and node.pool == request.pool and _needs_any(request, claims):
+            ends = [claim.end for claim in claims if claim.end is not None]
+            reservation_name = claims[0].owner.rpartition("/")[2]
+            inside = ReservationShare(reservation, reservation_name, min(ends, default=None), claims[0].tenant)
+            yield ReservedShare(reserved_share(request, node, claims, inside), inside)
 
 
-def reserved_share(request: Request, node: NodeView, own: Sequence[Claim], inside: ReservationShare) -> NodeView:
-    """The node as a job of the reservation sees it: with only the reservation's share of each resource that it holds.
+def reserved_share(
+    request: Request, node: NodeView, reserved_claims: Sequence[Claim], inside: ReservationShare
+) -> NodeView:
+    """Return the node as seen by a job in the reservation, with each reserved resource limited to the reserved share.
 
-    Jobs that overstay their window still count.
+    Jobs that have overrun their window still count.
     """
-    names = {claim.allocation for claim in own}
-    rest = {name: claim for name, claim in node.claims.items() if name not in names}
-    bare = node.with_claims(rest).over(replace(request, end=inside.end))
-    mates = [
+    names = {claim.allocation for claim in reserved_claims}
+    other_claims = {name: claim for name, claim in node.claims.items() if name not in names}
+    view = node.with_claims(other_claims).over(replace(request, end=inside.end))
+    siblings = [
         claim
-        for claim in rest.values()
+        for claim in other_claims.values()
         if claim.inside and claim.reservation == inside.reservation and claim.overlaps(request.start, inside.end)
     ]
-    held, taken = _total(own), _total(mates)
-    most = [used + has - gone for used, has, gone in zip(bare.used, held, taken, strict=True)]
+    held, taken = _total(reserved_claims), _total(siblings)
+    limits = [used + reserved - consumed for used, reserved, consumed in zip(view.used, held, taken, strict=True)]
     capacity = Amounts(
-        *(min(all_, limit) if has else all_ for all_, limit, has in zip(bare.capacity, most, held, strict=True))
+        *(
+            min(total, limit) if reserved else total
+            for total, limit, reserved in zip(view.capacity, limits, held, strict=True)
+        )
     )
-    free = bare.free_units
-    if node.board is not None and any(claim.devices for claim in own):
+    free = view.free_units
+    if node.board is not None and any(claim.devices for claim in reserved_claims):
         units = dict.fromkeys(node.board.ids, 0)
-        for claims, sign in ((own, 1), (mates, -1)):
-            for atom, some in (device for claim in claims for device in claim.devices):
-                units[atom] = units.get(atom, 0) + sign * some
-        free = tuple(min(there, units[atom]) for atom, there in zip(node.board.ids, free, strict=True))
-    lease = any(claim.exclusive for claim in own)
-    closed = [reason for reason in node.no_schedule if not _is_tolerated(reason, inside.tenant, lease=lease)]
-    return bare.like(capacity=capacity, free_units=free, claims=node.claims, timed=False, no_schedule=tuple(closed))
+        for claims, sign in ((reserved_claims, 1), (siblings, -1)):
+            for device_id, amount in (device for claim in claims for device in claim.devices):
+                units[device_id] = units.get(device_id, 0) + sign * amount
+        free = tuple(
+            min(available, units[device_id]) for device_id, available in zip(node.board.ids, free, strict=True)
+        )
+    lease = any(claim.exclusive for claim in reserved_claims)
+    no_schedule = [reason for reason in node.no_schedule if not _is_tolerated(reason, inside.tenant, lease=lease)]
+    return view.like(
+        capacity=capacity, free_units=free, claims=node.claims, timed=False, no_schedule=tuple(no_schedule)
+    )
 
 
 def _is_tolerated(reason: str, tenant: str | None, *, lease: bool) -> bool:
-    """The reservation's own dedication, and the cordon of a node that the reservation leases as a whole."""
+    """Tolerate the reservation's own dedication, and the cordon on a node that it leases entirely."""
     return reason == f"{DEDICATED}{tenant}" or (lease and reason == CORDONED)
 
 
@@ -79,10 +88,10 @@ def _is_active(claim: Claim, now: float | None) -> bool:
     return (claim.start is None or claim.start <= now) and (claim.end is None or now < claim.end)
 
 
-def _asks_for_any(request: Request, own: Sequence[Claim]) -> bool:
-    """Whether the request asks for anything that the claims hold."""
-    wants_devices = request.want is not None and any(claim.devices for claim in own)
-    return wants_devices or any(want and has for want, has in zip(request.asked, _total(own), strict=True))
+def _needs_any(request: Request, claims: Sequence[Claim]) -> bool:
+    """Return True if the request needs any resource that the claims hold."""
+    wants_devices = request.want is not None and any(claim.devices for claim in claims)
+    return wants_devices or any(want and held for want, held in zip(request.asked, _total(claims), strict=True))
 
 
 def _total(claims: Sequence[Claim]) -> Amounts:

@@ -1,4 +1,4 @@
-"""The answers of the placer, and the plan behind an answer."""
+"""Placement results, and the plan that explains them."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ NO_CAPACITY, NOT_ADMITTED = "noCapacityInAnyPool", "notAdmitted"
 ARCHIVED = "the pool is archived"
 NO_NODES = "the pool has no nodes"
 MOST_REASONS = 20
-"""How many reasons a record keeps."""
+"""Maximum number of rejection reasons in a stored record."""
 
 
 class Placed(NamedTuple):
-    """Use this node. `violated` has the resilience flags that it breaks because there is no better node."""
+    """Use this node. `violated` lists the resilience flags that it violates, for lack of a better node."""
 
     node: str
     tier: str
     violated: tuple[str, ...] = ()
     devices: tuple[Granted, ...] = ()
     inside: ReservationShare | None = None
-    """The reservation that the place belongs to, if any."""
+    """The reservation that the placement belongs to, if any."""
 
 
 class Provision(NamedTuple):
-    """Start a machine of this shape in this tier, in one of the zones. Without zones the tier chooses."""
+    """Launch an instance of this shape in this tier, in one of `zones`. If `zones` is empty, the tier chooses."""
 
     tier: str
     shape: Shape
@@ -39,7 +39,7 @@ class Provision(NamedTuple):
 
 
 class Unschedulable(NamedTuple):
-    """There is no place at the moment. The reason is a sentence for people."""
+    """The request does not currently fit anywhere. `reason` is human-readable."""
 
     reason: str
     code: str = NO_CAPACITY
@@ -49,7 +49,7 @@ Answer = Placed | Provision | Unschedulable
 
 
 class Ranked(NamedTuple):
-    """A node that all filters keep. Its key has one sum for each level of the ranking; greater is better."""
+    """A node that passed every filter. `key` has one sum per ranking level, and greater is better."""
 
     node: str
     tier: str
@@ -58,7 +58,7 @@ class Ranked(NamedTuple):
 
 
 class TierOutcome(NamedTuple):
-    """The result for one tier. `no_machine` says why it cannot start a machine; it is empty if it can."""
+    """The result for one tier. `no_machine` is the reason it cannot launch an instance, or empty if it can."""
 
     tier: str
     nodes: int
@@ -69,17 +69,17 @@ class TierOutcome(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The answer to one request. The same inputs and seed give an equal plan."""
+    """The result of planning one request. Deterministic for the same inputs and seed."""
 
     answer: Answer
     nodes: int
     """The number of nodes in the pool."""
     ranked: tuple[Ranked, ...] = ()
-    """The nodes that all filters kept, in the order of the tiers, the best node of each tier first."""
+    """The nodes that passed every filter, in tier order, and best first within each tier."""
     rejections: tuple[Rejection, ...] = ()
-    """The refused nodes by name, each with the first filter that refuses it."""
+    """The rejected nodes, sorted by name, each with the first filter that rejected it."""
     refused: Mapping[str, int] = field(default_factory=dict)
-    """Refused nodes counted by reason, the most common first."""
+    """The number of rejected nodes per reason, most common first."""
     tiers: tuple[TierOutcome, ...] = ()
     levels: tuple[str, ...] = ()
 
@@ -89,7 +89,7 @@ class Plan:
 
 
 def count_reasons(rejections: Iterable[Rejection]) -> dict[str, int]:
-    """Refused nodes counted by reason, the most common first, then by text."""
+    """Count rejected nodes per reason, sorted by descending count and then by text."""
     return sort_counts(Counter(rejection.text for rejection in rejections))
 
 
@@ -98,5 +98,5 @@ def sort_counts(groups: Mapping[str, int]) -> dict[str, int]:
 
 
 def after_lost_races(attempts: int, reason: str) -> str:
-    """The sentence for a request whose places were taken by others each time, with the last reason."""
+    """Return the message for a request that lost every placement race, including the last reason."""
     return f"Unschedulable after {attempts} conflicting attempts: {reason}"

@@ -1,4 +1,4 @@
-"""Node services as the placer sees them: what each takes on a node, and on which nodes."""
+"""The placer's view of node services: the resources each needs, and the nodes it selects."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from rmctl.placement.node import Claim, NodeView
 
 
 class Service(NamedTuple):
-    """`selects` takes the pool, the tier and the labels of a node; `owner` its name, for that of the job there."""
+    """A node service. `selects` takes a node's pool, tier and labels; `owner` maps a node name to its job's name."""
 
     amounts: Amounts
     ports: tuple[str, ...]
     requires: tuple[str, ...]
-    """Labels without which a node cannot run the job. A machine that is still to boot has not reported its own."""
+    """Labels that a node needs to run the job. Not checked until the node has booted and reported its labels."""
     selects: Callable[[str, str, Mapping[str, str]], bool]
     owner: Callable[[str], str]
 
 
 def claims_to_come(services: Iterable[Service], node: NodeView) -> tuple[Claim, ...]:
-    """The claims that these services make on a node sooner or later."""
+    """Return the claims that these services will eventually make on a node."""
     labels = {key: value for key, (value, _) in node.labels.items()}
     return tuple(
-        Claim(owner := one.owner(node.name), node.name, owner, one.amounts, one.ports, service=True)
-        for one in services
-        if one.selects(node.pool, node.tier, labels)
-        and not (node.booted and any(node.label(name) is None for name in one.requires))
+        Claim(owner := service.owner(node.name), node.name, owner, service.amounts, service.ports, service=True)
+        for service in services
+        if service.selects(node.pool, node.tier, labels)
+        and not (node.booted and any(node.label(name) is None for name in service.requires))
     )

@@ -1,7 +1,7 @@
-"""The wording of refusals: why one node is refused, and why no node of a pool fits.
+"""Rejection messages, for a single node and for a whole pool.
 
-A reason follows the name of its node and begins with a verb: `has 2.5 vcpu free, 6 needed`, `is cordoned`. Nodes are
-counted by that text, so it says the same of every node that is refused for the same reason.
+A reason follows the node's name and starts with a verb: `has 2.5 vcpu free, 6 needed`, `is cordoned`. Nodes are grouped
+by this text, so it must be identical for all nodes that are rejected for the same reason.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from rmctl.resources.quantities import plain
 
 MOST_GROUPS = 5
 PLURAL_VERBS = {"has": "have", "is": "are", "lacks": "lack"}
-"""Every reason begins with one of these verbs."""
+"""Every reason starts with one of these verbs."""
 SHARED = "is in use by other jobs, exclusive use needed"
 
 
-def no_node_fits(refused: Mapping[str, int], nodes: int) -> str:
-    """`no node fits: 2 nodes lack capability nvenc; 1 node has 2.5 vcpu free, 6 needed`.
+def no_node_fits(reason_counts: Mapping[str, int], nodes: int) -> str:
+    """Return a message such as `no node fits: 2 nodes lack capability nvenc; 1 node has 2.5 vcpu free, 6 needed`.
 
-    `refused` counts nodes by reason, the most common first. At most five reasons are named; the last clause counts
-    the other nodes of the pool.
+    `reason_counts` holds the node count per reason, most common first. At most five reasons are listed, and a final
+    clause counts the pool's remaining nodes.
     """
-    named = list(refused.items())[:MOST_GROUPS]
+    named = list(reason_counts.items())[:MOST_GROUPS]
     clauses = [_clause(reason, count) for reason, count in named]
     others = nodes - sum(count for _, count in named)
     if others:
@@ -40,27 +40,27 @@ def _clause(reason: str, nodes: int) -> str:
 
 
 @lru_cache(4096)
-def shortage(free: Amounts, asked: Amounts) -> str | None:
-    """The first resource that is short; None if everything fits."""
-    for resource, have, want in zip(RESOURCES, free, asked, strict=True):
+def shortage(free: Amounts, requested: Amounts) -> str | None:
+    """Describe the first insufficient resource, or return None if the request fits."""
+    for resource, have, want in zip(RESOURCES, free, requested, strict=True):
         if want and have < want:
             return short_of(amount(resource, max(have, 0)), plain(want) if resource == "vcpu" else str(want))
     return None
 
 
 def short_of(free: str, needed: str, condition: str = "") -> str:
-    """`has 3 gpu free, 4 needed`. Only what meets the condition counts as free."""
+    """Return a reason such as `has 3 gpu free, 4 needed`. `condition` qualifies which devices count as free."""
     return f"has {free} free{condition}, {needed} needed"
 
 
 def short_of_joined(count: int, kind: str, *, reported: bool = True) -> str:
-    """`reported`: whether the node has reported any link between these devices."""
+    """Describe a missing NVLink set. `reported` is False if the node reports no links between the devices."""
     unknown = "" if reported else ": it reports no links between them"
-    return f"has no free set of {count} {kind} joined by NVLink{unknown}"
+    return f"has no free set of {count} {kind} connected by NVLink{unknown}"
 
 
 def amount(resource: str, number: int) -> str:
-    """An amount with its unit: `2.5 vcpu`, `1 core`, `64 MiB of memory`."""
+    """Format an amount with its unit: `2.5 vcpu`, `1 core`, `64 MiB of memory`."""
     match resource:
         case "vcpu":
             return f"{plain(number)} vcpu"
@@ -71,21 +71,21 @@ def amount(resource: str, number: int) -> str:
 
 
 def closed(reason: str) -> str:
-    """For a reason that closes the node to new jobs: `is cordoned`, `has no inventory`."""
+    """Describe a NoSchedule reason: `is cordoned`, `has no inventory`."""
     kind, _, tenant = reason.partition("=")
     if kind == "dedicated":
         return f"is dedicated to tenant {tenant}"
     return f"has {reason}" if reason.startswith("no ") else f"is {reason}"
 
 
-def excluded(why: str) -> str:
-    """For a node that has room, but not for this job."""
-    return f"is excluded: {why}"
+def excluded(reason: str) -> str:
+    """Describe a node that has capacity but is ruled out for this job."""
+    return f"is excluded: {reason}"
 
 
 def outside_tiers(tier: str) -> str:
-    """For a node whose tier the pool does not have."""
-    return f"is in tier {tier}, which the pool does not have" if tier else "is in no tier of the pool"
+    """Describe a node whose tier is not defined in the pool."""
+    return f"is in tier {tier}, which the pool does not define" if tier else "is not in any tier"
 
 
 def port_in_use(port: str) -> str:
@@ -96,6 +96,6 @@ def used_exclusively(owner: str) -> str:
     return f"is used exclusively by {owner}"
 
 
-def refused_by(rule: str, why: str) -> str:
-    """For a rule of a plugin."""
-    return f"is refused by {rule}: {why}"
+def refused_by(rule: str, reason: str) -> str:
+    """Describe a rejection by a plugin rule."""
+    return f"is rejected by {rule}: {reason}"

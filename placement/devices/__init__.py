@@ -1,1 +1,1 @@
-"""The devices of a node, and the selection for a job."""
+"""Device topology, matching and selection."""

@@ -1,6 +1,6 @@
-"""Selection among matching devices: by the best links, then the fewest NUMA nodes, then the lowest ids.
+"""Selects among matching devices, preferring the best links, then the fewest NUMA nodes, then the lowest ids.
 
-A single device is taken where it breaks the fewest good links, so that linked sets stay whole for others.
+A single device is picked so that it breaks the fewest good links, which keeps linked sets intact for other jobs.
 """
 
 from __future__ import annotations
@@ -13,207 +13,224 @@ from operator import or_
 from rmctl.placement.devices.topology import LINKS, NV, Topology
 
 EXACT = 16
-"""Up to this number of candidates, all sets are compared. For more, sets are grown from single devices."""
+"""Up to this many candidates, the search is exhaustive. Beyond it, sets are grown greedily from each device."""
 SelectionLimits = tuple[tuple[int, int], ...]
-"""The most devices of each mask that may be taken, since other asks need the rest."""
+"""Pairs of a bitmask and the maximum number of its devices that may be taken, because other asks need the rest."""
 SetRequest = tuple[int, int]
-"""A bit mask of candidates, and how many of them are needed."""
+"""A bitmask of candidates, and the number of devices needed."""
 
 
 def pick_atoms(layout: Topology, mask: int, count: int, limits: SelectionLimits = ()) -> tuple[int, ...]:
-    """The best `count` candidates. There must be a set of them within the limits."""
+    """Return the best `count` candidates. At least one such set must satisfy the limits."""
     key = ("pick", mask, count, limits)
-    found: tuple[int, ...] | None = layout.memo.get(key)
-    if found is None:
-        found = layout.memo[key] = _pick_best(layout, mask, count, limits)
-    return found
+    picked: tuple[int, ...] | None = layout.memo.get(key)
+    if picked is None:
+        picked = layout.memo[key] = _pick_best(layout, mask, count, limits)
+    return picked
 
 
 def _pick_best(layout: Topology, mask: int, count: int, limits: SelectionLimits) -> tuple[int, ...]:
-    atoms = tuple(bits(mask))
-    if len(atoms) == count:
-        return atoms
+    devices = tuple(bits(mask))
+    if len(devices) == count:
+        return devices
     if count == 1:
-        able = [atom for atom in atoms if keeps_limits(1 << atom, limits)]
-        return (min(able, key=lambda atom: (broken_links(layout, atom, mask), atom)),)
-    if len(atoms) <= EXACT:
-        sets = (some for some in combinations(atoms, count) if not limits or keeps_limits(_mask(some), limits))
-        return min(sets, key=lambda some: (-worst_link(layout, some), count_numa_nodes(layout, some), some))
+        eligible = [device for device in devices if keeps_limits(1 << device, limits)]
+        return (min(eligible, key=lambda device: (broken_links(layout, device, mask), device)),)
+    if len(devices) <= EXACT:
+        sets = (subset for subset in combinations(devices, count) if not limits or keeps_limits(_mask(subset), limits))
+        return min(sets, key=lambda subset: (-worst_link(layout, subset), count_numa_nodes(layout, subset), subset))
     return _best_grown_set(layout, mask, count, limits)
 
 
 def _best_grown_set(layout: Topology, mask: int, count: int, limits: SelectionLimits) -> tuple[int, ...]:
-    """The best of the sets that are grown from each candidate."""
+    """Grow a set from each candidate, and return the best one."""
     nodes, links = list(numa_nodes(layout).values()), links_by_quality(layout)
-    nearest = min(at for atom in bits(mask) for at, others in enumerate(links[atom]) if others & mask)
-    best, worst, across = 0, len(LINKS), 0
+    nearest = min(rank for device in bits(mask) for rank, others in enumerate(links[device]) if others & mask)
+    best, worst, best_numa_count = 0, len(LINKS), 0
     for seed in bits(mask):
         grown = _grow_set(layout, mask, count, seed, limits, worst) if keeps_limits(1 << seed, limits) else None
         if grown is None or grown[0] == best:
             continue
-        some, link = grown
-        wide = sum(1 for node in nodes if node & some)
-        if (link, wide) < (worst, across) or ((link, wide) == (worst, across) and _has_lower_ids(some, best)):
-            best, worst, across = some, link, wide
-            if worst == nearest and _unbeaten(mask, count, nodes, best, across):
+        subset, link = grown
+        numa_count = sum(1 for node in nodes if node & subset)
+        if (link, numa_count) < (worst, best_numa_count) or (
+            (link, numa_count) == (worst, best_numa_count) and _has_lower_ids(subset, best)
+        ):
+            best, worst, best_numa_count = subset, link, numa_count
+            if worst == nearest and _is_optimal(mask, count, nodes, best, best_numa_count):
                 break
     return tuple(bits(best))
 
 
 def _grow_set(
-    layout: Topology, mask: int, count: int, seed: int, limits: SelectionLimits, enough: int
+    layout: Topology, mask: int, count: int, seed: int, limits: SelectionLimits, max_rank: int
 ) -> tuple[int, int] | None:
-    """Grow a set from one device: add the device with the best links to the set, preferably on the same NUMA node.
+    """Grow a set from `seed` by repeatedly adding the best-linked device, preferring the seed's NUMA node.
 
-    Returns the set and the rank of its worst link, 0 for the best. None if the set stays too small or the rank is above
-    `enough`.
+    Returns the set and the rank of its worst link (0 is best), or None if the set cannot reach `count` devices or the
+    rank exceeds `max_rank`.
     """
-    links, home = links_by_quality(layout), numa_nodes(layout)[layout.numa[seed]]
-    some, worst, last = 0, 0, seed
-    left = [mask] * len(links[seed])
-    room, full = dict(limits), reduce(or_, (among for among, most in limits if not most), 0)
+    links, home_numa = links_by_quality(layout), numa_nodes(layout)[layout.numa[seed]]
+    subset, worst, last = 0, 0, seed
+    reachable = [mask] * len(links[seed])
+    remaining, exhausted = dict(limits), reduce(or_, (limit_mask for limit_mask, limit in limits if not limit), 0)
     while True:
-        some |= 1 << last
-        for among in [among for among in room if among >> last & 1]:
-            room[among] -= 1
-            if not room[among]:
-                full |= among
-        if some.bit_count() == count:
-            return some, worst
-        left = [reach & also for reach, also in zip(left, links[last], strict=True)]
-        at, able = next(((at, reach & ~full) for at, reach in enumerate(left) if reach & ~full), (len(LINKS), 0))
-        worst = max(worst, at)
-        if worst > enough or not able:
+        subset |= 1 << last
+        for limit_mask in [limit_mask for limit_mask in remaining if limit_mask >> last & 1]:
+            remaining[limit_mask] -= 1
+            if not remaining[limit_mask]:
+                exhausted |= limit_mask
+        if subset.bit_count() == count:
+            return subset, worst
+        reachable = [reach & neighbors for reach, neighbors in zip(reachable, links[last], strict=True)]
+        rank, eligible = next(
+            ((rank, reach & ~exhausted) for rank, reach in enumerate(reachable) if reach & ~exhausted), (len(LINKS), 0)
+        )
+        worst = max(worst, rank)
+        if worst > max_rank or not eligible:
             return None
-        able = able & home or able
-        last = (able & -able).bit_length() - 1
+        eligible = eligible & home_numa or eligible
+        last = (eligible & -eligible).bit_length() - 1
 
 
-def _unbeaten(mask: int, count: int, nodes: list[int], best: int, across: int) -> bool:
-    """Whether no other set uses fewer NUMA nodes, or as many with lower ids."""
+def _is_optimal(mask: int, count: int, nodes: list[int], best: int, numa_count: int) -> bool:
+    """Return True if no other set spans fewer NUMA nodes, or the same number with lower ids."""
     sizes = sorted(((mask & node).bit_count() for node in nodes), reverse=True)
-    if across > next(few for few, total in enumerate(accumulate(sizes), 1) if total >= count):
+    if numa_count > next(needed for needed, total in enumerate(accumulate(sizes), 1) if total >= count):
         return False
-    home = next(node for node in nodes if node & best) if across == 1 else mask
+    home = next(node for node in nodes if node & best) if numa_count == 1 else mask
     lower = mask & ~best & ((1 << best.bit_length()) - 1)
     return not lower & (home | ((best & -best) - 1))
 
 
-def _has_lower_ids(one: int, other: int) -> bool:
-    """Whether the first of two sets of equal size has the lower ids."""
-    apart = one ^ other
-    return bool(apart & -apart & one)
+def _has_lower_ids(first: int, second: int) -> bool:
+    """Return True if the first of two equally sized sets has the lower ids."""
+    difference = first ^ second
+    return bool(difference & -difference & first)
 
 
 def pick_linked_sets(
     layout: Topology, requests: Sequence[SetRequest], limits: SelectionLimits
 ) -> list[tuple[int, ...]] | None:
-    """A linked set for each request, the best one for the first request. None if not all of them can be met.
+    """Return an NVLink-connected set for each request, or None if the requests cannot all be satisfied.
 
-    Fewer NUMA nodes are better, then lower ids. The limits hold for all sets together.
+    Earlier requests get the better sets: fewer NUMA nodes, then lower ids. The limits apply to all sets combined.
     """
-    beside, dead = nvlink_neighbours(layout), set[tuple[int, int]]()
+    neighbors, dead_ends = nvlink_neighbours(layout), set[tuple[int, int]]()
     taken, chosen = 0, []
-    for at, (mask, count) in enumerate(requests):
-        sets = [(some, tuple(bits(some))) for some in _linked_sets(beside, mask & ~taken, count)]
-        sets.sort(key=lambda one: (count_numa_nodes(layout, one[1]), one[1]))
-        rest = requests[at + 1 :]
-        found = next((one for one in sets if _can_pick(beside, rest, taken | one[0], limits, dead)), None)
-        if found is None:
+    for index, (mask, count) in enumerate(requests):
+        sets = [(subset, tuple(bits(subset))) for subset in _linked_sets(neighbors, mask & ~taken, count)]
+        sets.sort(key=lambda candidate: (count_numa_nodes(layout, candidate[1]), candidate[1]))
+        remaining = requests[index + 1 :]
+        best = next(
+            (
+                candidate
+                for candidate in sets
+                if _can_pick(neighbors, remaining, taken | candidate[0], limits, dead_ends)
+            ),
+            None,
+        )
+        if best is None:
             return None
-        taken |= found[0]
-        chosen.append(found[1])
+        taken |= best[0]
+        chosen.append(best[1])
     return chosen
 
 
 def _can_pick(
-    beside: list[int], requests: Sequence[SetRequest], taken: int, limits: SelectionLimits, dead: set[tuple[int, int]]
+    neighbors: list[int],
+    requests: Sequence[SetRequest],
+    taken: int,
+    limits: SelectionLimits,
+    dead_ends: set[tuple[int, int]],
 ) -> bool:
-    """Whether the requests can be met beside the taken devices. `dead` has the combinations that cannot."""
+    """Return True if the requests can be satisfied without the taken devices. `dead_ends` memoizes failures."""
     if not keeps_limits(taken, limits):
         return False
     if not requests:
         return True
-    if (len(requests), taken) in dead:
+    if (len(requests), taken) in dead_ends:
         return False
     mask, count = requests[0]
     if any(
-        _can_pick(beside, requests[1:], taken | some, limits, dead)
-        for some in _linked_sets(beside, mask & ~taken, count)
+        _can_pick(neighbors, requests[1:], taken | subset, limits, dead_ends)
+        for subset in _linked_sets(neighbors, mask & ~taken, count)
     ):
         return True
-    dead.add((len(requests), taken))
+    dead_ends.add((len(requests), taken))
     return False
 
 
-def _linked_sets(beside: list[int], mask: int, count: int, some: int = 0) -> Iterator[int]:
-    """All sets of `count` candidates that are linked to each other and to those in `some`."""
+def _linked_sets(neighbors: list[int], mask: int, count: int, subset: int = 0) -> Iterator[int]:
+    """Yield every set of `count` candidates that are linked to each other and to the devices in `subset`."""
     if count == 0:
-        yield some
+        yield subset
         return
     while mask.bit_count() >= count:
         low = mask & -mask
         mask ^= low
-        yield from _linked_sets(beside, mask & beside[low.bit_length() - 1], count - 1, some | low)
+        yield from _linked_sets(neighbors, mask & neighbors[low.bit_length() - 1], count - 1, subset | low)
 
 
-def keeps_limits(some: int, limits: SelectionLimits) -> bool:
-    return all((some & among).bit_count() <= most for among, most in limits)
+def keeps_limits(subset: int, limits: SelectionLimits) -> bool:
+    return all((subset & mask).bit_count() <= limit for mask, limit in limits)
 
 
-def broken_links(layout: Topology, atom: int, free: int) -> tuple[int, ...]:
-    """How many links to free devices are lost to others if this one is taken, counted from the best quality on."""
-    return tuple((near & free).bit_count() for near in links_by_quality(layout)[atom])
+def broken_links(layout: Topology, device: int, free: int) -> tuple[int, ...]:
+    """Count the links to free devices that taking this device would break, cumulatively from the best quality down."""
+    return tuple((neighbors & free).bit_count() for neighbors in links_by_quality(layout)[device])
 
 
-def worst_link(layout: Topology, atoms: Sequence[int]) -> int:
-    """The worst link of all pairs. A single device counts as linked."""
+def worst_link(layout: Topology, devices: Sequence[int]) -> int:
+    """Return the worst link between any two of the devices. A single device counts as fully linked."""
     links = layout.links
-    return min((links[a][b] for a, b in combinations(atoms, 2)), default=NV)
+    return min((links[a][b] for a, b in combinations(devices, 2)), default=NV)
 
 
-def count_numa_nodes(layout: Topology, atoms: Sequence[int]) -> int:
-    """The number of NUMA nodes of these devices. Unknown counts as one node."""
-    return len({layout.numa[atom] for atom in atoms})
+def count_numa_nodes(layout: Topology, devices: Sequence[int]) -> int:
+    """Count the NUMA nodes that the devices span. All devices with an unknown NUMA node count as one node."""
+    return len({layout.numa[device] for device in devices})
 
 
 def numa_nodes(layout: Topology) -> Mapping[int | None, int]:
-    """A bit mask of the devices of each NUMA node. Unknown counts as one node."""
-    found: dict[int | None, int] | None = layout.memo.get("numa")
-    if found is None:
-        found = {}
-        for atom, node in enumerate(layout.numa):
-            found[node] = found.get(node, 0) | 1 << atom
-        layout.memo["numa"] = found
-    return found
+    """Return a device bitmask per NUMA node. All devices with an unknown NUMA node share one entry."""
+    masks: dict[int | None, int] | None = layout.memo.get("numa")
+    if masks is None:
+        masks = {}
+        for device, node in enumerate(layout.numa):
+            masks[node] = masks.get(node, 0) | 1 << device
+        layout.memo["numa"] = masks
+    return masks
 
 
 def links_by_quality(layout: Topology) -> Sequence[tuple[int, ...]]:
-    """For each device, masks of the others by link quality. Each mask includes all better links."""
-    found: list[tuple[int, ...]] | None = layout.memo.get("near")
-    if found is None:
-        words = sorted({link for row in layout.links for link in row} | {NV}, reverse=True)
-        found = layout.memo["near"] = [_group_by_quality(row, atom, words) for atom, row in enumerate(layout.links)]
-    return found
+    """Return, for each device, one bitmask of its peers per link quality. Each mask includes all better links."""
+    masks: list[tuple[int, ...]] | None = layout.memo.get("near")
+    if masks is None:
+        qualities = sorted({link for row in layout.links for link in row} | {NV}, reverse=True)
+        masks = layout.memo["near"] = [
+            _group_by_quality(row, device, qualities) for device, row in enumerate(layout.links)
+        ]
+    return masks
 
 
-def _group_by_quality(row: tuple[int, ...], atom: int, words: list[int]) -> tuple[int, ...]:
-    just = dict.fromkeys(words, 0)
+def _group_by_quality(row: tuple[int, ...], device: int, qualities: list[int]) -> tuple[int, ...]:
+    masks = dict.fromkeys(qualities, 0)
     for other, link in enumerate(row):
-        if other != atom:
-            just[link] |= 1 << other
-    return tuple(accumulate((just[word] for word in words), or_))
+        if other != device:
+            masks[link] |= 1 << other
+    return tuple(accumulate((masks[quality] for quality in qualities), or_))
 
 
 def nvlink_neighbours(layout: Topology) -> list[int]:
-    """For each device, a mask of the others that are joined to it by NVLink."""
-    found: list[int] | None = layout.memo.get("joined")
-    if found is None:
-        found = layout.memo["joined"] = [
-            sum(1 << other for other, link in enumerate(row) if link == NV and other != atom)
-            for atom, row in enumerate(layout.links)
+    """Return, for each device, a bitmask of the devices connected to it by NVLink."""
+    masks: list[int] | None = layout.memo.get("joined")
+    if masks is None:
+        masks = layout.memo["joined"] = [
+            sum(1 << other for other, link in enumerate(row) if link == NV and other != device)
+            for device, row in enumerate(layout.links)
         ]
-    return found
+    return masks
 
 
 def bits(mask: int) -> Iterator[int]:
@@ -223,5 +240,5 @@ def bits(mask: int) -> Iterator[int]:
         mask ^= low
 
 
-def _mask(atoms: Sequence[int]) -> int:
-    return sum(1 << atom for atom in atoms)
+def _mask(devices: Sequence[int]) -> int:
+    return sum(1 << device for device in devices)

@@ -1,4 +1,4 @@
-"""The devices of one node with their health and links, and the topology that nodes of a type share."""
+"""A node's devices, with their health and links. Nodes of the same type share one topology object."""
 
 from __future__ import annotations
 
@@ -8,23 +8,24 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 WHOLE = 1000
-"""Units of one device."""
+"""The number of units in a whole device."""
 LINKS = ("?", "SYS", "NODE", "PHB", "PXB", "PIX", "NV")
-"""The worst link first. "?" is an unknown link."""
+"""Link types from worst to best. "?" is an unknown link."""
 UNKNOWN, NV = 0, len(LINKS) - 1
 
 
 class Atom(NamedTuple):
-    """A device that can be booked as a whole or in thousandths.
+    """A device that can be allocated whole or in thousandths.
 
-    `parent` is the card of a MIG instance. `position` counts the devices of a class in the order of the node's list.
+    `parent` is the physical GPU of a MIG instance. `position` is the device's index within its class, in the order that
+    the node reports.
     """
 
     id: str
     kind: str
-    """Its class: gpu, nic, …"""
+    """The device class: gpu, nic, …"""
     attributes: tuple[tuple[str, str], ...] = ()
-    """Values in their JSON form, texts without quotes."""
+    """Attribute values in JSON form, except that strings are unquoted."""
     numa: int | None = None
     healthy: bool = True
     bookable: bool = True
@@ -34,20 +35,20 @@ class Atom(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Topology:
-    """The devices of a machine type, in the order of their ids but without the ids.
+    """The devices of a machine type, sorted by id but without the ids themselves.
 
-    Results of selections are kept in `memo`, so that they are computed once for all nodes of the type.
+    `memo` caches selection results, so they are computed once for all nodes of the type.
     """
 
     kinds: tuple[str, ...]
     attributes: tuple[Mapping[str, str], ...]
     numa: tuple[int | None, ...]
     usable: tuple[bool, ...]
-    """Healthy and bookable."""
+    """Whether each device is both healthy and bookable."""
     links: tuple[tuple[int, ...], ...]
     positions: tuple[int, ...]
     by_kind: Mapping[str, int]
-    """A bit mask of the devices of each class."""
+    """A device bitmask per class."""
     memo: dict[Any, Any] = field(default_factory=dict, repr=False)
 
     def count(self, kind: str) -> int:
@@ -56,12 +57,12 @@ class Topology:
 
 @dataclass(frozen=True, slots=True)
 class NodeDevices:
-    """The ids of a node's devices, sorted, and their topology."""
+    """A node's sorted device ids, and their topology."""
 
     ids: tuple[str, ...]
     layout: Topology
     parts: Any = field(repr=False)
-    """The values that the topology was made from. Two nodes with equal ids and parts have equal devices."""
+    """The inputs that the topology was built from. Nodes with equal ids and parts have identical devices."""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, NodeDevices) and (self.ids, self.parts) == (other.ids, other.parts)
@@ -71,12 +72,13 @@ class NodeDevices:
 
 
 def node_devices(atoms: Iterable[Atom], links: Mapping[tuple[str, str], str] | None = None) -> NodeDevices:
-    """`links` has pairs of ids in any order. Missing pairs and unknown words are unknown links."""
+    """Build a node's devices. `links` is keyed by unordered id pairs; missing or unrecognized links are unknown."""
     ordered = sorted(atoms)
-    ids = tuple(atom.id for atom in ordered)
-    known = {frozenset(pair): rank_of(word) for pair, word in (links or {}).items()}
+    ids = tuple(device.id for device in ordered)
+    known = {frozenset(pair): rank_of(link_type) for pair, link_type in (links or {}).items()}
     parts = tuple(
-        (atom.kind, atom.attributes, atom.numa, atom.healthy and atom.bookable, atom.position) for atom in ordered
+        (device.kind, device.attributes, device.numa, device.healthy and device.bookable, device.position)
+        for device in ordered
     )
     matrix = tuple(
         tuple(_link(ordered[a], ordered[b], known) if a != b else NV for b in range(len(ids))) for a in range(len(ids))
@@ -84,14 +86,14 @@ def node_devices(atoms: Iterable[Atom], links: Mapping[tuple[str, str], str] | N
     return NodeDevices(ids, _layout(parts, matrix), (parts, matrix))
 
 
-def rank_of(word: str) -> int:
-    """The rank of a link in LINKS. NV4 and NV18 count as NV."""
-    plain = "NV" if word.startswith("NV") and word[2:].isdecimal() else word
-    return LINKS.index(plain) if plain in LINKS else UNKNOWN
+def rank_of(link_type: str) -> int:
+    """Return the link type's index in LINKS. Variants such as NV4 and NV18 count as NV."""
+    normalized = "NV" if link_type.startswith("NV") and link_type[2:].isdecimal() else link_type
+    return LINKS.index(normalized) if normalized in LINKS else UNKNOWN
 
 
 def _link(a: Atom, b: Atom, known: Mapping[frozenset[str], int]) -> int:
-    """Parts of the same card have the best link."""
+    """Return the link rank between two devices. Partitions of the same GPU have the best link."""
     if a.parent is not None and a.parent == b.parent:
         return NV
     return known.get(frozenset((a.id, b.id)), UNKNOWN)
@@ -101,8 +103,8 @@ def _link(a: Atom, b: Atom, known: Mapping[frozenset[str], int]) -> int:
 def _layout(parts: tuple[tuple[Any, ...], ...], matrix: tuple[tuple[int, ...], ...]) -> Topology:
     kinds = tuple(part[0] for part in parts)
     by_kind: dict[str, int] = {}
-    for at, kind in enumerate(kinds):
-        by_kind[kind] = by_kind.get(kind, 0) | 1 << at
+    for index, kind in enumerate(kinds):
+        by_kind[kind] = by_kind.get(kind, 0) | 1 << index
     return Topology(
         kinds,
         tuple(dict(part[1]) for part in parts),

@@ -1,1 +1,1 @@
-"""Explanations of plans for people."""
+"""Human-readable explanations of placement decisions."""

@@ -1,4 +1,4 @@
-"""The smallest changes that would give a refused job a place, each confirmed by a plan."""
+"""Suggests the smallest changes that would make a job schedulable, and verifies each by planning it."""
 
 from __future__ import annotations
 
@@ -37,32 +37,32 @@ from rmctl.resources.selectors import ANYTHING, Selector
 
 MOST_SUGGESTIONS = 5
 MOST_TRIES = 8
-"""How many changes of one kind are planned before that kind is given up."""
+"""Maximum number of trials for each kind of change."""
 DEFAULT_POOL = "default"
 OWN_DRIVER = f"{DRIVER_PREFIX}process"
-"""Every agent has it, so a suggestion need not name it."""
+"""Every agent has this driver, so suggestions do not mention it."""
 
 
 class Suggestion(NamedTuple):
-    """Completes the sentence "would fit if …". The command makes the change, if one can."""
+    """`text` completes the sentence "would fit if …". `command` makes the change, if such a command exists."""
 
     text: str
     command: str | None = None
 
 
 def would_fit(request: Request, fleet: FleetView, policy: PoolPolicy) -> tuple[Suggestion, ...]:
-    """At most five changes, the cheapest first. Empty if the job has a place, or if no small change gives it one."""
-    fleet = fleet.copy()  # trials change it for a moment, so that all of them share its index
+    """Return up to five changes, cheapest first. Empty if the job already fits, or if no small change would help."""
+    fleet = fleet.copy()  # trials modify this copy temporarily, so they all share one index
     if policy.archived or not isinstance(place(request, fleet, policy).answer, Unschedulable):
         return ()
     study = study_request(request, fleet, policy)
-    found: list[Suggestion] = []
-    for proposals, most in PROPOSALS:
+    suggestions: list[Suggestion] = []
+    for proposals, limit in PROPOSALS:
         confirmed = (
             suggestion for trial in islice(proposals(study), MOST_TRIES) if (suggestion := confirm_trial(trial))
         )
-        found.extend(islice(confirmed, most))
-    return tuple(found[:MOST_SUGGESTIONS])
+        suggestions.extend(islice(confirmed, limit))
+    return tuple(suggestions[:MOST_SUGGESTIONS])
 
 
 def study_request(request: Request, fleet: FleetView, policy: PoolPolicy) -> Study:
@@ -72,38 +72,38 @@ def study_request(request: Request, fleet: FleetView, policy: PoolPolicy) -> Stu
 
 
 def confirm_trial(trial: Trial) -> Suggestion | None:
-    """The suggestion if a plan finds a place for the job."""
+    """Return the trial's suggestion if the change makes the job schedulable."""
     with trial.fleet as fleet:
-        answer = place(trial.request, fleet, trial.policy).answer
-    if isinstance(answer, Unschedulable):
+        result = place(trial.request, fleet, trial.policy).answer
+    if isinstance(result, Unschedulable):
         return None
     text, command = trial.suggestion
-    return Suggestion(f"{text} (it would run on {describe_place(answer)})" if trial.names_place else text, command)
+    return Suggestion(f"{text} (it would run on {describe_place(result)})" if trial.names_place else text, command)
 
 
-def describe_place(answer: Answer) -> str:
-    match answer:
+def describe_place(result: Answer) -> str:
+    match result:
         case Placed(node=node):
             return node
         case Unschedulable(reason=reason):
             return reason
         case _:
-            return f"a new {answer.shape.instance_type} in {answer.tier}"
+            return f"a new {result.shape.instance_type} in {result.tier}"
 
 
 class Trial(NamedTuple):
-    """A suggestion with the changed request, fleet and policy that show whether it helps."""
+    """A suggestion, plus the modified request, fleet and policy used to verify it."""
 
     suggestion: Suggestion
     names_place: bool
-    """Whether the text has to say where the job would be placed."""
+    """Whether to append the resulting placement to the suggestion's text."""
     request: Request
     fleet: AbstractContextManager[FleetView]
     policy: PoolPolicy
 
 
 class Study(NamedTuple):
-    """A refused request, and all refusals of each node of the pool."""
+    """An unschedulable request, with all rejections for every node in the pool."""
 
     request: Request
     fleet: FleetView
@@ -119,93 +119,105 @@ class Study(NamedTuple):
         fleet: AbstractContextManager[FleetView] | None = None,
         policy: PoolPolicy | None = None,
     ) -> Trial:
-        asked, in_pool = request or self.request, policy or self.policy
-        return Trial(Suggestion(text, command), request is not None, asked, fleet or nullcontext(self.fleet), in_pool)
+        trial_request, trial_policy = request or self.request, policy or self.policy
+        return Trial(
+            Suggestion(text, command),
+            request is not None,
+            trial_request,
+            fleet or nullcontext(self.fleet),
+            trial_policy,
+        )
 
     def edit(self) -> str:
         return f"rmctl edit {'node-service' if self.request.service else 'bundle'}/{self.request.bundle}"
 
 
-def wait_for_reservation(study: Study) -> Iterator[Trial]:
-    """Wait until a reservation begins that is meant for the job."""
-    asked = study.request
-    for claim in study.fleet.held_for(asked.holders):
-        if claim.start is not None and asked.start is not None and claim.start > asked.start:
-            text = f"its reservation {spoken(claim.owner)} had begun, at {rfc3339(claim.start)}"
-            yield study.trial(text, request=replace(asked, start=claim.start, end=None))
+def wait_for_reservation(diagnosis: Study) -> Iterator[Trial]:
+    """Propose waiting until one of the job's reservations starts."""
+    request = diagnosis.request
+    for claim in diagnosis.fleet.held_for(request.holders):
+        if claim.start is not None and request.start is not None and claim.start > request.start:
+            text = f"its reservation {spoken(claim.owner)} had started (it starts at {rfc3339(claim.start)})"
+            yield diagnosis.trial(text, request=replace(request, start=claim.start, end=None))
 
 
-def uncordon_node(study: Study) -> Iterator[Trial]:
-    """Uncordon a node that has no other reason to refuse the job."""
-    for node, against in study.nodes:
-        if node.no_schedule == ("cordoned",) and [rejection.filter for rejection in against] == ["schedulable"]:
-            fleet = study.fleet.with_node(replace(node, no_schedule=()))
-            yield study.trial(f"{node.name} was not cordoned", f"rmctl uncordon {node.name}", fleet=fleet)
+def uncordon_node(diagnosis: Study) -> Iterator[Trial]:
+    """Propose uncordoning a node that rejects the job for no other reason."""
+    for node, rejections in diagnosis.nodes:
+        if node.no_schedule == ("cordoned",) and [rejection.filter for rejection in rejections] == ["schedulable"]:
+            fleet = diagnosis.fleet.with_node(replace(node, no_schedule=()))
+            yield diagnosis.trial(f"{node.name} was not cordoned", f"rmctl uncordon {node.name}", fleet=fleet)
 
 
-def request_less(study: Study) -> Iterator[Trial]:
-    """Request the largest amounts for which a node, or a machine that a tier can start, has room."""
-    rooms = [
-        node.over(study.request).free
-        for node, against in study.nodes
-        if {rejection.filter for rejection in against} == {"fits"}
+def request_less(diagnosis: Study) -> Iterator[Trial]:
+    """Propose the largest request that fits on an existing node, or on an instance that a tier can launch."""
+    capacities = [
+        node.over(diagnosis.request).free
+        for node, rejections in diagnosis.nodes
+        if {rejection.filter for rejection in rejections} == {"fits"}
     ]
-    if study.policy.provisioning:
-        rooms += [shape.capacity for tier in study.policy.tiers if tier.elastic for shape in tier.shapes]
-    asked = study.request.asked
-    less = {Amounts(*(max(0, min(have, want)) for have, want in zip(room, asked, strict=True))) for room in set(rooms)}
-    who = "the job" if asked == study.request.amounts else "its group"
-    for amounts in sorted(less, reverse=True):
-        if any(want and have < 1 for have, want in zip(amounts, asked, strict=True)):
+    if diagnosis.policy.provisioning:
+        capacities += [shape.capacity for tier in diagnosis.policy.tiers if tier.elastic for shape in tier.shapes]
+    requested = diagnosis.request.asked
+    reduced = {
+        Amounts(*(max(0, min(have, want)) for have, want in zip(capacity, requested, strict=True)))
+        for capacity in set(capacities)
+    }
+    subject = "the job" if requested == diagnosis.request.amounts else "its group"
+    for amounts in sorted(reduced, reverse=True):
+        if any(want and have < 1 for have, want in zip(amounts, requested, strict=True)):
             continue
-        text = f"{who} asked for {_amounts_text(amounts, differing_from=asked)}"
-        own = Amounts(*(min(have, want) for have, want in zip(amounts, study.request.amounts, strict=True)))
-        yield study.trial(text, study.edit(), request=replace(study.request, amounts=own, room=amounts))
+        text = f"{subject} requested {_amounts_text(amounts, differing_from=requested)}"
+        own = Amounts(*(min(have, want) for have, want in zip(amounts, diagnosis.request.amounts, strict=True)))
+        yield diagnosis.trial(text, diagnosis.edit(), request=replace(diagnosis.request, amounts=own, room=amounts))
 
 
-def request_fewer_devices(study: Study) -> Iterator[Trial]:
-    """Request as many devices as a node has."""
-    if any({rejection.filter for rejection in against} <= {"fits", "topology"} for _, against in study.nodes):
-        for text, asked in _with_fewer_devices(study.request):
-            yield study.trial(text, study.edit(), request=asked)
+def request_fewer_devices(diagnosis: Study) -> Iterator[Trial]:
+    """Propose requesting only as many devices as a node has available."""
+    if any({rejection.filter for rejection in rejections} <= {"fits", "topology"} for _, rejections in diagnosis.nodes):
+        for text, reduced in _with_fewer_devices(diagnosis.request):
+            yield diagnosis.trial(text, diagnosis.edit(), request=reduced)
 
 
 def _with_fewer_devices(request: Request) -> Iterator[tuple[str, Request]]:
-    """One ask with fewer devices, as few less as possible first: the text, and the changed request."""
-    most = max((ask.count for ask in request.devices), default=1)
-    for less in range(1, most):
-        for at, ask in enumerate(request.devices):
-            if ask.units == WHOLE and ask.count > less:
-                count = ask.count - less
-                yield f"the job asked for {count} {ask.kind}", _replace_ask(request, at, replace(ask, count=count))
+    """Yield (text, request) pairs with one ask's device count reduced, smallest reduction first."""
+    max_count = max((ask.count for ask in request.devices), default=1)
+    for reduction in range(1, max_count):
+        for index, ask in enumerate(request.devices):
+            if ask.units == WHOLE and ask.count > reduction:
+                count = ask.count - reduction
+                yield f"the job requested {count} {ask.kind}", _replace_ask(request, index, replace(ask, count=count))
 
 
-def remove_other_job(study: Study) -> Iterator[Trial]:
-    """Remove one other job from a node, the smallest job first."""
-    removable, request = {"fits", "ports", "exclusive", "separate"}, study.request
-    contexts = {tier.name: context_of(request, study.fleet, tier, study.policy.plugins) for tier in study.policy.tiers}
+def remove_other_job(diagnosis: Study) -> Iterator[Trial]:
+    """Propose removing one other job from a node, smallest job first."""
+    removable, request = {"fits", "ports", "exclusive", "separate"}, diagnosis.request
+    contexts = {
+        tier.name: context_of(request, diagnosis.fleet, tier, diagnosis.policy.plugins)
+        for tier in diagnosis.policy.tiers
+    }
     others = [
         (claim.amounts, allocation, node, claim)
-        for node, against in study.nodes
-        if node.capacity.covers(request.asked) and {rejection.filter for rejection in against} <= removable
-        for allocation, claim in _may_make_room(node, request)
+        for node, rejections in diagnosis.nodes
+        if node.capacity.covers(request.asked) and {rejection.filter for rejection in rejections} <= removable
+        for allocation, claim in _removal_candidates(node, request)
         if claim.owner not in request.allies
     ]
     for _, allocation, node, claim in sorted(others, key=lambda entry: entry[:2]):
-        rest = {key: other for key, other in node.claims.items() if key != allocation}
-        if refusal(request, node.with_claims(rest), contexts[node.tier]):
+        remaining = {key: other for key, other in node.claims.items() if key != allocation}
+        if refusal(request, node.with_claims(remaining), contexts[node.tier]):
             continue
-        fleet = study.fleet.without((allocation,))
+        fleet = diagnosis.fleet.without((allocation,))
         if claim.reservation is not None and not claim.inside:
-            yield study.trial(*_delete_reservation(claim, request), fleet=fleet)
+            yield diagnosis.trial(*_delete_reservation(claim, request), fleet=fleet)
             continue
-        port = next((port for port in study.request.asked_ports if port in claim.ports), None)
+        port = next((port for port in diagnosis.request.asked_ports if port in claim.ports), None)
         reason = f" (it holds {port})" if port else ""
-        yield study.trial(f"{spoken_to(request, claim.owner)} left {node.name}{reason}", fleet=fleet)
+        yield diagnosis.trial(f"{spoken_to(request, claim.owner)} was removed from {node.name}{reason}", fleet=fleet)
 
 
-def _may_make_room(node: NodeView, request: Request) -> list[tuple[str, Claim]]:
-    """The claims that are large enough to free the missing capacity. With windows or services, sums do not tell."""
+def _removal_candidates(node: NodeView, request: Request) -> list[tuple[str, Claim]]:
+    """Return the claims large enough to free the missing capacity, or all if time windows or services skew the sums."""
     sizes = {claim.amounts for claim in node.claims.values()}
     if not (node.timed or node.services):
         sizes = {size for size in sizes if node.free.plus(size).covers(request.asked)}
@@ -213,33 +225,33 @@ def _may_make_room(node: NodeView, request: Request) -> list[tuple[str, Claim]]:
 
 
 def _delete_reservation(claim: Claim, request: Request) -> tuple[str, str | None]:
-    """Text and command. A later reservation is in the way too, since a job has no known end."""
+    """Return the suggestion's text and command. A future reservation also conflicts, as a job has no known end."""
     name, now = claim.owner.rpartition("/")[2], request.start
-    later = claim.start is not None and (now is None or claim.start > now)
-    since = f" from {rfc3339(claim.start)} on" if later and claim.start is not None else ""
+    is_future = claim.start is not None and (now is None or claim.start > now)
+    since = f" from {rfc3339(claim.start)}" if is_future and claim.start is not None else ""
     if project_of(claim.owner) != project_of(request.owner):
         return f"a reservation in another project did not hold {claim.node}{since}", None
     return f"reservation {name} did not hold {claim.node}{since}", f"rmctl delete reservation/{name}"
 
 
-def add_node(study: Study) -> Iterator[Trial]:
-    """Add a node to a fixed tier of the pool. Nodes with the same address would compete for the ports of the job."""
-    needs_address = any(rejection.filter == "ports" for _, against in study.nodes for rejection in against)
-    for tier in study.policy.tiers:
+def add_node(diagnosis: Study) -> Iterator[Trial]:
+    """Propose adding a node to a fixed tier. Nodes that share an address would compete for the job's ports."""
+    needs_address = any(rejection.filter == "ports" for _, rejections in diagnosis.nodes for rejection in rejections)
+    for tier in diagnosis.policy.tiers:
         if not tier.elastic:
-            node = node_to_add(study.request, study.fleet, tier)
-            fleet = study.fleet.with_node(node)
+            node = node_to_add(diagnosis.request, diagnosis.fleet, tier)
+            fleet = diagnosis.fleet.with_node(node)
             text, command = f"{describe_node(node)} joined pool {node.pool}", join_command(node)
             if needs_address:
-                text += " with an address of its own"
+                text += " with its own address"
                 command = f"{command} --address ADDRESS" if command else None
-            yield study.trial(text, command, fleet=fleet)
+            yield diagnosis.trial(text, command, fleet=fleet)
 
 
 def node_to_add(request: Request, fleet: FleetView, tier: TierPolicy) -> NodeView:
-    """An empty node of this tier that fits the request. Its vcpu are the next power of two."""
-    asked = request.asked
-    vcpu = max(-(-asked.capacity_milli // 1000), asked.cores, 1)
+    """Return an empty node in this tier that fits the request, with its vCPUs rounded up to a power of two."""
+    requested = request.asked
+    vcpu = max(-(-requested.capacity_milli // 1000), requested.cores, 1)
     size = 1 << (vcpu - 1).bit_length()
     peer_zones = [min(zones) for _, zones in context_of(request, fleet, tier).zones]
     return NodeView(
@@ -248,19 +260,19 @@ def node_to_add(request: Request, fleet: FleetView, tier: TierPolicy) -> NodeVie
         tier=tier.name,
         cloud=tier.kind,
         zone=peer_zones[0] if peer_zones and request.same_zone == "hard" else "",
-        capacity=Amounts(size * 1000, size, asked.memory_mib),
+        capacity=Amounts(size * 1000, size, requested.memory_mib),
         labels={key: ("" if value == ANY_VALUE else value, "system") for key, value in request.labels.items()},
     )
 
 
 def next_name(fleet: FleetView, pool: str, tier: str) -> str:
-    """The next name in the series of the tier's last node: node-d after node-c, web-10 after web-9."""
+    """Return the name that follows the tier's last node: node-d after node-c, web-10 after web-9."""
     names = [node.name for node in fleet.pool(pool) if node.tier == tier] or ["node-`"]
     stem, letter, number = re.fullmatch(r"(.*?)(?:(?<=-)([a-z`])|(\d*))", names[-1]).groups("")  # type: ignore[union-attr]
     candidates = [f"{stem}{chr(code)}" for code in range(ord(letter) + 1, ord("z") + 1)] if letter else []
     first = int(number or 0) + 1
     prefix = stem if number else f"{names[-1].rstrip('`').rstrip('-')}-"
-    numbered = (f"{prefix}{at}" for at in count(first))
+    numbered = (f"{prefix}{suffix}" for suffix in count(first))
     return next(name for name in chain(candidates, numbered) if fleet.node(name) is None)
 
 
@@ -280,48 +292,48 @@ def _label_text(key: str, value: str) -> str:
 
 
 def join_command(node: NodeView) -> str | None:
-    """The command that joins the node; None if it needs a label that no option sets."""
-    words = ["rmctl node join", node.name, "--capacity", plain(node.capacity.capacity_milli)]
+    """Return the command that joins the node, or None if the node needs a label that no option can set."""
+    args = ["rmctl node join", node.name, "--capacity", plain(node.capacity.capacity_milli)]
     for key, (value, _) in node.labels.items():
         if key == OWN_DRIVER:
             continue
         if key.startswith(CAPABILITY_PREFIX) and not value:
-            words += ["--capability", key.removeprefix(CAPABILITY_PREFIX)]
+            args += ["--capability", key.removeprefix(CAPABILITY_PREFIX)]
         elif key.startswith(SYSTEM_PREFIX) or not value:
             return None
         else:
-            words += ["--label", f"{key}={value}"]
+            args += ["--label", f"{key}={value}"]
     if node.zone:
-        words += ["--zone", node.zone]
+        args += ["--zone", node.zone]
     if node.pool != DEFAULT_POOL:
-        words += ["--pool", node.pool]
-    return " ".join(words)
+        args += ["--pool", node.pool]
+    return " ".join(args)
 
 
-def enlarge_tier(study: Study) -> Iterator[Trial]:
-    """Let a tier start more machines, or larger ones."""
-    asked = study.request.asked
-    for tier in study.policy.tiers if study.policy.provisioning else ():
-        nodes = sum(node.tier == tier.name for node, _ in study.nodes)
+def enlarge_tier(diagnosis: Study) -> Iterator[Trial]:
+    """Propose raising a tier's node limit, or offering larger instance types."""
+    requested = diagnosis.request.asked
+    for tier in diagnosis.policy.tiers if diagnosis.policy.provisioning else ():
+        nodes = sum(node.tier == tier.name for node, _ in diagnosis.nodes)
         if tier.max_nodes is not None and nodes >= tier.max_nodes:
-            policy = _with_tier(study.policy, replace(tier, max_nodes=nodes + 1))
-            yield study.trial(f"tier {tier.name} could have {nodes + 1} nodes", _edit_pool(study), policy=policy)
-        short = next((shape.capacity for shape in tier.shapes if not shape.capacity.covers(asked)), None)
-        if short is not None and all(
-            misfit(study.request, shape, tier.name, study.fleet.services) for shape in tier.shapes
+            policy = _with_tier(diagnosis.policy, replace(tier, max_nodes=nodes + 1))
+            yield diagnosis.trial(f"tier {tier.name} allowed {nodes + 1} nodes", _edit_pool(diagnosis), policy=policy)
+        too_small = next((shape.capacity for shape in tier.shapes if not shape.capacity.covers(requested)), None)
+        if too_small is not None and all(
+            misfit(diagnosis.request, shape, tier.name, diagnosis.fleet.services) for shape in tier.shapes
         ):
-            needed = _at_least(short, asked)
-            text = f"tier {tier.name} offered {_amounts_text(needed, differing_from=short)} or more"
-            larger = tuple(replace(shape, capacity=_at_least(shape.capacity, asked)) for shape in tier.shapes)
-            policy = _with_tier(study.policy, replace(tier, shapes=larger))
-            yield study.trial(text, _edit_pool(study), policy=policy)
+            needed = _at_least(too_small, requested)
+            text = f"tier {tier.name} offered {_amounts_text(needed, differing_from=too_small)} or more"
+            larger = tuple(replace(shape, capacity=_at_least(shape.capacity, requested)) for shape in tier.shapes)
+            policy = _with_tier(diagnosis.policy, replace(tier, shapes=larger))
+            yield diagnosis.trial(text, _edit_pool(diagnosis), policy=policy)
 
 
-def raise_budget(study: Study) -> Iterator[Trial]:
-    """Let the pool spend more."""
-    for budget in study.policy.budgets if study.policy.provisioning else ():
+def raise_budget(diagnosis: Study) -> Iterator[Trial]:
+    """Propose raising the pool's budget."""
+    for budget in diagnosis.policy.budgets if diagnosis.policy.provisioning else ():
         text = f"the pool could spend {budget:g} per hour"
-        yield study.trial(text, _edit_pool(study), policy=study.policy.with_budget(budget))
+        yield diagnosis.trial(text, _edit_pool(diagnosis), policy=diagnosis.policy.with_budget(budget))
 
 
 def _with_tier(policy: PoolPolicy, changed: TierPolicy) -> PoolPolicy:
@@ -329,79 +341,83 @@ def _with_tier(policy: PoolPolicy, changed: TierPolicy) -> PoolPolicy:
     return replace(policy, tiers=tiers)
 
 
-def _edit_pool(study: Study) -> str:
-    return f"rmctl edit pool/{study.request.pool}"
+def _edit_pool(diagnosis: Study) -> str:
+    return f"rmctl edit pool/{diagnosis.request.pool}"
 
 
-def _at_least(capacity: Amounts, asked: Amounts) -> Amounts:
-    return Amounts(*(max(have, want) for have, want in zip(capacity, asked, strict=True)))
+def _at_least(capacity: Amounts, requested: Amounts) -> Amounts:
+    return Amounts(*(max(have, want) for have, want in zip(capacity, requested, strict=True)))
 
 
-def drop_own_rule(study: Study) -> Iterator[Trial]:
-    """Drop one rule of the job itself."""
-    request = study.request
-    against = {rejection.filter for _, rejections in study.nodes for rejection in rejections}
-    if "zone" in against:
-        yield study.trial("sameAz was soft", study.edit(), request=replace(request, same_zone="soft"))
-    if "exclusive" in against and request.exclusive:
-        yield study.trial("it could share a node", study.edit(), request=replace(request, exclusive=False))
-    if "separate" in against:
+def drop_own_rule(diagnosis: Study) -> Iterator[Trial]:
+    """Propose dropping one of the job's own constraints."""
+    request = diagnosis.request
+    failed_filters = {rejection.filter for _, rejections in diagnosis.nodes for rejection in rejections}
+    if "zone" in failed_filters:
+        yield diagnosis.trial("sameAz was soft", diagnosis.edit(), request=replace(request, same_zone="soft"))
+    if "exclusive" in failed_filters and request.exclusive:
+        yield diagnosis.trial("it could share a node", diagnosis.edit(), request=replace(request, exclusive=False))
+    if "separate" in failed_filters:
         for owner in sorted(request.separate):
-            apart = replace(request, separate=request.separate - {owner})
-            yield study.trial(f"it need not keep apart from {spoken(owner)}", study.edit(), request=apart)
-    if "ports" in against:
+            relaxed = replace(request, separate=request.separate - {owner})
+            yield diagnosis.trial(f"it could share a node with {spoken(owner)}", diagnosis.edit(), request=relaxed)
+    if "ports" in failed_filters:
         for port in request.asked_ports:
-            ports, group = (tuple(p for p in some if p != port) for some in (request.ports, request.group_ports))
+            ports, group = (
+                tuple(p for p in port_list if p != port) for port_list in (request.ports, request.group_ports)
+            )
             without = replace(request, ports=ports, group_ports=group)
-            yield study.trial(f"the job did not need port {port}", study.edit(), request=without)
-    if "labels" in against:
+            yield diagnosis.trial(f"the job did not need port {port}", diagnosis.edit(), request=without)
+    if "labels" in failed_filters:
         for key, value in request.labels.items():
             if key.startswith(DRIVER_PREFIX):
                 continue
             labels = {name: want for name, want in request.labels.items() if name != key}
-            asked = key.removeprefix(CAPABILITY_PREFIX) if value == ANY_VALUE else f"{key}={value}"
-            yield study.trial(f"the job did not need {asked}", study.edit(), request=replace(request, labels=labels))
+            requirement = key.removeprefix(CAPABILITY_PREFIX) if value == ANY_VALUE else f"{key}={value}"
+            yield diagnosis.trial(
+                f"the job did not need {requirement}", diagnosis.edit(), request=replace(request, labels=labels)
+            )
     for rule, others in (("fits", _without_conditions(request)), ("topology", _without_links(request))):
-        for text, other in others if rule in against else ():
-            yield study.trial(text, study.edit(), request=other)
-    if "pin" in against and not request.service:
-        yield study.trial(f"it was not pinned to {request.pin}", request=replace(request, pin=None))
-    if "reserved" in against:
+        for text, other in others if rule in failed_filters else ():
+            yield diagnosis.trial(text, diagnosis.edit(), request=other)
+    if "pin" in failed_filters and not request.service:
+        yield diagnosis.trial(f"it was not pinned to {request.pin}", request=replace(request, pin=None))
+    if "reserved" in failed_filters:
         override = replace(request, override_reservation=True)
-        yield study.trial("it could take a reserved spare", study.edit(), request=override)
+        yield diagnosis.trial("it could use a reserved spare", diagnosis.edit(), request=override)
 
 
 def _without_conditions(request: Request) -> Iterator[tuple[str, Request]]:
-    """One ask without one condition of its selector, then without its selector."""
-    for at, ask in enumerate(request.devices):
+    """Yield requests with one selector expression removed from an ask, then with the whole selector removed."""
+    for index, ask in enumerate(request.devices):
         conditions = ask.selector.expressions
         for condition in conditions:
-            rest = Selector(tuple(other for other in conditions if other != condition))
+            remaining = Selector(tuple(other for other in conditions if other != condition))
             text = f"the job did not need {selector_text(Selector((condition,)))}"
-            yield text, _replace_ask(request, at, replace(ask, selector=rest))
+            yield text, _replace_ask(request, index, replace(ask, selector=remaining))
         if len(conditions) > 1:
             yield (
                 f"the job did not need {selector_text(ask.selector)}",
-                _replace_ask(request, at, replace(ask, selector=ANYTHING)),
+                _replace_ask(request, index, replace(ask, selector=ANYTHING)),
             )
 
 
 def _without_links(request: Request) -> Iterator[tuple[str, Request]]:
-    """One ask whose devices need not be joined by NVLink."""
-    for at, ask in enumerate(request.devices):
+    """Yield requests with one ask's NVLink requirement removed."""
+    for index, ask in enumerate(request.devices):
         if ask.topology != "any":
             yield (
-                f"its {ask.count} {ask.kind} need not be joined by NVLink",
-                _replace_ask(request, at, replace(ask, topology="any")),
+                f"its {ask.count} {ask.kind} did not need to be connected by NVLink",
+                _replace_ask(request, index, replace(ask, topology="any")),
             )
 
 
-def _replace_ask(request: Request, at: int, ask: Ask) -> Request:
-    return replace(request, devices=(*request.devices[:at], ask, *request.devices[at + 1 :]))
+def _replace_ask(request: Request, index: int, ask: Ask) -> Request:
+    return replace(request, devices=(*request.devices[:index], ask, *request.devices[index + 1 :]))
 
 
 def _amounts_text(amounts: Amounts, *, differing_from: Amounts) -> str:
-    """`2 vcpu and 64 MiB of memory`: the amounts that differ."""
+    """Format the amounts that differ, such as `2 vcpu and 64 MiB of memory`."""
     pairs = zip(RESOURCES, amounts, differing_from, strict=True)
     return " and ".join(amount(resource, number) for resource, number, other in pairs if number != other)
 
@@ -417,4 +433,4 @@ PROPOSALS: tuple[tuple[Callable[[Study], Iterator[Trial]], int], ...] = (
     (enlarge_tier, 2),
     (drop_own_rule, 2),
 )
-"""Kinds of change, the cheapest first, and the most suggestions of each kind."""
+"""Suggestion generators, cheapest change first, each with its maximum number of suggestions."""

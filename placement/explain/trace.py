@@ -1,4 +1,4 @@
-"""The trace of a plan, as plain data for records and as text for people."""
+"""Placement traces, as plain data for storage and as human-readable text."""
 
 from __future__ import annotations
 
@@ -24,35 +24,35 @@ NodeVerdict = Literal["chosen", "drawn", "kept", "refused", "not looked at"]
 
 
 def trace(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed = None) -> Trace:
-    """Plan a request, with the result for every node of the pool: ranked nodes first, then the others by name."""
+    """Plan a request and report on every node in the pool: ranked nodes first, then the rest by name."""
     return trace_of(plan(request, fleet, policy, seed=seed), request, fleet, policy)
 
 
-def trace_of(done: Plan, request: Request, fleet: FleetView, policy: PoolPolicy) -> Trace:
-    """Like `trace`, for a plan that is made already."""
+def trace_of(result: Plan, request: Request, fleet: FleetView, policy: PoolPolicy) -> Trace:
+    """Like `trace`, but for an existing plan."""
     contexts = {tier.name: context_of(request, fleet, tier, policy.plugins) for tier in policy.tiers}
-    stray = context_of(request, fleet, STRAY, policy.plugins)
-    kept = {entry.node: entry for entry in done.ranked}
-    refused = {rejection.node: rejection for rejection in done.rejections}
+    unknown_tier_context = context_of(request, fleet, STRAY, policy.plugins)
+    feasible = {entry.node: entry for entry in result.ranked}
+    rejected = {rejection.node: rejection for rejection in result.rejections}
     nodes = []
-    drawn_nodes = drawn(done, policy.ranking)
-    for entry in done.ranked:
-        chosen = isinstance(done.answer, Placed) and done.answer.node == entry.node
+    drawn_nodes = drawn(result, policy.ranking)
+    for entry in result.ranked:
+        chosen = isinstance(result.answer, Placed) and result.answer.node == entry.node
         verdict: NodeVerdict = "drawn" if entry.node in drawn_nodes else "chosen" if chosen else "kept"
         nodes.append(NodeTrace(entry.node, entry.tier, verdict, (), shares(policy.ranking, entry.key)))
     lenient = with_second_chances(request)
     for node in fleet.pool(request.pool):
-        if node.name in kept:
+        if node.name in feasible:
             continue
-        first = refused.get(node.name)
+        first = rejected.get(node.name)
         if first is None:
             nodes.append(NodeTrace(node.name, node.tier, "not looked at"))
             continue
-        asked = request if first.filter == "excluded" else lenient
-        every = refusals(asked, node, contexts.get(node.tier, stray))
-        nodes.append(NodeTrace(node.name, node.tier, "refused", tuple(rejection.text for rejection in every)))
-    tiers = (TierTrace(t.tier, t.looked_at, t.nodes, t.kept, t.no_machine) for t in done.tiers)
-    return Trace(outcome_of(done.answer), sentence(done), tuple(nodes), tuple(tiers))
+        effective_request = request if first.filter == "excluded" else lenient
+        all_rejections = refusals(effective_request, node, contexts.get(node.tier, unknown_tier_context))
+        nodes.append(NodeTrace(node.name, node.tier, "refused", tuple(rejection.text for rejection in all_rejections)))
+    tiers = (TierTrace(t.tier, t.looked_at, t.nodes, t.kept, t.no_machine) for t in result.tiers)
+    return Trace(outcome_of(result.answer), sentence(result), tuple(nodes), tuple(tiers))
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,9 +67,9 @@ class Trace:
 
 @dataclass(frozen=True, slots=True)
 class NodeTrace:
-    """The result for one node: all refusals, the counted one first, and the levels of its ranking from 0 to 1.
+    """The result for one node: its rejections, starting with the counted one, and its level scores from 0 to 1.
 
-    One of the nodes with the verdict `drawn` was chosen at random.
+    The verdict `drawn` marks the nodes from which the winner was picked at random.
     """
 
     node: str
@@ -81,7 +81,7 @@ class NodeTrace:
 
 @dataclass(frozen=True, slots=True)
 class TierTrace:
-    """The result for one tier. `no_machine` says why it cannot start a machine; it is empty if it can."""
+    """The result for one tier. `no_machine` is the reason it cannot launch an instance, or empty if it can."""
 
     tier: str
     looked_at: bool
@@ -91,27 +91,27 @@ class TierTrace:
 
 
 def tree(result: Trace) -> str:
-    """The trace as text: the sentence, the nodes, and the tiers that can start machines."""
+    """Render the trace as text: the summary sentence, the nodes, and the elastic tiers."""
     lines = [result.sentence]
-    looked_at = [node for node in result.nodes if node.verdict != "not looked at"]
-    if looked_at:
-        differing = _differing_levels(looked_at)
-        lines += ["Nodes", *_columns([(node.node, node.verdict, _evidence(node, differing)) for node in looked_at])]
+    checked = [node for node in result.nodes if node.verdict != "not looked at"]
+    if checked:
+        differing = _differing_levels(checked)
+        lines += ["Nodes", *_columns([(node.node, node.verdict, _evidence(node, differing)) for node in checked])]
     lines += [
-        f"  {tier.nodes} more in tier {tier.tier}, not checked because an earlier tier has a place"
+        f"  {tier.nodes} more in tier {tier.tier}, not checked because the job fits in an earlier tier"
         for tier in result.tiers
         if not tier.looked_at and tier.nodes
     ]
     machines = [(tier.tier, _machine_text(tier)) for tier in result.tiers if tier.no_machine != "fixed"]
     if result.outcome != "placed" and machines:
-        lines += ["New machines", *_columns(machines)]
+        lines += ["New instances", *_columns(machines)]
     return "\n".join(lines) + "\n"
 
 
 def _differing_levels(nodes: list[NodeTrace]) -> list[str]:
-    """The levels in which the kept nodes differ."""
-    kept = [node.levels for node in nodes if not node.refusals]
-    return [name for name in (kept[0] if kept else {}) if len({levels[name] for levels in kept}) > 1]
+    """Return the ranking levels on which the feasible nodes differ."""
+    feasible = [node.levels for node in nodes if not node.refusals]
+    return [name for name in (feasible[0] if feasible else {}) if len({levels[name] for levels in feasible}) > 1]
 
 
 def _evidence(node: NodeTrace, differing: list[str]) -> str:
@@ -129,24 +129,24 @@ def _columns(rows: Sequence[tuple[str, ...]]) -> list[str]:
     return ["  " + "  ".join([*(f"{cell:{w}}" for cell, w in zip(row, widths, strict=False)), row[-1]]) for row in rows]
 
 
-def summary(done: Plan, ranking: Ranking) -> Summary:
-    """`ranking` must be that of the policy of the plan."""
-    answer = done.answer
+def summary(result: Plan, ranking: Ranking) -> Summary:
+    """Summarize a plan. `ranking` must be the ranking that produced it."""
+    answer = result.answer
     return Summary(
         outcome_of(answer),
-        sentence(done),
-        done.nodes,
+        sentence(result),
+        result.nodes,
         answer.node if isinstance(answer, Placed) else None,
         None if isinstance(answer, Unschedulable) else answer.tier,
         () if isinstance(answer, Unschedulable) else answer.violated,
-        dict(islice(done.refused.items(), MOST_REASONS)),
-        tuple((entry.node, shares(ranking, entry.key)) for entry in done.ranked[:FIRST_RANKED]),
+        dict(islice(result.refused.items(), MOST_REASONS)),
+        tuple((entry.node, shares(ranking, entry.key)) for entry in result.ranked[:FIRST_RANKED]),
     )
 
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """The summary of a plan in an event: the outcome, the most common reasons, and the ten best nodes."""
+    """A plan summary for an event: the outcome, the most common rejection reasons, and the ten best nodes."""
 
     outcome: Outcome
     sentence: str
@@ -158,7 +158,7 @@ class Summary:
     ranked: tuple[tuple[str, Mapping[str, float]], ...] = ()
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain data, ready for JSON."""
+        """Return JSON-serializable data."""
         return {
             "outcome": self.outcome,
             "sentence": self.sentence,
@@ -171,15 +171,15 @@ class Summary:
         }
 
     @classmethod
-    def from_dict(cls, plain: Mapping[str, Any]) -> Summary:
+    def from_dict(cls, data: Mapping[str, Any]) -> Summary:
         """Unknown fields are ignored."""
-        ranked = tuple((entry["node"], entry["levels"]) for entry in plain["ranked"])
-        known = {one.name: plain[one.name] for one in fields(cls) if one.name in plain}
-        return cls(**{**known, "violated": tuple(plain["violated"]), "ranked": ranked})
+        ranked = tuple((entry["node"], entry["levels"]) for entry in data["ranked"])
+        known = {spec.name: data[spec.name] for spec in fields(cls) if spec.name in data}
+        return cls(**{**known, "violated": tuple(data["violated"]), "ranked": ranked})
 
 
-def outcome_of(answer: Answer) -> Outcome:
-    match answer:
+def outcome_of(result: Answer) -> Outcome:
+    match result:
         case Placed():
             return "placed"
         case Provision():
@@ -188,11 +188,11 @@ def outcome_of(answer: Answer) -> Outcome:
             return "unschedulable"
 
 
-def sentence(done: Plan) -> str:
-    """The plan in one sentence that stands alone."""
-    match done.answer:
+def sentence(result: Plan) -> str:
+    """Describe the plan in one self-contained sentence."""
+    match result.answer:
         case Placed(node=node, tier=tier, inside=inside):
-            return f"{node} of {done.nodes} nodes, tier {tier}{_reservation_text(inside)}"
+            return f"{node} of {result.nodes} nodes, tier {tier}{_reservation_text(inside)}"
         case Provision(tier=tier, shape=shape):
             return f"a new {shape.instance_type} in tier {tier}"
         case Unschedulable(reason=reason):
@@ -206,11 +206,13 @@ def _reservation_text(inside: ReservationShare | None) -> str:
     return f", in its reservation {inside.name}{until}"
 
 
-def drawn(done: Plan, ranking: Ranking) -> tuple[str, ...]:
-    """The nodes among which the chosen one was drawn, the best first. Empty if none was drawn."""
-    answer = done.answer
+def drawn(result: Plan, ranking: Ranking) -> tuple[str, ...]:
+    """Return the nodes from which the winner was picked at random, best first. Empty if the choice was not random."""
+    answer = result.answer
     if not isinstance(answer, Placed) or answer.inside is not None or ranking.top_n == 1:
         return ()
-    kept = [one for one in done.ranked if one.tier == answer.tier and (answer.violated or not one.violated)]
-    equals = tuple(entry.node for entry in equal_to_best(kept, ranking)) if kept else ()
-    return equals if len(equals) > 1 and answer.node in equals else ()
+    feasible = [
+        entry for entry in result.ranked if entry.tier == answer.tier and (answer.violated or not entry.violated)
+    ]
+    ties = tuple(entry.node for entry in equal_to_best(feasible, ranking)) if feasible else ()
+    return ties if len(ties) > 1 and answer.node in ties else ()

@@ -1,1 +1,1 @@
-"""An exact index of the nodes of a pool."""
+"""An exact, incrementally maintained index of a pool's nodes."""

@@ -1,4 +1,4 @@
-"""Nodes whose devices are booked for a time, in columns, to find the bucket of each node in any window."""
+"""Columnar storage for nodes with timed device bookings, used to find each node's bucket for any time window."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MOST_ATOMS = 16
 MOST_CLAIMS = 32
 MOST_VERDICTS = 1 << 22
 SPARE_AMOUNTS = 1024
-"""How many combinations of amounts are kept, beside four for each node."""
+"""The number of distinct amount combinations to cache, in addition to four per node."""
 FEWEST = 64
 
 Numbers = NDArray[np.int64]
@@ -28,7 +28,7 @@ BucketRef = tuple[NodeClass, BucketKey]
 
 
 class NodeWithoutDevices(NamedTuple):
-    """The class and the amounts of a node. `port` and `exclusive_use` are reasons to refuse it, or empty."""
+    """A node's class and amounts. `port` and `exclusive_use` are rejection reasons, or empty."""
 
     group: NodeClass
     port: str
@@ -38,7 +38,7 @@ class NodeWithoutDevices(NamedTuple):
 
 
 class DeviceType(NamedTuple):
-    """Devices with equal properties on several nodes. `free` has their units without temporary bookings."""
+    """A device configuration shared by several nodes. `free` holds the free units, ignoring timed bookings."""
 
     layout: Topology
     labels: tuple[str | None, ...]
@@ -46,7 +46,7 @@ class DeviceType(NamedTuple):
 
 
 class DeviceAnswer(NamedTuple):
-    """The result of matching a node's devices in a window."""
+    """The result of matching a node's devices for one time window."""
 
     refusal: str
     has: Figures
@@ -55,10 +55,10 @@ class DeviceAnswer(NamedTuple):
 
 
 class Calendar:
-    """The nodes of a bucket index that have temporary bookings.
+    """The nodes in a bucket index that have timed bookings.
 
-    For a window, each node has a mask of booked devices. The mask gives a match, and the match with the node's amounts
-    gives its bucket. Both steps are look-ups in tables that are filled on demand.
+    For a given window, each node has a bitmask of booked devices. The mask determines the device match, and the match
+    and the node's amounts determine its bucket. Both steps are lookups in lazily filled tables.
     """
 
     def __init__(self, want: DeviceRequest) -> None:
@@ -66,12 +66,12 @@ class Calendar:
         self.names: list[str] = []
         self.rows: dict[str, int] = {}
         self.odd: set[str] = set()
-        """Nodes that do not fit into columns: with bookings of parts of devices, or very many devices or claims."""
+        """Nodes that cannot be stored in columns, because of fractional bookings or too many devices or claims."""
         self.buckets: list[BucketRef] = []
         self.memo: dict[Hashable, Any] = {}
-        """Results for the buckets by kind of request. They are extended when there are new buckets."""
+        """Per-bucket results, keyed by request kind, and extended as new buckets appear."""
         self.order: NDArray[np.float64] = np.zeros(FEWEST)
-        """A number for each row that sorts like the names."""
+        """A sort key per row, in the same order as the node names."""
         self._sorted: list[str] = []
         self._facts: list[tuple[NodeWithoutDevices, DeviceType]] = []
         self._starts = np.full((4, FEWEST), np.inf)
@@ -81,7 +81,7 @@ class Calendar:
         self._amounts: Numbers = np.zeros(FEWEST, np.int64)
         self._device_types: Numbers = np.zeros(FEWEST, np.int64)
         self._last: tuple[tuple[float | None, float | None], Numbers] | None = None
-        self._most_verdicts = MOST_VERDICTS
+        self._max_verdicts = MOST_VERDICTS
         self._reset()
 
     def _reset(self) -> None:
@@ -91,12 +91,12 @@ class Calendar:
         self._amount_ids: dict[NodeWithoutDevices, int] = {}
         self._amounts_by_id: list[NodeWithoutDevices] = []
         self._offsets: dict[DeviceType, int] = {}
-        """The offset of the answers for these devices, which has one for each mask."""
+        """Each device type's offset into the match table, which has one entry per mask."""
         self._types_by_offset: list[tuple[int, DeviceType]] = []
         self._verdicts: Numbers = np.full(FEWEST, -1, np.int64)
         self._filled = 0
-        self._answer_numbers: dict[DeviceAnswer, int] = {}
-        self._answers: list[DeviceAnswer] = []
+        self._match_ids: dict[DeviceAnswer, int] = {}
+        self._matches: list[DeviceAnswer] = []
         self._pairs: Numbers = np.full((FEWEST, 8), -1, np.int64)
 
     def put(self, node: NodeView, amounts: NodeWithoutDevices) -> None:
@@ -111,25 +111,25 @@ class Calendar:
             return
         self.odd.discard(node.name)
         self._last = None
-        always = node.free_always
+        untimed_free = node.free_always
         row = self.rows.get(node.name)
         if row is None:
             row = self._new_row(node.name)
-        free = tuple(units if 0 < units < WHOLE else WHOLE for units in always)
+        free = tuple(units if 0 < units < WHOLE else WHOLE for units in untimed_free)
         device_type = DeviceType(board.layout, tuple(node.label(key) for key in self.want.keys), free)
         self._facts[row] = amounts, device_type
-        self._base[row] = sum(1 << at for at, units in enumerate(always) if units <= 0)
-        self._book(row, timed, {name: 1 << at for at, name in enumerate(board.ids)})
-        if len(self._amount_ids) > 4 * len(self.names) + SPARE_AMOUNTS or self._filled > self._most_verdicts:
+        self._base[row] = sum(1 << index for index, units in enumerate(untimed_free) if units <= 0)
+        self._book(row, timed, {name: 1 << index for index, name in enumerate(board.ids)})
+        if len(self._amount_ids) > 4 * len(self.names) + SPARE_AMOUNTS or self._filled > self._max_verdicts:
             self._reset()
             for other, facts in enumerate(self._facts):
-                self._enter(other, *facts)
-            self._most_verdicts = max(MOST_VERDICTS, 2 * self._filled)
+                self._index_row(other, *facts)
+            self._max_verdicts = max(MOST_VERDICTS, 2 * self._filled)
         else:
-            self._enter(row, amounts, device_type)
+            self._index_row(row, amounts, device_type)
 
     def drop(self, name: str) -> None:
-        """Remove a node if it is there."""
+        """Remove a node, if present."""
         self.odd.discard(name)
         row = self.rows.pop(name, None)
         if row is None:
@@ -148,7 +148,7 @@ class Calendar:
         self._facts.pop()
 
     def at(self, start: float | None, end: float | None) -> Numbers:
-        """The number of each row's bucket in this window."""
+        """Return each row's bucket number for this window."""
         window = start, end
         if self._last is None or self._last[0] != window:
             self._last = window, self._buckets_over(-np.inf if start is None else start, np.inf if end is None else end)
@@ -159,61 +159,61 @@ class Calendar:
         overlapping = (self._ends[:, :count] > start) & (self._starts[:, :count] < end)
         masks = np.bitwise_or.reduce(self._masks[:, :count] * overlapping, axis=0) | self._base[:count]
         slots = self._device_types[:count] + masks
-        answers = self._verdicts[slots]
-        if count and answers.min() < 0:
-            for slot in np.unique(slots[answers < 0]).tolist():
-                self._verdicts[slot] = self._answer_for(slot)
-            answers = self._verdicts[slots]
+        match_ids = self._verdicts[slots]
+        if count and match_ids.min() < 0:
+            for slot in np.unique(slots[match_ids < 0]).tolist():
+                self._verdicts[slot] = self._match_id_for(slot)
+            match_ids = self._verdicts[slots]
         amounts = self._amounts[:count]
-        buckets: Numbers = self._pairs[amounts, answers]
+        buckets: Numbers = self._pairs[amounts, match_ids]
         if count and buckets.min() < 0:
             unknown = buckets < 0
-            for pair in np.unique(amounts[unknown] << 32 | answers[unknown]).tolist():
+            for pair in np.unique(amounts[unknown] << 32 | match_ids[unknown]).tolist():
                 self._pairs[pair >> 32, pair & 0xFFFFFFFF] = self._bucket_number(pair >> 32, pair & 0xFFFFFFFF)
-            buckets = self._pairs[amounts, answers]
+            buckets = self._pairs[amounts, match_ids]
         return buckets
 
-    def _answer_for(self, slot: int) -> int:
-        begin, device_type = self._types_by_offset[
+    def _match_id_for(self, slot: int) -> int:
+        offset, device_type = self._types_by_offset[
             bisect_left(self._types_by_offset, slot + 1, key=lambda entry: entry[0]) - 1
         ]
-        mask = slot - begin
-        free = tuple(0 if mask >> at & 1 else units for at, units in enumerate(device_type.free))
-        found = match_devices(device_type.layout, free, self.want, device_type.labels, binpack=True)
-        if found.filter:
-            answer = DeviceAnswer(found.reason, (), (), NEUTRAL)
+        mask = slot - offset
+        free = tuple(0 if mask >> index & 1 else units for index, units in enumerate(device_type.free))
+        verdict = match_devices(device_type.layout, free, self.want, device_type.labels, binpack=True)
+        if verdict.filter:
+            device_match = DeviceAnswer(verdict.reason, (), (), NEUTRAL)
         else:
-            used, has = count_units(self.want, device_type.layout, free)
-            answer = DeviceAnswer("", has, used, found.score)
-        number = self._answer_numbers.setdefault(answer, len(self._answers))
-        if number == len(self._answers):
-            self._answers.append(answer)
+            used, total = count_units(self.want, device_type.layout, free)
+            device_match = DeviceAnswer("", total, used, verdict.score)
+        number = self._match_ids.setdefault(device_match, len(self._matches))
+        if number == len(self._matches):
+            self._matches.append(device_match)
             if number >= self._pairs.shape[1]:
                 self._pairs = _double(self._pairs, 1)
         return number
 
-    def _bucket_number(self, amounts: int, answer: int) -> int:
+    def _bucket_number(self, amounts: int, match_id: int) -> int:
         group, port, exclusive_use, capacity, used = self._amounts_by_id[amounts]
-        refusal, has, taken, topology = self._answers[answer]
-        bucket = group, (port or refusal or exclusive_use, capacity + has, used + taken, topology)
+        rejection, total, taken, topology = self._matches[match_id]
+        bucket = group, (port or rejection or exclusive_use, capacity + total, used + taken, topology)
         number = self._bucket_numbers.setdefault(bucket, len(self.buckets))
         if number == len(self.buckets):
             self.buckets.append(bucket)
         return number
 
-    def _enter(self, row: int, amounts: NodeWithoutDevices, device_type: DeviceType) -> None:
+    def _index_row(self, row: int, amounts: NodeWithoutDevices, device_type: DeviceType) -> None:
         number = self._amount_ids.setdefault(amounts, len(self._amounts_by_id))
         if number == len(self._amounts_by_id):
             self._amounts_by_id.append(amounts)
             if number >= self._pairs.shape[0]:
                 self._pairs = _double(self._pairs, 0)
-        begin = self._offsets.setdefault(device_type, self._filled)
-        if begin == self._filled:
-            self._types_by_offset.append((begin, device_type))
+        offset = self._offsets.setdefault(device_type, self._filled)
+        if offset == self._filled:
+            self._types_by_offset.append((offset, device_type))
             self._filled += 1 << len(device_type.free)
             while self._filled > len(self._verdicts):
                 self._verdicts = _double(self._verdicts, 0)
-        self._amounts[row], self._device_types[row] = number, begin
+        self._amounts[row], self._device_types[row] = number, offset
 
     def _book(self, row: int, timed: list[Claim], bits: dict[str, int]) -> None:
         while len(timed) > self._starts.shape[0]:
@@ -221,10 +221,10 @@ class Calendar:
             self._ends = _double(self._ends, 0, -np.inf)
             self._masks = _double(self._masks, 0, 0)
         self._starts[:, row], self._ends[:, row], self._masks[:, row] = np.inf, -np.inf, 0
-        for at, claim in enumerate(timed):
-            self._starts[at, row] = -np.inf if claim.start is None else claim.start
-            self._ends[at, row] = np.inf if claim.end is None else claim.end
-            self._masks[at, row] = sum({bits.get(name, 0) for name, _ in claim.devices})
+        for index, claim in enumerate(timed):
+            self._starts[index, row] = -np.inf if claim.start is None else claim.start
+            self._ends[index, row] = np.inf if claim.end is None else claim.end
+            self._masks[index, row] = sum({bits.get(name, 0) for name, _ in claim.devices})
 
     def _new_row(self, name: str) -> int:
         row = self.rows[name] = len(self.names)
@@ -235,19 +235,19 @@ class Calendar:
             self._amounts, self._device_types = _double(self._amounts, 0, 0), _double(self._device_types, 0, 0)
             self._starts, self._ends = _double(self._starts, 1, np.inf), _double(self._ends, 1, -np.inf)
             self._masks = _double(self._masks, 1, 0)
-        at = bisect_left(self._sorted, name)
-        self._sorted.insert(at, name)
-        low = self.order[self.rows[self._sorted[at - 1]]] if at else None
-        high = self.order[self.rows[self._sorted[at + 1]]] if at + 1 < len(self._sorted) else None
-        self._between(row, low, high)
+        index = bisect_left(self._sorted, name)
+        self._sorted.insert(index, name)
+        low = self.order[self.rows[self._sorted[index - 1]]] if index else None
+        high = self.order[self.rows[self._sorted[index + 1]]] if index + 1 < len(self._sorted) else None
+        self._set_sort_key(row, low, high)
         return row
 
-    def _between(self, row: int, low: float | None, high: float | None) -> None:
-        """Set the sort number of a row between its neighbours, or renumber all rows if there is none in between."""
-        least = (0.0 if high is None else high - 2.0) if low is None else low
-        most = least + 2.0 if high is None else high
-        middle = (least + most) / 2
-        if least < middle < most:
+    def _set_sort_key(self, row: int, low: float | None, high: float | None) -> None:
+        """Give the row a sort key between those of its neighbors, or renumber all rows if no such value exists."""
+        lower = (0.0 if high is None else high - 2.0) if low is None else low
+        upper = lower + 2.0 if high is None else high
+        middle = (lower + upper) / 2
+        if lower < middle < upper:
             self.order[row] = middle
         else:
             for number, name in enumerate(self._sorted):
@@ -255,5 +255,5 @@ class Calendar:
 
 
 def _double(table: NDArray[Any], axis: int, empty: float = -1) -> NDArray[Any]:
-    """A copy of twice the length."""
+    """Return a copy that is twice as long along `axis`, padded with `empty`."""
     return np.concatenate((table, np.full_like(table, empty)), axis=axis)

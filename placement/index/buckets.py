@@ -1,4 +1,4 @@
-"""The nodes of a pool in buckets: nodes of one class with equal amounts, ordered by how well a request packs."""
+"""Buckets of nodes with the same class and equal amounts, ordered by how well a request packs onto them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from rmctl.placement.index.bookings import Calendar
 
 HELD_BY = "\0"
-"""In a bucket key, marks the owner that has the node to itself. Its wording depends on the project that asks."""
+"""Prefixes a node's exclusive owner in a bucket key. The message is built later, as it depends on the project."""
 MOST_ORDERS = 32
 MOST_REMEMBERED = 8192
 MOST_COUNTS = 32
@@ -32,30 +32,39 @@ RUN = 512
 
 
 class BucketIndex:
-    """All nodes of a pool, for requests that ask for the same kinds of resources, the same devices, and maybe ports.
+    """Indexes all of a pool's nodes for requests with the same resource types and devices, and optionally ports.
 
-    `like` is one of these requests if they ask for devices: except for their windows, all of them get the same.
+    For device requests, `like` is a representative request: all of them match identically, apart from their windows.
     """
 
-    __slots__ = ("_asks", "_like", "calendar", "classes", "moves", "ports", "refusal_counts", "where")
+    __slots__ = (
+        "_requested_resources",
+        "_sample_request",
+        "calendar",
+        "classes",
+        "moves",
+        "ports",
+        "refusal_counts",
+        "where",
+    )
 
     def __init__(self, asks: tuple[bool, bool, bool], ports: tuple[str, ...], like: Request | None = None) -> None:
-        self._asks = asks
-        self._like = like
+        self._requested_resources = asks
+        self._sample_request = like
         self.ports = ports
         self.calendar: Calendar | None = None
-        """Nodes whose devices are booked for a time, if devices are asked for. These nodes are in no bucket."""
+        """For device requests, the nodes with timed device bookings. These nodes are not in any bucket."""
         self.classes: dict[NodeClass, ClassBuckets] = {}
         self.where: dict[str, tuple[NodeClass, BucketKey]] = {}
-        """The bucket of each node."""
+        """Each node's bucket."""
         self.refusal_counts: dict[Hashable, Any] = {}
-        """Counts of refused nodes by kind of request. Each count knows how many of the moves it includes."""
+        """Rejection counts, keyed by request kind. Each entry tracks how many of `moves` it has applied."""
         self.moves: list[tuple[NodeClass, BucketKey, int]] = []
-        """Changes of bucket sizes by 1 or -1, since the first count was made."""
+        """Log of bucket size changes (+1 or -1) since the first count was cached."""
 
     def place(self, node: NodeView, group: NodeClass) -> None:
-        """Put a node into its bucket, or move it there."""
-        if node.timed and not node.odd and node.board is not None and self._like is not None:
+        """Insert a node into its bucket, moving it from its previous bucket if necessary."""
+        if node.timed and not node.odd and node.board is not None and self._sample_request is not None:
             self._put_in_calendar(node, group)
             return
         if self.calendar is not None:
@@ -75,25 +84,25 @@ class BucketIndex:
         self._record_move(*bucket, 1)
 
     def remove(self, name: str) -> None:
-        """Remove a node if it is there."""
+        """Remove a node, if present."""
         if self.calendar is not None:
             self.calendar.drop(name)
         self._remove_from_bucket(name)
 
     def make_room(self) -> None:
-        """Forget all counts if there is no room for another one."""
+        """Clear the cached counts if the cache is full."""
         if len(self.refusal_counts) >= MOST_COUNTS:
-            self._forget_counts()
+            self._clear_counts()
 
     def _put_in_calendar(self, node: NodeView, group: NodeClass) -> None:
-        from rmctl.placement.index.bookings import Calendar, NodeWithoutDevices  # noqa: PLC0415  numpy loads slowly
+        from rmctl.placement.index.bookings import Calendar, NodeWithoutDevices  # noqa: PLC0415  numpy is slow to import
 
-        assert self._like is not None
-        assert self._like.want is not None
+        assert self._sample_request is not None
+        assert self._sample_request.want is not None
         self._remove_from_bucket(node.name)
         if self.calendar is None:
-            self.calendar = Calendar(self._like.want)
-        facts = NodeWithoutDevices(group, self._port_refusal(node), _exclusive_use(node), *self._amounts(node))
+            self.calendar = Calendar(self._sample_request.want)
+        facts = NodeWithoutDevices(group, self._port_rejection(node), _exclusive_use(node), *self._amounts(node))
         self.calendar.put(node, facts)
 
     def _remove_from_bucket(self, name: str) -> None:
@@ -102,38 +111,38 @@ class BucketIndex:
             self.classes[old[0]].take(old[1], name)
             self._record_move(*old, -1)
 
-    def _record_move(self, group: NodeClass, key: BucketKey, by: int) -> None:
+    def _record_move(self, group: NodeClass, key: BucketKey, delta: int) -> None:
         if self.refusal_counts:
-            self.moves.append((group, key, by))
+            self.moves.append((group, key, delta))
             if len(self.moves) > MOST_MOVES:
-                self._forget_counts()
+                self._clear_counts()
 
-    def _forget_counts(self) -> None:
+    def _clear_counts(self) -> None:
         self.refusal_counts.clear()
         self.moves.clear()
 
     def _key(self, node: NodeView) -> BucketKey:
         capacity, claimed = self._amounts(node)
-        refusal, topology = self._port_refusal(node), NEUTRAL
-        if self._like is not None:
-            found = devices_on(self._like, node, binpack=True)
-            if found.filter:
-                refusal = refusal or found.reason
+        rejection, topology = self._port_rejection(node), NEUTRAL
+        if self._sample_request is not None:
+            verdict = devices_on(self._sample_request, node, binpack=True)
+            if verdict.filter:
+                rejection = rejection or verdict.reason
             else:
-                in_use, atoms = device_amounts(self._like, node)
-                capacity, claimed, topology = capacity + atoms, claimed + in_use, found.score
-        return refusal or _exclusive_use(node), capacity, claimed, topology
+                in_use, device_totals = device_amounts(self._sample_request, node)
+                capacity, claimed, topology = capacity + device_totals, claimed + in_use, verdict.score
+        return rejection or _exclusive_use(node), capacity, claimed, topology
 
     def _amounts(self, node: NodeView) -> tuple[Figures, Figures]:
-        """Capacity and use of the resources that are asked for, 0 for the others."""
-        vcpu, cores, memory = self._asks
-        has, used = node.capacity, node.used
+        """Return the capacity and usage of the requested resources, with 0 for the others."""
+        vcpu, cores, memory = self._requested_resources
+        total, used = node.capacity, node.used
         return (
-            (has[0] if vcpu else 0, has[1] if cores else 0, has[2] if memory else 0),
+            (total[0] if vcpu else 0, total[1] if cores else 0, total[2] if memory else 0),
             (used[0] if vcpu else 0, used[1] if cores else 0, used[2] if memory else 0),
         )
 
-    def _port_refusal(self, node: NodeView) -> str:
+    def _port_rejection(self, node: NodeView) -> str:
         port = next((port for port in self.ports if port in node.taken_ports), None)
         return "" if port is None else port_in_use(port)
 
@@ -143,13 +152,13 @@ def _exclusive_use(node: NodeView) -> str:
 
 
 def refusal_of(key: BucketKey, request: Request) -> str:
-    """The reason that refuses every node of a bucket, as worded for this request; empty if there is none."""
-    refusal = key[0]
-    return used_exclusively(spoken_to(request, refusal[1:])) if refusal.startswith(HELD_BY) else refusal
+    """Return the reason that rejects every node in the bucket, worded for this request, or "" if there is none."""
+    reason = key[0]
+    return used_exclusively(spoken_to(request, reason[1:])) if reason.startswith(HELD_BY) else reason
 
 
 class ClassBuckets:
-    """The buckets of one class of nodes."""
+    """The buckets of one node class."""
 
     __slots__ = ("buckets", "orders", "size")
 
@@ -167,7 +176,7 @@ class ClassBuckets:
         blend: Blend | None = None,
         at_least: int = 0,
     ) -> tuple[int, str] | None:
-        """Measure and name of the best node; None if no node has room and a measure of `at_least`."""
+        """Return the best node's measure and name, or None if no node fits with a measure of `at_least` or more."""
         best: str | None = None
         worst = -at_least
         excludes = None if exclusion is None else exclusion.excludes
@@ -185,21 +194,21 @@ class ClassBuckets:
     def ranked(
         self, asked: Figures, exclusion: ExclusionCheck | None, *, binpack: bool, blend: Blend | None = None
     ) -> Iterator[tuple[int, str]]:
-        """Measure and name of all nodes with room, the best first."""
+        """Yield the measure and name of every node that fits, best first."""
         for negated, rows in groupby(self.order(asked, binpack=binpack, blend=blend).rows, key=lambda row: row[0]):
             names = merge(*(bucket for _, _, bucket in rows))
-            found = ((-negated, name) for name in names)
-            yield from found if exclusion is None else exclusion.remaining(found)
+            entries = ((-negated, name) for name in names)
+            yield from entries if exclusion is None else exclusion.remaining(entries)
 
     def order(self, asked: Figures, *, binpack: bool, blend: Blend | None) -> BucketOrder:
-        found = self.orders.get((asked, binpack, blend))
-        if found is None:
+        bucket_order = self.orders.get((asked, binpack, blend))
+        if bucket_order is None:
             if len(self.orders) >= MOST_ORDERS:
                 self.orders.clear()
-            found = self.orders[asked, binpack, blend] = BucketOrder(asked, binpack=binpack, blend=blend)
+            bucket_order = self.orders[asked, binpack, blend] = BucketOrder(asked, binpack=binpack, blend=blend)
             for key, bucket in self.buckets.items():
-                found.add(key, bucket)
-        return found
+                bucket_order.add(key, bucket)
+        return bucket_order
 
     def put(self, key: BucketKey, name: str) -> None:
         self.size += 1
@@ -222,17 +231,17 @@ class ClassBuckets:
 
 
 class BucketOrder:
-    """The buckets with room for one set of amounts: the best packing measure first, ties by key."""
+    """The buckets that fit a given request size, sorted by best packing measure, then by key."""
 
-    __slots__ = ("_remembered", "asked", "binpack", "blend", "rows")
+    __slots__ = ("_measures", "asked", "binpack", "blend", "rows")
 
     def __init__(self, asked: Figures, *, binpack: bool, blend: Blend | None = None) -> None:
         self.asked = asked
         self.binpack = binpack
         self.blend = blend
         self.rows: list[tuple[int, BucketKey, SortedNames]] = []
-        """The measure, negated; the key; the bucket."""
-        self._remembered: dict[BucketKey, int | None] = {}
+        """Tuples of (negated measure, key, bucket)."""
+        self._measures: dict[BucketKey, int | None] = {}
 
     def add(self, key: BucketKey, bucket: SortedNames) -> None:
         measure = self.measure(key)
@@ -245,60 +254,60 @@ class BucketOrder:
             del self.rows[bisect_left(self.rows, (-measure, key))]  # the shorter tuple sorts before its bucket's row
 
     def measure(self, key: BucketKey) -> int | None:
-        """The packing criterion for all nodes of a bucket, or its blend with topology; None without room."""
-        remembered = self._remembered
-        if key not in remembered:
-            if len(remembered) >= MOST_REMEMBERED:
-                remembered.clear()
-            remembered[key] = self._measure(*key)
-        return remembered[key]
+        """Return the bucket's packing score, blended with topology if needed, or None if the request does not fit."""
+        cache = self._measures
+        if key not in cache:
+            if len(cache) >= MOST_REMEMBERED:
+                cache.clear()
+            cache[key] = self._measure(*key)
+        return cache[key]
 
-    def _measure(self, refusal: str, capacity: Figures, used: Figures, topology: int) -> int | None:
+    def _measure(self, rejection: str, capacity: Figures, used: Figures, topology: int) -> int | None:
         amounts = zip(self.asked, used, capacity, strict=True)
-        if refusal or any(want and taken + want > most for want, taken, most in amounts):
+        if rejection or any(want and taken + want > total for want, taken, total in amounts):
             return None
-        full = fullness(self.asked, used, capacity)
-        packing = full if self.binpack else SCALE - full
+        utilization = fullness(self.asked, used, capacity)
+        packing = utilization if self.binpack else SCALE - utilization
         return packing if self.blend is None else self.blend.measure(packing, topology)
 
 
 class SortedNames:
-    """A sorted set of names, kept in runs of which none is empty."""
+    """A sorted set of names, stored in non-empty chunks."""
 
     __slots__ = ("_firsts", "runs")
 
     def __init__(self, names: Iterable[str] = ()) -> None:
         ordered = sorted(set(names))
-        self.runs = [ordered[at : at + RUN] for at in range(0, len(ordered), RUN)]
+        self.runs = [ordered[start : start + RUN] for start in range(0, len(ordered), RUN)]
         self._firsts = [run[0] for run in self.runs]
 
     def add(self, name: str) -> None:
-        """Add a name that is not there yet."""
+        """Add a name, which must not already be in the set."""
         if not self.runs:
             self.runs.append([name])
             self._firsts.append(name)
             return
-        at = self._run_of(name)
-        run = self.runs[at]
+        index = self._run_of(name)
+        run = self.runs[index]
         insort(run, name)
         if len(run) > 2 * RUN:
-            self.runs[at : at + 1] = [run[:RUN], run[RUN:]]
-            self._firsts.insert(at + 1, run[RUN])
-        self._firsts[at] = self.runs[at][0]
+            self.runs[index : index + 1] = [run[:RUN], run[RUN:]]
+            self._firsts.insert(index + 1, run[RUN])
+        self._firsts[index] = self.runs[index][0]
 
     def remove(self, name: str) -> None:
-        """Remove a name that is there."""
-        at = self._run_of(name)
-        run = self.runs[at]
+        """Remove a name, which must be in the set."""
+        index = self._run_of(name)
+        run = self.runs[index]
         del run[bisect_left(run, name)]
         if run:
-            self._firsts[at] = run[0]
+            self._firsts[index] = run[0]
         else:
-            del self.runs[at], self._firsts[at]
+            del self.runs[index], self._firsts[index]
 
     @property
     def head(self) -> str:
-        """The first name of a set that is not empty."""
+        """The first name. The set must not be empty."""
         return self._firsts[0]
 
     def __len__(self) -> int:
@@ -311,14 +320,14 @@ class SortedNames:
         return chain.from_iterable(self.runs)
 
     def _run_of(self, name: str) -> int:
-        at = bisect_left(self._firsts, name)
-        return at if at < len(self._firsts) and self._firsts[at] == name else max(at - 1, 0)
+        index = bisect_left(self._firsts, name)
+        return index if index < len(self._firsts) and self._firsts[index] == name else max(index - 1, 0)
 
 
 class ExclusionCheck:
-    """Whether a node with room must not be used: it is in `skip`, has a port in use, or a plugin refuses it.
+    """Excludes nodes that otherwise fit: those in `skip`, with a port conflict, or rejected by a plugin.
 
-    `holding` has the nodes by the port that is in use there, `filters` are those of plugins.
+    `holding` maps each port to the nodes where it is in use. `filters` holds the plugin filters.
     """
 
     __slots__ = ("blocked", "excludes", "filters", "members", "ports", "request", "skip", "taken")
@@ -339,10 +348,10 @@ class ExclusionCheck:
         self.taken = [holding[port] for port in self.ports if port in holding]
         self.members = members
         self.blocked = 0
-        """How many nodes with room were passed over."""
+        """The number of nodes that had capacity but were skipped."""
         sets = [names for names in (skip, *self.taken) if names]
         self.excludes: Callable[[object], bool] = sets[0].__contains__ if len(sets) == 1 and filters is None else self
-        """This check, or the quicker look into the only set that matters."""
+        """This check itself, or a faster membership test if only one set is relevant."""
 
     def __call__(self, name: object) -> bool:
         if name in self.skip or any(name in names for names in self.taken):
@@ -350,18 +359,18 @@ class ExclusionCheck:
         return self.filters is not None and self.plugin_reason(str(name)) is not None
 
     def first(self, names: SortedNames) -> str | None:
-        """The first name that is not excluded."""
+        """Return the first name that is not excluded."""
         excludes = self.excludes
         for run in names.runs:
-            for at, name in enumerate(run):
+            for index, name in enumerate(run):
                 if not excludes(name):
-                    self.blocked += at
+                    self.blocked += index
                     return name
             self.blocked += len(run)
         return None
 
     def remaining(self, names: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str]]:
-        """The rows whose names are not excluded."""
+        """Return the rows whose names are not excluded."""
         return (row for row in names if not self.excludes(row[1]))
 
     def nodes_with_port_in_use(self) -> set[str]:
@@ -375,5 +384,5 @@ class ExclusionCheck:
         return port_in_use(next(port for port in self.request.asked_ports if port in in_use))
 
     def plugin_reason(self, name: str) -> str | None:
-        refused = None if self.filters is None else self.filters.refusal(self.request, self.members[name])
-        return None if refused is None else refused_by(*refused)
+        rejection = None if self.filters is None else self.filters.refusal(self.request, self.members[name])
+        return None if rejection is None else refused_by(*rejection)

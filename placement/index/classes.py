@@ -1,4 +1,4 @@
-"""Classes of nodes that the index treats alike, and the keys of buckets within a class."""
+"""Equivalence classes of nodes, and the bucket keys within a class."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from rmctl.placement.amounts import Figures
 from rmctl.placement.node import NodeView
 
 BucketKey = tuple[str, Figures, Figures, int]
-"""A reason that refuses a node with enough room ("" without one), capacity, use, and topology.
+"""A tuple of rejection reason, capacity, usage and topology score.
 
-Amounts that requests do not ask for are 0. The reason may be a claim of the request itself: such nodes are checked one
-by one.
+The reason rejects the node even if it has enough capacity, and is "" if there is none. It may stem from the request's
+own claim, so such nodes are checked individually. Amounts that are not requested are 0.
 """
 
 
 class State(Enum):
-    """Whether a node has jobs, and whether one of them has it to itself."""
+    """A node's occupancy: empty, shared between jobs, or held exclusively."""
 
     EMPTY = 0
     SHARED = 1
@@ -24,10 +24,10 @@ class State(Enum):
 
 
 class NodeClass:
-    """Nodes that differ only in name, amounts and ports.
+    """A set of nodes that differ only in name, amounts and ports.
 
-    The exemplar has the facts that they share, without name, claims and labels. `matched` has the label requirements
-    that the nodes meet, of all that requests have had.
+    `exemplar` carries their shared properties, without a name, claims or labels. `matched` lists the label requirements
+    that the nodes satisfy, out of all those seen in requests so far.
     """
 
     __slots__ = ("exemplar", "matched", "state")

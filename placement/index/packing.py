@@ -1,4 +1,4 @@
-"""Packing and topology of a node in a single number, which sorts the nodes of a class as their keys do."""
+"""Encodes packing and topology in one integer that sorts a class's nodes in the same order as their ranking keys."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from rmctl.placement.amounts import SCALE
 from rmctl.placement.policy import Ranking
 
 DYNAMIC = ("packing", "topology")
-"""Criteria that differ between the nodes of one class."""
+"""Criteria whose scores vary between nodes of the same class."""
 
 
 class Blend(NamedTuple):
-    """The weights of packing and topology in each level, and the place value of each level in the number."""
+    """The packing and topology weights of each level, and each level's place value in the combined integer."""
 
     weights: tuple[tuple[int, int], ...]
     below: tuple[int, ...]
@@ -20,33 +20,34 @@ class Blend(NamedTuple):
     def measure(self, packing: int, topology: int) -> int:
         levels = zip(self.weights, self.below, strict=True)
         return sum(
-            (for_packing * packing + for_topology * topology) * below for (for_packing, for_topology), below in levels
+            (packing_weight * packing + topology_weight * topology) * place_value
+            for (packing_weight, topology_weight), place_value in levels
         )
 
     def parts(self, measure: int) -> tuple[int, ...]:
-        """What the measure adds to each level of a key."""
-        found = []
-        for below in self.below:
-            part, measure = divmod(measure, below)
-            found.append(part)
-        return tuple(found)
+        """Split a measure into its contribution to each level of the ranking key."""
+        contributions = []
+        for place_value in self.below:
+            part, measure = divmod(measure, place_value)
+            contributions.append(part)
+        return tuple(contributions)
 
 
 def blend_of(ranking: Ranking) -> Blend | None:
-    """None for a ranking without topology, where packing alone is the measure."""
+    """Return None if the ranking ignores topology, in which case the measure is the packing score alone."""
     weights = tuple(_weights(level) for level in ranking.levels)
-    if not any(for_topology for _, for_topology in weights):
+    if not any(topology_weight for _, topology_weight in weights):
         return None
-    below, product = [], 1
-    for for_packing, for_topology in reversed(weights):
-        below.append(product)
-        product *= (for_packing + for_topology) * SCALE + 1
-    return Blend(weights, tuple(reversed(below)))
+    place_values, product = [], 1
+    for packing_weight, topology_weight in reversed(weights):
+        place_values.append(product)
+        product *= (packing_weight + topology_weight) * SCALE + 1
+    return Blend(weights, tuple(reversed(place_values)))
 
 
 def _weights(level: tuple[tuple[str, int], ...]) -> tuple[int, int]:
-    found = dict.fromkeys(DYNAMIC, 0)
+    totals = dict.fromkeys(DYNAMIC, 0)
     for name, weight in level:
-        if name in found:
-            found[name] += weight
-    return found["packing"], found["topology"]
+        if name in totals:
+            totals[name] += weight
+    return totals["packing"], totals["topology"]

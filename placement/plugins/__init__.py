@@ -1,1 +1,1 @@
-"""Placement rules that operators add."""
+"""Operator-supplied placement rules."""

@@ -1,4 +1,4 @@
-"""Calls the rules of plugins with a limit on their steps, and checks their answers."""
+"""Runs plugin rules under a step limit, and validates their results."""
 
 from __future__ import annotations
 
@@ -14,110 +14,112 @@ from rmctl.placement.amounts import SCALE
 
 T = TypeVar("T")
 MOST_TEXT = 300
-"""The most characters of a plugin's text that are kept."""
+"""Longer plugin messages are truncated."""
 ADDRESS = re.compile(r" at 0x[0-9A-Fa-f]+(?=>)")
 MOST_STEPS = 50_000
-"""The most lines of Python that one call may run."""
-_watch = ctypes.PYFUNCTYPE(None, ctypes.c_void_p, ctypes.py_object)(("PyEval_SetTrace", ctypes.pythonapi))
-_ASK = ctypes.cast(ctypes.pythonapi.PyObject_IsTrue, ctypes.c_void_p)
+"""Maximum number of Python lines that one call may execute."""
+_set_trace = ctypes.PYFUNCTYPE(None, ctypes.c_void_p, ctypes.py_object)(("PyEval_SetTrace", ctypes.pythonapi))
+_TRACE_FUNCTION = ctypes.cast(ctypes.pythonapi.PyObject_IsTrue, ctypes.c_void_p)
 
 
 class PluginFailed(Exception):
-    """A rule raised an error, ran for too long, or returned an invalid answer. The text is for people."""
+    """A rule raised an exception, ran too long, or returned an invalid result. The message is shown to users."""
 
 
 class Unanswered(PluginFailed):
-    """A rule did not answer in time, and is not called for a while."""
+    """A rule timed out, and is temporarily disabled."""
 
 
 class Hosted:
-    """A rule that runs in another process, which limits and checks it. Other errors than PluginFailed end the plan."""
+    """A rule that is run, limited and validated in another process. Any error but PluginFailed aborts the plan."""
 
-    __slots__ = ("_ask",)
+    __slots__ = ("_call",)
 
-    def __init__(self, ask: Callable[..., object]) -> None:
-        self._ask = ask
+    def __init__(self, call: Callable[..., object]) -> None:
+        self._call = call
 
     def __call__(self, *arguments: object) -> object:
-        return self._ask(*arguments)
+        return self._call(*arguments)
 
 
 class Nonsense(NamedTuple):
-    """An invalid answer, described for people."""
+    """A human-readable description of an invalid result."""
 
     text: str
 
 
-def contained(read: Callable[[object], T | Nonsense], rule: Callable[..., object], *arguments: object) -> T:
-    """The answer of a rule, converted by `read`. Both run under the limit. Raises PluginFailed."""
-    answer = read(rule(*arguments)) if isinstance(rule, Hosted) else _limited(read, rule, *arguments)
-    if isinstance(answer, Nonsense):
-        raise PluginFailed(answer.text)
-    return answer
+def contained(convert: Callable[[object], T | Nonsense], rule: Callable[..., object], *arguments: object) -> T:
+    """Call a rule and convert its result with `convert`, both under the step limit. Raises PluginFailed."""
+    result = convert(rule(*arguments)) if isinstance(rule, Hosted) else _limited(convert, rule, *arguments)
+    if isinstance(result, Nonsense):
+        raise PluginFailed(result.text)
+    return result
 
 
-def _limited(read: Callable[[object], T | Nonsense], rule: Callable[..., object], *arguments: object) -> T | Nonsense:
+def _limited(
+    convert: Callable[[object], T | Nonsense], rule: Callable[..., object], *arguments: object
+) -> T | Nonsense:
     try:
-        return run_limited(lambda: read(rule(*arguments)))
+        return run_limited(lambda: convert(rule(*arguments)))
     except StepLimitExceeded:
-        raise PluginFailed("did not come to an end") from None
-    except BaseException as error:  # noqa: BLE001  whatever a plugin raises costs the node, not the plan
+        raise PluginFailed("exceeded the step limit") from None
+    except BaseException as error:  # noqa: BLE001  a plugin's exception rejects the node, but must not abort the plan
         raise PluginFailed(_error_text(error)) from None
 
 
-def as_reason(answer: object) -> str | Nonsense | None:
-    """The answer of a filter. None keeps the node."""
-    if answer is None or answer is True:
+def as_reason(result: object) -> str | Nonsense | None:
+    """Validate a filter's result. None accepts the node."""
+    if result is None or result is True:
         return None
-    if isinstance(answer, str) and str.__len__(answer):
-        return readable(answer)
-    return Nonsense(f"answered {shown(answer)}, neither None nor a reason")
+    if isinstance(result, str) and str.__len__(result):
+        return readable(result)
+    return Nonsense(f"returned {shown(result)}, expected None or a reason")
 
 
-def as_score(answer: object) -> int | Nonsense:
-    """A score in whole numbers up to SCALE."""
-    if isinstance(answer, bool) or not isinstance(answer, int | float):
-        return Nonsense(f"scored {shown(answer)}, which is not a number")
-    if isinstance(answer, int):
-        return min(max(int.__int__(answer), 0), 1) * SCALE
-    score = float.__float__(answer)
+def as_score(result: object) -> int | Nonsense:
+    """Validate a scorer's result, and scale it to an integer from 0 to SCALE."""
+    if isinstance(result, bool) or not isinstance(result, int | float):
+        return Nonsense(f"returned {shown(result)}, expected a number")
+    if isinstance(result, int):
+        return min(max(int.__int__(result), 0), 1) * SCALE
+    score = float.__float__(result)
     return 0 if isnan(score) else int(min(max(score, 0.0), 1.0) * SCALE)
 
 
-def as_picks(able: Sequence[str], count: int, answer: object) -> tuple[str, ...] | Nonsense:
-    """The answer of a picker: the right number of different candidates, in their order."""
-    if isinstance(answer, list | tuple) and len(answer) == count:
-        asked = set(answer)
-        found = tuple(sorted(name for name in able if name in asked))
-        if len(found) == count:
-            return found
-    return Nonsense("picked no valid set")
+def as_picks(candidates: Sequence[str], count: int, result: object) -> tuple[str, ...] | Nonsense:
+    """Validate that a picker returned exactly `count` distinct candidates, and return them sorted."""
+    if isinstance(result, list | tuple) and len(result) == count:
+        picked = set(result)
+        valid = tuple(sorted(name for name in candidates if name in picked))
+        if len(valid) == count:
+            return valid
+    return Nonsense("returned an invalid selection")
 
 
 def readable(text: str) -> str:
-    """A text on one line without memory addresses, so that equal reasons of two nodes have equal texts."""
-    cut = ADDRESS.sub("", str.__getitem__(text, slice(2 * MOST_TEXT)))
-    plain = "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in cut)
-    return plain if len(plain) <= MOST_TEXT else f"{plain[: MOST_TEXT - 1]}…"
+    """Reduce text to one line without memory addresses, so the same reason reads identically on different nodes."""
+    truncated = ADDRESS.sub("", str.__getitem__(text, slice(2 * MOST_TEXT)))
+    escaped = "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in truncated)
+    return escaped if len(escaped) <= MOST_TEXT else f"{escaped[: MOST_TEXT - 1]}…"
 
 
 def shown(value: object) -> str:
-    """The text of a plain value, or the type of any other value."""
+    """Return the repr of a simple value, or the type name of any other value."""
     kind = type(value)
-    if value is None or kind in (bool, float, str) or (isinstance(value, int) and kind is int and _short(value)):
+    if value is None or kind in (bool, float, str) or (isinstance(value, int) and kind is int and _is_small(value)):
         return readable(repr(value))
-    return f"something of type {readable(kind.__name__)}"
+    return f"a value of type {readable(kind.__name__)}"
 
 
-def _short(number: int) -> bool:
+def _is_small(number: int) -> bool:
     return number.bit_length() < 64
 
 
 def _error_text(error: BaseException) -> str:
     try:
         return f"failed: {run_limited(_with_type, error)}"
-    except BaseException:  # noqa: BLE001  its text is the plugin's too
-        return "failed, and does not say of what"
+    except BaseException:  # noqa: BLE001  formatting the exception also runs plugin code
+        return "failed with an unprintable exception"
 
 
 def _with_type(error: BaseException) -> str:
@@ -126,14 +128,14 @@ def _with_type(error: BaseException) -> str:
 
 
 class StepLimitExceeded(BaseException):
-    """A call ran more lines than allowed, even if it caught the error."""
+    """A call exceeded the step limit. This is raised even if the call caught the exception."""
 
 
 class _Steps:
-    """Asked at every line: raises at each one beyond the limit, so a call that swallows the first meets the next.
+    """Counts executed lines, and raises on every line past the limit, so swallowing the exception does not help.
 
-    A function given to `sys.settrace` is dropped once it has raised. Asked by way of the interpreter's C interface,
-    as the truth of an object, it stays.
+    The interpreter removes a `sys.settrace` function as soon as it raises. A tracer that is installed through the C
+    API, here as an object's truth test, stays in place.
     """
 
     __slots__ = ("left",)
@@ -149,19 +151,19 @@ class _Steps:
 
 
 def run_limited(call: Callable[..., T], *arguments: object) -> T:
-    """The result of the call. Raises StepLimitExceeded, and all errors of the call.
+    """Return the call's result, or propagate its exception. Raises StepLimitExceeded if it runs too many lines.
 
-    Not limited are: a call into C that does not return, a loop of a single instruction (`while True: pass` on one
-    line, before Python 3.12), and code that takes the tracer of its thread away.
+    The limit does not catch a C call that never returns, a single-instruction loop (`while True: pass` on one line,
+    before Python 3.12), or code that removes its thread's tracer.
     """
-    steps, before, own = _Steps(), sys.gettrace(), currentframe()
-    assert own is not None
-    own.f_trace_lines = False  # else a line of this function could raise, and leave the tracer where it is
-    _watch(_ASK, steps)
+    steps, previous_tracer, frame = _Steps(), sys.gettrace(), currentframe()
+    assert frame is not None
+    frame.f_trace_lines = False  # otherwise this function could itself raise, leaving the tracer installed
+    _set_trace(_TRACE_FUNCTION, steps)
     try:
-        answer = call(*arguments)
+        result = call(*arguments)
     finally:
-        sys.settrace(before)
+        sys.settrace(previous_tracer)
     if steps.left < 0:
         raise StepLimitExceeded
-    return answer
+    return result

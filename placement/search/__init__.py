@@ -1,1 +1,1 @@
-"""The quick plan, found through the index of a pool."""
+"""Fast placement using a pool's index."""

@@ -1,4 +1,4 @@
-"""The search among nodes with bookings: the best in the window of a request, and why others are refused."""
+"""Ranks the nodes with timed bookings for a request's window, and counts why the others are rejected."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from rmctl.placement.search.refusal_counts import BucketReasons
 
 MOST_KEPT = 64
 FEW = 8
-"""How many groups of equal nodes are searched one by one, before all remaining nodes are sorted."""
+"""The number of tied node groups to select incrementally before falling back to sorting all remaining nodes."""
 NOT_KEPT = -1
 
 Cached = TypeVar("Cached")
 
 
 class BucketKeys:
-    """The ranking keys of buckets, with one row for each level. NOT_KEPT in the first row: no room."""
+    """The buckets' ranking keys, one row per level. NO_ENTRY in the first row means that the request does not fit."""
 
     def __init__(self, ranked_classes: RankedClasses, asked: Figures, *, binpack: bool, compliant: bool) -> None:
         self.ranked_classes = ranked_classes
@@ -43,7 +43,7 @@ class BucketKeys:
         self._first: tuple[int, ...] | None = None
 
     def levels(self, buckets: list[BucketRef]) -> list[Numbers]:
-        """The first level, and the other levels in which buckets differ."""
+        """Return the first level, plus any other levels on which buckets differ."""
         while len(buckets) > self._levels.shape[1]:
             self._levels = np.concatenate((self._levels, np.zeros_like(self._levels)), axis=1)
         for number in range(self._known, len(buckets)):
@@ -52,10 +52,10 @@ class BucketKeys:
             if ranked_class is None or measure is None:
                 self._levels[0, number] = NOT_KEPT
                 continue
-            found = self.ranked_classes.key(ranked_class, measure)
-            self._levels[:, number] = found
-            first = self._first = self._first or found
-            self._differing_levels.update(level for level, value in enumerate(found) if value != first[level])
+            ranking_key = self.ranked_classes.key(ranked_class, measure)
+            self._levels[:, number] = ranking_key
+            first = self._first = self._first or ranking_key
+            self._differing_levels.update(level for level, value in enumerate(ranking_key) if value != first[level])
         self._known = len(buckets)
         return [self._levels[level] for level in sorted(self._differing_levels)]
 
@@ -64,7 +64,7 @@ class BucketKeys:
 
 
 class BucketRefusals:
-    """The reasons by which buckets refuse one kind of request, as numbers. NOT_KEPT: no reason."""
+    """Each bucket's rejection reason for one kind of request, encoded as an integer. NO_ENTRY means not rejected."""
 
     def __init__(self, reasons: BucketReasons) -> None:
         self.texts: list[str] = []
@@ -92,7 +92,7 @@ class BucketRefusals:
 
 
 class WindowQuery:
-    """The nodes with bookings in the window of one request."""
+    """A query over the nodes with bookings, for one request's window."""
 
     def __init__(self, calendar: Calendar, request: Request) -> None:
         self.calendar = calendar
@@ -110,44 +110,44 @@ class WindowQuery:
         *,
         compliant: bool,
     ) -> Iterator[Ranked]:
-        """The nodes that fit, the best first. Amounts and exclusions are those of the search through buckets."""
-        asked, exclusion, binpack = search.asked, search.exclusion, tier.packing == "binpack"
-        kind = "keys", id(ranked_classes), asked, binpack, compliant
-        keys = self._kept(kind, lambda: BucketKeys(ranked_classes, asked, binpack=binpack, compliant=compliant))
+        """Yield the nodes that fit, best first, using the bucket search's amounts and exclusions."""
+        requested, exclusion, binpack = search.asked, search.exclusion, tier.packing == "binpack"
+        kind = "keys", id(ranked_classes), requested, binpack, compliant
+        keys = self._cached(kind, lambda: BucketKeys(ranked_classes, requested, binpack=binpack, compliant=compliant))
         first, *others = keys.levels(self.calendar.buckets)
-        left = first[self.buckets]
+        scores = first[self.buckets]
         if exclusion is not None:
-            self._exclude(left, exclusion)
-        for row in self._in_order(left, others):
+            self._exclude(scores, exclusion)
+        for row in self._in_order(scores, others):
             name, bucket = self.calendar.names[row], int(self.buckets[row])
             if exclusion is None or exclusion.filters is None or exclusion.plugin_reason(name) is None:
                 ranked_class = keys.by_class[self.calendar.buckets[bucket][0]]
                 yield Ranked(name, tier.name, keys.key(bucket), ranked_class.violated)
 
     def refused(self, reasons: BucketReasons, special: frozenset[str]) -> Counter[str]:
-        """Refused nodes counted by reason, without the special ones."""
-        refusals = self._kept(("reasons", reasons.kind), lambda: BucketRefusals(reasons))
-        numbers = refusals.by_bucket(self.calendar.buckets)[self.buckets]
+        """Count rejected nodes per reason, ignoring the nodes in `special`."""
+        rejections = self._cached(("reasons", reasons.kind), lambda: BucketRefusals(reasons))
+        numbers = rejections.by_bucket(self.calendar.buckets)[self.buckets]
         for name in special & self.calendar.rows.keys():
             numbers[self.calendar.rows[name]] = NOT_KEPT
-        counts = np.bincount(numbers[numbers >= 0], minlength=len(refusals.texts))
-        return Counter({refusals.texts[number]: int(counts[number]) for number in np.flatnonzero(counts).tolist()})
+        counts = np.bincount(numbers[numbers >= 0], minlength=len(rejections.texts))
+        return Counter({rejections.texts[number]: int(counts[number]) for number in np.flatnonzero(counts).tolist()})
 
-    def _exclude(self, left: Numbers, exclusion: ExclusionCheck) -> None:
+    def _exclude(self, scores: Numbers, exclusion: ExclusionCheck) -> None:
         rows = self.calendar.rows
         for name in exclusion.skip & rows.keys():
-            left[rows[name]] = NOT_KEPT
+            scores[rows[name]] = NOT_KEPT
         for name in exclusion.nodes_with_port_in_use() & rows.keys():
-            exclusion.blocked += int(left[rows[name]]) >= 0
-            left[rows[name]] = NOT_KEPT
+            exclusion.blocked += int(scores[rows[name]]) >= 0
+            scores[rows[name]] = NOT_KEPT
 
-    def _in_order(self, left: Numbers, others: list[Numbers]) -> Iterator[int]:
+    def _in_order(self, scores: Numbers, others: list[Numbers]) -> Iterator[int]:
         order = self.calendar.order
         for _ in range(FEW):
-            most = left.max(initial=NOT_KEPT)
-            if most == NOT_KEPT:
+            top_score = scores.max(initial=NOT_KEPT)
+            if top_score == NOT_KEPT:
                 return
-            rows: NDArray[np.intp] = np.flatnonzero(left == most)
+            rows: NDArray[np.intp] = np.flatnonzero(scores == top_score)
             for level in others:
                 if len(rows) > 1:
                     values = level[self.buckets[rows]]
@@ -156,16 +156,16 @@ class WindowQuery:
             yield best
             rest = rows[np.argsort(order[rows])].tolist()
             yield from rest[1:]
-            left[rows] = NOT_KEPT
-        rows = np.flatnonzero(left > NOT_KEPT)
+            scores[rows] = NOT_KEPT
+        rows = np.flatnonzero(scores > NOT_KEPT)
         levels = [-level[self.buckets[rows]] for level in reversed(others)]
-        yield from rows[np.lexsort((order[rows], *levels, -left[rows]))].tolist()
+        yield from rows[np.lexsort((order[rows], *levels, -scores[rows]))].tolist()
 
-    def _kept(self, kind: Hashable, make: Callable[[], Cached]) -> Cached:
+    def _cached(self, kind: Hashable, factory: Callable[[], Cached]) -> Cached:
         memo = self.calendar.memo
-        found: Cached | None = memo.get(kind)
-        if found is None:
+        value: Cached | None = memo.get(kind)
+        if value is None:
             if len(memo) >= MOST_KEPT:
                 memo.clear()
-            found = memo[kind] = make()
-        return found
+            value = memo[kind] = factory()
+        return value

@@ -1,4 +1,4 @@
-"""The best nodes of a tier, found through the buckets of the pool's index."""
+"""Finds a tier's best nodes using the buckets of the pool index."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from rmctl.placement.search.ranked_classes import RankedClass, RankedClasses
 
 
 class BucketSearch:
-    """Ranks the nodes that are in buckets. Those that the exclusion check rejects are left out."""
+    """Ranks the nodes in buckets, omitting those that fail the exclusion check."""
 
     __slots__ = ("asked", "exclusion", "index")
 
@@ -27,53 +27,55 @@ class BucketSearch:
         self.exclusion = exclusion
 
     def best(self, classes: RankedClasses, context: PlanContext, *, compliant: bool) -> Iterator[Ranked]:
-        """The best node that fits, if there is one."""
-        asked, binpack = self.asked, context.tier.packing == "binpack"
+        """Yield the best node that fits, if any."""
+        requested, binpack = self.asked, context.tier.packing == "binpack"
         best: tuple[RankedClass, int, str] | None = None
         key: tuple[int, ...] = ()
-        """The key of the best node, computed when a class with another fixed part has to be compared."""
+        """The best node's key, computed lazily when it must be compared against a class with a different fixed part."""
         for ranked_class in classes.classes:
-            alike = best is not None and ranked_class.fixed is best[0].fixed
-            if best is not None and not alike:
+            same_fixed_part = best is not None and ranked_class.fixed is best[0].fixed
+            if best is not None and not same_fixed_part:
                 key = key or classes.key(best[0], best[1])
                 if ranked_class.bound < key:
                     break
             buckets = self.index.classes.get(ranked_class.group)
             if buckets is None or (compliant and ranked_class.violated):
                 continue
-            at_least = best[1] if best is not None and alike else 0
-            found = buckets.first(asked, self.exclusion, binpack=binpack, blend=classes.blend, at_least=at_least)
-            if found is None:
+            at_least = best[1] if best is not None and same_fixed_part else 0
+            candidate = buckets.first(
+                requested, self.exclusion, binpack=binpack, blend=classes.blend, at_least=at_least
+            )
+            if candidate is None:
                 continue
             if best is None:
-                best = (ranked_class, *found)
-            elif alike:
-                if found[0] > best[1] or found[1] < best[2]:
-                    best, key = (ranked_class, *found), ()
+                best = (ranked_class, *candidate)
+            elif same_fixed_part:
+                if candidate[0] > best[1] or candidate[1] < best[2]:
+                    best, key = (ranked_class, *candidate), ()
             else:
-                rival = classes.key(ranked_class, found[0])
-                if rival > key or (rival == key and found[1] < best[2]):
-                    best, key = (ranked_class, *found), rival
+                candidate_key = classes.key(ranked_class, candidate[0])
+                if candidate_key > key or (candidate_key == key and candidate[1] < best[2]):
+                    best, key = (ranked_class, *candidate), candidate_key
         if best is not None:
             yield Ranked(best[2], context.tier.name, key or classes.key(best[0], best[1]), best[0].violated)
 
     def ranked(self, classes: RankedClasses, context: PlanContext, *, compliant: bool) -> Iterator[Ranked]:
-        """All nodes that fit, the best first."""
+        """Return all nodes that fit, best first."""
         tier = context.tier
         rows = []
         for ranked_class in classes.classes:
             buckets = self.index.classes.get(ranked_class.group)
             if buckets is not None and not (compliant and ranked_class.violated):
                 binpack = tier.packing == "binpack"
-                found = buckets.ranked(self.asked, self.exclusion, binpack=binpack, blend=classes.blend)
-                rows.append(_with_keys(found, tier, classes, ranked_class))
+                entries = buckets.ranked(self.asked, self.exclusion, binpack=binpack, blend=classes.blend)
+                rows.append(_with_keys(entries, tier, classes, ranked_class))
         return rows[0] if len(rows) == 1 else merge(*rows, key=sort_key)
 
 
 def _with_keys(
-    found: Iterator[tuple[int, str]], tier: TierPolicy, classes: RankedClasses, ranked_class: RankedClass
+    entries: Iterator[tuple[int, str]], tier: TierPolicy, classes: RankedClasses, ranked_class: RankedClass
 ) -> Iterator[Ranked]:
-    for measure, alike in groupby(found, itemgetter(0)):
+    for measure, ties in groupby(entries, itemgetter(0)):
         key = classes.key(ranked_class, measure)
-        for _, name in alike:
+        for _, name in ties:
             yield Ranked(name, tier.name, key, ranked_class.violated)

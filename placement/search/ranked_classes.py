@@ -1,4 +1,4 @@
-"""The classes of an index ranked for one kind of request, kept until the classes change."""
+"""Ranks an index's node classes for one kind of request, and caches the result until the classes change."""
 
 from __future__ import annotations
 
@@ -19,37 +19,37 @@ MOST_KEPT = 512
 
 
 class RankedClass(NamedTuple):
-    """A class of nodes. The key of each node is `fixed` plus what its own measure adds.
+    """A ranked node class. Each node's key is `fixed` plus the contribution of its own measure.
 
-    Classes with equal fixed parts share the same object, so that they are compared by identity.
+    Equal `fixed` tuples are interned, so they can be compared by identity.
     """
 
     bound: tuple[int, ...]
-    """The best key that a node of the class can have."""
+    """An upper bound on the key of any node in the class."""
     fixed: tuple[int, ...]
     violated: tuple[str, ...]
     group: NodeClass
 
 
 class RankedClasses(NamedTuple):
-    """The classes that accept a request, the best bound first."""
+    """The classes that accept a request, sorted by descending bound."""
 
     packing: tuple[int, ...]
     """The weight of the packing criterion in each level."""
     classes: tuple[RankedClass, ...]
     blend: Blend | None = None
-    """If set, a measure combines packing and topology. Else it is the packing criterion alone."""
+    """If set, measures combine packing and topology. Otherwise a measure is the packing score alone."""
 
     def key(self, ranked_class: RankedClass, measure: int) -> tuple[int, ...]:
         if self.blend is not None:
             return tuple(
-                [part + more for part, more in zip(ranked_class.fixed, self.blend.parts(measure), strict=True)]
+                [part + extra for part, extra in zip(ranked_class.fixed, self.blend.parts(measure), strict=True)]
             )
         return tuple([part + weight * measure for part, weight in zip(ranked_class.fixed, self.packing, strict=True)])
 
 
 def ranked_classes(request: Request, context: PlanContext, ranking: Ranking, index: PoolIndex) -> RankedClasses:
-    """The classes of a tier, ranked for nodes that are not special to the request."""
+    """Return a tier's ranked classes. The ranking holds for nodes that the request does not treat specially."""
     kind = (
         context.tier.name,
         ranking,
@@ -66,27 +66,27 @@ def ranked_classes(request: Request, context: PlanContext, ranking: Ranking, ind
         request.want is not None,
         request.lease,
     )
-    found: RankedClasses | None = index.ranked_classes.get(kind)
-    if found is None:
-        found = _rank_classes(request, context, ranking, index)
+    ranked: RankedClasses | None = index.ranked_classes.get(kind)
+    if ranked is None:
+        ranked = _rank_classes(request, context, ranking, index)
         if len(index.ranked_classes) >= MOST_KEPT:
             index.ranked_classes.clear()
-        index.ranked_classes[kind] = found
-    return found
+        index.ranked_classes[kind] = ranked
+    return ranked
 
 
 def _rank_classes(request: Request, context: PlanContext, ranking: Ranking, index: PoolIndex) -> RankedClasses:
     packing = tuple(sum(weight for name, weight in level if name == "packing") for level in ranking.levels)
     blend = blend_of(ranking) if request.want is not None else None
-    moving = packing if blend is None else tuple(map(sum, blend.weights))
+    dynamic_weights = packing if blend is None else tuple(map(sum, blend.weights))
     accepting: list[RankedClass] = []
-    same: dict[tuple[int, ...], tuple[int, ...]] = {}
+    interned: dict[tuple[int, ...], tuple[int, ...]] = {}
     for group in index.classes:
         node = group.exemplar
         if node.tier == context.tier.name and accepts(request, context, group):
             fixed = _fixed_key(ranking, request, node, context)
-            fixed = same.setdefault(fixed, fixed)
-            bound = tuple(part + weight * SCALE for part, weight in zip(fixed, moving, strict=True))
+            fixed = interned.setdefault(fixed, fixed)
+            bound = tuple(part + weight * SCALE for part, weight in zip(fixed, dynamic_weights, strict=True))
             accepting.append(RankedClass(bound, fixed, violations(request, node), group))
     return RankedClasses(
         packing, tuple(sorted(accepting, key=lambda ranked_class: ranked_class.bound, reverse=True)), blend
@@ -94,14 +94,14 @@ def _rank_classes(request: Request, context: PlanContext, ranking: Ranking, inde
 
 
 def accepts(request: Request, context: PlanContext, group: NodeClass) -> bool:
-    """Whether a node of this class with enough room accepts the request."""
+    """Return True if a node of this class would accept the request, given enough capacity."""
     if group.state is State.HELD or (request.exclusive and group.state is not State.EMPTY):
         return False
     return zone(request, group.exemplar, context) is None and class_refusal(request, context, group) is None
 
 
 def class_refusal(request: Request, context: PlanContext, group: NodeClass) -> str | None:
-    """The reason that refuses all nodes of the class whatever room they have; None if there is none."""
+    """Return the reason that rejects every node in the class regardless of capacity, or None."""
     for rule in (schedulable, reserved):
         reason = rule(request, group.exemplar, context)
         if reason is not None:
@@ -111,8 +111,8 @@ def class_refusal(request: Request, context: PlanContext, group: NodeClass) -> s
 
 
 def _fixed_key(ranking: Ranking, request: Request, node: NodeView, context: PlanContext) -> tuple[int, ...]:
-    moving = DYNAMIC if request.want is not None else ("packing",)
+    dynamic = DYNAMIC if request.want is not None else ("packing",)
     return tuple(
-        sum(weight * CRITERIA[name](request, node, context) for name, weight in level if name not in moving)
+        sum(weight * CRITERIA[name](request, node, context) for name, weight in level if name not in dynamic)
         for level in ranking.levels
     )

@@ -1,4 +1,4 @@
-"""Refused nodes counted by reason, kept up to date from the moves between buckets."""
+"""Counts rejected nodes per reason, and updates the counts incrementally as nodes move between buckets."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from rmctl.placement.wording import SHARED, outside_tiers, shortage
 
 
 class BucketReasons:
-    """The reasons by which buckets refuse one kind of request, for nodes that are not special to it.
+    """Computes each bucket's rejection reason for one kind of request, ignoring nodes that it treats specially.
 
-    Only nodes of `tiers` count. None: all nodes, also those whose tier the policy does not have.
+    Only nodes in `tiers` are counted. None means all nodes, including those in tiers that the policy does not define.
     """
 
     def __init__(
@@ -36,14 +36,14 @@ class BucketReasons:
 
     @property
     def kind(self) -> Hashable:
-        """Equal for requests that are refused for the same reasons."""
-        asked, context = self.request, self._context
+        """A cache key that is equal for requests with identical rejection reasons."""
+        request, context = self.request, self._context
         return (
-            asked.asked,
-            project_of(asked.owner),
-            tuple(asked.labels.items()),
-            (asked.tenant, asked.template, asked.override_reservation, asked.lease, asked.exclusive),
-            context.zones if asked.same_zone == "hard" else None,
+            request.asked,
+            project_of(request.owner),
+            tuple(request.labels.items()),
+            (request.tenant, request.template, request.override_reservation, request.lease, request.exclusive),
+            context.zones if request.same_zone == "hard" else None,
             None if context.group is None else context.group_reason,
             self._known,
             self.tiers,
@@ -53,35 +53,35 @@ class BucketReasons:
         return self.tiers is None or group.exemplar.tier in self.tiers
 
     def class_reason(self, group: NodeClass) -> str | None:
-        """The reason that refuses all nodes of the class, before amounts are compared."""
+        """Return the reason that rejects every node in the class before capacity is checked."""
         return self._reasons_of_class(group)[0]
 
     def late_reason(self, group: NodeClass) -> str | None:
-        """The reason that refuses a node of the class even if it has enough room."""
+        """Return the reason that rejects a node in the class even if it has enough capacity."""
         return self._reasons_of_class(group)[1]
 
     def reason_for(self, group: NodeClass, key: BucketKey) -> str | None:
-        """Why the nodes of a bucket are refused; None if they are kept."""
+        """Return the reason the bucket's nodes are rejected, or None if they are feasible."""
         class_reason, late_reason = self._reasons_of_class(group)
         return class_reason or self.shortage_reason(key) or refusal_of(key, self.request) or late_reason
 
     def shortage_reason(self, key: BucketKey) -> str | None:
-        asked = self.request.asked
-        vcpu, cores, memory = asked
-        _, most, used, _ = key
+        requested = self.request.asked
+        vcpu, cores, memory = requested
+        _, capacity, used, _ = key
         if not (
-            (vcpu and used[0] + vcpu > most[0])
-            or (cores and used[1] + cores > most[1])
-            or (memory and used[2] + memory > most[2])
+            (vcpu and used[0] + vcpu > capacity[0])
+            or (cores and used[1] + cores > capacity[1])
+            or (memory and used[2] + memory > capacity[2])
         ):
             return None
-        return shortage(Amounts(*most[:3]).minus(Amounts(*used[:3])), asked)
+        return shortage(Amounts(*capacity[:3]).minus(Amounts(*used[:3])), requested)
 
     def _reasons_of_class(self, group: NodeClass) -> tuple[str | None, str | None]:
-        found = self._classes.get(group)
-        if found is None:
-            found = self._classes[group] = self._class_reason(group), self._late_reason(group)
-        return found
+        reasons = self._classes.get(group)
+        if reasons is None:
+            reasons = self._classes[group] = self._class_reason(group), self._late_reason(group)
+        return reasons
 
     def _class_reason(self, group: NodeClass) -> str | None:
         tier = group.exemplar.tier
@@ -100,38 +100,40 @@ class BucketReasons:
 
 
 class RefusalCounts:
-    """The counts of one kind of request. `catch_up` adds the moves since the last call."""
+    """The rejection counts for one kind of request."""
 
     def __init__(self, reasons: BucketReasons, bucket_index: BucketIndex) -> None:
         self.reasons = reasons
-        self._read = len(bucket_index.moves)
+        self._moves_applied = len(bucket_index.moves)
         self._counts = _count_all(reasons, bucket_index)
         self._rows = sorted((-count, text) for text, count in self._counts.items())
 
     def catch_up(self, bucket_index: BucketIndex) -> None:
-        """Add the moves since the last call."""
+        """Apply the moves recorded since the last call."""
         moved: Counter[str] = Counter()
-        for group, key, by in bucket_index.moves[self._read :]:
+        for group, key, delta in bucket_index.moves[self._moves_applied :]:
             reason = self.reasons.reason_for(group, key) if self.reasons.covers(group) else None
             if reason is not None:
-                moved[reason] += by
-        self._read = len(bucket_index.moves)
-        for text, by in moved.items():
-            if by:
-                self._add(text, by)
+                moved[reason] += delta
+        self._moves_applied = len(bucket_index.moves)
+        for text, delta in moved.items():
+            if delta:
+                self._add(text, delta)
 
-    def first(self, changes: Mapping[str, int], most: int) -> dict[str, int]:
-        """The most common reasons after these changes, the most common first, then by text."""
-        rows = islice(self._rows, most + len(changes))
-        same = (row for row in rows if row[1] not in changes)
-        other = ((-count, text) for text, by in changes.items() if (count := self._counts.get(text, 0) + by) > 0)
-        return {text: -negated for negated, text in islice(merge(same, sorted(other)), most)}
+    def first(self, changes: Mapping[str, int], limit: int) -> dict[str, int]:
+        """Return the top `limit` reasons after applying `changes`, sorted by descending count and then by text."""
+        rows = islice(self._rows, limit + len(changes))
+        unchanged = (row for row in rows if row[1] not in changes)
+        changed = (
+            (-count, text) for text, delta in changes.items() if (count := self._counts.get(text, 0) + delta) > 0
+        )
+        return {text: -negated for negated, text in islice(merge(unchanged, sorted(changed)), limit)}
 
-    def _add(self, text: str, by: int) -> None:
+    def _add(self, text: str, delta: int) -> None:
         before = self._counts.get(text, 0)
         if before:
             del self._rows[bisect_left(self._rows, (-before, text))]
-        after = before + by
+        after = before + delta
         if after:
             insort(self._rows, (-after, text))
             self._counts[text] = after
@@ -140,21 +142,21 @@ class RefusalCounts:
 
 
 def refusal_counts(reasons: BucketReasons, bucket_index: BucketIndex) -> RefusalCounts:
-    """The counts that the index keeps for this kind of request, up to date."""
+    """Return the index's cached counts for this kind of request, after bringing them up to date."""
     kind = reasons.kind
-    found: RefusalCounts | None = bucket_index.refusal_counts.get(kind)
-    if found is None:
+    counts: RefusalCounts | None = bucket_index.refusal_counts.get(kind)
+    if counts is None:
         bucket_index.make_room()
-        found = bucket_index.refusal_counts[kind] = RefusalCounts(reasons, bucket_index)
+        counts = bucket_index.refusal_counts[kind] = RefusalCounts(reasons, bucket_index)
     else:
-        found.catch_up(bucket_index)
-    return found
+        counts.catch_up(bucket_index)
+    return counts
 
 
 def count_each_node(
     reasons: BucketReasons, bucket_index: BucketIndex, special: frozenset[str], exclusion: ExclusionCheck
 ) -> Counter[str]:
-    """Count node by node, without the special ones: a plugin sees each node that all other filters keep."""
+    """Count rejections node by node, except for `special`, so that plugins see each node that passes other filters."""
     counts: Counter[str] = Counter()
     for name in special & bucket_index.where.keys():
         group, key = bucket_index.where[name]
@@ -170,10 +172,10 @@ def count_each_node(
             if reason is not None:
                 counts[reason] += len(names)
                 continue
-            refused = refusal_of(key, reasons.request)
+            bucket_reason = refusal_of(key, reasons.request)
             for name in names:
                 if name not in special:
-                    text = exclusion.port_reason(name) or refused or late_reason or exclusion.plugin_reason(name)
+                    text = exclusion.port_reason(name) or bucket_reason or late_reason or exclusion.plugin_reason(name)
                     if text:
                         counts[text] += 1
     return counts

@@ -1,4 +1,4 @@
-"""The quick plan: the same answer as the full plan, found through the pool's index."""
+"""Indexed placement, which gives the same result as the full planner without checking every node."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ from rmctl.placement.wording import no_node_fits
 
 
 def place(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed = None, first: int = 0) -> Plan:
-    """The answer of `plan`, found fast. The plan has no rejections and no tiers.
+    """Return the same answer as `plan`, but faster, and without per-node rejections or tier outcomes.
 
-    It has the `first` best nodes. The most common reasons are counted if no node fits, or if best nodes are requested.
+    The plan lists the `first` best nodes. Rejection reasons are counted only if no node fits or `first` is nonzero.
     """
     by_tenant = request.tenant is not None and policy.ranking.by_tenant
     if policy.archived or request.pin is not None or by_tenant or _needs_full_plan(request, policy):
         return plan(request, fleet, policy, seed=seed)
     search = TierSearch(request, fleet, policy, seed)
     cascade = Cascade(request, fleet, policy, seed, search)
-    done = _plan_from(cascade, search, first)
+    result = _plan_from(cascade, search, first)
     exclusion = search.buckets.exclusion
     if exclusion is not None and exclusion.taken:
         search.index.pass_over(request.asked_ports, exclusion.blocked)
-    return done
+    return result
 
 
 def _needs_full_plan(request: Request, policy: PoolPolicy) -> bool:
-    """Scorers and pickers may tell any two nodes apart; filters only exclude some."""
+    """Return True if a plugin needs the full plan: scorers and pickers can distinguish any two nodes in a bucket."""
     kinds = () if request.want is None else request.want.kinds
     return any(
         plugin.scorers or plugin.admit is not None or not plugin.pickers.keys().isdisjoint(kinds)
@@ -47,23 +47,23 @@ def _plan_from(cascade: Cascade, search: TierSearch, first: int) -> Plan:
     answer, policy = cascade.answer(), cascade.policy
     nodes, levels = len(search.index.members), policy.ranking.names
     if answer is None:
-        refused = RefusalSurvey(search, cascade).count(final=True)
-        reason = no_node_fits(refused, nodes) if nodes else NO_NODES
-        return Plan(Unschedulable(reason), nodes, refused=refused, levels=levels)
+        reason_counts = RefusalSurvey(search, cascade).count(final=True)
+        reason = no_node_fits(reason_counts, nodes) if nodes else NO_NODES
+        return Plan(Unschedulable(reason), nodes, refused=reason_counts, levels=levels)
     if not first:
         return Plan(answer, nodes, levels=levels)
     ranked = search.ranked(first)
     if cascade.special_choice is not None:
         ranked = [entry for entry in ranked if entry.node != cascade.special_choice.node]
         ranked.append(cascade.special_choice)
-    refused = RefusalSurvey(search, cascade).count(final=False)
-    return Plan(answer, nodes, tuple(ranked[:first]), refused=refused, levels=levels)
+    reason_counts = RefusalSurvey(search, cascade).count(final=False)
+    return Plan(answer, nodes, tuple(ranked[:first]), refused=reason_counts, levels=levels)
 
 
 class RefusalSurvey:
-    """Why nodes are refused, counted through the pool's index: the same counts as from checking every node.
+    """Counts rejections using the pool index, with the same result as checking every node.
 
-    It takes the counts of one kind of request, and corrects them for the nodes that are special to this one.
+    Starts from the cached counts for this kind of request, and corrects them for nodes that it treats specially.
     """
 
     def __init__(self, search: TierSearch, cascade: Cascade) -> None:
@@ -71,7 +71,7 @@ class RefusalSurvey:
         self.cascade = cascade
 
     def count(self, *, final: bool) -> dict[str, int]:
-        """The most common reasons: with `final` of all nodes, else of those refused in the tiers that were searched."""
+        """Return the most common reasons, over all nodes if `final`, and otherwise over the searched tiers only."""
         search, exclusion, index = self.search, self.search.buckets.exclusion, self.search.buckets.index
         tiers = None if final else frozenset(search.searched)
         reasons = BucketReasons(search.request, search.context, search.policy, tiers)
@@ -99,7 +99,7 @@ class RefusalSurvey:
         return refusal_counts(reasons, index).first(counts, MOST_REASONS)
 
     def _special_nodes(self) -> frozenset[str]:
-        """Nodes whose bucket does not tell why this request is refused there."""
+        """Return the nodes whose bucket does not determine their rejection reason for this request."""
         search, exclusion = self.search, self.search.buckets.exclusion
         allies = (name for owner in search.request.allies for name in search.fleet.nodes_of(owner))
         skip = frozenset[str]() if exclusion is None else exclusion.skip
@@ -115,11 +115,11 @@ class RefusalSurvey:
         context = self.search.searched.get(node.tier)
         if context is None or (choice is not None and choice.node == name):
             return None
-        found = refusal(self.search.request, node, context)
-        return None if found is None else found.text
+        rejection = refusal(self.search.request, node, context)
+        return None if rejection is None else rejection.text
 
     def _port_corrections(self, reasons: BucketReasons, special: frozenset[str]) -> Counter[str]:
-        """Nodes with a port in use that the buckets do not know: one less for the old reason, one more for the port."""
+        """Return corrections for port conflicts that buckets do not track: -1 for the old reason, +1 for the port."""
         exclusion = self.search.buckets.exclusion
         assert exclusion is not None
         counts: Counter[str] = Counter()
@@ -134,5 +134,5 @@ class RefusalSurvey:
 
     def _bucket_of(self, name: str) -> tuple[NodeClass, BucketKey]:
         booked = self.search.booked
-        found = None if booked is None else booked.bucket(name)
-        return self.search.buckets.index.where[name] if found is None else found
+        bucket = None if booked is None else booked.bucket(name)
+        return self.search.buckets.index.where[name] if bucket is None else bucket

@@ -1,4 +1,4 @@
-"""The search for the nodes of a tier that fit, through the pool's index."""
+"""Finds a tier's feasible nodes using the pool index."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 
 
 class TierSearch:
-    """Finds the nodes of a tier for the cascade.
+    """Finds a tier's nodes on behalf of the cascade.
 
-    Most nodes are found through their buckets. Nodes that are special to the request are checked one by one, and for
-    a request with devices, nodes with bookings are found through the calendar.
+    Most nodes are found through their buckets. Nodes that the request treats specially are checked individually. For
+    device requests, nodes with bookings are found through the calendar.
     """
 
     def __init__(self, request: Request, fleet: FleetView, policy: PoolPolicy, seed: Seed) -> None:
@@ -38,31 +38,31 @@ class TierSearch:
         self.index = fleet.index(request.pool)
         self.context = context_of(request, fleet, STRAY, policy.plugins)
         self.searched: dict[str, PlanContext] = {}
-        """The tiers that were searched for a node."""
+        """The tiers searched so far."""
         self._ranked: dict[str, list[Ranked]] = {}
         bucket_index = self.index.bucket_index(request)
         self.special = _special_nodes(request, fleet, self.index)
-        asked: tuple[int, ...] = request.asked
+        requested: tuple[int, ...] = request.asked
         self.booked: WindowQuery | None = None
-        """None without bookings that matter to the request."""
+        """None if no bookings are relevant to the request."""
         if request.want is not None:
-            asked += request.want.units
+            requested += request.want.units
             if bucket_index.calendar is not None:
-                from rmctl.placement.search.bookings import WindowQuery  # noqa: PLC0415  numpy loads slowly
+                from rmctl.placement.search.bookings import WindowQuery  # noqa: PLC0415  numpy is slow to import
 
                 self.special |= bucket_index.calendar.odd
                 self.booked = WindowQuery(bucket_index.calendar, request)
         ports = () if bucket_index.ports else request.asked_ports
         exclusion = _exclusion(request, fleet, self.index, self.special, ports, self.context)
-        self.buckets = BucketSearch(bucket_index, asked, exclusion)
+        self.buckets = BucketSearch(bucket_index, requested, exclusion)
 
     def best(self, tier: TierPolicy, *, compliant: bool) -> Ranked | None:
         self.searched[tier.name] = context = self.context_for(tier)
         top_n = self.policy.ranking.top_n
         if top_n == 1:
             return next(self._fitting(context, compliant=compliant, only_best=True), None)
-        kept = list(islice(self._fitting(context, compliant=compliant), top_n))
-        return choose_node(kept, self.policy.ranking, self.seed) if kept else None
+        feasible = list(islice(self._fitting(context, compliant=compliant), top_n))
+        return choose_node(feasible, self.policy.ranking, self.seed) if feasible else None
 
     def machine(self, tier: TierPolicy) -> NewMachine | str:
         capped = self.policy.provisioning and tier.max_nodes is not None
@@ -73,26 +73,26 @@ class TierSearch:
         return self.searched.get(tier.name) or self.context._replace(tier=tier)
 
     def ranked(self, first: int) -> list[Ranked]:
-        """The first of the nodes that fit, in the tiers that were searched."""
+        """Return the best `first` feasible nodes in the searched tiers."""
         contexts = (self.searched[tier.name] for tier in self.policy.tiers if tier.name in self.searched)
         return list(islice((entry for context in contexts for entry in self._fitting(context, compliant=False)), first))
 
     def _fitting(self, context: PlanContext, *, compliant: bool, only_best: bool = False) -> Iterator[Ranked]:
-        """The nodes of a tier that fit, the best first. With `only_best` the others may be missing."""
-        kept = [one for one in self._rank_special(context) if not (compliant and one.violated)]
+        """Return a tier's feasible nodes, best first. With `only_best`, all but the first may be omitted."""
+        special = [entry for entry in self._rank_special(context) if not (compliant and entry.violated)]
         if context.group is not None:
-            return iter(kept)
+            return iter(special)
         classes = ranked_classes(self.request, context, self.policy.ranking, self.index)
         search = self.buckets.best if only_best else self.buckets.ranked
-        found = [search(classes, context, compliant=compliant)]
-        if kept:
-            found.append(iter(kept))
+        streams = [search(classes, context, compliant=compliant)]
+        if special:
+            streams.append(iter(special))
         if self.booked is not None:
-            found.append(self.booked.ranked(classes, self.buckets, context.tier, compliant=compliant))
-        return merge(*found, key=sort_key) if len(found) > 1 else found[0]
+            streams.append(self.booked.ranked(classes, self.buckets, context.tier, compliant=compliant))
+        return merge(*streams, key=sort_key) if len(streams) > 1 else streams[0]
 
     def _rank_special(self, context: PlanContext) -> list[Ranked]:
-        """The nodes of a tier that are checked one by one, and fit."""
+        """Rank the tier's feasible nodes among those that are checked individually."""
         names, tier = self.special if context.group is None else context.group, context.tier
         if names and tier.name not in self._ranked:
             nodes = find_nodes(names, self.fleet, self.request.pool, tier)
@@ -101,10 +101,10 @@ class TierSearch:
 
 
 def _special_nodes(request: Request, fleet: FleetView, index: PoolIndex) -> frozenset[str]:
-    """Nodes on which this request is treated differently from others of its kind."""
-    changing = index.timed if request.exclusive or request.lease else index.odd
-    with_members = (name for owner in request.members for name in fleet.nodes_of(owner))
-    return request.forbid.nodes.union(fleet.nodes_of(request.owner), changing, with_members)
+    """Return the nodes on which this request behaves differently from other requests of its kind."""
+    time_dependent = index.timed if request.exclusive or request.lease else index.odd
+    sibling_nodes = (name for owner in request.members for name in fleet.nodes_of(owner))
+    return request.forbid.nodes.union(fleet.nodes_of(request.owner), time_dependent, sibling_nodes)
 
 
 def _exclusion(
@@ -115,9 +115,9 @@ def _exclusion(
     ports: tuple[str, ...],
     context: PlanContext,
 ) -> ExclusionCheck | None:
-    """The check for nodes in buckets that must not be used; None if all of them may be."""
-    strangers = (name for owner in request.separate for name in fleet.nodes_of(owner))
-    skip = special.union(request.excluded, strangers)
+    """Build the exclusion check for bucketed nodes, or return None if no node can be excluded."""
+    avoided = (name for owner in request.separate for name in fleet.nodes_of(owner))
+    skip = special.union(request.excluded, avoided)
     if not (skip or ports or context.plugins is not None):
         return None
     return ExclusionCheck(request, skip, ports, index.holding, index.members, context.plugins)
