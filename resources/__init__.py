@@ -1,1 +1,1 @@
-"""What exists: kinds, their specs and statuses, and the words they share."""
+"""Resource models: the kinds, their specs and statuses, and the types they share."""

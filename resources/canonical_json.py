@@ -1,4 +1,4 @@
-"""Canonical JSON: one text for one value, so that equality and fingerprints are well defined."""
+"""Canonical JSON, which gives each value a single encoding so that equality and fingerprints are well defined."""
 
 from __future__ import annotations
 
@@ -11,31 +11,31 @@ from typing import Any
 Document = dict[str, Any]
 """A JSON object."""
 MAX_DEPTH = 64
-"""The deepest nesting of accepted documents, so that recursive readers are safe."""
+"""The maximum nesting depth of a document, which keeps recursive readers from overflowing the stack."""
 
 _encoder = json.JSONEncoder(
     sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False, check_circular=False
 )
 
 
-def _chunks() -> Callable[[object, int], Sequence[str]]:
-    """What the encoder calls for each value. It would make the C part of it anew each time."""
-    make: Any = getattr(encoder, "c_make_encoder", None)
-    if make is None:
+def _build_encoder() -> Callable[[object, int], Sequence[str]]:
+    """Build the C encoder once. `JSONEncoder.encode` would construct a new one on every call."""
+    make_encoder: Any = getattr(encoder, "c_make_encoder", None)
+    if make_encoder is None:
         return lambda value, _level: (_encoder.encode(value),)
-    made: Callable[[object, int], Sequence[str]] = make(
+    encode: Callable[[object, int], Sequence[str]] = make_encoder(
         None, _encoder.default, encoder.encode_basestring, None, ":", ",", True, False, False
     )
-    return made
+    return encode
 
 
-_encode = _chunks()
+_encode = _build_encoder()
 
 
 def canonical(value: object) -> str:
-    """Keys sorted by code point, no blanks.
+    """Encode a value with keys sorted by code point and no whitespace.
 
-    Raises ValueError for values that JSON does not have (NaN, infinities, other types, a value inside itself).
+    Raises ValueError for anything that JSON cannot represent: NaN, infinities, other types, or circular references.
     """
     try:
         return "".join(_encode(value, 0))
@@ -44,36 +44,40 @@ def canonical(value: object) -> str:
 
 
 def fingerprint(value: object) -> str:
-    """The digest of the canonical JSON."""
+    """Return the digest of the value's canonical JSON."""
     return digest_of(canonical(value))
 
 
 def digest_of(text: str) -> str:
-    """SHA-256, in hex."""
+    """Return the hex SHA-256 digest."""
     return hashlib.sha256(text.encode()).hexdigest()
 
 
 def size(value: object) -> int:
-    """UTF-8 bytes of the canonical JSON."""
+    """Return the size of the canonical JSON in UTF-8 bytes."""
     return len(canonical(value).encode())
 
 
 def depth(value: object) -> int:
-    """How deeply objects and arrays are nested."""
-    found, level = 0, [value]
-    while level := [one for one in level if isinstance(one, Mapping | list | tuple)]:
-        found += 1
-        level = [inner for one in level for inner in (one.values() if isinstance(one, Mapping) else one)]
-    return found
+    """Return the maximum nesting depth of objects and arrays."""
+    max_depth, level = 0, [value]
+    while level := [item for item in level if isinstance(item, Mapping | list | tuple)]:
+        max_depth += 1
+        level = [inner for item in level for inner in (item.values() if isinstance(item, Mapping) else item)]
+    return max_depth
 
 
 def first_difference(old: object, new: object, path: str = "") -> str:
-    """The path of the first field in which two different JSON values differ, such as `command[1]`."""
-    was, now = _parts(old), _parts(new)
-    if type(old) is type(new) and (isinstance(old, dict) or len(was) == len(now)):
-        for part in {**was, **now}:
-            if part not in was or part not in now or canonical(was[part]) != canonical(now[part]):
-                return first_difference(was.get(part), now.get(part), path + part)
+    """Return the path of the first field that differs between two unequal JSON values, such as `command[1]`."""
+    old_parts, new_parts = _parts(old), _parts(new)
+    if type(old) is type(new) and (isinstance(old, dict) or len(old_parts) == len(new_parts)):
+        for part in {**old_parts, **new_parts}:
+            if (
+                part not in old_parts
+                or part not in new_parts
+                or canonical(old_parts[part]) != canonical(new_parts[part])
+            ):
+                return first_difference(old_parts.get(part), new_parts.get(part), path + part)
     return path.removeprefix(".")
 
 
@@ -88,5 +92,5 @@ def _parts(value: object) -> dict[str, Any]:
 
 
 def without(document: Mapping[str, Any], *names: str) -> Document:
-    """A shallow copy without some keys."""
+    """Return a shallow copy without the given keys."""
     return {key: value for key, value in document.items() if key not in names}

@@ -1,4 +1,4 @@
-"""Conditions: named truths about a resource, and how a new list meets the old one."""
+"""Status conditions, and how a new list of them is merged with the previous one."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Truth = Literal["True", "False", "Unknown"]
 class Condition(Frozen):
     """One aspect of a resource's state.
 
-    A controller sets type, status, reason and message; the commit adds the rest.
+    The controller sets type, status, reason and message. The other fields are filled in at commit time.
     """
 
     type: str
@@ -22,9 +22,9 @@ class Condition(Frozen):
     status: Truth
     """Whether the condition holds."""
     reason: str
-    """The cause of the status as one PascalCase word, for programs to match."""
+    """A machine-readable PascalCase identifier for the cause of the status."""
     message: str = ""
-    """The cause of the status, for people. Its wording may change between releases."""
+    """A human-readable explanation of the status. Its wording may change between releases."""
     observed_generation: int = 0
     """The `metadata.generation` that the condition is based on."""
     last_transition_time: Instant = 0.0
@@ -33,36 +33,39 @@ class Condition(Frozen):
 
 @lru_cache(1024)
 def condition(type_: str, truth: bool | None, reason: str, message: str = "") -> Condition:
-    """`None` is Unknown."""
+    """Build a condition. A `truth` of None gives the status Unknown."""
     status: Truth = "Unknown" if truth is None else "True" if truth else "False"
     return Condition(type=type_, status=status, reason=reason, message=message)
 
 
 def find(conditions: Iterable[Condition], type_: str) -> Condition | None:
-    """The one of that type, if present."""
-    for one in conditions:
-        if one.type == type_:
-            return one
+    """Return the condition of this type, or None."""
+    for candidate in conditions:
+        if candidate.type == type_:
+            return candidate
     return None
 
 
 def merge(old: Sequence[Condition], new: Sequence[Condition], *, generation: int, now: float) -> tuple[Condition, ...]:
-    """The new list, stamped; a transition time moves only when a status does. Raises ValueError for a type named twice,
-    an empty type or an empty reason."""
+    """Return the new conditions with their generation and transition time set.
+
+    The transition time changes only when the status does. Raises ValueError for a duplicate type, or an empty type or
+    reason.
+    """
     before = {c.type: c for c in old}
     seen: set[str] = set()
     for c in new:
         if c.type in seen or not c.type or not c.reason:
-            raise ValueError(f"condition {c.type or '(no type)'}: named twice, or without a type or reason")
+            raise ValueError(f"condition {c.type or '(no type)'}: duplicate type, or missing type or reason")
         seen.add(c.type)
 
     def stamped(c: Condition) -> Condition:
-        was = before.get(c.type)
-        if was and (was.status, was.reason, was.message, was.observed_generation) == (
+        previous = before.get(c.type)
+        if previous and (previous.status, previous.reason, previous.message, previous.observed_generation) == (
             c.status, c.reason, c.message, generation,
         ):  # fmt: skip
-            return was
-        since = was.last_transition_time if was and was.status == c.status else now
+            return previous
+        since = previous.last_transition_time if previous and previous.status == c.status else now
         return c.model_copy(update={"observed_generation": generation, "last_transition_time": since})
 
     return tuple(stamped(c) for c in new)

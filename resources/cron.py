@@ -1,4 +1,4 @@
-"""Cron schedules of five fields, and the time zones in which they are read."""
+"""Five-field cron expressions, and their evaluation in a time zone."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from pydantic import AfterValidator
 from rmctl.resources.model import Text
 
 DAY_SECONDS = 86_400
-EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001 - the zone's offset is added by hand
-ANY_DAY = datetime(2000, 1, 1)  # noqa: DTZ001 - a schedule that never occurs does so in every zone
+EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001 - the UTC offset is applied explicitly
+ANY_DAY = datetime(2000, 1, 1)  # noqa: DTZ001 - whether a schedule ever fires does not depend on the zone
 
 
 FIELDS = {
@@ -24,7 +24,7 @@ FIELDS = {
     "month": "1 to 12 or jan to dec",
     "weekday": "0 to 7 or sun to sat",
 }
-"""The fields of a schedule, with their values."""
+"""The fields of a cron expression, and the values that each accepts."""
 NICKNAMES = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -37,26 +37,26 @@ NICKNAMES = {
 
 
 def check_cron(text: str) -> str:
-    """Raises ValueError."""
+    """Return the expression unchanged, or raise ValueError if it is invalid."""
     problem = _find_problem(text)
     if problem:
-        raise ValueError(f'"{text}" is not a cron schedule: {problem}')
+        raise ValueError(f'"{text}" is not a valid cron schedule: {problem}')
     return text
 
 
 def _find_problem(text: str) -> str:
     fields = text.split()
     if text.strip().lower() in NICKNAMES:
-        return f'write "{NICKNAMES[text.strip().lower()]}"'
-    if len(fields) != len(FIELDS):  # a sixth would be seconds
+        return f'use "{NICKNAMES[text.strip().lower()]}" instead'
+    if len(fields) != len(FIELDS):  # CronSim would read a sixth field as seconds
         return f"expected five fields: {', '.join(FIELDS)}"
     if _occurs(text):
         return ""
-    for at, (name, values) in enumerate(FIELDS.items()):
-        if not _occurs(" ".join(field if place == at else "*" for place, field in enumerate(fields))):
-            forms = "lists (1,3), rising ranges (1-3) and steps (*/3)"
-            return f'{name} "{fields[at]}" is not allowed: {values}, also as {forms}'
-    return "no date has this day, month and weekday"
+    for index, (name, values) in enumerate(FIELDS.items()):
+        if not _occurs(" ".join(field if position == index else "*" for position, field in enumerate(fields))):
+            forms = "lists (1,3), ascending ranges (1-3) and steps (*/3)"
+            return f'{name} "{fields[index]}" is invalid: expected {values}; {forms} are allowed'
+    return "no date matches this day, month and weekday"
 
 
 def _occurs(cron: str) -> bool:
@@ -71,7 +71,7 @@ def _check_time_zone(name: str) -> str:
     try:
         ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError):
-        raise ValueError(f'"{name}" is not a time zone such as Europe/Madrid') from None
+        raise ValueError(f'"{name}" is not a known time zone; use an IANA name such as Europe/Madrid') from None
     return name
 
 
@@ -80,54 +80,54 @@ TimeZone = Annotated[Text, AfterValidator(_check_time_zone)]
 
 
 def next_time(cron: str, zone: str, after: float) -> float:
-    """The first time after `after` that matches the schedule in the time zone, in unix seconds.
+    """Return the first time after `after` that matches the schedule in the time zone, in Unix seconds.
 
-    Clock changes are treated as by Debian's cron. If the minute and the hour are fixed, as in `30 2 * * *`, a time that
-    occurs twice counts once, and a skipped one counts as the end of the gap. Otherwise, as in `*/30 * * * *`, the
-    schedule matches every minute at which the clock of the zone shows a matching time.
+    Daylight saving transitions are handled as in Debian's cron. If the minute and hour are fixed, as in `30 2 * * *`, a
+    repeated time fires once, and a skipped time fires at the end of the gap. Otherwise, as in `*/30 * * * *`, the
+    schedule fires whenever the local wall clock matches.
     """
-    place = ZoneInfo(zone)
+    tz = ZoneInfo(zone)
     if any(field.startswith("*") for field in cron.split()[:2]):
-        return _next_shown(cron, place, int(after))
-    fixed = CronSim(cron, datetime.fromtimestamp(after, place))
-    return next(at for at in (found.timestamp() for found in fixed) if at > after)
+        return _next_wall_clock_match(cron, tz, int(after))
+    fixed = CronSim(cron, datetime.fromtimestamp(after, tz))
+    return next(timestamp for timestamp in (occurrence.timestamp() for occurrence in fixed) if timestamp > after)
 
 
 def latest_time(cron: str, zone: str, after: float, until: float) -> float | None:
-    """The last time of the schedule after `after` and not after `until`; None if there is none.
+    """Return the last scheduled time in the interval (`after`, `until`], or None.
 
-    It searches backwards in growing steps, so that a long outage costs no more than a short one.
+    The search goes backwards in doubling steps, so a long outage is about as cheap to handle as a short one.
     """
-    found, seconds = None, 60.0
-    while found is None:
+    latest, seconds = None, 60.0
+    while latest is None:
         start = max(after, until - seconds)
         first = next_time(cron, zone, start)
         if first <= until:
-            found = first
+            latest = first
         elif start <= after:
             return None
         seconds *= 2
-    while (later := next_time(cron, zone, found)) <= until:
-        found = later
-    return found
+    while (later := next_time(cron, zone, latest)) <= until:
+        latest = later
+    return latest
 
 
-def _next_shown(cron: str, zone: ZoneInfo, after: int) -> float:
-    """The next time that the clock of the zone shows. Each search ends at the next clock change, and starts there."""
+def _next_wall_clock_match(cron: str, zone: ZoneInfo, after: int) -> float:
+    """Return the next matching wall-clock time. The search restarts at each change of the UTC offset."""
     start = after
     offset = _offset(zone, start)
-    shown = EPOCH + timedelta(seconds=start) + offset
+    local_time = EPOCH + timedelta(seconds=start) + offset
     while True:
-        at = int((next(CronSim(cron, shown)) - offset - EPOCH).total_seconds())
-        change = _clock_change(zone, start, at)
+        candidate = int((next(CronSim(cron, local_time)) - offset - EPOCH).total_seconds())
+        change = _next_offset_change(zone, start, candidate)
         if change is None:
-            return float(at)
+            return float(candidate)
         start, offset = change, _offset(zone, change)
-        shown = EPOCH + timedelta(seconds=start - 1) + offset
+        local_time = EPOCH + timedelta(seconds=start - 1) + offset
 
 
-def _clock_change(zone: ZoneInfo, start: int, end: int) -> int | None:
-    """The first second after `start`, up to `end`, from which the zone has another offset."""
+def _next_offset_change(zone: ZoneInfo, start: int, end: int) -> int | None:
+    """Return the first second in (`start`, `end`] at which the UTC offset changes, or None."""
     offset = _offset(zone, start)
     for day in range(start, end, DAY_SECONDS):
         seconds = range(day, min(day + DAY_SECONDS, end) + 1)

@@ -1,4 +1,4 @@
-"""The message about a resource that is being deleted."""
+"""Status messages for resources that are being deleted."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ WORDS = "is being deleted"
 CAUSES = frozenset(
     {"Deleting", "ReconcileFailed", "NoDefinition", "DefinitionUnusable", "EffectUnknown", "EffectDeferred"}
 )
-"""Reasons of Ready that explain what a deletion waits for. Other reasons are older than the deletion."""
+"""The Ready reasons that explain what a deletion is waiting for. Any other reason predates the deletion."""
 
 
 def progress(detail: str = "") -> str:
-    """The Ready message of a resource that is being deleted."""
+    """Return the Ready message for a resource that is being deleted."""
     return f"{WORDS}: {detail}" if detail else WORDS
 
 
-def clause(since: str, message: str, left: Sequence[str]) -> str:
-    """The start of the deletion, the controller's message of Ready, and the remaining finalizers."""
-    doing = message.removeprefix(WORDS).lstrip(": ")
-    kept = f"{', '.join(left)} left" if left else ""
-    details = "; ".join(filter(None, (doing, kept)))
+def clause(since: str, message: str, finalizers: Sequence[str]) -> str:
+    """Describe a deletion: when it started, the controller's Ready message, and the remaining finalizers."""
+    detail = message.removeprefix(WORDS).lstrip(": ")
+    pending = f"waiting for {', '.join(finalizers)}" if finalizers else ""
+    details = "; ".join(filter(None, (detail, pending)))
     return f"{WORDS} since {since}" + (f": {details}" if details else "")

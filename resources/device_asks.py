@@ -1,4 +1,4 @@
-"""Requests for devices in manifests."""
+"""Device requests in manifests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rmctl.resources.selectors import ANYTHING, OPERATORS, Selector, SelectorErr
 
 
 def _selector(value: object) -> object:
-    """A document or its shorthand, as a document."""
+    """Normalize a selector, given as a document or as a shorthand string, to a document."""
     if isinstance(value, str):
         try:
             return parse_devices(value).to_document()
@@ -21,7 +21,9 @@ def _selector(value: object) -> object:
     return from_document(value).to_document()
 
 
-EXPRESSIONS = f"Conditions `{{key, op, values}}` that must all hold. `op` is one of {', '.join(OPERATORS)}."
+EXPRESSIONS = (
+    f"A list of `{{key, op, values}}` expressions, all of which must match. `op` is one of {', '.join(OPERATORS)}."
+)
 SelectorDocument = Annotated[
     dict[str, Any],
     BeforeValidator(_selector),

@@ -1,4 +1,4 @@
-"""Durations and ages as people read them."""
+"""Human-readable durations and ages."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ UNITS = (("d", DAY), ("h", HOUR), ("m", MINUTE), ("s", 1))
 
 
 def format_duration(seconds: float) -> str:
-    """How long something took or takes, in at most two units: `12ms`, `2.5s`, `36s`, `6m04s`, `3h12m`, `2d`.
+    """Format a duration with at most two units: `12ms`, `2.5s`, `36s`, `6m04s`, `3h12m`, `2d`.
 
-    Rounds down, so that a time limit never appears to be reached too early. A negative duration is `0s`.
+    Rounds down, so a timeout never appears to have expired early. Negative durations are shown as `0s`.
     """
     if 0 < seconds < 0.1:
         return f"{int(seconds * 1000)}ms"
@@ -26,7 +26,7 @@ def format_duration(seconds: float) -> str:
 
 
 def format_age(seconds: float) -> str:
-    """How long ago something happened, in its largest unit alone, for a column of a table: `41s`, `6m`, `3h`, `12d`."""
+    """Format an age for a table column, using only its largest unit: `41s`, `6m`, `3h`, `12d`."""
     whole = max(0, int(seconds))
     unit, size = next(((unit, size) for unit, size in UNITS if whole >= size), ("s", 1))
     return f"{whole // size}{unit}"

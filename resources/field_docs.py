@@ -1,8 +1,8 @@
-"""Field descriptions, read from the docstring that follows each field of a model.
+"""Extracts field descriptions from the docstring that follows each model field.
 
-They are the only source for `rmctl explain`, the JSON Schema, OpenAPI and the reference pages. pydantic's own
-`use_attribute_docstrings` parses the source while each class is being created, which nearly doubles the import time of
-the models in every process. This module parses it only when a schema is requested.
+These docstrings are the single source for `rmctl explain`, the JSON Schema, OpenAPI and the reference pages. pydantic's
+`use_attribute_docstrings` parses the source as each class is created, which nearly doubles the models' import time in
+every process. This module parses it only when a schema is requested.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from functools import cache
 from itertools import pairwise
 
 PACKAGE = "rmctl."
-"""Other source is not read: the file of a custom kind can change after it was loaded."""
+"""Only this package's source is read, because a custom kind's file can change after it has been loaded."""
 
 
 def field_descriptions(model: type) -> dict[str, str]:
-    """Descriptions by attribute name, each on one line. A field without its own inherits that of a base class."""
+    """Return one-line descriptions by attribute name. A field without a docstring inherits its base class's."""
     descriptions: dict[str, str] = {}
     for base in reversed(model.__mro__):
         if base.__module__.startswith(PACKAGE):
@@ -29,7 +29,7 @@ def field_descriptions(model: type) -> dict[str, str]:
 
 @cache
 def _by_class(module: str) -> dict[str, dict[str, str]]:
-    """Empty if the source is not installed: a schema without descriptions is still valid."""
+    """Return field docstrings by class. Empty if the source is not installed, which only omits descriptions."""
     try:
         tree = ast.parse(inspect.getsource(sys.modules[module]))
     except OSError:

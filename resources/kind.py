@@ -1,4 +1,4 @@
-"""The description of a kind: its names, its models, and the schemas of defined kinds."""
+"""Kind descriptors: a kind's names and models, and the schemas of custom kinds."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from rmctl.resources.names import Ref, built_in_kind
 from rmctl.resources.resource import Resource, Spec, Status
 
 Propose = Callable[[Ref, Document], Document]
-"""From a spec that is to be stored to the initial status of its resource. Raises Unresolved, Invalid, Undefined."""
+"""Validates a spec before it is stored, and returns the initial status. Raises Unresolved, Invalid or Undefined."""
 
 
 class Unresolved(Exception):
-    """The definition of a kind must check the spec first. `resolve` does that, outside of a transaction."""
+    """The kind's definition must validate the spec first. Call `resolve` outside any transaction to do so."""
 
     def __init__(self, ref: Ref, resolve: Callable[[], None]) -> None:
-        super().__init__(f"{ref}: the definition has not been asked yet")
+        super().__init__(f"{ref}: the spec has not been validated by its definition yet")
         self.ref = ref
         self.resolve = resolve
 
@@ -33,29 +33,29 @@ class Undefined(Exception):
 
 
 class SourceChanged(Exception):
-    """The definition file changed while it checked a spec."""
+    """The definition file changed while it was validating a spec."""
 
     def __init__(self, ref: Ref) -> None:
-        super().__init__("source changed while the definition was asked")
+        super().__init__("the definition file changed during validation")
         self.ref = ref
 
 
 @dataclass(frozen=True)
 class Group:
-    """Makes each resource of a kind a group that is paused together with its members.
+    """Declares that each resource of a kind is a group, and that pausing it also pauses its members.
 
-    A member names its group in the spec field that is called like the group's kind.
+    A member refers to its group through the spec field named after the group's kind.
     """
 
     member_kinds: tuple[str, ...]
-    """The members that are enqueued when the group is paused or resumed."""
+    """The member kinds to enqueue when the group is paused or resumed."""
     name_in: Callable[[str, Document], str]
-    """The group of a member, given its kind and its stored spec, which has no defaults."""
+    """Returns a member's group name, given its kind and its stored spec (without defaults)."""
 
 
 @dataclass(frozen=True)
 class Kind:
-    """`short` are the abbreviations that `rmctl get` takes; `order` is where `get resources` lists it."""
+    """A resource kind. `short` lists its `rmctl get` abbreviations, and `order` is its position in `get resources`."""
 
     name: str
     plural: str
@@ -66,21 +66,24 @@ class Kind:
     namespaced: bool = True
     order: int = 100
     applied: bool = True
-    """Whether people may apply it; a job belongs to its bundle."""
+    """Whether users may apply it. False for jobs, which are managed by their bundle."""
     propose: Propose | None = None
-    """Of a kind that a file defines: the check of a spec, and the status that it starts with."""
+    """For a custom kind, the function that validates a spec and returns the initial status."""
     head_start_seconds: float = 0.0
-    """The work queue serves its keys as if they had been ready for this much longer."""
+    """A priority boost: the work queue treats this kind's keys as if they had been ready this much longer."""
     bulk_lane: bool = False
-    """Whether the keys of a large apply wait in the queue's bulk lane, behind the work that is under way."""
+    """Whether keys from a large apply go to the queue's bulk lane, behind work already in progress."""
     one_shot: bool = False
-    """Whether it is an operation that runs once. Those have no history, and cannot be undone."""
+    """Whether the resource is a one-time operation, which has no history and cannot be undone."""
     has_agent: bool = False
-    """Whether an agent creates it on connecting. It is enqueued when its agent loses its server, and never restored."""
+    """Whether an agent creates the resource on connecting.
+
+    Such a resource is enqueued when its agent loses its server, and is never restored.
+    """
     unique_generations: bool = False
-    """Whether its generations name things outside the database, so that a restored backup must not reuse them."""
+    """Whether its generations identify things outside the database, and so must not be reused after a restore."""
     owner_of: Callable[[Ref], Ref] | None = None
-    """Derives the owner from a name, which also works before the owner has created the resource."""
+    """Derives the owner from the resource's name, so it works even before the resource exists."""
     references: Callable[[Ref, Document], Iterable[Ref]] | None = None
     """The resources that a stored spec refers to, for `store.referrers`. An empty project matches every project."""
     group: Group | None = None
@@ -89,13 +92,13 @@ class Kind:
     def of(
         cls, name: str, resource: type[Resource[Any, Any]], spec: type[Spec], status: type[Status], **traits: Any
     ) -> Kind:
-        """A built-in kind, with the names that `BUILT_IN_KINDS` gives it."""
+        """Create a built-in kind, taking its names from `BUILT_IN_KINDS`."""
         return cls(resource=resource, spec=spec, status=status, **built_in_kind(name)._asdict(), **traits)
 
 
 @dataclass(frozen=True)
 class Shape:
-    """The JSON Schemas of a defined kind for spec and status. Equal digests mean equal schemas."""
+    """The JSON Schemas for a custom kind's spec and status. Equal digests imply equal schemas."""
 
     kind: str
     digest: str

@@ -1,4 +1,4 @@
-"""The rules for keys and values of labels."""
+"""Label validation, and the labels that rmctl sets itself."""
 
 from __future__ import annotations
 
@@ -6,37 +6,37 @@ from rmctl.resources.names import MAX_LABEL
 from rmctl.resources.selectors import KEY, VALUE
 
 SYSTEM = "rmctl/"
-"""The prefix of the system's own labels. Callers may repeat them, but not set or change them."""
+"""The prefix of system labels. Callers may send them back unchanged, but cannot set or modify them."""
 SCHEDULE_LABEL = "rmctl/schedule"
-"""Stands on the jobs that run by the clock."""
+"""Set on cron jobs."""
 USES_OTHERS = "rmctl/uses-others"
-"""Stands on the jobs that refer to jobs of other bundles."""
+"""Set on jobs that reference jobs in other bundles."""
 USES = "rmctl/uses."
-"""Stands with the name of another bundle on the jobs that refer to jobs of it."""
-VALUE_RULE = "expected letters, digits, - _ and ., with a letter or digit at both ends"
+"""Label prefix, followed by a bundle name, set on jobs that reference jobs in that bundle."""
+VALUE_RULE = "expected letters, digits, - _ and ., starting and ending with a letter or digit"
 
 
 def uses_label(bundle: str) -> str:
-    """Two bundles with long names may share it: then one of them is woken in vain."""
+    """Return the label for references to a bundle. Long names may collide, which only causes an extra reconcile."""
     return f"{USES}{bundle[:50].rstrip('-')}"
 
 
 def pair_problem(key: str, value: str) -> str | None:
-    """Why a label is invalid; None if it is valid."""
+    """Return why a label is invalid, or None if it is valid."""
     if not KEY.fullmatch(key):
         return label_key_problem(key)
     if len(value) > MAX_LABEL:
-        return f"at most {MAX_LABEL} characters"
+        return f"must be at most {MAX_LABEL} characters"
     return None if VALUE.fullmatch(value) else VALUE_RULE
 
 
 def label_key_problem(key: str) -> str:
-    """What is wrong with an invalid key."""
+    """Describe what is wrong with a label key that is known to be invalid."""
     prefix, slash, name = key.rpartition("/")
     if slash and not name:
-        return "expected PREFIX/NAME, the name is missing"
+        return "expected PREFIX/NAME, but the name is missing"
     if len(name) > MAX_LABEL:
-        return f"the name: at most {MAX_LABEL} characters"
+        return f"the name must be at most {MAX_LABEL} characters"
     if len(prefix) > 253:
-        return "the prefix: at most 253 characters"
-    return "expected [PREFIX/]NAME of letters, digits, - _ and ."
+        return "the prefix must be at most 253 characters"
+    return "expected [PREFIX/]NAME consisting of letters, digits, - _ and ."

@@ -1,4 +1,4 @@
-"""Merging documents: merge patches, and the three-way merge of an apply with its owners of fields."""
+"""Document merging: JSON merge patches, and the three-way merge with field ownership that apply uses."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from typing import Any, NamedTuple
 from rmctl.resources.canonical_json import Document, canonical
 
 Path = tuple[str, ...]
-"""Keys from the root of a document; a list is one value and has no paths inside."""
+"""A sequence of keys from the document root. Lists are atomic, so paths never descend into them."""
 
 
 class FieldConflict(NamedTuple):
-    """A field that another manager set to another value."""
+    """A field that another manager has set to a different value."""
 
     path: Path
     manager: str
 
 
 def apply_merge_patch(target: object, patch: object) -> Any:
-    """RFC 7386: objects are merged key by key, null removes, anything else replaces."""
+    """Apply an RFC 7386 patch: objects merge by key, null deletes a key, and any other value replaces the target."""
     if not isinstance(patch, dict):
         return patch
     merged: Document = dict(target) if isinstance(target, dict) else {}
@@ -31,20 +31,20 @@ def apply_merge_patch(target: object, patch: object) -> Any:
     return merged
 
 
-def leaves(document: Mapping[str, Any], above: Path = ()) -> dict[Path, Any]:
-    """All values that are not objects, and all empty objects, by path."""
-    found: dict[Path, Any] = {}
+def leaves(document: Mapping[str, Any], prefix: Path = ()) -> dict[Path, Any]:
+    """Return all non-object values and empty objects, by path."""
+    values: dict[Path, Any] = {}
     for key, value in document.items():
-        path = (*above, key)
+        path = (*prefix, key)
         if isinstance(value, dict) and value:
-            found.update(leaves(value, path))
+            values.update(leaves(value, path))
         else:
-            found[path] = value
-    return found
+            values[path] = value
+    return values
 
 
 def changed(old: Mapping[str, Any], new: Mapping[str, Any]) -> frozenset[Path]:
-    """Paths of leaves that were added, changed or removed."""
+    """Return the paths of leaves that were added, changed or removed."""
     before, after = leaves(old), leaves(new)
     return frozenset(
         path
@@ -53,38 +53,40 @@ def changed(old: Mapping[str, Any], new: Mapping[str, Any]) -> frozenset[Path]:
     )
 
 
-def same(one: object, other: object) -> bool:
-    """JSON equality: the same canonical text."""
-    return canonical(one) == canonical(other)
+def same(left: object, right: object) -> bool:
+    """Return True if both values have the same canonical JSON."""
+    return canonical(left) == canonical(right)
 
 
 def without_nulls(value: Any) -> Any:
-    """The value without the null fields of its objects, which mean the same as missing fields."""
+    """Recursively remove null object fields, which are equivalent to missing fields."""
     if isinstance(value, dict):
         return {key: without_nulls(inner) for key, inner in value.items() if inner is not None}
     return [without_nulls(inner) for inner in value] if isinstance(value, list) else value
 
 
 def select_paths(document: Mapping[str, Any], paths: Iterable[Path]) -> Document:
-    """The part of a document at these leaf paths."""
-    kept: Document = {}
+    """Return the subset of a document at these leaf paths."""
+    selected: Document = {}
     values = leaves(document)
     for path in sorted(paths):
         if path in values:
-            _put(kept, path, values[path])
-    return kept
+            _put(selected, path, values[path])
+    return selected
 
 
 def without_paths(document: Mapping[str, Any], paths: Iterable[Path]) -> Document:
-    """A document without the leaves that overlap one of these paths."""
-    gone = tuple(paths)
-    return select_paths(document, [leaf for leaf in leaves(document) if not any(overlap(leaf, path) for path in gone)])
+    """Return the document without the leaves that overlap any of these paths."""
+    excluded = tuple(paths)
+    return select_paths(
+        document, [leaf for leaf in leaves(document) if not any(overlap(leaf, path) for path in excluded)]
+    )
 
 
-def overlap(one: Path, other: Path) -> bool:
-    """Whether one path is the other or leads to it."""
-    shorter = min(len(one), len(other))
-    return one[:shorter] == other[:shorter]
+def overlap(left: Path, right: Path) -> bool:
+    """Return True if the paths are equal, or one is a prefix of the other."""
+    shorter = min(len(left), len(right))
+    return left[:shorter] == right[:shorter]
 
 
 def three_way(
@@ -93,16 +95,16 @@ def three_way(
     desired: Mapping[str, Any],
     others: Mapping[str, Mapping[str, Any]] | None = None,
 ) -> Document:
-    """The document after a manager that applied `last` applies `desired`.
+    """Return the result of applying `desired` for a manager that previously applied `last`.
 
-    Fields in `desired` are set. Fields that are only in `last` are removed, unless another manager owns them too. All
-    other fields stay as they are.
+    Fields in `desired` are set. Fields that appear only in `last` are removed, unless another manager also owns them.
+    All other fields are left unchanged.
     """
     wanted = leaves(desired)
-    held = {path for owned in (others or {}).values() for path in leaves(owned)}
+    owned_by_others = {path for owned in (others or {}).values() for path in leaves(owned)}
     merged: Document = _copy(live)
     for path in leaves(last):
-        if path not in wanted and path not in held:
+        if path not in wanted and path not in owned_by_others:
             _drop(merged, path, wanted)
     for path, value in wanted.items():
         _put(merged, path, value)
@@ -112,14 +114,14 @@ def three_way(
 def conflicts(
     live: Mapping[str, Any], desired: Mapping[str, Any], others: Mapping[str, Mapping[str, Any]]
 ) -> tuple[FieldConflict, ...]:
-    """Fields of `desired` that another manager owns and that now hold another value; by path, then manager."""
-    found = set()
+    """Return the fields in `desired` that another manager owns with a different value, sorted by path and manager."""
+    result = set()
     for path, value in leaves(desired).items():
         for manager, owned in others.items():
             clash = next((leaf for leaf in leaves(owned) if overlap(leaf, path)), None)
             if clash is not None and not _agrees(live, path, value):
-                found.add(FieldConflict(path, manager))
-    return tuple(sorted(found))
+                result.add(FieldConflict(path, manager))
+    return tuple(sorted(result))
 
 
 def _agrees(live: Mapping[str, Any], path: Path, value: object) -> bool:
@@ -136,7 +138,7 @@ def _copy(value: Any) -> Any:
 
 
 def _put(document: Document, path: Path, value: Any) -> None:
-    """Set a leaf. An empty object does not replace an object that is already there."""
+    """Set a leaf. An empty object does not overwrite an existing object."""
     for key in path[:-1]:
         inner = document.get(key)
         if not isinstance(inner, dict):
@@ -148,7 +150,7 @@ def _put(document: Document, path: Path, value: Any) -> None:
 
 
 def _drop(document: Document, path: Path, wanted: Mapping[Path, Any]) -> None:
-    """Remove a leaf and the objects that are empty then, except for those that are in `wanted`."""
+    """Remove a leaf, and prune any ancestors that become empty unless they are in `wanted`."""
     trail = [document]
     for key in path[:-1]:
         inner = trail[-1].get(key)

@@ -1,4 +1,4 @@
-"""The `metadata` of a resource on the wire, which these models describe and `wire.metadata_of` writes."""
+"""Schema models for a resource's `metadata`. The actual document is built by `wire.metadata_of`."""
 
 from __future__ import annotations
 
@@ -29,27 +29,27 @@ class Metadata(Frozen):
     """The name, unique per kind and project: at most 63 lower-case letters, digits and hyphens. A job is named
     BUNDLE.ROLE.JOB."""
     namespace: str | None = None
-    """The project that the resource belongs to. Ignored for kinds that belong to no project."""
+    """The project that the resource belongs to. Ignored for cluster-wide kinds."""
     project: str | None = None
-    """Another name for `namespace`, accepted in manifests."""
+    """An alias for `namespace`, accepted in manifests."""
     key: str | None = None
     """For a custom kind, an identifier from which the name is derived, such as `acme/site#12`."""
     labels: dict[str, str] = Field(default_factory=dict)
     """Key-value pairs that selectors match, as in `rmctl get -l`."""
     annotations: dict[str, str] = Field(default_factory=dict)
-    """Key-value pairs for tools and people. Selectors do not match them."""
+    """Arbitrary key-value pairs for tools and users. Selectors do not match them."""
     uid: str | None = None
     """A unique ID that the server assigns. In a write, it is a precondition: the write fails if the resource was
     deleted or recreated."""
     resource_version: str | None = None
     """An opaque version that changes with every write. In a write, it is a precondition against concurrent changes."""
     generation: int | None = None
-    """A counter that increases with every change of the spec. Read-only."""
+    """A counter that increases whenever the spec changes. Read-only."""
     creation_timestamp: Timestamp | None = None
     """When the resource was created. Read-only."""
     deletion_timestamp: Timestamp | None = None
     """When deletion was requested. The resource remains until its finalizers are removed. Read-only."""
     finalizers: list[str] = Field(default_factory=list)
-    """The cleanups that must finish before a deleted resource is removed. Read-only."""
+    """The cleanup steps that must finish before a deleted resource is removed. Read-only."""
     owner_references: list[OwnerReference] = Field(default_factory=list)
     """The resource that created and manages this one, such as a job's bundle. Read-only."""

@@ -1,4 +1,4 @@
-"""The base class of all validated models, and their field types."""
+"""The base class and field types for all validated models."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MAX_EXACT_FLOAT = 2**53
 
 
 def _whole_number(value: object) -> object:
-    """JSON Schema counts 2.0 as an integer, and many encoders write every number that way."""
+    """Accept whole floats: JSON Schema treats 2.0 as an integer, and many encoders write all numbers that way."""
     return int(value) if isinstance(value, float) and value.is_integer() and abs(value) <= MAX_EXACT_FLOAT else value
 
 
@@ -31,21 +31,21 @@ Instant = Annotated[
     PlainSerializer(rfc3339, return_type=str, when_used="json"),
     Field(json_schema_extra={"type": "string", "format": "date-time"}),
 ]
-"""Unix seconds inside, RFC 3339 with Z on the wire."""
+"""Unix seconds internally, and RFC 3339 UTC on the wire."""
 Timestamp = Annotated[
     float,
     BeforeValidator(timestamp),
     PlainSerializer(rfc3339, return_type=str, when_used="json"),
     Field(json_schema_extra={"type": "string", "format": "date-time"}),
 ]
-"""An instant in a manifest: written as text, never as a number."""
+"""A time in a manifest, which must be written as a string rather than a number."""
 
 
 BOUND_KEYWORDS = {"ge": "minimum", "gt": "exclusiveMinimum", "le": "maximum", "lt": "exclusiveMaximum"}
 
 
 def _complete_schema(schema: dict[str, Any], model: type[BaseModel]) -> None:
-    """Add the descriptions of a model's fields to its JSON Schema."""
+    """Add the field descriptions to a model's JSON Schema."""
     descriptions, properties = field_descriptions(model), schema.get("properties", {})
     for name, field in model.model_fields.items():
         described = properties.get(field.alias, properties.get(name))
@@ -55,7 +55,7 @@ def _complete_schema(schema: dict[str, Any], model: type[BaseModel]) -> None:
 
 
 def _rename_bounds(schema: object) -> None:
-    """pydantic writes a bound that follows a validator, as every bound of an `Int` does, under its own name."""
+    """Rename bounds to JSON Schema keywords. pydantic emits its own names for those after a validator, as in `Int`."""
     if isinstance(schema, list):
         for inner in schema:
             _rename_bounds(inner)
@@ -67,19 +67,19 @@ def _rename_bounds(schema: object) -> None:
 
 
 class Frozen(BaseModel):
-    """A value. Change means a new value (`model_copy(update=…)`)."""
+    """An immutable model. Use `model_copy(update=…)` to derive a modified one."""
 
     model_config = ConfigDict(
         frozen=True, extra="forbid", alias_generator=to_camel, populate_by_name=True, json_schema_extra=_complete_schema
     )
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
-        """As pydantic's, in a fifth of the time for models that have neither private nor extra fields."""
+        """Same as pydantic's, but five times faster for models without private or extra fields."""
         if deep or self.__pydantic_extra__ is not None or self.__pydantic_private__ is not None:
             return super().model_copy(update=update, deep=deep)
-        copy, given, assign = object.__new__(type(self)), update or {}, object.__setattr__
-        assign(copy, "__dict__", {**self.__dict__, **given})
-        assign(copy, "__pydantic_fields_set__", self.__pydantic_fields_set__.union(given))
+        copy, changes, assign = object.__new__(type(self)), update or {}, object.__setattr__
+        assign(copy, "__dict__", {**self.__dict__, **changes})
+        assign(copy, "__pydantic_fields_set__", self.__pydantic_fields_set__.union(changes))
         assign(copy, "__pydantic_extra__", None)
         assign(copy, "__pydantic_private__", None)
         return copy
@@ -89,21 +89,21 @@ F = TypeVar("F", bound=Frozen)
 
 
 def updated(value: F, /, **fields: Any) -> F:
-    """A copy with these fields changed. They are not validated."""
+    """Return a copy with these fields changed, without validating them."""
     return value.model_copy(update=fields)
 
 
 def spelled(value: object) -> str:
-    """The name of a value in messages: its JSON type, or the number itself."""
+    """Describe a value for an error message: its JSON type, or the value itself if it is a number."""
     match value:
         case None:
             return "null"
         case bool():
-            return "boolean"
+            return "a boolean"
         case int() | float():
             return repr(value)
         case str():
-            return "text"
+            return "a string"
         case list() | tuple():
             return "a list"
         case dict():
@@ -113,23 +113,23 @@ def spelled(value: object) -> str:
 
 
 def quoted(value: object) -> str:
-    """A value for an error message: text in quotes, numbers as they are, otherwise the type."""
+    """Format a value for an error message: strings are quoted, numbers shown as is, and others named by type."""
     return f'"{printable(value)}"' if isinstance(value, str) else spelled(value)
 
 
 def printable(text: str, limit: int = 80) -> str:
-    """The text on one line, with control characters escaped, cut after `limit` characters."""
-    shown = "".join(c if c.isprintable() else c.encode("unicode_escape", "replace").decode() for c in text[:limit])
-    return shown + ("…" if len(text) > limit else "")
+    """Return the text on one line, with control characters escaped, truncated to `limit` characters."""
+    escaped = "".join(c if c.isprintable() else c.encode("unicode_escape", "replace").decode() for c in text[:limit])
+    return escaped + ("…" if len(text) > limit else "")
 
 
 def merged_by(key: str) -> dict[str, JsonValue]:
-    """The schema extension of a list whose items a strategic merge patch merges by this field, which is unique."""
+    """Return the schema extension that makes strategic merge patches match a list's items by this unique key."""
     return {MERGE_KEY: key, "x-kubernetes-patch-strategy": "merge"}
 
 
 class Finding(NamedTuple):
-    """A value that new manifests must not have. `field` counts from the spec on, or from the item of a list in it."""
+    """A value that is invalid in new manifests. `field` is relative to the spec, or to the enclosing list item."""
 
     field: str
     value: Any
@@ -139,7 +139,7 @@ class Finding(NamedTuple):
 
 
 class BrokenRule(NamedTuple):
-    """`field` counts from the spec on: `tiers[1].name`. `code` is stable, the words are for people."""
+    """A failed cross-field rule. `field` is relative to the spec, as in `tiers[1].name`. Only `code` is stable."""
 
     field: str
     words: str

@@ -1,4 +1,4 @@
-"""The rules for names and job keys, and `Ref`, the reference from one resource to another."""
+"""Validation of names and job keys, and `Ref`, a reference from one resource to another."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from typing import NamedTuple
 
 LABEL = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?", re.ASCII)
 KIND = re.compile(r"[a-z][a-z0-9-]{0,62}", re.ASCII)
-KIND_RULE = "expected lower-case letters, digits and hyphens, starting with a letter, at most 63"
+KIND_RULE = "expected at most 63 lower-case letters, digits and hyphens, starting with a letter"
 CUSTOM_PREFIX = "custom-"
 BUILT_IN_PREFIX = "builtin-"
-"""These tell a custom kind from a built-in kind of the same name."""
+"""These prefixes distinguish a custom kind from a built-in kind with the same name."""
 RESERVED_KINDS = frozenset({"pool", "node", "bundle", "job", "reservation", "template", "schedule", "webhook"})
-"""The kinds of the first release. Never add one: users may have defined any other name."""
+"""The kinds in the first release. Never extend this set: users may already have defined any other name."""
 STORED_NAMES_HEADER = "Rmctl-Stored-Kinds"
-"""Sent by a client that has resolved the names of kinds itself, so that its paths mean what they say."""
+"""Sent by clients that resolve kind names themselves, so that the server takes their paths literally."""
 TYPE = re.compile(r"[A-Za-z][A-Za-z0-9_.\-/]{0,126}", re.ASCII)
-"""Of events, conditions and effects; finalizers too."""
+"""The syntax of event, condition and effect types, and of finalizers."""
 MAX_LABEL = 63
-LABEL_RULE = "expected lower-case letters, digits and hyphens, with a letter or digit at both ends"
+LABEL_RULE = "expected lower-case letters, digits and hyphens, starting and ending with a letter or digit"
 SUBDOMAIN = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*", re.ASCII)
 MAX_SUBDOMAIN = 253
 MAX_KEY = 512
@@ -27,7 +27,7 @@ ROLES = ("primary", "backup")
 
 
 class KindName(NamedTuple):
-    """The part of a `Kind` that clients need."""
+    """The subset of `Kind` that clients need."""
 
     name: str
     plural: str
@@ -53,7 +53,7 @@ BUILT_IN_KINDS = (
     KindName("spare-pool", "spare-pools", ("sp",), namespaced=False, order=20),
     KindName("node-service", "node-services", ("nsv",), namespaced=False, order=55),
 )
-"""Kept apart from the models in the registry, so that the command line starts without pydantic."""
+"""Defined separately from the registry's models, so that the CLI can start without importing pydantic."""
 
 
 def built_in_kind(name: str) -> KindName:
@@ -61,7 +61,7 @@ def built_in_kind(name: str) -> KindName:
 
 
 class JobKey(NamedTuple):
-    """The full name of a job: `ch-1/primary/encode` for people, `ch-1.primary.encode` on the wire."""
+    """A job's full name: `ch-1/primary/encode` for display, and `ch-1.primary.encode` on the wire."""
 
     bundle: str
     role: str
@@ -77,23 +77,23 @@ class JobKey(NamedTuple):
 
 
 def label_problem(name: str) -> str | None:
-    """Why a text is not a DNS label; None if it is one."""
+    """Return why the name is not a valid DNS label, or None if it is valid."""
     if len(name) > MAX_LABEL:
-        return f"at most {MAX_LABEL} characters"
+        return f"must be at most {MAX_LABEL} characters"
     return None if LABEL.fullmatch(name) else LABEL_RULE
 
 
 def capability_problem(name: str) -> str | None:
-    """Why a text is not a capability, which is DNS labels joined by dots; None if it is one."""
+    """Return why the name is not a valid capability (dot-separated DNS labels), or None if it is valid."""
     if len(name) > MAX_LABEL:
-        return f"at most {MAX_LABEL} characters"
+        return f"must be at most {MAX_LABEL} characters"
     parts = name.split(".")
     return next((problem for problem in map(label_problem, parts) if problem), None)
 
 
 @lru_cache(4096)
 def job_key(name: str) -> JobKey | None:
-    """The key of a name `BUNDLE/ROLE/JOB` or `BUNDLE.ROLE.JOB`; None for any other text."""
+    """Parse `BUNDLE/ROLE/JOB` or `BUNDLE.ROLE.JOB`. Returns None for any other string."""
     parts = name.split("/") if "/" in name else name.split(".")
     if len(parts) == 3 and parts[1] in ROLES and not any(label_problem(p) for p in parts):
         return JobKey(*parts)
@@ -101,35 +101,35 @@ def job_key(name: str) -> JobKey | None:
 
 
 def key_problem(key: str) -> str | None:
-    """Why a text is not a key of a resource with a kind of its own; None if it is one."""
+    """Return why the string is not a valid key for a custom resource, or None if it is valid."""
     if not 0 < len(key) <= MAX_KEY:
         return f"expected 1 to {MAX_KEY} characters"
     return "control characters are not allowed" if any(ord(c) < 32 or 127 <= ord(c) < 160 for c in key) else None
 
 
 def wire_of(key: str) -> str:
-    """The name of a key in URLs: the key itself if it can be a name, else `x-` and the start of its digest."""
+    """Return a key's name in URLs: the key itself if it is a valid name, otherwise `x-` plus a digest prefix."""
     if len(key) <= MAX_SUBDOMAIN and SUBDOMAIN.fullmatch(key):
         return key
-    import hashlib  # noqa: PLC0415 - a client needs it for such keys alone
+    import hashlib  # noqa: PLC0415 - imported lazily, since clients need it only for such keys
 
     return f"x-{hashlib.sha256(key.encode()).hexdigest()[:16]}"
 
 
 def people(job: str) -> str:
-    """A job's wire name in the form for people: `ch-1/primary/encode`."""
+    """Convert a job's wire name to its display form, such as `ch-1/primary/encode`."""
     key = job_key(job)
     return job if key is None else key.people
 
 
 def shown(kind: str, name: str) -> str:
-    """`kind/name` as people read it and paste it into the next command."""
+    """Return `kind/name` in display form, which can be pasted into another command."""
     key = job_key(name) if kind == "job" else None
     return f"{kind}/{key.people if key else name}"
 
 
 class Ref(NamedTuple):
-    """`project` is empty for cluster-wide kinds."""
+    """A reference to a resource. `project` is empty for cluster-wide kinds."""
 
     kind: str
     name: str
@@ -140,7 +140,7 @@ class Ref(NamedTuple):
 
 
 def job_ref(name: str, project: str = "default") -> Ref:
-    """`name` may be in either form."""
+    """Return a reference to a job. `name` may be in display or wire form."""
     key = job_key(name)
     return Ref("job", name if key is None else key.wire, project)
 

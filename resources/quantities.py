@@ -1,4 +1,4 @@
-"""Amounts in thousandths, exactly: 0.1 vCPU is 100, and no float comes near a sum."""
+"""Exact amounts in integer thousandths (0.1 vCPU is 100), so that sums never involve floats."""
 
 from __future__ import annotations
 
@@ -13,32 +13,32 @@ SIZE_UNITS = ("KiB", "MiB", "GiB")
 
 @lru_cache(1024, typed=True)
 def milli(value: float) -> int:
-    """Thousandths of a number, read as its shortest decimal text. Raises ValueError for more than three decimals."""
+    """Convert a number to thousandths via its shortest decimal form. Raises ValueError beyond three decimal places."""
     scaled = Decimal(repr(value)) * 1000
     if scaled != scaled.to_integral_value():
-        raise ValueError("at most three decimals")
+        raise ValueError("must have at most three decimal places")
     return int(scaled)
 
 
 def scaled_down(total_milli: int, ratio: float) -> int:
-    """floor(total × ratio) in exact decimal arithmetic; the ratio is read as its shortest decimal text."""
+    """Return floor(total × ratio) in exact decimal arithmetic, using the ratio's shortest decimal form."""
     return int((Decimal(total_milli) * Decimal(repr(ratio))).to_integral_value(ROUND_FLOOR))
 
 
 def plain(amount_milli: int) -> str:
-    """`1500` as `1.5`, `2000` as `2`."""
+    """Format thousandths as a decimal: 1500 as `1.5`, and 2000 as `2`."""
     whole, rest = divmod(abs(amount_milli), 1000)
     sign = "-" if amount_milli < 0 else ""
     return f"{sign}{whole}.{rest:03d}".rstrip("0") if rest else f"{sign}{whole}"
 
 
 def format_number(value: object) -> str:
-    """At most three decimals, no needless `.0`; `0` for anything but a number."""
+    """Format a number with at most three decimals and no trailing `.0`. Non-numbers are shown as `0`."""
     return f"{round(value, 3):g}" if isinstance(value, int | float) and not isinstance(value, bool) else "0"
 
 
 def size_of(count: int) -> str:
-    """A number of bytes: `312.0 KiB`, `38.4 MiB`."""
+    """Format a byte count, such as `312.0 KiB` or `38.4 MiB`."""
     amount = count / KIB
     for unit in SIZE_UNITS[:-1]:
         if amount < KIB:
@@ -47,29 +47,31 @@ def size_of(count: int) -> str:
     return f"{amount:.1f} {SIZE_UNITS[-1]}"
 
 
-def format_requirements(needs: Mapping[str, Any]) -> str:
-    """A job's `requirements` in wire form, in the units of the manifest."""
-    parts = [f"{format_number(needs['requiredCapacity'])} vcpu"] if "requiredCapacity" in needs else []
-    if needs.get("requiredCores"):
-        parts.append(f"{needs['requiredCores']} {'core' if needs['requiredCores'] == 1 else 'cores'}")
-    if needs.get("requiredMemoryMiB"):
-        parts.append(f"{needs['requiredMemoryMiB']} MiB memory")
-    if needs.get("requiredGpuCapacity"):
-        parts.append(f"{format_number(needs['requiredGpuCapacity'])} gpu")
-    return ", ".join([*parts, *needs.get("requiredHostPorts", ()), *needs.get("requiredCapabilities", ())])
+def format_requirements(requirements: Mapping[str, Any]) -> str:
+    """Format a job's wire-form `requirements`, in the units used in manifests."""
+    parts = [f"{format_number(requirements['requiredCapacity'])} vcpu"] if "requiredCapacity" in requirements else []
+    if requirements.get("requiredCores"):
+        parts.append(f"{requirements['requiredCores']} {'core' if requirements['requiredCores'] == 1 else 'cores'}")
+    if requirements.get("requiredMemoryMiB"):
+        parts.append(f"{requirements['requiredMemoryMiB']} MiB memory")
+    if requirements.get("requiredGpuCapacity"):
+        parts.append(f"{format_number(requirements['requiredGpuCapacity'])} gpu")
+    return ", ".join(
+        [*parts, *requirements.get("requiredHostPorts", ()), *requirements.get("requiredCapabilities", ())]
+    )
 
 
 def format_price(price: float | None) -> str:
-    """`0.04 per hour`, in the currency of the pool's manifest"""
-    return "price not known" if price is None else f"{_price(price)} per hour"
+    """Format a price such as `0.04 per hour`. The currency is whichever the pool's manifest uses."""
+    return "price unknown" if price is None else f"{_price(price)} per hour"
 
 
 def format_spend(price: float, ceiling: float | None, unpriced: int = 0) -> str:
-    """`0.08 of at most 0.2 per hour, without 1 machine whose price is not known`"""
-    most = "" if ceiling is None else f" of at most {_price(ceiling)}"
-    machines = "machine" if unpriced == 1 else "machines"
-    more = f", without {unpriced} {machines} whose price is not known" if unpriced else ""
-    return f"{_price(price)}{most} per hour{more}"
+    """Format spending, such as `0.08 per hour (limit 0.2), excluding 1 instance with an unknown price`."""
+    limit = "" if ceiling is None else f" (limit {_price(ceiling)})"
+    noun = "instance" if unpriced == 1 else "instances"
+    excluded = f", excluding {unpriced} {noun} with an unknown price" if unpriced else ""
+    return f"{_price(price)} per hour{limit}{excluded}"
 
 
 def _price(price: float) -> str:

@@ -1,7 +1,7 @@
-"""All kinds of resources, built in and defined by files.
+"""The registry of all resource kinds, both built-in and custom.
 
-A release may add a built-in kind whose name a definition file already uses. That custom kind is then stored as
-`custom-NAME`, and shadows the built-in one: see `resolve`.
+A release may add a built-in kind whose name is already used by a definition file. That custom kind is then stored as
+`custom-NAME`, and shadows the built-in kind. See `resolve`.
 """
 
 from __future__ import annotations
@@ -52,97 +52,97 @@ KINDS: tuple[Kind, ...] = (
 BUILT_IN = frozenset(kind.name for kind in KINDS)
 BY_NAME = {kind.name: kind for kind in KINDS}
 BY_CLASS = {kind.resource: kind for kind in KINDS}
-"""Built-in kinds only: the defined ones share a class."""
+"""Built-in kinds only, because all custom kinds share one class."""
 BY_PLURAL = {kind.plural: kind for kind in KINDS}
 DEFINED_ORDER = 90
 SHORT = {"pull-request": ("pr",)}
-"""Short names of the kinds that rmctl ships as definition files."""
+"""Short names for the kinds that rmctl ships as definition files."""
 SEEKERS: list[Callable[[], None]] = []
-"""Functions that search for new definition files, in a server."""
+"""Callbacks that scan for new definition files. Registered only in a server."""
 PLACES: list[Callable[[], Iterable[Path]]] = []
-"""Functions that list the folders with definition files."""
+"""Callbacks that list the definition directories."""
 SHADOWED: set[str] = set()
-"""The built-in kinds whose name a definition file uses, in a server."""
+"""The built-in kinds that are shadowed by a definition file. Populated only in a server."""
 
 
-def kind_named(word: str) -> Kind | None:
-    """Like `known`, but an unknown word makes it search for new definitions first."""
-    found = find_kind(word)
-    if found is None:
+def kind_named(name: str) -> Kind | None:
+    """Like `find_kind`, but scans for new definitions if the name is unknown."""
+    kind = find_kind(name)
+    if kind is None:
         search_definitions()
-        found = find_kind(word)
-    return found
+        kind = find_kind(name)
+    return kind
 
 
-def find_kind(word: str) -> Kind | None:
-    """The kind with this singular, plural or short name, in any case. Does not search for definitions."""
-    lower = word.lower()
+def find_kind(name: str) -> Kind | None:
+    """Look up a kind by its singular, plural or short name, ignoring case. Does not scan for new definitions."""
+    lower = name.lower()
     return BY_NAME.get(lower) or next((kind for kind in all_kinds() if lower in (kind.plural, *kind.short)), None)
 
 
 def stored_name(name: str) -> str:
-    """The name under which the kind of a definition file is stored."""
+    """Return the name under which a custom kind is stored."""
     return CUSTOM_PREFIX + name if name in BUILT_IN else name
 
 
-def resolve(word: str) -> str:
-    """The stored form of a kind's name or plural, as a manifest, a URL or a trigger gives it.
+def resolve(name: str) -> str:
+    """Convert a kind's name or plural, as written in a manifest, URL or trigger, to its stored form.
 
-    A shadowed kind's word means the custom kind, as it did before the upgrade. `builtin-WORD` means the built-in kind.
+    A shadowed name still refers to the custom kind, as it did before the upgrade. `builtin-NAME` selects the built-in.
     """
-    plain = word.lower().removeprefix(BUILT_IN_PREFIX)
-    kind = BY_NAME.get(plain) or BY_PLURAL.get(plain)
+    unprefixed = name.lower().removeprefix(BUILT_IN_PREFIX)
+    kind = BY_NAME.get(unprefixed) or BY_PLURAL.get(unprefixed)
     if kind is None or kind.name not in BUILT_IN:
-        return word
-    if plain != word.lower():
-        return word if find_kind(word) else plain
-    return CUSTOM_PREFIX + plain if kind.name in SHADOWED else word
+        return name
+    if unprefixed != name.lower():
+        return name if find_kind(name) else unprefixed
+    return CUSTOM_PREFIX + unprefixed if kind.name in SHADOWED else name
 
 
-def kind_of_document(word: str, expected: Kind | None) -> Kind | None:
-    """The kind that a manifest names. If the URL has chosen between two kinds of one name, `expected` is its choice."""
-    if expected is not None and expected.name in (word, stored_name(word)):
+def kind_of_document(name: str, expected: Kind | None) -> Kind | None:
+    """Return a manifest's kind. If the URL has already chosen between two same-named kinds, pass that as `expected`."""
+    if expected is not None and expected.name in (name, stored_name(name)):
         return expected
-    return kind_named(resolve(word))
+    return kind_named(resolve(name))
 
 
 def kind_of_plural(plural: str) -> Kind | None:
-    """Like `kind_named`, for the plural in a URL."""
+    """Like `kind_named`, but for the plural in a URL."""
     if plural not in BY_PLURAL:
         search_definitions()
     return BY_PLURAL.get(plural)
 
 
 def search_definitions() -> None:
-    """Search for new definition files."""
-    for look in SEEKERS:
-        look()
+    """Scan for new definition files."""
+    for scan in SEEKERS:
+        scan()
 
 
 def all_kinds() -> tuple[Kind, ...]:
-    """The built-in kinds, then defined kinds in the order in which they were found."""
+    """Return the built-in kinds, followed by custom kinds in discovery order."""
     return tuple(BY_NAME.values())
 
 
 def stored_kind(name: str) -> Kind:
-    """The kind of a stored row. It may be a defined kind whose file was removed."""
+    """Return the kind of a stored row, which may be a custom kind whose definition file has been removed."""
     return BY_NAME.get(name) or define(name)
 
 
 def define(name: str, propose: Propose | None = None) -> Kind:
-    """Add the kind of a definition file, or return it if it is there."""
+    """Register a custom kind, or return the existing registration."""
     known = BY_NAME.get(name)
     if known is not None and (propose is None or known.propose is propose or name in BUILT_IN):
         return known
     plural = plural_of(name)
     short = SHORT.get(name, ())
-    made = Kind(name, plural, Defined, DefinedSpec, DefinedStatus, short, order=DEFINED_ORDER, propose=propose)
-    BY_NAME[name] = BY_PLURAL[plural] = made
-    return made
+    kind = Kind(name, plural, Defined, DefinedSpec, DefinedStatus, short, order=DEFINED_ORDER, propose=propose)
+    BY_NAME[name] = BY_PLURAL[plural] = kind
+    return kind
 
 
 def plural_of(name: str) -> str:
-    """The English plural of a kind, by the usual rules."""
+    """Pluralize a kind name using the regular English rules."""
     if name.endswith(("s", "x", "z", "ch", "sh")):
         return name + "es"
     if name.endswith("y") and name[-2:-1] not in set("aeiou"):

@@ -1,4 +1,4 @@
-"""The fields that resources of all kinds share."""
+"""The fields shared by resources of all kinds."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ from rmctl.resources.model import BrokenRule, Frozen, merged_by
 from rmctl.resources.names import Ref
 
 KEY_ANNOTATION = "rmctl/key"
-"""The annotation that keeps a key which cannot be a name."""
+"""The annotation that stores a key that is not a valid name."""
 
 
 class Spec(Frozen):
-    """The desired state, as callers apply it."""
+    """A resource's desired state."""
 
     refused_fields: ClassVar[Mapping[str, str]] = {}
-    """Fields that do not work, in lower case, and the names that other tools have for them, with the way out."""
+    """Maps unsupported fields (in lower case), including other tools' names for them, to an error with a hint."""
     renamed_fields: ClassVar[Mapping[str, str]] = {}
-    """Other names under which fields are accepted. They are stored and shown by their own."""
+    """Accepted aliases for fields. The fields are always stored and shown under their canonical names."""
 
     @classmethod
     def broken_rules(cls, document: Mapping[str, Any]) -> Iterable[BrokenRule]:  # noqa: ARG003  most kinds have none
-        """Broken rules between fields. The document may have any shape: errors of single fields are found apart."""
+        """Check cross-field rules. The document may have any shape, since field errors are reported separately."""
         return ()
 
 
 class Status(Frozen):
-    """The state that the controller observed last."""
+    """A resource's most recently observed state."""
 
     observed_generation: int = 0
     """The `metadata.generation` that the controller last reconciled. The status is out of date while this is lower."""
@@ -42,7 +42,7 @@ class Status(Frozen):
 
 
 class Kept(Enum):
-    """Stands for a status that is left as it is stored."""
+    """A sentinel that leaves the stored status unchanged."""
 
     STATUS = "kept"
 
@@ -53,10 +53,10 @@ T = TypeVar("T", bound=Status)
 
 @dataclass(frozen=True)
 class Resource(Generic[S, T]):
-    """A durable record of one requested outcome, as it was read.
+    """A snapshot of a stored resource.
 
-    `document` is the spec as it was asked for, without defaults; `spec` is the same with defaults. Instants are unix
-    seconds.
+    `document` is the spec as applied, without defaults, and `spec` is the parsed spec with defaults. Times are in
+    Unix seconds.
     """
 
     ref: Ref
@@ -70,11 +70,11 @@ class Resource(Generic[S, T]):
     annotations: Mapping[str, str] = field(default_factory=dict)
     finalizers: tuple[str, ...] = ()
     owner: str | None = None
-    """uid of the owning resource"""
+    """The uid of the owning resource."""
     created_at: float = 0.0
     deletion_timestamp: float | None = None
     texts: Any = field(default=None, compare=False, repr=False)
-    """The stored texts, for the store's own use."""
+    """The raw stored JSON, for internal use by the store."""
 
     @property
     def name(self) -> str:
@@ -82,7 +82,7 @@ class Resource(Generic[S, T]):
 
     @property
     def key(self) -> str:
-        """The key, for resources whose name is only derived from it. Else the name."""
+        """The resource's key if its name was derived from one, and otherwise its name."""
         return self.annotations.get(KEY_ANNOTATION, self.ref.name)
 
     @property

@@ -1,4 +1,4 @@
-"""Selectors for labels, fields and devices, and the parser of their text."""
+"""Label, field and device selectors, and their parser."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ KEY = re.compile(
 )
 VALUE = re.compile(r"(?:[A-Za-z0-9](?:[-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?", re.ASCII)
 ATTRIBUTE = re.compile(r"[A-Za-z][A-Za-z0-9._/-]*", re.ASCII)
-"""The key of a device's attribute."""
+"""A device attribute key."""
 NUMBER = re.compile(r"[+-]?[0-9]+(\.[0-9]+)?([eE][+-]?[0-9]{1,3})?", re.ASCII)
 Dialect = Literal["labels", "devices"]
 WORD = re.compile(r"[^\s,()=!<>\"]+")
-"""A key, or a value without quotes."""
+"""A key or an unquoted value."""
 QUOTED = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
 WHOLE = re.compile(r"-?[0-9]{1,18}", re.ASCII)
 FIELD_TERM = re.compile(r"\s*+([^=!\s]++)\s*+(!=|==?)\s*+(\S*+)\s*+")
@@ -37,7 +37,7 @@ ANOTHER = re.compile(r",\s*-?[0-9]+\s*(,|$)", re.ASCII)
 
 
 class SelectorError(ValueError):
-    """A selector that cannot be parsed. `column` is the position in its text, from 1."""
+    """A selector could not be parsed. `column` is the 1-based position of the error."""
 
     def __init__(self, column: int, problem: str) -> None:
         self.column, self.problem = column, f"column {column}: {problem}"
@@ -46,9 +46,9 @@ class SelectorError(ValueError):
 
 @dataclass(frozen=True)
 class Expression:
-    """One condition on one key. A missing key satisfies NotIn and DoesNotExist, and nothing else.
+    """A requirement on one key. A missing key satisfies only NotIn and DoesNotExist.
 
-    The values of In and NotIn are texts. A comparison has one number.
+    The values for In and NotIn are strings. A comparison has exactly one numeric value.
     """
 
     key: str
@@ -61,7 +61,7 @@ class Expression:
         return self.operator == "In" and len(self.values) == 1
 
     def holds(self, value: Scalar | None) -> bool:
-        """Whether a value satisfies the condition. None stands for a missing key or null."""
+        """Return True if the value satisfies the expression. None represents a missing key or null."""
         match self.operator:
             case "Exists":
                 return value is not None
@@ -71,18 +71,18 @@ class Expression:
                 return value is not None and spelling(value) in self.values
             case "NotIn":
                 return value is None or spelling(value) not in self.values
-        found = number(value)
-        if found is None:
+        actual = number(value)
+        if actual is None:
             return False
         bound = Decimal(str(self.values[0]))
         match self.operator:
             case "Gt":
-                return found > bound
+                return actual > bound
             case "Gte":
-                return found >= bound
+                return actual >= bound
             case "Lt":
-                return found < bound
-        return found <= bound
+                return actual < bound
+        return actual <= bound
 
     def matches(self, labels: Mapping[str, str]) -> bool:
         return self.holds(labels.get(self.key))
@@ -90,7 +90,7 @@ class Expression:
 
 @dataclass(frozen=True)
 class Selector:
-    """All expressions must hold. A selector without expressions matches everything."""
+    """A conjunction of expressions. An empty selector matches everything."""
 
     expressions: tuple[Expression, ...] = ()
 
@@ -101,15 +101,15 @@ class Selector:
         return bool(self.expressions)
 
     def to_document(self) -> Document:
-        """The form of manifests: {matchExpressions: [{key, op, values}]}."""
-        return {"matchExpressions": [_plain(expression) for expression in self.expressions]}
+        """Return the manifest form: {matchExpressions: [{key, op, values}]}."""
+        return {"matchExpressions": [_to_document(expression) for expression in self.expressions]}
 
 
 ANYTHING = Selector()
 
 
 def spelling(value: Scalar) -> str:
-    """A value as In and NotIn compare it: text as it is, everything else as JSON, a whole float without its point."""
+    """Stringify a value for In and NotIn: strings as is, whole floats as integers, and anything else as JSON."""
     if isinstance(value, str):
         return value
     if isinstance(value, float) and value.is_integer():
@@ -118,7 +118,7 @@ def spelling(value: Scalar) -> str:
 
 
 def number(value: object) -> Decimal | None:
-    """The value of a finite number or of a decimal text; None for everything else, including booleans."""
+    """Parse a finite number or a decimal string. Returns None for anything else, including booleans."""
     if isinstance(value, bool) or not isinstance(value, int | float | str):
         return None
     text = value if isinstance(value, str) else repr(value)
@@ -126,62 +126,62 @@ def number(value: object) -> Decimal | None:
 
 
 def from_document(document: object) -> Selector:
-    """The selector of a manifest. Raises ValueError that names the wrong field."""
+    """Parse a selector from a manifest. Raises a ValueError that names the invalid field."""
     if not isinstance(document, Mapping) or set(document) != {"matchExpressions"}:
         raise ValueError("expected {matchExpressions: [{key, op, values}]} or its shorthand")
     listed = document["matchExpressions"]
     if not isinstance(listed, list | tuple):
         raise InvalidField("matchExpressions", "expected a list")
     if len(listed) > MAX_EXPRESSIONS:
-        raise InvalidField("matchExpressions", f"at most {MAX_EXPRESSIONS} expressions")
-    return Selector(tuple(_expression(one, f"matchExpressions[{at}]") for at, one in enumerate(listed)))
+        raise InvalidField("matchExpressions", f"must have at most {MAX_EXPRESSIONS} expressions")
+    return Selector(tuple(_expression(item, f"matchExpressions[{index}]") for index, item in enumerate(listed)))
 
 
 def valid_expression(key: str, operator: Operator, values: Iterable[Any]) -> Expression:
-    """A valid expression over the attributes of devices. Raises ValueError that says what is allowed."""
-    given = tuple(values)
+    """Build a validated expression over device attributes. Raises a ValueError that says what is allowed."""
+    operands = tuple(values)
     if not ATTRIBUTE.fullmatch(key) or len(key) > MAX_KEY:
-        raise ValueError(f'"{key}" is not a key: use a letter, then letters, digits and . _ / -')
-    if len(given) > MAX_VALUES:
-        raise ValueError(f"at most {MAX_VALUES} values")
-    if any(not isinstance(value, str | int | float | bool) for value in given):
-        raise ValueError("values must be texts, numbers, true or false")
+        raise ValueError(f'"{key}" is not a valid key: expected a letter followed by letters, digits and . _ / -')
+    if len(operands) > MAX_VALUES:
+        raise ValueError(f"must have at most {MAX_VALUES} values")
+    if any(not isinstance(value, str | int | float | bool) for value in operands):
+        raise ValueError("values must be strings, numbers or booleans")
     match operator:
         case "Exists" | "DoesNotExist":
-            if given:
+            if operands:
                 raise ValueError(f"{operator} takes no values")
             return Expression(key, operator)
         case "In" | "NotIn":
-            if not given:
+            if not operands:
                 raise ValueError("expected at least one value")
-            return Expression(key, operator, tuple(map(spelling, given)))
-    if len(given) != 1 or number(given[0]) is None:
+            return Expression(key, operator, tuple(map(spelling, operands)))
+    if len(operands) != 1 or number(operands[0]) is None:
         raise ValueError(f"{operator} takes exactly one number")
-    bound = _as_number(given[0])
+    bound = _as_number(operands[0])
     if math.isinf(bound):
-        raise ValueError(f'"{given[0]}" is out of range: use a number between -1e308 and 1e308')
+        raise ValueError(f'"{operands[0]}" is out of range: use a number between -1e308 and 1e308')
     return Expression(key, operator, (bound,))
 
 
 def formatted(selector: Selector) -> str:
-    """The shorthand, which parses to an equal selector."""
+    """Format a selector as shorthand that parses back to an equal selector."""
     return ", ".join(map(_shorthand, selector.expressions))
 
 
-def _expression(document: object, where: str) -> Expression:
+def _expression(document: object, path: str) -> Expression:
     if not isinstance(document, Mapping) or not {"key", "op"} <= set(document) <= {"key", "op", "values"}:
-        raise InvalidField(where, "expected key, op and values")
+        raise InvalidField(path, "expected key, op and values")
     key, operator, values = document["key"], document["op"], document.get("values", ())
     if not isinstance(key, str):
-        raise InvalidField(f"{where}.key", "expected text")
+        raise InvalidField(f"{path}.key", "expected a string")
     if operator not in OPERATORS:
-        raise InvalidField(f"{where}.op", f'"{operator}" is not one of {", ".join(OPERATORS)}')
+        raise InvalidField(f"{path}.op", f'"{operator}" is not one of {", ".join(OPERATORS)}')
     if not isinstance(values, list | tuple):
-        raise InvalidField(f"{where}.values", "expected a list")
+        raise InvalidField(f"{path}.values", "expected a list")
     try:
         return valid_expression(key, operator, values)
     except ValueError as error:
-        raise InvalidField(where, str(error)) from None
+        raise InvalidField(path, str(error)) from None
 
 
 def _as_number(value: Any) -> int | float:
@@ -189,9 +189,9 @@ def _as_number(value: Any) -> int | float:
     return int(exact) if exact == exact.to_integral_value() and abs(exact) < 10**18 else float(exact)
 
 
-def _plain(expression: Expression) -> Document:
-    plain: Document = {"key": expression.key, "op": expression.operator}
-    return plain | {"values": list(expression.values)} if expression.values else plain
+def _to_document(expression: Expression) -> Document:
+    document: Document = {"key": expression.key, "op": expression.operator}
+    return document | {"values": list(expression.values)} if expression.values else document
 
 
 def _shorthand(expression: Expression) -> str:
@@ -218,7 +218,7 @@ def _quoted(value: str | float) -> str:
 
 
 def parse(text: str) -> Selector:
-    """Parse a label selector. A blank text selects everything. Raises SelectorError."""
+    """Parse a label selector. A blank string selects everything. Raises SelectorError."""
     return _parse(text, "labels")
 
 
@@ -228,7 +228,7 @@ def parse_devices(text: str) -> Selector:
 
 
 def parse_fields(text: str, allowed: tuple[str, ...]) -> Selector:
-    """Parse a field selector such as `PATH=VALUE,PATH!=VALUE` for allowed paths. Raises SelectorError."""
+    """Parse a field selector such as `PATH=VALUE,PATH!=VALUE`, restricted to `allowed` paths. Raises SelectorError."""
     expressions = []
     column = 1
     for part in text.split(",") if text.strip() else ():
@@ -236,10 +236,10 @@ def parse_fields(text: str, allowed: tuple[str, ...]) -> Selector:
         if match is None:
             raise SelectorError(column, "expected FIELD=VALUE or FIELD!=VALUE")
         if match[1] not in allowed:
-            raise SelectorError(column, f'field "{match[1]}" cannot be selected by; use {", ".join(allowed)}')
+            raise SelectorError(column, f'cannot select by field "{match[1]}"; use {", ".join(allowed)}')
         expressions.append(Expression(match[1], "NotIn" if match[2] == "!=" else "In", (match[3],)))
         if len(expressions) > MAX_EXPRESSIONS:
-            raise SelectorError(1, f"at most {MAX_EXPRESSIONS} expressions")
+            raise SelectorError(1, f"must have at most {MAX_EXPRESSIONS} expressions")
         column += len(part) + 1
     return Selector(tuple(expressions))
 
@@ -253,12 +253,12 @@ def _parse(text: str, dialect: Dialect) -> Selector:
         reader.expect(",")
         expressions.append(_read_expression(reader))
         if len(expressions) > MAX_EXPRESSIONS:
-            raise SelectorError(1, f"at most {MAX_EXPRESSIONS} expressions")
+            raise SelectorError(1, f"must have at most {MAX_EXPRESSIONS} expressions")
     return Selector(tuple(expressions))
 
 
 class _TokenReader:
-    """Reads tokens from the text of a selector, and skips blanks before each one."""
+    """Reads tokens from a selector string, skipping whitespace before each."""
 
     def __init__(self, text: str, dialect: Dialect) -> None:
         self.text = text
@@ -297,10 +297,10 @@ class _TokenReader:
         return match[0]
 
     def expression(self, column: int, key: str, operator: Operator, *values: str) -> Expression:
-        """An expression that is valid in the dialect. Raises SelectorError."""
+        """Build an expression that is valid in this dialect. Raises SelectorError."""
         if not self.devices:
-            kept: tuple[str | int, ...] = tuple(map(int, values)) if operator in SIGNS.values() else values
-            return Expression(key, operator, kept)
+            operands: tuple[str | int, ...] = tuple(map(int, values)) if operator in SIGNS.values() else values
+            return Expression(key, operator, operands)
         try:
             return valid_expression(key, operator, values)
         except ValueError as error:
@@ -332,7 +332,7 @@ def _read_set(reader: _TokenReader, start: int, key: str) -> Expression:
         return reader.expression(start, key, "In", *_read_values(reader))
     if word == "notin":
         return reader.expression(start, key, "NotIn", *_read_values(reader))
-    raise SelectorError(column, "expected =, ==, !=, >, >=, <, <=, in, notin, a comma or the end")
+    raise SelectorError(column, "expected =, ==, !=, >, >=, <, <=, in, notin, a comma or the end of the selector")
 
 
 def _read_key(reader: _TokenReader) -> str:
@@ -342,7 +342,7 @@ def _read_key(reader: _TokenReader) -> str:
     if not word:
         raise SelectorError(start, "expected a key")
     if not reader.devices and not KEY.fullmatch(word):
-        raise SelectorError(start, f'"{word}" is not a label key')
+        raise SelectorError(start, f'"{word}" is not a valid label key')
     return word
 
 
@@ -353,7 +353,7 @@ def _read_value(reader: _TokenReader) -> str:
         return _read_device_value(reader, start)
     word = reader.word()
     if not VALUE.fullmatch(word):
-        raise SelectorError(start, f'"{word}" is not a label value')
+        raise SelectorError(start, f'"{word}" is not a valid label value')
     return word
 
 
@@ -368,7 +368,7 @@ def _read_device_value(reader: _TokenReader, start: int) -> str:
 
 
 def _read_number(reader: _TokenReader, sign: str) -> str:
-    """The only number of a comparison. Label selectors take integers, device selectors any number."""
+    """Read a comparison's single operand. Label selectors accept integers, and device selectors any number."""
     reader.skip()
     start = reader.column
     word = reader.word()
@@ -386,7 +386,7 @@ def _read_values(reader: _TokenReader) -> tuple[str, ...]:
     if values == [""] and not reader.devices:
         raise SelectorError(start, "expected at least one value")
     if len(values) > MAX_VALUES:
-        raise SelectorError(start, f"at most {MAX_VALUES} values")
+        raise SelectorError(start, f"must have at most {MAX_VALUES} values")
     return tuple(values)
 
 

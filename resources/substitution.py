@@ -1,6 +1,6 @@
-"""The `${…}` references in the texts of a job.
+"""Substitution of `${…}` references in a job's strings.
 
-The server replaces the own port, the addresses of other jobs and the time of a run, and the node everything else.
+The server substitutes the job's own port, other jobs' addresses and the run time. The node substitutes the rest.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from functools import lru_cache
 from typing import Any
 
 REFERENCE = re.compile(r"\$\$\{|\$\{([^}]*)\}")
-"""A reference, or the escaped `$${`, which has no group.
+"""Matches a reference, or the escape `$${`, which has no capture group.
 
-Search a text only up to its last `}`. Beyond it, every `${` would scan the rest in vain, which takes quadratic time.
+Search only up to the last `}`. Past that point, each `${` would scan the rest of the string, taking quadratic time.
 """
 ESCAPE = "$${"
 PARAMETER = "param."
@@ -22,21 +22,21 @@ RUN_TIME = "run.time"
 OWN_PORT = "port"
 EACH_ADDRESS = "each.address"
 EACH_PORT = "each.port"
-"""Of one job after the other, in a file with `each`."""
+"""In a file with `each`, these refer to each of the entry's jobs in turn."""
 
 
 def reference_names(text: str) -> tuple[str, ...]:
-    """The name in each reference: `param.rate` for `${param.rate}`."""
+    """Return the name in each reference: `param.rate` for `${param.rate}`."""
     return _find_names(text) if "${" in text else ()
 
 
-@lru_cache(maxsize=32)  # all jobs of an entry have the same texts
+@lru_cache(maxsize=32)  # all of an entry's jobs share the same strings
 def _find_names(text: str) -> tuple[str, ...]:
     return tuple(match[1] for match in REFERENCE.finditer(text, 0, text.rfind("}") + 1) if match[1] is not None)
 
 
 def substitute(text: str, value_of: Callable[[str], str], *, escape: str) -> str:
-    """The text with each reference replaced by its value, and each `$${` by `escape`. Values are not searched again."""
+    """Replace each reference with its value, and each `$${` with `escape`. Substituted values are not rescanned."""
     if "${" not in text:
         return text
     end = text.rfind("}") + 1
@@ -45,9 +45,9 @@ def substitute(text: str, value_of: Callable[[str], str], *, escape: str) -> str
 
 
 def with_values(value: Any, values: Mapping[str, str]) -> Any:
-    """The value with the references to these names replaced in every text inside.
+    """Recursively substitute references to these names in every string within the value.
 
-    Other references and `$${` stay as they are: the node replaces them.
+    Other references and `$${` are left for the node to substitute.
     """
     match value:
         case str():

@@ -1,7 +1,7 @@
-"""The templates that a stored spec refers to.
+"""Finds the templates that a stored spec refers to.
 
-The functions read plain JSON, which is ten times faster than building the models. A stored spec may spell its fields in
-camel case or as the models do.
+These functions read raw JSON, which is ten times faster than building the models. Fields in a stored spec may be in
+either camel case or snake case.
 """
 
 from __future__ import annotations
@@ -21,6 +21,6 @@ def of_node_service(ref: Ref, spec: Document) -> list[Ref]:
 
 
 def of_node(_ref: Ref, spec: Document) -> list[Ref]:
-    """A spare prefetches the images of the templates with these names, in every project."""
+    """Return a spare's `warmFor` templates. It pre-pulls images for templates with these names in every project."""
     spare = spec.get("spare") or {}
     return [Ref("template", name) for name in spare.get("warmFor") or spare.get("warm_for") or ()]

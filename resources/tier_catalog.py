@@ -1,4 +1,4 @@
-"""What a provider reports about the instance types, subnets and image of an elastic tier."""
+"""Provider data about an elastic tier's instance types, subnets and image."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from rmctl.resources.kinds.pool import InstanceShape, Machine, Tier
 from rmctl.resources.model import Frozen
 
 Part = Literal["types", "zones", "prices", "subnets", "image"]
-"""A part of a catalog that is looked up, and can fail, independently of the others."""
+"""A section of the catalog. Each is fetched, and can fail, independently."""
 
 
 class CatalogQuery(Frozen):
-    """Everything in a tier that its catalog depends on."""
+    """The tier settings that its catalog depends on."""
 
     provider: str
     region: str
     patterns: tuple[str, ...] = ()
     declared: tuple[str, ...] = ()
-    """Declared types that the provider must describe too, because their size may be flexible."""
+    """Declared types that must also be looked up, because their size may be flexible."""
     spot: bool = False
     zones: tuple[str, ...] = ()
     subnets: tuple[str, ...] = ()
     image: str = ""
     """The name of a stock image, or a parameter with `SSM_PREFIX`."""
     machine: Machine | None = None
-    """Set if the catalog holds something that lasts until `machine` changes: a pinned image, or reported memory."""
+    """Set if the catalog holds data that is valid until `machine` changes: a pinned image, or reported memory."""
 
     @property
     def architecture(self) -> str:
@@ -39,22 +39,22 @@ class CatalogQuery(Frozen):
 
     @property
     def is_essential(self) -> bool:
-        """Whether the tier needs the answer to launch as specified, and does not merely launch better with it."""
+        """Whether the tier needs the catalog in order to launch as specified, rather than only as an optimization."""
         return self.machine is not None
 
 
 class Offering(Frozen):
-    """An instance type as its provider describes it. The shape has the usable memory, not the nominal."""
+    """An instance type as described by its provider. The shape holds usable memory, not nominal memory."""
 
     shape: InstanceShape
     zones: tuple[str, ...] | None = None
-    """The zones that offer the type; None if they are unknown."""
+    """The zones that offer the type, or None if unknown."""
     flexible: bool | None = None
-    """Whether the launch request chooses the size, as with OCI's flexible shapes; None if that is unknown."""
+    """Whether the size is chosen at launch, as with OCI's flexible shapes, or None if unknown."""
     architecture: str = "x86_64"
     nominal_memory_mib: int = 0
     memory_reported: bool = False
-    """Whether the shape's memory is what an instance reported, rather than an estimate."""
+    """Whether the shape's memory was reported by an instance, rather than estimated."""
 
 
 class TierCatalog(Frozen):
@@ -62,15 +62,15 @@ class TierCatalog(Frozen):
     types: tuple[Offering, ...] = ()
     subnet_zones: dict[str, str] = Field(default_factory=dict)
     image: str = ""
-    """The ID to which the query's image resolved."""
+    """The ID that the query's image resolved to."""
     problems: dict[Part, str] = Field(default_factory=dict)
-    """The provider's error for each part that the last refresh could not get. Such a part keeps its earlier value."""
+    """The provider's error for each part that failed in the last refresh. Those parts retain their previous values."""
     revision: int = 0
-    """Changes with the fields above. 0 if the catalog is not stored."""
+    """Changes whenever the fields above do. 0 if the catalog has not been stored."""
     refreshed_at: float | None = None
-    """When a refresh last succeeded in every part, in Unix seconds."""
+    """When the last fully successful refresh took place, in Unix seconds."""
     awaits: str = ""
-    """The tier whose first refresh since its last change is outstanding: this one, or one that is tried before it."""
+    """The tier that has changed and not been refreshed since: either this one, or one that is tried before it."""
 
     def offering(self, instance_type: str) -> Offering | None:
         return self._offerings.get(instance_type)
@@ -80,7 +80,7 @@ class TierCatalog(Frozen):
         return {offering.shape.instance_type: offering for offering in self.types}
 
     def zones_of(self, subnets: tuple[str, ...], zones: tuple[str, ...]) -> frozenset[str] | None:
-        """The zones in which a tier with these subnets and zones launches; None if it may be any."""
+        """Return the zones where a tier with these subnets and zones launches, or None if it could be any zone."""
         if subnets:
             known = all(subnet in self.subnet_zones for subnet in subnets)
             return frozenset(self.subnet_zones[subnet] for subnet in subnets) if known else None
@@ -88,7 +88,7 @@ class TierCatalog(Frozen):
 
 
 def query_of(tier: Tier, default_region: str) -> CatalogQuery | None:
-    """None if there is nothing to ask the provider."""
+    """Return the tier's catalog query, or None if nothing needs to be looked up."""
     machine = tier.machine
     if tier.scale_out != "elastic" or machine is None:
         return None
@@ -111,5 +111,5 @@ def query_of(tier: Tier, default_region: str) -> CatalogQuery | None:
 
 
 def usable_memory(nominal_mib: int) -> int:
-    """The memory that is expected to remain after the hypervisor and the kernel."""
+    """Estimate the memory that remains after hypervisor and kernel overhead."""
     return int(nominal_mib * USABLE_MEMORY_FRACTION)

@@ -1,4 +1,4 @@
-"""Parses documents into models, and reports all errors with their fields and what is allowed."""
+"""Parses documents into models, and reports every error with its field path and the allowed values."""
 
 from __future__ import annotations
 
@@ -27,23 +27,23 @@ SYNONYMS = {
     "args": "command",
     "replicas": "resiliencePolicy",
 }
-"""The fields that other tools call by another name."""
+"""Maps field names used by other tools to rmctl's equivalents."""
 FIELD = re.compile(r"[a-z][A-Za-z0-9_]*")
 FIELD_PREFIX = re.compile(r"([a-z][A-Za-z0-9.\[\]]*): ")
 SCALARS = ("int", "str", "float", "bool")
-"""The names that pydantic gives to types in a union, where they could be names of fields."""
+"""The labels that pydantic uses for union members in error locations, which could be mistaken for field names."""
 
 
 @dataclass(frozen=True)
 class FieldError:
-    """An error in a field such as `spec.jobs[1].requirements`: what is allowed, and a hint on what to do."""
+    """An error in a field such as `spec.jobs[1].requirements`, with an optional hint on how to fix it."""
 
     path: str
     message: str
     hint: str = ""
     unknown: bool = False
     code: str = ""
-    """A stable code for programs, if the error has one."""
+    """A stable machine-readable code, if the error has one."""
     missing: bool = False
 
     @property
@@ -55,7 +55,7 @@ class FieldError:
 
 
 class Invalid(Exception):
-    """An invalid document, with all errors that were found."""
+    """A document failed validation. `errors` lists every problem."""
 
     def __init__(self, errors: Sequence[FieldError]) -> None:
         super().__init__("; ".join(map(str, errors)))
@@ -63,9 +63,9 @@ class Invalid(Exception):
 
 
 def parse(model: type[M], document: object, *, path: str = "spec", by_name: bool | None = None) -> M:
-    """Parse a document. Raises Invalid with all errors.
+    """Parse a document into a model. Raises Invalid with all errors.
 
-    Unless `by_name` is false, fields may also be called as in the model: `job_name` for `jobName`.
+    Unless `by_name` is False, fields may also use their Python names: `job_name` for `jobName`.
     """
     if not isinstance(document, dict):
         raise Invalid([FieldError(path, f"expected an object, got {spelled(document)}")])
@@ -83,18 +83,19 @@ def parse(model: type[M], document: object, *, path: str = "spec", by_name: bool
 def _field_errors(
     model: type[BaseModel], document: Document, errors: Sequence[ErrorDetails], path: str
 ) -> list[FieldError]:
-    found: dict[str, FieldError] = {}
+    by_path: dict[str, FieldError] = {}
     for error in errors:
         if _is_consequence(error, errors):
             continue
         problem = _field_error(model, error, _fields(error, document), path)
-        found.setdefault(problem.path + problem.message * problem.unknown, problem)
-    return list(found.values())
+        by_path.setdefault(problem.path + problem.message * problem.unknown, problem)
+    return list(by_path.values())
 
 
 def _is_consequence(error: ErrorDetails, others: Iterable[ErrorDetails]) -> bool:
-    """Whether another error caused this one: invalid items do not count for the length of a list, and a default that
-    depends on an invalid field cannot be computed.
+    """Return True if this error is only a side effect of another.
+
+    Invalid items do not count toward a list's length, and a default derived from an invalid field cannot be computed.
     """
     if error["type"] == "too_short":
         depth = len(error["loc"])
@@ -107,7 +108,7 @@ _EXPECTED = {
     "int_from_float": "an integer",
     "float_type": "a number",
     "int_parsing": "an integer",
-    "string_type": "text",
+    "string_type": "a string",
     "bool_type": "true or false",
     "bool_parsing": "true or false",
     "tuple_type": "a list",
@@ -117,14 +118,14 @@ _EXPECTED = {
     "model_attributes_type": "an object",
 }
 UNITS = {
-    "requiredCapacity": "of vCPU, such as 0.5",
+    "requiredCapacity": "of vCPUs, such as 0.5",
     "MiB": "of MiB, such as 2048",
     "GiB": "of GiB, such as 20",
     "Seconds": "of seconds, such as 30",
 }
-"""What the numbers of a field count, by the end of its name."""
+"""Unit hints for numeric fields, keyed by field name suffix."""
 PLAIN = ("a number", "an integer", "true or false")
-"""The types whose fields hold no secrets, so that messages may repeat a wrong value."""
+"""Types whose fields never hold secrets, so an invalid value is safe to echo in a message."""
 _COMPOSE_FIELDS = {
     "entrypoint": "container.entrypoint",
     "environment": "env",
@@ -133,24 +134,24 @@ _COMPOSE_FIELDS = {
     "ports": "requirements.requiredHostPorts",
     "volumes": "container.volumes",
 }
-"""The fields of a job, by their names in a compose file."""
+"""Maps Docker Compose field names to the equivalent job fields."""
 _LIMITS = {
     "greater_than": "must be > {gt:.10g}",
     "greater_than_equal": "must be >= {ge:.10g}",
     "less_than": "must be < {lt:.10g}",
     "less_than_equal": "must be <= {le:.10g}",
-    "too_short": "at least {min_length} needed",
-    "too_long": "at most {max_length}",
+    "too_short": "length must be at least {min_length}",
+    "too_long": "length must be at most {max_length}",
     "string_too_short": "must not be empty",
-    "string_too_long": "at most {max_length} characters",
+    "string_too_long": "must be at most {max_length} characters",
 }
 
 
 def _field_error(model: type[BaseModel], error: ErrorDetails, fields: Sequence[int | str], path: str) -> FieldError:
-    refused = _refused_field(model, fields, path)
-    if refused is not None:
-        return refused
-    where = _joined(path, fields)
+    unsupported = _unsupported_field(model, fields, path)
+    if unsupported is not None:
+        return unsupported
+    field_path = _joined(path, fields)
     value, context = error["input"], error.get("ctx", {})
     match error["type"]:
         case "invalid_key":
@@ -158,33 +159,33 @@ def _field_error(model: type[BaseModel], error: ErrorDetails, fields: Sequence[i
         case "string_type" if error["loc"][-1] == "[key]":
             return FieldError(_joined(path, fields[:-1]), "keys must be strings")
         case "extra_forbidden":
-            return _unknown_field(model, fields, where)
+            return _unknown_field(model, fields, field_path)
         case "missing":
-            return FieldError(where, "required", missing=True)
+            return FieldError(field_path, "required", missing=True)
         case "literal_error":
-            return _choice_error(where, value, str(context["expected"]))
+            return _choice_error(field_path, value, str(context["expected"]))
         case "value_error":
-            return _rule_error(model, where, context["error"], value)
+            return _rule_error(model, field_path, context["error"], value)
         case kind if kind in _EXPECTED:
-            return _type_error(where, _EXPECTED[kind], value)
+            return _type_error(field_path, _EXPECTED[kind], value)
         case kind if kind in _LIMITS:
-            return FieldError(where, _limit_message(kind, context, value), code=_limit_code(where, kind))
+            return FieldError(field_path, _limit_message(kind, context, value), code=_limit_code(field_path, kind))
         case _:
-            return FieldError(where, error["msg"])
+            return FieldError(field_path, error["msg"])
 
 
-def _refused_field(model: type[BaseModel], fields: Sequence[int | str], path: str) -> FieldError | None:
-    """The error for a field of a spec, or of one of its jobs, that does not work, whatever its value is."""
+def _unsupported_field(model: type[BaseModel], fields: Sequence[int | str], path: str) -> FieldError | None:
+    """Return the error for an unsupported field in a spec or one of its jobs, regardless of the field's value."""
     depth = {"jobs": 2, "job": 1}.get(str(fields[0]), 0) if len(fields) > 1 else 0  # jobs, index, field
     depth = depth if len(fields) > depth else 0
-    refusals = model.refused_fields if issubclass(model, Spec) else {}
-    message = refusals.get(_folded(str(fields[depth]))) if fields else None
+    unsupported = model.refused_fields if issubclass(model, Spec) else {}
+    message = unsupported.get(_normalize(str(fields[depth]))) if fields else None
     return None if message is None else FieldError(_joined(path, fields[: depth + 1]), message)
 
 
 def _fields(error: ErrorDetails, document: Any) -> list[int | str]:
-    """The fields and items that lead to an error, without the types of a union that pydantic puts in between."""
-    found: list[int | str] = []
+    """Return the path to an error, without the union member labels that pydantic inserts."""
+    parts: list[int | str] = []
     value = document
     for part in error["loc"]:
         if isinstance(value, dict) and part in value:
@@ -195,8 +196,8 @@ def _fields(error: ErrorDetails, document: Any) -> list[int | str]:
             value = None
         elif not isinstance(part, str) or not FIELD.fullmatch(part) or part in SCALARS:
             continue
-        found.append(part)
-    return found
+        parts.append(part)
+    return parts
 
 
 def _joined(path: str, fields: Iterable[int | str]) -> str:
@@ -205,29 +206,29 @@ def _joined(path: str, fields: Iterable[int | str]) -> str:
     return path
 
 
-def _type_error(where: str, expected: str, value: object) -> FieldError:
-    remedy = ""
-    if expected == "text" and isinstance(value, int | float):
-        remedy = "; put it in quotes"
+def _type_error(path: str, expected: str, value: object) -> FieldError:
+    hint = ""
+    if expected == "a string" and isinstance(value, int | float):
+        hint = "; put it in quotes"
     elif expected == "a list" and isinstance(value, str):
-        example = ', such as [sleep, "600"]' if where.endswith((".command", ".exec")) else ""
-        remedy = f"; write its items in brackets{example}"
+        example = ', such as [sleep, "600"]' if path.endswith((".command", ".exec")) else ""
+        hint = f"; put the items in brackets{example}"
     elif expected in ("a number", "an integer") and isinstance(value, str):
-        example = next((f" {text}" for end, text in UNITS.items() if where.endswith(end)), "")
-        remedy = f"; write a plain number{example}"
-    return FieldError(where, f"expected {expected}, got {_described(where, expected, value)}{remedy}")
+        example = next((f" {text}" for suffix, text in UNITS.items() if path.endswith(suffix)), "")
+        hint = f"; use a plain number{example}"
+    return FieldError(path, f"expected {expected}, got {_described(path, expected, value)}{hint}")
 
 
-def _described(where: str, expected: str, value: object) -> str:
-    """The type of a value, and the value itself unless it may hold a secret."""
-    plain = expected in PLAIN or (expected == "a list" and not where.endswith((".command", ".exec")))
-    if isinstance(value, bool) and plain:
+def _described(path: str, expected: str, value: object) -> str:
+    """Describe a value by its type, and include the value itself unless it may hold a secret."""
+    is_safe = expected in PLAIN or (expected == "a list" and not path.endswith((".command", ".exec")))
+    if isinstance(value, bool) and is_safe:
         return f"boolean {str(value).lower()}"
-    return f"text {quoted(value)}" if isinstance(value, str) and plain else spelled(value)
+    return f"string {quoted(value)}" if isinstance(value, str) and is_safe else spelled(value)
 
 
 def _limit_message(kind: str, context: Mapping[str, Any], value: object) -> str:
-    """The limit, and the value that breaks it: a number, or the length of a text or list."""
+    """Describe the limit and the offending value: a number, or the length of a string or list."""
     message = _LIMITS[kind].format(**context)
     match value:
         case str() | list() | tuple() | dict():
@@ -236,34 +237,38 @@ def _limit_message(kind: str, context: Mapping[str, Any], value: object) -> str:
             return f"{message}, got {spelled(value)}"
 
 
-def _limit_code(where: str, kind: str) -> str:
-    return "emptyPoolName" if kind == "string_too_short" and where.endswith(("spec.pool", "Policy.pool")) else ""
+def _limit_code(path: str, kind: str) -> str:
+    return "emptyPoolName" if kind == "string_too_short" and path.endswith(("spec.pool", "Policy.pool")) else ""
 
 
-def _rule_error(model: type[BaseModel], where: str, error: Exception, value: object) -> FieldError:
-    """The error of a model's validator. That of a custom kind names a field by starting its text with `FIELD: `."""
+def _rule_error(model: type[BaseModel], path: str, error: Exception, value: object) -> FieldError:
+    """Convert a model validator's error. A custom kind's validator names a field with a `FIELD: ` message prefix."""
     if isinstance(error, InvalidField):
-        return FieldError(f"{where}.{error.field}", error.message)
+        return FieldError(f"{path}.{error.field}", error.message)
     text = str(error)
     if not model.__module__.startswith(f"{__package__}.") and (prefix := FIELD_PREFIX.match(text)):
-        return FieldError(f"{where}.{prefix[1]}", text[prefix.end() :])
-    named = text == LABEL_RULE and isinstance(value, str)
-    return FieldError(where, f"{text}, got {quoted(value)}" if named else text)
+        return FieldError(f"{path}.{prefix[1]}", text[prefix.end() :])
+    include_value = text == LABEL_RULE and isinstance(value, str)
+    return FieldError(path, f"{text}, got {quoted(value)}" if include_value else text)
 
 
-def _unknown_field(model: type[BaseModel], fields: Sequence[int | str], where: str) -> FieldError:
+def _unknown_field(model: type[BaseModel], fields: Sequence[int | str], path: str) -> FieldError:
     name, known = str(fields[-1]), _field_names(model, fields[:-1])
-    near = (_COMPOSE_FIELDS.get(name) if "container" in known else None) or _closest(name, known)
-    return FieldError(where, f"unknown field {where}{f' (did you mean {near}?)' if near else ''}", unknown=True)
+    suggestion = (_COMPOSE_FIELDS.get(name) if "container" in known else None) or _closest(name, known)
+    return FieldError(
+        path, f"unknown field {path}{f' (did you mean {suggestion}?)' if suggestion else ''}", unknown=True
+    )
 
 
 def _closest(name: str, known: Sequence[str]) -> str | None:
-    """The field that a misspelt name stands for. Case, hyphens and underscores do not count."""
-    same = (field for field in known if _folded(field) in (_folded(name), SYNONYMS.get(_folded(name), "").lower()))
+    """Return the field that a misspelled name most likely means, ignoring case, hyphens and underscores."""
+    same = (
+        field for field in known if _normalize(field) in (_normalize(name), SYNONYMS.get(_normalize(name), "").lower())
+    )
     return next(same, None) or next(iter(difflib.get_close_matches(name, known, n=1, cutoff=0.6)), None)
 
 
-def _folded(name: str) -> str:
+def _normalize(name: str) -> str:
     return name.replace("-", "").replace("_", "").lower()
 
 
@@ -292,11 +297,11 @@ def _resolve(schema: dict[str, Any], definitions: dict[str, Any]) -> dict[str, A
     return schema
 
 
-def _choice_error(where: str, value: object, expected: str) -> FieldError:
+def _choice_error(path: str, value: object, expected: str) -> FieldError:
     choices = [word.strip().strip("'") for word in expected.replace(" or ", ", ").split(",")]
     listed = ", ".join(choices)
     if not isinstance(value, str):
-        return FieldError(where, f"expected one of {listed}, got {spelled(value)}")
-    near = difflib.get_close_matches(value, choices, n=1, cutoff=0.5)
-    guess = f" (did you mean {near[0]}?)" if near else ""
-    return FieldError(where, f'"{value}" is not one of {listed}{guess}')
+        return FieldError(path, f"expected one of {listed}, got {spelled(value)}")
+    matches = difflib.get_close_matches(value, choices, n=1, cutoff=0.5)
+    guess = f" (did you mean {matches[0]}?)" if matches else ""
+    return FieldError(path, f'"{value}" is not one of {listed}{guess}')

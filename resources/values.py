@@ -1,4 +1,4 @@
-"""Copies frozen dataclasses with some fields changed."""
+"""Fast copying of frozen dataclasses."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 def changed(value: T, /, **fields: Any) -> T:
-    """The same result as `dataclasses.replace`, which is too slow for the dozens of copies that a job takes."""
+    """A faster `dataclasses.replace`, which is too slow for the dozens of copies made per job."""
     cls: type = type(value)
     if _is_plain(cls):
         state = value.__dict__ | fields
@@ -23,7 +23,7 @@ def changed(value: T, /, **fields: Any) -> T:
 
 @cache
 def _is_plain(cls: type) -> bool:
-    """Whether an instance's `__dict__` holds its fields, and nothing that is derived from them."""
+    """Return True if an instance's `__dict__` holds exactly its fields, with no derived values."""
     members = [member for base in cls.__mro__ for member in vars(base).values()]
     derives = hasattr(cls, "__post_init__") or any(isinstance(member, cached_property) for member in members)
     return not derives and "__slots__" not in vars(cls)

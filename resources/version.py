@@ -1,13 +1,13 @@
-"""The version of this code, for client, server and agent alike.
+"""The rmctl version, shared by the client, server and agent.
 
-It changes whenever the database schema or the agent protocol does: see `tests/architecture/test_releases.py`.
+It must change whenever the database schema or the agent protocol does. See `tests/architecture/test_releases.py`.
 """
 
 VERSION = "0.2.0"
 
 
 def is_older(version: str, other: str) -> bool:
-    """Compares the leading numbers of two versions. A version without any is older than all others."""
+    """Compare the leading numeric components of two versions. A version with none is older than any other."""
     return _numbers(version) < _numbers(other)
 
 

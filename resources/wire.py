@@ -1,4 +1,4 @@
-"""A resource as the wire shows it: the envelope of the Kubernetes API."""
+"""Converts resources to and from their wire format, the Kubernetes API envelope."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ R = TypeVar("R", bound=Resource[Any, Any])
 
 
 def to_wire(resource: Resource[Any, Any]) -> Document:
-    """The whole object; the spec as it was asked for, without defaults. Secrets never stand in a spec or a status."""
+    """Serialize a resource, with its spec as applied (without defaults). Specs and statuses never contain secrets."""
     return {
         "apiVersion": API_VERSION,
         "kind": resource.ref.kind,
@@ -25,7 +25,7 @@ def to_wire(resource: Resource[Any, Any]) -> Document:
 
 
 def from_wire(document: Document, type_: type[R], spec: Spec, status: Status) -> R:
-    """The inverse of `to_wire`. The caller has validated the spec and the status."""
+    """The inverse of `to_wire`. The caller must already have validated the spec and status."""
     metadata = document["metadata"]
     key = {KEY_ANNOTATION: metadata["key"]} if "key" in metadata else {}
     deleted_at = metadata.get("deletionTimestamp")
@@ -73,9 +73,9 @@ def metadata_of(resource: Resource[Any, Any]) -> Document:
 
 
 def owner_reference(name: str, owner: str) -> Document:
-    """From the name of what is owned and the uid of its owner.
+    """Build an owner reference from the owned resource's name and the owner's uid.
 
-    Only a bundle owns today, and a job's name starts with its bundle's.
+    Currently only bundles are owners, and a job's name starts with its bundle's name.
     """
     return {
         "apiVersion": API_VERSION,
@@ -87,5 +87,5 @@ def owner_reference(name: str, owner: str) -> Document:
 
 
 def status_document(status: Status) -> Document:
-    """A status as JSON: camelCase, nulls left out."""
+    """Serialize a status to camelCase JSON, omitting nulls."""
     return status.model_dump(mode="json", by_alias=True, exclude_none=True)

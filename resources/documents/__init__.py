@@ -1,1 +1,1 @@
-"""The one strict reader of JSON and YAML, for files on the client and for requests on the server."""
+"""Strict JSON and YAML parsing, shared by the client (for files) and the server (for requests)."""

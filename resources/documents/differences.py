@@ -1,4 +1,4 @@
-"""The innermost fields in which two documents differ, with the items of lists found by their names."""
+"""Field-level diffs between two documents, with list items matched by name."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 NAMES = ("jobName", "name")
-"""The keys that identify an item of a list."""
+"""The keys that identify a list item."""
 
 
 class Difference(NamedTuple):
-    """`field` is a path such as `jobs[web].image`. A value is None if the field is absent."""
+    """A changed field. `field` is a path such as `jobs[web].image`, and an absent value is None."""
 
     field: str
     old: Any
@@ -18,21 +18,21 @@ class Difference(NamedTuple):
 
 
 def differences(old: Any, new: Any, path: str = "") -> Iterator[Difference]:
-    """The differences below `path`, in the order of the old document; what only the new one has comes last."""
+    """Yield the differences under `path` in the old document's order, followed by any added fields."""
     if old == new:
         return
     pairs = _items(old, new) if isinstance(old, list) and isinstance(new, list) else None
     if isinstance(old, dict) and isinstance(new, dict):
         pairs = {f".{key}": (old.get(key), new.get(key)) for key in {**old, **new}}
-    if not pairs or all(one == other for one, other in pairs.values()):
+    if not pairs or all(old_value == new_value for old_value, new_value in pairs.values()):
         yield Difference(path.removeprefix("."), old, new)
         return
-    for step, (one, other) in pairs.items():
-        yield from differences(one, other, f"{path}{step}")
+    for step, (old_value, new_value) in pairs.items():
+        yield from differences(old_value, new_value, f"{path}{step}")
 
 
 def _items(old: list[Any], new: list[Any]) -> dict[str, tuple[Any, Any]] | None:
-    """Pairs of the items with the same name. None if the items have no names of their own."""
+    """Pair up list items by name. Returns None if the items do not have unique names."""
     before, after = _named(old), _named(new)
     if before is None or after is None:
         return None

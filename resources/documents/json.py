@@ -1,4 +1,4 @@
-"""Strict JSON (RFC 8259): duplicate keys, NaN, numbers out of range, deep nesting and trailing data are refused."""
+"""Strict JSON (RFC 8259), which rejects duplicate keys, NaN, out-of-range numbers, deep nesting and trailing data."""
 
 from __future__ import annotations
 
@@ -22,40 +22,40 @@ SURROGATE = re.compile(r"[\ud800-\udfff]|\\u[dD][89a-fA-F]")
 MIN_INTEGER, MAX_INTEGER = -(2**63), 2**63 - 1
 MAX_INTEGER_DIGITS = 19
 LEAST_WITH_EXPONENT = 1e21
-"""Go, and so kubectl, writes whole numbers below this one as integers."""
+"""Go, and therefore kubectl, encodes whole numbers below this value as integers."""
 REMEDIES = {
-    "`": "; remove the ``` lines of Markdown",
+    "`": "; remove the Markdown code fences (```)",
     "/": "; JSON has no comments",
     "#": "; JSON has no comments",
 }
-"""For characters that are often found where JSON does not allow them."""
+"""Hints for characters that often appear by mistake in JSON."""
 END_OF_JSON = "unexpected end of JSON"
-NOT_UNICODE = "not valid Unicode text"
+NOT_UNICODE = "invalid Unicode"
 
 
 def read_json(text: str, *, positions: bool = True) -> list[Parsed]:
-    """The documents of a text, which lines of `---` separate. Raises Malformed.
+    """Parse a stream of documents separated by `---` lines. Raises Malformed.
 
-    Without `positions`, those of the fields are not kept, which may take up many times the memory of the text.
+    Pass `positions=False` to skip recording field positions, which can take many times the memory of the input.
     """
-    found = []
+    documents = []
     scanner = _Scanner(text, positions=positions)
-    at = scanner.document(0)
-    while at < len(text):
-        position = Position(at)
-        value, end = scanner.value(at, position, 0)
-        found.append(Parsed(value, position))
-        at = scanner.document(end)
-        if at < len(text) and "---" not in text[end:at]:
-            raise Malformed("data after the end of the document; a line of --- separates documents", at)
-    return found
+    offset = scanner.document(0)
+    while offset < len(text):
+        position = Position(offset)
+        value, end = scanner.value(offset, position, 0)
+        documents.append(Parsed(value, position))
+        offset = scanner.document(end)
+        if offset < len(text) and "---" not in text[end:offset]:
+            raise Malformed("unexpected data after the document; separate documents with a --- line", offset)
+    return documents
 
 
 def json_value(text: str) -> Any:
-    """The value of the one document of a text. Raises Malformed.
+    """Parse exactly one document, and return its value. Raises Malformed.
 
-    The parser of the standard library is some 20 times as fast as `read_json`, but knows no positions: whatever it
-    refuses, and the few texts that it takes more lightly, are read again.
+    The standard library's parser is about 20 times faster than `read_json`, but does not track positions. Input that it
+    rejects, and the few cases where it is too lenient, are parsed again with `read_json`.
     """
     try:
         value = _decoder.decode(text)
@@ -71,181 +71,181 @@ class _Scanner:
         self.text = text
         self.positions = positions
 
-    def blanks(self, at: int) -> int:
-        found = BLANK.match(self.text, at)
-        return found.end() if found else at
+    def blanks(self, offset: int) -> int:
+        match = BLANK.match(self.text, offset)
+        return match.end() if match else offset
 
-    def document(self, at: int) -> int:
-        """Where the next document starts, behind blanks and separators."""
-        at = self.blanks(at)
-        while (separator := SEPARATOR.match(self.text, at)) and self.text[at - 1 : at] in ("", "\n"):
-            at = self.blanks(separator.end())
-        return at
+    def document(self, offset: int) -> int:
+        """Skip whitespace and separators, and return the offset of the next document."""
+        offset = self.blanks(offset)
+        while (separator := SEPARATOR.match(self.text, offset)) and self.text[offset - 1 : offset] in ("", "\n"):
+            offset = self.blanks(separator.end())
+        return offset
 
-    def value(self, at: int, here: Position, depth: int) -> tuple[Any, int]:
-        match self.text[at : at + 1]:
+    def value(self, offset: int, position: Position, depth: int) -> tuple[Any, int]:
+        match self.text[offset : offset + 1]:
             case "{":
-                return self.mapping(at, here, self.deeper(at, depth))
+                return self.mapping(offset, position, self.deeper(offset, depth))
             case "[":
-                return self.sequence(at, here, self.deeper(at, depth))
+                return self.sequence(offset, position, self.deeper(offset, depth))
             case '"':
-                return self.string(at, here)
+                return self.string(offset, position)
             case _:
-                return self.plain(at, here)
+                return self.plain(offset, position)
 
-    def deeper(self, at: int, depth: int) -> int:
+    def deeper(self, offset: int, depth: int) -> int:
         if depth >= MAX_DEPTH:
-            raise Malformed(f"nesting deeper than {MAX_DEPTH}", at)
+            raise Malformed(f"nested more than {MAX_DEPTH} levels deep", offset)
         return depth + 1
 
-    def mapping(self, at: int, here: Position, depth: int) -> tuple[dict[str, Any], int]:
-        found: dict[str, Any] = {}
-        at = self.blanks(at + 1)
-        if self.text[at : at + 1] == "}":
-            return found, at + 1
+    def mapping(self, offset: int, position: Position, depth: int) -> tuple[dict[str, Any], int]:
+        result: dict[str, Any] = {}
+        offset = self.blanks(offset + 1)
+        if self.text[offset : offset + 1] == "}":
+            return result, offset + 1
         while True:
-            if self.text[at : at + 1] != '"':
-                raise self.unexpected(at, "a key in quotes", here)
-            start = at
-            key, at = self.string(at, here)
-            below = Position(start, here, key)
-            if key in found:
-                raise below.error(f'duplicate key "{key}"', start)
+            if self.text[offset : offset + 1] != '"':
+                raise self.unexpected(offset, "a quoted key", position)
+            start = offset
+            key, offset = self.string(offset, position)
+            child = Position(start, position, key)
+            if key in result:
+                raise child.error(f'duplicate key "{key}"', start)
             if self.positions:
-                here.fields[key] = below
-            at = self.blanks(at)
-            if self.text[at : at + 1] != ":":
-                raise self.unexpected(at, '":"', below)
-            found[key], at = self.value(self.blanks(at + 1), below, depth)
-            at = self.blanks(at)
-            match self.text[at : at + 1]:
+                position.fields[key] = child
+            offset = self.blanks(offset)
+            if self.text[offset : offset + 1] != ":":
+                raise self.unexpected(offset, '":"', child)
+            result[key], offset = self.value(self.blanks(offset + 1), child, depth)
+            offset = self.blanks(offset)
+            match self.text[offset : offset + 1]:
                 case ",":
-                    at = self.blanks(at + 1)
+                    offset = self.blanks(offset + 1)
                 case "}":
-                    return found, at + 1
+                    return result, offset + 1
                 case _:
-                    raise self.unexpected(at, '"," or "}"', here)
+                    raise self.unexpected(offset, '"," or "}"', position)
 
-    def sequence(self, at: int, here: Position, depth: int) -> tuple[list[Any], int]:
-        found: list[Any] = []
-        at = self.blanks(at + 1)
-        if self.text[at : at + 1] == "]":
-            return found, at + 1
+    def sequence(self, offset: int, position: Position, depth: int) -> tuple[list[Any], int]:
+        items: list[Any] = []
+        offset = self.blanks(offset + 1)
+        if self.text[offset : offset + 1] == "]":
+            return items, offset + 1
         while True:
-            below = Position(at, here, len(found))
+            child = Position(offset, position, len(items))
             if self.positions:
-                here.fields[len(found)] = below
-            item, at = self.value(at, below, depth)
-            found.append(item)
-            at = self.blanks(at)
-            match self.text[at : at + 1]:
+                position.fields[len(items)] = child
+            item, offset = self.value(offset, child, depth)
+            items.append(item)
+            offset = self.blanks(offset)
+            match self.text[offset : offset + 1]:
                 case ",":
-                    at = self.blanks(at + 1)
+                    offset = self.blanks(offset + 1)
                 case "]":
-                    return found, at + 1
+                    return items, offset + 1
                 case _:
-                    raise self.unexpected(at, '"," or "]"', here)
+                    raise self.unexpected(offset, '"," or "]"', position)
 
-    def string(self, at: int, here: Position) -> tuple[str, int]:
-        start, parts = at, []
-        at += 1
+    def string(self, offset: int, position: Position) -> tuple[str, int]:
+        start, parts = offset, []
+        offset += 1
         while True:
-            chunk = CHUNK.match(self.text, at)
+            chunk = CHUNK.match(self.text, offset)
             if chunk:
                 parts.append(chunk[0])
-                at = chunk.end()
-            match self.text[at : at + 1]:
+                offset = chunk.end()
+            match self.text[offset : offset + 1]:
                 case '"':
                     break
                 case "\\":
-                    part, at = self.escape(at, here)
+                    part, offset = self.escape(offset, position)
                     parts.append(part)
                 case "":
-                    raise Malformed(END_OF_JSON, at)
+                    raise Malformed(END_OF_JSON, offset)
                 case other:
-                    raise here.error(f"control character in a string; write it as \\u{ord(other):04x}", at)
+                    raise position.error(f"control character in a string; escape it as \\u{ord(other):04x}", offset)
         text = "".join(parts)
         if any("\ud800" <= character <= "\udfff" for character in text):
-            raise here.error(NOT_UNICODE, start)
-        return text, at + 1
+            raise position.error(NOT_UNICODE, start)
+        return text, offset + 1
 
-    def escape(self, at: int, here: Position) -> tuple[str, int]:
-        """Two escapes that form a surrogate pair are one character."""
-        letter = self.text[at + 1 : at + 2]
+    def escape(self, offset: int, position: Position) -> tuple[str, int]:
+        """Decode one escape sequence. A surrogate pair of escapes decodes to a single character."""
+        letter = self.text[offset + 1 : offset + 2]
         if letter in ESCAPES:
-            return ESCAPES[letter], at + 2
+            return ESCAPES[letter], offset + 2
         if not letter:
-            raise Malformed(END_OF_JSON, at + 1)
-        digits = HEX.match(self.text, at + 2) if letter == "u" else None
+            raise Malformed(END_OF_JSON, offset + 1)
+        digits = HEX.match(self.text, offset + 2) if letter == "u" else None
         if digits is None:
-            raise here.error("invalid escape in a string", at)
-        code, at = int(digits[0], 16), digits.end()
-        if 0xD800 <= code < 0xDC00 and self.text.startswith("\\u", at):
-            low = HEX.match(self.text, at + 2)
+            raise position.error("invalid escape in a string", offset)
+        code, offset = int(digits[0], 16), digits.end()
+        if 0xD800 <= code < 0xDC00 and self.text.startswith("\\u", offset):
+            low = HEX.match(self.text, offset + 2)
             if low is not None and 0xDC00 <= int(low[0], 16) < 0xE000:
                 return chr(0x10000 + (code - 0xD800) * 0x400 + int(low[0], 16) - 0xDC00), low.end()
-        return chr(code), at
+        return chr(code), offset
 
-    def plain(self, at: int, here: Position) -> tuple[Any, int]:
-        word = WORD.match(self.text, at)
+    def plain(self, offset: int, position: Position) -> tuple[Any, int]:
+        word = WORD.match(self.text, offset)
         if word is None:
-            raise self.unexpected(at, "a value", here)
+            raise self.unexpected(offset, "a value", position)
         if word[0] in WORDS:
             return WORDS[word[0]], word.end()
         if word[0] in CONSTANTS:
-            raise here.error(f"{word[0]} is not JSON", at)
+            raise position.error(f"{word[0]} is not valid JSON", offset)
         number = NUMBER.fullmatch(word[0])
         if number is not None:
-            return _number(number, at, here), word.end()
+            return _number(number, offset, position), word.end()
         if word[0][0] in "-0123456789":
-            raise here.error(f'"{word[0][:40]}" is not a number', at)
-        raise self.unexpected(at, "a value", here)
+            raise position.error(f'"{word[0][:40]}" is not a number', offset)
+        raise self.unexpected(offset, "a value", position)
 
-    def unexpected(self, at: int, expected: str, here: Position) -> Malformed:
-        if at >= len(self.text):
-            return Malformed(END_OF_JSON, at)
-        found = self.text[at]
-        after_comma = found in "}]" and self.text[:at].rstrip().endswith(",")
-        remedy = "; remove the comma before it" if after_comma else REMEDIES.get(found, "")
-        return here.error(f'expected {expected}, found "{found}"{remedy}', at)
+    def unexpected(self, offset: int, expected: str, position: Position) -> Malformed:
+        if offset >= len(self.text):
+            return Malformed(END_OF_JSON, offset)
+        char = self.text[offset]
+        after_comma = char in "}]" and self.text[:offset].rstrip().endswith(",")
+        hint = "; remove the comma before it" if after_comma else REMEDIES.get(char, "")
+        return position.error(f'expected {expected}, found "{char}"{hint}', offset)
 
 
-def _number(found: re.Match[str], at: int, here: Position) -> int | float:
-    whole, fraction, exponent = found.groups()
+def _number(match: re.Match[str], offset: int, position: Position) -> int | float:
+    whole, fraction, exponent = match.groups()
     if fraction is None and exponent is None:
-        return checked_integer(whole, 10, at, here)
-    return checked_float(found[0], at, here)
+        return checked_integer(whole, 10, offset, position)
+    return checked_float(match[0], offset, position)
 
 
-def checked_integer(text: str, base: int, at: int, here: Position) -> int:
-    """A signed 64-bit integer. Raises Malformed, for thousands of digits without converting them."""
+def checked_integer(text: str, base: int, offset: int, position: Position) -> int:
+    """Parse a signed 64-bit integer. Raises Malformed, and rejects very long inputs without converting them."""
     if len(text.lstrip("+-0")) <= (MAX_INTEGER_DIGITS if base == 10 else 64):
         value = int(text, base)
         if MIN_INTEGER <= value <= MAX_INTEGER:
             return value
-    raise here.error("integer outside the 64-bit range", at)
+    raise position.error("integer outside the 64-bit range", offset)
 
 
-def checked_float(text: str, at: int, here: Position) -> float:
-    """A finite number. Raises Malformed, also for a number so small that it would become zero."""
+def checked_float(text: str, offset: int, position: Position) -> float:
+    """Parse a finite float. Raises Malformed on overflow, and on underflow to zero."""
     value = float(text)
     mantissa = re.split("[eE]", text)[0]
     if value in (float("inf"), float("-inf")) or (value == 0 and mantissa.strip("+-0.")):
-        raise here.error("number out of range", at)
+        raise position.error("number out of range", offset)
     if MAX_INTEGER < abs(value) < LEAST_WITH_EXPONENT:
-        raise here.error("integer outside the 64-bit range", at)
+        raise position.error("integer outside the 64-bit range", offset)
     return value
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(pairs)
-    if len(found) < len(pairs):
+    result = dict(pairs)
+    if len(result) < len(pairs):
         raise Malformed("duplicate key", 0)
-    return found
+    return result
 
 
 def _constant(name: str) -> Any:
-    raise Malformed(f"{name} is not JSON", 0)
+    raise Malformed(f"{name} is not valid JSON", 0)
 
 
 _START = Position(0)

@@ -1,4 +1,4 @@
-"""The text of a document: how its bytes are decoded, and at which line and column each field stands."""
+"""Document decoding, and the source position of each field."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ UTF16_MARKS = (b"\xff\xfe", b"\xfe\xff")
 
 
 class NotUtf8(Exception):
-    """The bytes cannot be decoded. The message names the first bad byte."""
+    """The input is not valid UTF-8. The message gives the offset of the first invalid byte."""
 
 
 class Malformed(Exception):
-    """The text is not a valid document. `offset` counts characters; `path` is empty outside of any field."""
+    """The input is not a valid document. `offset` is in characters, and `path` is empty outside any field."""
 
     def __init__(self, message: str, offset: int, path: str = "") -> None:
         super().__init__(message)
@@ -29,14 +29,14 @@ class Malformed(Exception):
 
 
 class Lines:
-    """Line and column (both from 1, in characters) of an offset into a text."""
+    """Maps a character offset to a line and column, both 1-based."""
 
     def __init__(self, text: str) -> None:
         self._starts = [0]
-        at = text.find("\n")
-        while at >= 0:
-            self._starts.append(at + 1)
-            at = text.find("\n", at + 1)
+        newline = text.find("\n")
+        while newline >= 0:
+            self._starts.append(newline + 1)
+            newline = text.find("\n", newline + 1)
 
     def at(self, offset: int) -> tuple[int, int]:
         line = bisect_right(self._starts, offset)
@@ -44,10 +44,10 @@ class Lines:
 
 
 class Position:
-    """Where a value is in a text, with the positions of the fields inside it.
+    """A value's location in the source, with the locations of its fields.
 
-    The offset is that of the key for a field, and of the item for a list. A position knows its parent and not its path:
-    below a long key, the paths of all fields together could take up far more memory than the text.
+    For an object field, the offset is that of its key; for a list item, that of the item. A position stores its parent
+    rather than its path, because the paths under a long key could take far more memory than the source itself.
     """
 
     __slots__ = ("fields", "offset", "parent", "part")
@@ -60,43 +60,43 @@ class Position:
 
     @property
     def path(self) -> str:
-        """Empty for the whole document."""
+        """The field path, which is empty for the document root."""
         return "" if self.parent is None else step(self.parent.path, self.part)
 
     def find(self, path: str) -> Position:
-        """The position of a field, or of the nearest enclosing field that exists."""
+        """Return the position of a field, or of its nearest existing ancestor."""
         names = {f"[{part}]" if isinstance(part, int) else part: part for part in self.fields}
-        found = [name for name in names if path == name or path.startswith((f"{name}.", f"{name}["))]
-        if not found:
+        matches = [name for name in names if path == name or path.startswith((f"{name}.", f"{name}["))]
+        if not matches:
             return self
-        name = max(found, key=len)  # a key may contain dots
+        name = max(matches, key=len)  # a key may contain dots
         return self.fields[names[name]].find(path.removeprefix(name).removeprefix("."))
 
     def error(self, message: str, offset: int) -> Malformed:
-        """An error in this field."""
+        """Build an error for this field."""
         return Malformed(message, offset, self.path)
 
 
 class Parsed(NamedTuple):
-    """The value of a document, and where each of its fields is."""
+    """A parsed document and the positions of its fields."""
 
     value: Any
     position: Position
 
 
 def decode(data: bytes) -> str:
-    """The text without its byte order mark. Raises NotUtf8."""
+    """Decode UTF-8, dropping any byte order mark. Raises NotUtf8."""
     data = data.removeprefix(BYTE_ORDER_MARK)
     if data[:2] in UTF16_MARKS or b"\0" in data[:4]:
-        raise NotUtf8("not UTF-8 (it looks like UTF-16)" if b"\0" in data[:8] else "not UTF-8 at byte 0")
+        raise NotUtf8("not UTF-8 (it looks like UTF-16)" if b"\0" in data[:8] else "invalid UTF-8 at byte 0")
     try:
         return data.decode()
     except UnicodeDecodeError as error:
-        raise NotUtf8(f"not UTF-8 at byte {error.start}") from None
+        raise NotUtf8(f"invalid UTF-8 at byte {error.start}") from None
 
 
 def only(documents: Sequence[Parsed]) -> Any:
-    """The value of the one document of a text. Raises Malformed if there are none or several."""
+    """Return the value of the only document. Raises Malformed unless there is exactly one."""
     if not documents:
         raise Malformed("expected a document, found none", 0)
     if len(documents) > 1:
@@ -105,7 +105,7 @@ def only(documents: Sequence[Parsed]) -> Any:
 
 
 def step(path: str, part: str | int) -> str:
-    """`spec.jobs` and 1 make `spec.jobs[1]`."""
+    """Append a key or index to a field path: `spec.jobs` and 1 give `spec.jobs[1]`."""
     if isinstance(part, int):
         return f"{path}[{part}]"
     return f"{path}.{part}" if path else part

@@ -1,4 +1,4 @@
-"""Strict YAML: the core schema of YAML 1.2 without aliases and tags, limited to values that JSON can express.
+"""Strict YAML: the YAML 1.2 core schema without aliases or tags, limited to values that JSON can represent.
 
 Source: https://yaml.org/spec/1.2.2/#1032-tag-resolution
 """
@@ -42,26 +42,26 @@ STRING_TAGS = ("!", "tag:yaml.org,2002:str")
 MAX_EVENTS = 500_000
 UNCLOSED_QUOTE = "found unexpected end of stream"
 NO_COLON = "could not find expected ':'"
-ALIAS = "aliases are not allowed; a text that starts with * must be in quotes"
+ALIAS = "aliases are not allowed; quote strings that start with *"
 NO_ALIAS = "expected alphabetic or numeric character"
 EXPLANATIONS = {
-    "found character '\\t'": "a tab is not allowed here: YAML is indented with spaces",
-    "found character '`'": "` cannot start a text: quote it, or remove the ``` lines of Markdown",
-    NO_ALIAS: "text that starts with this character must be in quotes",
-    "found character": "text that starts with this character must be in quotes",
-    "mapping values are not allowed": 'unexpected ":": check the indentation and the line above, or quote the text',
-    "expected <block end>, but found '<scalar>'": "unexpected text after a value: quote the whole value, and ' as ''",
-    "expected <block end>": "wrong indentation: fields of one object start in the same column, and so do items",
+    "found character '\\t'": "tabs are not allowed here: indent YAML with spaces",
+    "found character '`'": "a value cannot start with `: quote it, or remove the Markdown code fences (```)",
+    NO_ALIAS: "a string that starts with this character must be quoted",
+    "found character": "a string that starts with this character must be quoted",
+    "mapping values are not allowed": 'unexpected ":": check the indentation and the line above, or quote the value',
+    "expected <block end>, but found '<scalar>'": "unexpected text after a value: quote it all, and escape ' as ''",
+    "expected <block end>": "wrong indentation: sibling fields and list items must start in the same column",
     NO_COLON: "expected NAME: VALUE",
-    UNCLOSED_QUOTE: "this quote is not closed",
+    UNCLOSED_QUOTE: "unterminated quoted string",
 }
-"""The first words of errors of the YAML library, and what they mean."""
+"""Clearer replacements for the YAML library's errors, keyed by message prefix."""
 NO_BREAK_SPACE = "\u00a0"
-NOT_A_SPACE = "a no-break space (U+00A0) is not a space in YAML: type a normal one, or quote the text"
+NOT_A_SPACE = "a no-break space (U+00A0) is not whitespace in YAML: use a regular space, or quote the value"
 
 
 def read_yaml(text: str) -> list[Parsed]:
-    """The documents of a text that are not empty. Raises Malformed."""
+    """Parse all non-empty documents. Raises Malformed."""
     if _may_be_json(text):
         with suppress(Malformed):
             return read_json(text)
@@ -69,7 +69,7 @@ def read_yaml(text: str) -> list[Parsed]:
 
 
 def yaml_value(text: str) -> Any:
-    """The value of the one document of a text. Raises Malformed."""
+    """Parse exactly one document, and return its value. Raises Malformed."""
     if _may_be_json(text):
         with suppress(Malformed):
             return json_value(text)
@@ -77,12 +77,12 @@ def yaml_value(text: str) -> Any:
 
 
 def _may_be_json(text: str) -> bool:
-    """JSON is valid YAML, and its own reader is far quicker."""
+    """Return True if the input looks like JSON, which is valid YAML but has a much faster parser."""
     return text.lstrip()[:1] in ("{", "[")
 
 
 def _parse(text: str) -> list[Parsed]:
-    found = []
+    documents = []
     builder = _Builder()
     try:
         for count, event in enumerate(_events(text)):
@@ -91,34 +91,34 @@ def _parse(text: str) -> list[Parsed]:
             builder.take(event)
             if isinstance(event, DocumentEndEvent):
                 if not builder.empty:
-                    found.append(Parsed(builder.value, builder.root))
+                    documents.append(Parsed(builder.value, builder.root))
                 builder = _Builder()
     except MarkedYAMLError as error:
-        problem = " ".join(str(error.problem or error.context or "not YAML").split())
-        begun = problem.startswith((UNCLOSED_QUOTE, NO_COLON, NO_ALIAS))
-        mark = error.context_mark if begun else error.problem_mark or error.context_mark
-        problem = problem.replace("'<stream end>'", "the end of the text")
+        problem = " ".join(str(error.problem or error.context or "invalid YAML").split())
+        use_context_mark = problem.startswith((UNCLOSED_QUOTE, NO_COLON, NO_ALIAS))
+        mark = error.context_mark if use_context_mark else error.problem_mark or error.context_mark
+        problem = problem.replace("'<stream end>'", "the end of the input")
         explained = (text for start, text in EXPLANATIONS.items() if problem.startswith(start))
-        at = mark.index if mark is not None else 0
-        pasted = _find_no_break_space(text, at)
-        if pasted is not None:
-            raise Malformed(NOT_A_SPACE, pasted) from None
-        raise Malformed(next(explained, problem), at) from None
+        offset = mark.index if mark is not None else 0
+        no_break_space = _find_no_break_space(text, offset)
+        if no_break_space is not None:
+            raise Malformed(NOT_A_SPACE, no_break_space) from None
+        raise Malformed(next(explained, problem), offset) from None
     except ReaderError as error:
-        raise Malformed("character that YAML does not allow", int(error.position)) from None
-    return found
+        raise Malformed("this character is not allowed in YAML", int(error.position)) from None
+    return documents
 
 
-def _find_no_break_space(text: str, at: int) -> int | None:
-    """The first one in the line of an error and the line before, which it may have caused."""
-    start = text.rfind("\n", 0, max(text.rfind("\n", 0, at), 0)) + 1
-    end = text.find("\n", at)
-    found = text.find(NO_BREAK_SPACE, start, len(text) if end < 0 else end)
-    return None if found < 0 else found
+def _find_no_break_space(text: str, offset: int) -> int | None:
+    """Find a no-break space that may have caused an error, on the error's line or the one before it."""
+    start = text.rfind("\n", 0, max(text.rfind("\n", 0, offset), 0)) + 1
+    end = text.find("\n", offset)
+    index = text.find(NO_BREAK_SPACE, start, len(text) if end < 0 else end)
+    return None if index < 0 else index
 
 
 class _Yaml12(VersionedResolver):
-    """Makes the parser follow YAML 1.2 even if the text starts with `%YAML 1.1`."""
+    """Forces YAML 1.2 parsing, even if the document starts with `%YAML 1.1`."""
 
     @property
     def processing_version(self) -> tuple[int, int]:
@@ -132,116 +132,116 @@ def _events(text: str) -> Iterator[Event]:
 
 
 @dataclass
-class _Open:
-    """An object or a list whose end has not been read."""
+class _OpenCollection:
+    """An object or list that has not been closed yet."""
 
     value: dict[str, Any] | list[Any]
     position: Position
     key: Position | None = None
-    """In an object: the key whose value comes next."""
+    """For an object, the key whose value is expected next."""
 
 
 @dataclass
 class _Builder:
-    """Builds one value from events. The stack holds the open collections, so deep nesting needs no recursion."""
+    """Builds one value from parser events. An explicit stack of open collections avoids recursion on deep nesting."""
 
     value: Any = None
     empty: bool = True
     root: Position = field(default_factory=lambda: Position(0))
-    stack: list[_Open] = field(default_factory=list)
+    stack: list[_OpenCollection] = field(default_factory=list)
 
     def take(self, event: Event) -> None:
-        at = event.start_mark.index if event.start_mark is not None else 0
+        offset = event.start_mark.index if event.start_mark is not None else 0
         if isinstance(event, AliasEvent):
-            raise self.next_position(at).error(ALIAS, at)
+            raise self.next_position(offset).error(ALIAS, offset)
         if isinstance(event, ScalarEvent):
-            self.scalar(event, at)
+            self.scalar(event, offset)
         elif isinstance(event, MappingStartEvent | SequenceStartEvent):
             if len(self.stack) >= MAX_DEPTH:
-                raise Malformed(f"nesting deeper than {MAX_DEPTH}", at)
-            self.refuse_tag(event, at)
+                raise Malformed(f"nested more than {MAX_DEPTH} levels deep", offset)
+            self.refuse_tag(event, offset)
             opened: dict[str, Any] | list[Any] = {} if isinstance(event, MappingStartEvent) else []
-            self.stack.append(_Open(opened, self.add(opened, at)))
+            self.stack.append(_OpenCollection(opened, self.add(opened, offset)))
         elif isinstance(event, MappingEndEvent | SequenceEndEvent):
             self.stack.pop()
 
-    def next_position(self, at: int) -> Position:
-        """The position of the next value; for a key, that of its object."""
+    def next_position(self, offset: int) -> Position:
+        """Return the position of the next value, or of the enclosing object if a key is expected next."""
         if not self.stack:
             return self.root
         top = self.stack[-1]
         if isinstance(top.value, list):
-            return Position(at, top.position, len(top.value))
+            return Position(offset, top.position, len(top.value))
         return top.key or top.position
 
-    def refuse_tag(self, event: Any, at: int, allowed: Sequence[str] = ("!",)) -> None:
+    def refuse_tag(self, event: Any, offset: int, allowed: Sequence[str] = ("!",)) -> None:
         if event.tag and str(event.tag) not in allowed:
-            raise self.next_position(at).error(f"tags are not allowed ({event.tag})", at)
+            raise self.next_position(offset).error(f"tags are not allowed ({event.tag})", offset)
 
-    def scalar(self, event: ScalarEvent, at: int) -> None:
-        self.refuse_tag(event, at, STRING_TAGS)
+    def scalar(self, event: ScalarEvent, offset: int) -> None:
+        self.refuse_tag(event, offset, STRING_TAGS)
         quoted = event.style in ("'", '"', "|", ">") or bool(event.tag)
-        here = self.next_position(at)
-        value = event.value if quoted else _plain(event.value, at, here)
+        position = self.next_position(offset)
+        value = event.value if quoted else _resolve_plain_scalar(event.value, offset, position)
         if isinstance(value, str) and any("\ud800" <= character <= "\udfff" for character in value):
-            raise here.error(NOT_UNICODE, at)
+            raise position.error(NOT_UNICODE, offset)
         top = self.stack[-1] if self.stack else None
         if top is not None and isinstance(top.value, dict) and top.key is None:
-            self.open_key(top, value, at)
+            self.open_key(top, value, offset)
         elif top is not None or event.value or quoted:
-            self.add(value, at)
+            self.add(value, offset)
 
-    def open_key(self, top: _Open, key: object, at: int) -> None:
+    def open_key(self, top: _OpenCollection, key: object, offset: int) -> None:
         if not isinstance(key, str):
-            remedy = "; put it in quotes, or write a decimal number with a point" if type(key) is int else ""
-            raise top.position.error(f"keys must be strings, got {_named(key)}{remedy}", at)
-        top.key = Position(at, top.position, key)
+            hint = "; quote the key, or use a point as the decimal separator" if type(key) is int else ""
+            raise top.position.error(f"keys must be strings, got {_describe(key)}{hint}", offset)
+        top.key = Position(offset, top.position, key)
         if key in top.value:
-            raise top.key.error(f'duplicate key "{key}"', at)
+            raise top.key.error(f'duplicate key "{key}"', offset)
         top.position.fields[key] = top.key
 
-    def add(self, value: Any, at: int) -> Position:
+    def add(self, value: Any, offset: int) -> Position:
         """Add a value to the innermost open collection, and return its position."""
-        here = self.next_position(at)
+        position = self.next_position(offset)
         if not self.stack:
             self.value, self.empty = value, False
-            here.offset = at
-            return here
+            position.offset = offset
+            return position
         top = self.stack[-1]
         if isinstance(top.value, list):
-            top.position.fields[len(top.value)] = here
+            top.position.fields[len(top.value)] = position
             top.value.append(value)
         elif top.key is None:
-            raise here.error(f"keys must be strings, got {_named(value)}", at)
+            raise position.error(f"keys must be strings, got {_describe(value)}", offset)
         else:
             top.value[str(top.key.part)] = value
             top.key = None
-        return here
+        return position
 
 
-def _plain(text: str, at: int, here: Position) -> Any:
-    """A plain scalar by the core schema."""
+def _resolve_plain_scalar(text: str, offset: int, position: Position) -> Any:
+    """Resolve a plain scalar according to the core schema."""
     if NULL.fullmatch(text):
         return None
     if BOOL.fullmatch(text):
         return text[0] in "tT"
     if DECIMAL.fullmatch(text):
-        return checked_integer(text, 10, at, here)
+        return checked_integer(text, 10, offset, position)
     if OCTAL.fullmatch(text):
-        return checked_integer(text[2:], 8, at, here)
+        return checked_integer(text[2:], 8, offset, position)
     if HEXADECIMAL.fullmatch(text):
-        return checked_integer(text[2:], 16, at, here)
+        return checked_integer(text[2:], 16, offset, position)
     if FLOAT.fullmatch(text):
-        return checked_float(text, at, here)
+        return checked_float(text, offset, position)
     if CONSTANT.fullmatch(text):
         name = "NaN" if text.lstrip("+-.")[0] in "nN" else "-Infinity" if text[0] == "-" else "Infinity"
-        raise here.error(f"{name} is not JSON", at)
+        raise position.error(f"{name} cannot be represented in JSON", offset)
     if text.strip(NO_BREAK_SPACE) != text:
-        raise here.error(NOT_A_SPACE, at)
+        raise position.error(NOT_A_SPACE, offset)
     return text
 
 
-def _named(value: object) -> str:
+def _describe(value: object) -> str:
     match value:
         case None:
             return "null"

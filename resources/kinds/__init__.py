@@ -1,1 +1,1 @@
-"""The kinds that come with rmctl: spec and status of each."""
+"""The spec and status models of the built-in kinds."""

@@ -1,4 +1,4 @@
-"""Alert: messages to people about problems that last, and about their end."""
+"""Alert: notifications about persistent problems and their resolution."""
 
 from __future__ import annotations
 
@@ -26,22 +26,22 @@ AFTER: dict[str, float] = {
     "Underflow": 600,
     "ResilienceDegraded": 900,
 }
-"""How long each condition or reason must last before it is reported, in seconds.
+"""How long each condition or reason must persist before it is reported, in seconds.
 
-A lost node has the same time as the bundles that it takes with it, so that one message names both. A crash loop
-clears whenever the job is up again, so its delay must be shorter than the longest restart backoff."""
+A lost node has the same delay as the bundles it takes down, so that one notification covers both. A crash loop clears
+each time the job comes back up, so its delay must be shorter than the longest restart backoff."""
 RESOLVE_AFTER_SECONDS = 600
 """A job that stays up this long is no longer considered to be in a crash loop."""
 MAX_MAIL_CHARACTERS = 998
 
 
 def mail_recipients(value: str) -> tuple[str, ...]:
-    """The addresses in a `To` header; none if it is malformed, or if it uses the syntax of a group."""
+    """Return the addresses in a `To` header, or an empty tuple if it is malformed or uses group syntax."""
     if len(value) > MAX_MAIL_CHARACTERS:
         return ()
     try:
         header: Any = HeaderRegistry()("To", value)
-    except Exception:  # noqa: BLE001  the standard parser fails with arbitrary errors on malformed input
+    except Exception:  # noqa: BLE001  the standard library parser raises arbitrary exceptions on malformed input
         return ()
     malformed = any(not isinstance(defect, NonASCIILocalPartDefect) for defect in header.defects)
     if malformed or any(group.display_name is not None for group in header.groups):
@@ -50,12 +50,12 @@ def mail_recipients(value: str) -> tuple[str, ...]:
 
 
 def _is_plausible(address: str) -> bool:
-    return all(address.rpartition("@")) and all(letter.isprintable() and not letter.isspace() for letter in address)
+    return all(address.rpartition("@")) and all(char.isprintable() and not char.isspace() for char in address)
 
 
 def _address(value: str) -> str:
     if not _is_plausible(value):
-        raise ValueError(f'"{value}" is not a mail address')
+        raise ValueError(f'"{value}" is not a valid email address')
     return value
 
 
@@ -68,14 +68,14 @@ def valid_selector(value: str) -> str:
 
 
 class Destination(Frozen):
-    """A mail address, or the secret with the URL of a webhook."""
+    """An email address, or a secret that holds a webhook URL."""
 
     mail: Annotated[Text | None, AfterValidator(lambda value: None if value is None else _address(value))] = None
     """An email address. Set exactly one of `mail` and `url`."""
     url: SecretKey | None = None
     """The secret that holds a webhook URL."""
     format: Literal["json", "slack", "discord", "teams", "pagerduty"] = "json"
-    """The request body that the webhook expects."""
+    """The payload format that the webhook expects."""
 
     @model_validator(mode="after")
     def _one(self) -> Destination:
@@ -87,7 +87,7 @@ class Destination(Frozen):
 
     @property
     def label(self) -> str:
-        """Its name in messages and in the status: the URL itself is secret."""
+        """The destination's name in messages and in the status. Never includes the URL, which is secret."""
         if self.url is None:
             return self.mail or ""
         return f"secret {self.url.secret}/{self.url.key}" + ("" if self.format == "json" else f" ({self.format})")
@@ -99,48 +99,48 @@ class AlertSpec(Spec):
     to: Annotated[tuple[Destination, ...], Field(min_length=1, max_length=8)]
     """Where notifications are sent."""
     after: dict[Text, Annotated[Number, Field(ge=0, le=31_536_000)]] = Field(default_factory=lambda: dict(AFTER))
-    """How many seconds a problem must last before it is reported, by condition or reason. If set, it replaces all of
-    the default rules."""
+    """How many seconds a problem must persist before it is reported, per condition or reason. If set, it replaces all
+    of the default rules."""
     selector: Annotated[Text, AfterValidator(valid_selector)] = ""
     """A label selector that restricts the alert to matching resources, such as `team=shop`."""
     repeat_hours: Annotated[Number, Field(ge=0, le=8760)] = 24
     """The interval at which an unresolved problem is reported again. 0 disables reminders."""
     resolve_after_seconds: Annotated[Number, Field(ge=0, le=86_400)] = RESOLVE_AFTER_SECONDS
-    """How long a reported problem must stay clear before its end is reported."""
+    """How long a reported problem must stay clear before it is reported as resolved."""
     scope: Literal["project", "all"] = "project"
     """`project` covers the alert's own project. `all` covers every project, and also pools and nodes."""
 
     @classmethod
     def broken_rules(cls, document: Mapping[str, Any]) -> Iterable[BrokenRule]:
-        """Not a field validator: stored alerts may have malformed addresses, and must still load."""
+        """Check addresses here rather than in a field validator, so that stored alerts with bad addresses load."""
         destinations = document.get("to")
         for index, destination in enumerate(destinations if isinstance(destinations, list) else ()):
             mail = destination.get("mail") if isinstance(destination, dict) else None
             if isinstance(mail, str) and _is_plausible(mail) and not mail_recipients(mail):
-                yield BrokenRule(f"to[{index}].mail", f"{quoted(mail)} is not a mail address; expected NAME@DOMAIN")
+                yield BrokenRule(f"to[{index}].mail", f"{quoted(mail)} is not an email address; expected NAME@DOMAIN")
 
 
 class ReportedProblem(Frozen):
-    """A problem that a notification has reported."""
+    """A problem that has been reported in a notification."""
 
     uid: Text
     """The UID of the affected resource."""
     resource: Text
-    """The affected resource as KIND/NAME, preceded by its project if it has one."""
+    """The affected resource as KIND/NAME, prefixed with its project if it has one."""
     condition: Text
     """The condition or reason that was reported."""
     group: Text = ""
-    """Shared by the problems that describe one failure, such as those of a bundle and its jobs."""
+    """An identifier shared by problems with a common cause, such as those of a bundle and its jobs."""
     since: Instant
     """When the problem began."""
     sent_at: Instant
-    """When it was last reported."""
+    """When the problem was last reported."""
     message: Int = 0
     """The number of the notification that first reported it, which identifies its PagerDuty incident."""
     cleared_at: Instant | None = None
-    """When it cleared. It stays open until `resolveAfterSeconds` have passed."""
+    """When the problem cleared. It stays open until `resolveAfterSeconds` have passed."""
     undelivered: Bool = False
-    """Whether the next notification must repeat it, because the last one could not be delivered."""
+    """Whether the last notification could not be delivered, so that the next one must repeat this problem."""
 
 
 class Delivery(Frozen):
@@ -149,19 +149,19 @@ class Delivery(Frozen):
     to: Text
     """The email address, or the name of the secret that holds the URL."""
     generation: Int = 0
-    """The generation of the alert for which the destination received its first notification."""
+    """The alert's generation when the destination received its first notification."""
     message: Int = 0
-    """The sequence number of its last notification."""
+    """The sequence number of the last notification."""
     sent_at: Instant | None = None
-    """When its last notification was queued."""
+    """When the last notification was queued."""
     delivered_at: Instant | None = None
-    """When it last accepted a notification."""
+    """When the destination last accepted a notification."""
     problem: Text = ""
-    """Why its last notification has not been delivered."""
+    """Why the last notification has not been delivered."""
     reported: tuple[ReportedProblem, ...] = ()
-    """The unresolved problems that were reported to it."""
+    """The unresolved problems that have been reported to the destination."""
     ended: tuple[ReportedProblem, ...] = ()
-    """The problems that its last notification reports as resolved, until that is delivered."""
+    """The problems that the last notification reports as resolved. Cleared once it is delivered."""
 
 
 class WatchedProblem(Frozen):
@@ -172,7 +172,7 @@ class WatchedProblem(Frozen):
     reason: Text
     """The condition or reason."""
     due_at: Instant
-    """When the problem is reported if it persists."""
+    """When the problem will be reported, if it persists."""
 
 
 class AlertStatus(Status):
@@ -181,7 +181,7 @@ class AlertStatus(Status):
     open: Int = 0
     """The number of problems that have lasted long enough to be reported."""
     problems: tuple[WatchedProblem, ...] = ()
-    """The current problems that are due first."""
+    """The current problems that are next due to be reported."""
     messages: Int = 0
     """The total number of notifications."""
     last_sent_at: Instant | None = None
@@ -191,4 +191,4 @@ class AlertStatus(Status):
 
 
 class Alert(Resource[AlertSpec, AlertStatus]):
-    """An alert as it was read."""
+    """An alert resource."""

@@ -1,4 +1,4 @@
-"""Rules for the launch settings that become part of an instance's user data."""
+"""Validation of the launch settings that become part of an instance's user data."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from rmctl.resources.kinds.pool import Install, Machine, Tier
 from rmctl.resources.model import Finding, quoted
 
 TOKEN_PLACEHOLDER = "{joinToken}"  # noqa: S105 (a placeholder)
-"""The driver replaces it throughout the user data."""
+"""The driver substitutes the join token for every occurrence in the user data."""
 MAX_USER_DATA_BYTES = 16_384
-"""EC2's limit, before base64. OCI's is higher."""
+"""EC2's limit, before base64 encoding. OCI allows more."""
 RESERVED_BYTES = 6144
-"""For the boot script's own text, the node's name and zone, the server's address and the join token."""
+"""Space set aside for the boot script itself, the node's name and zone, the server address and the join token."""
 URL = re.compile(r"https?://([\w.-]+|\[[0-9a-f:.]+\])(:[0-9]{1,5})?([/?]\S*)?", re.IGNORECASE)
 URL_WITH_LOGIN = re.compile(r"[^/]*//[^/?#]*@")
 SHA256 = re.compile("[0-9a-fA-F]{64}")
@@ -31,7 +31,7 @@ def boot_findings(tier: Tier) -> Iterator[Finding]:
     size = RESERVED_BYTES + _tier_bytes(tier, machine)
     if size > MAX_USER_DATA_BYTES:
         message = (
-            f"the user data would take up to {size} bytes, but the limit is {MAX_USER_DATA_BYTES}: "
+            f"the user data could be up to {size} bytes, but the limit is {MAX_USER_DATA_BYTES}: "
             "shorten setup, for example by downloading a script, or use fewer labels"
         )
         yield Finding("machine.setup" if machine.setup else "machine", size, message, "userDataTooLarge")
@@ -42,7 +42,7 @@ def _install(install: Install) -> Iterator[Finding]:
     if problem is not None:
         yield Finding("machine.install.url", install.url, problem)
     if not SHA256.fullmatch(install.sha256):
-        message = f"expected 64 hexadecimal digits, as sha256sum prints them, got {quoted(install.sha256)}"
+        message = f"expected 64 hexadecimal digits, as printed by sha256sum, got {quoted(install.sha256)}"
         yield Finding("machine.install.sha256", install.sha256, message)
 
 
@@ -67,7 +67,7 @@ def _placeholder_problem(text: str) -> str | None:
 
 
 def _tier_bytes(tier: Tier, machine: Machine) -> int:
-    """The tier's share of the user data, for the instance type with the longest list of capabilities."""
+    """Return the tier's contribution to the user data size, assuming the longest capability list of any type."""
     texts = (machine.setup or "", machine.install.url if machine.install else "")
     labels = sum(len(f" --label {key}={value}") for key, value in machine.labels.items())
     capabilities = (

@@ -1,4 +1,4 @@
-"""Bundle: the unit of submission, one or two copies of a set of jobs."""
+"""Bundle: the unit of deployment, consisting of one or two replicas of a set of jobs."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ class ResiliencePolicy(Frozen):
     same_cloud: Flag = "allow"
     """`forbid` keeps the backup away from the primary's cloud providers, if possible."""
     essential: Bool = True
-    """If false, no job of the backup replica breaks the bundle by failing for good."""
+    """If false, a permanent job failure in the backup replica does not mark the bundle as broken."""
 
 
 class IntraReplicaPlacement(Frozen):
-    """How close to each other the jobs of one replica run."""
+    """Placement of a replica's jobs relative to each other."""
 
     same_node_default: Bool = False
     """Co-locate all jobs that set neither `coLocateWith` nor `separateFrom`."""
@@ -50,7 +50,7 @@ class UpdateRule(UpdatePolicy):
     """`backupFirst` updates the backup replica and waits until it is ready before updating the primary; the jobs of an
     entry with `count` are updated in batches. `allAtOnce` updates all jobs concurrently."""
     ready_timeout_seconds: Annotated[Number, Field(gt=0)] = 600
-    """The rollout stops if the updated jobs that it is waiting for are not ready within this time."""
+    """The rollout halts if the updated jobs do not become ready within this time."""
 
 
 class BundleSpec(Spec):
@@ -67,45 +67,48 @@ class BundleSpec(Spec):
     start_date_time: Timestamp | None = None
     """The earliest time at which the jobs start. If unset, they start immediately."""
     resilience_policy: ResiliencePolicy | None = None
-    """If set, even to `{}`, a backup replica of all jobs runs too. When its rules cannot be met, the backup runs where
-    it violates the fewest, and the condition `ResilienceDegraded` names them."""
+    """If set, even to `{}`, a backup replica of all jobs also runs. If the rules cannot be satisfied, the backup runs
+    where it violates the fewest, and the `ResilienceDegraded` condition lists the violations."""
     intra_replica_placement: IntraReplicaPlacement = IntraReplicaPlacement()
-    """How close to each other the jobs of one replica run."""
+    """Placement of a replica's jobs relative to each other."""
     priority: Annotated[Int, Field(ge=-1000, le=1000)] = 0
-    """Pending jobs with a higher priority are scheduled first. Priority neither preempts running jobs nor holds
-    capacity free: a smaller job that fits goes ahead of one that does not."""
+    """Pending jobs with a higher priority are scheduled first. Priority neither preempts running jobs nor reserves
+    capacity: a smaller job that fits is scheduled ahead of one that does not."""
     update: UpdateRule = UpdateRule()
     """How a change is rolled out."""
     restarted_at: Timestamp | None = None
     """Set by `rmctl restart`. A later time restarts all jobs except cron jobs."""
     delete_after_seconds: Annotated[Number, Field(ge=0, le=31_536_000)] | None = None
-    """Delete the bundle this long after its last job has completed or was dropped. If unset, the bundle stays."""
+    """Delete the bundle this long after its last job has completed or failed permanently. If unset, the bundle is
+    never deleted automatically."""
     jobs: Annotated[
         tuple[JobEntry, ...], Field(min_length=1, max_length=MOST_JOBS, json_schema_extra=merged_by("jobName"))
     ]
-    """The jobs of each replica. The limit of 64 includes the jobs that `count` adds."""
+    """The jobs in each replica. The limit of 64 includes the additional jobs created by `count`."""
 
     @model_validator(mode="after")
     def _jobs(self) -> BundleSpec:
         names = [entry.job_name for entry in self.jobs]
-        twice = next((name for name in names if names.count(name) > 1), None)
-        if twice is not None:
-            raise InvalidField("jobs", f'jobName "{twice}" is used twice')
+        duplicate = next((name for name in names if names.count(name) > 1), None)
+        if duplicate is not None:
+            raise InvalidField("jobs", f'duplicate jobName "{duplicate}"')
         entries = {member: entry for entry in self.jobs for member in entry.members[1:]}
         for index, entry in enumerate(self.jobs):
             other = entries.get(entry.job_name)
             if other is not None:
-                taken = f'"{entry.job_name}" is a job of "{other.job_name}", which has count: {other.count}'
-                raise InvalidField(f"jobs[{index}].jobName", taken)
+                message = (
+                    f'"{entry.job_name}" clashes with a replica of "{other.job_name}", which has count: {other.count}'
+                )
+                raise InvalidField(f"jobs[{index}].jobName", message)
         if len(entries) + len(names) > MOST_JOBS:
             raise InvalidField(
-                "jobs", f"{len(entries) + len(names)} jobs, since some have a count; at most {MOST_JOBS}"
+                "jobs", f"must have at most {MOST_JOBS} jobs including count, got {len(entries) + len(names)}"
             )
         for index, entry in enumerate(self.jobs):
             for field, others in (("coLocateWith", entry.co_locate_with), ("separateFrom", entry.separate_from)):
                 unknown = next((name for name in others if name not in names), None)
                 if unknown is not None:
-                    raise InvalidField(f"jobs[{index}].{field}", f'no job "{unknown}" in this bundle')
+                    raise InvalidField(f"jobs[{index}].{field}", f'job "{unknown}" not found in this bundle')
         return self
 
     @model_validator(mode="after")
@@ -122,7 +125,7 @@ class BundleSpec(Spec):
 
 
 class JobCounts(Frozen):
-    """Job totals over both replicas."""
+    """Job totals across both replicas."""
 
     total: int = 0
     """All jobs, including those that have not been created yet."""
@@ -133,20 +136,20 @@ class JobCounts(Frozen):
     dormant: int = 0
     """Jobs that are stopped, or waiting for `rmctl start`."""
     dropped: int = 0
-    """Jobs that have failed for good."""
+    """Jobs that have failed and will not be restarted."""
     completed: int = 0
     """Jobs that have exited successfully."""
     moving: int = 0
     """Jobs that are migrating to another node."""
     scheduled: int = 0
-    """Cron jobs. Of the other totals, only `total` and `moving` include them."""
+    """Cron jobs. They are also counted in `total` and `moving`, but not in the other totals."""
 
 
 class MemberCounts(Frozen):
-    """Totals for an entry with `count`, over both replicas."""
+    """Totals for an entry with `count`, across both replicas."""
 
     wanted: int
-    """The number of jobs that the entry asks for."""
+    """The desired number of jobs."""
     ready: int
     """The number of those jobs that are ready."""
 
@@ -155,21 +158,21 @@ class Rollout(RolloutProgress):
     """The progress of the latest change."""
 
     phase: Literal["idle", "backup", "primary", "all", "stopped"] = "idle"
-    """`backup`, `primary` or `all` names the jobs that are being updated. `stopped` means that the rollout has failed,
-    and `idle` that none is in progress."""
+    """`backup`, `primary` and `all` indicate which jobs are being updated. `stopped` means that the rollout has failed,
+    and `idle` that no rollout is in progress."""
     updated: int = 0
     """The number of jobs that are running the new spec."""
     total: int = 0
-    """The number of jobs that the rollout covers."""
+    """The total number of jobs in the rollout."""
 
 
 class Broken(Frozen):
-    """The failure that broke a bundle."""
+    """The failure that caused a bundle to be marked as broken."""
 
     since: Instant
-    """When the bundle broke."""
+    """When the bundle was marked as broken."""
     reason: str
-    """Why the job is no longer restarted."""
+    """Why the job will not be restarted."""
     job: str
     """The essential job that failed, as BUNDLE/ROLE/JOB."""
 
@@ -178,28 +181,28 @@ class BundleStatus(Status):
     """The observed state of a bundle."""
 
     state: Literal["live", "deleting", "broken"] = "live"
-    """`broken` means that an essential job has failed for good: running jobs continue, but none is scheduled until the
-    bundle is changed or restarted."""
+    """`broken` means that an essential job has failed permanently. Running jobs continue, but no more are scheduled
+    until the bundle is changed or restarted."""
     replica_count: int = 0
     """2 with a backup replica, otherwise 1."""
     jobs: JobCounts = JobCounts()
-    """Job totals over both replicas."""
+    """Job totals across both replicas."""
     members: dict[Text, MemberCounts] = Field(default_factory=dict)
-    """Totals for each entry with `count`, by its name."""
+    """Totals for each entry with `count`, by entry name."""
     uses: tuple[Text, ...] = ()
-    """The jobs whose addresses this bundle references: `db`, `shop/db` in another bundle, or `web.all` for every job of
-    an entry."""
+    """The jobs whose addresses this bundle references: `db`, `shop/db` in another bundle, or `web.all` for all of an
+    entry's jobs."""
     rollout: Rollout = Rollout()
     """The progress of the latest change."""
     images: tuple[ImagePin, ...] = ()
-    """The image digest of each entry that names its image by a tag, except cron jobs."""
+    """The resolved image digest for each entry that refers to its image by tag, except cron jobs."""
     templates: dict[Text, Int] = Field(default_factory=dict)
     """The generation of each template that this status is based on, by name."""
     broken: Broken | None = None
-    """The failure that broke the bundle. Set while `state` is `broken`."""
+    """The failure that caused the bundle to be marked as broken. Set while `state` is `broken`."""
     delete_at: Instant | None = None
     """When the bundle will be deleted because of `deleteAfterSeconds`."""
 
 
 class Bundle(Resource[BundleSpec, BundleStatus]):
-    """A bundle as it was read."""
+    """A bundle resource."""

@@ -1,4 +1,4 @@
-"""The part of a tier's status that shows its catalog."""
+"""The catalog section of a tier's status."""
 
 from __future__ import annotations
 
@@ -17,31 +17,31 @@ class TypeStatus(Frozen):
     instance_type: str
     """The provider's name for the type."""
     total_capacity: float
-    """Its CPU capacity, in vCPU."""
+    """The CPU capacity, in vCPUs."""
     memory_mib: Annotated[int, Field(alias="memoryMiB")]
-    """The memory that jobs can use."""
+    """The memory available to jobs."""
     gpus: str = ""
-    """The number and model of its GPUs."""
+    """The GPU count and model."""
     price_per_hour: float | None = None
-    """Its hourly price."""
+    """The hourly price."""
     source: str = "declared"
-    """Where the memory figure comes from: `declared`, `estimated` from the nominal size, or `reported` by a node."""
+    """The source of the memory size: `declared`, `estimated` from the nominal size, or `reported` by a node."""
 
 
 class CatalogStatus(Frozen):
-    """What the provider has reported about a tier's instance types, subnets and image."""
+    """Provider data about a tier's instance types, subnets and image."""
 
     pending: bool = False
-    """Whether the first refresh since the tier changed is still outstanding."""
+    """Whether the tier has changed and has not been refreshed since."""
     refreshed_at: Instant | None = None
-    """When a refresh last succeeded completely."""
+    """When the last fully successful refresh took place."""
     type_count: int = 0
     """The number of instance types that the tier can launch."""
     types: tuple[TypeStatus, ...] = ()
-    """The first 40 of those types, in the order in which they are tried. Empty without `instanceTypes`."""
+    """The first 40 of those types, in the order they are tried. Empty unless `instanceTypes` is set."""
     image: str = ""
-    """The ID to which `stockImage`, or an `image` that names a parameter, has resolved."""
+    """The resolved image ID, if the tier uses `stockImage` or an `image` that refers to a parameter."""
     subnet_zones: dict[str, str] = Field(default_factory=dict)
     """The zone of each subnet."""
     problems: tuple[str, ...] = ()
-    """The provider's errors during the last refresh, and the patterns that select nothing."""
+    """Provider errors from the last refresh, and patterns that match no instance type."""

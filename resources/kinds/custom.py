@@ -1,4 +1,4 @@
-"""Defined: a resource of a kind that a definition file describes; its models live in that file."""
+"""Resources of custom kinds, whose models are declared in a definition file."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from rmctl.resources.model import Frozen
 from rmctl.resources.resource import Resource, Spec, Status
 
 RESERVED = ("observedGeneration", "conditions", "workflowRun")
-"""Fields of a status that are the runtime's."""
+"""Status fields that are managed by the runtime."""
 
 
 class DefinedSpec(Spec):
-    """Whatever the definition's own model has taken."""
+    """A custom kind's spec, as validated by the definition's own model."""
 
     model_config = ConfigDict(extra="allow")
 
 
 class WorkflowRun(Frozen):
-    """The workflow run that the resource requested last."""
+    """The resource's most recently requested workflow run."""
 
     request_id: str
     """The key under which the resource requested the run."""
@@ -34,23 +34,23 @@ class WorkflowRun(Frozen):
 
 
 class DefinedStatus(Status):
-    """The runtime's fields, and beside them those of the definition."""
+    """A custom kind's status: the runtime's fields plus those declared by the definition."""
 
     model_config = ConfigDict(extra="allow")
 
     workflow_run: WorkflowRun | None = None
-    """The workflow run that the resource requested last."""
+    """The resource's most recently requested workflow run."""
 
     @property
     def own(self) -> Document:
-        """What the definition reported."""
+        """The status fields reported by the definition."""
         return dict(self.__pydantic_extra__ or {})
 
 
 class Defined(Resource[DefinedSpec, DefinedStatus]):
-    """One as it was read."""
+    """A resource of a custom kind."""
 
 
-def status_of(own: Document, **kept: Any) -> DefinedStatus:
-    """A status with these fields of the definition, and the runtime's in snake case."""
-    return DefinedStatus.model_validate({**own, **kept})
+def status_of(own: Document, **runtime_fields: Any) -> DefinedStatus:
+    """Build a status from the definition's fields and the runtime's, which are passed in snake case."""
+    return DefinedStatus.model_validate({**own, **runtime_fields})

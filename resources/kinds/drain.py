@@ -1,4 +1,4 @@
-"""Drain: moves all jobs away from a node, then terminates its machine unless it is to be kept."""
+"""Drain: moves all jobs off a node, then optionally terminates its instance."""
 
 from __future__ import annotations
 
@@ -29,43 +29,41 @@ ObstacleReason = Literal[
 
 
 DRAIN_LABEL = "rmctl/drain"
-"""Label of the migrations that a drain has created, with its uid."""
+"""The label on migrations created by a drain. Its value is the drain's uid."""
 
 
 class Cancel(Frozen):
     """A request to cancel a drain."""
 
     reason: Text = ""
-    """Why the drain is cancelled."""
+    """Why the drain is being cancelled."""
 
 
 class DrainSpec(Spec):
-    """A request to move all jobs off a node, and then to terminate its instance."""
+    """A request to move all jobs off a node and then terminate its instance."""
 
     node: Annotated[Text, Field(min_length=1)]
     """The node to drain. Must equal `metadata.name`, so a node has at most one drain."""
     timeout_ms: Count = DRAIN_TIMEOUT_MS
-    """The time allowed for the jobs to leave. Without `force`, the jobs that remain then keep running, and the drain
-    ends as `partial`."""
+    """The time allowed for moving the jobs. Without `force`, any jobs that remain at the timeout keep running, and the
+    drain ends as `partial`."""
     force: Bool = False
     """At the timeout, stop the remaining jobs and proceed as if the node were empty. Requires `reason`."""
     reason: Text = ""
-    """Why the node is drained. Recorded in the audit log."""
+    """Why the node is being drained. Recorded in the audit log."""
     strategy: Strategy | None = None
     """Overrides the `migrationStrategy` of every job."""
     strategies: dict[JobName, Strategy] = Field(default_factory=dict)
     """Migration strategies for individual jobs, by BUNDLE/ROLE/JOB. They take precedence over `strategy`."""
     when_empty: Literal["terminate", "keep"] = "terminate"
-    """Whether to terminate the instance once the node is empty. A machine that joined on its own is always kept."""
+    """Whether to terminate the instance once the node is empty. Self-registered machines are never terminated."""
     cancel: Cancel | None = None
     """Cancels the drain. Set by `rmctl uncordon`."""
 
     @classmethod
     def broken_rules(cls, document: Mapping[str, Any]) -> Iterable[BrokenRule]:
         if document.get("force") is True and not str(document.get("reason") or "").strip():
-            yield BrokenRule(
-                "reason", "required with force: it is stored in the audit log", "reasonRequired", missing=True
-            )
+            yield BrokenRule("reason", "required with force, for the audit log", "reasonRequired", missing=True)
 
 
 class DrainedJob(Frozen):
@@ -76,19 +74,20 @@ class DrainedJob(Frozen):
     project: str = "default"
     """The job's project."""
     status: DrainJobState
-    """`migrating`: moving, or waiting for its turn. `migrated`: its migration has finished. `moved`: it left in another
-    way, such as by completing. `stuck`: it cannot leave now. `terminated`: the drain stopped it."""
+    """`migrating`: moving, or queued to move. `migrated`: its migration has finished. `moved`: it left the node some
+    other way, such as by completing. `stuck`: it cannot currently be moved. `terminated`: the drain stopped it."""
     migration_id: str | None = None
     """The name of the job's migration."""
     reason: str = ""
     """Details of the status, such as why the job is stuck."""
     would_fit: str | None = None
-    """With `NoFit`, a change that would let the job move. `reason` includes it."""
+    """For `NoFit`, a suggested change that would let the job move. Also included in `reason`."""
     obstacle: ObstacleReason | None = None
-    """What a stuck job is waiting for. `NoFit`: capacity elsewhere. `LastReady`: another job of its entry to become
-    ready. `RunningToCompletion`: the end of a run. `Pinned`: its volumes or its `node` bind it. `CoLocated`: a job that
-    must share its node. `NoSecret`: a secret key. `UpdateBlocked`: its own update. `OutsideWindow`: the pool's next
-    window. `NodeSilent`: the node. Unset after a failed move."""
+    """What is blocking a stuck job. `NoFit`: no other node has capacity. `LastReady`: no other job of its entry is
+    ready. `RunningToCompletion`: its run has not finished. `Pinned`: its volumes or its `node` field tie it to this
+    node. `CoLocated`: another job must share its node. `NoSecret`: a secret key is missing. `UpdateBlocked`: its own
+    update is blocked. `OutsideWindow`: the pool's maintenance window is closed. `NodeSilent`: the node is not
+    responding. Unset after a failed move."""
 
 
 class StayingReservation(Frozen):
@@ -97,20 +96,20 @@ class StayingReservation(Frozen):
     name: str
     """The name of the reservation."""
     project: str
-    """Its project."""
+    """The reservation's project."""
     reason: str
-    """Why it remains on the node."""
+    """Why the reservation remains on the node."""
 
 
 class DrainCounts(Frozen):
-    """Job totals of a drain."""
+    """Job totals for a drain."""
 
     total: int = 0
-    """All jobs that the drain covers."""
+    """All jobs affected by the drain."""
     moved: int = 0
-    """Jobs that have left the node, in any way."""
+    """Jobs that have left the node for any reason."""
     stuck: int = 0
-    """Jobs that cannot leave now."""
+    """Jobs that cannot currently be moved."""
 
 
 class DrainStatus(Status):
@@ -119,9 +118,10 @@ class DrainStatus(Status):
     node_id: str = ""
     """The node that is being drained."""
     phase: DrainPhase = "migrating"
-    """`migrating`: jobs are moving. `waiting`: the remaining jobs cannot leave now. `terminating`: the instance, or the
-    last jobs of a forced drain, are being terminated. `done`: no job remains. `partial`: jobs remained at the timeout.
-    `failed`: the provider refused to terminate the instance, or did not within 10 minutes."""
+    """`migrating`: jobs are moving. `waiting`: the remaining jobs cannot currently be moved. `terminating`: the
+    instance, or the last jobs of a forced drain, are being terminated. `done`: no jobs remain. `partial`: some jobs
+    remained at the timeout. `failed`: the provider rejected the termination, or did not complete it within 10
+    minutes."""
     started: Instant | None = None
     """When the drain started."""
     timeout_ms: int = DRAIN_TIMEOUT_MS
@@ -133,8 +133,8 @@ class DrainStatus(Status):
     jobs: tuple[DrainedJob, ...] = ()
     """The progress of each job."""
     reservations: tuple[StayingReservation, ...] = ()
-    """The reservations that still hold capacity on the node, because they fit on no other. They keep the instance from
-    being terminated."""
+    """The reservations that still hold capacity on the node because they fit nowhere else. They prevent the instance
+    from being terminated."""
     reason: str = ""
     """`spec.reason` while the drain is in progress, and its result afterwards."""
     counts: DrainCounts = DrainCounts()
@@ -142,7 +142,7 @@ class DrainStatus(Status):
     cancelled: bool = False
     """Whether the drain was cancelled."""
     terminating_since: Instant | None = None
-    """When the phase `terminating` began."""
+    """When the `terminating` phase began."""
 
     @property
     def over(self) -> bool:
@@ -150,22 +150,22 @@ class DrainStatus(Status):
 
     @property
     def force_helps(self) -> bool:
-        """False if force would stop a job that cannot start again, on this node or any other."""
+        """False if forcing the drain would stop a job that could not restart on any node."""
         return all(job.obstacle != "NoSecret" for job in self.jobs)
 
 
 class Drain(Resource[DrainSpec, DrainStatus]):
-    """A drain as it was read."""
+    """A drain resource."""
 
     @property
     def runs(self) -> bool:
-        """Whether it still has something to do. A drain that has ended runs again after a change of its spec."""
+        """Whether the drain still has work to do. A finished drain becomes active again when its spec changes."""
         if self.deleting or self.spec.cancel is not None:
             return False
         return not self.status.over or self.generation > self.status.observed_generation
 
     def ends_jobs(self, now: float) -> bool:
-        """Whether its time is up and it is forced: the jobs that are left end, and are placed elsewhere."""
+        """Return True if a forced drain has timed out, so its remaining jobs must be stopped and rescheduled."""
         status = self.status
-        late = status.ends_at is not None and now >= status.ends_at
-        return self.runs and status.phase == "terminating" and status.force and late
+        timed_out = status.ends_at is not None and now >= status.ends_at
+        return self.runs and status.phase == "terminating" and status.force and timed_out

@@ -1,4 +1,4 @@
-"""Interruption: a notice that a machine will be taken away, or may be."""
+"""Interruption: a notice that an instance will or may be reclaimed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rmctl.resources.resource import Resource, Spec, Status
 
 INTERRUPTION_FINALIZER = "rmctl/interruption"
 INTERRUPTION_LABEL = "interruption"
-"""Label of a node with an interruption in force; the value is its kind."""
+"""The label on a node with an active interruption. Its value is the notice kind."""
 LAPSE_SECONDS = 300
 NoticeKind = Literal["spot-interruption", "rebalance"]
 
@@ -27,8 +27,8 @@ class InterruptionSpec(Spec):
     node: Annotated[Text, Field(min_length=1)]
     """The affected node. Must equal `metadata.name`, so a node has at most one interruption."""
     kind: NoticeKind = "spot-interruption"
-    """`spot-interruption`: the instance will be reclaimed. `rebalance`: the risk has risen, and the pool's
-    `interruption.rebalance` decides the response."""
+    """`spot-interruption`: the instance will be reclaimed. `rebalance`: the instance is at elevated risk, and the
+    pool's `interruption.rebalance` determines the response."""
     deadline: Timestamp | None = None
     """When the instance will be reclaimed. The drain ends 30 seconds earlier."""
     noticed_at: Timestamp | None = None
@@ -36,19 +36,19 @@ class InterruptionSpec(Spec):
     source: Literal["agent", "person", "api"] = "api"
     """Who reported the notice: the node's agent, a person with `rmctl interrupt`, or another API client."""
     reason: Text = ""
-    """A note for people."""
+    """A free-form note."""
     strategies: dict[JobName, Strategy] = Field(default_factory=dict)
     """Migration strategies for individual jobs, by BUNDLE/ROLE/JOB. They override the jobs' `migrationStrategy`."""
     lapse_after_seconds: Count = LAPSE_SECONDS
-    """If the node still exists this long after the deadline, or after the end of the drain if there is no deadline, the
-    notice lapses and the node accepts jobs again."""
+    """If the node still exists this long after the deadline, or after the drain ends if there is no deadline, the
+    notice expires and the node accepts jobs again."""
 
     def event(self) -> Event:
-        """`NodeInterrupted`, which is recorded once for each notice."""
-        verb = "takes" if self.kind == "spot-interruption" else "may take"
+        """Return the `NodeInterrupted` event, which is recorded once per notice."""
+        verb = "will" if self.kind == "spot-interruption" else "may"
         when = "soon" if self.deadline is None else f"at {rfc3339(self.deadline)}"
-        words = f"the provider {verb} the machine away {when}" + (f": {self.reason}" if self.reason else "")
-        return Event("NodeInterrupted", words, "Warning", {"kind": self.kind, "source": self.source})
+        message = f"the provider {verb} reclaim the instance {when}" + (f": {self.reason}" if self.reason else "")
+        return Event("NodeInterrupted", message, "Warning", {"kind": self.kind, "source": self.source})
 
 
 class DrainSummary(Frozen):
@@ -57,9 +57,9 @@ class DrainSummary(Frozen):
     name: str
     """The name of the drain."""
     uid: str = ""
-    """Its UID."""
+    """The UID of the drain."""
     phase: DrainPhase
-    """Its phase."""
+    """The phase of the drain."""
 
 
 class HostedJob(Frozen):
@@ -70,8 +70,8 @@ class HostedJob(Frozen):
     project: str
     """The job's project."""
     reclaims: int = 0
-    """The job's `restarts.reclaimed` when the interruption first saw it. A later increase means that the job was lost,
-    not moved."""
+    """The job's `restarts.reclaimed` when the interruption first observed it. A later increase means that the job was
+    lost rather than moved."""
 
     @property
     def ref(self) -> Ref:
@@ -84,17 +84,17 @@ class InterruptionStatus(Status):
     node_id: str = ""
     """The affected node."""
     kind: NoticeKind = "spot-interruption"
-    """The kind of the notice."""
+    """The type of notice."""
     deadline: Instant | None = None
     """When the instance will be reclaimed."""
     noticed_at: Instant | None = None
     """When the notice was issued."""
     lapses_at: Instant | None = None
-    """When the notice lapses if the node still exists."""
+    """When the notice expires if the node still exists."""
     drain: DrainSummary | None = None
     """The drain that moves the node's jobs."""
     made_drain: bool = False
-    """Whether the interruption created that drain, which then ends with it."""
+    """Whether the interruption created the drain. If so, the drain ends with the interruption."""
     jobs: tuple[HostedJob, ...] = ()
     """The jobs that have not left the node yet."""
     lost_jobs: tuple[str, ...] = ()
@@ -102,18 +102,18 @@ class InterruptionStatus(Status):
     moved_jobs: tuple[str, ...] = ()
     """The jobs that left the node in time."""
     outcome: Literal["nodeGone", "lapsed", "withdrawn"] | None = None
-    """Set once the interruption is over. `nodeGone`: the instance was reclaimed. `lapsed`: it was not. `withdrawn`: an
-    operator uncordoned the node."""
+    """Set once the interruption is over. `nodeGone`: the instance was reclaimed. `lapsed`: the notice expired without a
+    reclaim. `withdrawn`: an operator uncordoned the node."""
 
 
 class Interruption(Resource[InterruptionSpec, InterruptionStatus]):
-    """An interruption as it was read."""
+    """An interruption resource."""
 
     @property
     def in_force(self) -> bool:
-        """Whether the machine may still be taken away. Until then the node takes no jobs, and losses do not count.
+        """Whether the instance may still be reclaimed. While it may, the node accepts no jobs and losses do not count.
 
-        One that was over is in force again after a change of its spec.
+        A finished interruption becomes active again when its spec changes.
         """
         is_over = self.status.outcome is not None and self.generation <= self.status.observed_generation
         return not is_over and not self.deleting

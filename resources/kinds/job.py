@@ -1,4 +1,4 @@
-"""Job: one copy of one job entry, made by its bundle, and the one record of where it is."""
+"""Job: one replica of a job entry, created by its bundle, and the authoritative record of where it runs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Phase = Literal["dormant", "scheduled", "pending", "starting", "running", "stopp
 
 
 class Forbid(Frozen):
-    """The failure domains of the primary replica that a backup job avoids, if possible."""
+    """The primary replica's failure domains that a backup job avoids, if possible."""
 
     same_node: Flag = "allow"
     """`forbid` avoids the primary's nodes."""
@@ -39,7 +39,7 @@ class JobSpec(Work, Spec):
     role: Literal["primary", "backup"]
     """The replica that the job belongs to."""
     index: Annotated[Int, Field(ge=0, le=1)]
-    """The number of the replica: 0 for the primary, 1 for the backup."""
+    """The replica index: 0 for the primary, 1 for the backup."""
     pool: Text
     """The pool in which the job runs."""
     job_name: Text
@@ -52,8 +52,8 @@ class JobSpec(Work, Spec):
     """The files that are written before the job starts, by path."""
     requirements: Requirements
     """The resources that the job needs, and its failure policy."""
-    active: Bool = Field(default_factory=lambda given: given["start_mode"] == "auto")
-    """Whether the job should run. Set by `rmctl start` and `rmctl stop`; until then it follows `startMode`."""
+    active: Bool = Field(default_factory=lambda data: data["start_mode"] == "auto")
+    """Whether the job should run. Initially follows `startMode`, and is changed by `rmctl start` and `rmctl stop`."""
     restarted_at: Timestamp | None = None
     """Set by `rmctl restart`. A later time restarts the job, or starts a run of a cron job."""
     start_date_time: Timestamp | None = None
@@ -71,9 +71,9 @@ class JobSpec(Work, Spec):
     same_az: Literal["hard", "soft", "off"] = "soft"
     """The bundle's `intraReplicaPlacement.sameAz`."""
     co_locate_with: Names = ()
-    """All jobs of the replica that share this job's node, including those linked through other jobs."""
+    """All jobs in the replica that share this job's node, directly or transitively."""
     separate_from: Names = ()
-    """All jobs of the replica that must not share this job's node, whichever entry states the rule."""
+    """All jobs in the replica that must not share this job's node, regardless of which entry declares the rule."""
     exclusive: Bool = False
     """The entry's `exclusive`."""
     single_use: Bool = False
@@ -81,15 +81,15 @@ class JobSpec(Work, Spec):
     run_to_completion: Bool = False
     """The entry's `runToCompletion`."""
     images: tuple[Text, ...] = ()
-    """The job's `image` and its template's `images`. The scheduler prefers nodes that have them."""
+    """The job's `image` and its template's `images`. The scheduler prefers nodes that already have them."""
     image_digest: Text | None = None
-    """The digest that `image` stands for in this version of the entry. New instances request it; a running one is not
-    restarted for it."""
+    """The digest that `image` resolves to for this version of the entry. New instances use it, but a running instance
+    is not restarted when it changes."""
     node: Text | None = None
     """The node that the job is pinned to."""
     peers: dict[Text, tuple[Place, ...]] = Field(default_factory=dict)
-    """The current addresses of the jobs that this job references, by reference. The job does not start while one of
-    them has none."""
+    """The current addresses of the jobs that this job references, keyed by reference. The job does not start until all
+    of them have an address."""
     node_service: Bool = False
     """Whether a node service owns the job."""
     placing_stopped: Bool = False
@@ -106,17 +106,17 @@ class JobSpec(Work, Spec):
 
     @property
     def entry(self) -> str:
-        """The name of its entry: `web` for the job `web-2` if that is member 2."""
+        """The name of the job's entry: `web` for `web-2`, if that is member 2."""
         return self.job_name.removesuffix(f"-{self.member}") if self.member > 1 else self.job_name
 
     @property
     def by_clock(self) -> bool:
-        """Whether the job runs at the times of its schedule. A backup does not, or each run would happen twice."""
+        """Whether the job runs on a cron schedule. False for a backup, which would otherwise duplicate every run."""
         return self.schedule is not None and self.role == "primary"
 
     @property
     def runs_to_completion(self) -> bool:
-        """Whether its work has an end, so that a running instance is left to finish."""
+        """Whether the job does finite work, so a running instance is allowed to finish."""
         return self.run_to_completion or self.by_clock
 
 
@@ -128,20 +128,20 @@ class LastExit(Frozen):
     code: int | None = None
     """The exit code, if the process exited."""
     signal: int | None = None
-    """The number of the signal that killed the process, if one did."""
+    """The signal number, if the process was killed by a signal."""
     ran_seconds: Number = 0
     """How long the instance ran."""
     node: str = ""
-    """The node on which it ran."""
+    """The node that the instance ran on."""
     instance_key: str = ""
-    """Its `instanceKey`."""
+    """The instance's `instanceKey`."""
     attempt: int = 0
-    """Its attempt number."""
+    """The instance's attempt number."""
     reason: str = ""
-    """The cause in words, if the exit code or signal does not tell it, such as the loss of the node."""
-    cause: ExitCause = Field(default_factory=lambda given: legacy_cause(given.get("reason", ""), given.get("code")))
-    """Why the instance ended. It decides what follows; the exit code matters only for `exited`. If the server stops
-    the instance, the cause is recorded with that decision, and the exit status is added once the node reports it."""
+    """A human-readable cause, such as node loss, if the exit code or signal does not explain the exit."""
+    cause: ExitCause = Field(default_factory=lambda data: legacy_cause(data.get("reason", ""), data.get("code")))
+    """Why the instance ended, which determines what happens next. The exit code matters only for `exited`. If the
+    server stops the instance, the cause is recorded first, and the exit status is added once the node reports it."""
 
     @classmethod
     def of(cls, row: Instance) -> LastExit:
@@ -162,22 +162,22 @@ VerdictReason = Literal["Dropped", "RestartCeiling", "InvalidSpec"]
 
 
 class Verdict(Frozen):
-    """Why a job is no longer restarted."""
+    """Why a job will not be restarted."""
 
     reason: VerdictReason
     """`Dropped`: its `onRuntimeFailure` is `drop`. `RestartCeiling`: it has reached its restart limit. `InvalidSpec`:
     an agent rejected its spec."""
     message: str
-    """What happened, in words."""
+    """A human-readable description of the failure."""
 
 
 class Blocker(Frozen):
-    """The cause behind one of a job's conditions, without the job's state or the remedy."""
+    """The underlying cause of one of a job's conditions, without the job's state or a suggested fix."""
 
     reason: str
-    """The reason of that condition, or a narrower one: `NoNodes`, `StartDelayed`, `StartFailed`."""
+    """The condition's reason, or a more specific one: `NoNodes`, `StartDelayed`, `StartFailed`."""
     message: str
-    """The cause in words. With `NoFit` and `NodeSilent`, its subject is the job's node."""
+    """A human-readable cause. For `NoFit` and `NodeSilent`, it describes the job's node."""
 
 
 class Restarts(Frozen):
@@ -192,7 +192,7 @@ class Restarts(Frozen):
     failed: int = 0
     """The total number of restarts after a failure."""
     lost: int = 0
-    """The total number of restarts after the loss of a node."""
+    """The total number of restarts after a node was lost."""
     reclaimed: int = 0
     """The total number of restarts after a provider reclaimed the instance. They do not count against the limit."""
     moved: int = 0
@@ -200,35 +200,35 @@ class Restarts(Frozen):
 
 
 class Refusal(Frozen):
-    """A node that cannot start the job because it lacks its program, its image, a file or a directory."""
+    """A node that cannot start the job because a program, image, file or directory is missing."""
 
     node: str
     """The name of the node."""
     reason: str
     """The agent's error message."""
     at: Instant
-    """When the agent refused the start."""
+    """When the agent rejected the start."""
     image: bool = False
     """Whether the node could not pull the image."""
     unshared: bool = False
     """Whether the container mounts a host directory that the agent does not share."""
     machine_image: str = ""
-    """Set if the node was a new cloud instance: a digest of its image and launch settings. No instance with the same
-    digest is launched for the job."""
+    """Set if the node was a new cloud instance: a digest of its image and launch settings. No further instances with
+    this digest are launched for the job."""
     repeated: bool = False
-    """Whether the node had refused the job before."""
+    """Whether the node had already rejected the job before."""
 
 
 class Launch(Frozen):
     """A cloud instance that was launched for a job."""
 
     node: str
-    """The name of its node."""
+    """The name of the instance's node."""
     used_up_at: Instant | None = None
-    """When the job needed another node because it had failed on this one, or, with `singleUse`, had finished there.
-    For an hour from then, the instance counts against `limits.machinesPerJobPerHour`."""
+    """When the job needed another node because it had failed on this one or, with `singleUse`, had finished there.
+    The instance counts against `limits.machinesPerJobPerHour` for an hour after this time."""
     lost: bool = False
-    """Whether the node was lost under the job. It no longer counts once the instance is known to have ended."""
+    """Whether the node was lost while running the job. It stops counting once the instance is known to be gone."""
 
 
 class TakenFrom(Frozen):
@@ -239,7 +239,7 @@ class TakenFrom(Frozen):
     uid: str
     """The UID of the reservation."""
     until: Instant | None = None
-    """When the reservation ends, and the job has to leave it."""
+    """When the reservation ends and the job must vacate it."""
 
 
 class Run(Frozen):
@@ -250,22 +250,21 @@ class Run(Frozen):
     requested: bool = False
     """Whether `rmctl restart` requested the run."""
     outcome: Literal["open", "succeeded", "failed", "missed", "stopped"] = "open"
-    """The result of the run. `open` means that it is waiting to start or running, and `missed` that it did not start in
-    time."""
+    """The result of the run. `open` means that it is pending or running, and `missed` that it did not start in time."""
     started_at: Instant | None = None
     """When the run started."""
     ended_at: Instant | None = None
     """When the run ended."""
     ran_seconds: Number = 0
-    """How long its last attempt ran, measured on the node."""
+    """How long the last attempt ran, as measured on the node."""
     node: str = ""
-    """The node on which it ran."""
+    """The node that the run was assigned to."""
     failures: int = 0
     """The number of failed attempts."""
     detail: str = ""
     """How the last attempt ended, or why the run did not start or was stopped."""
     replaced: bool = False
-    """Whether the run was stopped for the next one, under `overlap: replace`."""
+    """Whether the run was stopped in favor of the next one, under `overlap: replace`."""
     skipped: int = 0
     """The number of scheduled times that were skipped while this run was active, or missed after it."""
 
@@ -280,13 +279,13 @@ class Clock(Frozen):
     last_success_time: Instant | None = None
     """When the latest successful run was due."""
     run: Run | None = None
-    """The run that is waiting to start or running."""
+    """The run that is currently pending or running."""
     runs: tuple[Run, ...] = ()
     """The last ten finished runs, newest first."""
     since: Instant = 0
-    """Only later times are due. The last time that was run or skipped, or when the schedule was set."""
+    """The last scheduled time that was run or skipped, or when the schedule was set. Only later times are due."""
     timetable: str = ""
-    """The cron expression, time zone and `startDateTime` that `since` belongs to."""
+    """The cron expression, time zone and `startDateTime` that `since` applies to."""
     restarted_at: Instant | None = None
     """The latest `spec.restartedAt` that has been acted on."""
     suspended: bool = False
@@ -294,7 +293,7 @@ class Clock(Frozen):
 
     @property
     def problem(self) -> Run | None:
-        """The last run, unless it succeeded. Runs that were stopped say nothing."""
+        """The most recent run if it did not succeed, ignoring runs that were stopped."""
         last = next((run for run in self.runs if run.outcome != "stopped"), None)
         return None if last is None or last.outcome == "succeeded" else last
 
@@ -329,7 +328,7 @@ class Move(Frozen):
     """A job's latest move between nodes."""
 
     migration: str
-    """The name of the migration that requested the move. Empty if an update with `overlap` did."""
+    """The name of the migration that requested the move. Empty if the move is an update with `overlap`."""
     number: int
     """The sequence number of the move. Agents ignore messages from an earlier move."""
     strategy: Literal["stopThenStart", "overlap", "handover"]
@@ -337,7 +336,7 @@ class Move(Frozen):
     steps: tuple[MoveStep, ...]
     """The phases so far, with the current one last."""
     source: str = ""
-    """The ID of the old instance. Empty until the move has begun."""
+    """The ID of the old instance. Empty until the move has started."""
     source_node: str = ""
     """The node that the job is leaving."""
     target: str | None = None
@@ -353,7 +352,7 @@ class Move(Frozen):
     ready: bool = False
     """Whether the new instance is ready, so that the old one can stop."""
     refused: tuple[str, ...] = ()
-    """The migrations that were refused because this move was in progress."""
+    """The migrations that were rejected because this move was in progress."""
     fingerprint: str = ""
     """For an update with `overlap`, the run fingerprint of the new instance."""
 
@@ -376,18 +375,18 @@ DisruptionCause = Literal[
 
 
 class Permit(Frozen):
-    """A job's permission to be unavailable. Other jobs of its entry wait while it is held."""
+    """A job's permission to be unavailable. The entry's other jobs wait while it is held."""
 
     cause: DisruptionCause
-    """Why the job is being disturbed."""
+    """Why the job is being disrupted."""
     since: Instant
-    """When the permit was taken."""
+    """When the permit was acquired."""
     deadline: Instant
-    """When the permit expires, even if the job is not ready again."""
+    """When the permit expires, even if the job has not become ready again."""
     instance: str
     """The ID of the instance that is being stopped, moved or reloaded."""
     exempt: bool = False
-    """Whether the disruption ignored `update.maxUnavailable`, as `rmctl stop --now` and an eviction do."""
+    """Whether the disruption bypassed `update.maxUnavailable`, as `rmctl stop --now` and evictions do."""
 
 
 DeferralReason = Literal[
@@ -407,21 +406,21 @@ DeferralReason = Literal[
 
 
 class Deferral(Frozen):
-    """A change or move that has not been carried out yet. The current instance keeps running meanwhile."""
+    """A change or move that has been postponed. The current instance keeps running in the meantime."""
 
     cause: DisruptionCause
-    """What is waiting."""
+    """The operation that is postponed."""
     reason: DeferralReason
-    """What it is waiting for. `Busy`: another job's permit. `LastReady`: another job of its entry to become ready.
-    `RunningToCompletion`: the end of the current run. `NoFit`, `NoImage`, `NoSecret`: the new instance could not start.
-    `Pulling`, `Reloading`, `Replacing`, `Moving`: work in progress. `FilesRefused`, `ReplacementFailed`: the change has
-    failed."""
+    """Why it is postponed. `Busy`: another job holds the permit. `LastReady`: no other job of its entry is ready.
+    `RunningToCompletion`: the current run has not finished. `NoFit`, `NoImage`, `NoSecret`: the new instance would be
+    unable to start. `Pulling`, `Reloading`, `Replacing`, `Moving`: work is in progress. `FilesRefused`,
+    `ReplacementFailed`: the change has failed."""
     message: str
-    """The reason in words, with what would help."""
+    """A human-readable explanation, with a suggested fix."""
 
 
 class FailedReplacement(Frozen):
-    """An update with `overlap` whose new instance failed. It is not tried again while the old instance is running."""
+    """An update with `overlap` whose new instance failed. It is not retried while the old instance is running."""
 
     fingerprint: str
     """The run fingerprint of the spec that failed."""
@@ -430,16 +429,16 @@ class FailedReplacement(Frozen):
 
 
 class PendingStop(Frozen):
-    """An instance that keeps running until the jobs with a ready list of its entry have stopped using its address."""
+    """An instance that keeps running until its address has been removed from other jobs' ready lists."""
 
     instance: str
     """The ID of the instance."""
     since: Instant
-    """When the instance was withdrawn from the lists."""
+    """When the instance was removed from the ready lists."""
     waiting_for: tuple[str, ...] = ()
     """The jobs that have not been signalled yet, as BUNDLE/ROLE/JOB."""
     signalled_at: Instant | None = None
-    """When all of them were known to have been signalled. The stop follows a second later."""
+    """When all of those jobs were confirmed as signalled. The instance is stopped one second later."""
 
 
 class JobStatus(Status):
@@ -448,7 +447,7 @@ class JobStatus(Status):
     phase: Phase = "pending"
     """`dormant`: stopped, or waiting for `rmctl start`. `scheduled`: waiting for its start time. `pending`: waiting for
     a node. `starting`, `running`, `stopping`: the state of its instance. `backoff`: waiting to restart after a failure.
-    `dropped`: failed for good. `completed`: exited successfully."""
+    `dropped`: failed permanently. `completed`: exited successfully."""
     node: str | None = None
     """The node that the job is assigned to."""
     tier: str | None = None
@@ -460,17 +459,17 @@ class JobStatus(Status):
     instance_key: str | None = None
     """The name of the current instance: the job's role, followed by `@MIGRATION` if a migration started it."""
     instance_id: str | None = None
-    """The ID of the current instance, which is new at every start. The job receives it as `RM_INSTANCE`."""
+    """The ID of the current instance, which changes on every start. Passed to the job as `RM_INSTANCE`."""
     run_generation: int = 0
-    """The generation of the spec with which the current run began."""
+    """The spec generation that the current run started with."""
     run_fingerprint: str = ""
-    """A digest of the spec fields whose change restarts the job, as the current instance has them."""
+    """A digest of the current instance's values for the spec fields that trigger a restart when changed."""
     attempt: int = 0
-    """The number of the current start within this run, from 1. The job receives it as `RM_ATTEMPT`."""
+    """The current attempt number within this run, starting at 1. Passed to the job as `RM_ATTEMPT`."""
     issued: int = 0
-    """The highest attempt number issued in this run. The new instance of a move has its own."""
+    """The highest attempt number issued in this run, including the one for a move's new instance."""
     pid: int | None = None
-    """The ID of the job's process on its node."""
+    """The job's process ID on its node."""
     started_at: Instant | None = None
     """When the current instance started."""
     ready_at: Instant | None = None
@@ -478,18 +477,18 @@ class JobStatus(Status):
     ports: tuple[str, ...] = ()
     """The host ports that the job holds."""
     peers: dict[Text, Text] = Field(default_factory=dict)
-    """The addresses of other jobs with which the current instance was started, by reference."""
+    """The addresses of other jobs that the current instance was started with, keyed by reference."""
     ready_lists: dict[Text, tuple[Place, ...]] = Field(default_factory=dict)
-    """The addresses in the current instance's files with `ready: true`, by entry. An address is included from when it
-    is sent until the instance has been signalled with a list that lacks it."""
+    """The addresses in the current instance's files with `ready: true`, by entry. An address is listed from the time it
+    is sent until the instance has been signalled with a list that omits it."""
     pending_stops: tuple[PendingStop, ...] = ()
-    """The instances whose stop is waiting for other jobs to reload their ready lists."""
+    """The instances that will be stopped once other jobs have reloaded their ready lists."""
     gpu_index: int | None = None
     """The index of the job's first GPU on its node."""
     devices: tuple[str, ...] = ()
     """The IDs of the devices that the job holds."""
     cpus: str | None = None
-    """The logical CPUs that the current instance is pinned to, such as `2-3,6`. The job receives them as `RM_CPUS`."""
+    """The logical CPUs that the current instance is pinned to, such as `2-3,6`. Passed to the job as `RM_CPUS`."""
     unpinned_reason: str | None = None
     """Why the current instance is not pinned, although the job has `requiredCores`."""
     reservation: TakenFrom | None = None
@@ -508,59 +507,59 @@ class JobStatus(Status):
     moves_made: int = 0
     """The sequence number of the latest move."""
     waiting_since: Instant | None = None
-    """When the job began to wait for a node."""
+    """When the job started waiting for a node."""
     plans: int = 0
-    """The number of scheduling attempts that have found no node since then."""
+    """The number of failed scheduling attempts since `waitingSince`."""
     decision: str | None = None
     """The ID of the event that records the latest scheduling decision."""
     consecutive_failures: int = 0
-    """The number of failures in a row, which determines the backoff."""
+    """The number of consecutive failures, which determines the backoff."""
     consecutive_internal_errors: int = 0
-    """The number of instances in a row that ended with an internal error of rmctl, which determines their backoff."""
+    """The number of consecutive instances that ended with an internal rmctl error, which determines their backoff."""
     owes_restart: bool = False
     """Whether the next start counts against the restart limit."""
     ever_ran: bool = False
-    """Whether the job has ever run. From then on `onRuntimeFailure`, not `onLaunch`, governs its use of hot spares."""
+    """Whether the job has ever run. If so, `onRuntimeFailure` rather than `onLaunch` governs its use of hot spares."""
     excluded_node: str | None = None
-    """The node that the next scheduling attempt avoids, because the job failed or was refused there."""
+    """The node that the next scheduling attempt avoids, because the job failed or was rejected there."""
     excluded_cause: Literal["failed", "refused", "evicted"] | None = None
-    """Why `excludedNode` is avoided: the job failed there, its start was refused, or a migration evicted it."""
+    """Why `excludedNode` is avoided: the job failed there, its start was rejected, or a migration evicted it."""
     excluded_reason: str | None = None
-    """The same in words."""
+    """A human-readable version of `excludedCause`."""
     refusals: tuple[Refusal, ...] = ()
     """The nodes that could not start the job, oldest first. Each is avoided for an hour."""
     machines_at: tuple[Instant, ...] = ()
     """The `usedUpAt` times of `launches`."""
     launches: tuple[Launch, ...] = ()
-    """The instances that the job has used up within the last hour, and the latest one that was launched for it."""
+    """The cloud instances that the job has used up within the last hour, plus the latest one launched for it."""
     planned_at: Instant | None = None
-    """When a scheduling attempt last found no node."""
+    """When a scheduling attempt last failed to find a node."""
     image_digest: str | None = None
-    """The digest of the image with which this run became ready. Restarts after a failure reuse it."""
+    """The digest of the image that this run became ready with. It is reused for restarts after a failure."""
     kept: bool = False
-    """Whether the instance is ready, but does not have the latest spec or files yet. `deferred` says why."""
+    """Whether the instance is ready but does not have the latest spec or files yet. See `deferred` for the reason."""
     disruption: Permit | None = None
-    """Set while the job is being stopped, moved or reloaded on purpose, until it is ready again or has failed."""
+    """Set while the job is deliberately being stopped, moved or reloaded, until it is ready again or has failed."""
     deferred: Deferral | None = None
-    """Set while a change or a move is waiting."""
+    """Set while a change or move is postponed."""
     failed_replacement: FailedReplacement | None = None
     """Set while the old instance keeps running because its replacement has failed."""
     restarted_at: Instant | None = None
-    """The `spec.restartedAt` with which the current run began."""
+    """The `spec.restartedAt` that the current run started with."""
     files_generation: int = 0
     """The generation whose files were last written for a running instance."""
     next_node: str | None = None
-    """The node that has pulled the image for the new run, until that run is scheduled."""
+    """The node that has pre-pulled the image for the next run. Cleared once that run is scheduled."""
     data_node: str | None = None
-    """The node that holds the job's named volumes. The job runs nowhere else."""
+    """The node that holds the job's named volumes. The job cannot run on any other node."""
     history_generation: int = 0
     """The `spec.historyGeneration` that the restart history belongs to."""
     verdict: Verdict | None = None
-    """Why the job is no longer restarted."""
+    """Why the job will not be restarted."""
     terminal: str | None = None
-    """The verdict as one text, `REASON: MESSAGE`."""
+    """The verdict as a single string, `REASON: MESSAGE`."""
     blocker: Blocker | None = None
-    """What keeps the job from running or stopping."""
+    """What is preventing the job from running or stopping."""
     schedule: Clock | None = None
     """The state of the job's schedule. Set only for a cron job in the primary replica."""
     extra: dict[str, Text] = Field(default_factory=dict)
@@ -568,9 +567,9 @@ class JobStatus(Status):
 
     @model_validator(mode="after")
     def _convert_legacy_texts(self) -> Self:
-        """Derive the typed fields of a status that an earlier release stored with texts alone.
+        """Derive the typed fields for a status that an earlier release stored with only messages.
 
-        The texts here are frozen: rewording a current message must not change them.
+        The strings here match that release. Do not update them when a current message is reworded.
         """
         fields = vars(self)
         if self.terminal is not None and self.verdict is None:
@@ -597,18 +596,18 @@ class JobStatus(Status):
 
 
 class Job(Resource[JobSpec, JobStatus]):
-    """A job as it was read."""
+    """A job resource."""
 
     def blocker_for(self, reason: str) -> str:
-        """The cause behind its condition with this reason; empty if none is recorded."""
+        """Return the blocker message recorded for this condition reason, or "" if there is none."""
         blocker = self.status.blocker
         return blocker.message if blocker is not None and blocker.reason == reason else ""
 
     @property
     def volume_node(self) -> str | None:
-        """The node that may hold the only copy of its named volumes.
+        """The node that may hold the only copy of the job's named volumes.
 
-        A job is bound to that node only once it has been ready, but an earlier instance may have written data too.
+        A job is bound to that node only after becoming ready, but an earlier instance may also have written data.
         """
         status = self.status
         if self.spec.container is None or not self.spec.container.keeps_data:
@@ -617,5 +616,5 @@ class Job(Resource[JobSpec, JobStatus]):
 
     @property
     def belongs_to(self) -> str:
-        """`bundle/site`: the resource that has created it."""
+        """The resource that created the job, such as `bundle/site`."""
         return f"{'node-service' if self.spec.node_service else 'bundle'}/{self.spec.bundle}"

@@ -1,4 +1,4 @@
-"""The files of a job: as a manifest gives them, and as the job has them, with a digest in place of each text."""
+"""Job files, both as written in a manifest and as stored on a job, where a digest replaces the content."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MAX_TEMPLATE_BYTES = 256 * KIB
 MOST_FILES = 64
 MAX_NAME_BYTES = 255
 MAX_PATH_BYTES = 1024
-EXPECTED = "expected text, or an object with text, with from, or with secret and key"
+EXPECTED = "expected a string, or an object with one of text, from, or secret and key"
 ReloadSignal = Literal["HUP", "USR1", "USR2"]
 
 
@@ -38,8 +38,8 @@ class FileSource(Frozen):
     """The name of a job entry. `text` is repeated for each of its jobs, with `${each.address}` and `${each.port}`
     substituted. Implies `fill`."""
     ready: Bool = False
-    """With `each`, list only the jobs that are ready, and remove a job from the file before it is stopped. While none
-    is ready, the file lists every job that has a node. Requires `reloadSignal`."""
+    """With `each`, list only the jobs that are ready, and remove a job from the file before it is stopped. If none is
+    ready, the file lists every job that has a node. Requires `reloadSignal`."""
     secret: Text | None = None
     """The secret whose value is the content of the file. Requires `key`."""
     key: Text | None = None
@@ -50,32 +50,32 @@ class FileSource(Frozen):
         if self.from_ is not None:
             raise InvalidField("from", "only `rmctl apply`, `diff` and `plan` read files; send text instead")
         if (self.secret is None) != (self.key is None):
-            raise ValueError("secret and key belong together")
+            raise ValueError("secret and key must be set together")
         if (self.text is None) == (self.secret is None):
             raise ValueError(EXPECTED)
         if self.each is not None and self.text is None:
-            raise InvalidField("each", "goes with text, which is repeated for every job")
+            raise InvalidField("each", "requires text, which is repeated for each job")
         if self.ready and self.each is None:
-            raise InvalidField("ready", "true requires each, which names the entry whose ready jobs are listed")
+            raise InvalidField("ready", "requires each, which names the entry whose ready jobs are listed")
         if self.fill and self.text is None:
-            raise InvalidField("fill", "goes with text; the value of a secret is written as it is")
+            raise InvalidField("fill", "requires text; secret values are written verbatim")
         if self.text is not None and "\0" in self.text:
-            raise ValueError("is not text: it contains a null character")
+            raise ValueError("must not contain a null character")
         return self
 
     def texts_with_references(self, path: str) -> Iterator[tuple[str, str]]:
-        """Field and text wherever `${…}` is replaced."""
+        """Yield (field, text) for each string subject to `${…}` substitution."""
         if self.text is not None and (self.fill or self.each is not None):
             yield from filled_texts(path, self.text, self.each)
 
     @property
     def size(self) -> int:
-        """In bytes; 0 for a secret."""
+        """The content size in bytes, or 0 for a secret."""
         return len((self.text or "").encode())
 
 
 class JobFile(Frozen):
-    """A file of a job. Its text is stored once under its digest; a secret is read when the file is written."""
+    """A job's file. Text content is stored once, by digest; a secret is read when the file is written."""
 
     digest: Text | None = None
     """The SHA-256 digest of the text, in hex. Unset for a secret."""
@@ -92,16 +92,19 @@ class JobFile(Frozen):
     key: Text | None = None
     """The key within `secret`."""
     template: Text | None = None
-    """The template that supplies the file. Unset if the job entry does."""
+    """The template that supplies the file. Unset if it comes from the job entry."""
 
     @property
     def content(self) -> tuple[object, ...]:
-        """Equal for two files with the same content. Run fingerprints contain it, so a default adds nothing."""
+        """A key that is equal for files with identical content.
+
+        It is part of run fingerprints, so `ready` is omitted when it has its default value.
+        """
         return (self.digest, self.fill, self.each, self.secret, self.key, *(["ready"] if self.ready else []))
 
 
 def filled_texts(path: str, text: str, each: str | None) -> Iterator[tuple[str, str]]:
-    """Field and text for a file in which references are replaced. `each` stands for a reference to all of its jobs."""
+    """Yield (field, text) for a file that uses substitution. `each` counts as a reference to all of an entry's jobs."""
     if each is None:
         yield f"files.{path}", text
     else:
@@ -114,28 +117,28 @@ def each_field(path: str) -> str:
 
 
 def _source(value: object) -> object:
-    """A text stands for an object with this text."""
+    """Expand a plain string to `{text: ...}`."""
     if isinstance(value, str):
         return {"text": value}
     if isinstance(value, dict | FileSource):
         return value
-    remedy = "; put it in quotes" if isinstance(value, int | float) else ""
-    raise ValueError(f"{EXPECTED}; got {spelled(value)}{remedy}")
+    hint = "; put it in quotes" if isinstance(value, int | float) else ""
+    raise ValueError(f"{EXPECTED}; got {spelled(value)}{hint}")
 
 
 def path_problem(path: str) -> str | None:
-    """Why this is not the path of a file, relative to the folder of the job or absolute in a container."""
-    steps = path.removeprefix("/").split("/")
-    if not path or path.startswith("~") or ".." in steps or not path.isprintable():
-        return 'must lead to a file inside the job directory, without ".." and control characters'
+    """Return why the path is invalid, or None. It must be relative to the job directory, or absolute in a container."""
+    components = path.removeprefix("/").split("/")
+    if not path or path.startswith("~") or ".." in components or not path.isprintable():
+        return 'must be a file inside the job directory, without ".." or control characters'
     if path != posixpath.normpath(path) or path.startswith("//") or path in (".", "/"):
-        return f"write {posixpath.normpath(path).replace('//', '/')}" if path not in (".", "/") else "is a folder"
+        return f"must be {posixpath.normpath(path).replace('//', '/')}" if path not in (".", "/") else "is a directory"
     if path.startswith("/") and ":" in path:
         return "must not contain a colon"
     if f"{path}/".startswith(f"{JOB_FOLDER}/"):
-        return f"is in the job directory: write {path.removeprefix(JOB_FOLDER).removeprefix('/') or 'a relative path'}"
-    if len(path.encode()) > MAX_PATH_BYTES or max(len(step.encode()) for step in steps) > MAX_NAME_BYTES:
-        return f"is too long: at most {MAX_PATH_BYTES} bytes, and {MAX_NAME_BYTES} for each name in it"
+        return f"is in the job directory: use {path.removeprefix(JOB_FOLDER).removeprefix('/') or 'a relative path'}"
+    if len(path.encode()) > MAX_PATH_BYTES or max(len(component.encode()) for component in components) > MAX_NAME_BYTES:
+        return f"is too long: the limit is {MAX_PATH_BYTES} bytes, and {MAX_NAME_BYTES} per path component"
     return None
 
 
@@ -151,13 +154,13 @@ def _paths(value: dict[str, FileSource]) -> dict[str, FileSource]:
 
 
 def nesting_problem(paths: Collection[str]) -> str | None:
-    """Why these files cannot stand side by side: one of them would be a folder too, or there are too many."""
+    """Return why these files cannot coexist (too many, or one is also a parent directory), or None."""
     if len(paths) > MOST_FILES:
-        return f"at most {MOST_FILES}, got {len(paths)}"
+        return f"must have at most {MOST_FILES} files, got {len(paths)}"
     for path in sorted(paths):
-        folder = next((above for above in _folders(path) if above in paths), None)
+        folder = next((parent for parent in _folders(path) if parent in paths), None)
         if folder is not None:
-            return f'"{folder}" cannot be a file: "{path}" is inside of it'
+            return f'"{folder}" cannot be both a file and a parent directory of "{path}"'
     return None
 
 
@@ -174,20 +177,22 @@ Files = Annotated[
 
 
 def total_size(files: Mapping[str, FileSource]) -> int:
-    """The bytes of all texts."""
+    """Return the total content size in bytes."""
     return sum(source.size for source in files.values())
 
 
 def size_problem(size: int, limit: int) -> str | None:
-    """Why files of this size are refused, in a bundle or in a template."""
+    """Return an error message if the files exceed the size limit of a bundle or template, or None."""
     if size <= limit:
         return None
     bundle, template = MAX_BUNDLE_BYTES // KIB, MAX_TEMPLATE_BYTES // KIB
-    return f"{-(-size // KIB)} KiB, at most {bundle} KiB in a bundle ({template} KiB in a template)"
+    return (
+        f"total size is {-(-size // KIB)} KiB, but the limit is {bundle} KiB per bundle ({template} KiB per template)"
+    )
 
 
 def stored(source: FileSource, template: str | None = None) -> JobFile:
-    """The file as a job has it."""
+    """Convert a manifest's file to the form stored on a job."""
     if source.text is None:
         return JobFile(secret=source.secret, key=source.key, template=template)
     fill = source.fill or source.each is not None

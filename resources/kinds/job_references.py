@@ -14,7 +14,7 @@ from rmctl.resources.substitution import reference_names
 PREFIX = "job."
 FIELDS = ("address", "port", "all")
 READY = "ready"
-"""The field of the reference that a file with `each` and `ready` makes. No text can name it."""
+"""The field of the implicit reference made by a file with `each` and `ready`. It cannot be written explicitly."""
 LISTS = ("all", READY)
 BEGIN = f"${{{PREFIX}"
 FORMS = ", ".join(f"${{{PREFIX}NAME.{field}}}" for field in FIELDS)
@@ -32,7 +32,7 @@ class Place(Frozen):
     port: Annotated[Int, Field(ge=1, le=65535)] | None = None
     """The job's first host port."""
     moved_from: Text | None = None
-    """The node that the job was assigned to before."""
+    """The node that the job was previously assigned to."""
 
     def __str__(self) -> str:
         host = f"[{self.address}]" if ":" in self.address else self.address
@@ -40,11 +40,11 @@ class Place(Frozen):
 
 
 Peers = Mapping[str, Sequence[Place]]
-"""By the key of a reference. No places: the reference has no value yet."""
+"""Addresses by reference key. An empty sequence means that the reference is not resolved yet."""
 
 
 class JobReference(NamedTuple):
-    """`bundle` is empty for a job of the same bundle."""
+    """A reference to another job. `bundle` is empty for a job in the same bundle."""
 
     bundle: str
     job: str
@@ -52,7 +52,7 @@ class JobReference(NamedTuple):
 
     @property
     def key(self) -> str:
-        """`db` or `shop/db`, and `web.all` or `web.ready` for a list of an entry's jobs."""
+        """The lookup key: `db` or `shop/db` for one job, and `web.all` or `web.ready` for a list of an entry's jobs."""
         return f"{self.name}.{self.field}" if self.field in LISTS else self.name
 
     @property
@@ -61,7 +61,7 @@ class JobReference(NamedTuple):
 
 
 def job_reference(name: str) -> JobReference | None:
-    """The reference in `job.db.address`; None if it is not of this form."""
+    """Parse a reference name such as `job.db.address`. Returns None if it is not a job reference."""
     path, _, field = name.removeprefix(PREFIX).rpartition(".")
     bundle, slash, job = path.rpartition("/")
     named = [job, *([bundle] if slash else [])]
@@ -71,21 +71,21 @@ def job_reference(name: str) -> JobReference | None:
 
 
 def job_references(texts: Iterable[str]) -> Iterator[JobReference]:
-    """The references to jobs in texts."""
+    """Yield the job references in these strings."""
     for text in texts:
         if BEGIN in text:
-            yield from (found for name in reference_names(text) if (found := job_reference(name)) is not None)
+            yield from (reference for name in reference_names(text) if (reference := job_reference(name)) is not None)
 
 
 def reference_of(key: str) -> JobReference:
-    """The reference with this key. Its field is `all`, `ready` or `address`."""
+    """Return the reference for a key. Its field is `all`, `ready` or `address`."""
     path, _, field = key.partition(".")
     bundle, _, job = path.rpartition("/")
     return JobReference(bundle, job, field or "address")
 
 
 def first_port(host_ports: Sequence[str]) -> int | None:
-    """The port that references to a job stand for: 8101 of `8101/tcp`."""
+    """Return the port number that references to a job resolve to: 8101 for `8101/tcp`."""
     return int(host_ports[0].partition("/")[0]) if host_ports else None
 
 
@@ -94,7 +94,7 @@ def is_ready_list(key: str) -> bool:
 
 
 def reference_values(peers: Peers) -> dict[str, str]:
-    """The value of each reference that has one, by its name."""
+    """Return the value of each resolved reference, by name."""
     values = {}
     for key, places in peers.items():
         if places and key.endswith(".all"):
@@ -107,10 +107,10 @@ def reference_values(peers: Peers) -> dict[str, str]:
 
 
 def shown_peers(peers: Peers) -> dict[str, str]:
-    """`{"db": "10.0.0.5:5432"}`, without those that have no place, and without ready lists, which restart no job."""
+    """Format resolved references as `{"db": "10.0.0.5:5432"}`, omitting ready lists, which never cause a restart."""
     return {key: ",".join(map(str, places)) for key, places in peers.items() if places and not is_ready_list(key)}
 
 
-def changed_peers(now: Peers, before: Mapping[str, str]) -> list[str]:
-    """The keys with another value than before; `before` is what `shown_peers` gave."""
-    return [key for key, value in shown_peers(now).items() if before.get(key, value) != value]
+def changed_peers(current: Peers, before: Mapping[str, str]) -> list[str]:
+    """Return the keys whose value has changed. `before` is an earlier result of `format_peers`."""
+    return [key for key, value in shown_peers(current).items() if before.get(key, value) != value]

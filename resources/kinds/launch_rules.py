@@ -1,4 +1,4 @@
-"""Rules for a tier's launch settings: the values that each provider accepts, and the fields that it lacks."""
+"""Validation of a tier's launch settings against the values and fields that each provider supports."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from rmctl.resources.kinds.pool import InstanceShape, Machine, PoolSpec, RootVol
 from rmctl.resources.model import Finding, quoted
 
 SSM_PREFIX = "resolve:ssm:"
-"""Marks an image that is named by a Systems Manager parameter."""
+"""Marks an image that is given as a Systems Manager parameter."""
 EBS_SIZES_GIB: Mapping[str, tuple[int, int]] = MappingProxyType(
     {"gp3": (1, 65_536), "gp2": (1, 16_384), "io2": (4, 65_536), "io1": (4, 16_384), "standard": (1, 1024)}
 )
-"""By the volume types from which an instance can boot."""
+"""The size range for each bootable EBS volume type."""
 EBS_IOPS: Mapping[str, tuple[int, int]] = MappingProxyType(
     {"gp3": (3000, 80_000), "io2": (100, 256_000), "io1": (100, 64_000)}
 )
@@ -34,7 +34,7 @@ RESERVATION_FORMATS: Mapping[str, tuple[re.Pattern[str], str]] = MappingProxyTyp
 
 
 def launch_findings(tier: Tier) -> Iterator[Finding]:
-    """The launch settings that a new manifest must not have."""
+    """Yield the launch settings that are invalid in a new manifest."""
     machine = tier.machine or Machine()
     if tier.kind == "aws":
         yield from _aws(machine, tier.root_volume)
@@ -44,14 +44,14 @@ def launch_findings(tier: Tier) -> Iterator[Finding]:
 
 
 def launch_warnings(spec: PoolSpec) -> Iterator[str]:
-    """The settings that are accepted, because earlier releases accepted them, but do not have the expected effect."""
+    """Yield warnings for settings that are accepted for backward compatibility but do not work as expected."""
     for index, tier in enumerate(spec.tiers):
         if tier.machine is not None:
             yield from (f"spec.tiers[{index}].{warning}" for warning in _warnings(tier, tier.machine))
 
 
 def size_key(tier: Tier, shape: InstanceShape) -> Hashable:
-    """What tells two entries of `candidateInstanceTypes` apart: the name, and for a flexible shape also its size."""
+    """Return the identity of a `candidateInstanceTypes` entry: its name, plus its size for a flexible shape."""
     if tier.kind == "oci" and is_flexible(shape.instance_type):
         return shape.instance_type, int(shape.total_capacity * 1000), shape.total_cores, shape.memory_mib
     return shape.instance_type
@@ -79,7 +79,7 @@ def _ebs_volume(volume: RootVolume, *, has_template: bool) -> Iterator[Finding]:
     if volume.iops is not None and volume.type in EBS_IOPS:
         yield from _range("rootVolume.iops", volume.iops, EBS_IOPS[volume.type], volume.type)
     elif volume.iops is not None:
-        message = f"got {volume.iops}, but only {', '.join(EBS_IOPS)} have provisioned IOPS, not {volume.type}"
+        message = f"got {volume.iops}, but only {', '.join(EBS_IOPS)} support provisioned IOPS, not {volume.type}"
         yield Finding("rootVolume.iops", volume.iops, message)
     elif volume.type in ("io1", "io2") and not has_template:
         low, high = EBS_IOPS[volume.type]
@@ -118,7 +118,7 @@ def _warnings(tier: Tier, machine: Machine) -> Iterator[str]:
     name = quoted(tier.name)
     if tier.launch_mode == "reserved" and machine.capacity_reservation is None:
         outcome = f"tier {name} launches like on-demand despite launchMode: reserved"
-        yield f"machine.capacityReservation: not set, so {outcome}; name the reservation to launch into"
+        yield f"machine.capacityReservation: not set, so {outcome}; specify the reservation to launch into"
     if tier.kind != "oci":
         return
     for field, values, needed in (
@@ -141,5 +141,5 @@ def _range(field: str, value: int, limits: tuple[int, int], subject: str) -> Ite
         yield Finding(field, value, f"must be between {low} and {high} for {subject}, got {value}")
 
 
-def _aws_only(field: str, value: str | int, remedy: str) -> Finding:
-    return Finding(field, value, f"{quoted(value)} is supported only on aws; on oci, {remedy}")
+def _aws_only(field: str, value: str | int, hint: str) -> Finding:
+    return Finding(field, value, f"{quoted(value)} is supported only on aws; on oci, {hint}")

@@ -1,4 +1,4 @@
-"""Rules for new manifests: values that are refused although stored resources may have them."""
+"""Validation of new manifests, which rejects some values that stored resources may still contain."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ REPLACED = f"${{{PARAMETER}NAME}}, {', '.join(f'${{{name}}}' for name in KNOWN)}
 
 
 def new_value_errors(spec: Spec, stored: Spec | None = None) -> list[FieldError]:
-    """An error for each value that the rules refuse, unless the stored resource has it in the same field."""
+    """Return an error for each invalid value, unless the stored resource already has that value in that field."""
     before = {name: part for _, name, part in _parts(stored)}
     return [
         error
@@ -36,7 +36,7 @@ def new_value_errors(spec: Spec, stored: Spec | None = None) -> list[FieldError]
 
 
 def _parts(spec: Spec | None) -> Iterator[tuple[str, str, Spec | Work | Tier]]:
-    """(path, name, part): the items of a list that have names, so that they may change places, or the whole spec."""
+    """Yield (path, name, part) for each named list item, or for the whole spec. Names let items be reordered."""
     match spec:
         case BundleSpec():
             yield from ((f"spec.jobs[{index}]", entry.job_name, entry) for index, entry in enumerate(spec.jobs))
@@ -48,12 +48,12 @@ def _parts(spec: Spec | None) -> Iterator[tuple[str, str, Spec | Work | Tier]]:
             yield "spec", "", spec
 
 
-def _new_errors(path: str, found: Iterator[Finding], stored: Iterator[Finding]) -> Iterator[FieldError]:
-    kept = {(one.field, one.value) for one in stored}
+def _new_errors(path: str, findings: Iterator[Finding], stored: Iterator[Finding]) -> Iterator[FieldError]:
+    existing = {(finding.field, finding.value) for finding in stored}
     return (
-        FieldError(f"{path}.{one.field}", one.message, code=one.code, missing=one.missing)
-        for one in found
-        if (one.field, one.value) not in kept
+        FieldError(f"{path}.{finding.field}", finding.message, code=finding.code, missing=finding.missing)
+        for finding in findings
+        if (finding.field, finding.value) not in existing
     )
 
 
@@ -77,7 +77,7 @@ def _findings(value: Spec | Work | Tier | None) -> Iterator[Finding]:
 
 
 def _text_findings(texts: Iterable[tuple[str, str | None]]) -> Iterator[Finding]:
-    """Texts that others must be able to repeat: not empty, and on one line."""
+    """Check strings that others must be able to retype: they must be non-empty and on a single line."""
     for field, text in texts:
         problem = None if text is None else key_problem(text)
         if problem is not None:
@@ -85,15 +85,15 @@ def _text_findings(texts: Iterable[tuple[str, str | None]]) -> Iterator[Finding]
 
 
 def _job_findings(work: Work) -> Iterator[Finding]:
-    """Fields that do not work, and references that no node can replace."""
+    """Check for unsupported fields, and for references that no node could resolve."""
     if work.run_as is not None:
         yield Finding("runAs", work.run_as, NO_USER)
     if work.image is not None and not is_reference(work.image):
-        message = f'"{work.image}" is not an image, such as nginx:1.27 or registry.example/shop/api:1.4'
+        message = f'"{work.image}" is not a valid image reference, such as nginx:1.27 or registry.example/shop/api:1.4'
         yield Finding("image", work.image, message)
     for field, text in work.texts_with_references():
         for name in dict.fromkeys(reference_names(text)):
             if name not in KNOWN and not name.startswith(PARAMETER) and job_reference(name) is None:
-                escaped = f"write $${{{name}}} to pass it on as it is"
-                message = f"unknown reference ${{{name}}}: only {REPLACED} are replaced; {escaped}"
+                escaped = f"use $${{{name}}} to pass it through literally"
+                message = f"unknown reference ${{{name}}}: only {REPLACED} are substituted; {escaped}"
                 yield Finding(field, text, message)

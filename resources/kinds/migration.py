@@ -1,4 +1,4 @@
-"""Migration: one move of a job to another node."""
+"""Migration: a request to move one job to another node."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rmctl.resources.resource import Resource, Spec, Status
 
 MIGRATION_FINALIZER = "rmctl/migration"
 JOB_UID_LABEL = "rmctl/job-uid"
-"""Label of a migration with the uid of its job."""
+"""The label on a migration that holds its job's uid."""
 Strategy = Literal["stopThenStart", "overlap", "handover"]
 
 
@@ -26,14 +26,14 @@ def _job(name: str) -> str:
 
 
 JobName = Annotated[Text, AfterValidator(_job)]
-"""A job by the name that people use. Both forms are read."""
+"""A job name in either form, normalized to BUNDLE/ROLE/JOB."""
 
 
 class Abort(Frozen):
     """A request to abort a migration."""
 
     reason: Annotated[Text, Field(min_length=1)]
-    """Why the migration is aborted."""
+    """Why the migration is being aborted."""
 
 
 class MigrationSpec(Spec):
@@ -48,17 +48,17 @@ class MigrationSpec(Spec):
     override_reservation: Bool = False
     """Allow the job to move to an exclusive hot spare that is reserved for other templates."""
     force: Bool = False
-    """Move the job even if it is the last ready one of its entry, or evict it if it is running to completion. Requires
+    """Move the job even if it is its entry's last ready job, or evict it if it is running to completion. Requires
     `reason`."""
     reason: Text = ""
-    """Why the job is moved."""
+    """Why the job is being moved."""
     abort: Abort | None = None
-    """Aborts the move. Refused once the old instance has been told to stop."""
+    """Aborts the move. Rejected once the old instance has been asked to stop."""
 
     @model_validator(mode="after")
     def _force_has_a_reason(self) -> MigrationSpec:
         if self.force and not self.reason.strip():
-            raise InvalidField("force", "needs a reason")
+            raise InvalidField("force", "requires a reason")
         return self
 
 
@@ -93,12 +93,12 @@ class MigrationStatus(Status):
     phases: tuple[PhaseTimes, ...] = ()
     """The phases so far, oldest first."""
     outcome: Literal["done", "aborted", "lost"] | None = None
-    """Set once the migration is over. `done`: the job moved. `aborted`: the move was called off. `lost`: both instances
-    are gone, and the job starts afresh."""
+    """Set once the migration is over. `done`: the job moved. `aborted`: the move was cancelled. `lost`: both instances
+    are gone, and the job restarts from scratch."""
     reason: str = ""
     """Why the migration is waiting, was aborted, or was lost."""
     evicted: bool = False
-    """Whether the move was aborted because the job was evicted instead, as `force` does to a run-to-completion job."""
+    """Whether the job was evicted instead of moved, which is what `force` does to a run-to-completion job."""
 
     @property
     def over(self) -> bool:
@@ -106,4 +106,4 @@ class MigrationStatus(Status):
 
 
 class Migration(Resource[MigrationSpec, MigrationStatus]):
-    """A migration as it was read."""
+    """A migration resource."""

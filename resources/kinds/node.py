@@ -1,4 +1,4 @@
-"""Node: one machine that can run jobs, registered by its agent or provisioned by a tier."""
+"""Node: a machine that runs jobs, either registered by its agent or launched by a tier."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class SpareSpec(Frozen):
     reserved_for: tuple[Text, ...] = ()
     """The templates whose jobs prefer this node."""
     exclusive: Bool = False
-    """Keep out the jobs of all other templates, unless their bundle sets `overrideReservation`. Requires
+    """Exclude the jobs of all other templates, unless their bundle sets `overrideReservation`. Requires
     `reservedFor`."""
 
 
@@ -31,16 +31,16 @@ class Taint(Frozen):
     key: Literal["dedicated"]
     """The type of the taint. `dedicated` reserves the node for one tenant."""
     value: Text
-    """The tenant, as a reservation's `tenant` names it."""
+    """The tenant name, as used in a reservation's `tenant` field."""
 
 
 class InstanceDescription(Frozen):
-    """The instance that an elastic tier launches for a node, as the tier described it at that time."""
+    """The instance that an elastic tier launches for a node, with the tier's settings at launch time."""
 
     shape: InstanceShape
     """The instance type, with its size and price."""
     flexible: Bool | None = None
-    """Whether the launch request chooses the size, as with OCI's flexible shapes. Unset if that is unknown."""
+    """Whether the size is chosen at launch, as with OCI's flexible shapes. Unset if unknown."""
     launch_mode: Literal["on-demand", "spot", "reserved"] = "on-demand"
     """The tier's `launchMode`."""
     root_volume: RootVolume | None = None
@@ -57,7 +57,7 @@ class NodeSpec(Spec):
     tier: Text | None = None
     """The tier that the node belongs to. Defaults to the pool's fixed tier."""
     provider: Literal["aws", "oci", "agent"] = "agent"
-    """The cloud in which rmctl launched the instance, or `agent` for a machine that joined on its own."""
+    """The cloud in which rmctl launched the instance, or `agent` for a self-registered machine."""
     instance_type: Text | None = None
     """The provider's instance type."""
     region: Text | None = None
@@ -67,25 +67,25 @@ class NodeSpec(Spec):
     subnet: Text | None = None
     """The subnet in which the instance is launched."""
     instance: InstanceDescription | None = None
-    """What rmctl launched for this node. Set by rmctl."""
+    """The instance that was launched for this node. Set by rmctl."""
     cordoned: Bool = False
-    """Schedule no new jobs on the node. Running jobs stay."""
+    """Prevents new jobs from being scheduled on the node. Running jobs are not affected."""
     cordon_reason: Text | None = None
-    """Why the node is cordoned, for people."""
+    """A free-form note on why the node is cordoned."""
     utilization_cap: Annotated[Number, Field(gt=0, le=1)] | None = None
     """The fraction of the node's CPU capacity that can be allocated. Defaults to 1."""
     spare: SpareSpec | None = None
     """Makes the node a hot spare until it receives its first job."""
     taints: tuple[Taint, ...] = ()
-    """Restrictions on the work that the node accepts. A dedicated node takes only its tenant's reservations and their
+    """Restrictions on the work that the node accepts. A dedicated node accepts only its tenant's reservations, their
     jobs, and node services."""
 
 
 class Amount(Frozen):
-    """One resource of a node."""
+    """The capacity and usage of one resource on a node."""
 
     total: float = 0
-    """The amount that the node has."""
+    """The node's total amount."""
     cap: float = 0
     """The amount that can be allocated."""
     reserved: float = 0
@@ -98,35 +98,35 @@ class Gpu(Frozen):
     """One GPU of a node."""
 
     index: int
-    """The GPU's index on the node, from 0."""
+    """The GPU's zero-based index on the node."""
     id: str
     """The device ID, normally the GPU's UUID."""
     model: str | None = None
     """The GPU model, such as `H100`."""
     healthy: bool = True
-    """Whether the GPU can take new jobs."""
+    """Whether the GPU can accept new jobs."""
     reserved: float = 0
     """The allocated share of the GPU, from 0 to 1."""
 
 
 class NoSchedule(Frozen):
-    """One reason why a node accepts no new jobs."""
+    """A reason why a node is not accepting new jobs."""
 
     reason: str
     """The reason, such as `cordoned`, `draining`, `unreachable` or `dedicated=TENANT`."""
     by: str = ""
-    """What imposed it, such as `spec` for a cordon. Empty if it follows from the node's own state."""
+    """The source of the restriction, such as `spec` for a cordon. Empty if it results from the node's own state."""
     since: Instant = 0.0
-    """When it began to apply."""
+    """When the restriction took effect."""
 
 
 class Rejection(Frozen):
-    """A job start that the node's agent refused."""
+    """A job start that the node's agent rejected."""
 
     at: Instant
-    """When the agent refused it."""
+    """When the agent rejected the start."""
     job: str
-    """The job that was to start."""
+    """The job that could not be started."""
     reason: str
     """The agent's error message."""
 
@@ -137,10 +137,10 @@ class Unhealthy(Frozen):
     since: Instant
     """When the node became unhealthy."""
     reason: Literal["Rejections", "BlackHole"]
-    """`Rejections`: the agent refused too many starts. `BlackHole`: three different jobs exited immediately on this
-    node and then ran elsewhere."""
+    """`Rejections`: the agent rejected too many starts. `BlackHole`: three different jobs exited immediately on this
+    node and then ran successfully elsewhere."""
     message: str
-    """The details, for people."""
+    """A human-readable explanation."""
 
 
 class Terminate(Frozen):
@@ -156,9 +156,9 @@ class SpareStatus(Frozen):
     """The state of a hot spare."""
 
     consumed: bool = False
-    """Whether the spare has received a job, which makes it an ordinary node permanently."""
+    """Whether the spare has received a job, which permanently makes it an ordinary node."""
     warmth: float = 0
-    """The fraction of the images of `warmFor` that the node has pulled."""
+    """The fraction of the `warmFor` images that the node has pulled."""
 
 
 class NicStatus(Frozen):
@@ -167,16 +167,16 @@ class NicStatus(Frozen):
     name: str
     """The name of the interface."""
     addresses: tuple[str, ...] = ()
-    """Its IP addresses."""
+    """The interface's IP addresses."""
     speed_mbit: int = 0
-    """Its link speed in Mbit/s; 0 if unknown."""
+    """The link speed in Mbit/s, or 0 if unknown."""
 
 
 class Trouble(Frozen):
     """Why a provider is not launching or terminating an instance."""
 
     reason: Literal["BadCredentials", "Unreachable", "Throttled", "TerminateFailed"]
-    """The class of the error."""
+    """The error category."""
     message: str
     """The provider's last error message."""
 
@@ -189,11 +189,11 @@ class MachineStatus(Frozen):
     booting_since: Instant | None = None
     """When the provider accepted the launch."""
     problem: str = ""
-    """Why the instance will not be ready in time, so that its jobs are scheduled elsewhere."""
+    """Why the instance will not be ready in time. If set, its jobs are scheduled elsewhere."""
     trouble: Trouble | None = None
     """Why calls to the provider are currently failing."""
     unreachable_since: Instant | None = None
-    """Since when every attempt to launch the instance has gone unanswered."""
+    """When the provider stopped responding to attempts to launch the instance."""
 
 
 class NodeStatus(Status):
@@ -201,14 +201,14 @@ class NodeStatus(Status):
 
     phase: NodePhase = "prospective"
     """`prospective`: not launched or connected yet. `booting`: waiting for its agent. `running`: sending heartbeats.
-    `silent`, `lost`: heartbeats have stopped, as the pool's `disconnect` defines. `terminated`: the provider refused
-    the launch. `stopping` and `released` are reserved; see the fields `terminate` and `released`."""
+    `silent`, `lost`: heartbeats have stopped; see the pool's `disconnect` timeouts. `terminated`: the provider rejected
+    the launch. `stopping` and `released` are reserved; see the `terminate` and `released` fields."""
     provider_id: str | None = None
     """The provider's ID for the instance, as REGION/ID."""
     address: str | None = None
     """The address at which the node's jobs are reached, as set by `rmctl agent --address`."""
     zone: str | None = None
-    """`spec.zone`, or else the zone that the provider or the agent reports."""
+    """`spec.zone` if set, otherwise the zone that the provider or the agent reports."""
     instance_type: str | None = None
     """The provider's instance type."""
     agent_version: str | None = None
@@ -222,11 +222,11 @@ class NodeStatus(Status):
     nics: tuple[NicStatus, ...] = ()
     """The machine's network interfaces."""
     capacity: dict[str, Amount] = Field(default_factory=dict)
-    """The node's resources by name: `vcpu` in vCPU, `cores`, and `memory` in MiB."""
+    """The node's resources by name: `vcpu` in vCPUs, `cores`, and `memory` in MiB."""
     gpus: tuple[Gpu, ...] = ()
     """The node's GPUs."""
     devices_well_since: dict[str, Instant] = Field(default_factory=dict)
-    """When each recovering device began to report as healthy, by ID. It is used again after the pool's
+    """When each recovering device started reporting as healthy, by ID. A device returns to service after the pool's
     `health.deviceStableMs`."""
     ports: tuple[str, ...] = ()
     """The allocated host ports."""
@@ -237,9 +237,9 @@ class NodeStatus(Status):
     jobs: tuple[str, ...] = ()
     """The jobs that hold capacity on the node."""
     no_schedule: tuple[NoSchedule, ...] = ()
-    """The reasons why the node accepts no new jobs."""
+    """The reasons why the node is not accepting new jobs."""
     rejections: tuple[Rejection, ...] = ()
-    """The last three job starts that the agent refused."""
+    """The last three job starts that the agent rejected."""
     unhealthy: Unhealthy | None = None
     """Why the node is excluded from scheduling as unhealthy."""
     healthy_since: Instant | None = None
@@ -247,27 +247,28 @@ class NodeStatus(Status):
     spare: SpareStatus | None = None
     """The state of a hot spare."""
     single_use: str | None = None
-    """The job with `singleUse` for which the instance was launched. The instance is terminated after that job."""
+    """The `singleUse` job that the instance was launched for. The instance is terminated once that job has left."""
     terminate: Terminate | None = None
     """Set once termination of the instance has been requested."""
     released: bool = False
-    """Whether a drain has emptied this self-registered node. It is kept, but accepts no jobs until it is uncordoned."""
+    """Whether this self-registered node has been drained. It stays in the pool, but accepts no jobs until it is
+    uncordoned."""
     silent_since: Instant | None = None
-    """When the node fell silent."""
+    """When the node stopped responding."""
     lost_at: Instant | None = None
     """When the node was declared lost."""
     machine: MachineStatus | None = None
     """The progress of the launch, if rmctl launched the instance."""
     idle_since: Instant | None = None
-    """Since when the launched instance has had no jobs. The tier's `idleSeconds` counts from this time."""
+    """When the launched instance became idle. The tier's `idleSeconds` is measured from this time."""
     given_up: bool = False
-    """Whether an operator has declared with `rmctl node lost` that the node will not return."""
+    """Whether an operator has declared the node permanently lost with `rmctl node lost`."""
 
 
 class Node(Resource[NodeSpec, NodeStatus]):
-    """A node as it was read."""
+    """A node resource."""
 
     @property
     def is_spare(self) -> bool:
-        """Whether it is kept ready, and has never had a job."""
+        """Whether the node is a hot spare that has never received a job."""
         return self.spec.spare is not None and not (self.status.spare is not None and self.status.spare.consumed)

@@ -1,4 +1,4 @@
-"""Node service: one copy of a job on every node that it selects."""
+"""Node service: runs one replica of a job on every selected node."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from rmctl.resources.resource import Resource, Spec, Status
 from rmctl.resources.selectors import Selector, parse
 
 PROJECT = "default"
-"""The project of the jobs, templates and secrets of all node services."""
+"""The project that holds the jobs, templates and secrets of all node services."""
 SERVICES_FINALIZER = "rmctl/services"
-"""Stays on a node that is being deleted until the node services there have stopped."""
-NEVER_DROPPED = '"drop" is for jobs that end; a node service is always restarted'
-OTHERS = "a node service has one job on each node, and no others to relate it to"
+"""Delays a node's deletion until its node services have stopped."""
+NEVER_DROPPED = '"drop" is not allowed: a node service is always restarted'
+OTHERS = "not supported: a node service runs a single job on each node"
 
 
 class ServiceJob(Work):
-    """A job entry without a name, a schedule, or rules about other jobs."""
+    """A job entry without a name, a schedule, or placement rules relative to other jobs."""
 
     template: Text | None = None
-    """The template in project `default` that supplies the fields this job omits. Defaults to the template named like
-    the service, if there is one."""
+    """The template in the `default` project that supplies the fields this job omits. Defaults to the template with the
+    same name as the service, if one exists."""
     restart_on: Literal["always"] = "always"
     """A node service is restarted after every exit."""
     requirements: PartialRequirements = PartialRequirements()
@@ -41,13 +41,13 @@ class ServiceJob(Work):
 
     @model_validator(mode="after")
     def _always_restarted(self) -> ServiceJob:
-        asked = self.requirements
-        if asked.on_runtime_failure == "drop":
+        requirements = self.requirements
+        if requirements.on_runtime_failure == "drop":
             raise InvalidField("requirements.onRuntimeFailure", NEVER_DROPPED)
-        if asked.max_restarts_per_hour is not None:
-            raise InvalidField("requirements.maxRestartsPerHour", "a node service is restarted without a limit")
-        if asked.essential is not None:
-            raise InvalidField("requirements.essential", "a failing node service breaks nothing else")
+        if requirements.max_restarts_per_hour is not None:
+            raise InvalidField("requirements.maxRestartsPerHour", "not supported: a node service has no restart limit")
+        if requirements.essential is not None:
+            raise InvalidField("requirements.essential", "not supported: a node service is not part of a bundle")
         return self
 
 
@@ -55,8 +55,7 @@ class Update(UpdatePolicy):
     """How a change is rolled out to the nodes."""
 
     ready_timeout_seconds: Annotated[Number, Field(gt=0)] | None = None
-    """The rollout stops if the updated jobs that it is waiting for are not ready within this time. If unset, it waits
-    indefinitely."""
+    """The rollout halts if the updated jobs do not become ready within this time. If unset, there is no timeout."""
 
 
 class NodeServiceSpec(Spec):
@@ -64,17 +63,17 @@ class NodeServiceSpec(Spec):
 
     refused_fields: ClassVar[Mapping[str, str]] = {
         **REFUSED_FIELDS,
-        "schedule": "a node service always runs; put jobs with a schedule into a bundle",
-        "runtocompletion": "a node service always runs; put jobs that have an end into a bundle",
-        "count": "a node service has one job on each node",
-        "jobname": "jobs of a node service are named after their nodes; remove the field",
-        "node": 'spec.nodes selects the nodes by their labels, as in nodes: "disk=ssd"',
+        "schedule": "a node service runs continuously; use a bundle for cron jobs",
+        "runtocompletion": "a node service runs continuously; use a bundle for jobs that run to completion",
+        "count": "a node service runs exactly one job per node; remove the field",
+        "jobname": "a node service's jobs are named after their nodes; remove the field",
+        "node": 'use spec.nodes to select nodes by label, as in nodes: "disk=ssd"',
         **dict.fromkeys(("colocatewith", "separatefrom", "exclusive", "singleuse"), OTHERS),
     }
     pools: Literal["all"] | None = None
     """`all` selects the nodes of every pool. Cannot be combined with `pool`."""
     pool: Annotated[Text, Field(min_length=1)] | None = Field(
-        default_factory=lambda given: pool_of("node-service", given) or None
+        default_factory=lambda data: pool_of("node-service", data) or None
     )
     """The pool whose nodes run the job. Defaults to `default` unless `pools` is set."""
     tiers: tuple[Text, ...] = ()
@@ -86,14 +85,14 @@ class NodeServiceSpec(Spec):
     update: Update = Update()
     """How a change is rolled out to the nodes."""
     restarted_at: Timestamp | None = None
-    """Set by `rmctl restart`. A later time restarts the jobs, as a rollout."""
+    """Set by `rmctl restart`. A later time triggers a rolling restart of the jobs."""
     job: ServiceJob
     """The job that each selected node runs."""
 
     @model_validator(mode="before")
     @classmethod
     def _null_pool_is_omitted(cls, document: object) -> object:
-        """Otherwise `pool: null` would select every pool until the spec is stored without its nulls."""
+        """Treat `pool: null` as omitted. Otherwise it would select every pool until the spec is stored."""
         if isinstance(document, dict) and document.get("pool") is None:
             return {name: value for name, value in document.items() if name != "pool"}
         return document
@@ -105,7 +104,7 @@ class NodeServiceSpec(Spec):
         return self
 
     def selects(self, pool: str, tier: str, labels: Mapping[str, str]) -> bool:
-        """Whether a node gets the job. `tier` is the fixed one of the pool for a node that names none."""
+        """Return True if the service runs on the node. For a node without a tier, pass the pool's fixed tier."""
         return (
             self.pool in (None, pool)
             and (not self.tiers or tier in self.tiers)
@@ -128,20 +127,20 @@ class ServiceRollout(RolloutProgress):
     updating: tuple[str, ...] = ()
     """The names of the jobs in `awaited`."""
     failed: str = ""
-    """The message of `halt`. While it is set, only nodes that join receive the new version."""
+    """The message from `halt`. While it is set, only newly joined nodes receive the new version."""
 
 
 class Needs(Frozen):
-    """The resources that the job takes on each node."""
+    """The resources that the job uses on each node."""
 
     capacity_milli: Int = 0
     """CPU capacity, in thousandths of a vCPU."""
     cores: Int = 0
-    """Whole cores."""
+    """The number of whole cores."""
     memory_mib: Annotated[Int, Field(alias="memoryMiB")] = 0
-    """Memory."""
+    """The amount of memory."""
     ports: tuple[Text, ...] = ()
-    """Host ports."""
+    """The host ports."""
     labels: tuple[Text, ...] = ()
     """Labels that a node must have."""
 
@@ -160,16 +159,16 @@ class NodeServiceStatus(Status):
     rollout: ServiceRollout = ServiceRollout()
     """The progress of the latest change."""
     images: tuple[ImagePin, ...] = ()
-    """The image digest of the current version, if the job names its image by a tag."""
+    """The resolved image digest for the current version, if the job refers to its image by tag."""
     templates: dict[Text, Int] = Field(default_factory=dict)
     """The generation of the template that this status is based on, by name."""
     needs: Needs | None = None
-    """The resources that the job takes on each node, with its template applied. Nodes hold them free for the service.
+    """The resources that the job uses on each node, with its template applied. Nodes set them aside for the service.
     Unset until the first reconcile."""
 
 
 class NodeService(Resource[NodeServiceSpec, NodeServiceStatus]):
-    """A node service as it was read."""
+    """A node service resource."""
 
 
 @lru_cache(256)
@@ -178,10 +177,10 @@ def _selector(text: str) -> Selector:
 
 
 def job_name_on(service: str, node: str) -> str:
-    """The name of the job of a service on a node."""
+    """Return the name of the service's job on a node."""
     return f"{service}.primary.{node}"
 
 
 def owner_on(service: str, node: str) -> str:
-    """The same job as the placer names it."""
+    """Return the placer's owner name for the service's job on a node."""
     return f"{PROJECT}/{job_name_on(service, node)}"

@@ -1,4 +1,4 @@
-"""The size that is requested for one of OCI's flexible shapes."""
+"""Sizing for OCI's flexible shapes."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ FLEXIBLE_SUFFIXES = (".Flex", ".Generic")
 MIN_GB_PER_OCPU, MAX_GB_PER_OCPU = 1, 64
 USABLE_MEMORY_FRACTION = 0.925
 MIN_MEMORY_OVERHEAD_MIB = 768
-"""Oracle Linux reserves 448 MiB for a crash kernel, however small the instance is."""
+"""Oracle Linux reserves 448 MiB for a crash kernel, regardless of instance size."""
 
 
 class FlexibleSize(NamedTuple):
     vcpus: int
     memory_gb: int
-    """0 leaves the memory to the shape's default."""
+    """0 selects the shape's default memory."""
     capped: bool = False
-    """Whether the declared memory needs more than OCI allows for this many vCPUs."""
+    """Whether the declared memory exceeds what OCI allows for this many vCPUs."""
 
 
 def is_flexible(instance_type: str, reported: bool | None = None) -> bool:
-    """`reported` is what the provider says about the shape. Without it, the name decides."""
+    """Return True if the shape is flexible, according to the provider (`reported`) or, failing that, its name."""
     return instance_type.endswith(FLEXIBLE_SUFFIXES) if reported is None else reported
 
 
 def flexible_size(shape: InstanceShape) -> FlexibleSize:
-    """The smallest valid size whose instance boots with at least the declared CPU capacity and memory."""
+    """Return the smallest valid size that provides at least the declared CPU capacity and usable memory."""
     vcpus = 2 * math.ceil(shape.total_capacity / 2)  # the API accepts only multiples of 2
     if not shape.memory_mib:
         return FlexibleSize(vcpus, 0)

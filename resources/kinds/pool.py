@@ -1,6 +1,6 @@
-"""Pool: tiers of machines in order, the ranking of nodes, and the rules for tiers.
+"""Pool: ordered tiers of machines, the node ranking, and their validation rules.
 
-The rules ignore fields of the wrong type, which are reported field by field.
+The cross-field rules skip values of the wrong type, which field validation reports separately.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int,
 from rmctl.resources.resource import Resource, Spec, Status
 
 LEAD_SECONDS = 300.0
-"""How long a cloud machine takes to start, unless its tier says otherwise."""
+"""The assumed boot time of a cloud instance, unless its tier overrides it."""
 FENCE_MARGIN_SECONDS = 20.0
-"""A job with `onDisconnect: stop` is stopped this long before its node counts as lost."""
+"""A job with `onDisconnect: stop` is stopped this long before its node is declared lost."""
 LEAST_FENCE_SECONDS = 1.0
 BEATS_WITHIN = 3
-"""How many heartbeats may be sent before a missing one has consequences."""
+"""The number of heartbeats that must fit within the shortest heartbeat timeout."""
 Percentage = Annotated[Number, Field(gt=0, le=1)]
 NO_MACHINE = "machine.image is not set"
-"""Why a tier that `lacks_machine` launches nothing."""
+"""The reason that a tier with `lacks_machine` cannot launch instances."""
 IMAGE_SOURCES = ("image", "stockImage", "launchTemplate")
 TAG_PREFIX = "rmctl:"
-"""Of the tags by which machines are found again. Users cannot set them."""
+"""The prefix of the tags that rmctl uses to identify its instances. Users cannot set these tags."""
 LEAST_WEIGHT, MOST_WEIGHT = 0.001, 1_000_000
-"""Of a criterion of a ranking: weights count in thousandths."""
+"""The range of a ranking criterion's weight. Weights are stored in thousandths."""
 
 
 class GpuShape(Frozen):
@@ -48,17 +48,17 @@ class InstanceShape(Frozen):
     instance_type: Text
     """The provider's name for the type, such as `m5.large`."""
     total_capacity: Annotated[Number, Field(gt=0)]
-    """Its CPU capacity, in vCPU."""
+    """The CPU capacity, in vCPUs."""
     total_cores: Count
-    """Its number of cores."""
+    """The number of cores."""
     capabilities: tuple[Text, ...] = ()
-    """The capabilities that its nodes offer to jobs."""
+    """The capabilities that nodes of this type offer to jobs."""
     memory_mib: Annotated[Count, Field(alias="memoryMiB")] = 0
-    """Its memory."""
+    """The amount of memory."""
     gpus: tuple[GpuShape, ...] = ()
-    """Its GPUs."""
+    """The GPUs, by model."""
     price_per_hour: Annotated[Number, Field(ge=0)] | None = None
-    """Its hourly price, for cost reports and `limits.spendPerHour`. An instance without a price does not count against
+    """The hourly price, used for cost reports and `limits.spendPerHour`. Instances without a price do not count against
     the limit."""
 
 
@@ -88,8 +88,8 @@ class LaunchTemplate(Frozen):
     id: Text
     """The ID of the template, such as `lt-0123456789abcdef0`."""
     version: Annotated[Int, Field(ge=1)]
-    """The number of the version to launch. `$Latest` and `$Default` are not supported, because they can change between
-    the retries of a launch."""
+    """The version number to launch. `$Latest` and `$Default` are not supported, because they can change between retries
+    of a launch."""
 
 
 class Machine(Frozen):
@@ -104,15 +104,15 @@ class Machine(Frozen):
     install: Install | None = None
     """Install rmctl on the first boot."""
     containers: Bool = False
-    """Whether instances run container jobs. With `install` an engine is installed; otherwise the image must have
-    one."""
+    """Whether instances run container jobs. With `install`, a container engine is installed; otherwise the image must
+    include one."""
     setup: Text | None = None
     """A shell script that runs as root before the agent starts. It is part of the user data, so it must not contain
     secrets."""
     labels: dict[Text, Text] = Field(default_factory=dict)
     """Labels for each node."""
     launch_template: LaunchTemplate | None = None
-    """A launch template for the settings that have no field here, for `aws` only."""
+    """A launch template for settings that have no equivalent field here. For `aws` only."""
     capacity_reservation: Text | None = None
     """The capacity reservation that `launchMode: reserved` launches into: its ID, or on AWS also the ARN of a resource
     group."""
@@ -149,37 +149,37 @@ class Tier(Frozen):
     """Whether the provider may reclaim the tier's nodes, for the bundle condition `ResilienceDegraded`. Defaults to
     `interruptible` for `spot`, otherwise `durable`."""
     max_nodes: Count | None = None
-    """The node count at which the tier stops launching instances. If unset, there is no limit."""
+    """The maximum number of nodes, at which the tier stops launching instances. If unset, there is no limit."""
     root_volume: RootVolume | None = None
-    """The boot volume. Defaults to that of the image."""
+    """The boot volume. Defaults to the image's."""
     placement_lead_ms: Count | None = None
     """How long before its start time a job may be scheduled; the pool uses the largest value of its tiers. Defaults to
     0 for `local-servers`, otherwise 300000."""
     provision_timeout_ms: Annotated[Int, Field(gt=0)] | None = None
-    """How long jobs wait for a launched instance before they are scheduled again. Defaults to twice `placementLeadMs`,
-    but at least 600000."""
+    """How long jobs wait for a launched instance before they are rescheduled. Defaults to twice `placementLeadMs`, with
+    a minimum of 600000."""
     startup_grace_ms: Annotated[Int, Field(gt=0)] | None = None
     """How long a launched instance has to connect before it is terminated. Defaults to `provisionTimeoutMs` plus
     300000."""
     idle_seconds: Count = 600
-    """How long a launched instance may be without jobs before it is terminated. 0 keeps it indefinitely."""
+    """How long a launched instance may be idle before it is terminated. 0 disables idle termination."""
     candidate_instance_types: tuple[InstanceShape, ...] = ()
-    """The instance types to launch, with sizes and prices as you declare them. An elastic tier needs these or
-    `instanceTypes`."""
+    """The instance types to launch, with explicitly declared sizes and prices. An elastic tier needs either this field
+    or `instanceTypes`."""
     instance_types: tuple[Text, ...] = ()
     """Names or patterns of instance types, such as `m6i.*`. Their sizes and prices come from the provider."""
     prices: dict[Text, Annotated[Number, Field(gt=0)]] = Field(default_factory=dict)
-    """Hourly prices by instance type, which replace the provider's. On OCI, which reports none, `instanceTypes`
-    selects only the types that have one here."""
+    """Hourly prices by instance type, which override the provider's. OCI does not report prices, so there
+    `instanceTypes` selects only the types listed here."""
     choose: Literal["first", "cheapest"] | None = None
-    """Which of the types that fit a job is launched. Defaults to `cheapest` with `instanceTypes`, otherwise to the
-    `first` listed."""
+    """How to choose among the instance types that fit a job. Defaults to `cheapest` with `instanceTypes`, and otherwise
+    to the `first` one listed."""
     machine: Machine | None = None
-    """The launch settings, for elastic tiers only. An elastic tier without them launches nothing."""
+    """The launch settings, for elastic tiers only. Without them, the tier cannot launch instances."""
 
     @property
     def lacks_machine(self) -> bool:
-        """Whether the tier is elastic but has no image to launch. Nodes that join it themselves still run jobs."""
+        """Whether the tier is elastic but has no image to launch. Self-registered nodes in it can still run jobs."""
         return self.scale_out == "elastic" and self.machine is None
 
     @property
@@ -188,50 +188,50 @@ class Tier(Frozen):
 
     @property
     def subnet_places(self) -> tuple[str, ...]:
-        """The subnets that are tried in turn. An OCI subnet spans its region, so there the zones are tried."""
+        """The subnets to try in order. Empty on OCI, where a subnet spans its region and zones are tried instead."""
         return () if self.machine is None or self.kind == "oci" else self.machine.subnets
 
     @property
     def places(self) -> tuple[str, ...]:
-        """Where instances can be launched: the subnets, or else the zones; "" leaves the choice to the provider."""
+        """The launch locations: the subnets, or else the zones. "" lets the provider choose."""
         return self.subnet_places or self.zones or ("",)
 
     @property
     def lead_seconds(self) -> float:
-        """How long before a job's start its placement may begin."""
+        """How long before its start time a job may be placed."""
         if self.placement_lead_ms is not None:
             return self.placement_lead_ms / 1000
         return 0.0 if self.kind == "local-servers" else LEAD_SECONDS
 
     @property
     def provision_timeout_seconds(self) -> float:
-        """How long a machine may take to come up before the jobs that wait for it are placed again."""
+        """How long an instance may take to boot before the jobs waiting for it are rescheduled."""
         if self.provision_timeout_ms is not None:
             return self.provision_timeout_ms / 1000
         return 2 * max(self.lead_seconds, LEAD_SECONDS)
 
     @property
     def startup_grace_seconds(self) -> float:
-        """How long a machine may take to come up before it is terminated."""
+        """How long an instance may take to boot before it is terminated."""
         if self.startup_grace_ms is not None:
             return self.startup_grace_ms / 1000
         return self.provision_timeout_seconds + LEAD_SECONDS
 
     @property
     def durable(self) -> bool:
-        """Whether machines of this tier are not reclaimed by their provider."""
+        """Whether the tier's instances are safe from being reclaimed by the provider."""
         return (self.reliability or ("interruptible" if self.launch_mode == "spot" else "durable")) == "durable"
 
 
 class FailurePolicy(Frozen):
-    """The restart limit for jobs with one `onRuntimeFailure` policy."""
+    """The restart limit for jobs with a given `onRuntimeFailure` policy."""
 
     max_restarts_per_hour: Count | None = None
     """Overrides the pool's `maxRestartsPerHour` for these jobs."""
 
 
 class FailurePolicies(Frozen):
-    """Restart limits by the jobs' `onRuntimeFailure`."""
+    """Restart limits per `onRuntimeFailure` policy."""
 
     prefer_spare: FailurePolicy = FailurePolicy()
     """The limit for jobs with `preferSpare`."""
@@ -243,35 +243,35 @@ class Disconnect(Frozen):
     """Heartbeat timeouts."""
 
     silent_seconds: Annotated[Number, Field(gt=0)] = 15
-    """The time without a heartbeat after which a node is silent and receives no new jobs."""
+    """The time without a heartbeat after which a node is marked as silent and receives no new jobs."""
     lost_seconds: Annotated[Number, Field(gt=0)] = 60
-    """The time without a heartbeat after which a node is lost and its jobs follow their `onDisconnect`. Must exceed
-    `silentSeconds`."""
+    """The time without a heartbeat after which a node is declared lost and its jobs' `onDisconnect` policy applies.
+    Must be greater than `silentSeconds`."""
 
     @model_validator(mode="after")
     def _ordered(self) -> Disconnect:
         if self.lost_seconds <= self.silent_seconds:
-            raise InvalidField("lostSeconds", f"must be above silentSeconds ({self.silent_seconds:g})")
+            raise InvalidField("lostSeconds", f"must be greater than silentSeconds ({self.silent_seconds:g})")
         return self
 
     @property
     def fences(self) -> bool:
-        """Whether there is time to stop a job before its node counts as lost."""
+        """Whether there is enough time to stop a job before its node is declared lost."""
         return self.lost_seconds >= FENCE_MARGIN_SECONDS + LEAST_FENCE_SECONDS
 
     @property
     def fence_seconds(self) -> float:
-        """When jobs are stopped. Never before the node is silent, so that a healthy node stops nothing."""
+        """The delay before jobs are fenced. At least `silent_seconds`, so a healthy node never stops its jobs."""
         return self.lost_seconds - FENCE_MARGIN_SECONDS if self.fences else self.silent_seconds
 
     @property
     def beat_seconds(self) -> float:
-        """The longest time between two heartbeats that these limits allow."""
+        """The longest heartbeat interval that these timeouts allow."""
         return min(self.silent_seconds, self.fence_seconds) / BEATS_WITHIN
 
 
 class Brake(Frozen):
-    """The thresholds of a mass failure."""
+    """The thresholds for detecting a mass failure."""
 
     lost_fraction: Percentage = 0.2
     """The brake engages only if more than this fraction of the pool's nodes is affected."""
@@ -280,12 +280,12 @@ class Brake(Frozen):
 
 
 class Health(Frozen):
-    """When nodes and devices count as unhealthy."""
+    """Health thresholds for nodes and devices."""
 
     rejection_escalation_count: Annotated[Int, Field(ge=1)] = 3
-    """The number of refused starts within `rejectionBackoffMs` that makes a node unhealthy."""
+    """The number of rejected starts within `rejectionBackoffMs` that marks a node as unhealthy."""
     rejection_backoff_ms: Annotated[Int, Field(gt=0)] = 5000
-    """The window in which refused starts are counted."""
+    """The window in which rejected starts are counted."""
     unhealthy_cooldown_ms: Annotated[Int, Field(gt=0)] = 600_000
     """How long an unhealthy node receives no new jobs."""
     device_stable_ms: Count = 60_000
@@ -296,10 +296,10 @@ class Limits(Frozen):
     """Limits on launching instances."""
 
     spend_per_hour: Annotated[Number, Field(ge=0)] | None = None
-    """The maximum total `pricePerHour` of the pool's instances. A launch that would exceed it is not made. If unset,
+    """The maximum total `pricePerHour` of the pool's instances. Launches that would exceed it are blocked. If unset,
     there is no limit."""
     machines_per_job_per_hour: Annotated[Int, Field(ge=1)] = 6
-    """The maximum number of instances that one job may use up within an hour. Failed launches and reclaims do not
+    """The maximum number of instances that one job may use up per hour. Failed launches and reclaimed instances do not
     count."""
 
 
@@ -309,9 +309,9 @@ class MigrationDeadlines(Frozen):
     placing_ms: Annotated[Int, Field(gt=0)] = 30_000
     """The time allowed to find a target node."""
     preparing_ms: Annotated[Int, Field(gt=0)] = 600_000
-    """The time allowed for the target node to get ready to start the job."""
+    """The time allowed for the target node to prepare to start the job."""
     awaiting_target_ms: Annotated[Int, Field(gt=0)] = 120_000
-    """With `handover`, the time allowed for the new instance to offer to take over."""
+    """With `handover`, the time allowed for the new instance to signal that it is ready to take over."""
     cutover_ms: Annotated[Int, Field(gt=0)] = 30_000
     """With `handover`, the time allowed for the new instance to take over."""
     stopping_source_ms: Annotated[Int, Field(gt=0)] | None = None
@@ -342,21 +342,21 @@ class Disruption(Frozen):
 
 
 class InterruptionRule(Frozen):
-    """The response to a provider's notices."""
+    """How to respond to a provider's interruption notices."""
 
     rebalance: Literal["drain", "cordon", "ignore"] = "drain"
-    """The response to a rebalance recommendation, which warns that an instance is at higher risk of being reclaimed:
-    `drain` the node, only `cordon` it, or `ignore` the notice."""
+    """How to respond to a rebalance recommendation, which warns that an instance is at elevated risk of being
+    reclaimed: `drain` the node, only `cordon` it, or `ignore` the notice."""
 
 
 class CustomRanking(Frozen):
-    """A ranking with criteria and weights of your own."""
+    """A ranking with custom criteria and weights."""
 
     levels: tuple[tuple[Text, ...] | dict[Text, Number], ...]
-    """Levels of criteria, most significant first; a later level breaks the ties of an earlier one. A level is a list of
+    """Levels of criteria, most significant first. Each level breaks ties in the levels before it. A level is a list of
     criteria, or a map from criterion to weight."""
     top_n: Annotated[Int, Field(ge=1)] = 1
-    """The node is chosen at random among this many best-ranked nodes."""
+    """The node is chosen at random from this many top-ranked nodes."""
 
 
 class PoolSpec(Spec):
@@ -370,7 +370,7 @@ class PoolSpec(Spec):
     max_restarts_per_hour: Count = 6
     """The restart limit for jobs that do not set their own."""
     failure_policies: FailurePolicies = FailurePolicies()
-    """Overrides of `maxRestartsPerHour` by the jobs' `onRuntimeFailure`."""
+    """Overrides of `maxRestartsPerHour` per `onRuntimeFailure` policy."""
     migration: MigrationDeadlines = MigrationDeadlines()
     """The timeout of each migration phase."""
     disconnect: Disconnect = Disconnect()
@@ -381,11 +381,11 @@ class PoolSpec(Spec):
     disruption: Disruption = Disruption()
     """Limits on moving jobs between nodes."""
     interruption: InterruptionRule = InterruptionRule()
-    """The response to a provider's notices."""
+    """How to respond to a provider's interruption notices."""
     limits: Limits = Limits()
     """Limits on launching instances."""
     health: Health = Health()
-    """When nodes and devices count as unhealthy."""
+    """Health thresholds for nodes and devices."""
 
     @classmethod
     def broken_rules(cls, document: Mapping[str, Any]) -> Iterable[BrokenRule]:
@@ -393,12 +393,12 @@ class PoolSpec(Spec):
 
     @property
     def fixed_tier(self) -> Tier | None:
-        """Where registered nodes belong."""
+        """The tier that self-registered nodes join."""
         return next((tier for tier in self.tiers if tier.scale_out == "fixed"), None)
 
     @property
     def elastic_tier(self) -> Tier | None:
-        """The first tier that starts machines: spares are ordered there."""
+        """The first elastic tier, which is where spares are launched."""
         return next((tier for tier in self.tiers if tier.scale_out == "elastic"), None)
 
     def tier(self, name: str) -> Tier | None:
@@ -406,19 +406,19 @@ class PoolSpec(Spec):
 
     @property
     def lead_seconds(self) -> float:
-        """The largest lead of any tier."""
+        """The longest placement lead time of any tier."""
         return max(tier.lead_seconds for tier in self.tiers)
 
 
 class BackOff(Frozen):
-    """An instance type that is not launched in one location for a while, because the provider refused it."""
+    """An instance type that is temporarily avoided in one location because the provider rejected a launch."""
 
     instance_type: str
     """The instance type."""
     zone: str = ""
     """The zone or subnet. Empty means the whole tier."""
     until: Instant
-    """When launches are tried again."""
+    """When launches will be retried."""
     reason: str = ""
     """The provider's error message."""
 
@@ -446,23 +446,23 @@ class TierStatus(Frozen):
     max_nodes: int | None = None
     """The tier's `maxNodes`."""
     free_capacity: float = 0
-    """The unallocated CPU capacity of its nodes, in vCPU."""
+    """The unallocated CPU capacity of its nodes, in vCPUs."""
     price_per_hour: float | None = None
     """For an elastic tier, the total hourly price of the instances whose price is known."""
     backoff: tuple[BackOff, ...] = ()
     """The instance types and locations that are being avoided after a failed launch."""
     refused: BackOff | None = None
     """The last launch for which the provider rejected the server's credentials. Cleared by a successful launch, or
-    after an hour without an attempt."""
+    after an hour without any attempts."""
     catalog: CatalogStatus | None = None
-    """What the provider has reported about the tier. Unset if nothing needs to be looked up."""
+    """Provider data about the tier. Unset if nothing needs to be looked up."""
 
 
 class Reclaim(Frozen):
     """An instance that its provider reclaimed."""
 
     node: str
-    """The name of its node."""
+    """The name of the instance's node."""
     at: Instant
     """When the node was lost."""
 
@@ -471,7 +471,7 @@ class Recommendation(Frozen):
     """A provider's recommendation to move work off an instance."""
 
     node: str
-    """The name of its node."""
+    """The name of the instance's node."""
     tier: str = ""
     """The tier of that node."""
     at: Instant
@@ -490,9 +490,9 @@ class PoolStatus(Status):
     used_capacity_fraction: float = 0
     """`claimedCapacity` divided by `totalCapacity`; 0 for an empty pool."""
     claimed_capacity: float = 0
-    """The allocated CPU capacity, in vCPU."""
+    """The allocated CPU capacity, in vCPUs."""
     total_capacity: float = 0
-    """The allocatable CPU capacity of all nodes, in vCPU."""
+    """The allocatable CPU capacity of all nodes, in vCPUs."""
     waiting_jobs: int = 0
     """The number of jobs that are waiting for a node."""
     tiers: tuple[TierStatus, ...] = ()
@@ -502,11 +502,11 @@ class PoolStatus(Status):
     reclaims: tuple[Reclaim, ...] = ()
     """The instances that providers reclaimed within the last hour."""
     recommendations: tuple[Recommendation, ...] = ()
-    """The rebalance recommendations of the last hour."""
+    """The rebalance recommendations received within the last hour."""
 
 
 class Pool(Resource[PoolSpec, PoolStatus]):
-    """A pool as it was read."""
+    """A pool resource."""
 
 
 def broken(document: Mapping[str, Any]) -> Iterator[BrokenRule]:
@@ -515,18 +515,18 @@ def broken(document: Mapping[str, Any]) -> Iterator[BrokenRule]:
     names: set[str] = set()
     fixed: int | None = None
     for index, tier in enumerate(tiers):
-        where = f"tiers[{index}]"
+        path = f"tiers[{index}]"
         name = tier.get("name")
         if isinstance(name, str) and name in names:
-            yield BrokenRule(f"{where}.name", f'"{name}" is named twice', "duplicateTier")
+            yield BrokenRule(f"{path}.name", f'duplicate tier name "{name}"', "duplicateTier")
         if isinstance(name, str):
             names.add(name)
         if tier.get("scaleOut") == "fixed":
             if fixed is not None:
-                words = f"at most one tier can be fixed, and tiers[{fixed}] is"
-                yield BrokenRule(f"{where}.scaleOut", words, "severalFixedTiers")
+                message = f"only one tier can be fixed, and tiers[{fixed}] already is"
+                yield BrokenRule(f"{path}.scaleOut", message, "severalFixedTiers")
             fixed = index if fixed is None else fixed
-        yield from _tier(where, tier)
+        yield from _tier(path, tier)
     ranking = document.get("ranking")
     if isinstance(ranking, dict):
         yield from _ranking(ranking.get("levels"))
@@ -535,40 +535,42 @@ def broken(document: Mapping[str, Any]) -> Iterator[BrokenRule]:
 def _ranking(levels: object) -> Iterator[BrokenRule]:
     listed = levels if isinstance(levels, list | tuple) else None
     if listed is not None and not listed:
-        yield BrokenRule("ranking.levels", "at least one level is needed")
-    named: set[str] = set()
+        yield BrokenRule("ranking.levels", "must have at least one level")
+    seen: set[str] = set()
     for index, level in enumerate(listed or ()):
-        where = f"ranking.levels[{index}]"
+        path = f"ranking.levels[{index}]"
         if isinstance(level, list | tuple | dict) and not level:
-            yield BrokenRule(where, "at least one criterion is needed")
+            yield BrokenRule(path, "must have at least one criterion")
         ids = [name for name in level if isinstance(name, str)] if isinstance(level, list | tuple | dict) else []
         for name in ids:
-            if name in named:
-                yield BrokenRule(where, f'"{name}" is named twice')
-            named.add(name)
+            if name in seen:
+                yield BrokenRule(path, f'duplicate criterion "{name}"')
+            seen.add(name)
         for name, weight in level.items() if isinstance(level, dict) else ():
             if isinstance(weight, int | float) and not LEAST_WEIGHT <= weight <= MOST_WEIGHT:
-                yield BrokenRule(f"{where}.{name}", f"must be between {LEAST_WEIGHT} and {MOST_WEIGHT}")
+                yield BrokenRule(f"{path}.{name}", f"must be between {LEAST_WEIGHT} and {MOST_WEIGHT}")
 
 
-def _tier(where: str, tier: Mapping[str, Any]) -> Iterator[BrokenRule]:
+def _tier(path: str, tier: Mapping[str, Any]) -> Iterator[BrokenRule]:
     kind, elastic = tier.get("kind"), tier.get("scaleOut") == "elastic"
     if tier.get("rootVolume") is not None and kind == "local-servers":
-        yield BrokenRule(f"{where}.rootVolume", "only for tiers of kind aws or oci", "rootVolumeNotAws")
+        yield BrokenRule(f"{path}.rootVolume", "only allowed for tiers of kind aws or oci", "rootVolumeNotAws")
     if elastic and kind == "local-servers":
-        yield BrokenRule(f"{where}.scaleOut", "local servers cannot be launched; use fixed", "localServersNotElastic")
+        yield BrokenRule(f"{path}.scaleOut", "local servers cannot be launched; use fixed", "localServersNotElastic")
     if elastic and all(tier.get(field) in (None, [], ()) for field in ("candidateInstanceTypes", "instanceTypes")):
-        words = "an elastic tier needs at least one, or instanceTypes"
-        yield BrokenRule(f"{where}.candidateInstanceTypes", words, "noInstanceTypes")
+        message = "required for an elastic tier, unless instanceTypes is set"
+        yield BrokenRule(f"{path}.candidateInstanceTypes", message, "noInstanceTypes")
     machine = tier.get("machine")
     if isinstance(machine, dict) and all(machine.get(field) is None for field in IMAGE_SOURCES):
-        yield BrokenRule(f"{where}.machine.image", "required, unless stockImage or launchTemplate is set", missing=True)
+        yield BrokenRule(f"{path}.machine.image", "required, unless stockImage or launchTemplate is set", missing=True)
     tags = machine.get("tags") if isinstance(machine, dict) else None
     for tag in tags if isinstance(tags, dict) else ():
         if str(tag).startswith(TAG_PREFIX):
-            words = f'"{tag}" is reserved: tags that begin with {TAG_PREFIX} are set by rmctl'
-            yield BrokenRule(f"{where}.machine.tags", words, "reservedTag")
+            message = f'"{tag}" is reserved: tags that begin with {TAG_PREFIX} are set by rmctl'
+            yield BrokenRule(f"{path}.machine.tags", message, "reservedTag")
     if machine is not None and tier.get("scaleOut") == "fixed":
         yield BrokenRule(
-            f"{where}.machine", "only for elastic tiers: a fixed one launches nothing", "machineNotElastic"
+            f"{path}.machine",
+            "only allowed for elastic tiers; a fixed tier does not launch instances",
+            "machineNotElastic",
         )

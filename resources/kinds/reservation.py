@@ -1,4 +1,4 @@
-"""Reservation: devices and amounts of a pool's nodes, held for a time."""
+"""Reservation: devices and capacity in a pool, held for a period of time."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Gang(Frozen):
     size: Annotated[Int, Field(ge=2, le=256)]
     """The number of allocations."""
     domain: Annotated[Text, Field(min_length=1, max_length=317)] = "fabric.domain"
-    """A node label. If possible, all allocations are on nodes that have the same value for it."""
+    """A node label key. If possible, all allocations are placed on nodes that share the same value for it."""
 
 
 class ReservedAmounts(Frozen):
@@ -33,9 +33,9 @@ class ReservedAmounts(Frozen):
     vcpu_milli: Count = 0
     """CPU capacity, in thousandths of a vCPU."""
     memory_mib: Annotated[Count, Field(alias="memoryMiB")] = 0
-    """Memory."""
+    """The amount of memory."""
     cores: Count = 0
-    """Logical CPUs for jobs with `requiredCores`. The reservation holds their number, not particular ones."""
+    """Logical CPUs for jobs with `requiredCores`. The reservation holds a count, not specific CPUs."""
 
 
 class ReservationSpec(Spec):
@@ -44,7 +44,7 @@ class ReservationSpec(Spec):
     pool: Annotated[Text, Field(min_length=1)]
     """The pool to reserve in."""
     holder: Text | None = None
-    """The bundle, or the job as BUNDLE/ROLE/JOB, that may use the reservation. Any other text is only a note."""
+    """The bundle, or the job as BUNDLE/ROLE/JOB, that may use the reservation. Any other value is informational."""
     tenant: Text | None = None
     """The tenant whose dedicated nodes the reservation may use."""
     devices: Annotated[tuple[DeviceAsk, ...], Field(max_length=8)] = ()
@@ -59,38 +59,38 @@ class ReservationSpec(Spec):
     duration_seconds: Annotated[Int, Field(ge=1, le=LONGEST_SECONDS)] | None = None
     """The length of the reservation. Cannot be combined with `end`."""
     gang: Gang | None = None
-    """Book the request several times, all or nothing."""
+    """Book several identical allocations, all or nothing."""
     whole_node: Bool = False
-    """Reserve an empty node entirely. The node may be cordoned."""
+    """Reserve an entire empty node. The node may be cordoned."""
     binding: Literal["host", "node", "kubernetes"] = "host"
-    """`host` takes devices from nodes with the capability `devices.limits`, which agents with devices have. `node`
-    takes a whole node. `kubernetes` takes nodes with the capability `binding.kubernetes`, and does nothing else: rmctl
-    does not talk to Kubernetes."""
+    """`host` reserves devices on nodes with the `devices.limits` capability, which all agents with devices have. `node`
+    reserves a whole node. `kubernetes` only restricts the reservation to nodes with the `binding.kubernetes`
+    capability; rmctl does not talk to Kubernetes."""
     preemptible: Bool = False
-    """Yield to a reservation with `preempts` that needs the capacity."""
+    """Allow a reservation with `preempts` to take over this reservation's capacity."""
     preempts: Bool = False
-    """Displace preemptible reservations if nothing is free. Cannot be combined with `preemptible`."""
+    """Preempt preemptible reservations if there is not enough free capacity. Cannot be combined with `preemptible`."""
     idempotency_key: Annotated[Text, Field(min_length=1, max_length=255)] | None = None
     """Accepted and ignored: the name already makes a request idempotent."""
 
     @model_validator(mode="after")
-    def _something(self) -> ReservationSpec:
+    def _check_request(self) -> ReservationSpec:
         amounts = self.amounts
         if not (self.devices or self.lease or amounts.vcpu_milli or amounts.memory_mib or amounts.cores):
-            raise InvalidField("devices", "ask for at least one device or amount, or set wholeNode: true")
+            raise InvalidField("devices", "request at least one device or amount, or set wholeNode: true")
         if self.end is not None and self.duration_seconds is not None:
-            raise InvalidField("durationSeconds", "must not be set together with end")
+            raise InvalidField("durationSeconds", "cannot be combined with end")
         if self.start is not None and self.end is not None and self.end <= self.start:
             raise InvalidField("end", "must be after start")
         if self.start is not None and self.start + (self.duration_seconds or 0) > LAST:
-            raise InvalidField("durationSeconds", f"the end {OUTSIDE}")
+            raise InvalidField("durationSeconds", f"the end time {OUTSIDE}")
         if self.preemptible and self.preempts:
             raise InvalidField("preempts", "a preemptible reservation cannot preempt others")
         return self
 
     @property
     def lease(self) -> bool:
-        """Whether it takes nodes as a whole."""
+        """Whether the reservation takes whole nodes."""
         return self.whole_node or self.binding == "node"
 
 
@@ -118,57 +118,57 @@ class ReservationStatus(Status):
     """The observed state of a reservation."""
 
     phase: Phase = "pending"
-    """`pending`: waiting for capacity. `booked`: guaranteed from a later start. `active`: in effect. `expired`: past
-    its end. `released`: being deleted."""
+    """`pending`: waiting for capacity. `booked`: guaranteed, but not started yet. `active`: in effect. `expired`: past
+    its end time. `released`: being deleted."""
     allocations: tuple[Held, ...] = ()
-    """What is reserved, by node."""
+    """The reserved resources, by node."""
     start: Instant | None = None
-    """The effective start."""
+    """The effective start time."""
     end: Instant | None = None
-    """The effective end."""
+    """The effective end time."""
     victims: tuple[str, ...] = ()
-    """The reservations that this one is preempting, until their jobs have stopped: NAME, or PROJECT/NAME in another
-    project."""
+    """The reservations that this one is preempting, listed until their jobs have stopped. Each is NAME, or PROJECT/NAME
+    if it is in another project."""
     preempted_by: tuple[str, ...] = ()
-    """The reservations that have preempted this one, until it is booked again. Named like `victims`."""
+    """The reservations that have preempted this one, listed until it is booked again. Same format as `victims`."""
     starts_at: Instant | None = None
-    """While it is preempting `victims`, the time from which it needs their capacity."""
+    """While preempting `victims`, the time at which this reservation needs their capacity."""
     booked_generation: int = 0
     """The generation of the spec that `allocations` reflects."""
     waiting_since: Instant | None = None
-    """When the reservation began to wait for capacity."""
+    """When the reservation started waiting for capacity."""
 
 
 def name_within(project: str, other: Ref) -> str:
-    """The name by which a reservation of this project refers to another one."""
+    """Return the other reservation's name relative to `project`: NAME, or PROJECT/NAME."""
     return other.name if other.project == project else f"{other.project}/{other.name}"
 
 
 def ref_within(project: str, name: str) -> Ref:
-    """The reservation that `name_within` has named."""
-    other, _, plain = name.rpartition("/")
-    return Ref("reservation", plain, other or project)
+    """Resolve a name produced by `name_within` back to a reference."""
+    other_project, _, bare_name = name.rpartition("/")
+    return Ref("reservation", bare_name, other_project or project)
 
 
 class Reservation(Resource[ReservationSpec, ReservationStatus]):
-    """A reservation as it was read."""
+    """A reservation resource."""
 
     @property
     def begun(self) -> float | None:
-        """When it became active, if it has not ended. It keeps this time while it waits for another place."""
+        """When the reservation became active, unless it has ended. Preserved while it waits to be rebooked."""
         return self.status.start if self.status.phase in ("active", "pending") else None
 
     @property
     def awaits_jobs(self) -> bool:
-        """Whether it has taken the place of others, whose jobs are still stopping."""
+        """Whether the reservation has preempted others whose jobs are still stopping."""
         return self.status.phase == "pending" and bool(self.status.allocations)
 
     def yields_to(self, other: Ref) -> bool:
-        """Whether it has agreed to be preempted by the other reservation."""
+        """Return True if this reservation has agreed to be preempted by the other one."""
         return self.spec.preemptible and name_within(self.project, other) in self.status.preempted_by
 
     def window(self, now: float) -> tuple[float, float | None]:
-        """Start and end if it was booked now. A reservation that has begun keeps its start when it is booked again."""
+        """Return the start and end if booked now. A reservation that has already started keeps its start time."""
         spec, begun = self.spec, self.begun
         start = spec.start if spec.start is not None else begun if begun is not None else now
         return start, spec.end if spec.duration_seconds is None else start + spec.duration_seconds

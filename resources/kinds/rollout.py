@@ -1,4 +1,4 @@
-"""The rollout settings and the rollout progress that bundles and node services share."""
+"""Rollout settings and progress, shared by bundles and node services."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pydantic import Field
 from rmctl.resources.model import Frozen, Instant, Int, Number, Text
 
 GUARDED_MIN_READY_SECONDS = 30.0
-"""The default of `minReadySeconds` for a change that is undone if it fails."""
+"""The default `minReadySeconds` for a change that is rolled back on failure."""
 
 SuspensionReason = Literal["Busy", "MinReady", "Canary"]
 
@@ -18,35 +18,35 @@ class UpdatePolicy(Frozen):
     """How a change is rolled out."""
 
     max_unavailable: Annotated[Int, Field(ge=1, le=10_000)] = 1
-    """The number of jobs per entry, or per node service, that updates, reloads and moves together may take out of
-    service."""
+    """The maximum number of jobs per entry, or per node service, that may be unavailable because of updates, reloads
+    and moves combined."""
     min_ready_seconds: Annotated[Number, Field(ge=0, le=86_400)] | None = None
-    """How long a changed job must stay ready. The other jobs wait until the first batch has, and the rollout is
-    complete once all have. Defaults to 0, or to 30 for a change that is undone if it fails."""
+    """How long an updated job must stay ready. The remaining jobs wait until the first batch has done so, and the
+    rollout completes once all jobs have. Defaults to 0, or to 30 for a change that is rolled back on failure."""
     canary: Annotated[Int, Field(ge=0, le=10_000)] = 0
-    """Pause after changing this many jobs per entry, or per node service, until `rmctl promote`. 0 never pauses."""
+    """Pause after updating this many jobs per entry, or per node service, until `rmctl promote`. 0 disables this."""
     on_failure: Literal["halt", "undo"] = "halt"
-    """What follows a failed rollout. `halt` leaves the remaining jobs unchanged; `undo` also restores the previous
+    """What to do when a rollout fails. `halt` leaves the remaining jobs unchanged; `undo` also restores the previous
     generation."""
 
 
 class Suspension(Frozen):
-    """A wait that is not the new version's fault, so that no timeout runs during it."""
+    """A delay that is not caused by the new version. Timeouts are paused while it lasts."""
 
     reason: SuspensionReason
-    """`Busy`: a changed job is waiting for another job's permit. `MinReady`: all changed jobs are ready, and
-    `minReadySeconds` is running. `Canary`: the rollout is waiting for `rmctl promote`."""
+    """`Busy`: an updated job is waiting for another job's permit. `MinReady`: all updated jobs are ready, but
+    `minReadySeconds` has not elapsed. `Canary`: the rollout is waiting for `rmctl promote`."""
     since: Instant
-    """When the wait began."""
+    """When the suspension began."""
 
 
 class Halt(Frozen):
-    """Why a rollout releases its version to no further job."""
+    """Why a rollout has stopped updating further jobs."""
 
     reason: Literal["Failed", "Stuck", "TimedOut"]
-    """`Failed`: a changed job has crashed; the halt lasts until a new version or `rmctl promote`. `Stuck`: it cannot
-    start, or is no longer restarted. `TimedOut`: it was not ready within `readyTimeoutSeconds`. The last two also end
-    when the job recovers."""
+    """`Failed`: an updated job has crashed; the halt lasts until a new version or `rmctl promote`. `Stuck`: the job
+    cannot start, or will not be restarted. `TimedOut`: the job was not ready within `readyTimeoutSeconds`. The last two
+    also clear when the job recovers."""
     job: str
     """The name of the job."""
     message: str
@@ -57,20 +57,20 @@ class GroupProgress(Frozen):
     """The rollout of one entry, or of a whole node service."""
 
     version: str
-    """A digest of the version that its jobs are receiving."""
+    """A digest of the version that is being rolled out to the group."""
     unchanged: Int = 0
-    """The number of jobs that already had this version. They count neither as canaries nor as the first batch."""
+    """The number of jobs that already had this version. They do not count as canaries or as the first batch."""
     proven: bool = False
     """Whether the first batch has been ready for `minReadySeconds`."""
 
 
 class AwaitedJob(Frozen):
-    """A job that is not ready with the new version, or has not been for `minReadySeconds`."""
+    """A job that has not yet been ready on the new version for `minReadySeconds`."""
 
     name: str
     """The name of the job."""
     since: Instant | None = None
-    """When its `readyTimeoutSeconds` began. Unset while it is waiting for a permit or for its turn."""
+    """When the job's ready timeout started. Unset while the job is waiting for a permit or for its turn."""
 
 
 class RolloutProgress(Frozen):
@@ -89,19 +89,19 @@ class RolloutProgress(Frozen):
     promoted: bool = False
     """Whether `rmctl promote` has lifted the canary pause."""
     groups: dict[Text, GroupProgress] = Field(default_factory=dict)
-    """The entries that are being changed, by name. A node service has one, with its own name. Empty if no rollout is in
-    progress."""
+    """The entries that are being updated, by name. A node service has a single group, named after the service. Empty if
+    no rollout is in progress."""
     awaited: tuple[AwaitedJob, ...] = ()
     """The jobs that the rollout is waiting for."""
     ignored: tuple[str, ...] = ()
-    """The jobs that cannot delay or halt the rollout: those that `rmctl promote` has skipped, and those of a node
-    service that are new or were already down."""
+    """The jobs that cannot delay or halt the rollout: those skipped by `rmctl promote`, and node service jobs that are
+    new or were already down."""
     excused: dict[Text, Instant] = Field(default_factory=dict)
-    """By job, the time of a crash that does not count against the new version."""
+    """For each job, the time of a crash that does not count against the new version."""
 
     @classmethod
     def of(cls, progress: RolloutProgress, **own_fields: Any) -> Self:
-        """An owner's rollout status: the shared fields of `progress`, and its own."""
+        """Build an owner's rollout status from the shared fields of `progress` and the owner-specific fields."""
         return cls(**{name: getattr(progress, name) for name in RolloutProgress.model_fields}, **own_fields)
 
     @property
@@ -110,9 +110,9 @@ class RolloutProgress(Frozen):
 
     @property
     def is_paused(self) -> bool:
-        """Whether it is waiting for `rmctl promote` after a canary."""
+        """Whether the rollout is waiting for `rmctl promote` after a canary."""
         return self.suspended is not None and self.suspended.reason == "Canary" and not self.promoted
 
     def seconds_suspended(self, now: float) -> float:
-        """Including the current suspension."""
+        """Return the total time spent suspended, including the current suspension."""
         return self.suspended_seconds + (0.0 if self.suspended is None else max(now - self.suspended.since, 0.0))

@@ -1,4 +1,4 @@
-"""Schedule: times at which resources are reconciled."""
+"""Schedule: reconciles resources at recurring times."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ class ScheduleStatus(Status):
     """The observed state of a schedule."""
 
     next_run_at: Instant | None = None
-    """When the schedule fires next."""
+    """When the schedule will next fire."""
     last_run_at: Instant | None = None
     """When the schedule last fired."""
 
 
 class Schedule(Resource[ScheduleSpec, ScheduleStatus]):
-    """A schedule as it was read."""
+    """A schedule resource."""

@@ -1,4 +1,4 @@
-"""Spare pool: how many idle machines a pool keeps ready, and for which templates."""
+"""Spare pool: how many idle instances a pool keeps ready, and for which templates."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int,
 from rmctl.resources.resource import Resource, Spec, Status
 
 SPARES_FINALIZER = "rmctl/spares"
-"""Kept on a spare pool while its spares may exist."""
+"""Delays a spare pool's deletion while any of its spares may still exist."""
 MOST_SPARES = 1000
 TAG = ("warmFor", "reservedFor", "exclusive")
-"""The fields that the nodes of a spare pool repeat in their own spec."""
+"""The fields that are copied from a spare pool into each of its nodes' specs."""
 
 
 class SpareShape(Frozen):
@@ -42,7 +42,7 @@ class SparePoolSpec(Spec):
     reserved_for: tuple[Text, ...] = ()
     """The templates whose jobs get first choice of the spares."""
     exclusive: Bool = False
-    """Keep out the jobs of all other templates, unless their bundle sets `overrideReservation`. Requires
+    """Exclude the jobs of all other templates, unless their bundle sets `overrideReservation`. Requires
     `reservedFor`."""
 
     @classmethod
@@ -51,15 +51,15 @@ class SparePoolSpec(Spec):
 
 
 def broken_tag_rules(document: Mapping[str, Any]) -> Iterable[BrokenRule]:
-    """The rules for the fields in TAG, which are the same in a spare pool and in the `spare` of a node."""
+    """Validate the TAG fields, which follow the same rules in a spare pool and in a node's `spare`."""
     if document.get("exclusive") is True and not document.get("reservedFor"):
-        words = "needs reservedFor: without a template, no job could use the spares"
-        yield BrokenRule("exclusive", words, "exclusiveWithoutReservedFor")
+        message = "requires reservedFor: without a template, no job could use the spares"
+        yield BrokenRule("exclusive", message, "exclusiveWithoutReservedFor")
     for field in ("warmFor", "reservedFor"):
         names = document.get(field)
         listed = [name for name in names if isinstance(name, str)] if isinstance(names, list | tuple) else []
         for name in dict.fromkeys(name for name in listed if listed.count(name) > 1):
-            yield BrokenRule(field, f'"{name}" is named twice')
+            yield BrokenRule(field, f'duplicate value "{name}"')
 
 
 class SpareNode(Frozen):
@@ -68,22 +68,22 @@ class SpareNode(Frozen):
     name: str
     """The name of the node."""
     ready: bool = False
-    """Whether its agent has connected."""
+    """Whether the node's agent has connected."""
     warmth: float = 0
-    """The fraction of the images of `warmFor` that it has pulled."""
+    """The fraction of the `warmFor` images that the node has pulled."""
     last_activity: Instant | None = None
-    """When it became idle, or else when it was created."""
+    """When the node became idle, or else when it was created."""
 
 
 class SpareChange(Frozen):
-    """A changed field of the spec."""
+    """A changed field in the spec."""
 
     field: str
     """The name of the field."""
     before: JsonValue = None
-    """Its previous value."""
+    """The previous value."""
     after: JsonValue = None
-    """Its new value."""
+    """The new value."""
 
 
 class SparePoolStatus(Status):
@@ -96,45 +96,45 @@ class SparePoolStatus(Status):
     prospective: int = 0
     """The number of spares that are still launching."""
     warm: int = 0
-    """The number of spares that have pulled every image of `warmFor`."""
+    """The number of spares that have pulled all `warmFor` images."""
     consumed_last_hour: int = 0
     """The number of spares that received a job within the last hour."""
     nodes: tuple[SpareNode, ...] = ()
     """The current spares."""
     next_attempt_at: Instant | None = None
-    """When the next launch is attempted after a failed one."""
+    """When a failed launch will be retried."""
     problem: str = ""
     """Why the last launch failed."""
     last_diff: tuple[SpareChange, ...] = ()
-    """The fields that the last change of the spec affected."""
+    """The fields affected by the last spec change."""
     consumed_at: tuple[Instant, ...] = ()
-    """When spares received a job, within the last hour."""
+    """The times within the last hour at which a spare received a job."""
     replaced_at: tuple[Instant, ...] = ()
-    """When spares were terminated less than an hour after their launch, within the last hour."""
+    """The times within the last hour at which a spare was terminated less than an hour after its launch."""
     suggested_target: int | None = None
-    """A `targetCount` with which none of the spares in `replacedAt` would have been terminated."""
+    """A `targetCount` that would have avoided the terminations in `replacedAt`."""
     ordered: Count = 0
-    """The total number of launches, from which the names of new nodes are derived."""
+    """The total number of launches, used to name new nodes."""
     applied: dict[str, JsonValue] = Field(default_factory=dict)
     """The spec that was last applied to the spares."""
 
     @property
     def ready(self) -> int:
-        """The spares whose agents have connected."""
+        """The number of spares whose agents have connected."""
         return self.effective - self.prospective
 
 
 class SparePool(Resource[SparePoolSpec, SparePoolStatus]):
-    """A spare pool as it was read."""
+    """A spare pool resource."""
 
 
 def fields_of(spec: SparePoolSpec) -> Document:
-    """The fields of a spec, with defaults."""
+    """Return the spec as a document, including defaults."""
     return spec.model_dump(mode="json", by_alias=True)
 
 
 def changes(before: Document, after: Document) -> tuple[SpareChange, ...]:
-    """The fields that differ, in the order of the spec. Both documents have all fields."""
+    """Return the changed fields, in spec order. Both documents must contain every field."""
     return tuple(
         SpareChange(field=name, before=before.get(name), after=value)
         for name, value in after.items()
@@ -143,5 +143,5 @@ def changes(before: Document, after: Document) -> tuple[SpareChange, ...]:
 
 
 def warmth(held: Collection[str], wanted: Collection[str]) -> float:
-    """The share of the wanted images that a node holds, from 0 to 1."""
+    """Return the fraction of the wanted images that a node has, from 0 to 1."""
     return round(len(set(held) & set(wanted)) / len(wanted), 3) if wanted else 1.0

@@ -1,4 +1,4 @@
-"""Template: images that make a node warm, and defaults for job entries."""
+"""Template: defaults for job entries, and images to pre-pull on hot spares."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rmctl.resources.resource import Resource, Spec, Status
 
 
 class TemplateSpec(GivenWork, Spec):
-    """Defaults for the job entries that name this template or are named like it."""
+    """Defaults for job entries that refer to this template or share its name."""
 
     refused_fields: ClassVar[Mapping[str, str]] = {**REFUSED_FIELDS, "schedule": NO_SCHEDULE}
     images: tuple[Text, ...] = ()
@@ -35,7 +35,7 @@ class TemplateSpec(GivenWork, Spec):
 
     @property
     def all_images(self) -> frozenset[str]:
-        """The images that its jobs need, with the one that they start."""
+        """All images that the template's jobs need, including the one they run."""
         return frozenset(map(short_reference, (*self.images, *([self.image] if self.image else ()))))
 
 
@@ -47,8 +47,9 @@ class TemplateStatus(Status):
     awaited: str = ""
     """A bundle or node service that is still rolling out this generation, as KIND/NAME."""
     paused: tuple[str, ...] = ()
-    """The bundles and node services whose canary pause is all that this generation is waiting for, as KIND/NAME."""
+    """The bundles and node services that are paused at a canary and are the only ones holding up this generation, as
+    KIND/NAME."""
 
 
 class Template(Resource[TemplateSpec, TemplateStatus]):
-    """A template as it was read."""
+    """A template resource."""

@@ -1,4 +1,4 @@
-"""Rules for the tiers of new pools: values that would make a cloud refuse every order, or a machine without a name."""
+"""Validation of new tiers, which catches values that would make every launch fail or yield an invalid node name."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ AWS_TAG_PREFIX = "aws:"
 
 
 def tier_findings(tier: Tier) -> Iterator[Finding]:
-    """The values of a tier that a new manifest must not have."""
+    """Yield the tier's values that are invalid in a new manifest."""
     problem = label_problem(tier.name)
     if problem is not None:
         yield Finding("name", tier.name, f"{problem}, got {quoted(tier.name)}")
-    yield from _word("region", tier.region)
-    yield from _words("zones", tier.zones)
+    yield from _check_name("region", tier.region)
+    yield from _check_names("zones", tier.zones)
     yield from boot_findings(tier)
-    yield from _words("instanceTypes", tier.instance_types)
+    yield from _check_names("instanceTypes", tier.instance_types)
     yield from _catalog(tier)
     yield from _types(tier)
     yield from launch_findings(tier)
@@ -33,30 +33,32 @@ def tier_findings(tier: Tier) -> Iterator[Finding]:
         yield from _machine(tier.machine, tier.kind)
 
 
-def _words(field: str, values: Sequence[str]) -> Iterator[Finding]:
-    """A list of names that a cloud has given."""
+def _check_names(field: str, values: Sequence[str]) -> Iterator[Finding]:
+    """Check a list of provider-assigned names."""
     for index, value in enumerate(values):
-        yield from _word(f"{field}[{index}]", value)
-    yield from _repeated(field, values)
+        yield from _check_name(f"{field}[{index}]", value)
+    yield from _duplicates(field, values)
 
 
-def _word(field: str, value: str | None) -> Iterator[Finding]:
+def _check_name(field: str, value: str | None) -> Iterator[Finding]:
     if value is not None and (not value.isprintable() or value.split() != [value]):
         yield Finding(field, value, f"expected a name without spaces, got {quoted(value)}")
 
 
-def _repeated(field: str, values: Sequence[str]) -> Iterator[Finding]:
+def _duplicates(field: str, values: Sequence[str]) -> Iterator[Finding]:
     for index, value in enumerate(values):
         if value in values[:index]:
-            yield Finding(f"{field}[{index}]", value, f"{quoted(value)} is named twice")
+            yield Finding(f"{field}[{index}]", value, f"duplicate value {quoted(value)}")
 
 
 def _catalog(tier: Tier) -> Iterator[Finding]:
-    """The fields that are looked up at the provider: type patterns, their prices, and stock images."""
+    """Check the fields that are resolved through the provider: type patterns, their prices, and stock images."""
     if tier.scale_out == "fixed":
         for field, value in (("instanceTypes", tier.instance_types), ("prices", tier.prices), ("choose", tier.choose)):
             if value:
-                yield Finding(field, str(value), "only for elastic tiers: a fixed tier launches nothing")
+                yield Finding(
+                    field, str(value), "only allowed for elastic tiers; a fixed tier does not launch instances"
+                )
         return
     declared = {shape.instance_type for shape in tier.candidate_instance_types}
     for name in tier.prices:
@@ -66,7 +68,7 @@ def _catalog(tier: Tier) -> Iterator[Finding]:
         elif is_pattern(name):
             yield Finding("prices", name, f"expected the name of an instance type, got the pattern {quoted(name)}")
     if tier.kind == "oci" and tier.instance_types and not tier.prices:
-        message = "required with instanceTypes on oci, which reports no prices: a type without one is never launched"
+        message = "required with instanceTypes on oci, which does not report prices: unpriced types are never launched"
         yield Finding("prices", None, message, missing=True)
     if tier.machine is not None and tier.machine.stock_image is not None:
         yield from _stock_image(tier.kind, tier.machine, tier.machine.stock_image)
@@ -75,7 +77,7 @@ def _catalog(tier: Tier) -> Iterator[Finding]:
 def _stock_image(kind: str, machine: Machine, name: str) -> Iterator[Finding]:
     field, known = "machine.stockImage", STOCK_IMAGES.get(kind, ())
     if known and name not in known:
-        yield Finding(field, name, f"{quoted(name)} is not a stock image of {kind}: {', '.join(known)}")
+        yield Finding(field, name, f"{quoted(name)} is not a stock image on {kind}; use one of {', '.join(known)}")
     elif machine.image is not None:
         yield Finding(field, name, f"{quoted(name)} cannot be combined with machine.image; remove one of them")
     elif machine.install is None:
@@ -88,9 +90,9 @@ def _types(tier: Tier) -> Iterator[Finding]:
     keys = [size_key(tier, shape) for shape in tier.candidate_instance_types]
     for index, shape in enumerate(tier.candidate_instance_types):
         path = f"{field}[{index}].instanceType"
-        yield from _word(path, shape.instance_type)
+        yield from _check_name(path, shape.instance_type)
         if keys[index] in keys[:index]:
-            yield Finding(path, shape.instance_type, f"{quoted(shape.instance_type)} is named twice")
+            yield Finding(path, shape.instance_type, f"duplicate instance type {quoted(shape.instance_type)}")
         for number, name in enumerate(shape.capabilities):
             problem = None if name == WHOLE_GPU else capability_problem(name)
             if problem is not None:
@@ -98,10 +100,10 @@ def _types(tier: Tier) -> Iterator[Finding]:
 
 
 def _machine(machine: Machine, kind: str) -> Iterator[Finding]:
-    yield from _word("machine.image", machine.image)
-    yield from _words("machine.subnets", machine.subnets)
-    yield from _words("machine.securityGroups", machine.security_groups)
-    yield from _word("machine.instanceProfile", machine.instance_profile)
+    yield from _check_name("machine.image", machine.image)
+    yield from _check_names("machine.subnets", machine.subnets)
+    yield from _check_names("machine.securityGroups", machine.security_groups)
+    yield from _check_name("machine.instanceProfile", machine.instance_profile)
     for key, value in machine.labels.items():
         problem = f"keys that start with {SYSTEM} are reserved" if key.startswith(SYSTEM) else pair_problem(key, value)
         if problem is not None:

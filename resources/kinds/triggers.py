@@ -1,4 +1,4 @@
-"""Wakes: the resources to reconcile when a schedule or a webhook fires."""
+"""Trigger targets: the resources to reconcile when a schedule or webhook fires."""
 
 from __future__ import annotations
 
@@ -28,41 +28,41 @@ class Wakes(Frozen):
     kind: Annotated[Text, AfterValidator(_kind)]
     """The kind of the resource."""
     key: Annotated[Text, Field(min_length=1, max_length=512)]
-    """Its name or key. In a webhook, `${field.field}` is replaced with that field of the delivered JSON; the resource
-    is skipped if the field is missing."""
+    """The resource's name or key. In a webhook, `${field.field}` is replaced with that field of the JSON payload; the
+    resource is skipped if the field is missing."""
 
 
 def ref_of(kind: str, key: str, project: str) -> Ref:
-    """The reference to a resource. For cluster-wide kinds the caller passes an empty project."""
+    """Return a reference to the resource. Pass an empty project for cluster-wide kinds."""
     job = job_key(key) if kind == "job" else None
     return Ref(kind, job.wire if job else wire_of(key), project)
 
 
 def filled(template: str, document: Document) -> str | None:
-    """The template with `${field.field}` filled from a document; None if a field is missing or not text or an integer.
+    """Substitute each `${field.field}` from the document. Returns None unless every field is a string or an integer.
 
-    A number takes an item of a list, from 0: `${pull_requests.0.number}`. Text with half of a surrogate
-    pair does not count as text.
+    A numeric segment is a zero-based list index: `${pull_requests.0.number}`. A string that contains an unpaired
+    surrogate is treated as missing.
     """
     missing = False
 
-    def value(hole: re.Match[str]) -> str:
+    def value(placeholder: re.Match[str]) -> str:
         nonlocal missing
-        found: Any = document
-        for step in hole[1].split("."):
-            found = _inner_value(found, step)
-        plain = isinstance(found, str | int) and not isinstance(found, bool)
-        if not plain or HALF.search(str(found)):
+        field_value: Any = document
+        for segment in placeholder[1].split("."):
+            field_value = _inner_value(field_value, segment)
+        is_scalar = isinstance(field_value, str | int) and not isinstance(field_value, bool)
+        if not is_scalar or HALF.search(str(field_value)):
             missing = True
             return ""
-        return str(found)
+        return str(field_value)
 
     text = HOLE.sub(value, template)
     return None if missing else text
 
 
-def _inner_value(value: Any, step: str) -> Any:
-    """A field of an object, or an item of a list by its index; None if there is none."""
+def _inner_value(value: Any, segment: str) -> Any:
+    """Return an object's field or a list's item, or None if it does not exist."""
     if isinstance(value, list):
-        return value[int(step)] if INDEX.fullmatch(step) and int(step) < len(value) else None
-    return value.get(step) if isinstance(value, dict) else None
+        return value[int(segment)] if INDEX.fullmatch(segment) and int(segment) < len(value) else None
+    return value.get(segment) if isinstance(value, dict) else None

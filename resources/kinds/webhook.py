@@ -1,4 +1,4 @@
-"""Webhook: an address for events of other systems, and the resources to reconcile on each call."""
+"""Webhook: an endpoint for external events, and the resources to reconcile on each delivery."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class WebhookSpec(Spec):
     """An HTTP endpoint that reconciles resources whenever another system sends a signed request."""
 
     secret: SecretKey
-    """The secret with which the sender signs its requests."""
+    """The secret that the sender uses to sign its requests."""
     signature: Literal["standard", "github"] = "standard"
     """The signature scheme. `standard` uses the headers `webhook-id`, `webhook-timestamp` and `webhook-signature`;
     `github` uses `X-Hub-Signature-256`, which covers only the body."""
@@ -45,10 +45,10 @@ class WebhookStatus(Status):
     refused: Int = 0
     """The number of deliveries with an invalid signature or timestamp."""
     unmatched: Int = 0
-    """The number of accepted deliveries that lacked the fields which `wakes` needs to name a resource."""
+    """The number of accepted deliveries that lacked the fields needed to identify a resource in `wakes`."""
     last_at: Instant | None = None
     """When the last delivery arrived."""
 
 
 class Webhook(Resource[WebhookSpec, WebhookStatus]):
-    """A webhook as it was read."""
+    """A webhook resource."""

@@ -1,1 +1,1 @@
-"""Records that are not resources."""
+"""Stored records and value types that are not resources."""

@@ -1,6 +1,6 @@
-"""Reports of agents: facts about a node and its job instances.
+"""Agent reports about a node and its job instances.
 
-Times are by the agent's own clock.
+Timestamps come from the agent's clock.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ InstanceState = Literal["prepared", "starting", "running", "ready", "stopping", 
 
 @dataclass(frozen=True)
 class Nic:
-    """A network card that is up; `speed_mbit` 0 where the machine does not say."""
+    """A network interface that is up. `speed_mbit` is 0 if the speed is unknown."""
 
     name: str
     addresses: tuple[str, ...] = ()
@@ -26,7 +26,7 @@ class Nic:
 
 @dataclass(frozen=True)
 class Driver:
-    """A driver with which an agent can run instances, and the kinds of jobs that it accepts."""
+    """A driver that an agent can run instances with, and the job kinds that it supports."""
 
     id: str
     version: str = ""
@@ -35,7 +35,7 @@ class Driver:
 
 @dataclass(frozen=True)
 class Inventory:
-    """The resources of a machine. Capacity in thousandths of a vCPU, memory in MiB."""
+    """A machine's resources. Capacity is in thousandths of a vCPU, and memory in MiB."""
 
     capacity_milli: int
     cores: int
@@ -49,23 +49,24 @@ class Inventory:
     labels: dict[str, str] = field(default_factory=dict)
     devices: tuple[Device, ...] = ()
     machine_id: str = ""
-    """The machine id of the operating system, which survives reboots."""
+    """The operating system's machine id, which is stable across reboots."""
     nics: tuple[Nic, ...] = ()
     drivers: tuple[Driver, ...] = ()
     problem: str = ""
-    """Why the agent cannot do its work, if it cannot."""
+    """Why the agent is unable to operate, or empty."""
 
 
 DatabaseMismatch = Literal["StaleDatabase", "ForeignDatabase"]
-"""An agent has followed a later restore of this server's database, or belongs to another database."""
+"""The agent has seen a later restore of this server's database, or belongs to a different database."""
 
 
 @dataclass(frozen=True)
 class NodeFacts:
-    """`last_heartbeat` by the server's clock; `connected` whether its stream is open now.
+    """The server's record of a node's agent.
 
-    `lost_seconds` is the patience that it was promised when it connected: fences on it go by that, and heartbeats
-    by `silent_seconds`.
+    `last_heartbeat` uses the server's clock, and `connected` is True while the agent's stream is open. `lost_seconds`
+    and `silent_seconds` are the timeouts that the agent was given on connecting. Fencing is based on the former, and
+    the heartbeat interval on the latter.
     """
 
     node: str
@@ -77,21 +78,21 @@ class NodeFacts:
     lost_seconds: float = 0.0
     silent_seconds: float = 0.0
     epoch: int = 0
-    """The database's epoch at the last accepted Hello. After a restore it is outdated until the node connects."""
+    """The database epoch at the last accepted Hello. After a restore, it is stale until the node reconnects."""
     mismatch: DatabaseMismatch | None = None
-    """Why its agent has been refused since then."""
+    """Why the node's agent has been rejected since that Hello."""
 
 
 @dataclass(frozen=True)
 class Instance:
-    """One process of a job on a node, as its agent reported it last. Identity: (job uid, instance id)."""
+    """A job's process on a node, as last reported by its agent. Identified by (job uid, instance id)."""
 
     uid: str
-    """uid of the job"""
+    """The job's uid."""
     id: str
-    """instance id: derived from job uid, generation and attempt"""
+    """The instance id, derived from the job's uid, generation and attempt."""
     key: str
-    """`primary`, after a move `primary@3f9c1e2a`"""
+    """The instance key: `primary`, or for example `primary@3f9c1e2a` after a move."""
     node: str
     attempt: int
     state: InstanceState
@@ -103,23 +104,23 @@ class Instance:
     started_at: float | None = None
     ready_at: float | None = None
     at: float = 0.0
-    """when the last change happened, by the agent's clock"""
+    """When the instance last changed, on the agent's clock."""
     ran_seconds: float = 0.0
     ready: bool = True
-    """False after misses of its readiness probe while it stays in state ready"""
+    """False while the readiness probe is failing, even though `state` remains `ready`."""
     not_ready_detail: str = ""
     job: str = ""
-    """wire name of the job"""
+    """The job's wire name."""
     handover: str | None = None
-    """Set once it is ready to take over the output of another instance: a text for that one."""
+    """The payload for the old instance. Set once this instance is ready to take over from it."""
     image_digest: str | None = None
-    """The version of its image, such as `sha256:…`, once it is ready, if a registry knows it."""
+    """The image's registry digest, such as `sha256:…`, if it has one. Set once the instance is ready."""
     cause: ExitCause | None = None
-    """Why it ended. None while it is alive, and if an old agent or shim reported only `reason`."""
+    """Why the instance ended. None while it is alive, or if an older agent or shim reported only `reason`."""
     cpus: str | None = None
-    """The logical CPUs that it is pinned to, such as `2-3,6`."""
+    """The logical CPUs that the instance is pinned to, such as `2-3,6`."""
     unpinned_reason: str | None = None
-    """Why it is not pinned although it requests cores. An old agent reports neither this nor `cpus`."""
+    """Why the instance is not pinned despite requesting cores. Older agents report neither this nor `cpus`."""
 
     @property
     def alive(self) -> bool:
@@ -128,7 +129,7 @@ class Instance:
 
 @dataclass(frozen=True)
 class LogTail:
-    """The last bytes that an instance wrote; at most 64 KiB. `attempt` tells current from previous."""
+    """The last 64 KiB or less of an instance's output. `attempt` distinguishes the current and previous instances."""
 
     uid: str
     instance: str

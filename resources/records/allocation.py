@@ -1,4 +1,4 @@
-"""Allocations: capacity, ports and devices of a node claimed for one instance of a job, or for a reservation."""
+"""Allocations: the capacity, ports and devices held on a node for a job instance or a reservation."""
 
 from __future__ import annotations
 
@@ -9,18 +9,21 @@ from rmctl.resources.intervals import Hold, lasting
 from rmctl.resources.names import Ref
 
 DRAINING = "draining"
-"""Why a node whose jobs are being moved away is unschedulable. Only node services are exempt."""
+"""The NoSchedule reason for a node that is being drained. Only node services tolerate it."""
 UNUSABLE = ("unreachable", "no inventory", "terminating", "not ready")
-"""Why a node cannot run anything. Node services run on all other nodes, including drained ones."""
+"""NoSchedule reasons that rule out all work. Node services run on any other node, even a drained one."""
 
 
 @dataclass(frozen=True)
 class Allocation:
-    """Identity `id` is derived: job uid and instance id. Capacity in thousandths of a vCPU, memory in MiB."""
+    """Resources held on one node. Capacity is in thousandths of a vCPU, and memory in MiB.
+
+    `id` is derived from the job uid and the instance id.
+    """
 
     id: str
     uid: str
-    """uid of the job"""
+    """The job's uid."""
     owner: Ref
     instance: str
     pool: str
@@ -32,31 +35,31 @@ class Allocation:
     exclusive: bool = False
     devices: tuple[Booking, ...] = ()
     starts_at: float | None = None
-    """When it begins to hold what it books; unix seconds, None for a job without devices."""
+    """When the allocation takes effect, in Unix seconds. None for a job without devices."""
     ends_at: float | None = None
-    """When it holds it no longer; None: when it is released. A job without a reservation has none."""
+    """When the allocation expires. None, as for any job outside a reservation, means that it lasts until released."""
     tenant: str | None = None
     lease: bool = False
-    """Of the node as a whole: what keeps others away does not keep it away."""
+    """True for a whole-node lease, which tolerates restrictions that would exclude other work."""
     holder: str | None = None
-    """Of a reservation: whose jobs may take it, as PROJECT/BUNDLE or PROJECT/BUNDLE.ROLE.JOB."""
+    """For a reservation, the jobs that may use it, as PROJECT/BUNDLE or PROJECT/BUNDLE.ROLE.JOB."""
     inside: str | None = None
-    """Of a job: the uid of the reservation that it takes its room from."""
+    """For a job, the uid of the reservation that supplies its capacity."""
     service: bool = False
-    """Of a node service. It stays for as long as the node does, and keeps nothing else from using or ending that."""
+    """True for a node service. It lasts as long as the node, and never blocks the node's use or termination."""
 
     @property
     def reservation(self) -> str | None:
-        """uid of the reservation that it is of, or within."""
+        """The uid of the reservation that owns or contains this allocation."""
         return self.uid if self.owner.kind == "reservation" else self.inside
 
     @property
     def timed(self) -> bool:
-        """Whether its amounts are held for a window, and not simply for as long as it is there."""
+        """Whether the amounts are held for a time window, rather than for the allocation's whole lifetime."""
         return self.reservation is not None or self.ends_at is not None
 
     def hold(self, amount: int, now: float | None = None) -> Hold:
-        """An amount of it as it is held over time. With `now`, a job whose time is over is still there."""
+        """Return a Hold for this amount. If `now` is given, a job that has overrun its window still counts."""
         if not self.timed:
             return Hold(amount)
         inside = self.inside is not None

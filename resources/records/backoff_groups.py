@@ -1,20 +1,20 @@
-"""A tier's back-offs, grouped for display: a single refusal may close dozens of instance types."""
+"""Groups a tier's backoffs for display, since one failed launch can block dozens of instance types."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
 BackoffRow = tuple[str, str, str, str]
-"""Instance types, place, end in RFC 3339, and reason."""
+"""Instance types, location, end time in RFC 3339, and reason."""
 MAX_NAMED_TYPES = 3
 
 
 def group_backoffs(rows: Iterable[BackoffRow]) -> Iterator[BackoffRow]:
-    """One row per place and reason, with the earliest end."""
+    """Yield one row per location and reason, with the earliest end time."""
     groups: dict[tuple[str, str], list[tuple[str, str]]] = {}
-    for instance_type, place, until, reason in rows:
-        groups.setdefault((place, reason), []).append((instance_type, until))
-    for (place, reason), group in groups.items():
+    for instance_type, location, until, reason in rows:
+        groups.setdefault((location, reason), []).append((instance_type, until))
+    for (location, reason), group in groups.items():
         names = ", ".join(name for name, _ in group[:MAX_NAMED_TYPES])
         more = f" and {len(group) - MAX_NAMED_TYPES} more" if len(group) > MAX_NAMED_TYPES else ""
-        yield names + more, place, min(until for _, until in group), reason
+        yield names + more, location, min(until for _, until in group), reason

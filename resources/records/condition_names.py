@@ -1,4 +1,4 @@
-"""The conditions of the built-in kinds, and their reasons, as the pages in docs/kinds list them."""
+"""The condition types and reasons of the built-in kinds, as documented in docs/kinds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Effects: intended actions outside of the store, their records, and the answers of drivers."""
+"""Effects: intended actions outside the store, their ledger records, and the results that drivers return."""
 
 from __future__ import annotations
 
@@ -11,32 +11,32 @@ from rmctl.resources.names import Ref
 EffectState = Literal["pending", "applied", "rejected", "indeterminate"]
 FINAL: frozenset[str] = frozenset({"applied", "rejected"})
 CANCELLED = "cancelled"
-"""The code of an effect that was cancelled before it was applied."""
+"""The error code for an effect that was cancelled before it was applied."""
 STOPPED_FIRST = "JOB_REJECTED_CANCELLED"
-"""The code of a start that reached its node after the stop."""
+"""The start command reached the node after the corresponding stop command."""
 INVALID_SPEC = "JOB_REJECTED_INVALID_SPEC"
-"""The code of a start that every node would reject."""
+"""The spec is invalid, so every node would reject the start."""
 NO_PROGRAM = "JOB_REJECTED_NO_PROGRAM"
-"""The code of a start for which this node lacks the program, or a file or folder that it needs."""
+"""The node is missing the program, or a file or directory that the job needs."""
 NO_IMAGE = "JOB_REJECTED_NO_IMAGE"
-"""The code of a start for which this node cannot get the image."""
+"""The node cannot pull the image."""
 NOT_SHARED = "JOB_REJECTED_NOT_SHARED"
-"""The code of a start for which the agent does not share a folder of this node."""
+"""The job mounts a host directory that the agent does not share."""
 NO_RUNTIME = "JOB_REJECTED_NO_RUNTIME"
-"""The code of a start for which this node has no container engine."""
+"""The node has no container engine."""
 UNSUPPORTED = "UNSUPPORTED"
-"""The code of an effect that its driver or its agent cannot carry out."""
+"""The driver or agent does not support the effect."""
 LACKING = (NO_PROGRAM, NO_IMAGE, NOT_SHARED)
-"""Codes of starts for which this node lacks something that others may have."""
+"""Start errors caused by something that is missing on this node but may exist on others."""
 EFFECTS_FINALIZER = "rmctl/effects"
-"""Kept on the owner while one of its effects is pending or indeterminate."""
+"""Delays the owner's deletion while any of its effects is pending or indeterminate."""
 
 
 @dataclass(frozen=True)
 class Effect:
-    """An action that a decision orders once.
+    """An action that a decision requests exactly once.
 
-    Equal keys of one resource mean the same action. `target` is the node or object that it acts on.
+    Within one resource, equal keys identify the same action. `target` is the node or object that it acts on.
     """
 
     kind: str
@@ -52,7 +52,7 @@ class Effect:
 
 @dataclass(frozen=True)
 class EffectRecord:
-    """The ledger row of an effect. Identity is (uid of the owner, key). Instants are unix seconds."""
+    """An effect's ledger row, identified by (owner uid, key). Times are in Unix seconds."""
 
     uid: str
     key: str
@@ -73,7 +73,7 @@ class EffectRecord:
     completed_at: float | None = None
     available_at: float = 0.0
     cancelled: bool = False
-    """Whether the effect was cancelled: it is not applied again, and only observed if it was tried."""
+    """Whether the effect was cancelled. It is then never applied again, and is observed only if it was attempted."""
 
     @property
     def final(self) -> bool:
@@ -81,23 +81,23 @@ class EffectRecord:
 
     @property
     def id(self) -> str:
-        """Unique in the store and stable: what a provider gets as its token."""
+        """A stable, store-wide unique id, which is sent to providers as the idempotency token."""
         return f"{self.uid}:{self.key}"
 
     @property
     def whole(self) -> bool:
-        """Whether the record is intact, by its fingerprint."""
+        """Whether the record still matches its fingerprint."""
         return self.fingerprint == Effect(self.kind, self.key, self.provider, self.request, self.target).fingerprint
 
     @property
     def words(self) -> str:
-        """A short description for people."""
+        """A short human-readable description."""
         return f"{self.kind} {self.key} on {self.target}" if self.target else f"{self.kind} {self.key}"
 
 
 @dataclass(frozen=True)
 class Applied:
-    """It happened; `ref` is the provider's id."""
+    """The effect was applied. `ref` is the provider's id for the result."""
 
     ref: str
     detail: Document = field(default_factory=dict)
@@ -105,7 +105,7 @@ class Applied:
 
 @dataclass(frozen=True)
 class Rejected:
-    """It did not happen and will not."""
+    """The effect was not applied, and never will be."""
 
     error: str
     code: str = ""
@@ -113,7 +113,7 @@ class Rejected:
 
 @dataclass(frozen=True)
 class Deferred:
-    """It certainly did not happen; ask again after `retry_after` seconds. `code` is set if an attempt has failed."""
+    """The effect was definitely not applied; retry after `retry_after` seconds. `code` is set if an attempt failed."""
 
     reason: str
     retry_after: float
@@ -122,7 +122,7 @@ class Deferred:
 
 @dataclass(frozen=True)
 class Unknown:
-    """It may or may not have happened. `code` replaces that of an earlier answer, if it is set."""
+    """The effect may or may not have been applied. If set, `code` replaces the code of any earlier result."""
 
     reason: str
     code: str = ""
@@ -130,9 +130,9 @@ class Unknown:
 
 @dataclass(frozen=True)
 class Absent:
-    """It was searched for and certainly does not exist."""
+    """A lookup confirmed that the effect's result does not exist."""
 
 
 Answer = Applied | Rejected | Deferred | Unknown
 Observation = Applied | Rejected | Absent | Unknown
-"""`Rejected`: it has not happened, and never can."""
+"""The result of observing an effect. `Rejected` means that it was not applied and never can be."""

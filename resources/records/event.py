@@ -1,4 +1,4 @@
-"""Events of resources."""
+"""Resource events."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Severity = Literal["Normal", "Warning"]
 
 @dataclass(frozen=True)
 class Event:
-    """`type` is PascalCase; equal (type, severity, message) of one resource merge into one row with a count."""
+    """An event. `type` is PascalCase. Repeats with the same type, severity and message share one row with a count."""
 
     type: str
     message: str
@@ -20,6 +20,6 @@ class Event:
 
 
 AUDIT = "AuditAppended"
-"""The type of audit events, which are kept even if the resource is deleted."""
+"""The type of audit events, which are retained even after the resource is deleted."""
 CHRONICLE = ("ResourceCreated", "SpecChanged", "DeletionRequested", "ResourceDeleted", "EffectPending", "EffectApplied")
-"""Types that the store records for every resource. They add nothing to the resource and its effects."""
+"""Event types that the store records for every resource. They only repeat what the resource and its effects show."""

@@ -1,6 +1,6 @@
-"""Why an instance ended, and the names of signals.
+"""Instance exit causes and signal names.
 
-Uses only the standard library, since the shim imports it.
+The shim imports this module, so it must use only the standard library.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ ExitCause = Literal[
     "stopped",
 ]
 CAUSES: dict[str, ExitCause] = {cause: cause for cause in get_args(ExitCause)}
-"""For reading a cause that another version may have written."""
+"""Lookup table for parsing a cause that a different version may have written."""
 FAILURE_CAUSES: tuple[ExitCause, ...] = ("exited", "probeFailed", "outOfMemory", "shimLost")
-"""The ends that the job itself is to blame for."""
+"""The exit causes that count as the job's own failure."""
 ENGINE_RESTARTED = "container engine restarted"
 NODE_SHUTDOWN = "node shut down"
 LEGACY_REASONS: tuple[tuple[tuple[str, ...], ExitCause], ...] = (
@@ -38,18 +38,18 @@ LEGACY_REASONS: tuple[tuple[tuple[str, ...], ExitCause], ...] = (
     (("node restarted", "lost with "), "nodeLost"),
     (("cut off from the server",), "fenced"),
     (("container engine restarted",), "engineRestarted"),
-    ((NODE_SHUTDOWN,), "nodeShutdown"),  # an old shim repeats the reason of a new agent's stop request
+    ((NODE_SHUTDOWN,), "nodeShutdown"),  # an older shim echoes the reason from a newer agent's stop request
 )
-"""How the reasons of 0.1.0 begin. They are frozen: rewording a current message must not change them."""
+"""Prefixes of the reasons that 0.1.0 recorded. Do not update them when a current message is reworded."""
 NAMES = (
     "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT "
     "CHLD CONT STOP TSTP TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS"
 ).split()
-"""The names of the Linux signals, from number 1."""
+"""The Linux signal names, starting at signal 1."""
 
 
 def legacy_cause(reason: str, code: int | None) -> ExitCause:
-    """The cause of an exit that an old agent, shim or server recorded with a reason text alone."""
+    """Infer the cause of an exit that an older agent, shim or server recorded with only a reason string."""
     if reason.startswith("lost with ") and reason.endswith(", whose machine was taken away"):
         return "reclaimed"
     cause: ExitCause = next((cause for prefixes, cause in LEGACY_REASONS if reason.startswith(prefixes)), "exited")
@@ -57,14 +57,14 @@ def legacy_cause(reason: str, code: int | None) -> ExitCause:
 
 
 def signal_name(number: object) -> str:
-    """`SIGKILL` for 9, or `signal 99` for a number without a name."""
+    """Return `SIGKILL` for 9, or `signal 99` for an unnamed signal."""
     text = str(number)
-    at = int(text) if text.isascii() and text.isdigit() else 0
-    return f"SIG{NAMES[at - 1]}" if 1 <= at <= len(NAMES) else f"signal {number}"
+    signum = int(text) if text.isascii() and text.isdigit() else 0
+    return f"SIG{NAMES[signum - 1]}" if 1 <= signum <= len(NAMES) else f"signal {number}"
 
 
 def exit_status(code: int | None, signal: int | None, *, unknown: str = "exit status unknown") -> str:
-    """`exit 3` or `SIGKILL`."""
+    """Format an exit status, such as `exit 3` or `SIGKILL`."""
     if signal is not None:
         return signal_name(signal)
     return unknown if code is None else f"exit {code}"

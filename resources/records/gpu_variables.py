@@ -1,8 +1,8 @@
-"""The environment variables that decide which GPUs a job sees."""
+"""The environment variables that control which GPUs a job can see."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
 GPU_VARIABLES: Mapping[str, str] = {"CUDA_VISIBLE_DEVICES": "", "NVIDIA_VISIBLE_DEVICES": "void"}
-"""Each with its value for "no GPU". CUDA reads the first, and NVIDIA's container runtime the second."""
+"""Maps each variable to its "no GPU" value. CUDA reads the first, and NVIDIA's container runtime the second."""

@@ -1,4 +1,4 @@
-"""Machines of providers: an order for a new one, and places where there are none at the moment."""
+"""Records for cloud instances: launch requests, and locations that currently have insufficient capacity."""
 
 from __future__ import annotations
 
@@ -9,26 +9,26 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
 
 PLANNED = "planned/"
-"""Begins the ids of devices of a machine that has not reported its own yet."""
+"""The id prefix for the devices of an instance that has not reported its own yet."""
 UNREACHABLE, THROTTLED, BOOT_TIMEOUT, SKIPPED = "UNREACHABLE", "THROTTLED", "BOOT_TIMEOUT", "SKIPPED"
-"""The codes of back-offs that do not follow from a refusal."""
+"""Backoff codes for failures other than a rejection by the provider."""
 
 
 def planned_gpus(models: Sequence[str]) -> tuple[Device, ...]:
-    """The GPUs that a machine is expected to have."""
-    return tuple(Device(f"{PLANNED}gpu/{at:02}", "gpu", {"gpuModel": model}) for at, model in enumerate(models))
+    """Return the GPUs that an instance is expected to have."""
+    return tuple(Device(f"{PLANNED}gpu/{index:02}", "gpu", {"gpuModel": model}) for index, model in enumerate(models))
 
 
 def are_planned(devices: Iterable[str]) -> bool:
-    """Whether these are ids of devices that no machine has reported yet."""
+    """Return True if any id is a placeholder for a device that has not been reported yet."""
     return any(device.startswith(PLANNED) for device in devices)
 
 
 @dataclass(frozen=True)
 class NewMachine:
-    """A node whose machine has yet to be started, with the capacity that it will have.
+    """A node whose instance has not been launched yet, with its expected capacity.
 
-    `most` limits the machines of its tier, and `spend` the price per hour of all machines of its pool.
+    `max_nodes` is the tier's node limit, and `spend` is the pool's hourly spending limit.
     """
 
     node: str
@@ -36,37 +36,37 @@ class NewMachine:
     tier: str
     spec: Document
     amounts: Mapping[str, int]
-    """By resource: vcpu in thousandths, cores, memory in MiB."""
+    """Capacity by resource: vcpu in thousandths, cores, and memory in MiB."""
     devices: tuple[Device, ...] = ()
-    """Those that its type declares: see `planned_gpus`."""
+    """The devices that the instance type declares. See `planned_gpus`."""
     labels: Mapping[str, str] = field(default_factory=dict)
     price: float | None = None
-    """Per hour, if it is known."""
+    """The hourly price, if known."""
     most: int | None = None
     spend: float | None = None
 
 
 @dataclass(frozen=True)
 class TierCost:
-    """The price per hour of the machines of a tier, but those whose price is not known."""
+    """The total hourly price of a tier's instances, excluding those with an unknown price."""
 
     per_hour: float = 0.0
     unpriced: int = 0
-    """How many those are."""
+    """The number of instances with an unknown price."""
 
 
 @dataclass(frozen=True)
 class SoldOut:
-    """An instance type to avoid in a place, which is a subnet or a zone. "" stands for every type, or every place."""
+    """An instance type to avoid in a subnet or zone. An empty string matches any type or any location."""
 
     pool: str
     tier: str
     instance_type: str
     place: str
     until: float
-    """Unix seconds."""
+    """When the backoff ends, in Unix seconds."""
     reason: str = ""
     code: str = ""
-    """That of the failed launch."""
+    """The error code of the failed launch."""
     wasted_seconds: float = 0.0
     """How long that launch took to fail."""

@@ -1,4 +1,4 @@
-"""Messages of conditions, events and effects as people read them: exceptions can have many lines, and long ones."""
+"""Formats condition, event and effect messages for display, since exception text can be long and span many lines."""
 
 from __future__ import annotations
 
@@ -6,36 +6,36 @@ import re
 from collections.abc import Sequence
 
 LINE_BREAKS = re.compile(r"(?<!\s)[^\S\r\n]*+[\r\n]\s*+")
-"""A run of whitespace with a line break in it. The lookbehind keeps a long run without one from being rescanned."""
+"""A whitespace run containing a line break. The lookbehind avoids rescanning a long run that has no line break."""
 MOST_CHARACTERS = 500
 
 
 def on_one_line(message: str) -> str:
-    """With a space for each line break."""
+    """Replace each line break with a space."""
     return LINE_BREAKS.sub(" ", message.strip())
 
 
 def shortened(message: str) -> str:
-    """On one line, with at most MOST_CHARACTERS. `rmctl get` and `rmctl events` print the whole text with `-o json`."""
+    """Reduce a message to one truncated line. `rmctl get` and `rmctl events` show the full text with `-o json`."""
     line = on_one_line(message)
     return line if len(line) <= MOST_CHARACTERS else f"{line[:MOST_CHARACTERS]}…"
 
 
 def abridged(names: Sequence[str], limit: int) -> str:
-    """`a, b and 3 more`, with at most `limit` names."""
+    """Join at most `limit` names, as in `a, b and 3 more`."""
     more = f" and {len(names) - limit} more" if len(names) > limit else ""
     return ", ".join(names[:limit]) + more
 
 
 NOT_READY = "it is not ready there yet"
-"""The reason of a move that is done although the job does not serve."""
+"""The reason for a move that completed before the job became ready. Clients compare against this exact text."""
 
 
 def scoped(text: str, project: str) -> str:
-    """A text whose commands name the project, unless it is the default one."""
+    """Add `-n PROJECT` to each rmctl command in the text, unless the project is the default."""
     return text if project in ("", "default") else re.sub(r"(^|`)rmctl ", rf"\1rmctl -n {project} ", text)
 
 
 def ask_administrator(command: str) -> str:
-    """The hint for a command that a token limited to projects may not run."""
+    """Return the hint for a command that a project-scoped token is not allowed to run."""
     return f"ask a fleet administrator to run {command}"

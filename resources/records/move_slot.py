@@ -1,4 +1,4 @@
-"""The place of a job among those that move."""
+"""A job's slot in its pool's queue of moves."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from rmctl.resources.names import Ref
 
 @dataclass(frozen=True)
 class MoveSlot:
-    """A job that moves (`taken`) or waits for its turn since `since`.
+    """A job that is moving (`taken`), or has been queued to move since `since`.
 
-    A job that is `exempt` does not wait for others of its pool, and does not count among them.
+    An `exempt` job neither waits for the pool's other moves nor counts against their limit.
     """
 
     uid: str

@@ -1,4 +1,4 @@
-"""How the current generation of a resource was written."""
+"""Records how a resource's current generation was written."""
 
 from __future__ import annotations
 
@@ -9,6 +9,6 @@ from dataclasses import dataclass
 class Origin:
     written_at: float
     guarded: bool = False
-    """Whether the server is watching the `apply --undo-on-failure` that wrote it."""
+    """Whether the generation came from an `apply --undo-on-failure` that the server is still monitoring."""
     repeats: int | None = None
-    """The generation that it restores, if an undo wrote it."""
+    """If the generation was written by an undo, the earlier generation that it restores."""

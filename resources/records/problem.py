@@ -1,4 +1,4 @@
-"""A problem of a resource, as its conditions report it."""
+"""Resource problems, as reported by conditions."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import NamedTuple
 from rmctl.resources.names import Ref
 
 WANTED = frozenset({"Ready", "Available", "Schedulable", "Booked", "Abortable", "HeadValid"})
-"""Conditions that report a problem when they are not True. All others do so when they are True."""
+"""Conditions that indicate a problem when they are not True. All others indicate a problem when they are True."""
 
 
 class Problem(NamedTuple):
-    """`since` in unix seconds."""
+    """A condition that indicates a problem. `since` is in Unix seconds."""
 
     ref: Ref
     uid: str
@@ -22,6 +22,6 @@ class Problem(NamedTuple):
     since: float
     labels: Mapping[str, str]
     unready: str = ""
-    """Why the resource is not ready; empty if it is."""
+    """Why the resource is not ready, or empty if it is ready."""
     owner: str | None = None
     """The uid of the resource's owner."""

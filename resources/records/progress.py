@@ -1,4 +1,4 @@
-"""Resources that come to an end, such as drains: by the reason of their Ready condition, whether one is over."""
+"""Determines from the Ready reason whether a finite resource, such as a drain, has finished."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ FINISHED: Mapping[str, frozenset[str]] = {
     "drain": frozenset({"Done", "Cancelled"}),
     "interruption": frozenset({"NodeGone", "Lapsed", "Withdrawn"}),
 }
-"""Kind to reasons. A drain that has left jobs behind is not among them: its node stays closed until somebody looks.
+"""The Ready reasons that mean finished, by kind.
 
-Nor is an interruption whose jobs have moved: the machine is still there.
+A partial drain is not finished, because its node stays cordoned until an operator intervenes. Neither is an
+interruption whose jobs have moved, because the instance still exists.
 """
 GOES_ON: Mapping[str, frozenset[str]] = {
     "reservation": frozenset({"NotYet"}),
@@ -22,15 +23,15 @@ GOES_ON: Mapping[str, frozenset[str]] = {
     "drain": frozenset({"Migrating", "Terminating"}),
     "interruption": frozenset({"Draining"}),
 }
-"""Kind to reasons. A reservation that begins later counts too."""
+"""The Ready reasons that mean in progress, by kind. This includes a reservation that has not started yet."""
 NONE: frozenset[str] = frozenset()
 
 
 def is_finished(kind: str, reason: str) -> bool:
-    """Whether lists leave the resource out."""
+    """Return True if the resource has finished, and is therefore omitted from listings."""
     return reason in FINISHED.get(kind, NONE)
 
 
 def is_problem(kind: str, status: str, reason: str) -> bool:
-    """Whether a resource with this Ready condition needs attention, or needed it."""
+    """Return True if this Ready condition indicates a current or past problem."""
     return status != "True" and reason not in GOES_ON.get(kind, NONE)

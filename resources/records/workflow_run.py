@@ -1,4 +1,4 @@
-"""Records of workflow runs that resources start."""
+"""Records of the workflow runs that resources start."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ class RunRequest:
 
 @dataclass(frozen=True)
 class RunRecord:
-    """One attempt of a run. `epoch` counts its processes. `waits_for` is a step that needs a decision by a person.
+    """One attempt of a run.
 
-    `engine` has started the run and keeps its steps. `forked_from` is the run whose completed steps it reuses.
+    `epoch` counts the processes that have executed it, and `waits_for` names a step that needs an operator's decision.
+    `engine` started the run and stores its steps. `forked_from` is the run whose completed steps it reuses.
     """
 
     run_id: str
@@ -54,7 +55,7 @@ class RunRecord:
 
 @dataclass(frozen=True)
 class StepRecord:
-    """A step of a run. A `manual` step is never repeated automatically. A step that is only `started` may have run."""
+    """A step in a run. A `manual` step is never retried automatically. A `started` step may or may not have run."""
 
     name: str
     state: Literal["started", "done", "failed"]
@@ -69,7 +70,7 @@ class StepRecord:
 
 @dataclass(frozen=True)
 class Completion:
-    """The report of a scheduler that a run has finished."""
+    """A scheduler's report that a run has finished."""
 
     uid: str
     key: str
