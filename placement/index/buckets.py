@@ -95,7 +95,7 @@ class BucketIndex:
             self._clear_counts()
 
     def _put_in_calendar(self, node: NodeView, group: NodeClass) -> None:
-        from rmctl.placement.index.bookings import Calendar, NodeWithoutDevices  # noqa: PLC0415  numpy is slow to import
+        from rmctl.placement.index.bookings import Calendar, NodeWithoutDevices  # noqa: PLC0415  slow numpy import
 
         assert self._sample_request is not None
         assert self._sample_request.want is not None

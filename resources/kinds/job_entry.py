@@ -1,4 +1,4 @@
-"""A job entry: the command of one job of a bundle, its requirements, and its restart rules."""
+"""Job entries: the command, requirements and restart rules for one job in a bundle."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from rmctl.resources.records.images import JOB_FOLDER, SOCKET_FOLDER, split_mode
 
 PORT = re.compile(r"([0-9]{1,5})(\+?)(?::([0-9]{1,5}))?/(tcp|udp|sctp)", re.ASCII)
 MOST_JOBS = 64
-"""Of one copy of a bundle."""
+"""Maximum number of jobs per bundle replica."""
 VOLUME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?", re.ASCII)
 ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 RESERVED_ENV = ("RM_", "NORSK_")
@@ -33,7 +33,7 @@ WHOLE_GPU = "norsk.io/nvidia-gpu"
 PAGE = re.compile(
     r"/.*|http://(localhost|127(\.[0-9]{1,3}){3}|\$\{node\.address\})(:([0-9]{1,5}|\$\{[^}]+\}))?(/.*)?", re.ASCII
 )
-"""The addresses that a probe may call: only pages on its own node."""
+"""The URLs that an HTTP probe may request, which are restricted to the job's own node."""
 
 
 def _no_nul(value: str) -> str:
@@ -59,45 +59,45 @@ def _capability(value: str) -> str:
 def _port(value: str) -> str:
     match = PORT.fullmatch(value)
     if match is None or not all(1 <= int(number) <= 65535 for number in (match[1], match[3]) if number):
-        wrong = f'"{value}" is not PORT/tcp, PORT/udp or PORT/sctp with a port of 1 to 65535'
-        raise ValueError(f"{wrong}{_port_remedy(value)}")
+        problem = f'"{value}" must be PORT/tcp, PORT/udp or PORT/sctp, with PORT from 1 to 65535'
+        raise ValueError(f"{problem}{_port_hint(value)}")
     inner = f":{int(match[3])}" if match[3] and (match[2] or int(match[3]) != int(match[1])) else ""
     return f"{int(match[1])}{match[2]}{inner}/{match[4]}"
 
 
-def _port_remedy(value: str) -> str:
-    """How to write a port that is spelled as for Docker."""
+def _port_hint(value: str) -> str:
+    """Return a hint for a port that is written in Docker syntax."""
     if PORT.fullmatch(f"{value}/tcp"):
-        return f"; write {value}/tcp"
+        return f"; use {value}/tcp"
     if ":" in value:
-        return "; 8180:80/tcp leads from port 8180 of the node to port 80 of the container"
+        return "; for example, 8180:80/tcp forwards node port 8180 to container port 80"
     return ""
 
 
 def host_port(port: str) -> str:
-    """`8101/tcp` of `8101:80/tcp`, and `8101+/tcp` of `8101+:80/tcp`."""
+    """Strip the container port: `8101:80/tcp` gives `8101/tcp`, and `8101+:80/tcp` gives `8101+/tcp`."""
     numbers, _, protocol = port.partition("/")
     return f"{numbers.partition(':')[0]}/{protocol}"
 
 
 def port_of_member(port: str, member: int) -> str:
-    """`8103/tcp` of `8101+/tcp` for member 3. Other ports are the same for all members. Raises ValueError."""
+    """Resolve a `+` port for one member: `8101+/tcp` gives `8103/tcp` for member 3. Raises ValueError above 65535."""
     match = PORT.fullmatch(port)
     if match is None or not match[2]:
         return port
     number = int(match[1]) + member - 1
     if number > 65535:
-        raise ValueError(f'"{port}" gives member {member} the port {number}; 65535 is the highest')
+        raise ValueError(f'"{port}" would assign port {number} to member {member}, but the maximum is 65535')
     return _port(f"{number}{f':{match[3]}' if match[3] else ''}/{match[4]}")
 
 
 def member_name(entry: str, member: int) -> str:
-    """`web` for the first member of `web`, `web-2` for the second."""
+    """Return a member's job name: `web` for the first member of `web`, and `web-2` for the second."""
     return entry if member == 1 else f"{entry}-{member}"
 
 
 def inner_port(port: str) -> int:
-    """80 of `8101:80/tcp`, and 8101 of `8101/tcp`."""
+    """Return the port that the job listens on: 80 for `8101:80/tcp`, and 8101 for `8101/tcp`."""
     return int(port.partition("/")[0].rpartition(":")[2])
 
 
@@ -108,7 +108,7 @@ def _distinct_ports(value: tuple[str, ...]) -> tuple[str, ...]:
 
 def _count(value: object) -> object:
     if isinstance(value, int | float) and not isinstance(value, bool) and value < 1:
-        raise ValueError(f"must be >= 1, got {value}; `rmctl stop` stops jobs and keeps them")
+        raise ValueError(f"must be >= 1, got {value}; use `rmctl stop` to stop jobs without deleting them")
     return value
 
 
@@ -119,9 +119,9 @@ def _thousandths(value: float) -> float:
 
 def _command(value: tuple[str, ...]) -> tuple[str, ...]:
     if not value or not value[0]:
-        raise ValueError("expected a non-empty list of texts")
+        raise ValueError("expected a non-empty list of strings")
     if sum(len(part.encode()) + 1 for part in value) > MAX_COMMAND_BYTES:
-        raise ValueError(f"at most {MAX_COMMAND_BYTES} bytes")
+        raise ValueError(f"must be at most {MAX_COMMAND_BYTES} bytes")
     return value
 
 
@@ -132,11 +132,11 @@ def _environment(value: dict[str, Any]) -> dict[str, Any]:
         if name.startswith(RESERVED_ENV):
             raise ValueError(f'"{name}": names that start with RM_ or NORSK_ are reserved')
     if sum(len(name) + len(str(text).encode()) + 2 for name, text in value.items()) > MAX_COMMAND_BYTES:
-        raise ValueError(f"at most {MAX_COMMAND_BYTES} bytes")
+        raise ValueError(f"must be at most {MAX_COMMAND_BYTES} bytes")
     return value
 
 
-def _inside(value: str) -> str:
+def _within_job_directory(value: str) -> str:
     if value.startswith("~") or ".." in value.split("/") or "\0" in value:
         raise ValueError("must stay inside the job directory")
     return value
@@ -146,18 +146,18 @@ def _volumes(value: dict[str, str]) -> dict[str, str]:
     for path, source in value.items():
         for folder in (path, split_mode(source)[0]) if source.startswith("/") else (path,):
             if not folder.startswith("/") or ".." in folder.split("/") or set(folder) & {"\0", ":"}:
-                raise ValueError(f'"{folder}" is not an absolute path without ".." and ":"')
+                raise ValueError(f'"{folder}" must be an absolute path without ".." or ":"')
         if path.rstrip("/") in ("", JOB_FOLDER, SOCKET_FOLDER):
-            raise ValueError(f'"{path}" is taken: volumes need a path of their own')
+            raise ValueError(f'"{path}" is reserved; mount the volume at a different path')
         if not source.startswith("/") and not VOLUME.fullmatch(source):
-            raise ValueError(f'"{source}" is neither a folder such as /srv/data nor a name of a-z, 0-9, - and _')
+            raise ValueError(f'"{source}" must be a directory such as /srv/data, or a volume name (a-z, 0-9, - and _)')
     return value
 
 
 def _distinct(value: tuple[str, ...]) -> tuple[str, ...]:
-    twice = next((item for item in value if value.count(item) > 1), None)
-    if twice is not None:
-        raise ValueError(f'"{twice}" is named twice')
+    duplicate = next((item for item in value if value.count(item) > 1), None)
+    if duplicate is not None:
+        raise ValueError(f'duplicate value "{duplicate}"')
     return value
 
 
@@ -173,18 +173,18 @@ Cores = Annotated[Count, Field(le=100_000)]
 Memory = Annotated[Count, Field(le=MAX_MEMORY_MIB)]
 Vcpu = Annotated[Number, Field(gt=0, le=100_000), AfterValidator(_thousandths)]
 GpuPart = Annotated[Number, Field(gt=0, le=1), AfterValidator(_thousandths)]
-"""Of one device."""
+"""A fraction of one GPU."""
 Parameter = PlainText | Bool | StrictInt | Number
-"""Not `Int`: 2.0 stays a float, since jobs receive a parameter as text and it is part of their run fingerprint."""
-WorkingDir = Annotated[Text, AfterValidator(_inside)]
+"""Not `Int`, so that 2.0 stays a float: parameters reach jobs as strings, and are part of the run fingerprint."""
+WorkingDir = Annotated[Text, AfterValidator(_within_job_directory)]
 OnFailure = Literal["preferSpare", "avoidSpare", "drop"]
 NOT_SUPPORTED = Field(json_schema_extra={"deprecated": True})
-"""Marks a field that stored resources may have and new manifests may not."""
-NO_CONTAINER = "is not supported; name the image alone, as in image: nginx:1.27"
+"""Marks a field that is tolerated in stored resources but rejected in new manifests."""
+NO_CONTAINER = "is not supported; use the image field instead, as in image: nginx:1.27"
 NO_USER = (
-    "jobs run as the user of their agent, and images as container.user; remove the field, or run the agent as this user"
+    "jobs run as the agent's user, and containers as container.user; remove the field, or run the agent as this user"
 )
-NO_SCHEDULE = 'write schedule: {cron: "0 3 * * *"} into the entry of the job'
+NO_SCHEDULE = 'set schedule: {cron: "0 3 * * *"} in the job entry instead'
 REFUSED_FIELDS = {
     **dict.fromkeys(("containerimage", "containers"), NO_CONTAINER),
     **dict.fromkeys(("runas", "runasuser", "user"), NO_USER),
@@ -193,7 +193,7 @@ REFUSED_FIELDS = {
 
 
 class SecretKey(Frozen):
-    """A reference to one value of a secret in the same project."""
+    """A reference to a key in a secret in the same project."""
 
     secret: Text
     """The name of the secret."""
@@ -221,11 +221,11 @@ class Probe(Frozen):
 
     @model_validator(mode="after")
     def _exactly_one(self) -> Probe:
-        if sum(way is not None for way in (self.exec, self.tcp, self.http)) != 1:
+        if sum(handler is not None for handler in (self.exec, self.tcp, self.http)) != 1:
             raise ValueError("expected exactly one of exec, tcp and http")
         if self.http is not None and not PAGE.fullmatch(self.http):
             raise InvalidField(
-                "http", "scheme or host not allowed: a path, or http:// with localhost or ${node.address}"
+                "http", "scheme or host not allowed: use a path, or http:// with localhost or ${node.address}"
             )
         return self
 
@@ -237,10 +237,10 @@ class Container(Frozen):
     """Replaces the image's entry point; `command` supplies its arguments. `${...}` references are not substituted
     here."""
     login: SecretKey | None = None
-    """A secret that holds `USER:PASSWORD` for the registry. If unset, the credentials of the agent's user apply."""
+    """A secret that holds `USER:PASSWORD` for the registry. Defaults to the credentials of the agent's user."""
     pull: Literal["ifMissing", "always"] = "ifMissing"
-    """`ifMissing` pulls only an image that the node lacks. `always` also checks the registry for a newer image after
-    each change or `rmctl restart`, until the job has become ready."""
+    """`ifMissing` pulls the image only if the node does not have it. `always` also checks the registry for a newer
+    image after each change or `rmctl restart`, until the job has become ready."""
     network: Literal["bridge", "host"] | None = None
     """`bridge` gives the container its own network; `host` shares the node's. If unset, the container engine's default
     applies."""
@@ -252,7 +252,7 @@ class Container(Frozen):
 
     @property
     def keeps_data(self) -> bool:
-        """Whether it has a volume by name, which stays on its node."""
+        """Whether the container has a named volume, which persists on its node."""
         return bool(self.named_volumes)
 
     @property
@@ -275,7 +275,7 @@ class Schedule(Frozen):
 
 def _schedule(value: object) -> object:
     if isinstance(value, str):
-        raise ValueError(f'write {{cron: "{value}"}}')
+        raise ValueError(f'expected an object; use {{cron: "{value}"}}')
     return value
 
 
@@ -283,13 +283,13 @@ class PartialRequirements(Frozen):
     """The resources that a job needs, and its failure policy. Unset fields come from the template or the defaults."""
 
     required_capacity: Vcpu | None = None
-    """The CPU capacity to reserve, in vCPU, in steps of 0.001."""
+    """The CPU capacity to reserve, in vCPUs, in steps of 0.001."""
     required_cores: Cores | None = None
     """The number of logical CPUs to pin the job to. No other job is pinned to them, but jobs without `requiredCores`
     may run on them."""
     required_memory_mib: Annotated[Memory | None, Field(alias="requiredMemoryMiB")] = None
-    """The memory to reserve. Unless it is 0, it is also the limit of a container, and of a process if the agent runs
-    under systemd."""
+    """The memory to reserve. If nonzero, it is also enforced as a limit for containers, and for processes if the agent
+    runs under systemd."""
     required_capabilities: Capabilities | None = None
     """Capabilities that the node must have, as set by `rmctl agent --capability`."""
     required_host_ports: Ports | None = None
@@ -306,21 +306,21 @@ class PartialRequirements(Frozen):
     """What happens when the job fails or its node is lost. `avoidSpare` restarts it, using a hot spare only if no other
     node fits; `preferSpare` restarts it on a hot spare if possible; `drop` does not restart it."""
     essential: Bool | None = None
-    """Whether the bundle is marked as broken once this job has failed for good. Defaults to false in an entry whose
-    `count` is above 1."""
+    """Whether the bundle is marked as broken when this job fails permanently. Defaults to false for an entry whose
+    `count` is greater than 1."""
     max_restarts_per_hour: Annotated[Int, Field(ge=0, le=1_000_000)] | None = None
-    """The number of restarts allowed within an hour; one more failure stops the job for good. Node losses count;
-    migrations, drains and reclaimed instances do not. Defaults to the pool's limit."""
+    """The number of restarts allowed per hour. After one more failure, the job is not restarted again. Node losses
+    count, but migrations, drains and reclaimed instances do not. Defaults to the pool's limit."""
 
     @classmethod
     def defaults(cls) -> dict[str, Any]:
-        """The values that a job gets for the requirements that neither its entry nor its template sets."""
-        stated = Requirements.model_validate(DEFAULT_REQUIREMENTS)
-        return stated.model_dump(mode="json", by_alias=True, exclude_none=True)
+        """Return the effective defaults for requirements that neither the entry nor its template sets."""
+        requirements = Requirements.model_validate(DEFAULT_REQUIREMENTS)
+        return requirements.model_dump(mode="json", by_alias=True, exclude_none=True)
 
     @classmethod
     def __get_pydantic_json_schema__(cls, core_schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
-        """Show the defaults that take effect, instead of the None that stands for an unset field."""
+        """Show the effective defaults in the schema, rather than the None that marks an unset field."""
         schema = handler(core_schema)
         properties = handler.resolve_ref_schema(schema)["properties"]
         for name, value in cls.defaults().items():
@@ -346,14 +346,14 @@ class Requirements(PartialRequirements):
 
     @model_validator(mode="after")
     def _gpu_model_needs_gpu(self) -> Requirements:
-        asks = self.required_gpu_capacity is not None or WHOLE_GPU in self.required_capabilities
-        if self.required_gpu_model is not None and not asks:
-            raise InvalidField("requiredGpuModel", f"goes with requiredGpuCapacity, or with the capability {WHOLE_GPU}")
+        requests_gpu = self.required_gpu_capacity is not None or WHOLE_GPU in self.required_capabilities
+        if self.required_gpu_model is not None and not requests_gpu:
+            raise InvalidField("requiredGpuModel", f"requires requiredGpuCapacity or the capability {WHOLE_GPU}")
         return self
 
     @property
     def host_ports(self) -> tuple[str, ...]:
-        """Its ports as the node sees them."""
+        """The job's host ports, without their container port mappings."""
         return tuple(map(host_port, self.required_host_ports))
 
 
@@ -365,7 +365,7 @@ class LogSettings(Frozen):
 
 
 class Work(Frozen):
-    """The fields that a job entry, a template and a job have in common."""
+    """The fields shared by job entries, templates and jobs."""
 
     command: Command | None = None
     """The program and its arguments, run without a shell. It must stay in the foreground. With `image`, it replaces the
@@ -391,16 +391,16 @@ class Work(Frozen):
     restart_on: Literal["failure", "always"] = "failure"
     """With `failure`, exit code 0 completes the job. With `always`, every exit counts as a failure."""
     readiness: Probe | None = None
-    """The probe that decides when the job is ready. A job that is not ready within `graceSeconds` has failed; later
-    probe failures mark it as not ready without restarting it. Without a probe, a job is ready after one second."""
+    """The probe that determines when the job is ready. A job that is not ready within `graceSeconds` fails; later probe
+    failures mark it as not ready without restarting it. Without a probe, a job is ready after one second."""
     liveness: Probe | None = None
     """A probe whose failure restarts the job. Checks begin once the job is ready; until the first success, failures
     within `graceSeconds` are ignored."""
     stop_grace_seconds: Annotated[Number, Field(ge=0, le=86400)] = 30
     """The time between SIGTERM and SIGKILL when the job is stopped."""
     run_as: Annotated[Text | None, NOT_SUPPORTED] = None
-    """Rejected in new manifests, and a stored job that has it does not start. Jobs run as the agent's user, and
-    containers as `container.user`."""
+    """Rejected in new manifests; a stored job that sets it does not start. Jobs run as the agent's user, and containers
+    as `container.user`."""
     migration_strategy: Literal["stopThenStart", "overlap", "handover"] = "stopThenStart"
     """How the job moves to another node. `stopThenStart` stops the old instance first; `overlap` stops it once the new
     one is ready; `handover` also lets the old instance tell the new one where to resume."""
@@ -415,22 +415,22 @@ class Work(Frozen):
 
     @model_validator(mode="after")
     def _parameters(self) -> Work:
-        spelled: dict[str, str] = {}
+        seen: dict[str, str] = {}
         for name in self.parameters:
             upper = re.sub(r"[^A-Za-z0-9]", "_", name).upper()
-            if upper in spelled:
-                raise InvalidField("parameters", f'"{spelled[upper]}" and "{name}" are both RM_PARAM_{upper}')
-            spelled[upper] = name
+            if upper in seen:
+                raise InvalidField("parameters", f'"{seen[upper]}" and "{name}" both map to RM_PARAM_{upper}')
+            seen[upper] = name
         return self
 
     def secret_keys(self) -> Iterator[tuple[str, SecretKey]]:
-        """Each field that names a secret."""
-        yield from ((f"secretEnv.{name}", where) for name, where in self.secret_env.items())
+        """Yield the field path and reference for each secret that the job uses."""
+        yield from ((f"secretEnv.{name}", secret_key) for name, secret_key in self.secret_env.items())
         if self.container is not None and self.container.login is not None:
             yield "container.login", self.container.login
 
     def texts_with_references(self) -> Iterator[tuple[str, str]]:
-        """Field and text wherever `${…}` is replaced. Texts that cannot have a reference may be left out."""
+        """Yield (field, text) for each string subject to `${…}` substitution. Those without a `$` may be skipped."""
         for index, part in enumerate(self.command or ()):
             if "$" in part:
                 yield f"command[{index}]", part
@@ -444,7 +444,7 @@ class Work(Frozen):
 
 
 class GivenWork(Work):
-    """Work as a manifest states it, with the texts of its files."""
+    """The job fields as written in a manifest, including the contents of files."""
 
     files: Files
     """Files to write before the job starts, keyed by a path relative to the job's directory, or by an absolute path in
@@ -452,7 +452,7 @@ class GivenWork(Work):
 
     @property
     def texts(self) -> Iterator[str]:
-        """The texts of its files."""
+        """The contents of the inline files."""
         return (source.text for source in self.files.values() if source.text is not None)
 
     def texts_with_references(self) -> Iterator[tuple[str, str]]:
@@ -467,23 +467,23 @@ class JobEntry(GivenWork):
     job_name: JobName
     """The job's name, unique within the bundle: the last part of BUNDLE/ROLE/JOB."""
     template: Text | None = None
-    """The template that supplies the fields this entry omits. Defaults to the template named like the job, if there is
-    one."""
+    """The template that supplies the fields this entry omits. Defaults to the template with the same name as the job,
+    if one exists."""
     count: Annotated[Int, BeforeValidator(_count), Field(ge=1, le=MOST_JOBS)] = 1
     """The number of identical jobs per replica, named `web`, `web-2`, `web-3` and so on."""
     node: JobName | None = None
     """Pins the job, and the jobs co-located with it, to this node. The job waits while the node is unavailable."""
     co_locate_with: Names = ()
-    """Jobs of the same replica that must run on the same node as this one. The group is scheduled as a unit."""
+    """Jobs in the same replica that must run on the same node as this one. The group is scheduled as a unit."""
     separate_from: Names = ()
-    """Jobs of the same replica that must not share a node with this one. An entry with `count` may name itself to
-    spread its jobs."""
+    """Jobs in the same replica that must not share a node with this one. An entry with `count` may list itself to
+    spread its jobs across nodes."""
     exclusive: Bool = False
     """Reserve a whole node for this job and the jobs co-located with it."""
     single_use: Bool = False
     """Terminate the instance that was launched for this job once the job has left it. Requires `exclusive`."""
     run_to_completion: Bool = False
-    """Whether the job's work has an end. Drains, updates and restarts let a running instance finish, as they do for a
+    """Whether the job does finite work. Drains, updates and restarts let a running instance finish, as they do for a
     cron job. Cannot be combined with `restartOn: always`."""
     start_date_time: Text | None = None
     """The earliest time at which the job starts, in RFC 3339 format. Defaults to the bundle's `startDateTime`."""
@@ -496,20 +496,20 @@ class JobEntry(GivenWork):
     @model_validator(mode="after")
     def _rules(self) -> JobEntry:
         if self.single_use and not self.exclusive:
-            raise InvalidField("singleUse", "needs exclusive: true")
+            raise InvalidField("singleUse", "requires exclusive: true")
         if len(member_name(self.job_name, self.count)) > MAX_LABEL:
             longest = MAX_LABEL - len(member_name("", self.count))
-            raise InvalidField("jobName", f"at most {longest} characters with count: {self.count}")
+            raise InvalidField("jobName", f"must be at most {longest} characters with count: {self.count}")
         if self.job_name in self.co_locate_with:
-            raise InvalidField("coLocateWith", f"{self.job_name} → {self.job_name}")
+            raise InvalidField("coLocateWith", f'"{self.job_name}" cannot be co-located with itself')
         if self.job_name in self.separate_from and "count" not in self.model_fields_set:
-            raise InvalidField("separateFrom", f"{self.job_name} → {self.job_name}")
+            raise InvalidField("separateFrom", f'"{self.job_name}" cannot be separated from itself unless count is set')
         both = set(self.co_locate_with) & set(self.separate_from)
         if both:
-            raise InvalidField("coLocateWith", f'"{min(both)}" is in separateFrom too')
+            raise InvalidField("coLocateWith", f'"{min(both)}" is also listed in separateFrom')
         return self
 
     @property
     def members(self) -> tuple[str, ...]:
-        """The names of its jobs."""
+        """The names of the entry's jobs."""
         return tuple(member_name(self.job_name, member) for member in range(1, self.count + 1))
