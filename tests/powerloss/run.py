@@ -1,6 +1,6 @@
-"""The traced run: `python -m tests.powerloss.run FOLDER SYNCHRONOUS`.
+"""The workload that is traced: `python -m tests.powerloss.run DIRECTORY SYNCHRONOUS`.
 
-Records each name once its write returns.
+Logs each resource's name after its write is acknowledged.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ EACH = 12
 def main(folder: Path, synchronous: str) -> None:
     store = Store.open(folder, Threads(), WATCHES, synchronous=synchronous)
     store.write(_checkpoint_often)
-    notes = os.open(folder / "acknowledged", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-    writers = [threading.Thread(target=_write, args=(store, notes, number)) for number in range(WRITERS)]
+    ack_log = os.open(folder / "acknowledged", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+    writers = [threading.Thread(target=_write, args=(store, ack_log, number)) for number in range(WRITERS)]
     for writer in writers:
         writer.start()
     for writer in writers:
@@ -40,11 +40,11 @@ def _checkpoint_often(tx: Tx) -> None:
     tx.connection.exec_driver_sql("PRAGMA wal_autocheckpoint=40")
 
 
-def _write(store: Store, notes: int, number: int) -> None:
+def _write(store: Store, ack_log: int, number: int) -> None:
     for count in range(EACH):
         name = f"b-{number}-{count}"
         store.write(partial(resources.create, ref=Ref("bundle", name, "default"), document=a_bundle()))
-        os.write(notes, f"{name}\n".encode())
+        os.write(ack_log, f"{name}\n".encode())
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ from tests.powerloss.explore import explore, trace
 pytestmark = pytest.mark.needs("cc")
 
 
-def test_no_acknowledged_commit_is_lost_with_full_and_some_are_with_normal(tmp_path: Path) -> None:
+def test_acknowledged_commits_survive_with_synchronous_full_but_not_normal(tmp_path: Path) -> None:
     seed = 1
     full = explore(trace(tmp_path, "FULL"), 300, seed, tmp_path / "state")
     assert (set(full.outcomes), full.most_lost) == ({"whole"}, 0), full

@@ -1,4 +1,4 @@
-"""Laws of jobs by the clock, over clock changes in several zones, outages, and a clock that is set back."""
+"""Properties of cron jobs across DST transitions, server outages and backward clock jumps."""
 
 from __future__ import annotations
 
@@ -26,14 +26,16 @@ changes, crons = st.sampled_from(CHANGES), st.sampled_from(CRONS)
 
 
 def times(cron: str, zone: str, start: float, end: float) -> list[float]:
-    found = []
+    ticks = []
     while (start := next_time(cron, zone, start)) <= end:
-        found.append(start)
-    return found
+        ticks.append(start)
+    return ticks
 
 
 @given(changes, crons, st.integers(-600, 600), st.integers(0, 3000))
-def test_the_latest_time_is_the_last_of_all(change: tuple[str, float], cron: str, begin: int, minutes: int) -> None:
+def test_latest_time_matches_iterating_next_time(
+    change: tuple[str, float], cron: str, begin: int, minutes: int
+) -> None:
     zone, moment = change
     after = moment + begin * MINUTE
     until = after + minutes * MINUTE
@@ -46,44 +48,44 @@ step = st.tuples(st.sampled_from(["on", "off", "back"]), st.integers(1, 240))
 @pytest.mark.req("T53")
 @settings(max_examples=share(100))
 @given(changes, crons, st.lists(step, min_size=1, max_size=12), st.sampled_from(["skip", "replace"]))
-def test_no_time_runs_twice_and_none_is_lost(
+def test_no_scheduled_run_is_duplicated_or_lost(
     change: tuple[str, float], cron: str, steps: list[tuple[str, int]], overlap: str
 ) -> None:
-    """While the server is on, each time runs. After an outage the newest one does, if it is less than an hour old."""
+    """Every tick runs while the server is up. After an outage, only the latest runs, if it is under an hour old."""
     zone, moment = change
     schedule = {"cron": cron, "timeZone": zone, "overlap": overlap}
-    on = Stage(a_job(schedule=schedule), now=moment - 5 * HOUR).node("node-a")
-    on.settle()
-    reached, expected = on.now, []
-    for what, minutes in steps:
-        end = on.now + minutes * MINUTE
-        if what == "back":
-            on.now = max(on.now - minutes * MINUTE, reached - 20 * HOUR)  # more than a day would be another rule
-        elif what == "off":
-            missed, on.now = times(cron, zone, reached, end), end
+    stage = Stage(a_job(schedule=schedule), now=moment - 5 * HOUR).node("node-a")
+    stage.settle()
+    reached, expected = stage.now, []
+    for action, minutes in steps:
+        end = stage.now + minutes * MINUTE
+        if action == "back":
+            stage.now = max(stage.now - minutes * MINUTE, reached - 20 * HOUR)  # over a day is a special case
+        elif action == "off":
+            missed, stage.now = times(cron, zone, reached, end), end
             expected += [at for at in missed[-1:] if end - at < HOUR]
-            run_what_is_due(on)
+            run_what_is_due(stage)
             reached = max(reached, end)
         else:
-            for at in times(cron, zone, max(on.now, reached), end):
-                on.now = at
-                run_what_is_due(on)
+            for at in times(cron, zone, max(stage.now, reached), end):
+                stage.now = at
+                run_what_is_due(stage)
                 expected.append(at)
-            on.now = end
+            stage.now = end
             reached = max(reached, end)
-    ran = [datetime.fromisoformat(order["runTime"]).timestamp() for order in orders(on)]
-    assert ran == expected
-    assert all(one < other for one, other in pairwise(ran))
+    run_times = [datetime.fromisoformat(request["runTime"]).timestamp() for request in orders(stage)]
+    assert run_times == expected
+    assert all(earlier < later for earlier, later in pairwise(run_times))
 
 
-def orders(on: Stage) -> list[dict[str, Any]]:
-    return [effect.request for effect in on.effects.values() if effect.kind == "StartJob"]
+def orders(stage: Stage) -> list[dict[str, Any]]:
+    return [effect.request for effect in stage.effects.values() if effect.kind == "StartJob"]
 
 
-def run_what_is_due(on: Stage) -> None:
-    """Make a pass, and let the run that it starts succeed."""
-    before = len(orders(on))
-    on.run()
-    if len(orders(on)) > before:
-        begun(on).ended(code=0)
-        on.settle()
+def run_what_is_due(stage: Stage) -> None:
+    """Reconcile once. If that starts a run, let it succeed."""
+    before = len(orders(stage))
+    stage.run()
+    if len(orders(stage)) > before:
+        begun(stage).ended(code=0)
+        stage.settle()

@@ -1,4 +1,4 @@
-"""Laws of the controllers of bundles, nodes and pools: the same inputs say the same, and what is settled stays."""
+"""Properties of the bundle and node controllers: they converge, and a settled resource does not change."""
 
 from __future__ import annotations
 
@@ -42,54 +42,54 @@ changes = st.sampled_from(
 @settings(max_examples=200, deadline=None)
 @given(moves=moves, change=changes, strategy=st.sampled_from(["backupFirst", "allAtOnce"]))
 @pytest.mark.slow
-def test_a_bundle_writes_until_its_jobs_are_as_they_should_be_and_no_more(
+def test_a_bundle_stops_writing_once_its_jobs_converge(
     moves: list[tuple[str, int, bool]], change: dict[str, Any], strategy: str
 ) -> None:
-    """And the mark of a broken bundle is never without a job that broke it."""
-    on = BundleStage.of(*entries, resiliencePolicy={}, update={"strategy": strategy}).up()
+    """Also checks that a bundle is marked as broken only if one of its jobs has failed."""
+    stage = BundleStage.of(*entries, resiliencePolicy={}, update={"strategy": strategy}).up()
     for phase, number, seen in moves:
-        name = sorted(on.jobs)[number % len(on.jobs)]
+        name = sorted(stage.jobs)[number % len(stage.jobs)]
         terminal = "RestartCeiling: exit 1; its restart limit is 0" if phase == "dropped" else None
-        on.job(name, phase, READY[phase], terminal=terminal)
+        stage.job(name, phase, READY[phase], terminal=terminal)
         if seen:
-            on.seen()
-        on.run()
-    on.change(**change)
+            stage.seen()
+        stage.run()
+    stage.change(**change)
     for _ in range(3):
-        on.run()
-    decision = on.run()
+        stage.run()
+    decision = stage.run()
     assert (decision.children, decision.events) == ((), ())
-    broken = on.bundle.status.broken
-    assert (broken is not None) == (on.bundle.status.state == "broken")
+    broken = stage.bundle.status.broken
+    assert (broken is not None) == (stage.bundle.status.state == "broken")
     if broken is not None:
-        assert any(job.status.terminal for job in on.jobs.values())
-        assert all(job.spec.placing_stopped for job in on.jobs.values() if not job.deleting)
+        assert any(job.status.terminal for job in stage.jobs.values())
+        assert all(job.spec.placing_stopped for job in stage.jobs.values() if not job.deleting)
 
 
 @settings(max_examples=100, deadline=None)
 @given(moves=moves)
-def test_a_backup_first_roll_out_never_takes_a_serving_primary_before_its_backup_is_ready(
+def test_a_backup_first_rollout_never_updates_a_serving_primary_before_its_backup_is_ready(
     moves: list[tuple[str, int, bool]],
 ) -> None:
-    on = BundleStage.of(a_job_entry("a"), resiliencePolicy={}).up()
-    on.change(a_job_entry("a", command=["new"]))
+    stage = BundleStage.of(a_job_entry("a"), resiliencePolicy={}).up()
+    stage.change(a_job_entry("a", command=["new"]))
     for phase, number, seen in moves:
-        primary, backup = on.jobs["ch.primary.a"], on.jobs["ch.backup.a"]
-        serves = primary.status.phase == "running" and primary.spec.command != ("new",)
-        arrived = backup.spec.command == ("new",) and backup.status.phase in ("running", "dormant", "completed")
-        for child in on.run().children:
+        primary, backup = stage.jobs["ch.primary.a"], stage.jobs["ch.backup.a"]
+        primary_serving = primary.status.phase == "running" and primary.spec.command != ("new",)
+        backup_updated = backup.spec.command == ("new",) and backup.status.phase in ("running", "dormant", "completed")
+        for child in stage.run().children:
             if isinstance(child, Apply) and child.ref.name == "ch.primary.a" and child.spec["command"] == ["new"]:
-                assert not serves or arrived
-        on.job(sorted(on.jobs)[number % 2], phase, READY[phase])
+                assert not primary_serving or backup_updated
+        stage.job(sorted(stage.jobs)[number % 2], phase, READY[phase])
         if seen:
-            on.seen()
+            stage.seen()
 
 
 beats = st.lists(st.tuples(st.sampled_from([1.0, 5.0, 16.0, 50.0]), st.booleans(), st.booleans()), max_size=12)
 
 
 def carried_out(blocks: tuple[NoSchedule, ...], decision: Decision, now: float) -> tuple[NoSchedule, ...]:
-    """The rows against scheduling as the commit leaves them."""
+    """Return the node's scheduling blocks after the decision is committed."""
     rows = {(row.reason, row.by): row for row in blocks}
     for change in blocks_of(decision):
         if isinstance(change, Block):
@@ -101,25 +101,25 @@ def carried_out(blocks: tuple[NoSchedule, ...], decision: Decision, now: float) 
 
 @settings(max_examples=200, deadline=None)
 @given(beats=beats, silent=st.integers(0, 3), restart=st.integers(0, 12))
-def test_a_node_is_lost_only_after_silence_and_without_the_brake(
+def test_a_node_is_lost_only_after_the_timeout_and_never_during_a_mass_outage(
     beats: list[tuple[float, bool, bool]], silent: int, restart: int
 ) -> None:
-    """Whoever restarts the server meanwhile, and a settled node stays as it is."""
+    """Holds across server restarts. Also checks that a second reconcile changes nothing."""
     spec = PoolSpec.model_validate(a_pool())
     pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
     node = Node(Ref("node", "n"), "n", 1, 1, NodeSpec(pool="local"), NodeStatus())
     others = Silence(4, tuple(str(n) for n in range(silent)))
-    now, heard, started, connected = NOW, NOW, 0.0, True
+    now, last_heartbeat, started, connected = NOW, NOW, 0.0, True
     blocks: tuple[NoSchedule, ...] = ()
     for number, (seconds, beat, cut) in enumerate(beats):
         now += seconds
         if number == restart:
-            started, heard, connected = now, now, False
+            started, last_heartbeat, connected = now, now, False
         elif beat:
-            heard, connected = now, True
+            last_heartbeat, connected = now, True
         elif cut:
             connected = False
-        facts = NodeFacts("n", "b", Inventory(4000, 4), heard, connected=connected)
+        facts = NodeFacts("n", "b", Inventory(4000, 4), last_heartbeat, connected=connected)
         view = NodeView(facts=facts, pool=pool, silence=others, server_started_at=started, blocks=blocks)
         decision = NodeController().decide(node, view, Facts(now=now))
         blocks = carried_out(blocks, decision, now)
@@ -128,10 +128,10 @@ def test_a_node_is_lost_only_after_silence_and_without_the_brake(
         assert isinstance(status, NodeStatus)
         if status.phase == "lost" and node.status.phase != "lost":
             assert node.status.phase == "silent"
-            assert now - max(heard, started) >= 60
-            assert silent < 2, "three of four: the brake holds"
+            assert now - max(last_heartbeat, started) >= 60
+            assert silent < 2, "marked as lost while 3 of 4 nodes are silent"
         if status.phase == "running":
-            assert now - max(heard, started) < 15
+            assert now - max(last_heartbeat, started) < 15
         node = replace(node, status=status)
         again = NodeController().decide(node, view, Facts(now=now))
         assert (again.status, blocks_of(again), again.events, again.wake) == (status, (), (), ())

@@ -1,4 +1,4 @@
-"""Laws of the job controller, whatever agents, networks, people and clocks do to one job."""
+"""Invariants of the job controller under random agent, network, operator and clock events."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ CHANGES: tuple[dict[str, Any], ...] = (
 
 
 class World(Stage):
-    """A stage whose processes really live, whatever is known of them. Passes are atomic here."""
+    """A stage that tracks which processes are really running, regardless of reports. Reconciles are atomic."""
 
     def __init__(self, random: Random) -> None:
         self.random = random
@@ -55,11 +55,11 @@ class World(Stage):
         for name in NODES[: random.choice([1, 2, 3])]:
             self.node(name)
         self.alive: dict[str, str] = {}
-        """Instance to node."""
+        """Maps each running instance to its node."""
         self.best = (0, 0)
         self.seen: set[str] = set()
 
-    # passes, and what must hold of each
+    # Reconciles and their invariants
 
     def a_pass(self) -> None:
         if self.gone:
@@ -69,9 +69,9 @@ class World(Stage):
         self._check_claims(before, decision)
         status = decision.status
         assert isinstance(status, JobStatus)
-        named = (status.run_generation, status.attempt)
-        assert named >= self.best, "an attempt was taken back"
-        self.best = named
+        attempt = (status.run_generation, status.attempt)
+        assert attempt >= self.best, "the attempt number decreased"
+        self.best = attempt
         ceiling = status.restarts.ceiling
         assert ceiling is None or len(status.restarts.at) <= ceiling
         assert all(later - earlier >= 5 for earlier, later in pairwise(status.restarts.at)), "restarts too close"
@@ -85,39 +85,39 @@ class World(Stage):
             self._check_settled()
 
     def _check_settled(self) -> None:
-        """Nobody will wake it but news, so neither another look nor time may find anything to do."""
+        """A settled job is enqueued only by events, so reconciling again, now or much later, must be a no-op."""
         for later in (0.0, 100_000.0):
             self.now += later
             again = self.decide()
             self.now -= later
-            assert (again.claims, again.effects, again.cancel, again.events) == ((), (), (), ()), "slept through"
+            assert (again.claims, again.effects, again.cancel, again.events) == ((), (), (), ()), "missed requeue"
             assert again.requeue_after is None
 
     def _check_claims(self, before: Any, decision: Decision) -> None:
-        """Room goes back when its instance is over or its node is lost; a start needs everybody in reach to be over."""
+        """Capacity is released only after an exit or node loss. A start requires that no reachable instance runs."""
         for claim in decision.claims:
             match claim:
                 case Release(allocation_id=allocation):
                     held = next(a for a in before.allocations if a.id == allocation)
-                    assert held.instance not in self.alive or before.node(held.node).lost, "room of the living"
+                    assert held.instance not in self.alive or before.node(held.node).lost, "released while in use"
                 case Reserve(allocation=allocation):
-                    near = [i for i, node in self.alive.items() if self.nodes[node].connected]
-                    assert near == [], f"{allocation.id} beside {near}"
-                    assert self.job.spec.on_disconnect == "replace" or not self.alive, "two of what must be one"
+                    reachable = [i for i, node in self.alive.items() if self.nodes[node].connected]
+                    assert reachable == [], f"{allocation.id} was reserved while {reachable} is running"
+                    assert self.job.spec.on_disconnect == "replace" or not self.alive, "duplicate instance"
 
     def comes_to_rest(self) -> None:
         if not self.gone:
             decision = self.settle()
             assert (decision.effects, decision.claims) == ((), ())
 
-    # what happens
+    # Events
 
     def goes_well(self) -> None:
-        """Passes run, effects are taken where they can be, processes become ready."""
+        """The happy path: reconcile, apply effects on connected nodes, and let processes become ready."""
         for _ in range(3):
             self.a_pass()
             for effect in [e for e in self.effects.values() if not e.final and self.nodes[e.target].connected]:
-                self._tried(effect, "taken")
+                self._attempt_effect(effect, "taken")
             self._become_ready()
         self.a_pass()
 
@@ -125,25 +125,25 @@ class World(Stage):
         self.after(self.random.choice([0.5, 5.0, 5.0, 10.0, 60.0, 60.0, 4000.0]))
 
     def an_effect_is_tried(self) -> None:
-        due = [e for e in self.effects.values() if not e.final and self.nodes[e.target].connected]
-        if due:
-            self._tried(
-                self.random.choice(due), self.random.choice(["taken", "unheard", "unheard", "refused", "invalid"])
+        pending = [e for e in self.effects.values() if not e.final and self.nodes[e.target].connected]
+        if pending:
+            self._attempt_effect(
+                self.random.choice(pending), self.random.choice(["taken", "unheard", "unheard", "refused", "invalid"])
             )
 
-    def _tried(self, effect: EffectRecord, outcome: str) -> None:
-        """One whose outcome is not known is observed: what lives is found, what does not never will."""
+    def _attempt_effect(self, effect: EffectRecord, outcome: str) -> None:
+        """Attempt an effect. An indeterminate one is resolved by checking whether its process is running."""
         instance = effect.request["instance"]
         if effect.state == "indeterminate":
             known = instance in self.allocations or instance in self.instances
-            living = instance in self.alive
-            self.answer(effect.key, "applied" if living or not effect.cancelled else "rejected", code="cancelled")
-            if known and (living or not effect.cancelled):
-                self.told("running" if living else "exited", instance)
+            running = instance in self.alive
+            self.answer(effect.key, "applied" if running or not effect.cancelled else "rejected", code="cancelled")
+            if known and (running or not effect.cancelled):
+                self.told("running" if running else "exited", instance)
         elif effect.kind == "StopJob":
             self.answer(effect.key, "applied")
             if instance in self.alive:
-                self._ends(instance, signal=15)
+                self._end_instance(instance, signal=15)
         elif outcome in ("refused", "invalid"):
             code = "JOB_REJECTED_INVALID_SPEC" if outcome == "invalid" else "JOB_REJECTED_NO_CAPACITY"
             self.answer(effect.key, "rejected", code=code, error="no")
@@ -154,7 +154,7 @@ class World(Stage):
                 self.told("running", instance)
 
     def withdraw(self, key: str) -> None:
-        """Never tried: never done. Tried: observed first."""
+        """Cancel an effect. If it was already attempted, its outcome must be observed first."""
         if self.effects[key].attempts:
             self.effects[key] = replace(self.effects[key], cancelled=True)
         else:
@@ -163,10 +163,12 @@ class World(Stage):
     def an_instance_ends(self) -> None:
         if self.alive:
             code = self.random.choice([0, 1, 1, 1, 1])
-            self._ends(self.random.choice(sorted(self.alive)), code=code, ran_seconds=self.random.choice([2.0, 700.0]))
+            self._end_instance(
+                self.random.choice(sorted(self.alive)), code=code, ran_seconds=self.random.choice([2.0, 700.0])
+            )
 
-    def _ends(self, instance: str, **how: Any) -> None:
-        """The news travels while its node is in reach; else it is told at the node's return."""
+    def _end_instance(self, instance: str, **how: Any) -> None:
+        """End an instance. The exit is reported immediately if the node is connected, or else on reconnect."""
         node = self.alive.pop(instance)
         known = instance in self.instances or instance in self.allocations
         if self.nodes[node].connected and known:
@@ -177,45 +179,45 @@ class World(Stage):
             if instance in self.alive and self.nodes[row.node].connected and row.state == "running":
                 self.told("ready", instance)
 
-    def _some_node(self) -> str:
+    def _random_node(self) -> str:
         return self.random.choice(sorted(self.nodes))
 
     def a_node_is_cut_off(self) -> None:
-        self._cut(self._some_node())
+        self._disconnect(self._random_node())
 
     def a_machine_dies(self) -> None:
-        name = self._some_node()
+        name = self._random_node()
         self.alive = {instance: node for instance, node in self.alive.items() if node != name}
-        self._cut(name)
+        self._disconnect(name)
 
-    def _cut(self, name: str) -> None:
-        """For a moment, until silent, or until lost; by then a fence has ended what must never live twice."""
+    def _disconnect(self, name: str) -> None:
+        """Disconnect a node briefly, until it is silent, or until it is lost and its instances are fenced."""
         self.state(name, connected=False, heard_at=self.now)
-        how_long = self.random.choice(["moment", "silent", "lost", "lost", "given up"])
+        outage = self.random.choice(["moment", "silent", "lost", "lost", "given up"])
         self.a_pass()
-        if how_long == "moment":
+        if outage == "moment":
             return
         self.after(15).state(name, silent=True, silent_since=self.now)
         self.a_pass()
-        if how_long == "silent":
+        if outage == "silent":
             return
         self._fence(name)
-        if how_long == "given up":
+        if outage == "given up":
             self.alive = {instance: node for instance, node in self.alive.items() if node != name}
-        self.after(45).state(name, lost=True, given_up=how_long == "given up")
+        self.after(45).state(name, lost=True, given_up=outage == "given up")
 
     def _fence(self, name: str) -> None:
-        """What was started under `stop` ends by itself, whatever the rule is now."""
+        """Instances that started under `onDisconnect: stop` are fenced, even if the policy has changed since."""
         for instance in [i for i, node in self.alive.items() if node == name]:
             if fenced(self.effects[instances.read(instance).start_key]):
                 del self.alive[instance]
 
     def a_node_comes_back(self) -> None:
-        """What its agent does not name has ended; what was replaced meanwhile is ended by the agent itself."""
-        away = [name for name, state in self.nodes.items() if not state.connected]
-        if not away:
+        """Reconnect a node. Instances that its agent omits have exited, and the agent stops superseded ones."""
+        disconnected = [name for name, state in self.nodes.items() if not state.connected]
+        if not disconnected:
             return
-        name = self.random.choice(sorted(away))
+        name = self.random.choice(sorted(disconnected))
         self.state(name, connected=True, silent=False, lost=False, given_up=False)
         for instance, row in list(self.instances.items()):
             if row.node == name and row.alive and instance not in self.alive:
@@ -226,10 +228,10 @@ class World(Stage):
             if known:
                 self.told("running", instance)
             if not known or (current is not None and current != instance):
-                self._ends(instance, signal=15)
+                self._end_instance(instance, signal=15)
 
     def a_loss_and_a_return(self) -> None:
-        """The instance that was given up is still there when its node is back."""
+        """A lost node reconnects while its abandoned instance is still running."""
         self.goes_well()
         if self.alive:
             name = self.alive[self.random.choice(sorted(self.alive))]
@@ -284,7 +286,7 @@ def play(seed: int, events: list[Callable[[World], None]]) -> World:
 @pytest.mark.req("F135", "F136", "F148")
 @settings(max_examples=share(250), deadline=None)
 @given(seed=st.integers(0, 2**32), events=plays)
-def test_whatever_happens_the_laws_hold_and_passes_come_to_rest(
+def test_invariants_hold_and_the_job_converges_after_any_events(
     seed: int, events: list[Callable[[World], None]]
 ) -> None:
     world = play(seed, events)
@@ -296,9 +298,7 @@ def test_whatever_happens_the_laws_hold_and_passes_come_to_rest(
 @settings(max_examples=150, deadline=None)
 @given(seed=st.integers(0, 2**32), events=plays)
 @pytest.mark.slow
-def test_once_all_is_well_the_job_runs_or_says_why_it_never_will(
-    seed: int, events: list[Callable[[World], None]]
-) -> None:
+def test_after_faults_stop_the_job_runs_or_reports_why_not(seed: int, events: list[Callable[[World], None]]) -> None:
     world = play(seed, events)
     for _ in range(len(world.nodes)):
         world.a_node_comes_back()
@@ -310,17 +310,17 @@ def test_once_all_is_well_the_job_runs_or_says_why_it_never_will(
         assert (world.gone, world.alive) == (True, {})
         return
     assert ready is not None
-    living = [world.instance_id] if ready.reason == "Running" else []
-    assert sorted(world.alive) == living
-    assert sorted(world.allocations) == living
-    resting = {"completed", "dormant"} | ({"dropped"} if status.terminal else set())
+    expected = [world.instance_id] if ready.reason == "Running" else []
+    assert sorted(world.alive) == expected
+    assert sorted(world.allocations) == expected
+    final_phases = {"completed", "dormant"} | ({"dropped"} if status.terminal else set())
     broken = world.job.spec.placing_stopped and ready.reason == "Broken"
-    assert status.phase == "running" or status.phase in resting or broken, f"{status.phase}: {ready}"
+    assert status.phase == "running" or status.phase in final_phases or broken, f"{status.phase}: {ready}"
 
 
 @pytest.mark.slow
-def test_the_plays_reach_every_state() -> None:
-    """A law over states that never come is no law."""
+def test_random_events_reach_every_state() -> None:
+    """Otherwise the properties above could hold vacuously."""
     seen: set[str] = set()
     for seed in range(150):
         random = Random(seed)

@@ -1,4 +1,4 @@
-"""Drains against any order of events: no machine ends under a job or after an uncordon, and every drain has an end."""
+"""Under any interleaving, a drain finishes and never terminates a machine that is in use or was uncordoned."""
 
 from __future__ import annotations
 
@@ -55,14 +55,14 @@ PHASES: tuple[MovePhase, ...] = (
 
 @dataclass(frozen=True)
 class Decided:
-    """A pass that has decided, and has not committed yet."""
+    """A decision that has not been committed yet."""
 
     resource: Any
     decision: Decision
 
 
 class DrainedMachine(RuleBasedStateMachine):
-    """A machine of a cloud with a job, and another job that may come. Passes may commit long after they have read."""
+    """A cloud instance with one job, and a second job that may be placed on it. Commits may be based on stale reads."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -82,7 +82,7 @@ class DrainedMachine(RuleBasedStateMachine):
                 if node == "m1":
                     ledger.reserve(tx, self.claim_of(job))
         self.opened = False
-        """The last thing that a person did was to open the node."""
+        """Whether the operator's last action was an uncordon."""
 
     @staticmethod
     def claim_of(job: Any) -> Allocation:
@@ -90,18 +90,18 @@ class DrainedMachine(RuleBasedStateMachine):
 
     def drain(self) -> Drain | None:
         with bypass_writer(STORE) as tx:
-            found = resources.find(tx, DRAIN)
-        return found if isinstance(found, Drain) else None
+            drain = resources.find(tx, DRAIN)
+        return drain if isinstance(drain, Drain) else None
 
     def node(self) -> Node:
         with bypass_writer(STORE) as tx:
-            found = resources.get(tx, NODE)
-        assert isinstance(found, Node)
-        return found
+            node = resources.get(tx, NODE)
+        assert isinstance(node, Node)
+        return node
 
     @initialize(empty=st.booleans())
     def begin(self, empty: bool) -> None:
-        """Half of the time the machine is empty already, and about to be terminated."""
+        """In half of the runs, start with an empty machine that is about to be terminated."""
         if empty:
             self.leave_or_come(JOBS[0], back=False)
             self.request(600_000, force=False)
@@ -132,7 +132,7 @@ class DrainedMachine(RuleBasedStateMachine):
 
     @rule(ref=st.sampled_from(JOBS), back=st.booleans())
     def leave_or_come(self, ref: Ref, back: bool) -> None:
-        """A job leaves by itself, or another one is placed here: never on a node that is drained."""
+        """Move a job off the node or onto it. Placement must fail while the node is draining."""
         with bypass_writer(STORE) as tx:
             job = resources.get(tx, ref)
             if not back:
@@ -140,32 +140,32 @@ class DrainedMachine(RuleBasedStateMachine):
                 resources.replace_status(tx, job, job.status.model_copy(update={"node": "m2"}))
         if not back:
             return
-        found = self.drain()
-        closed = found is not None and found.runs
+        drain = self.drain()
+        draining = drain is not None and drain.runs
         try:
             with bypass_writer(STORE) as tx:
-                known = ledger.find(tx, self.claim_of(job).id)
+                existing = ledger.find(tx, self.claim_of(job).id)
                 ledger.reserve(tx, self.claim_of(job))
                 resources.replace_status(tx, job, job.status.model_copy(update={"node": "m1"}))
         except InsufficientCapacity:
             return
-        assert known is not None or not closed, "a job was placed on a node that is being drained"
+        assert existing is not None or not draining, "a job was placed on a node that is being drained"
 
     @rule(phase=st.sampled_from(PHASES), number=st.integers(0, 5))
     def move(self, phase: MovePhase, number: int) -> None:
-        """A migration does whatever it likes."""
+        """Force an active migration into an arbitrary phase."""
         with bypass_writer(STORE) as tx:
-            found = [one for one in resources.list_all(tx, "migration") if not one.status.over]
-            if not found:
+            active = [migration for migration in resources.list_all(tx, "migration") if not migration.status.over]
+            if not active:
                 return
-            move = found[number % len(found)]
+            move = active[number % len(active)]
             outcome = phase if phase in ("done", "aborted", "lost") else None
             fields = {"phase": phase, "outcome": outcome, "strategy": "stopThenStart", "source_node": "m1"}
             resources.replace_status(tx, move, move.status.model_copy(update=fields))
 
     @rule(ref=st.sampled_from([NODE, DRAIN]), meanwhile=st.lists(st.sampled_from(EVENTS), max_size=2))
     def run_pass(self, ref: Ref, meanwhile: list[str]) -> None:
-        """Run a pass, between whose decision and commit other things happen."""
+        """Reconcile `ref`, with the events in `meanwhile` interleaved between the decision and the commit."""
         decided = self.decide(ref)
         for event in meanwhile:
             self.happens(event)
@@ -195,40 +195,42 @@ class DrainedMachine(RuleBasedStateMachine):
         decision = CONTROLLERS[ref].decide(resource, view, Facts(CLOCK.time))
         return Decided(resource, decision)
 
-    def commit(self, one: Decided) -> None:
-        ended = self.node().status.terminate is not None
+    def commit(self, decided: Decided) -> None:
+        terminating = self.node().status.terminate is not None
         try:
             with bypass_writer(STORE) as tx:
-                commit_decision(tx, one.resource, one.decision)
+                commit_decision(tx, decided.resource, decided.decision)
         except (Conflict, InsufficientCapacity):
             return
-        if self.node().status.terminate is not None and not ended:
+        if self.node().status.terminate is not None and not terminating:
             self.check_end()
 
     def check_end(self) -> None:
         with bypass_writer(STORE) as tx:
-            left = ledger.list_allocations(tx, node="m1")
-        found = self.drain()
+            allocations = ledger.list_allocations(tx, node="m1")
+        drain = self.drain()
         assert not self.opened, "a machine was terminated after an uncordon"
-        assert found is not None
-        late = found.status.ends_at is not None and CLOCK.time >= found.status.ends_at
-        assert not left or (found.status.force and late), "a machine was terminated under a job"
+        assert drain is not None
+        late = drain.status.ends_at is not None and CLOCK.time >= drain.status.ends_at
+        assert not allocations or (drain.status.force and late), "a machine was terminated while a job was on it"
 
     @invariant()
     def terminates_with_an_effect_only(self) -> None:
         node = self.node()
         with bypass_writer(STORE) as tx:
-            ordered = [one.kind for one in effects.list_of(tx, node.uid)]
-        assert ordered == (["TerminateMachine"] if node.status.terminate else [])
+            kinds = [effect.kind for effect in effects.list_of(tx, node.uid)]
+        assert kinds == (["TerminateMachine"] if node.status.terminate else [])
 
     def teardown(self) -> None:
-        """Whatever its moves and the pass of its node do, a drain ends by itself."""
+        """A drain must finish even if its migrations and the node controller make no progress."""
         for _ in range(8):
             CLOCK.time += 400.0
             self.run_pass(DRAIN, [])
-        found = self.drain()
-        assert found is None or found.status.over, "a drain does not end"
+        drain = self.drain()
+        assert drain is None or drain.status.over, "the drain never finished"
 
 
 DrainedMachine.TestCase.settings = settings(max_examples=share(150), stateful_step_count=15, deadline=None)
-test_no_machine_ends_under_a_job_or_after_an_uncordon = pytest.mark.req("F98", "F271", "F273")(DrainedMachine.TestCase)
+test_no_machine_is_terminated_while_in_use_or_after_an_uncordon = pytest.mark.req("F98", "F271", "F273")(
+    DrainedMachine.TestCase
+)

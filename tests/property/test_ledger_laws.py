@@ -1,4 +1,4 @@
-"""Laws of the ledger over random writes: the view follows it, and its sums are those of its allocations."""
+"""After random ledger writes, the in-memory view matches the ledger, and totals match the allocations."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
 
 def an_allocation(draw: Random) -> Allocation:
     start = draw.choice((None, 100.0, 200.0))
-    atoms = draw.sample(range(3), draw.choice((0, 1, 1, 2)))
+    device_indexes = draw.sample(range(3), draw.choice((0, 1, 1, 2)))
     name = draw.choice(IDS)
     kind = draw.choice(("job", "reservation"))
     return Allocation(
@@ -56,7 +56,7 @@ def an_allocation(draw: Random) -> Allocation:
         capacity_milli=draw.choice((0, 500, 1000, 1500)),
         cores=draw.choice((0, 1)),
         ports=draw.choice(((), (), ("80/tcp",))),
-        devices=tuple(Booking(f"gpu-{at}", draw.choice((WHOLE, 400))) for at in atoms),
+        devices=tuple(Booking(f"gpu-{at}", draw.choice((WHOLE, 400))) for at in device_indexes),
         starts_at=start or 50.0,
         ends_at=draw.choice((None, 150.0, 250.0)) if start != 200.0 else draw.choice((None, 250.0)),
     )
@@ -64,11 +64,11 @@ def an_allocation(draw: Random) -> Allocation:
 
 def write(draw: Random, store: Store) -> None:
     node = draw.choice(NODES)
-    cards = tuple(
+    devices = tuple(
         Device(f"gpu-{at}", "gpu", healthy=draw.random() < 0.8, bookable=draw.random() < 0.9)
         for at in range(draw.choice((0, 2, 3)))
     )
-    room = {"vcpu": (4000, draw.choice((2000, 3000))), "cores": (2, 2)}
+    capacity = {"vcpu": (4000, draw.choice((2000, 3000))), "cores": (2, 2)}
     allocation = an_allocation(draw)
     change = draw.choice(
         (
@@ -76,9 +76,9 @@ def write(draw: Random, store: Store) -> None:
             lambda tx: ledger.reserve(tx, allocation),
             lambda tx: ledger.reserve(tx, allocation),
             lambda tx: ledger.release(tx, draw.choice(IDS)),
-            lambda tx: device_bookings.set_devices(tx, node, cards),
+            lambda tx: device_bookings.set_devices(tx, node, devices),
             lambda tx: device_bookings.mark_unhealthy(tx, node, ["gpu-0"]),
-            lambda tx: ledger.set_room(tx, node, "local", room),
+            lambda tx: ledger.set_room(tx, node, "local", capacity),
             lambda tx: ledger.block(tx, node, "cordoned"),
             lambda tx: ledger.unblock(tx, node, "cordoned"),
         )
@@ -90,7 +90,7 @@ def write(draw: Random, store: Store) -> None:
 
 
 def beginning(now: float) -> Request:
-    """A job, as far as what is in its way goes."""
+    """Return a minimal request that starts at `now`, for querying a node's usage."""
     return Request(
         owner="default/o.primary.a", pool="local", bundle="o", role="primary", job="a", amounts=Amounts(1), start=now
     )
@@ -99,7 +99,7 @@ def beginning(now: float) -> Request:
 @pytest.mark.req("P130", "P119")
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.integers(0, 2**32))
-def test_the_view_follows_the_ledger_and_its_sums_hold(store: Store, seed: int) -> None:
+def test_the_view_and_the_totals_match_the_ledger(store: Store, seed: int) -> None:
     draw = Random(seed)
     fleet = Fleet(store)
     fleet.hydrate()
@@ -110,11 +110,11 @@ def test_the_view_follows_the_ledger_and_its_sums_hold(store: Store, seed: int) 
     assert fleet.view == rebuilt.view
     with store.read() as tx:
         for node in NODES:
-            seen = fleet.view.node(node)
-            assert seen is not None
-            promised = {name: most for name, (_, most) in windows.reserved_total(tx, node).items()}
-            assert seen.over(beginning(tx.now)).used[:2] == (promised.get("vcpu", 0), promised.get("cores", 0))
-        assert [one for one in capacity_audit.audit(tx) if one.kind == "ledger"] == []
+            node_view = fleet.view.node(node)
+            assert node_view is not None
+            reserved = {name: peak for name, (_, peak) in windows.reserved_total(tx, node).items()}
+            assert node_view.over(beginning(tx.now)).used[:2] == (reserved.get("vcpu", 0), reserved.get("cores", 0))
+        assert [finding for finding in capacity_audit.audit(tx) if finding.kind == "ledger"] == []
         claimed = ledger.list_allocations(tx)
         booked = {(node, device, name, units) for node, device, name, units in device_bookings.all_bookings(tx)}
     assert booked == {(a.node, b.device, a.id, b.units) for a in claimed for b in a.devices}
@@ -122,14 +122,14 @@ def test_the_view_follows_the_ledger_and_its_sums_hold(store: Store, seed: int) 
 
 
 def overbooked(claimed: list[Allocation]) -> list[tuple[str, str, float]]:
-    """At the begin of some booking, the units that overlap there; where any is too much, one of these is."""
-    begins = {a.starts_at for a in claimed if a.devices}
-    found = []
-    for at in begins:
+    """Return the overbooked devices. Usage peaks at the start of a booking, so only those times are checked."""
+    starts = {a.starts_at for a in claimed if a.devices}
+    overbookings = []
+    for at in starts:
         units: Counter[tuple[str, str]] = Counter()
         for a in claimed:
             if a.starts_at is not None and at is not None and a.starts_at <= at < (a.ends_at or 1e18):
                 for booking in a.devices:
                     units[a.node, booking.device] += booking.units
-        found += [(node, device, at) for (node, device), sum_ in units.items() if sum_ > WHOLE]
-    return found
+        overbookings += [(node, device, at) for (node, device), sum_ in units.items() if sum_ > WHOLE]
+    return overbookings

@@ -1,4 +1,4 @@
-"""Launches under random faults: one machine for each that succeeds, and none for the others."""
+"""Under random faults, a successful launch creates exactly one instance, and a failed launch creates none."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ REQUEST = MachineRequest(
 )
 LAUNCHES = 40
 ODDS = Odds(lost=0.4, throttled=0.1, late_seconds=150.0, lag_seconds=100.0)
-"""A call may take effect, and its machine be listed, within less than `SETTLE_SECONDS`."""
+"""The maximum call delay plus the listing lag is less than `SETTLE_SECONDS`."""
 
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.slow
-def test_machines_and_records_agree_in_the_end(seed: int, tmp_path: Path) -> None:
-    """While zones run out of machines, effects are cancelled, and the server forgets."""
+def test_instances_eventually_match_the_effect_records(seed: int, tmp_path: Path) -> None:
+    """The faults are insufficient capacity, cancelled effects and server restarts."""
     random = Random(seed)
     with staged("simulated", tmp_path) as stage:
         stage.clock.draws = random
@@ -42,44 +42,44 @@ def test_machines_and_records_agree_in_the_end(seed: int, tmp_path: Path) -> Non
             stage.world.full = {"zone-a"} if random.random() < 0.3 else set()
             if random.random() < 0.05:
                 stage.restart()
-            unsure = [key for key in keys if stage.found(key).state == "indeterminate"]
-            if unsure and random.random() < 0.5:
-                stage.store.write(partial(effects.withdraw, uid=stage.node.uid, key=random.choice(unsure)))
+            indeterminate = [key for key in keys if stage.found(key).state == "indeterminate"]
+            if indeterminate and random.random() < 0.5:
+                stage.store.write(partial(effects.withdraw, uid=stage.node.uid, key=random.choice(indeterminate)))
             stage.attempt()
             stage.clock.time += random.choice([1.0, 5.0, 20.0])
         stage.clock.time += 1000.0
         applied = {stage.found(key).external_ref for key in keys if stage.found(key).state == "applied"}
-        assert {f"{one.region}/{one.id}" for one in stage.world.standing} == applied
+        assert {f"{machine.region}/{machine.id}" for machine in stage.world.standing} == applied
         assert 0 < len(applied) < LAUNCHES
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_calls_at_the_same_moment_make_one_machine(seed: int) -> None:
-    """As tasks of the simulation, which may run any other one while a call is under way."""
+def test_concurrent_attempts_launch_one_instance(seed: int) -> None:
+    """The attempts are simulation tasks, which the scheduler can interleave during any cloud call."""
     scheduler = Scheduler(seed)
     world = CloudWorld(Simulated(scheduler, "cloud"), Odds(call_seconds=30.0, lag_seconds=60.0))
     driver = MachineDriver(
         SimulatedCloud(world), Simulated(scheduler, "server"), fleet="fleet", join_token=lambda effect: effect
     )
-    order = launch_effect("aws", 1, REQUEST)
+    launch = launch_effect("aws", 1, REQUEST)
     record = EffectRecord(
         uid="u",
-        key=order.key,
+        key=launch.key,
         owner=Ref("node", "m1"),
-        kind=order.kind,
+        kind=launch.kind,
         provider="aws",
         target="m1",
         generation=1,
-        fingerprint=order.fingerprint,
-        request=order.request,
+        fingerprint=launch.fingerprint,
+        request=launch.request,
         state="pending",
         attempts=1,
         created_at=scheduler.now,
     )
-    answers: list[object] = []
+    results: list[object] = []
     for attempt in range(1, 9):
         again = replace(record, attempts=attempt)
-        scheduler.spawn(f"call-{attempt}", lambda again=again: answers.append(driver.apply(again)))  # type: ignore[misc]
-    scheduler.run(lambda: len(answers) == 8, limit=10_000)
-    (made,) = world.made
-    assert answers == [Applied(f"eu-central-1/{made}")] * 8
+        scheduler.spawn(f"call-{attempt}", lambda again=again: results.append(driver.apply(again)))  # type: ignore[misc]
+    scheduler.run(lambda: len(results) == 8, limit=10_000)
+    (instance_id,) = world.made
+    assert results == [Applied(f"eu-central-1/{instance_id}")] * 8

@@ -1,4 +1,4 @@
-"""Whatever happens to the jobs of an entry, a change of their spec takes at most one of them away, and arrives."""
+"""A rollout to a job with `count` disrupts at most one replica at a time, and completes despite job failures."""
 
 from __future__ import annotations
 
@@ -28,24 +28,24 @@ FATES = {
 @settings(max_examples=share(90), deadline=None)
 @given(st.integers(0, 1 << 32), st.integers(2, 5), st.booleans())
 @pytest.mark.slow
-def test_a_roll_out_never_has_fewer_than_all_but_one_ready(seed: int, count: int, backup: bool) -> None:
+def test_a_rollout_disrupts_at_most_one_replica_at_a_time(seed: int, count: int, backup: bool) -> None:
     source = Random(seed)
-    on = BundleStage.of(a_job_entry(count=count), **({"resiliencePolicy": {}} if backup else {})).up()
+    stage = BundleStage.of(a_job_entry(count=count), **({"resiliencePolicy": {}} if backup else {})).up()
     for turn in range(30):
         if turn % 10 == 0:
-            on.change(a_job_entry(count=count, command=[f"new-{turn}"]))
-        before = dict(on.jobs)
-        on.run()
-        changed = {name for name, job in before.items() if on.jobs[name].spec.command != job.spec.command}
+            stage.change(a_job_entry(count=count, command=[f"new-{turn}"]))
+        before = dict(stage.jobs)
+        stage.run()
+        changed = {name for name, job in before.items() if stage.jobs[name].spec.command != job.spec.command}
         for role in ("primary", "backup"):
-            copy = {name for name, job in before.items() if job.spec.role == role}
-            if any(is_serving(before[name]) for name in changed & copy):
-                assert sum(is_ready(before[name]) for name in copy - changed) >= count - 1
-        on.seen()
-        for name in source.sample(sorted(on.jobs), source.randint(0, 2)):
+            role_jobs = {name for name, job in before.items() if job.spec.role == role}
+            if any(is_serving(before[name]) for name in changed & role_jobs):
+                assert sum(is_ready(before[name]) for name in role_jobs - changed) >= count - 1
+        stage.seen()
+        for name in source.sample(sorted(stage.jobs), source.randint(0, 2)):
             fate = source.choice(sorted(FATES))
-            on.job(name, *FATES[fate], terminal=CEILING if fate == "gives up" else None)
-    for _ in range(3 * len(on.jobs)):
-        on.all(terminal=None).run()
-    assert {job.spec.command for job in on.jobs.values()} == {("new-20",)}
-    assert on.bundle.status.rollout.phase == "idle"
+            stage.job(name, *FATES[fate], terminal=CEILING if fate == "gives up" else None)
+    for _ in range(3 * len(stage.jobs)):
+        stage.all(terminal=None).run()
+    assert {job.spec.command for job in stage.jobs.values()} == {("new-20",)}
+    assert stage.bundle.status.rollout.phase == "idle"

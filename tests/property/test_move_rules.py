@@ -1,9 +1,9 @@
-"""Every state that a move can reach, by the table that the job's pass uses.
+"""Model-checks the migration state machine that the job controller uses.
 
-The world around the table is small: two instances, the orders that stand, and what the server has heard so far. Agents
-carry orders out late, processes end, deadlines pass and people abort, each at any step. The search visits every state
-that follows. In none of them may the job run twice or put out twice, and from each the job must come back to one
-instance that serves.
+The model has two instances, the commands issued so far, and the server's view of each instance. At any step an agent
+may run a delayed command, a process may exit, a deadline may expire, or an operator may abort. The search visits every
+reachable state. No state may have duplicate instances or duplicate output, and from every state the job must be able
+to recover to a single serving instance.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ class World(NamedTuple):
     heard_target: str = "none"
     ordered: frozenset[str] = frozenset()
     done: frozenset[str] = frozenset()
-    """Orders that the agents have carried out."""
+    """Commands that the agents have executed."""
     recovered: bool = False
-    """The job was started anew, as a third instance."""
+    """Whether the job was restarted as a third instance."""
     faults: int = 2
 
 
@@ -46,11 +46,11 @@ def seen(world: World, strategy: str, *, late: bool = False, abort: str = "") ->
 
 
 def agents(world: World) -> Iterator[World]:
-    """An order arrives, and is carried out once."""
-    for order in sorted(world.ordered - world.done):
-        after = world._replace(done=world.done | {order})
+    """Yield the states in which an agent has executed one more pending command."""
+    for command in sorted(world.ordered - world.done):
+        after = world._replace(done=world.done | {command})
         stopped = "stop target" in world.done
-        match order:
+        match command:
             case "prepare" if not stopped:
                 yield after._replace(target="prepared")
             case "start" if not stopped:
@@ -85,12 +85,12 @@ def faults(world: World) -> Iterator[World]:
 
 
 def passes(world: World, strategy: str, table: Callable = next_phase) -> Iterator[World]:
-    """A pass of the job: on time, after the deadline, or after somebody asked to abort."""
+    """Yield the states after a reconcile: before the deadline, after it, or after an abort request."""
     for late, abort in ((False, ""), (True, ""), (False, "asked")):
-        found = seen(world, strategy, late=late, abort=abort)
-        phase, _ = table(strategy, world.phase, found)
+        observed = seen(world, strategy, late=late, abort=abort)
+        phase, _ = table(strategy, world.phase, observed)
         after = world._replace(phase=phase)
-        wanted = orders(strategy, phase, found, pause_ordered="pause" in world.ordered)
+        wanted = orders(strategy, phase, observed, pause_ordered="pause" in world.ordered)
         yield after._replace(ordered=world.ordered | wanted)
     begun = world.ordered & {"prepare", "start"}
     both_over = world.heard_source == "over" and (world.heard_target == "over" or not begun)
@@ -120,15 +120,15 @@ def broken(world: World, strategy: str) -> str:
 
 
 def serves(world: World, strategy: str) -> bool:
-    """One instance is left, and it serves."""
+    """Whether exactly one instance is left and is serving."""
     target = world.target == "serves" if strategy == "handover" else world.target in ("ready", "serves")
     return live(world, strategy) == 1 and (world.source == "serves" or target or world.recovered)
 
 
 def search(strategy: str, table: Callable = next_phase) -> tuple[int, set[str]]:
-    """The number of states, and what went wrong in any of them."""
+    """Return the number of reachable states, and the violations found."""
     first = World()
-    before: dict[World, list[World]] = {first: []}
+    predecessors: dict[World, list[World]] = {first: []}
     todo, problems, good = deque([first]), set(), set()
     while todo:
         world = todo.popleft()
@@ -137,41 +137,41 @@ def search(strategy: str, table: Callable = next_phase) -> tuple[int, set[str]]:
             continue
         if serves(world, strategy):
             good.add(world)
-        kind = [(after, True) for after in (*agents(world), *reports(world), *passes(world, strategy, table))]
-        for after, helps in (*kind, *((after, False) for after in faults(world))):
-            if after not in before:
-                before[after] = []
+        benign = [(after, True) for after in (*agents(world), *reports(world), *passes(world, strategy, table))]
+        for after, helps in (*benign, *((after, False) for after in faults(world))):
+            if after not in predecessors:
+                predecessors[after] = []
                 todo.append(after)
             if helps:
-                before[after].append(world)
+                predecessors[after].append(world)
     reachable, todo = set(good), deque(good)
     while todo:
-        for earlier in before[todo.popleft()]:
+        for earlier in predecessors[todo.popleft()]:
             if earlier not in reachable:
                 reachable.add(earlier)
                 todo.append(earlier)
-    if any(world not in reachable and not broken(world, strategy) for world in before):
+    if any(world not in reachable and not broken(world, strategy) for world in predecessors):
         problems.add("the job never serves again")
-    return len(before), problems
+    return len(predecessors), problems
 
 
 @pytest.mark.req("F314", "F315", "F318", "F322", "F323", "F324", "F325", "S10")
 @pytest.mark.parametrize("strategy", STRATEGIES)
-def test_no_state_of_a_move_breaks_a_law(strategy):
+def test_no_reachable_migration_state_violates_an_invariant(strategy):
     states, problems = search(strategy)
     assert problems == set()
     assert states > 100
 
 
-def start_before_the_end(strategy, phase, found):
-    """Begin the target in the same pass that stops the source."""
-    after, reason = next_phase(strategy, phase, found)
+def start_before_the_end(strategy, phase, observed):
+    """A defect: starts the target in the same reconcile that stops the source."""
+    after, reason = next_phase(strategy, phase, observed)
     return ("startingTarget", reason) if after == "stoppingSource" and strategy == "stopThenStart" else (after, reason)
 
 
-def abort_at_any_time(strategy, phase, found):
-    late = is_past_return(strategy, phase) and found.abort
-    return ("aborted", found.abort) if late else next_phase(strategy, phase, found)
+def abort_at_any_time(strategy, phase, observed):
+    late = is_past_return(strategy, phase) and observed.abort
+    return ("aborted", observed.abort) if late else next_phase(strategy, phase, observed)
 
 
 @pytest.mark.parametrize(
@@ -181,5 +181,5 @@ def abort_at_any_time(strategy, phase, found):
         (abort_at_any_time, "an aborted move has stopped its source"),
     ],
 )
-def test_the_search_finds_a_broken_table(table, problem):
+def test_the_search_detects_a_faulty_transition_table(table, problem):
     assert problem in search("stopThenStart", table)[1]

@@ -1,4 +1,4 @@
-"""Laws of the placer, over random fleets from small domains."""
+"""Properties of the placer on small random fleets."""
 
 import pytest
 from hypothesis import example, given, settings
@@ -18,11 +18,11 @@ from tests.support.placement_random import Source, World, sources
 thorough = settings(max_examples=1500, deadline=None)
 
 
-def plain(answer):
-    match answer:
+def plain(result):
+    match result:
         case Placed(node=node, tier=tier, violated=violated, devices=devices, inside=inside):
-            kept = None if inside is None else (inside.reservation, inside.end)
-            return ("placed", node, tier, violated, tuple((atom.id, atom.units) for atom in devices), kept)
+            reservation = None if inside is None else (inside.reservation, inside.end)
+            return ("placed", node, tier, violated, tuple((device.id, device.units) for device in devices), reservation)
         case Provision(tier=tier, shape=shape, zones=zones, violated=violated):
             return ("machine", tier, shape.instance_type, zones, violated)
         case Unschedulable(reason=reason):
@@ -33,17 +33,17 @@ def plain(answer):
 @thorough
 @given(sources)
 @example(Source(33_607_532))
-def test_the_plan_is_the_one_of_the_plain_reading(source):
-    """The example has a place on a cordoned node, within a reservation that leases the node."""
+def test_the_plan_matches_the_reference_implementation(source):
+    """The explicit example fits on a cordoned node, inside a reservation that leases the node."""
     world, request_ = source.world(), source.request()
-    done = plan(request_, world.fleet(), world.policy)
-    refused = done.refused if isinstance(done.answer, Unschedulable) else {}
-    assert (plain(done.answer), refused) == judge(world, request_)
+    result = plan(request_, world.fleet(), world.policy)
+    refused = result.refused if isinstance(result.answer, Unschedulable) else {}
+    assert (plain(result.answer), refused) == judge(world, request_)
 
 
 @pytest.mark.req("P19")
 @given(sources)
-def test_a_plan_changes_nothing_and_comes_out_the_same_again(source):
+def test_planning_is_pure_and_deterministic(source):
     world, request_ = source.world(), source.request()
     fleet = world.fleet()
     revision = fleet.revision
@@ -53,7 +53,7 @@ def test_a_plan_changes_nothing_and_comes_out_the_same_again(source):
 
 
 def seen_by(request_, fleet, answer):
-    """The node over the request's window, or what its reservation holds of it."""
+    """Return the chosen node's state during the request's window, or the reservation's share of that node."""
     if answer.inside is None:
         return fleet.node(answer.node).over(request_)
     return next(
@@ -63,7 +63,7 @@ def seen_by(request_, fleet, answer):
 
 @pytest.mark.req("P24")
 @given(sources)
-def test_a_placed_node_breaks_no_filter(source):
+def test_the_chosen_node_passes_every_filter(source):
     world, request_ = source.world(), source.request()
     fleet = world.fleet()
     answer = plan(request_, fleet, world.policy).answer
@@ -78,15 +78,15 @@ def test_a_placed_node_breaks_no_filter(source):
 @given(sources)
 def test_the_order_of_writes_is_irrelevant(source):
     world, request_, random = source.world(), source.request(), source.random
-    nodes, taken = list(world.nodes), list(world.claims)
+    nodes, claims = list(world.nodes), list(world.claims)
     random.shuffle(nodes)
-    random.shuffle(taken)
-    shuffled = World(tuple(nodes), tuple(taken), world.policy).fleet()
+    random.shuffle(claims)
+    shuffled = World(tuple(nodes), tuple(claims), world.policy).fleet()
     assert plan(request_, shuffled, world.policy) == plan(request_, world.fleet(), world.policy)
 
 
 @given(sources)
-def test_one_more_node_never_takes_a_place_away(source):
+def test_adding_a_node_never_makes_a_request_unschedulable(source):
     world, request_, extra = source.world(), source.request(), source.node()
     fleet = world.fleet()
     before = plan(request_, fleet, world.policy)
@@ -100,33 +100,33 @@ def test_one_more_node_never_takes_a_place_away(source):
 
 @pytest.mark.req("P23")
 @given(sources)
-def test_a_refusal_accounts_for_every_node_once(source):
+def test_an_unschedulable_plan_has_one_rejection_per_node(source):
     world, request_ = source.world(), source.request()
     fleet = world.fleet()
-    done = plan(request_, fleet, world.policy)
-    if isinstance(done.answer, Unschedulable) and not world.policy.archived:
-        assert [rejection.node for rejection in done.rejections] == [node.name for node in fleet.pool("main")]
+    result = plan(request_, fleet, world.policy)
+    if isinstance(result.answer, Unschedulable) and not world.policy.archived:
+        assert [rejection.node for rejection in result.rejections] == [node.name for node in fleet.pool("main")]
 
 
 @pytest.mark.req("F153")
 @settings(max_examples=500, deadline=None)
 @given(sources)
-def test_a_trace_tells_of_every_node_what_the_plan_says(source):
+def test_the_trace_agrees_with_the_plan_on_every_node(source):
     world, request_ = source.world(), source.request()
     fleet = world.fleet()
-    done, told = plan(request_, fleet, world.policy), trace(request_, fleet, world.policy)
+    result, traced = plan(request_, fleet, world.policy), trace(request_, fleet, world.policy)
     if world.policy.archived:
         return
-    first = {node.node: node.refusals[0] for node in told.nodes if node.refusals}
-    assert first == {rejection.node: rejection.text for rejection in done.rejections}
-    ranked = [node.node for node in told.nodes if node.verdict in ("chosen", "kept")]
-    assert ranked == [entry.node for entry in done.ranked]
-    assert sorted(node.node for node in told.nodes) == [node.name for node in fleet.pool("main")]
-    assert told.sentence == sentence(done)
+    first = {node.node: node.refusals[0] for node in traced.nodes if node.refusals}
+    assert first == {rejection.node: rejection.text for rejection in result.rejections}
+    ranked = [node.node for node in traced.nodes if node.verdict in ("chosen", "kept")]
+    assert ranked == [entry.node for entry in result.ranked]
+    assert sorted(node.node for node in traced.nodes) == [node.name for node in fleet.pool("main")]
+    assert traced.sentence == sentence(result)
 
 
 @given(sources)
-def test_a_summary_comes_back_from_plain_data(source):
+def test_a_summary_round_trips_through_a_dict(source):
     world, request_ = source.world(), source.request()
     short = summary(plan(request_, world.fleet(), world.policy), world.policy.ranking)
     assert Summary.from_dict(short.to_dict()) == short
@@ -134,17 +134,17 @@ def test_a_summary_comes_back_from_plain_data(source):
 
 @settings(max_examples=300, deadline=None)
 @given(sources)
-def test_what_would_help_is_at_most_five_things_and_nothing_if_there_is_a_place(source):
+def test_would_fit_suggests_at_most_five_changes_and_none_if_the_request_fits(source):
     world, request_ = source.world(), source.request()
-    found = would_fit(request_, world.fleet(), world.policy)
+    suggestions = would_fit(request_, world.fleet(), world.policy)
     refused = isinstance(plan(request_, world.fleet(), world.policy).answer, Unschedulable)
-    assert len(found) <= (5 if refused else 0)
+    assert len(suggestions) <= (5 if refused else 0)
 
 
-def replayed(fleet, story):
-    """What is left after the story, kept in two plain dictionaries."""
-    nodes, taken = {}, {}
-    for verb, value in story:
+def replayed(fleet, writes):
+    """Apply the writes to `fleet` and to a dictionary model, and return the model's nodes and claims."""
+    nodes, claims = {}, {}
+    for verb, value in writes:
         getattr(fleet, verb)(value)
         match verb:
             case "put_node":
@@ -152,25 +152,25 @@ def replayed(fleet, story):
             case "remove_node":
                 nodes.pop(value, None)
             case "put_claim":
-                taken[value.allocation] = value
+                claims[value.allocation] = value
             case "drop_claim":
-                taken.pop(value, None)
-    return tuple(nodes.values()), tuple(taken.values())
+                claims.pop(value, None)
+    return tuple(nodes.values()), tuple(claims.values())
 
 
 @given(sources)
-def test_a_view_after_any_writes_is_the_view_rebuilt(source):
+def test_an_incrementally_updated_view_equals_a_rebuilt_view(source):
     world, request_ = source.world(), source.request()
-    story = [source.write() for _ in range(30)]
+    writes = [source.write() for _ in range(30)]
     fleet = World((), (), world.policy).fleet()
-    nodes, taken = replayed(fleet, story)
-    rebuilt = World(nodes, taken, world.policy).fleet()
+    nodes, claims = replayed(fleet, writes)
+    rebuilt = World(nodes, claims, world.policy).fleet()
     assert fleet == rebuilt
     assert plan(request_, fleet, world.policy) == plan(request_, rebuilt, world.policy)
 
 
 @given(sources)
-def test_a_copy_shares_no_later_write(source):
+def test_writes_to_a_copy_do_not_affect_the_original(source):
     world = source.world()
     fleet = world.fleet()
     twin = fleet.copy()
@@ -185,13 +185,13 @@ def test_a_copy_shares_no_later_write(source):
 
 @pytest.mark.req("P100")
 @given(sources)
-def test_a_criterion_measures_from_nothing_to_the_whole(source):
+def test_every_criterion_scores_between_zero_and_scale(source):
     world, request_ = source.world(), source.request()
     fleet = world.fleet()
     for tier in world.policy.tiers:
         context = context_of(request_, fleet, tier)
         nodes = [node.over(request_) for node in fleet.pool("main")]
-        roomy = [node for node in nodes if node.free.covers(request_.asked)]
-        roomy = [node for node in roomy if not devices_on(request_, node, binpack=True).filter]
-        measured = [rule(request_, node, context) for node in roomy for rule in CRITERIA.values()]
-        assert all(0 <= value <= SCALE for value in measured)
+        fitting = [node for node in nodes if node.free.covers(request_.asked)]
+        fitting = [node for node in fitting if not devices_on(request_, node, binpack=True).filter]
+        scores = [rule(request_, node, context) for node in fitting for rule in CRITERIA.values()]
+        assert all(0 <= value <= SCALE for value in scores)

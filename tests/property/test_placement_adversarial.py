@@ -1,4 +1,4 @@
-"""Index, full plan and plain reading agree on fleets that are made to mislead."""
+"""The index, the full plan and the reference implementation agree on adversarial fleets."""
 
 from unittest.mock import patch
 
@@ -15,39 +15,39 @@ from tests.support.placement_brute import judge
 from tests.support.sampling import share
 
 
-def agree(asked, fleet, world):
-    quick, full = place(asked, fleet, world.policy, first=10), plan(asked, fleet, world.policy)
-    assert (quick.answer, quick.nodes) == (full.answer, full.nodes)
-    assert list(quick.refused.items())[:MOST_REASONS] == list(full.refused.items())[:MOST_REASONS]
-    assert summary(quick, world.policy.ranking) == summary(full, world.policy.ranking)
+def agree(request, fleet, world):
+    indexed, full = place(request, fleet, world.policy, first=10), plan(request, fleet, world.policy)
+    assert (indexed.answer, indexed.nodes) == (full.answer, full.nodes)
+    assert list(indexed.refused.items())[:MOST_REASONS] == list(full.refused.items())[:MOST_REASONS]
+    assert summary(indexed, world.policy.ranking) == summary(full, world.policy.ranking)
     return full
 
 
-def read_plainly(asked, full, world):
+def read_plainly(request, full, world):
     refused = full.refused if isinstance(full.answer, Unschedulable) else {}
-    assert (plain(full.answer), refused) == judge(world, asked)
+    assert (plain(full.answer), refused) == judge(world, request)
 
 
 @pytest.mark.req("F152", "P51", "P65", "P111", "P131")
 @settings(max_examples=share(700), deadline=None)
 @given(adversaries)
 @pytest.mark.slow
-def test_nobody_is_misled(source):
-    """Answer, first ten and every count, as nodes and claims come and go."""
+def test_index_plan_and_reference_agree_on_adversarial_fleets(source):
+    """Compares the result, the top ten nodes and the rejection counts while nodes and claims change."""
     world = source.pool()
     fleet = world.fleet()
-    read_plainly(asked := source.asks_for(), agree(asked, fleet, world), world)
+    read_plainly(request := source.asks_for(), agree(request, fleet, world), world)
     for _ in range(6):
         for _ in range(source.any(0, 1, 4)):
             source.disturb(fleet)
-        agree(asked := source.asks_for(), fleet, world)
-    read_plainly(asked, agree(asked, fleet, world), source.world_of(world.policy))
+        agree(request := source.asks_for(), fleet, world)
+    read_plainly(request, agree(request, fleet, world), source.world_of(world.policy))
 
 
 @settings(max_examples=share(300), deadline=None)
 @given(adversaries)
-def test_a_calendar_that_must_forget_stays_exact(source):
-    """Its limits are reached at once."""
+def test_the_booking_calendar_stays_exact_under_cache_eviction(source):
+    """Tiny cache limits force immediate eviction."""
     with patch.multiple(bookings, MOST_VERDICTS=8, MOST_CLAIMS=3, FEWEST=1, SPARE_AMOUNTS=-40):
         world = source.pool()
         fleet = world.fleet()

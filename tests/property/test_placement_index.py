@@ -1,4 +1,4 @@
-"""The index gives what the full plan gives, whatever was written in between."""
+"""Indexed placement matches the full plan after any sequence of writes."""
 
 from dataclasses import replace
 from unittest.mock import patch
@@ -15,14 +15,14 @@ from tests.support.placement_random import NAMES, Source, sources
 from tests.support.sampling import share
 
 
-def first_ten(found):
-    return found.ranked[:10] if not isinstance(found.answer, Unschedulable) else ()
+def first_ten(result):
+    return result.ranked[:10] if not isinstance(result.answer, Unschedulable) else ()
 
 
-def answers(found):
-    """The reasons in the order in which they are told, the first of them."""
-    counted = list(found.refused.items())[:MOST_REASONS] if isinstance(found.answer, Unschedulable) else []
-    return found.answer, found.nodes, counted
+def answers(result):
+    """Return the result, the node count, and the leading rejection reasons in display order."""
+    counted = list(result.refused.items())[:MOST_REASONS] if isinstance(result.answer, Unschedulable) else []
+    return result.answer, result.nodes, counted
 
 
 @pytest.mark.req("F152", "P51", "P111")
@@ -30,20 +30,20 @@ def answers(found):
 @given(sources)
 @example(Source(128_093_521_654))
 @pytest.mark.slow
-def test_the_quick_plan_is_the_full_plan(source):
-    """One view, many writes and many requests: every answer, and every count of a no.
+def test_indexed_placement_matches_the_full_plan(source):
+    """Interleaves writes and requests on one view, and compares every result and rejection count.
 
-    The example has a place within a reservation, on a node that is full otherwise.
+    The explicit example fits inside a reservation, on a node that is otherwise full.
     """
     world = source.world()
     fleet = world.fleet()
     for _ in range(12):
         request_ = source.request()
         policy = source.any(world.policy, world.policy, source.policy())
-        quick, full = place(request_, fleet, policy, first=source.any(0, 10)), plan(request_, fleet, policy)
-        assert answers(quick) == answers(full)
-        if quick.ranked:
-            assert summary(quick, policy.ranking) == summary(full, policy.ranking)
+        indexed, full = place(request_, fleet, policy, first=source.any(0, 10)), plan(request_, fleet, policy)
+        assert answers(indexed) == answers(full)
+        if indexed.ranked:
+            assert summary(indexed, policy.ranking) == summary(full, policy.ranking)
         for _ in range(source.any(0, 1, 3)):
             verb, value = source.write()
             getattr(fleet, verb)(value)
@@ -51,17 +51,17 @@ def test_the_quick_plan_is_the_full_plan(source):
 
 @settings(max_examples=share(500), deadline=None)
 @given(sources)
-def test_the_first_ten_are_those_of_the_full_plan(source):
+def test_the_top_ten_nodes_match_the_full_plan(source):
     world, request_ = source.world(), source.request()
     fleet = world.fleet()
-    quick, full = place(request_, fleet, world.policy, first=10), plan(request_, fleet, world.policy)
-    assert first_ten(quick) == first_ten(full)
-    assert summary(quick, world.policy.ranking) == summary(full, world.policy.ranking)
+    indexed, full = place(request_, fleet, world.policy, first=10), plan(request_, fleet, world.policy)
+    assert first_ten(indexed) == first_ten(full)
+    assert summary(indexed, world.policy.ranking) == summary(full, world.policy.ranking)
 
 
 @settings(max_examples=share(300), deadline=None)
 @given(sources)
-def test_a_draw_falls_on_the_same_node(source):
+def test_a_seeded_random_choice_picks_the_same_node(source):
     world = source.world()
     policy = source.policy()
     policy = type(policy)(tiers=policy.tiers, ranking=WEIGHTED._replace(top_n=3), provisioning=policy.provisioning)
@@ -73,8 +73,8 @@ def test_a_draw_falls_on_the_same_node(source):
 @settings(max_examples=200, deadline=None)
 @given(sources)
 @pytest.mark.slow
-def test_an_index_that_must_forget_stays_exact(source):
-    """Its limits are reached at once: few indexes and orders are kept, and every port gets an index."""
+def test_the_index_stays_exact_under_cache_eviction(source):
+    """With tiny limits, few indexes and sort orders are cached, and every port gets an index."""
     with (
         patch.multiple(pool_index, MOST_BUCKET_INDEXES=2, MOST_CLASSES=-40, MOST_PASSES=0),
         patch.object(buckets, "MOST_ORDERS", 1),
@@ -89,7 +89,7 @@ def test_an_index_that_must_forget_stays_exact(source):
 
 
 @given(sources)
-def test_asking_changes_no_view(source):
+def test_placement_does_not_modify_the_view(source):
     world = source.world()
     fleet = world.fleet()
     revision = fleet.revision
@@ -116,12 +116,12 @@ VARIED = (
 
 @settings(max_examples=share(500), deadline=None)
 @given(sources)
-def test_what_was_worked_out_for_one_request_serves_no_other(source):
-    """Requests that differ in one field at a time, on a view that stays as it is."""
-    world, asked = source.world(), source.request()
+def test_a_cached_result_is_not_reused_for_a_different_request(source):
+    """Varies one request field at a time against an unchanged view."""
+    world, original = source.world(), source.request()
     fleet = world.fleet()
     for _ in range(25):
         field = source.any(*VARIED)
-        other = replace(asked, **{field: getattr(source.request(), field)})
-        for request_ in (other, asked):
+        other = replace(original, **{field: getattr(source.request(), field)})
+        for request_ in (other, original):
             assert answers(place(request_, fleet, world.policy)) == answers(plan(request_, fleet, world.policy))

@@ -1,4 +1,4 @@
-"""Laws of preemption over random reservations, whose jobs stop when they like."""
+"""Properties of preemption with random reservations, whose jobs stop at arbitrary times."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NODES = {"a": 2, "b": 2, "c": 4}
 SEEDS = share(45)
 STEPS = 30
 LONGEST_SECONDS = 300
-"""After this time no reservation that has an end is left."""
+"""Every reservation with an end time has expired by then."""
 
 
 class Draws:
@@ -55,10 +55,10 @@ class Draws:
             self.world.delete(name)
 
     def begin(self) -> None:
-        """Run a job on a device of an active reservation, if that is free."""
+        """Start a job on one of an active reservation's devices, if the device is free."""
         name = self.draw.choice(NAMES)
-        found = self.world.find(name)
-        if found is not None and found.status.phase == "active" and (devices := self.world.places(name)):
+        reservation = self.world.find(name)
+        if reservation is not None and reservation.status.phase == "active" and (devices := self.world.places(name)):
             self.jobs += 1
             self.world.job(f"j{self.jobs}", name, self.draw.choice(devices))
 
@@ -72,60 +72,60 @@ class Draws:
 
 
 class Taken:
-    """Follows commits: reservations whose bookings the pass of another one has released."""
+    """Watches commits for reservations whose bookings were released by another reservation's reconcile."""
 
     def __init__(self, world: ReservationWorld) -> None:
         self._world = world
         self._uids: set[str] = set()
         world.store.subscribe(self._follow)
 
-    def _follow(self, notes: Sequence[object]) -> None:
-        own = {note.resource.uid for note in notes if isinstance(note, ResourceWritten | ResourceDeleted)}
-        released = (note.allocation for note in notes if isinstance(note, Released))
-        self._uids |= {one.uid for one in released if one.owner.kind == "reservation"} - own
+    def _follow(self, notifications: Sequence[object]) -> None:
+        own = {note.resource.uid for note in notifications if isinstance(note, ResourceWritten | ResourceDeleted)}
+        released = (note.allocation for note in notifications if isinstance(note, Released))
+        self._uids |= {allocation.uid for allocation in released if allocation.owner.kind == "reservation"} - own
 
     def check(self) -> None:
         with self._world.store.read() as tx:
-            found = [resources.by_uid(tx, uid) for uid in self._uids]
-        assert all(one is not None and one.spec.preemptible for one in found)
+            victims = [resources.by_uid(tx, uid) for uid in self._uids]
+        assert all(victim is not None and victim.spec.preemptible for victim in victims)
         self._uids.clear()
 
 
 def overbooked(world: ReservationWorld, now: float | None = None) -> list[str]:
-    """Devices that are booked twice at an instant from now on. With `now`, jobs hold theirs until they have stopped."""
+    """Return the devices that are double-booked now or later. With `now`, jobs hold their devices until they stop."""
     holds: dict[str, list[Hold]] = {}
     for claim in world.claims():
-        for card, units in claim.devices:
-            holds.setdefault(card, []).append(claim.hold(units, now))
-    return [card for card, held in holds.items() if peak(held, world.clock.time, None) > WHOLE]
+        for device, units in claim.devices:
+            holds.setdefault(device, []).append(claim.hold(units, now))
+    return [device for device, held in holds.items() if peak(held, world.clock.time, None) > WHOLE]
 
 
 def statuses(world: ReservationWorld) -> list[tuple[str, object]]:
-    return [(name, found and found.status) for name in NAMES for found in [world.find(name)]]
+    return [(name, reservation and reservation.status) for name in NAMES for reservation in [world.find(name)]]
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_only_preemptible_reservations_leave_and_all_come_to_rest(tmp_path: Path, seed: int) -> None:
+def test_only_preemptible_reservations_are_preempted_and_all_converge(tmp_path: Path, seed: int) -> None:
     draw = Random(seed)
     world = ReservationWorld(tmp_path, Scheduling(placer=draw.choice(("inline", "pool-lease"))), **NODES)
-    draws, taken = Draws(world, draw), Taken(world)
+    operations, victims = Draws(world, draw), Taken(world)
     for _ in range(STEPS):
-        draws.step()
-        taken.check()
+        operations.step()
+        victims.check()
         for _ in range(draw.choice((0, 1, 3, 300))):
             if not world.run_one():
                 break
-            taken.check()
+            victims.check()
             assert overbooked(world) == []
     world.settle(LONGEST_SECONDS)
     for _ in range(3):
         world.stop(*world.leaving())
         world.settle(31)
-    rest = statuses(world)
+    settled = statuses(world)
     world.settle(1)
     with world.store.read() as tx:
-        assert [one for one in capacity_audit.audit(tx) if one.kind in ("ledger", "over")] == []
-    assert [pair for pair in zip(rest, statuses(world), strict=True) if pair[0] != pair[1]] == []
+        assert [finding for finding in capacity_audit.audit(tx) if finding.kind in ("ledger", "over")] == []
+    assert [pair for pair in zip(settled, statuses(world), strict=True) if pair[0] != pair[1]] == []
     assert overbooked(world, world.clock.time) == []
-    assert [name for name, status in rest if status is not None and status.victims] == []
+    assert [name for name, status in settled if status is not None and status.victims] == []
     world.close()

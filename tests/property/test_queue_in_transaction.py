@@ -1,4 +1,4 @@
-"""The order of claims within transactions, compared with a dictionary, through the real writer and its buffer."""
+"""Checks claim order within transactions against a dictionary model, using the real writer and its buffer."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Enqueue:
 
 @dataclass(frozen=True)
 class Reconcile:
-    """Takes the next key, enqueues other keys or its own, and ends with an outcome."""
+    """Claims the next key, enqueues the keys in `enqueues`, and finishes with `outcome`."""
 
     outcome: str
     enqueues: tuple[Ref, ...] = ()
@@ -40,7 +40,7 @@ class Reconcile:
 
 @dataclass(frozen=True)
 class RolledBack:
-    """An enqueue in a part of the transaction that fails."""
+    """An enqueue in a nested transaction that is rolled back."""
 
     ref: Ref
 

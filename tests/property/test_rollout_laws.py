@@ -1,4 +1,4 @@
-"""Whatever happens to its jobs, a rollout stays within its limits, says why it waits, and ends once they recover."""
+"""Under any job failures, a rollout respects its limits, reports why it is waiting, and finishes after recovery."""
 
 from __future__ import annotations
 

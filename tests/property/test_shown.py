@@ -1,4 +1,4 @@
-"""Lists print rows without making resources of them: the same letters as the long way round."""
+"""Lists serialize rows directly, and the output must be identical to serializing the decoded resources."""
 
 from __future__ import annotations
 
@@ -63,12 +63,12 @@ numbers = itertools.count()
 
 @pytest.fixture(scope="module")
 def store():
-    made = Store.in_memory(Clocked(1_700_000_000.75), WATCHES)
-    yield made
-    made.close()
+    opened = Store.in_memory(Clocked(1_700_000_000.75), WATCHES)
+    yield opened
+    opened.close()
 
 
-def test_every_kind_is_tried() -> None:
+def test_every_built_in_kind_is_covered() -> None:
     assert set(DOCUMENTS) >= set(registry.BUILT_IN)
 
 
@@ -82,38 +82,38 @@ def test_every_kind_is_tried() -> None:
     owner=st.booleans(),
     message=words,
 )
-def test_a_row_is_printed_as_its_resource_is(store, kind, labels, annotations, finalizers, status, owner, message):
-    found = registry.stored_kind(kind)
-    ref = Ref(kind, f"b-{next(numbers)}.primary.a", "default" if found.namespaced else "")
+def test_a_row_serializes_like_its_resource(store, kind, labels, annotations, finalizers, status, owner, message):
+    kind_info = registry.stored_kind(kind)
+    ref = Ref(kind, f"b-{next(numbers)}.primary.a", "default" if kind_info.namespaced else "")
 
     def write(tx):
         parent = resources.create(tx, ref._replace(name=f"{ref.name}.parent"), DOCUMENTS[kind]).uid if owner else None
-        made = resources.create(
+        resource = resources.create(
             tx, ref, DOCUMENTS[kind], labels=labels, annotations=annotations, finalizers=(*finalizers,), owner=parent
         )
         if status:
-            told = found.status.model_validate(STATUSES.get(kind, {}))
-            known = (condition("Ready", True, "Well", message),)
-            made = resources.replace_status(tx, made, told.model_copy(update={"conditions": known}))
+            new_status = kind_info.status.model_validate(STATUSES.get(kind, {}))
+            conditions = (condition("Ready", True, "Well", message),)
+            resource = resources.replace_status(tx, resource, new_status.model_copy(update={"conditions": conditions}))
         if finalizers:
-            resources.request_deletion(tx, made)
+            resources.request_deletion(tx, resource)
 
     store.write(write)
     with store.read() as tx:
         row = listing.find(tx, ref)
-        long_way = resources.get(tx, ref)
-        assert listing.text_of(row) == messages.dumps(to_wire(long_way))
-        assert (listing.labels_of(row), listing.key_of(row)) == (dict(long_way.labels), long_way.key)
+        decoded = resources.get(tx, ref)
+        assert listing.text_of(row) == messages.dumps(to_wire(decoded))
+        assert (listing.labels_of(row), listing.key_of(row)) == (dict(decoded.labels), decoded.key)
 
 
-def test_a_status_of_an_older_release_is_printed_as_this_one_knows_it(store):
-    """Fields that came since are there, as they are where the resource itself is asked for."""
+def test_a_status_from_an_older_release_is_serialized_with_current_defaults(store):
+    """Fields added since then appear in a list, just as they do when the resource is fetched directly."""
     ref = Ref("pool", "old")
 
     def write(tx):
-        made = resources.create(tx, ref, a_pool())
+        pool = resources.create(tx, ref, a_pool())
         row = {**listing.find(tx, ref)._mapping, "status": "{}"}
-        tx.write(update(table).where(table.c.uid == made.uid).values(status="{}", checksum=checksum(row)))
+        tx.write(update(table).where(table.c.uid == pool.uid).values(status="{}", checksum=checksum(row)))
 
     store.write(write)
     with store.read() as tx:
@@ -122,23 +122,23 @@ def test_a_status_of_an_older_release_is_printed_as_this_one_knows_it(store):
     assert json.loads(text)["status"]["nodeCount"] == 0
 
 
-def test_a_list_is_answered_with_the_letters_of_its_documents(store):
+def test_a_list_response_is_byte_identical_to_its_serialized_documents(store):
     with store.read() as tx:
         for kind in registry.all_kinds():
             page = lists.page(tx, kind, None, queries.listing({"limit": "7"}, "x"))
-            around = {"kind": f"{kind.name}List", "metadata": {}}
-            short = messages.list_response(around, page.items).body
-            assert short == messages.json_response({**around, "items": page.documents}).body
+            envelope = {"kind": f"{kind.name}List", "metadata": {}}
+            fast_path = messages.list_response(envelope, page.items).body
+            assert fast_path == messages.json_response({**envelope, "items": page.documents}).body
 
 
-def test_no_row_is_printed_that_does_not_match_its_checksum(request):
-    store = Store.in_memory(Clocked(), WATCHES)  # not the shared one, which other tests list
+def test_a_row_with_a_bad_checksum_is_never_listed(request):
+    store = Store.in_memory(Clocked(), WATCHES)  # other tests list the shared store
     request.addfinalizer(store.close)
     ref = Ref("template", "rotten", "elsewhere")
 
     def write(tx):
-        made = resources.create(tx, ref, DOCUMENTS["template"])
-        tx.write(update(table).where(table.c.uid == made.uid).values(spec='{"images":["b"]}'))
+        template = resources.create(tx, ref, DOCUMENTS["template"])
+        tx.write(update(table).where(table.c.uid == template.uid).values(spec='{"images":["b"]}'))
 
     store.write(write)
     with store.read() as tx:

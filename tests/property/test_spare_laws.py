@@ -1,4 +1,4 @@
-"""Laws of spare pools over random events: never one too many, and never the end of one that has had a job."""
+"""Under random events, a spare pool never exceeds its target and never terminates a node that has run a job."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ QUIET_SECONDS = 600.0
 
 
 class Events:
-    """Random events in the life of a pool, each followed by a pass."""
+    """Random spare pool events. The caller reconciles after each one."""
 
     def __init__(self, seed: int) -> None:
         self.draw = Random(seed)
@@ -47,54 +47,54 @@ class Events:
         self.on.claimed.discard(name)
 
     def cordon(self, name: str) -> None:
-        closed = self.on.closed.setdefault(name, set())
-        closed ^= {"cordoned"}
+        blocks = self.on.closed.setdefault(name, set())
+        blocks ^= {"cordoned"}
 
     def end(self, name: str) -> None:
-        """A machine is refused, taken away, or has ended after its drain."""
+        """Remove a machine, as after a rejected launch, a reclaim or a completed drain."""
         if name not in self.on.claimed:
             self.on.remove(name)
 
 
-def usable(on: SpareStage) -> list[str]:
-    """The nodes that could still take their first job."""
-    return [name for name, node in on.nodes.items() if node.is_spare and not on.closed.get(name)]
+def usable(stage: SpareStage) -> list[str]:
+    """Return the unused spares that are schedulable."""
+    return [name for name, node in stage.nodes.items() if node.is_spare and not stage.closed.get(name)]
 
 
-def check(on: SpareStage, before: set[str], decision: Decision) -> None:
-    assert len(usable(on)) <= on.spec["targetCount"]
-    assert on.status.effective == len(usable(on))
-    ended = {drain.node for drain in drains_of(decision) if isinstance(drain, RequestDrain)}
-    assert ended <= before
-    assert {guard.node for guard in decision.guards if isinstance(guard, Unconsumed)} == ended
-    assert not (ended and machines_of(decision))
-    assert len(on.machines) <= max(on.tier["maxNodes"], len(before))
+def check(stage: SpareStage, before: set[str], decision: Decision) -> None:
+    assert len(usable(stage)) <= stage.spec["targetCount"]
+    assert stage.status.effective == len(usable(stage))
+    drained = {drain.node for drain in drains_of(decision) if isinstance(drain, RequestDrain)}
+    assert drained <= before
+    assert {guard.node for guard in decision.guards if isinstance(guard, Unconsumed)} == drained
+    assert not (drained and machines_of(decision))
+    assert len(stage.machines) <= max(stage.tier["maxNodes"], len(before))
 
 
 @pytest.mark.req("F229", "F231", "F238", "F243")
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_pool_never_has_a_spare_too_many_and_never_ends_one_that_has_had_a_job(seed: int) -> None:
+def test_a_pool_never_exceeds_its_target_or_terminates_a_used_spare(seed: int) -> None:
     events = Events(seed)
-    on = events.on
+    stage = events.on
     for _ in range(STEPS):
         events.step()
-        before = {name for name, node in on.nodes.items() if node.is_spare}
-        check(on, before, on.run())
-        again = on.run()
+        before = {name for name, node in stage.nodes.items() if node.is_spare}
+        check(stage, before, stage.run())
+        again = stage.run()
         assert (machines_of(again), drains_of(again), spares_of(again)) == ((), (), ())
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_once_nothing_happens_any_more_the_pool_has_its_target_or_a_full_tier(seed: int) -> None:
+def test_a_pool_converges_to_its_target_unless_the_tier_is_full(seed: int) -> None:
     events = Events(seed)
-    on = events.on
+    stage = events.on
     for _ in range(STEPS):
         events.step()
-        on.run()
-    until = on.now + QUIET_SECONDS
-    while on.now < until:
-        on.boot_all()
-        on.now += max(on.run().requeue_after or 0, 1)
-    full = len(on.machines) >= on.tier["maxNodes"]
-    assert len(usable(on)) == on.spec["targetCount"] or full
-    assert on.said()[1] == ("AtTarget" if len(usable(on)) == on.spec["targetCount"] else "Underflow")
+        stage.run()
+    until = stage.now + QUIET_SECONDS
+    while stage.now < until:
+        stage.boot_all()
+        stage.now += max(stage.run().requeue_after or 0, 1)
+    full = len(stage.machines) >= stage.tier["maxNodes"]
+    assert len(usable(stage)) == stage.spec["targetCount"] or full
+    assert stage.said()[1] == ("AtTarget" if len(usable(stage)) == stage.spec["targetCount"] else "Underflow")

@@ -1,4 +1,4 @@
-"""Queue and resources against a dictionary: in whichever order one writes, no wake is lost and no claim is shared."""
+"""Checks the queue and resources against a model: no enqueue is lost, and no key is claimed twice."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.support.sampling import share
 T = TypeVar("T")
 CLOCK = Clocked()
 STORES: list[Store] = []
-"""That of the running test."""
+"""Holds the current test's store."""
 KEYS = st.sampled_from([Ref("pool", name) for name in "ab"])
 DOCUMENTS = st.sampled_from([a_pool(maxRestartsPerHour=number) for number in (1, 2)])
 FINALIZER = "test/kept"
@@ -56,7 +56,7 @@ def queue_rows() -> dict[Ref, Any]:
 
 
 def contents() -> list[list[tuple[Any, ...]]]:
-    """Of every table that a pass over these keys could touch."""
+    """Return the rows of every table that reconciling these keys could modify."""
     with read() as tx:
         touched = (tables.resources, tables.queue, tables.changes, tables.events, tables.labels)
         return [[tuple(row) for row in tx.execute(select(table).order_by(*table.primary_key))] for table in touched]
@@ -64,7 +64,7 @@ def contents() -> list[list[tuple[Any, ...]]]:
 
 @dataclass
 class Known:
-    """What the model knows of a resource that stands."""
+    """The model's state for an existing resource."""
 
     document: Any
     generation: int = 1
@@ -73,16 +73,17 @@ class Known:
 
 @dataclass(frozen=True)
 class Held:
-    """A claim, perhaps no longer valid, and the resource as its pass read it."""
+    """A claim, possibly expired, and the resource as its reconcile read it."""
 
     claim: Claim
     resource: Any
 
 
 class QueueAndResources(RuleBasedStateMachine):
-    """`woken` is when a key was last woken since its last claim, `failed` when an error of it was last put down.
+    """The model tracks four things per key.
 
-    `ended` is when a claim of it was last given back, `owner` the claim that was last given out.
+    `woken` is the time of the latest enqueue since the last claim, `failed` the time of the last recorded error, `ended`
+    the time of the last release, and `owner` the most recently issued claim.
     """
 
     held = Bundle("held")
@@ -108,22 +109,22 @@ class QueueAndResources(RuleBasedStateMachine):
     @rule(ref=KEYS, document=DOCUMENTS)
     def apply(self, ref: Ref, document: Any) -> None:
         known = self.known.get(ref)
-        found = write(partial(resources.find, ref=ref))
-        if found is None:
+        existing = write(partial(resources.find, ref=ref))
+        if existing is None:
             write(lambda tx: resources.create(tx, ref, document, finalizers=(FINALIZER,)))
             assert known is None
             self.known[ref] = Known(document)
             self.wake(ref)
             return
         assert known is not None
-        replace = partial(resources.replace, resource=found, document=document)
+        replace = partial(resources.replace, resource=existing, document=document)
         if known.deleting and document != known.document:
             with pytest.raises(BeingDeleted):
                 write(replace)
             return
         stored = write(replace)
         if document == known.document:
-            assert stored is found
+            assert stored is existing
         else:
             known.document, known.generation = document, known.generation + 1
             self.wake(ref)
@@ -131,10 +132,10 @@ class QueueAndResources(RuleBasedStateMachine):
 
     @rule(ref=KEYS)
     def delete(self, ref: Ref) -> None:
-        found = write(partial(resources.find, ref=ref))
-        if found is not None:
-            write(partial(resources.request_deletion, resource=found))
-        if found is not None and not self.known[ref].deleting:
+        existing = write(partial(resources.find, ref=ref))
+        if existing is not None:
+            write(partial(resources.request_deletion, resource=existing))
+        if existing is not None and not self.known[ref].deleting:
             self.known[ref].deleting = True
             self.wake(ref)
 
@@ -149,15 +150,15 @@ class QueueAndResources(RuleBasedStateMachine):
 
     @rule(target=held, ref=KEYS, document=DOCUMENTS)
     def apply_and_claim(self, ref: Ref, document: Any) -> Any:
-        """So that claims are as common as what befalls them."""
+        """Makes claims as frequent as the rules that act on them."""
         self.apply(ref, document)
         return self.claim()
 
     @rule(target=held)
     def claim(self) -> Any:
-        """With a lease, as for custom kinds."""
+        """Claim a key with a lease, as for custom kinds."""
         claims = write(lambda tx: list(queue.claim(tx, queue.MAIN, 1, backoff, lease=Lease(CLOCK.token))))
-        self._follow_claims(claims)
+        self._record_claims(claims)
         if not claims:
             return multiple()
         (claim,) = claims
@@ -166,28 +167,28 @@ class QueueAndResources(RuleBasedStateMachine):
 
     @rule(ref=KEYS, how=ENDINGS, during=st.booleans())
     def enqueue_and_reconcile(self, ref: Ref, how: str, during: bool) -> None:
-        """Without a lease, as for built-in kinds. The key may be enqueued again `during` its reconcile."""
+        """Reconcile without a lease, as for built-in kinds. With `during`, the key is enqueued again mid-reconcile."""
 
         def reconcile(tx: Tx) -> Held | None:
             queue.enqueue(tx, ref)
             for claim in queue.claim(tx, queue.MAIN, 1, backoff):
-                one = Held(claim, resources.find(tx, claim.ref))
+                held = Held(claim, resources.find(tx, claim.ref))
                 if during:
                     queue.enqueue(tx, claim.ref)
-                tx.attempt(partial(self._end, one=one, how=how))
-                return one
+                tx.attempt(partial(self._end, one=held, how=how))
+                return held
             return None
 
-        one = write(reconcile)
+        held = write(reconcile)
         self.wake(ref)
-        self._follow_claims([] if one is None else [one.claim])
-        if one is not None:
+        self._record_claims([] if held is None else [held.claim])
+        if held is not None:
             if during:
-                self.wake(one.claim.ref)
-            self.ended[one.claim.ref] = CLOCK.time
-            self._follow(one.claim.ref, one, how)
+                self.wake(held.claim.ref)
+            self.ended[held.claim.ref] = CLOCK.time
+            self._update_model(held.claim.ref, held, how)
 
-    def _follow_claims(self, claims: list[Claim]) -> None:
+    def _record_claims(self, claims: list[Claim]) -> None:
         for claim in claims:
             assert claim.ref not in self.owner, "two claims on one key"
             self.woken.pop(claim.ref, None)
@@ -204,18 +205,18 @@ class QueueAndResources(RuleBasedStateMachine):
         try:
             write(partial(self._end, one=one, how=how))
         except ClaimLost:
-            assert not valid, "a live claim was refused"
-            assert contents() == before, "a lost claim has written"
+            assert not valid, "a live claim was rejected"
+            assert contents() == before, "a write with a lost claim was committed"
             return
         except Conflict:
-            assert valid, "a lost claim got as far as the resource"
-            assert contents() == before, "a pass that lost a race has written"
+            assert valid, "a lost claim reached the resource write"
+            assert contents() == before, "a conflicting reconcile was committed"
             write(partial(queue.rerun, claim=one.claim, delay=8.0))
             how = "rerun"
-        assert valid, "a lost claim was taken"
+        assert valid, "a lost claim was accepted"
         del self.owner[ref]
         self.ended[ref] = CLOCK.time
-        self._follow(ref, one, how)
+        self._update_model(ref, one, how)
 
     def _end(self, tx: Tx, one: Held, how: str) -> None:
         claim, resource = one.claim, one.resource
@@ -235,7 +236,7 @@ class QueueAndResources(RuleBasedStateMachine):
         }
         endings[how]()
 
-    def _follow(self, ref: Ref, one: Held, how: str) -> None:
+    def _update_model(self, ref: Ref, one: Held, how: str) -> None:
         gone = how == "settle" and one.resource is not None and one.resource.deleting
         if gone:
             del self.known[ref]
@@ -244,7 +245,7 @@ class QueueAndResources(RuleBasedStateMachine):
             self.woken.setdefault(ref, CLOCK.time)
         row = queue_rows().get(ref)
         if how == "settle" and ref not in self.woken:
-            assert row is None, "a settled key that nobody woke is still there"
+            assert row is None, "a settled key is still queued without an enqueue"
         if how == "fail" or (how == "rerun" and one.claim.conflicts >= queue.RERUNS):
             assert row is not None
             assert row.errors == one.claim.errors + 1
@@ -261,14 +262,16 @@ class QueueAndResources(RuleBasedStateMachine):
     def no_wake_is_lost_or_put_off(self) -> None:
         rows = queue_rows()
         for ref in self.owner:
-            assert ref in rows, f"{ref} is claimed and not in the queue"
+            assert ref in rows, f"{ref} is claimed but not in the queue"
         for ref, at in self.woken.items():
-            assert ref in rows, f"{ref} was woken and is not in the queue"
+            assert ref in rows, f"{ref} was enqueued but is not in the queue"
             row = rows[ref]
             due = max(at, self.ended.get(ref, at))
             limit = max(due, self.failed[ref] + queue.FAILING_SECONDS) if row.errors else due
             if row.expires_at is None:
-                assert row.available_at <= limit, f"{ref} was woken at {at} and is due at {row.available_at}"
+                assert row.available_at <= limit, (
+                    f"{ref} was enqueued at {at} but is not ready until {row.available_at}"
+                )
 
     @invariant()
     def a_view_of_the_changes_is_the_table(self) -> None:

@@ -1,1 +1,1 @@
-"""The whole manager on a virtual clock, under a seeded villain."""
+"""Deterministic simulation of the whole manager, with a virtual clock and seeded fault injection."""

@@ -1,7 +1,6 @@
 """Runs fresh seeds: `python -m tests.simulation [SECONDS [FIRST_SEED [PROFILE]...]]`.
 
-With `--seeds N` it runs so many seeds of each profile instead of for some seconds, and with `--processes N` several at
-a time.
+`--seeds N` runs N seeds per profile instead of running for a fixed time. `--processes N` runs N seeds in parallel.
 """
 
 from __future__ import annotations
@@ -22,12 +21,12 @@ def main(plan: Plan) -> int:
         tally = play(plan, 0)
     else:
         with ProcessPoolExecutor(plan.processes, mp_context=get_context("spawn")) as pool:
-            for one in pool.map(partial(play, plan), range(plan.processes)):
-                tally.add(one)
+            for result in pool.map(partial(play, plan), range(plan.processes)):
+                tally.add(result)
     minutes = (time.perf_counter() - began) / 60
     faults = ", ".join(f"{count} {name}" for name, count in sorted(tally.counts.items()))
     print(
-        f"{tally.seeds} seeds from {plan.first} ({tally.seeds / minutes:.0f} a minute), {tally.hours:.1f} virtual "
+        f"{tally.seeds} seeds from {plan.first} ({tally.seeds / minutes:.0f} per minute), {tally.hours:.1f} virtual "
         f"hours, {tally.steps} steps, {faults}, {tally.violations} violations"
     )
     return 1 if tally.violations else 0
@@ -40,11 +39,11 @@ def read_plan() -> Plan:
     parser.add_argument("profiles", nargs="*", metavar="PROFILE", help=f"[default: all] {', '.join(PROFILES)}")
     parser.add_argument("--seeds", type=int, metavar="N", help="run N seeds of each profile, however long that takes")
     parser.add_argument("--processes", type=int, default=1, metavar="N", help="run in N processes [default: 1]")
-    given = parser.parse_args()
-    unknown = [name for name in given.profiles if name not in PROFILES]
-    if unknown or given.processes < 1:
-        parser.error(f"no profile {unknown[0]}" if unknown else "--processes: expected at least 1")
-    return Plan(given.first, given.profiles or list(PROFILES), given.seconds, given.seeds, given.processes)
+    args = parser.parse_args()
+    unknown = [name for name in args.profiles if name not in PROFILES]
+    if unknown or args.processes < 1:
+        parser.error(f"unknown profile {unknown[0]}" if unknown else "--processes: expected at least 1")
+    return Plan(args.first, args.profiles or list(PROFILES), args.seconds, args.seeds, args.processes)
 
 
 if __name__ == "__main__":
