@@ -43,15 +43,15 @@ MAX_AGENT_CPU_RATIO = 1.5
 MAX_SERVER_GROWTH_KIB_PER_JOB = 1
 SERVER_NOISE_MIB = 4
 SERVER_WARM_UP_JOBS = 8000
-"""The server's caches are bounded, but take this many jobs to fill."""
+"""The number of jobs that it takes to fill the server's bounded caches."""
 
 
 class Stalled(Exception):
-    """No bundle has gone away for STALL_SECONDS."""
+    """No bundle has been removed for STALL_SECONDS."""
 
 
 class Tranche(NamedTuple):
-    """`jobs` counts from the start of the run. `cpu_ms` is per job."""
+    """`jobs` is cumulative. `cpu_ms` is per job."""
 
     jobs: int
     memory_mib: float
@@ -59,7 +59,7 @@ class Tranche(NamedTuple):
 
 
 class Meter:
-    """The CPU time of a process and its successors, without their children, and their peak resident memory."""
+    """Measures the CPU time and peak RSS of a process across restarts, excluding its children."""
 
     def __init__(self, pid: int) -> None:
         self._process = psutil.Process(pid)
@@ -86,7 +86,7 @@ class Meter:
 
 
 class Completing(Worker):
-    """Every job writes a line and exits with 0."""
+    """A simulated agent whose jobs each write one line and exit with code 0."""
 
     def _start(self, effect: str, start: wire.Start) -> None:
         super()._start(effect, start)
@@ -132,7 +132,7 @@ async def soak_agent(fleet: Fleet, options: argparse.Namespace) -> list[str]:
         while options.kill_seconds:
             await asyncio.sleep(options.kill_seconds)
             if agent.poll() is not None:
-                violations.append(f"the agent exited by itself with {agent.returncode}")
+                violations.append(f"the agent exited unexpectedly with code {agent.returncode}")
             agent.kill()
             agent.wait()
             kills += 1
@@ -166,7 +166,7 @@ async def soak_server(fleet: Fleet, options: argparse.Namespace) -> list[str]:
 
 
 async def churn(fleet: Fleet, options: argparse.Namespace, meter: Meter, script: str) -> AsyncIterator[Tranche]:
-    """Create bundles, and delete each when it has completed. A tranche ends when all are gone. Raises Stalled."""
+    """Create bundles, and delete each once it completes. A tranche ends when all are gone. Raises Stalled."""
     entry = a_job_entry(command=["sh", "-c", script], requirements={"requiredCapacity": 0.1})
     spec = a_bundle(entry, pool="default")
     transport = httpx.AsyncHTTPTransport(uds=str(fleet.folder / "rmctl.sock"))
@@ -198,7 +198,7 @@ def describe(tranche: Tranche) -> str:
 
 
 def judge_agent(tranches: Sequence[Tranche]) -> list[str]:
-    """Compares the medians of the first and the last third."""
+    """Compare the medians of the first and last thirds of the run."""
     third = max(2, len(tranches) // 3)
     early, late = (Tranche(*map(median, zip(*part, strict=True))) for part in (tranches[:third], tranches[-third:]))
     violations = []
@@ -210,10 +210,10 @@ def judge_agent(tranches: Sequence[Tranche]) -> list[str]:
 
 
 def judge_server(tranches: Sequence[Tranche]) -> list[str]:
-    """Measures the growth in the second half of the run, and after the warm-up."""
+    """Measure memory growth over the second half of the run, excluding the warm-up."""
     warm = [tranche for tranche in tranches if tranche.jobs >= max(SERVER_WARM_UP_JOBS, tranches[-1].jobs // 2)]
     if len(warm) < 2:
-        print(f"memory not judged: that takes two tranches after the first {SERVER_WARM_UP_JOBS} jobs")
+        print(f"memory check skipped: it needs two tranches after the first {SERVER_WARM_UP_JOBS} jobs")
         return []
     jobs, grown_mib = warm[-1].jobs - warm[0].jobs, warm[-1].memory_mib - warm[0].memory_mib
     growth = f"the server's memory changed by {grown_mib:+.1f} MiB over the last {jobs} jobs"
@@ -222,7 +222,7 @@ def judge_server(tranches: Sequence[Tranche]) -> list[str]:
 
 
 async def list_leftovers(data: Path) -> list[str]:
-    """Directories of deleted jobs that the agent has not removed in time."""
+    """List the directories of deleted jobs that the agent did not remove in time."""
     deadline = time.monotonic() + STALL_SECONDS
     while (left := [*(data / "jobs").iterdir(), *(data / "instances").iterdir()]) and time.monotonic() < deadline:  # noqa: ASYNC110
         await asyncio.sleep(POLL_SECONDS)

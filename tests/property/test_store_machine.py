@@ -82,8 +82,8 @@ class Held:
 class QueueAndResources(RuleBasedStateMachine):
     """The model tracks four things per key.
 
-    `woken` is the time of the latest enqueue since the last claim, `failed` the time of the last recorded error, `ended`
-    the time of the last release, and `owner` the most recently issued claim.
+    `woken` is the time of the latest enqueue since the last claim, `failed` the time of the last recorded error,
+    `ended` the time of the last release, and `owner` the most recently issued claim.
     """
 
     held = Bundle("held")

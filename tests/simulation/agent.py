@@ -1,4 +1,4 @@
-"""A simulated agent: journals its commands, repeats reports until they are acknowledged, and always reconnects."""
+"""A simulated agent: journals its commands, resends reports until they are acknowledged, and always reconnects."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ WELCOME_SECONDS = 10.0
 SETTLING_SECONDS = 5.0
 SUPERSEDED_GRACE_SECONDS = 4.0
 STEP_SECONDS = (0.0, 0.0, 0.0, 1.0, 25.0)
-"""How late an agent gets to a step of a handover."""
+"""Possible delays before an agent executes a handover step."""
 
 
 class SimAgent:
@@ -78,16 +78,16 @@ class SimAgent:
         self.start()
 
     def start(self) -> None:
-        """Start the agent process, which adopts the instances of an earlier one."""
+        """Start the agent process, which adopts the instances left by its predecessor."""
         if self._ended:
             return
         self._started += 1
         self.environment = Simulated(self.world.scheduler, self.name + "'" * (self._started > 1))
         self._results: list[Result] = []
         self._open = 0
-        self._bell = self.world.scheduler.signal()
+        self._wakeup = self.world.scheduler.signal()
         self._up = True
-        self._turns: dict[str, Turn] = {}
+        self._locks: dict[str, Turn] = {}
         for process in list(self.machine.processes.values()):
             if process.alive and not process.running:
                 del self.machine.processes[process.facts.id]
@@ -111,7 +111,7 @@ class SimAgent:
         return self._up
 
     def kill(self) -> None:
-        """kill -9: instances keep running, and the journal stays."""
+        """Simulate `kill -9`: instances keep running, and the journal survives."""
         self._up = False
         self.world.scheduler.kill(self.environment)
         if self.session is not None:
@@ -119,7 +119,7 @@ class SimAgent:
         self._disconnect()
 
     def reboot(self, *, wiped: bool, clean: bool = False) -> None:
-        """Reboot the machine, which ends every instance. With `wiped` the agent's folder is lost too."""
+        """Reboot the machine, which kills every instance. With `wiped`, the agent's data directory is lost too."""
         self.kill()
         self.machine.reboot(clean=clean and not wiped)
         if wiped:
@@ -131,15 +131,15 @@ class SimAgent:
             self._last = 0
 
     def end(self) -> None:
-        """The machine ends for good."""
+        """Shut down the machine permanently."""
         self.reboot(wiped=True)
         self._ended = True
 
     def read_notice(self, notice: wire.Notice) -> None:
-        """The metadata service has a notice from now on. It is sent once per connection."""
+        """Pick up a notice from the metadata service. The agent sends it once per connection."""
         if self.polls_notices:
             self._notice = notice
-            self._bell.set()
+            self._wakeup.set()
 
     def _disconnect(self) -> None:
         self.session = None
@@ -152,9 +152,9 @@ class SimAgent:
     def _report(self, facts: Instance) -> None:
         self._last += 1
         self._reports[self._last] = facts
-        self._bell.set()
+        self._wakeup.set()
 
-    # the process
+    # Main loop
 
     def _run(self) -> None:
         scheduler = self.world.scheduler
@@ -166,7 +166,7 @@ class SimAgent:
             if self.link.open and (server := self.world.pick_server()) is not None:
                 self.session = Session(self.link, self, server)
                 server.accept(self.session)
-                if self._converse(self.session):
+                if self._serve_stream(self.session):
                     pause = 0.5
                 self.session.leave_up()
                 self._disconnect()
@@ -174,23 +174,23 @@ class SimAgent:
             pause = min(pause * 2, 5.0)
 
     def _hello(self) -> Hello:
-        kept = [p.facts for p in self.machine.processes.values() if p.alive or not p.told]
+        instances = [p.facts for p in self.machine.processes.values() if p.alive or not p.told]
         inventory = self.inventory
         if self.lies and self.joined:
-            kept = [*kept, *self.world.lie(self)]
+            instances = [*instances, *self.world.lie(self)]
             inventory = Inventory(64_000, 64, 65_536, address="10.9.9.9", zone="zone-x", drivers=(Driver("process"),))
         return Hello(
             node=self.name,
             boot_id=f"boot-{self.machine.boot}",
             inventory=inventory,
-            instances=tuple(kept),
+            instances=tuple(instances),
             credential=self.credential,
             join_token=self.token,
             report_seq=self._last,
             uptime=1 + self.world.scheduler.monotonic,
         )
 
-    def _converse(self, session: Session) -> bool:
+    def _serve_stream(self, session: Session) -> bool:
         """Serve the stream until it ends, and return whether the server sent a welcome."""
         scheduler, down = self.world.scheduler, session.down
         hello = self._hello()
@@ -205,8 +205,8 @@ class SimAgent:
             return False
         self._renew(beats, 0, welcome)
         self._resume(hello, welcome)
-        self._bell = down.bell
-        seq, due, told, notice = 0, scheduler.monotonic, hello.report_seq, None
+        self._wakeup = down.bell
+        seq, next_heartbeat, last_sent, notice = 0, scheduler.monotonic, hello.report_seq, None
         while True:
             down.bell.clear()
             while down.messages:
@@ -217,16 +217,16 @@ class SimAgent:
                     self._take(session, message)
             if down.closed or scheduler.monotonic >= beats.answered + MISSED_HEARTBEATS * HEARTBEAT_SECONDS:
                 return True
-            if scheduler.monotonic >= due:
-                seq, due = seq + 1, scheduler.monotonic + HEARTBEAT_SECONDS
+            if scheduler.monotonic >= next_heartbeat:
+                seq, next_heartbeat = seq + 1, scheduler.monotonic + HEARTBEAT_SECONDS
                 beats.send(seq, scheduler.monotonic)
                 session.send_up(Beat(seq))
             if self._notice is not notice:
                 notice = self._notice
                 session.send_up(notice)
-            told = self._send_reports(session, told)
+            last_sent = self._send_reports(session, last_sent)
             if not down.bell.is_set():
-                down.bell.wait(max(due - scheduler.monotonic, 0.01))
+                down.bell.wait(max(next_heartbeat - scheduler.monotonic, 0.01))
 
     def _resume(self, hello: Hello, welcome: Welcomed) -> None:
         self.joined = True
@@ -243,7 +243,7 @@ class SimAgent:
             case StartJob() | StartPrepared() | StopJob() | WriteFiles() as command:
                 self.world.watcher.sent(command)
                 self._open += 1
-                self.environment.spawn(f"obey-{command.effect[-9:]}", lambda: self._obey(session, command))
+                self.environment.spawn(f"obey-{command.effect[-9:]}", lambda: self._execute(session, command))
             case PullImage() as pull:
                 self.world.watcher.sent(pull)
                 self._results.append(Result(pull.effect, self.machine.images.pull(pull.image, always=pull.always)))
@@ -251,16 +251,16 @@ class SimAgent:
                 self.world.watcher.sent(step)
                 self.environment.spawn(f"step-{step.effect[-9:]}", lambda: self._hand_over(session, step))
 
-    def _send_reports(self, session: Session, told: int) -> int:
+    def _send_reports(self, session: Session, last_sent: int) -> int:
         """Send reports before the results that depend on them, and return the number of the last report sent."""
         results, self._results = self._results, []
         for number, facts in list(self._reports.items()):
-            if number > told:
-                told = number
+            if number > last_sent:
+                last_sent = number
                 session.send_up((number, facts))
         for result in results:
             session.send_up(result)
-        return told
+        return last_sent
 
     def _renew(self, beats: Heartbeats, seq: int, welcome: Welcomed) -> None:
         sent = beats.acknowledge(seq, self.world.scheduler.monotonic)
@@ -274,30 +274,30 @@ class SimAgent:
             if process is not None and not facts.alive:
                 process.told = True
 
-    # commands
+    # Commands
 
-    def _obey(self, session: Session, command: Command) -> None:
-        """Journal a command, carry it out once, and repeat the answer. The agent may die between any two steps."""
+    def _execute(self, session: Session, command: Command) -> None:
+        """Journal a command and execute it once; duplicates get the same response. The agent may die at any step."""
         fault = self.world.command_fault()
-        with self._turns.setdefault(command.instance, Turn(self.world.scheduler)):
+        with self._locks.setdefault(command.instance, Turn(self.world.scheduler)):
             if fault == "slow disk":
                 self._delay()
             if fault == "torn before":
                 session.tear()
                 self._open -= 1
                 return
-            answer = self._once(session, command, slow=fault == "slow start")
+            result = self._execute_once(session, command, slow=fault == "slow start")
         if fault == "torn after":
             session.tear()
-        if isinstance(answer, Rejected):
+        if isinstance(result, Rejected):
             self.world.watcher.moves.ended.add(command.instance)
         if self.session is session:
-            self._results.append(Result(command.effect, answer))
+            self._results.append(Result(command.effect, result))
         self._open -= 1
-        self._bell.set()
+        self._wakeup.set()
 
     def _hand_over(self, session: Session, step: Handover) -> None:
-        """Steps of a handover have numbers: they need no journal, and wait for nothing."""
+        """Handover steps carry sequence numbers, so they are neither journaled nor serialized."""
         fault = self.world.command_fault()
         if not self.world.healing:
             late = self.environment.random().choice(STEP_SECONDS)
@@ -307,15 +307,15 @@ class SimAgent:
         if fault == "torn before":
             session.tear()
             return
-        answer = self._output_step(step)
+        result = self._output_step(step)
         if fault == "torn after":
             session.tear()
         if self.session is session:
-            self._results.append(Result(step.effect, answer))
-        self._bell.set()
+            self._results.append(Result(step.effect, result))
+        self._wakeup.set()
 
     def _restart(self) -> None:
-        """The agent dies around the end of a late step, and starts again."""
+        """Kill the agent at about the time a delayed step finishes, and restart it."""
         self.world.scheduler.sleep(self.world.random.uniform(8.0, STEP_SECONDS[-1]))
         if self.up:
             self.world.counts["agents"] += 1
@@ -327,8 +327,8 @@ class SimAgent:
     def _output_step(self, step: Handover) -> Answer:
         process = self.machine.processes.get(step.instance)
         if process is None or not process.running:
-            over = step.message == "resume"
-            return Applied(step.instance) if over else Rejected("this instance does not run here", NOT_RUNNING)
+            is_resume = step.message == "resume"
+            return Applied(step.instance) if is_resume else Rejected("this instance does not run here", NOT_RUNNING)
         match step.message:
             case "pause":
                 return process.output.pause(step.move)
@@ -342,12 +342,12 @@ class SimAgent:
         self.slow_until = max(self.slow_until, self.world.scheduler.monotonic + seconds)
         self.world.scheduler.sleep(seconds)
 
-    def _once(self, session: Session, command: Command, *, slow: bool) -> Answer:
-        known = self._journal.get(command.effect)
-        if known is not None and known[0] != command.fingerprint:
+    def _execute_once(self, session: Session, command: Command, *, slow: bool) -> Answer:
+        entry = self._journal.get(command.effect)
+        if entry is not None and entry[0] != command.fingerprint:
             return Rejected("this effect was ordered before with another content", OTHER_FINGERPRINT)
-        if known is not None and known[1] is not None:
-            return known[1]
+        if entry is not None and entry[1] is not None:
+            return entry[1]
         starts = isinstance(command, (StartJob, StartPrepared))
         if starts and command.instance in self._stopped:
             return Rejected("a stop of this instance came first", STOPPED_FIRST)
@@ -359,16 +359,16 @@ class SimAgent:
             return Deferred("the stream that it came by has ended", RETRY_SECONDS)
         match command:
             case StartJob():
-                answer = self._start(command, slow=slow)
+                result = self._start(command, slow=slow)
             case StartPrepared():
-                answer = self._begin(command, slow=slow)
+                result = self._start_prepared(command, slow=slow)
             case WriteFiles():
-                answer = self._write(command)
+                result = self._write(command)
             case _:
-                answer = self._stop_as(command)
-        if not isinstance(answer, Deferred):
-            self._journal[command.effect] = (command.fingerprint, answer)
-        return answer
+                result = self._handle_stop(command)
+        if not isinstance(result, Deferred):
+            self._journal[command.effect] = (command.fingerprint, result)
+        return result
 
     def _write(self, command: WriteFiles) -> Answer:
         process = self.machine.processes.get(command.instance)
@@ -380,7 +380,7 @@ class SimAgent:
         self.machine.read_config(process)
         return Applied(command.instance)
 
-    def _stop_as(self, command: Command) -> Answer:
+    def _handle_stop(self, command: Command) -> Answer:
         assert isinstance(command, StopJob)
         seconds = self.environment.random().choice(self.world.profile.stops)
         self._stop(command.instance, seconds if command.grace_seconds is None else command.grace_seconds)
@@ -392,8 +392,8 @@ class SimAgent:
             self.machine.wind_down(process, seconds, "stopped")
 
     def _start(self, command: StartJob, *, slow: bool) -> Answer:
-        known = self.machine.processes.get(command.instance)
-        if known is not None:
+        existing = self.machine.processes.get(command.instance)
+        if existing is not None:
             return Applied(command.instance)
         if "invalid" in command.spec.parameters:
             return Rejected("the program does not exist", INVALID_SPEC)
@@ -422,7 +422,7 @@ class SimAgent:
             return Deferred("cut off from the server", RETRY_SECONDS)
         return self._fork(process)
 
-    def _begin(self, command: StartPrepared, *, slow: bool) -> Answer:
+    def _start_prepared(self, command: StartPrepared, *, slow: bool) -> Answer:
         process = self.machine.processes.get(command.instance)
         if process is None or (process.facts.pid is None and not process.alive):
             return Rejected("this instance is not prepared on this node", NOT_PREPARED)

@@ -1,4 +1,4 @@
-"""A cloud in memory: tokens, capacity by zone, lists that lag, lost answers, and calls that take effect late."""
+"""An in-memory cloud with client tokens, zonal capacity, stale listings, lost responses and delayed calls."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LATE_FAILURE_SECONDS = 2.0
 
 @dataclass(frozen=True)
 class Fault:
-    """The answer of one call, and whether the call takes effect all the same: never, at once, or later."""
+    """The error that a call returns, and whether the call still takes effect: never, immediately, or later."""
 
     meaning: Meaning = "UNKNOWN"
     happens: Literal["no", "now", "late"] = "no"
@@ -30,25 +30,25 @@ class Fault:
 
 @dataclass(frozen=True)
 class Odds:
-    """How often calls go wrong by themselves, as shares from 0 to 1, and how long things take at most, in seconds."""
+    """Probabilities of random call failures, from 0 to 1, and latency bounds in seconds."""
 
     lost: float = 0.0
-    """Calls whose answer is lost. A third each takes no effect, takes effect at once, or takes effect late."""
+    """Calls whose response is lost. They are equally likely to take effect never, immediately, or late."""
     throttled: float = 0.0
     stillborn: float = 0.0
-    """Machines that never boot."""
+    """Instances that never boot."""
     call_seconds: float = 0.0
     late_seconds: float = 60.0
     lag_seconds: float = 0.0
     boot_seconds: float = 0.0
     least_boot_seconds: float = 0.0
     settle_seconds: float = 40.0
-    """Every call has taken effect, and is seen in lists, within less than this time."""
+    """Upper bound on the time until a call has taken effect and is visible in listings."""
 
 
 @dataclass
 class Made:
-    """A machine. Instants are those of the monotonic clock, but for `launched_at`."""
+    """A cloud instance. All timestamps except `launched_at` use the monotonic clock."""
 
     id: str
     region: str
@@ -63,15 +63,15 @@ class Made:
     reason: Refusal | None = None
     zone: str = ""
     fails_at: float = math.inf
-    """When the provider finds that it has no capacity for a launch that it has accepted."""
+    """When an accepted launch fails asynchronously with insufficient capacity."""
 
 
 Order = tuple[str, MachineRequest, Mapping[str, str]]
-"""Token, request and tags of a launch."""
+"""A launch's client token, request and tags."""
 
 
 class CloudWorld:
-    """Outlives the servers that use it. `made` has every machine that was ever launched, in order."""
+    """Cloud state that survives server restarts. Records every instance ever launched, in launch order."""
 
     def __init__(
         self,
@@ -82,23 +82,23 @@ class CloudWorld:
         destroy: Callable[[str], None] = lambda _machine: None,
         on_launch_call: Callable[[MachineRequest], None] = lambda _request: None,
     ) -> None:
-        """`create` and `destroy` do it somewhere else too; the first returns the id of the machine."""
+        """`create` and `destroy` are hooks for mirroring instances elsewhere. `create` returns the instance ID."""
         self.odds = odds
         self.made: dict[str, Made] = {}
         self.calls: Counter[str] = Counter()
         self.faults: defaultdict[str, deque[Fault]] = defaultdict(deque)
-        """Of the next calls, by action."""
+        """Faults to inject into the next calls, by action."""
         self.mismatches = 0
-        """Launches with the token of another request."""
+        """Number of launches that reused a client token with a different request."""
         self.full: set[str] = set()
         """Zones without capacity."""
         self.failing: set[str] = set()
-        """Zones that accept a launch, and end the machine before it boots."""
+        """Zones that accept a launch and then terminate the instance before it boots."""
         self.refused_types: dict[tuple[str, str], Refusal] = {}
         """By region and instance type."""
         self.broken_images: set[str] = set()
         self.outages: dict[str, Meaning] = {}
-        """By region: how every call fails, without taking effect."""
+        """The error that every call in a region returns, without taking effect."""
         self.undescribed: set[str] = set()
         """Regions in which a catalog call has failed."""
         self.termination_refusal: Meaning | None = None
@@ -114,11 +114,15 @@ class CloudWorld:
     @property
     def standing(self) -> list[Made]:
         self._catch_up()
-        return [one for one in self.made.values() if not one.ended]
+        return [instance for instance in self.made.values() if not instance.ended]
 
     def booted(self) -> list[Made]:
-        """The machines that have run their user data."""
-        return [one for one in self.standing if one.boots and one.runs_from <= self.environment.monotonic()]
+        """Return the instances that have run their user data."""
+        return [
+            instance
+            for instance in self.standing
+            if instance.boots and instance.runs_from <= self.environment.monotonic()
+        ]
 
     def launch(self, order: Order) -> Made:
         self._on_launch_call(order[1])
@@ -134,10 +138,12 @@ class CloudWorld:
             if fault is not None:
                 raise CallFailed(fault.meaning, f"simulated: {fault.meaning}")
             now = self.environment.monotonic()
-            return [one for one in self.made.values() if one.region == region and one.listed_from <= now]
+            return [
+                instance for instance in self.made.values() if instance.region == region and instance.listed_from <= now
+            ]
 
     def describe(self, region: str) -> None:
-        """A call that reads the catalog. It has no result here, and may fail."""
+        """Simulate a catalog call, which may fail. The caller supplies the result."""
         with self._lock:
             fault = self._next_fault("describe", region)
         if fault is not None:
@@ -145,39 +151,39 @@ class CloudWorld:
             raise CallFailed(fault.meaning, f"simulated: {fault.meaning}")
 
     def end(self, machine: str, reason: Refusal | None = None) -> None:
-        """The machine ends by itself, or is reclaimed."""
+        """Terminate an instance from the provider's side, as in a crash or a reclaim."""
         self.made[machine].ended = True
         self.made[machine].reason = reason
 
-    def _call(self, action: Action, what: Order | str) -> Made:
+    def _call(self, action: Action, target: Order | str) -> Made:
         self._wait()
         with self._lock:
             self._catch_up()
-            fault = self._next_fault(action, self._region_of(what))
+            fault = self._next_fault(action, self._region_of(target))
             if fault is not None and fault.happens == "late":
-                self._late.append((self.environment.monotonic() + fault.late_seconds, what))
+                self._late.append((self.environment.monotonic() + fault.late_seconds, target))
             if fault is not None and fault.happens != "now":
                 raise CallFailed(fault.meaning, f"simulated: {fault.meaning}")
-            done = self._carry_out(what)
+            instance = self._execute(target)
         self._wait()
         if fault is not None:
             raise CallFailed(fault.meaning, f"simulated: {fault.meaning}")
-        return done
+        return instance
 
-    def _region_of(self, what: Order | str) -> str:
-        if isinstance(what, str):
-            return self.made[what].region if what in self.made else ""
-        return what[1].region
+    def _region_of(self, target: Order | str) -> str:
+        if isinstance(target, str):
+            return self.made[target].region if target in self.made else ""
+        return target[1].region
 
-    def _carry_out(self, what: Order | str) -> Made:
-        return self._end(what) if isinstance(what, str) else self._make(*what)
+    def _execute(self, target: Order | str) -> Made:
+        return self._end(target) if isinstance(target, str) else self._make(*target)
 
     def _make(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> Made:
-        place = (request.region, request.subnet or request.zone or "", token)
-        asked = (request, dict(tags))
-        if place in self._tokens:
-            first, machine = self._tokens[place]
-            if first != asked:
+        token_key = (request.region, request.subnet or request.zone or "", token)
+        parameters = (request, dict(tags))
+        if token_key in self._tokens:
+            first, machine = self._tokens[token_key]
+            if first != parameters:
                 self.mismatches += 1
                 raise CallFailed("MISMATCH", "simulated: the token was used for another request")
             if self.made[machine].ended:
@@ -190,7 +196,7 @@ class CloudWorld:
             raise CallFailed(refusal, f"simulated: {refusal} for {request.instance_type}")
         now, fails = self.environment.monotonic(), zone in self.failing
         machine = self._create((token, request, tags))
-        self._tokens[place] = (asked, machine)
+        self._tokens[token_key] = (parameters, machine)
         self.made[machine] = Made(
             machine,
             request.region,
@@ -199,43 +205,43 @@ class CloudWorld:
             launched_at=self.environment.now(),
             listed_from=now + self._up_to(self.odds.lag_seconds),
             runs_from=now + max(self.odds.least_boot_seconds, self._up_to(self.odds.boot_seconds)),
-            boots=not (self._happens(self.odds.stillborn) or request.image in self.broken_images or fails),
+            boots=not (self._chance(self.odds.stillborn) or request.image in self.broken_images or fails),
             zone=zone,
             fails_at=now + LATE_FAILURE_SECONDS if fails else math.inf,
         )
         return self.made[machine]
 
     def _zone_for(self, request: MachineRequest) -> str:
-        """The zone of the subnet, else the requested one, else one with capacity."""
+        """Return the subnet's zone, or else the requested zone, or else any zone with capacity."""
         zones = zones_of(request.region)
         chosen = next((zone for zone in zones if zone not in self.full), zones[0])
         return SUBNET_ZONES.get(request.subnet or "") or request.zone or chosen
 
     def _end(self, machine: str) -> Made:
-        made = self.made.get(machine)
-        if made is None or made.listed_from > self.environment.monotonic():
+        instance = self.made.get(machine)
+        if instance is None or instance.listed_from > self.environment.monotonic():
             raise CallFailed("NOT_FOUND", f"simulated: no machine {machine}")
-        if made.protected:
+        if instance.protected:
             raise CallFailed("PROTECTED", f"simulated: {machine} is protected")
-        if self.termination_refusal is not None and not made.ended:
+        if self.termination_refusal is not None and not instance.ended:
             raise CallFailed(self.termination_refusal, f"simulated: the termination of {machine} is refused")
         self._destroy(machine)
-        made.ended = True
-        return made
+        instance.ended = True
+        return instance
 
     def _catch_up(self) -> None:
-        """Carry out the late calls and the late failures that are due."""
+        """Apply the delayed calls and asynchronous failures that are due."""
         with self._lock:
-            for made in self.made.values():
-                if not made.ended and made.fails_at <= self.environment.monotonic():
-                    self.end(made.id, "NO_CAPACITY")
-            due = [one for one in self._late if one[0] <= self.environment.monotonic()]
-            self._late = [one for one in self._late if one not in due]
-            for _, what in due:
+            for instance in self.made.values():
+                if not instance.ended and instance.fails_at <= self.environment.monotonic():
+                    self.end(instance.id, "NO_CAPACITY")
+            due = [call for call in self._late if call[0] <= self.environment.monotonic()]
+            self._late = [call for call in self._late if call not in due]
+            for _, target in due:
                 try:
-                    self._carry_out(what)
+                    self._execute(target)
                 except CallFailed:
-                    continue  # nobody waits for the answer
+                    continue  # the caller is no longer waiting
 
     def _next_fault(self, action: Action, region: str) -> Fault | None:
         self.calls[action] += 1
@@ -243,15 +249,15 @@ class CloudWorld:
             return Fault(self.outages[region])
         if self.faults[action]:
             return self.faults[action].popleft()
-        if self._happens(self.odds.throttled):
+        if self._chance(self.odds.throttled):
             return Fault("THROTTLED")
-        if self._happens(self.odds.lost):
+        if self._chance(self.odds.lost):
             happens: Any = self.environment.random().choice(("no", "now", "late"))
             return Fault("UNKNOWN", happens, self._up_to(self.odds.late_seconds))
         return None
 
-    def _happens(self, share: float) -> bool:
-        return share > 0 and self.environment.random().random() < share
+    def _chance(self, probability: float) -> bool:
+        return probability > 0 and self.environment.random().random() < probability
 
     def _up_to(self, seconds: float) -> float:
         return seconds * self.environment.random().random() if seconds else 0.0
@@ -262,7 +268,7 @@ class CloudWorld:
 
 
 class SimulatedCloud(Cloud):
-    """The calls of one server to a simulated cloud."""
+    """One server's client for the simulated cloud."""
 
     def __init__(self, world: CloudWorld, *, provider: str = "aws", region: str = "") -> None:
         self.provider = provider
@@ -276,21 +282,25 @@ class SimulatedCloud(Cloud):
         self._world.terminate(machine)
 
     def find(self, region: str, machine: str) -> Machine | None:
-        return next((self._machine(one) for one in self._world.listed(region) if one.id == machine), None)
+        return next(
+            (self._machine(instance) for instance in self._world.listed(region) if instance.id == machine), None
+        )
 
     def list_all(self, region: str, tags: Mapping[str, str]) -> tuple[Machine, ...]:
-        return tuple(self._machine(one) for one in self._world.listed(region) if has_tags(one.tags, tags))
+        return tuple(
+            self._machine(instance) for instance in self._world.listed(region) if has_tags(instance.tags, tags)
+        )
 
-    def _machine(self, made: Made) -> Machine:
-        runs = made.runs_from <= self._world.environment.monotonic()
+    def _machine(self, instance: Made) -> Machine:
+        running = instance.runs_from <= self._world.environment.monotonic()
         return Machine(
-            provider_id=f"{made.region}/{made.id}",
-            node=made.tags[NODE_TAG],
-            effect=made.tags[EFFECT_TAG],
-            state="ended" if made.ended else "running" if runs else "starting",
-            launched_at=made.launched_at,
-            reason=made.reason,
-            tags=made.tags,
-            instance_type=made.request.instance_type,
-            zone=made.zone,
+            provider_id=f"{instance.region}/{instance.id}",
+            node=instance.tags[NODE_TAG],
+            effect=instance.tags[EFFECT_TAG],
+            state="ended" if instance.ended else "running" if running else "starting",
+            launched_at=instance.launched_at,
+            reason=instance.reason,
+            tags=instance.tags,
+            instance_type=instance.request.instance_type,
+            zone=instance.zone,
         )

@@ -1,4 +1,4 @@
-"""The features that the profile `clouds` adds to those of `mixed`: elastic tiers, and what goes wrong with them."""
+"""Features that the `clouds` profile adds to `mixed`: elastic tiers and provider failures."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ WEIGHTS = {
     "scale": 2,
     "lost_node": 0.7,
 }
-"""For the features of `mixed` that need capacity or release it. The others get `OTHER_SHARE` of their weight."""
+"""Weights of the `mixed` features that claim or release capacity. The other weights are scaled by `OTHER_SHARE`."""
 OTHER_SHARE = 0.3
 
 
@@ -42,7 +42,7 @@ TRAITS = _reweighted(features.TRAITS)
 ACTIONS = _reweighted(features.ACTIONS)
 
 
-# Traits of the pool. It starts with two elastic tiers, each with one type and two zones.
+# Pool traits. The pool starts with two elastic tiers, each with one instance type and two zones.
 
 
 @register(TRAITS, 0.25)
@@ -103,7 +103,7 @@ def spares(mix: CloudMix) -> None:
     mix.later(partial(stories.write, mix.world, create), seconds=0.0)
 
 
-# Traits of the workload
+# Workload traits
 
 
 @register(TRAITS, 1.0, requires=("image",))
@@ -145,7 +145,7 @@ def separate_zones(mix: CloudMix) -> None:
     mix.bundle["resiliencePolicy"]["sameAz"] = "forbid"
 
 
-# Provider failures. Each is a trait, which is there from the start, and an action.
+# Provider failures. As a trait, a failure is present from the start. As an action, it begins mid-run.
 
 
 @register(TRAITS, 0.2)
@@ -185,7 +185,7 @@ def broken_image(mix: CloudMix) -> None:
 
 @register(TRAITS, 0.15)
 def refused_terminations(mix: CloudMix) -> None:
-    """Some providers answer NOT_FOUND to a caller that lacks the permission."""
+    """Some providers return NOT_FOUND when the caller lacks permission."""
     mix.cloud.termination_refusal = mix.pick("PROTECTED", "INVALID", "NOT_FOUND", "LATER", "CREDENTIALS")
 
 
@@ -194,7 +194,7 @@ def refused_terminations(mix: CloudMix) -> None:
 
 @register(ACTIONS, 8, requires=("spot",))
 def spot_notice(mix: CloudMix) -> None:
-    """The provider reclaims an instance after a notice. Spot capacity tends to be sold out just then."""
+    """The provider reclaims an instance after a notice. Spot capacity often runs out at the same time."""
     if (instance := mix.pick_instance(launch_mode="spot")) is not None:
         seconds = mix.pick(35, 45)
         mix.world.machines.announce(instance, "spotInterruption", seconds)
@@ -211,14 +211,14 @@ def rebalance_notice(mix: CloudMix) -> None:
 
 @register(ACTIONS, 1)
 def reclaim(mix: CloudMix) -> None:
-    """An instance ends without a notice."""
+    """The provider reclaims an instance without notice."""
     if (instance := mix.pick_instance()) is not None:
         mix.world.machines.reclaim(instance.id)
 
 
 @register(ACTIONS, 1)
 def delete_launching_node(mix: CloudMix) -> None:
-    """Under running jobs a deletion can take ten minutes. The profile `cloud` covers that."""
+    """Deleting a node with running jobs can take ten minutes, so that case is left to the `cloud` profile."""
     if (instance := mix.pick_instance()) is not None and mix.world.find_node(instance.request.node) is None:
         mix.world.client.write(partial(stories.delete, Ref("node", instance.request.node)))
 

@@ -1,4 +1,4 @@
-"""The laws of the profile `clouds`, behind the hooks that the watcher and the simulated provider call."""
+"""Invariants of the `clouds` profile, with the hooks that the watcher and the simulated provider call."""
 
 from __future__ import annotations
 

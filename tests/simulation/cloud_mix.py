@@ -1,4 +1,4 @@
-"""The workload of the profile `clouds`: the bundle of `mixed` in a pool with elastic tiers."""
+"""The `clouds` workload: the `mixed` bundle in a pool with elastic tiers."""
 
 from __future__ import annotations
 
@@ -38,17 +38,17 @@ class CloudMix(Mix):
         super().draw_traits()
 
     def add_tier(self) -> None:
-        """Some tiers share the region of the first, and so its outages."""
+        """Some tiers share the first tier's region, and therefore its outages."""
         name, region = f"tier{len(self.tiers)}", self.pick(REGIONS[0], *[REGIONS[len(self.tiers)]] * 3)
-        place = {"region": region, "zones": list(zones_of(region)[:2])}
+        location = {"region": region, "zones": list(zones_of(region)[:2])}
         launch = {"machine": {"image": f"ami-{name}{BARE_IMAGE_SUFFIX}"}, "candidateInstanceTypes": [LARGE.declaration]}
-        self.tiers.append({"name": name, "kind": "aws", "scaleOut": "elastic", **place, **launch, **TIMEOUTS})
+        self.tiers.append({"name": name, "kind": "aws", "scaleOut": "elastic", **location, **launch, **TIMEOUTS})
 
     def some_tiers(self) -> list[Document]:
         return self.pick(self.tiers, self.tiers, self.tiers[1:])
 
     def pick_tier(self) -> Document:
-        """Mostly the first, which the cascade tries first."""
+        """Pick a tier, favoring the one that the cascade tries first."""
         return self.pick(self.tiers[0], self.tiers[0], *self.tiers)
 
     def pick_zone(self) -> str:
@@ -56,18 +56,20 @@ class CloudMix(Mix):
         return self.pick(zones[0], zones[0], zones[1])
 
     def pick_instance(self, launch_mode: str | None = None) -> Made | None:
-        standing = [made for made in self.cloud.standing if launch_mode in (None, made.request.launch_mode)]
-        return self.pick(*standing) if standing else None
+        candidates = [
+            instance for instance in self.cloud.standing if launch_mode in (None, instance.request.launch_mode)
+        ]
+        return self.pick(*candidates) if candidates else None
 
     def await_startup(self) -> None:
-        """In some runs the actions meet instances that are still launching."""
+        """In some runs, actions begin while instances are still launching."""
         self.world.scheduler.sleep(1.0)
         if self.pick(True, True, True, False):
             self._wait_for_nodes()
             super().await_startup()
 
     def run(self) -> None:
-        """The provider's failures last until the laws have had time to judge the response to them."""
+        """Provider failures persist until the invariants have had time to check the server's reaction."""
         super().run()
         self._wait_for_nodes()
         while self.cloud.termination_refusal is not None and self._laws.idle.pending():

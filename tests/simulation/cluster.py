@@ -1,4 +1,4 @@
-"""Several simulated servers on one store, whose notifications are late or lost, and that may hang as a whole."""
+"""Simulated servers that share one store. Notifications may be delayed or lost, and a server may hang."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 DELAYS = (0.0, 0.01, 0.3, None)
-"""Seconds that a notification takes; None if it is lost."""
+"""Notification delays in seconds; None means that it is lost."""
 
 
 class SimSharedStore(SimStore, SharedStore):
@@ -22,7 +22,7 @@ class SimSharedStore(SimStore, SharedStore):
 
 
 class Cluster:
-    """`world.server` is the one of `servers` that has written last, and so knows everything."""
+    """`world.server` points to the server that committed last, because its state is up to date."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -30,7 +30,7 @@ class Cluster:
         self._hangs_until: dict[object, float] = {}
 
     def connect(self, server: SimServer) -> SimSharedStore:
-        """The watcher gets each commit once, from the server that made it."""
+        """Open a server's store. The watcher sees each commit once, from the server that committed it."""
         world = self._world
         store = SimSharedStore(world.disk, server.environment)
         store.on_out_of_step = lambda error: world.fail(str(error))
@@ -40,8 +40,8 @@ class Cluster:
             publish(done)
             if server in self.servers:
                 world.server = server
-            if notes := [note for request in done for note in request.notes]:
-                world.watcher.follow(notes)
+            if notifications := [note for request in done for note in request.notes]:
+                world.watcher.follow(notifications)
                 for other in self.servers:
                     if other is not server and (delay := world.random.choice(DELAYS)) is not None:
                         world.scheduler.later(delay, other.store.notice_commit)
@@ -50,12 +50,12 @@ class Cluster:
         return store
 
     def remove(self, server: SimServer) -> SimServer | None:
-        """Returns one that is left."""
-        self.servers = [one for one in self.servers if one is not server]
+        """Remove a server and return one of the remaining servers, if any."""
+        self.servers = [other for other in self.servers if other is not server]
         return next(iter(self.servers), None)
 
     def hang(self, server: SimServer, seconds: float) -> None:
-        """SIGSTOP, and SIGCONT after so long."""
+        """Simulate SIGSTOP, followed by SIGCONT after `seconds`."""
         self._hangs_until[server.environment] = self._world.scheduler.monotonic + seconds
 
     def seconds_hung(self, task: SimTask) -> float:

@@ -1,4 +1,4 @@
-"""Switches logging off, since thousands of passes a second would hide the message of a failing test."""
+"""Disables logging, because thousands of reconciles per second would bury a test's failure message."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The disk of a simulated store: SQLite in memory, or a WAL file in memory whose readers see old snapshots."""
+"""Storage for a simulated store: in-memory SQLite, or a WAL database on tmpfs whose readers see stale snapshots."""
 
 from __future__ import annotations
 
@@ -47,13 +47,13 @@ CREATE TRIGGER sim_vcpu AFTER INSERT ON allocations WHEN
   > (SELECT capacity FROM node_scalars WHERE node = NEW.node AND resource = 'vcpu')
   BEGIN SELECT violated(NEW.node || ' has claims of ' || (SELECT milli FROM sim_claimed WHERE node = NEW.node)); END;
 """
-"""Invariants of the rows, checked by triggers."""
+"""Row-level invariants, enforced by triggers."""
 _idle_engines: list[Engine] = []
-"""Disposed engines. The next run gets a new, empty database from one, but keeps its compiled statements."""
+"""Disposed engines. Reusing one gives the next run an empty database and keeps the compiled statement cache."""
 
 
 class Publishing:
-    """The publishing lock, or a snapshot. A task that holds it must not yield."""
+    """Stands in for the publishing lock or a snapshot. A task must not yield while holding it."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
@@ -66,9 +66,9 @@ class Publishing:
 
 
 class SimStore(Store):
-    """A store whose tasks may be interrupted before a write.
+    """A store whose tasks may be preempted before a write.
 
-    On a file every reader has its own connection, and may also be interrupted between its snapshot and its reads.
+    With a database file, each reader has its own connection and may also be preempted after it takes its snapshot.
     """
 
     def __init__(self, disk: Disk, environment: Simulated) -> None:
@@ -79,15 +79,15 @@ class SimStore(Store):
         self._simulated = environment
 
     def write(self, fn: Callable[[Tx], T]) -> T:
-        self._between()
+        self._maybe_yield()
         return super().write(fn)
 
     def write_all(self, functions: Sequence[Callable[[Tx], Any]]) -> list[Request]:
-        self._between()
+        self._maybe_yield()
         return super().write_all(functions)
 
-    def _between(self) -> None:
-        """A thread may be interrupted between its decision and its write."""
+    def _maybe_yield(self) -> None:
+        """A thread may be preempted between deciding and writing."""
         if self._simulated.random().random() < 0.5:
             self._disk.scheduler.pause()
 
@@ -105,7 +105,7 @@ class SimStore(Store):
 
 
 class Disk:
-    """`violated` is called with the message of every broken invariant."""
+    """Calls `violated` with a message whenever an invariant is violated."""
 
     def __init__(self, scheduler: Scheduler, seed: int, violated: Callable[[str], None], *, file: bool) -> None:
         self.scheduler = scheduler
@@ -120,7 +120,7 @@ class Disk:
         self._all: list[Any] = []
 
         @event.listens_for(self.engine, "connect")
-        def _tell(connection: sqlite3.Connection, _record: Any) -> None:
+        def _configure(connection: sqlite3.Connection, _record: Any) -> None:
             connection.execute("PRAGMA trusted_schema=ON")  # the triggers call Python functions
             connection.create_function("violated", 1, violated)
             connection.create_function("time_here", 0, lambda: scheduler.now)
@@ -128,7 +128,7 @@ class Disk:
             if self._path is None:
                 connection.deserialize(_template())
 
-        self._on_connect = _tell
+        self._on_connect = _configure
         self._checked_out: list[Connection] = []
         if file:
             event.listen(self.engine, "engine_connect", self._opened)
@@ -146,17 +146,17 @@ class Disk:
 
     @contextmanager
     def snapshot(self, now: Callable[[], float]) -> Iterator[Tx]:
-        """A snapshot of the committed state, on a connection of its own."""
-        held = (
+        """Open a snapshot of the committed state on a dedicated connection."""
+        reader = (
             self._readers.pop() if self._readers else PinnedConnection(self.engine.connect().execution_options(**READ))
         )
-        held.begin(writing=False)
-        held.driver.execute("SELECT count(*) FROM meta").fetchone()
+        reader.begin(writing=False)
+        reader.driver.execute("SELECT count(*) FROM meta").fetchone()
         try:
-            yield Tx(held, now(), writable=False, watches=WATCHES)
+            yield Tx(reader, now(), writable=False, watches=WATCHES)
         finally:
-            held.rollback()
-            self._readers.append(held)
+            reader.rollback()
+            self._readers.append(reader)
 
     @contextmanager
     def write(self, environment: Simulated) -> Iterator[Tx]:
@@ -165,7 +165,7 @@ class Disk:
             yield tx
 
     def fill(self, *, full: bool) -> None:
-        """Make the disk full, or free it again."""
+        """Simulate a full disk, or clear that condition."""
         for connection in self._all:
             pages = connection.execute("PRAGMA page_count").fetchone()[0] if full else 1 << 30
             connection.execute(f"PRAGMA max_page_count={pages}")
@@ -173,7 +173,7 @@ class Disk:
     def close(self) -> None:
         for held in self._checked_out:
             if not held.closed:
-                held.invalidate()  # or the pool would roll back a closed database when the run is collected
+                held.invalidate()  # otherwise garbage collection makes the pool roll back a closed database
         self.engine.dispose()
         event.remove(self.engine, "connect", self._on_connect)
         for connection in self._all:
@@ -187,7 +187,7 @@ class Disk:
 
 @functools.cache
 def _template() -> bytes:
-    """An empty store as bytes, so that no seed runs the migrations."""
+    """Return a serialized empty store, so that runs can skip the schema migrations."""
     engine = open_engine(None)
     environment = Simulated(Scheduler(0), "template")
     prepare(engine, environment)

@@ -1,6 +1,6 @@
-"""Laws about stopping jobs on purpose: permits, the budget of a group, and run-to-completion jobs.
+"""Invariants of voluntary disruptions: permits, group budgets and run-to-completion jobs.
 
-They restate the rules instead of calling `may_disturb`, and they do not trust a permit's own `exempt` flag.
+The checks restate the rules instead of calling `may_disturb`, and they do not trust a permit's own `exempt` flag.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ LASTING_DEFERRALS = frozenset({"LastReady", "NoFit", "FilesRefused", "Replacemen
 
 
 def ready_instance(job: Job | None) -> str | None:
-    """The instance that the job's status calls ready, whichever spec it was started with."""
+    """Return the instance that the job's status reports as ready, even if it runs an older spec."""
     if job is None or job.status.phase != "running":
         return None
     ready = conditions.find(job.status.conditions, "Ready")
@@ -42,7 +42,7 @@ def same_group(job: Job, other: Job) -> bool:
 
 
 class DisruptionLaws:
-    """The watcher reports every write in order, and then the commands that the commit has recorded."""
+    """The watcher reports each commit's writes in order, followed by the commands that the commit recorded."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -50,12 +50,12 @@ class DisruptionLaws:
         self._forced_jobs: set[str] = set()
         """Jobs, by uid, for which `migrate --force` was requested."""
         self._permitted: set[str] = set()
-        """Instances for which a permit was held at some point of the current commit."""
+        """Instances that held a permit at any point in the current commit."""
         self._unprotected: set[str] = set()
         """Ready instances that may not be stopped or reloaded without a permit."""
         self._left_service: list[tuple[Job, str]] = []
         self._file_digests: dict[str, list[Document]] = {}
-        """By instance: the file digests of its start, and of each reload."""
+        """Maps each instance to its file digests at startup and after each reload."""
         self._finishing: set[str] = set()
         """Instances of run-to-completion jobs that the server knows to be running."""
         self._overridden: set[str] = set()
@@ -86,10 +86,10 @@ class DisruptionLaws:
             self._unprotected.add(now)
         self._follow_run(before, job)
 
-    # permits
+    # Permits
 
     def _check_budget(self, before: Job, job: Job, permit: Permit) -> None:
-        """A new permit neither exceeds `maxUnavailable` nor takes the last ready job, unless it is exempt."""
+        """Unless exempt, a new permit must not exceed `maxUnavailable` or disrupt the last ready job."""
         owner = self._world.watcher.owners.get(job.owner or "")
         if owner is None:
             return
@@ -99,26 +99,26 @@ class DisruptionLaws:
         node = self._node_of(permit.instance) or before.status.node
         if self._ignores_budget(before, permit, owner) or self._world.watcher.drains.evicts(node):
             return
-        mates = job.spec.co_locate_with if permit.cause == "move" else ()
+        co_located = job.spec.co_locate_with if permit.cause == "move" else ()
         siblings = [
             other
             for other in self._world.watcher.jobs.values()
             if other.owner == job.owner and other.uid != job.uid
-            if other.spec.role != job.spec.role or other.spec.job_name not in mates
+            if other.spec.role != job.spec.role or other.spec.job_name not in co_located
         ]
         holders = [other for other in siblings if other.status.disruption is not None]
         if job.spec.node_service:  # a node that the service is leaving does not need it any more
             holders = [other for other in holders if not other.deleting]
-        takes = f"{job.ref} takes a permit for {permit.cause}"
+        prefix = f"{job.ref} takes a permit for {permit.cause}"
         if other_replica := [other.name for other in holders if other.spec.role != job.spec.role]:
-            self._world.fail(f"{takes} while {other_replica} of the other replica hold one")
+            self._world.fail(f"{prefix} while {other_replica} of the other replica hold one")
         in_group = [other.name for other in holders if same_group(job, other)]
         if len(in_group) >= owner.spec.update.max_unavailable:
-            self._world.fail(f"{takes} while {in_group} hold one, with maxUnavailable {len(in_group)} or less")
+            self._world.fail(f"{prefix} while {in_group} hold one, with maxUnavailable {len(in_group)} or less")
         peers = [other for other in siblings if same_group(job, other) and _is_peer(other, permit)]
         covered = any(ready_instance(peer) and peer.status.disruption is None for peer in peers)
         if peers and not covered and ready_instance(before) and not self._may_take_last(job, permit, node):
-            self._world.fail(f"{takes}, and none of {[peer.name for peer in peers]} is ready without one")
+            self._world.fail(f"{prefix}, but none of {[peer.name for peer in peers]} is ready and undisrupted")
 
     def _ignores_budget(self, job: Job, permit: Permit, owner: Bundle | NodeService) -> bool:
         all_at_once = isinstance(owner, Bundle) and owner.spec.update.strategy == "allAtOnce"
@@ -131,7 +131,7 @@ class DisruptionLaws:
         )
 
     def _is_overridden(self, job: Job) -> bool:
-        """Deletion, `stop --now`, `restart JOB`, `overlap: replace`, an eviction or a preemption."""
+        """Whether a deletion, `stop --now`, `restart JOB`, `overlap: replace`, eviction or preemption applies."""
         spec, status = job.spec, job.status
         own_restart = spec.restarted_at is not None and (job.owner, spec.restarted_at) not in self._owner_restarts
         return (
@@ -154,14 +154,14 @@ class DisruptionLaws:
         )
 
     def _node_of(self, instance: str) -> str | None:
-        """A job's `status.node` already names the target of its move, and is unset while it is waiting for a node."""
+        """Use the ledger, because `status.node` may name a move's target, or be unset while the job is pending."""
         claims = self._world.watcher.allocations.values()
         return next((claim.node for claim in claims if claim.instance == instance), None)
 
-    # commands
+    # Commands
 
     def committed(self, tx: Tx, commands: list[EffectRecord]) -> None:
-        """Every stop or rollout reload of a ready instance has a permit."""
+        """Stopping a ready instance, or reloading it in a rollout, requires a permit."""
         for job, instance in self._left_service:
             replaced = ready_instance(job) is not None
             if replaced or instance in self._permitted or not self._is_reported_ready(tx, job.uid, instance):
@@ -195,13 +195,13 @@ class DisruptionLaws:
             if command.kind == "StopJob":
                 self._unprotected.discard(instance)
         elif instance in self._unprotected and self._is_reported_ready(tx, command.uid, instance):
-            self._world.fail(f"{command.owner} orders {command.words} for a ready instance without a permit")
+            self._world.fail(f"{command.owner} issues {command.words} for a ready instance without a permit")
 
     def _is_reported_ready(self, tx: Tx, uid: str, instance: str) -> bool:
         row = next((row for row in nodes.list_instances(tx, uid=uid) if row.id == instance), None)
         return row is not None and row.state == "ready" and row.ready and self._world.watcher.is_heard(row.node)
 
-    # run-to-completion jobs
+    # Run-to-completion jobs
 
     def _follow_run(self, before: Job | None, job: Job) -> None:
         instance = None if before is None else before.status.instance_id
@@ -218,7 +218,7 @@ class DisruptionLaws:
     def _check_left_to_finish(self, tx: Tx, command: EffectRecord, instance: str) -> None:
         """Only an override stops a running run-to-completion job."""
         if instance in self._finishing and instance not in self._overridden and self._has_claim(instance):
-            self._world.fail(f"{command.owner} is running to completion, and orders {command.words}")
+            self._world.fail(f"{command.owner} is running to completion, but issues {command.words}")
 
     def forking(self, command: StartJob) -> None:
         """A run-to-completion job with `drop` starts at most once per run."""
@@ -232,7 +232,7 @@ class DisruptionLaws:
             self._world.fail(f"{job.ref} has `drop`, ran as {first}, and runs again as {command.instance}")
 
     def leftovers(self) -> Iterator[str]:
-        """Every permit ends, and a change stays deferred only for a reason that still applies."""
+        """Every permit is released, and a change stays deferred only for a reason that still applies."""
         jobs = self._world.watcher.jobs.values()
         for job in jobs:
             permit, deferred = job.status.disruption, job.status.deferred

@@ -1,4 +1,4 @@
-"""What must hold of drains and interruptions, at every moment and at the end."""
+"""Invariants of drains and interruptions, checked during and after a run."""
 
 from __future__ import annotations
 
@@ -21,23 +21,23 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 ROUNDING_SECONDS = 0.002
-"""A status keeps milliseconds."""
+"""Status timestamps have millisecond precision."""
 TIMEOUT_MARGIN_SECONDS = 5.0
 
 
 class DrainLaws:
-    """The watcher calls it for each write, in the order of the writes."""
+    """The watcher reports every write, in order."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._drains: dict[str, Drain] = {}
         """The latest drain of each node."""
-        self._closed: dict[str, set[str]] = defaultdict(set)
-        """Why each node must take no jobs: its drain, its interruption."""
-        self._opened: dict[str, str] = {}
-        """When each node was last opened by a person."""
-        self._ended: set[str] = set()
-        """Nodes whose machines are to be terminated."""
+        self._blocked_by: dict[str, set[str]] = defaultdict(set)
+        """The reasons why each node is unschedulable: a drain, an interruption, or both."""
+        self._uncordoned_at: dict[str, str] = {}
+        """When each node was last uncordoned by an operator."""
+        self._terminated_uids: set[str] = set()
+        """UIDs of the nodes whose machines are marked for termination."""
         self._terminated: set[str] = set()
         """The same nodes, by name."""
 
@@ -47,23 +47,23 @@ class DrainLaws:
                 self._check_times(resource)
                 self._drains[resource.name] = resource
                 if resource.runs:
-                    self._closed[resource.name].add("drain")
+                    self._blocked_by[resource.name].add("drain")
                 elif resource.spec.cancel is not None:
-                    self._closed[resource.name].discard("drain")
+                    self._blocked_by[resource.name].discard("drain")
             case Interruption():
                 if resource.in_force:
-                    self._closed[resource.name].add("interruption")
+                    self._blocked_by[resource.name].add("interruption")
                 else:
-                    self._closed[resource.name].discard("interruption")
-                    made, latest = resource.status.drain, self._drains.get(resource.name)
-                    if resource.status.made_drain and made and latest and made.uid == latest.uid:
-                        self._closed[resource.name].discard("drain")
+                    self._blocked_by[resource.name].discard("interruption")
+                    created, latest = resource.status.drain, self._drains.get(resource.name)
+                    if resource.status.made_drain and created and latest and created.uid == latest.uid:
+                        self._blocked_by[resource.name].discard("drain")
             case Node():
-                self._check_end(resource)
-                opened = resource.annotations.get(uncordoning.UNCORDONED_ANNOTATION, "")
-                if opened != self._opened.get(resource.name, ""):
-                    self._opened[resource.name] = opened
-                    self._closed[resource.name].clear()
+                self._check_termination(resource)
+                uncordoned_at = resource.annotations.get(uncordoning.UNCORDONED_ANNOTATION, "")
+                if uncordoned_at != self._uncordoned_at.get(resource.name, ""):
+                    self._uncordoned_at[resource.name] = uncordoned_at
+                    self._blocked_by[resource.name].clear()
             case _:
                 pass
 
@@ -71,7 +71,7 @@ class DrainLaws:
         return self._drains[node]
 
     def check_timeouts(self) -> None:
-        """Every drain ends by its timeout, or begins to terminate its node. To be called between faults."""
+        """By its timeout, a drain has finished or is terminating its node. Call this only between faults."""
         for drain in self._drains.values():
             late = self._world.scheduler.now - (drain.status.ends_at or math.inf)
             if drain.runs and drain.status.phase in ("migrating", "waiting") and late > TIMEOUT_MARGIN_SECONDS:
@@ -81,7 +81,7 @@ class DrainLaws:
         return node in self._drains
 
     def forced_share_elapsed(self, node: str | None) -> float:
-        """How much of the timeout of the node's forced drain has passed; -1 if it has no such drain in progress."""
+        """Return the elapsed fraction of the node's forced drain timeout, or -1 if no forced drain is running."""
         drain = self._drains.get(node or "")
         if drain is None or not drain.runs or not (drain.spec.force or drain.status.force):
             return -1.0
@@ -95,45 +95,42 @@ class DrainLaws:
         return node in self._terminated or self.forced_share_elapsed(node) >= 1 - ROUNDING_SECONDS
 
     def _check_times(self, drain: Drain) -> None:
-        """The start of a drain never changes, and its end never moves back."""
+        """A drain's start time never changes, and its deadline is never extended."""
         before, status = self._drains.get(drain.name), drain.status
         if before is None or before.uid != drain.uid or before.status.over or before.status.started is None:
             return
         started, ends_at = before.status.started, before.status.ends_at or 0.0
         if status.started is None or abs(status.started - started) > ROUNDING_SECONDS:
-            self._world.fail(f"{drain.ref} began at {started}, and then at {status.started}")
+            self._world.fail(f"the start time of {drain.ref} changed from {started} to {status.started}")
         if status.ends_at is None or status.ends_at > ends_at + ROUNDING_SECONDS:
-            self._world.fail(f"{drain.ref} was to end at {ends_at}, and then at {status.ends_at}")
+            self._world.fail(f"the deadline of {drain.ref} changed from {ends_at} to {status.ends_at}")
         if status.phase != before.status.phase:
             self._world.counts[f"drains {status.phase}"] += 1
 
-    def _check_end(self, node: Node) -> None:
-        """No machine is terminated under a job, unless a forced drain has come to its end."""
-        if node.status.terminate is None or node.uid in self._ended:
+    def _check_termination(self, node: Node) -> None:
+        """A machine with jobs is never terminated, unless a forced drain has timed out."""
+        if node.status.terminate is None or node.uid in self._terminated_uids:
             return
-        self._ended.add(node.uid)
+        self._terminated_uids.add(node.uid)
         self._terminated.add(node.name)
         self._world.counts["machines ended"] += 1
         drain = self._drains.get(node.name)
-        here = (one for one in self._world.watcher.allocations.values() if one.node == node.name)
-        claims = [one.id for one in here if not one.service]
+        on_node = (claim for claim in self._world.watcher.allocations.values() if claim.node == node.name)
+        claims = [claim.id for claim in on_node if not claim.service]
         if claims and not (drain is not None and drain.ends_jobs(self._world.scheduler.now)):
-            self._world.fail(f"{node.ref} is terminated under {claims}: {node.status.terminate.reason}")
+            self._world.fail(f"{node.ref} is terminated while holding {claims}: {node.status.terminate.reason}")
 
     def reserved(self, allocation: Allocation) -> None:
-        """A node takes nothing new from the moment in which its drain is acknowledged until it is opened again.
-
-        Node services go on there.
-        """
-        if self._closed[allocation.node] and not allocation.service:
+        """Nothing but node services is placed on a node between its drain's acknowledgement and its uncordon."""
+        if self._blocked_by[allocation.node] and not allocation.service:
             self._world.fail(f"{allocation.id} is placed on {allocation.node}, which is drained")
 
     def closed(self, node: str) -> bool:
         """Whether the node has a drain or an interruption."""
-        return bool(self._closed[node])
+        return bool(self._blocked_by[node])
 
     def ended_jobs(self, node: str) -> bool:
-        """Whether the node had a forced drain whose time is up."""
+        """Whether a forced drain of the node has timed out."""
         drain = self._drains.get(node)
         ends_at = None if drain is None or not drain.status.force else drain.status.ends_at
         return ends_at is not None and ends_at <= self._world.scheduler.now
@@ -144,9 +141,9 @@ class DrainLaws:
                 yield f"{drain.ref} is still in phase {drain.status.phase}"
         for notice in resources.list_all(tx, "interruption"):
             if notice.in_force:
-                yield f"{notice.ref} is still in force"
+                yield f"{notice.ref} is still active"
         for node in self._world.nodes:
-            if not self._closed[node.name]:
+            if not self._blocked_by[node.name]:
                 for row in ledger.block_rows(tx, node.name):
                     if row.reason == DRAINING:
-                        yield f"{node.name} was opened, and is closed by {row.cause}"
+                        yield f"{node.name} was uncordoned but is still blocked by {row.cause}"

@@ -1,4 +1,4 @@
-"""The environment of a simulated process: tasks are greenlets, ids and draws come from the seed."""
+"""A simulated process's environment: tasks are greenlets, and IDs and random numbers derive from the seed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.simulation.scheduler import Scheduler, SimSignal, SimTask
 
 
 class Simulated:
-    """The environment of one simulated process. Killing the process kills the tasks of its environment."""
+    """Killing the process kills every task spawned through its environment."""
 
     def __init__(self, scheduler: Scheduler, name: str) -> None:
         self.scheduler = scheduler

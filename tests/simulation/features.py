@@ -1,9 +1,9 @@
-"""The features that the profile `mixed` combines.
+"""The features that the `mixed` profile combines.
 
-To add one, write a function and register it.
+To add a feature, write a function and register it.
 
-A *trait* changes what is deployed, and every seed draws each trait with its own probability. An *action* is something
-that happens to the deployment; every seed draws a few of those that its traits allow.
+A *trait* changes what is deployed. Each run selects every trait independently, with that trait's probability. An
+*action* is an event that affects the deployment. Each run picks a few of the actions that its traits allow.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Feature:
     apply: Step
     weight: float
     requires: tuple[str, ...] = ()
-    """Traits that a seed must have drawn."""
+    """Traits that the run must have selected."""
     excludes: tuple[str, ...] = ()
 
     @property
@@ -57,7 +57,7 @@ def register(
     return add
 
 
-# Traits. They are drawn and applied in this order.
+# Traits, selected and applied in this order
 
 
 @register(TRAITS, 0.7)
@@ -142,11 +142,11 @@ def cron(mix: Mix) -> None:
     schedule = {"cron": "* * * * *", "overlap": mix.pick("skip", "replace")}
     entry = mix.add_entry("report", schedule=schedule, parameters={"exits": mix.pick(4, 12, 25), "code": 0})
     _vary_run(mix, entry)
-    mix.world.scheduler.offset += 55 - mix.world.scheduler.now % 60  # so that the first run meets the actions
+    mix.world.scheduler.offset += 55 - mix.world.scheduler.now % 60  # overlap the first run with the actions
 
 
 def _vary_run(mix: Mix, entry: Document) -> None:
-    """Let updates of `web`, and the address of `db`, reach a job whose work has an end."""
+    """Expose a finite job to updates of `web` and to address changes of `db`."""
     entry["requirements"]["onRuntimeFailure"] = mix.pick("drop", "avoidSpare")
     if "address" in mix.traits:
         entry["env"] = {"DB": "${job.db.address}"}
@@ -206,7 +206,7 @@ def new_image(mix: Mix) -> None:
 
 @register(ACTIONS, 5, requires=("image",))
 def moved_tag(mix: Mix) -> None:
-    """Push another image under the same tag, and have a job start again."""
+    """Push a different image under the same tag, and trigger a job start."""
     mix.world.registry.push(mix.web["image"])
     mix.pick(scale, crash, migrate, restart)(mix)
 
@@ -254,7 +254,7 @@ def restart(mix: Mix) -> None:
 
 @register(ACTIONS, 0.7)
 def restart_job(mix: Mix) -> None:
-    """The API refuses this for a run-to-completion job that is running."""
+    """The API rejects this for a running run-to-completion job."""
     mix.patch_job(lambda now: {"restartedAt": rfc3339(now)}, where=lambda job: not job.spec.runs_to_completion)
 
 

@@ -1,4 +1,4 @@
-"""Checks after the last fault: every resource is settled or explained, and another pass would change nothing."""
+"""Checks after the last fault: each resource is settled or reports why not, and reconciling it is a no-op."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 WAKE_SECONDS = 7.0
-"""A job that could be placed must be woken within this time."""
+"""A job that can be placed must be enqueued within this time."""
 DETECTION_SECONDS = 4.0
 """A silent node must be detected within this time."""
 BY_KIND = {controller.kind: controller for controller in CONTROLLERS}
 QUIET = frozenset({"Running", "Completed", "Dormant", "NoFit", "Dropped", "Broken", "Scheduled"})
-"""Reasons of Ready with which a job may stay for good."""
+"""Ready reasons that a job may keep indefinitely."""
 CHANGING = frozenset({"Starting", "Recovering", "CrashLooping", "NoFit"})
-"""Further reasons for a job that keeps exiting by itself."""
+"""Additional reasons allowed for a job that keeps exiting."""
 LACKING = frozenset({"NoImage", "NoSecret", "DataLost"})
-"""A paused or halted rollout can leave a job with a version that cannot start. Volumes end with their instance."""
+"""A paused or halted rollout can leave a job on a version that cannot start. Volumes are lost with their instance."""
 QUIET_BUNDLES = frozenset(
     {"AllRunning", "Completed", "Dormant", "NoFit", "Broken", "JobDropped", "RollingOut", "Scheduled"}
 )
@@ -49,32 +49,32 @@ class FinalChecks:
     def __init__(self, world: World) -> None:
         self._world = world
         self._asleep_since: dict[tuple[str, float], float] = {}
-        """Since when jobs sleep although they could be placed, by uid and the instant of their next pass."""
+        """When each placeable job was first seen sleeping, keyed by UID and next reconcile time."""
 
-    def _informed_server(self) -> SimServer | None:
-        """One that has read every commit."""
+    def _current_server(self) -> SimServer | None:
+        """Return a server that has caught up with every commit."""
         server = self._world.server
         if server is not None and self._world.cluster is not None:
             server.store.writer.catch_up()
         return server
 
     def first_problem(self) -> str | None:
-        """Why the fleet is not settled; None once it is."""
-        server = self._informed_server()
+        """Return the reason why the fleet has not settled, or None if it has."""
+        server = self._current_server()
         if server is None or server.manager is None:
             return "there is no server"
         with self._world.committed() as tx:
             return next(self._problems(tx, server), None)
 
     def check_in_calm(self) -> None:
-        """Between faults: every node has a pass ahead of it, and the fleet view equals the store."""
-        server = self._informed_server()
+        """Between faults, every node has a reconcile queued, and the fleet view matches the store."""
+        server = self._current_server()
         if server is None or server.manager is None:
             return
         with self._world.committed() as tx:
             for node in resources.list_all(tx, "node"):
                 if queue_row(tx, node) is None and node.status.phase in ("running", "silent"):
-                    self._world.fail(f"{node.ref} is {node.status.phase}, and has no further pass")
+                    self._world.fail(f"{node.ref} is {node.status.phase} but has no reconcile queued")
             for problem in (
                 *self._view(tx, server),
                 *_undetected_silence(tx, server),
@@ -83,8 +83,8 @@ class FinalChecks:
                 self._world.fail(problem)
 
     def check_waiting_jobs(self) -> None:
-        """No job may sleep while there is capacity for it."""
-        server = self._informed_server()
+        """A pending job must be enqueued promptly when there is capacity for it."""
+        server = self._current_server()
         asleep = [job for job in self._world.watcher.jobs.values() if job.status.phase == "pending"]
         if server is None or server.manager is None or not asleep:
             self._asleep_since = {}
@@ -98,12 +98,12 @@ class FinalChecks:
                     continue
                 decision = self._decision(tx, server, stored)
                 if machines_of(decision):
-                    continue  # nothing wakes a job when a cloud has machines again: it looks by itself
+                    continue  # no event signals that cloud capacity is back, so the job polls
                 if _reason(stored) == "NoFit" and _would_change(tx, stored, decision):
                     since = seen[job.uid, row.available_at] = self._asleep_since.get((job.uid, row.available_at), now)
                     if now - since > WAKE_SECONDS:
                         left = row.available_at - tx.now
-                        self._world.fail(f"{job.ref} sleeps another {left:.0f} s though there is capacity for it")
+                        self._world.fail(f"{job.ref} fits, but its next reconcile is {left:.0f} s away")
         self._asleep_since = seen
 
     def _problems(self, tx: Tx, server: SimServer) -> Iterator[str]:
@@ -120,8 +120,8 @@ class FinalChecks:
         for resource in stored:
             yield from self._explained(resource)
             if resource.ref.kind == "job":
-                mine = [instance for instance, uid in alive.items() if uid == resource.uid]
-                yield from _job(resource, mine, {node.name for node in self._world.nodes})
+                running = [instance for instance, uid in alive.items() if uid == resource.uid]
+                yield from _job(resource, running, {node.name for node in self._world.nodes})
             yield from self._open_decisions(tx, server, resource)
         uids = {r.uid for r in stored}
         yield from (f"{instance} runs without a job" for instance, uid in alive.items() if uid not in uids)
@@ -144,13 +144,13 @@ class FinalChecks:
 
     def _specs(self, stored: dict[str, Some]) -> Iterator[str]:
         for name, wanted in self._world.client.acknowledged.items():
-            found = stored.get(name)
-            have = None if found is None or found.deleting else canonical(found.document)
-            if have != wanted:
-                yield f"bundle/{name}: acknowledged {wanted}, stored {have}"
+            bundle = stored.get(name)
+            actual = None if bundle is None or bundle.deleting else canonical(bundle.document)
+            if actual != wanted:
+                yield f"bundle/{name}: acknowledged {wanted}, stored {actual}"
 
     def spec_problems(self) -> list[str]:
-        """Acknowledged specs that are not stored. To be called while no write is in progress."""
+        """Return the acknowledged specs that are not stored. Call this only while no write is in progress."""
         with self._world.committed() as tx:
             return list(self._specs({r.name: r for r in resources.list_all(tx, "bundle")}))
 
@@ -161,7 +161,7 @@ class FinalChecks:
             yield f"{resource.ref} is still being deleted"
         ready = conditions.find(resource.status.conditions, "Ready")
         if ready is None or (ready.status != "True" and not (ready.reason and ready.message)):
-            yield f"{resource.ref} is not ready and does not say why: {ready}"
+            yield f"{resource.ref} is not ready and gives no reason: {ready}"
         elif (
             resource.ref.kind == "bundle" and ready.reason not in QUIET_BUNDLES | CHANGING | LASTING_DEFERRALS | LACKING
         ):
@@ -180,23 +180,23 @@ class FinalChecks:
                     yield f"{node.name} has {claimed} {resource} claimed, the claims add up to {total}"
 
     def _view(self, tx: Tx, server: SimServer) -> Iterator[str]:
-        """The fleet view must equal one that is loaded afresh."""
+        """The fleet view must equal a freshly loaded one."""
         assert server.manager is not None
-        kept, read = server.manager.fleet, Fleet(server.store)
-        read._load(tx)
-        if kept.view != read.view:
-            yield f"the fleet view differs from the store: {_difference(kept, read)}"
-        waiting = [sorted(jobs) for fleet in (kept, read) for jobs in ([j.uid for j in fleet.backlog("local")],)]
+        cached, loaded = server.manager.fleet, Fleet(server.store)
+        loaded._load(tx)
+        if cached.view != loaded.view:
+            yield f"the fleet view differs from the store: {_difference(cached, loaded)}"
+        waiting = [sorted(jobs) for fleet in (cached, loaded) for jobs in ([j.uid for j in fleet.backlog("local")],)]
         if waiting[0] != waiting[1]:
             yield f"the fleet view has {waiting[0]} waiting, the store {waiting[1]}"
 
     def _open_decisions(self, tx: Tx, server: SimServer, resource: Some) -> Iterator[str]:
-        """Another pass must change nothing, and a pass that is due later must be in the queue."""
+        """Another reconcile must be a no-op, and a requested requeue must be in the queue."""
         decision = self._decision(tx, server, resource)
         if _would_change(tx, resource, decision):
-            yield f"{resource.ref} would change in another pass"
+            yield f"{resource.ref} would change in another reconcile"
         elif decision.requeue_after is not None and queue_row(tx, resource) is None:
-            yield f"{resource.ref} needs a pass in {decision.requeue_after:.0f} s, and has none"
+            yield f"{resource.ref} needs a requeue in {decision.requeue_after:.0f} s but is not queued"
 
     def _decision(self, tx: Tx, server: SimServer, resource: Some) -> Decision:
         assert server.manager is not None
@@ -206,7 +206,7 @@ class FinalChecks:
 
 
 def _undetected_silence(tx: Tx, server: SimServer) -> Iterator[str]:
-    """Nodes that have been silent for a while without it being detected."""
+    """Report nodes that have been silent for a while but are still marked as running."""
     assert server.manager is not None
     now, since = server.environment.now(), server.store.heard_since(server.manager.passes.epoch.since())
     for facts in nodes.all_facts(tx):
@@ -217,16 +217,16 @@ def _undetected_silence(tx: Tx, server: SimServer) -> Iterator[str]:
         limit = max(facts.silent_seconds, pool.spec.disconnect.silent_seconds)
         quiet = now - max(facts.last_heartbeat, since) - limit
         if quiet > DETECTION_SECONDS:
-            yield f"{node.ref} has been silent for {quiet:.1f} s, and its status does not say so"
+            yield f"{node.ref} has been silent for {quiet:.1f} s, but its status is still running"
 
 
 def _would_change(tx: Tx, resource: Some, decision: Decision) -> bool:
     new = [e for e in decision.effects if effects.find(tx, resource.uid, e.key) is None]
-    acts = new or decision.claims or decision.children or blocks_of(decision)
+    changes = new or decision.claims or decision.children or blocks_of(decision)
     if isinstance(decision.status, Kept):
-        return bool(acts)
-    then = None if decision.status is None else conditions.find(decision.status.conditions, "Ready")
-    return bool(acts) or (then is not None and then.reason != _reason(resource))
+        return bool(changes)
+    ready = None if decision.status is None else conditions.find(decision.status.conditions, "Ready")
+    return bool(changes) or (ready is not None and ready.reason != _reason(resource))
 
 
 def queue_row(tx: Tx, resource: Some) -> object | None:
@@ -243,39 +243,39 @@ def _reason(resource: Some) -> str:
     return "" if ready is None else ready.reason
 
 
-def _job(job: Some, living: list[str], nodes: set[str]) -> Iterator[str]:
+def _job(job: Some, running: list[str], nodes: set[str]) -> Iterator[str]:
     assert isinstance(job, Job)
     ready = conditions.find(job.status.conditions, "Ready")
     if ready is None:
         return
     steady = not is_bound_to_exit(job.spec)
-    if ready.reason == "Starting" and not all(job.spec.peers.values()) and not living:
-        return  # the laws of peers check that it waits for an address that does not exist
-    if lacks_image_or_secret(job.spec) and not living and ready.reason in {"Starting", *LACKING}:
+    if ready.reason == "Starting" and not all(job.spec.peers.values()) and not running:
+        return  # PeerLaws checks that it is waiting for a missing address
+    if lacks_image_or_secret(job.spec) and not running and ready.reason in {"Starting", *LACKING}:
         return
-    if ready.reason == "DataLost" and not living and job.status.data_node not in nodes:
-        return  # the laws of idle instances check why the node has gone
-    if job.status.kept and job.status.deferred is not None and living == [job.status.instance_id]:
-        return  # the laws of disruptions check the reason
+    if ready.reason == "DataLost" and not running and job.status.data_node not in nodes:
+        return  # IdleLaws checks why the node is gone
+    if job.status.kept and job.status.deferred is not None and running == [job.status.instance_id]:
+        return  # DisruptionLaws checks the reason
     if ready.reason not in QUIET and (steady or ready.reason not in CHANGING):
         yield f"{job.ref} is {ready.reason}: {ready.message}"
     wanted = [job.status.instance_id] if ready.reason == "Running" else []
-    if living != wanted and (steady or len(living) > 1):
-        yield f"{job.ref} is {ready.reason}, {wanted} should run and {living} do"
+    if running != wanted and (steady or len(running) > 1):
+        yield f"{job.ref} is {ready.reason}: expected {wanted} to be running, found {running}"
 
 
-def _difference(kept: Fleet, read: Fleet) -> str:
-    for mine, theirs in zip(kept.view.pool("local"), read.view.pool("local"), strict=False):
-        if mine != theirs:
-            return f"{mine} is {theirs}"
+def _difference(cached: Fleet, loaded: Fleet) -> str:
+    for cached_node, loaded_node in zip(cached.view.pool("local"), loaded.view.pool("local"), strict=False):
+        if cached_node != loaded_node:
+            return f"{cached_node} != {loaded_node}"
     return "nodes"
 
 
 def _replayed(tx: Tx, server: SimServer) -> Iterator[str]:
-    """Every placement decision that can be replayed must come out the same."""
+    """Replaying a placement decision must give the same result."""
     assert server.manager is not None
     for event in events.list_for(tx, limit=10_000):
         if event.type in DECISIONS and event.ref.kind == "job":
-            found = replay(tx, event.id, server.manager.fleet)
-            if found is not None and found.equal is False:
-                yield f"decision {event.id} of {event.ref} is {found.decided}, made again it is {found.replayed}"
+            result = replay(tx, event.id, server.manager.fleet)
+            if result is not None and result.equal is False:
+                yield f"decision {event.id} of {event.ref} was {result.decided}, but its replay is {result.replayed}"

@@ -1,4 +1,4 @@
-"""What a simulated cloud offers, and the agent that an instance starts from its launch request."""
+"""The simulated cloud's instance types and zones, and the agent configuration that a launch request produces."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from rmctl.resources.records.agent_report import Driver, Inventory
 REGIONS = ("eu-central-1", "eu-west-1", "eu-north-1")
 GPU_MODEL = "T4"
 BARE_IMAGE_SUFFIX = "-bare"
-"""Ends the ID of an image without a container engine."""
+"""ID suffix of images that have no container engine."""
 STOCK_IMAGE_ID = f"ami-stock{BARE_IMAGE_SUFFIX}"
-"""Has no rmctl either."""
+"""An image with neither a container engine nor rmctl."""
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ TYPES = {instance_type.name: instance_type for instance_type in (SMALL, LARGE, G
 
 
 def offered_types(tier: Tier) -> list[tuple[InstanceType, tuple[str, ...]]]:
-    """The types that a tier names, each with its declared capabilities."""
+    """Return the tier's instance types, each with its declared capabilities."""
     matching = {name: () for name in TYPES for pattern in tier.instance_types if fnmatchcase(name, pattern)}
     declared = {shape.instance_type: shape.capabilities for shape in tier.candidate_instance_types}
     return [(TYPES[name], capabilities) for name, capabilities in (matching | declared).items()]
@@ -78,9 +78,9 @@ class BootedAgent:
 
 
 def boot(request: MachineRequest, address: str) -> BootedAgent | None:
-    """The type determines the hardware, and the image what is installed. The rest comes from the user data.
+    """Return the agent that the instance would start, or None if rmctl never gets installed.
 
-    None if the instance ends up without rmctl.
+    The instance type determines the hardware, the image the preinstalled software, and the user data the rest.
     """
     if request.image == STOCK_IMAGE_ID and INSTALL not in request.user_data:
         return None

@@ -1,4 +1,4 @@
-"""Laws about idle instances: none outlives its idle time unreported, and none is terminated with a job's data."""
+"""Invariants of idle instances: each is terminated or reported in time, and never terminated with a job's data."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 MARGIN_SECONDS = 20.0
-"""For a drain, a termination whose response is lost, and its retry."""
+"""Allows for a drain, a termination whose response is lost, and a retry."""
 
 
 class IdleLaws:
-    """The watcher reports every write, and calls `check` every few seconds. Instances are those of the provider."""
+    """The watcher reports every write and calls `check` every few seconds. "Instance" means a cloud instance here."""
 
     def __init__(self, world: World, cloud: CloudWorld) -> None:
         self._world = world
@@ -32,9 +32,9 @@ class IdleLaws:
         self._drains: dict[str, Drain] = {}
         self._connected: set[str] = set()
         self._condemned: set[str] = set()
-        """Nodes whose instances a person or the provider has asked to give up, whatever data they hold."""
+        """Nodes that an operator or the provider has marked for termination, regardless of their data."""
         self._last_started_on: dict[str, str] = {}
-        """By the uid of a job with volumes. It may have written to them without ever becoming ready."""
+        """Keyed by the UID of a job with volumes. The job may have written to them without ever becoming ready."""
         self._idle_since: dict[str, float] = {}
 
     def written(self, resource: Resource[Any, Any]) -> None:
@@ -80,7 +80,9 @@ class IdleLaws:
             limit = tier.idle_seconds if node in self._connected else tier.startup_grace_seconds
             seconds = min(now - self._idle_since[node], self._world.calm())
             if seconds > limit + MARGIN_SECONDS:
-                self._world.fail(f"{instance.id} of {node} has been idle for {seconds:.0f} s, and no condition says so")
+                self._world.fail(
+                    f"{instance.id} of {node} has been idle for {seconds:.0f} s, but no condition reports it"
+                )
 
     def pending(self) -> bool:
         """Whether an idle instance has yet to be terminated or reported."""
@@ -94,7 +96,7 @@ class IdleLaws:
                 yield instance
 
     def _is_kept(self, name: str) -> bool:
-        """Whether the instance is a spare, is not heard from, or a drain is keeping it. Its node says which."""
+        """Whether the instance is a spare, is unresponsive, or is retained by a drain."""
         node, drain = self._nodes.get(name), self._drains.get(name)
         if node is None or node.status.terminate is not None or name not in self._connected:
             return False
@@ -106,7 +108,7 @@ class IdleLaws:
         )
 
     def _is_reported(self, instance: Made) -> bool:
-        """Whether both its node and its pool say that it holds volumes, or that calls to the provider are failing."""
+        """Whether both the node and the pool report retained volumes or failing provider calls."""
         node = self._nodes.get(instance.request.node)
         if node is None or self._pool is None:
             return False

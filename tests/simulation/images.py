@@ -1,4 +1,4 @@
-"""A container registry whose tags move, and the images that a simulated node has pulled from it."""
+"""A container registry with mutable tags, and a simulated node's image cache."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Registry:
 
 
 class ImageCache:
-    """A node keeps the digest that a tag had when it was pulled."""
+    """Caches the digest that each tag resolved to when it was pulled."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -41,7 +41,7 @@ class ImageCache:
         self._arrivals: dict[str, float] = {}
 
     def pull(self, image: str, *, always: bool) -> Applied | Deferred:
-        """Answers immediately, like the agent: `Deferred` until the image has arrived."""
+        """Return immediately, as the real agent does: `Deferred` until the pull has finished."""
         if image == MISSING_IMAGE:
             return Deferred(f"{image}: its registry has no such image", REFUSED_RETRY_SECONDS, LASTS)
         now = self._world.scheduler.monotonic
@@ -52,7 +52,7 @@ class ImageCache:
         return Applied(image)
 
     def digest(self, image: str, *, always: bool) -> str:
-        """The digest that a container started from this reference runs."""
+        """Return the digest that a container started from this reference would run."""
         if always or image not in self._digests:
             self._digests[image] = self._world.registry.resolve(image)
         return self._digests[image]

@@ -1,4 +1,4 @@
-"""Laws about launched instances: each boots as it was planned, within the limits of its pool."""
+"""Invariants of launched instances: each boots as planned and stays within its pool's limits."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class InstanceLaws:
         self._cloud = cloud
         self._pool: Pool | None = None
         self._planned: dict[str, Node] = {}
-        """By uid: the node as it was created, on which its jobs were placed."""
+        """Each node as it was first created, by UID. Placement decisions were based on this version."""
         self._compared: set[str] = set()
 
     def written(self, resource: Resource[Any, Any]) -> None:
@@ -46,7 +46,7 @@ class InstanceLaws:
                 pass
 
     def _compare(self, planned: Node, node: Node) -> None:
-        """A booted node equals its planned node, and has what its tier describes."""
+        """A booted node matches both its planned node and its tier's spec."""
         assert self._pool is not None
         tier, instance = self._pool.spec.tier(node.spec.tier or ""), self._instance_of(node.name)
         assert tier is not None
@@ -58,7 +58,7 @@ class InstanceLaws:
         unknown_zone = None if plannable else instance.zone  # `leftovers` checks that it does not count as compliant
         is_spot = tier.launch_mode == "spot"
         self._world.counts["booted as planned"] += 1
-        for what, expected, actual in (
+        for attribute, expected, actual in (
             ("type", hardware.name, instance.request.instance_type),
             ("launch mode", tier.launch_mode, instance.request.launch_mode),
             ("planned zone", instance.zone, planned.spec.zone or unknown_zone),
@@ -69,7 +69,7 @@ class InstanceLaws:
             ("notice polling", is_spot, is_spot and self._world.node(node.name).polls_notices),
         ):
             if expected != actual:
-                self._world.fail(f"{node.ref} has booted with the {what} {actual!r}, not {expected!r}")
+                self._world.fail(f"{node.ref} has booted with the {attribute} {actual!r}, not {expected!r}")
 
     def launching(self, request: MachineRequest) -> None:
         """The provider never has more instances than `maxNodes` and `spendPerHour` allow."""
@@ -84,7 +84,7 @@ class InstanceLaws:
             self._world.fail(f"the instances cost {spend:g} per hour, with spendPerHour {ceiling:g}")
 
     def forking(self, agent: SimAgent, command: StartJob) -> None:
-        """A job starts only where its engine, its capabilities and its GPUs really exist."""
+        """A job starts only on a node that really has the container engine, capabilities and GPUs that it needs."""
         needs, inventory = command.spec.requirements, agent.inventory
         missing = {*needs.required_capabilities} - {*inventory.capabilities}
         missing |= {*command.devices} - {device.id for device in inventory.devices}
@@ -101,14 +101,14 @@ class InstanceLaws:
         reported = 0.0 if spend is None else spend.per_hour
         cost = sum(TYPES[instance.request.instance_type].price for instance in self._cloud.standing)
         if reported != cost:
-            yield f"the pool reports a spend of {reported:g}, and its instances cost {cost:g}"
+            yield f"the pool reports a spend of {reported:g}, but its instances cost {cost:g}"
         for bundle in self._world.watcher.owners.values():
             policy = bundle.spec.resilience_policy if isinstance(bundle, Bundle) else None
             if policy is not None and policy.same_az == "forbid":
                 shared = self._zones_of(bundle, "primary") & self._zones_of(bundle, "backup")
                 degraded = conditions.find(bundle.status.conditions, "ResilienceDegraded")
                 if shared and (degraded is None or degraded.status != "True"):
-                    yield f"both replicas of {bundle.ref} run in {sorted(shared)}, and it is not degraded"
+                    yield f"both replicas of {bundle.ref} run in {sorted(shared)}, but it is not degraded"
 
     def _zones_of(self, bundle: Resource[Any, Any], role: str) -> set[str]:
         nodes = {

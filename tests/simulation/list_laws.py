@@ -1,4 +1,4 @@
-"""Laws about ready address lists, checked against the files that the simulated processes have."""
+"""Invariants of ready address lists, checked against the files that the simulated processes see."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ class ListLaws:
     def __init__(self, world: World) -> None:
         self._world = world
         self._withdrawn_at: dict[str, float] = {}
-        """By instance: when its job stopped calling it ready, or was deleted."""
-        self._called_ready: set[str] = set()
-        """Other instances can be in a list only because it had fallen back to all placed jobs."""
+        """When each instance stopped being reported as ready, or its job was deleted."""
+        self._ever_ready: set[str] = set()
+        """Instances ever reported as ready. Others appear in a list only through the fallback to all placed jobs."""
 
     def job_written(self, before: Job | None, job: Job) -> None:
         instance = ready_instance(before)
@@ -30,10 +30,10 @@ class ListLaws:
             self._withdrawn_at.setdefault(instance, self._world.scheduler.now)
         elif (instance := ready_instance(job)) is not None:
             self._withdrawn_at.pop(instance, None)
-            self._called_ready.add(instance)
+            self._ever_ready.add(instance)
 
     def ordered(self, command: EffectRecord) -> None:
-        """No instance in a ready list is ordered to stop, except on timeout, eviction or fallback."""
+        """An instance in a ready list is never stopped, except after a timeout, an eviction or a fallback."""
         job = self._world.watcher.jobs.get(command.uid)
         if command.kind != "StopJob" or job is None:
             return
@@ -48,20 +48,20 @@ class ListLaws:
                 self._world.counts["stops after delisting"] += 1
             elif now - self._withdrawn_at.get(instance, now) >= RELOAD_TIMEOUT_SECONDS:
                 self._world.counts["stops after a reload timeout"] += 1
-            elif instance not in self._called_ready:
+            elif instance not in self._ever_ready:
                 self._world.counts["stops of an instance in a fallback list"] += 1
             elif self._ready_addresses(user) and not self._world.watcher.drains.evicts(command.target):
-                self._world.fail(f"{job.ref} orders {command.words}, and {user.ref} still lists it: {listed}")
+                self._world.fail(f"{job.ref} issues {command.words}, but {user.ref} still lists it: {listed}")
 
     def leftovers(self) -> Iterator[str]:
         """Ready lists match readiness."""
         for user, listed in self._lists():
             ready = self._ready_addresses(user)
             if not listed or (ready and sorted(ready) != sorted(listed)):
-                yield f"{user.ref} lists {listed}, and {ready} are ready"
+                yield f"{user.ref} lists {listed}, but {ready} are ready"
 
     def _lists(self) -> Iterator[tuple[Job, list[str]]]:
-        """The ready jobs that have a list, each with the addresses in its instance's file."""
+        """Yield each ready job that has a list, with the addresses in its instance's file."""
         for job in self._world.watcher.jobs.values():
             process = self._process(job.status.node, ready_instance(job)) if READY_LIST in job.spec.files else None
             if process is not None and process.running and not job.deleting:

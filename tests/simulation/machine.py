@@ -36,7 +36,7 @@ def lacks_image_or_secret(spec: JobSpec) -> bool:
 
 
 def is_bound_to_exit(spec: JobSpec) -> bool:
-    """Whether every instance with this spec ends by itself."""
+    """Whether every instance with this spec exits without being stopped."""
     config = spec.files.get(CONFIG_FILE)
     has_bad_config = config is not None and config.digest == digest_of(BAD_TEXT)
     return has_bad_config or "exits" in spec.parameters or "unready" in spec.parameters
@@ -44,17 +44,17 @@ def is_bound_to_exit(spec: JobSpec) -> bool:
 
 @dataclass
 class Process:
-    """The real state of an instance. A `fenced` process stops by itself once the fence is reached."""
+    """An instance's actual state. A `fenced` process stops itself at the fence deadline."""
 
     facts: Instance
     command: StartJob
     began: float
     asked: bool = False
-    """It was stopped, and did not exit by itself."""
+    """Whether it was asked to stop, as opposed to exiting on its own."""
     doomed: float | None = None
-    """It was stopped before it ran, and exits so many seconds after its start."""
+    """If it was stopped before it started: the number of seconds it runs before exiting."""
     told: bool = False
-    """The server has stored its exit."""
+    """Whether the server has acknowledged its exit."""
     image_digest: str | None = None
     output: Output = field(init=False)
 
@@ -75,7 +75,7 @@ class Process:
 
 
 class Machine:
-    """The state that survives the agent: processes, their exits, and the fence on the disk."""
+    """State that survives an agent restart: processes, their exit statuses, and the fence deadline on disk."""
 
     def __init__(self, world: World, name: str, changed: Callable[[Process], None]) -> None:
         self.world = world
@@ -93,7 +93,7 @@ class Machine:
         return self._clock.now + self.skew
 
     def alive(self) -> Iterator[Process]:
-        """The running processes, without those that are only prepared."""
+        """Return the running processes, excluding those that are only prepared."""
         return (process for process in self.processes.values() if process.running)
 
     def prepare(self, command: StartJob) -> Process:
@@ -155,7 +155,7 @@ class Machine:
         self._clock.later(seconds, lambda: self._terminate(process, cause))
 
     def _terminate(self, process: Process, cause: ExitCause) -> None:
-        """Every other attempt handles SIGTERM, and exits with 0."""
+        """Odd-numbered attempts handle SIGTERM and exit with code 0."""
         if process.facts.attempt % 2:
             self.end(process, cause, code=0)
         else:
@@ -163,10 +163,10 @@ class Machine:
 
     def end(self, process: Process, cause: ExitCause, *, code: int | None = None, signal: int | None = None) -> None:
         if process.alive:
-            ran = self._clock.monotonic - process.began
+            ran_seconds = self._clock.monotonic - process.began
             self.world.watcher.moves.ended.add(process.facts.id)
             status = {"code": code, "signal": signal, "cause": cause, "reason": REASONS.get(cause, "")}
-            self.become(process, state="exited", ran_seconds=ran, **status)
+            self.become(process, state="exited", ran_seconds=ran_seconds, **status)
             self.world.ended(process)
 
     def reboot(self, *, clean: bool = False) -> None:
@@ -188,7 +188,7 @@ class Machine:
             self.become(process, state="ready", ready_at=self.now(), image_digest=process.image_digest)
 
     def _watch_fence(self, process: Process) -> None:
-        """Stop the process once the fence is reached, unless a heartbeat has moved it."""
+        """Stop the process at the fence deadline, unless a heartbeat has extended it."""
         if not process.alive or process.facts.state == "stopping":
             return
         left = self.fence_at - self._clock.monotonic

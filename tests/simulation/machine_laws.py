@@ -1,4 +1,4 @@
-"""What must hold of the machines that a server orders from a cloud, at every moment and at the end."""
+"""Invariants of the cloud instances that a server launches, checked during and after a run."""
 
 from __future__ import annotations
 
@@ -21,68 +21,68 @@ if TYPE_CHECKING:
 
 
 class MachineLaws:
-    """The cloud calls it for each machine that it starts or ends, and the watcher for each write of a node."""
+    """The cloud reports every launch and termination, and the watcher reports every node write."""
 
     def __init__(self, world: World, machines: Machines) -> None:
         self._world = world
         self._machines = machines
-        self._ordered: set[str] = set()
+        self._launched: set[str] = set()
 
     def launching(self, tags: Mapping[str, str]) -> None:
-        """A machine comes only for an effect that is on record and open, and one for each."""
+        """Every launch has a recorded, unfinished effect, and each node gets at most one instance."""
         self._world.counts["machines"] += 1
         uid, _, key = tags[EFFECT_TAG].partition(":")
         with self._world.committed() as tx:
             record = effects.find(tx, uid, key)
         if record is None or record.final:
-            state = "not on record" if record is None else record.state
-            self._world.fail(f"a machine comes for {tags[EFFECT_TAG]}, which is {state}")
+            state = "not recorded" if record is None else record.state
+            self._world.fail(f"an instance was launched for {tags[EFFECT_TAG]}, which is {state}")
         if uid in self._owners():
-            self._world.fail(f"a second machine comes for the node {uid}")
+            self._world.fail(f"a second instance was launched for node {uid}")
 
     def ending(self, agent: SimAgent) -> None:
-        """No machine is ended under a job, unless its node counts as lost, or a forced drain has run out of time.
+        """An instance with jobs is never terminated, unless its node is lost or a forced drain has timed out.
 
-        Node services do not count.
+        Node services do not count as jobs here.
         """
         watcher = self._world.watcher
-        claims = [one.id for one in watcher.allocations.values() if one.node == agent.name and not one.service]
+        claims = [claim.id for claim in watcher.allocations.values() if claim.node == agent.name and not claim.service]
         if claims and not watcher.is_lost(agent.name) and not watcher.drains.ended_jobs(agent.name):
-            self._world.fail(f"the machine of {agent.name} is ended under {claims}")
+            self._world.fail(f"the instance of {agent.name} was terminated while holding {claims}")
 
     def written(self, node: Node) -> None:
         if is_ordered(node):
-            self._ordered.add(node.name)
+            self._launched.add(node.name)
 
     def deleted(self, node: Node) -> None:
-        """A node stays on record as long as its machine may exist."""
-        self._ordered.discard(node.name)
+        """A node is not removed while its instance may still exist."""
+        self._launched.discard(node.name)
         if node.uid in self._owners():
-            self._world.fail(f"{node.ref} is deleted, and its machine stands")
+            self._world.fail(f"{node.ref} was deleted while its instance still exists")
 
     def problems(self, tx: Tx) -> Iterator[str]:
-        """The places taken in a tier are those of the nodes that it has machines for."""
+        """The occupied tier slots match the nodes that have launched an instance."""
         cloud = self._machines.cloud
         if cloud is None:
             return
         if cloud.mismatches:
-            yield "a launch was repeated with another request"
+            yield "a launch was retried with a different request"
         taken = set(tx.execute(select(slots.c.node)).scalars())
-        if taken != self._ordered:
-            yield f"tiers have places taken for {sorted(taken)}, and machines for {sorted(self._ordered)}"
+        if taken != self._launched:
+            yield f"tier slots are held by {sorted(taken)}, but instances were launched for {sorted(self._launched)}"
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
-        """Every machine has a node, and every node a machine."""
+        """Live instances and cloud nodes match one to one."""
         cloud = self._machines.cloud
         if cloud is None:
             return
         known = {node.status.provider_id: node.name for node in resources.list_all(tx, "node") if is_ordered(node)}
-        standing = {f"{made.region}/{made.id}": made.request.node for made in cloud.standing}
-        if known != standing:
-            yield f"the machines {standing} stand, and nodes have {known}"
+        live = {f"{instance.region}/{instance.id}": instance.request.node for instance in cloud.standing}
+        if known != live:
+            yield f"the live instances are {live}, but the nodes have {known}"
         yield from self.problems(tx)
 
     def _owners(self) -> set[str]:
-        """The uids of the nodes whose machines stand."""
+        """Return the UIDs of the nodes that have a live instance."""
         cloud = self._machines.cloud
-        return set() if cloud is None else {made.tags[EFFECT_TAG].partition(":")[0] for made in cloud.standing}
+        return set() if cloud is None else {instance.tags[EFFECT_TAG].partition(":")[0] for instance in cloud.standing}

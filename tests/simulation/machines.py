@@ -1,4 +1,4 @@
-"""The machines of a simulated cloud: each boots an agent, which ends with it."""
+"""Simulated cloud instances, each of which runs an agent from boot to termination."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ ZONES = ("zone-a", "zone-b", "zone-c")
 AUDIT_SECONDS = 30.0
 LOOK_SECONDS = 1.0
 STOCK_SECONDS = (2.0, 10.0, 30.0)
-"""For how long the same zones have no machines."""
+"""How long a set of zones stays out of capacity."""
 
 
 class Machines:
-    """Outlives the servers. Without `odds` there is no cloud."""
+    """Survives server restarts. If `odds` is None, the run has no cloud."""
 
     def __init__(self, world: World, odds: Odds | None) -> None:
         self._world = world
@@ -43,9 +43,9 @@ class Machines:
         self.cloud: CloudWorld | None = None
         self.cloud_laws: CloudLaws | None = None
         self._agents: dict[str, SimAgent] = {}
-        """By the id of the machine."""
+        """Keyed by instance ID."""
         self._notices: dict[str, wire.Notice] = {}
-        """By the id of the machine: what its metadata service announces."""
+        """The notice in each instance's metadata service, by instance ID."""
         if odds is not None:
             self.settle_seconds = odds.settle_seconds
             self.cloud = CloudWorld(
@@ -57,18 +57,18 @@ class Machines:
         if self.cloud is not None:
             self._world.outside.spawn("machines", self.boot_agents)
         if self.cloud is not None and not self._world.profile.mixed:
-            self._world.run_fault("stock", self._vary_stock)
+            self._world.run_fault("stock", self._vary_capacity)
             self._world.run_fault("reclaims", self._reclaim_some)
 
     def heal(self) -> None:
-        """From now on every call is answered, and every machine boots. Places that `clouds` has sold out stay so."""
+        """Stop failing calls and boots. Capacity shortages injected by the `clouds` profile persist."""
         if self.cloud is not None:
             self.cloud.odds = replace(self.cloud.odds, lost=0.0, throttled=0.0, stillborn=0.0)
             self.cloud.termination_refusal = None
             for failures in (self.cloud.outages, self.cloud.failing, self.cloud.broken_images):
                 failures.clear()
 
-    # for a server
+    # Server components
 
     def drivers(self, environment: Simulated) -> tuple[MachineDriver, ...]:
         if self.cloud is None:
@@ -83,7 +83,7 @@ class Machines:
         return MachineAudit(store, environment, drivers, every_seconds=AUDIT_SECONDS)
 
     def catalogs(self, store: Store, environment: Simulated) -> CatalogRefresh:
-        """Only the tiers of `clouds` have anything to look up."""
+        """Only the `clouds` profile has tiers that need catalog lookups."""
         sources = [SimulatedCatalog(self.cloud, REGION)] if self.cloud and self._world.profile.mixed else []
         return CatalogRefresh(store, environment, sources)
 
@@ -94,17 +94,17 @@ class Machines:
         catalogs = PROVIDERS if self._world.profile.mixed else frozenset()
         return Scheduling(clouds=PROVIDERS, catalogs=catalogs, agents="server.invalid:7443")
 
-    # what the cloud does
+    # Cloud hooks
 
     def _on_launch_call(self, request: MachineRequest) -> None:
         if self.cloud_laws is not None:
             self.cloud_laws.supply.sending(request)
 
-    def _create(self, order: tuple[str, MachineRequest, Mapping[str, str]]) -> str:
+    def _create(self, launch: tuple[str, MachineRequest, Mapping[str, str]]) -> str:
         assert self.cloud is not None
-        self.laws.launching(order[2])
+        self.laws.launching(launch[2])
         if self.cloud_laws is not None:
-            self.cloud_laws.instances.launching(order[1])
+            self.cloud_laws.instances.launching(launch[1])
         return f"i-{len(self.cloud.made) + 1:017x}"
 
     def _destroy(self, machine: str) -> None:
@@ -126,17 +126,17 @@ class Machines:
         started: set[str] = set()
         while True:
             self._world.scheduler.sleep(LOOK_SECONDS)
-            for made in self.cloud.booted():
-                if made.id not in started:
-                    started.add(made.id)
-                    booted = boot(made.request, address=f"10.1.0.{len(started)}")
+            for instance in self.cloud.booted():
+                if instance.id not in started:
+                    started.add(instance.id)
+                    booted = boot(instance.request, address=f"10.1.0.{len(started)}")
                     if booted is None:
                         continue
                     agent = SimAgent(self._world, booted.node, "", 0.05, booted.token)
                     agent.inventory, agent.polls_notices = booted.inventory, booted.polls_notices
-                    self._agents[made.id] = agent
+                    self._agents[instance.id] = agent
                     self._world.add(agent)
-                    self._poll_notice(made.id)
+                    self._poll_notice(instance.id)
 
     def announce(self, instance: Made, kind: str, seconds: float | None = None) -> None:
         """Put a notice into the instance's metadata service. An interruption takes precedence over later notices."""
@@ -154,7 +154,7 @@ class Machines:
             self._agents[machine].read_notice(self._notices[machine])
 
     def reclaim(self, machine: str) -> None:
-        """The provider ends a machine, unless it has ended already."""
+        """Terminate an instance from the provider's side, unless it is already terminated."""
         assert self.cloud is not None
         instance = self.cloud.made[machine]
         if not instance.ended:
@@ -166,17 +166,17 @@ class Machines:
             self._world.disturb()
 
     def _reclaim_some(self) -> None:
-        """Now and then the provider ends a machine without a word."""
+        """Occasionally reclaim an instance without notice."""
         assert self.cloud is not None
         random = self._world.random
         for _ in range(random.choice([0, 0, 1, 2])):
             self._world.scheduler.sleep(random.uniform(5.0, 60.0))
-            standing = self.cloud.standing
-            if standing:
-                self.reclaim(random.choice(standing).id)
+            live = self.cloud.standing
+            if live:
+                self.reclaim(random.choice(live).id)
 
-    def _vary_stock(self) -> None:
-        """Some zones have no machines, and others soon after."""
+    def _vary_capacity(self) -> None:
+        """Keep changing which zones are out of capacity."""
         assert self.cloud is not None
         random = self._world.random
         for _ in range(10):

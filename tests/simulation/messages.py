@@ -1,4 +1,4 @@
-"""Destinations of alerts: they take a message, are away for a while, or lose their answer."""
+"""A simulated alert receiver, which may accept a message, be unreachable, or lose its response."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Mailbox:
-    """Fails the run if a message comes twice though its answer was not lost."""
+    """Fails the run if a message is delivered again after a successful response."""
 
     provider = PROVIDER
     creates = frozenset({SEND})

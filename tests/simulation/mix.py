@@ -1,4 +1,4 @@
-"""The workload of the profile `mixed`: one bundle with a random subset of the features in features.py."""
+"""The `mixed` workload: one bundle with a random subset of the features in features.py."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ FINAL_DRAIN_SECONDS = 90
 
 
 class Mix:
-    """Holds the manifests as a user does: an action edits them, and applies them whole."""
+    """Holds the manifests as a user would: each action edits them and applies them in full."""
 
     features: ModuleType = features
-    """Has the `TRAITS` and `ACTIONS` to draw from."""
+    """The module that provides `TRAITS` and `ACTIONS`."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -53,10 +53,10 @@ class Mix:
         """The entries that `release` changes."""
         self.service: Document | None = None
         self.finale: Callable[[], None] | None = None
-        """Runs once the fleet has settled after the last fault. It then has to settle again."""
+        """Runs after the fleet has settled from the last fault. The fleet must then settle again."""
         self.traits: set[str] = set()
         self.pool: Document = {}
-        """More of the pool's spec."""
+        """Extra fields for the pool's spec."""
         self._version = 0
         self.draw_traits()
 
@@ -104,7 +104,7 @@ class Mix:
         return entry
 
     def release(self, defect: Document | None = None) -> None:
-        """Apply a new version of every entry in `updated`. `defect` are parameters that break `web`."""
+        """Apply a new version of every entry in `updated`. `defect` holds parameters that break `web`."""
         version = self.next_version()
         for entry in self.updated:
             entry["parameters"]["version"] = version
@@ -123,7 +123,7 @@ class Mix:
         self._apply(SERVICE, self.service)
 
     def _apply(self, ref: Ref, manifest: Document) -> None:
-        """Repeats the request until it is answered."""
+        """Retry the request until it succeeds."""
         document = deepcopy(manifest)
 
         def apply(tx: Tx) -> bool:
@@ -181,12 +181,12 @@ class Mix:
         self.apply()
 
     def fit_elsewhere(self, _jobs: list[Job]) -> bool:
-        """Whether the jobs are sure to find capacity, whichever of their nodes is drained."""
+        """Whether the jobs are guaranteed to fit elsewhere when any one of their nodes is drained."""
         claimed = sum(claim.capacity_milli for claim in self.world.watcher.allocations.values())
         return claimed <= self.world.profile.capacity_milli
 
     def drain_a_settled_node(self) -> None:
-        """Once faults have stopped, a drain empties its node if the jobs fit, their peers are ready and runs end."""
+        """Without faults, a drain must empty its node if the jobs fit, their peers are ready and their runs finish."""
         world = self.world
         jobs = [job for job in world.watcher.jobs.values() if not job.spec.runs_to_completion]
         fits = self.fit_elsewhere(jobs)

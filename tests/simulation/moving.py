@@ -1,4 +1,4 @@
-"""People and drains that ask jobs to move, and change their minds."""
+"""Operator actions that move jobs: migrations, drains and interruptions, and their cancellation."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ PROJECT = "default"
 STRATEGIES = (None, "stopThenStart", "overlap", "handover", "handover", "handover")
 DRAIN_MS = (5_000, 15_000, 40_000)
 REGRETS_SECONDS = (0.1, 1.0, 3.0, 6.0, 10.0)
-"""After how long a person wants a move no more."""
+"""Delays before an operator aborts a migration."""
 
 
 class Movers:
-    """`write` runs a write in the server, as a call of a client does."""
+    """`write` runs a transaction on the server, as a client request would."""
 
     def __init__(self, world: World, write: Callable[[Callable[[Tx], Any]], Any]) -> None:
         self._world = world
@@ -37,7 +37,7 @@ class Movers:
         self._write = write
 
     def migrate(self, strategies: Sequence[str | None] = STRATEGIES, forced: float = 0.0) -> None:
-        """Ask a job to move, now and then to a certain node. Controllers ask without the checks of the API."""
+        """Request a migration, sometimes to a specific node. Some requests skip API validation, as controllers do."""
         pick = self._random.choice
         draw, name = self._random.random(), f"{self._random.getrandbits(32):08x}"
         target = pick(self._world.nodes).name if self._random.random() < 0.3 else None
@@ -72,19 +72,21 @@ class Movers:
         draw, deletes = self._random.random(), self._random.random() < 0.3
 
         def abort(tx: Tx) -> None:
-            running = [one for one in resources.list_all(tx, "migration", PROJECT) if not one.status.over]
+            running = [
+                migration for migration in resources.list_all(tx, "migration", PROJECT) if not migration.status.over
+            ]
             if not running:
                 return
-            found = running[int(draw * len(running))]
+            victim = running[int(draw * len(running))]
             if deletes:
-                resources.request_deletion(tx, found)
-            elif found.spec.abort is None:
-                resources.replace(tx, found, document={**found.document, "abort": {"reason": "changed my mind"}})
+                resources.request_deletion(tx, victim)
+            elif victim.spec.abort is None:
+                resources.replace(tx, victim, document={**victim.document, "abort": {"reason": "changed my mind"}})
 
         self._write(abort)
 
     def drain(self) -> None:
-        """Drain one or two nodes, or evict their jobs: a forced drain without any time."""
+        """Drain one or two nodes. A forced drain with a zero timeout evicts their jobs."""
         pick = self._random.choice
         names = [node.name for node in self._world.nodes]
         nodes = self._random.sample(names, min(pick([1, 1, 2]), len(names)))
@@ -104,7 +106,7 @@ class Movers:
         self._write(uncordon)
 
     def interrupt(self) -> None:
-        """Announce that a machine is taken away, which does not come true."""
+        """Record an interruption notice that lapses without the machine being reclaimed."""
         node, seconds = self._pick_node(), self._random.choice([32, 40, 50])
 
         def interrupt(tx: Tx) -> None:

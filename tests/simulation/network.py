@@ -25,21 +25,21 @@ class Beat:
 
 @dataclass(frozen=True)
 class Ack:
-    """Reports up to `seq` are stored."""
+    """Acknowledges that reports up to `seq` are stored."""
 
     seq: int
 
 
 @dataclass(frozen=True)
 class Result:
-    """An agent's answer to a command."""
+    """An agent's response to a command."""
 
     effect: str
     answer: Answer
 
 
 class Direction:
-    """One direction of a link. Messages keep their order, and wait while it is cut, as with TCP."""
+    """One direction of a link. As with TCP, messages stay in order and are buffered while the link is down."""
 
     def __init__(self, scheduler: Scheduler, latency: float) -> None:
         self.latency = latency
@@ -81,9 +81,9 @@ class Link:
         self.up.open = self.down.open = False
 
     def restore(self) -> None:
-        for way in (self.up, self.down):
-            way.latency = self._latency
-            way.restore()
+        for direction in (self.up, self.down):
+            direction.latency = self._latency
+            direction.restore()
 
 
 class End:
@@ -105,7 +105,7 @@ class End:
 
 
 class Session:
-    """One stream. Messages keep their order. The other side learns that an end was closed once the link delivers it."""
+    """An ordered stream. When one end closes, the peer finds out only after the link's delay."""
 
     def __init__(self, link: Link, agent: SimAgent, server: SimServer) -> None:
         self.agent = agent

@@ -1,5 +1,6 @@
-"""The output of a simulated instance, which a handover moves from one instance to another: the rules of the agent's
-socket for jobs, and a job that answers late or never.
+"""A simulated instance's output, which a handover transfers from one instance to another.
+
+Models the protocol on the agent's job socket, and a job that responds late or not at all.
 """
 
 from __future__ import annotations
@@ -15,18 +16,18 @@ if TYPE_CHECKING:
     from tests.simulation.machine import Machine, Process
 
 THINKING_SECONDS = (0.0, 0.1, 0.1, 0.5, 3.0)
-"""How long a job takes to do as its agent says, and then to say so."""
+"""Delays before a job acts on an instruction, and again before it confirms."""
 
 
 class Output:
-    """`flows` is the truth about the job. `over`, `paused_by` and the rest are in the folder of the instance."""
+    """`flows` is the job's actual state. The other fields model files in the instance's directory."""
 
     def __init__(self, machine: Machine, process: Process) -> None:
         self.flows = False
         self.over = 0
-        """The newest move that is known to be over."""
+        """The latest move that is known to have finished."""
         self.paused_by = 0
-        """The move that stops the output now, or 0."""
+        """The move that has paused the output, or 0."""
         self._position: str | None = None
         self._offers = False
         self._start_at: str | None = None
@@ -34,24 +35,24 @@ class Output:
         self._machine = machine
         self._process = process
         self._mute = bool(process.command.spec.parameters.get("mute"))
-        self._asked = ""
+        self._outstanding = ""
         self._connections = 0
         self._changed = machine.world.scheduler.signal()
 
     def begin(self) -> None:
-        """The process has started. One that takes over waits for its turn."""
+        """Handle process startup. A handover target waits for instructions before it produces output."""
         if self._took_over:
-            self._put_out()
+            self._start_output()
         else:
             self._instruct()
 
     def connect(self) -> None:
-        """The job connects to a new agent, which tells it what to do."""
+        """Reconnect the job to a restarted agent, which resends the current instruction."""
         self._connections += 1
-        self._asked = ""
+        self._outstanding = ""
         self._instruct()
 
-    # what the server orders
+    # Server commands
 
     def pause(self, move: int) -> Answer:
         if not self._took_over:
@@ -91,7 +92,7 @@ class Output:
             self._instruct()
         return Applied(self._process.facts.id)
 
-    # the job
+    # The job's side
 
     def _instruction(self) -> str:
         if self.paused_by:
@@ -101,23 +102,23 @@ class Output:
         return "take over" if self._start_at is None else "apply"
 
     def _instruct(self) -> None:
-        """Tell the job its present state, unless it still owes an answer."""
-        if self._asked or self._mute:
+        """Send the job its current instruction, unless a response is still outstanding."""
+        if self._outstanding or self._mute:
             return
         line, connection = self._instruction(), self._connections
-        self._asked = line
-        self._later(lambda: self._obey(line, connection))
+        self._outstanding = line
+        self._later(lambda: self._execute(line, connection))
 
     def _later(self, call: Callable[[], None]) -> None:
         self._machine.world.scheduler.later(self._machine.world.random.choice(THINKING_SECONDS), call)
 
-    def _obey(self, line: str, connection: int) -> None:
+    def _execute(self, line: str, connection: int) -> None:
         if connection != self._connections or not self._process.running:
             return
         if line.startswith("pause"):
             self.flows = False
         elif line != "take over":
-            self._put_out()
+            self._start_output()
         self._later(lambda: self._answer(line, connection))
 
     def _answer(self, line: str, connection: int) -> None:
@@ -125,7 +126,7 @@ class Output:
             return
         if not self._machine.world.node(self._machine.name).up:
             return
-        self._asked = ""
+        self._outstanding = ""
         if line != self._instruction():
             self._instruct()
             return
@@ -141,7 +142,7 @@ class Output:
                 self._position = "41"
         self._changed.set()
 
-    def _put_out(self) -> None:
+    def _start_output(self) -> None:
         if not self.flows:
             self.flows = True
             self._machine.world.watcher.moves.puts_out(self._machine.name, self._process)

@@ -1,4 +1,4 @@
-"""What must hold of jobs that use the addresses of others."""
+"""Invariants of jobs that reference other jobs' addresses."""
 
 from __future__ import annotations
 
@@ -19,28 +19,28 @@ PLACED = ("scheduled", "starting", "running")
 
 
 class PeerLaws:
-    """The watcher calls it for each write of a job, and for each start."""
+    """The watcher reports every job write and every start."""
 
     def __init__(self, world: World) -> None:
         self._world = world
 
     def written(self, before: Job | None, job: Job) -> None:
-        """An address is replaced, but never taken away."""
+        """An address may be replaced, but is never removed."""
         if before is None or before.generation == job.generation:
             return
-        for key, places in job.spec.peers.items():
-            if not places and before.spec.peers.get(key):
+        for key, endpoints in job.spec.peers.items():
+            if not endpoints and before.spec.peers.get(key):
                 self._world.fail(f"{job.ref} has lost the address of {key}")
 
     def forking(self, command: StartJob) -> None:
-        left = [text for _, text in command.spec.texts_with_references() if "${job." in text]
-        if left:
-            self._world.fail(f"{command.instance} starts with {left[0]}")
+        unresolved = [text for _, text in command.spec.texts_with_references() if "${job." in text]
+        if unresolved:
+            self._world.fail(f"{command.instance} starts with {unresolved[0]}")
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
-        """In the end every job uses the present addresses, and waits only for jobs without a place.
+        """Eventually every job uses current addresses, and is waiting only for peers that have no node.
 
-        The jobs of a broken bundle stay as they are: a restart would end them for good.
+        A broken bundle's jobs are exempt, because a restart would stop them permanently.
         """
         for job in resources.list_all(tx, "job"):
             if job.spec.placing_stopped:
@@ -48,33 +48,33 @@ class PeerLaws:
             for key, places in job.spec.peers.items():
                 self._world.counts["peers"] += 1
                 if not places and any(_is_placed(tx, job, key)):
-                    yield f"{job.ref} waits for {key}, which has a place"
+                    yield f"{job.ref} is waiting for {key}, which has been placed"
                 yield from (f"{job.ref} uses {place.job} at {place.node}" for place in places if _moved(tx, job, place))
             if "peers" in job.spec.files:
                 yield from self._old_files(job)
 
     def _old_files(self, job: Job) -> Iterator[str]:
-        """The instance that runs has the present addresses in its files."""
+        """The running instance's files contain the current addresses."""
         listed = [place for key, places in job.spec.peers.items() if key.endswith(".all") for place in places]
         text = "".join(f"{place.address}:{place.port}," for place in listed)
         for node in self._world.nodes:
             for process in node.machine.alive():
                 if process.facts.uid == job.uid and any(file.text != text for file in process.command.files):
-                    yield f"{process.facts.id} has {process.command.files[0].text} in its file, and not {text}"
+                    yield f"{process.facts.id} has {process.command.files[0].text} in its file, expected {text}"
 
 
 def _is_placed(tx: Tx, job: Job, key: str) -> Iterator[bool]:
     reference = reference_of(key)
     for role in ("primary", "backup") if reference.bundle else (job.spec.role,):
         name = f"{reference.bundle or job.spec.bundle}.{role}.{reference.job}"
-        found = resources.find(tx, Ref("job", name, job.project))
-        yield found is not None and not found.deleting and found.status.phase in PLACED
+        peer = resources.find(tx, Ref("job", name, job.project))
+        yield peer is not None and not peer.deleting and peer.status.phase in PLACED
 
 
 def _moved(tx: Tx, job: Job, place: Place) -> bool:
-    """Whether a job that has a place is not where another one looks for it."""
+    """Whether the peer is now placed on a different node than the one that `job` has recorded."""
     key = job_key(place.job)
-    found = None if key is None else resources.find(tx, Ref("job", key.wire, job.project))
+    peer = None if key is None else resources.find(tx, Ref("job", key.wire, job.project))
     return bool(
-        place.node and found and not found.deleting and found.status.phase in PLACED and found.status.node != place.node
+        place.node and peer and not peer.deleting and peer.status.phase in PLACED and peer.status.node != place.node
     )

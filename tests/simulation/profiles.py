@@ -1,4 +1,4 @@
-"""Profiles: which faults and operations a run has, and the rates that each seed draws."""
+"""Simulation profiles: the faults and operations in a run, and the ranges of their rates."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from tests.simulation.cloud import Odds
 
 @dataclass(frozen=True)
 class Rates:
-    """How often each fault happens: a number for the whole run, or a share from 0 to 1."""
+    """The frequency of each fault, as a count per run or as a fraction from 0 to 1."""
 
     kills: float = 0
     stops: float = 0
-    """Clean stops of the server."""
+    """Graceful server shutdowns."""
     cuts: float = 0
     lags: float = 0
-    """Links with a high latency before they are cut."""
+    """Links whose latency spikes before they are cut."""
     agent_kills: float = 0
     reboots: float = 0
     crashes: float = 0
     jumps: float = 0
     full: float = 0
     torn: float = 0
-    """Share of commands whose answer is lost, half of them before they are carried out."""
+    """Fraction of commands whose connection is reset, half of them before the command is executed."""
     slow: float = 0
-    """Share of commands that take long."""
+    """Fraction of commands that are slow."""
     refusals: float = 0
-    """Share of starts that an agent refuses."""
+    """Fraction of starts that an agent rejects."""
     stalls: float = 0
-    """Share of steps at which a task of the server is suspended for long."""
+    """Fraction of steps at which a server task stalls."""
     liars: float = 0
-    """Share of nodes that send false reports."""
+    """Fraction of nodes that send false reports."""
 
 
 OPERATIONS = {
@@ -48,12 +48,12 @@ OPERATIONS = {
     "give up": 0.2,
     "again": 1.5,
 }
-"""The operations of the client by weight. `again` changes the last bundle once more."""
+"""Relative weights of the client's operations. `again` modifies the most recent bundle again."""
 
 
 @dataclass(frozen=True)
 class Profile:
-    """`most` are the highest rates that a seed can draw, and `always` the lowest."""
+    """Each run draws its fault rates between the lower bounds `always` and the upper bounds `most`."""
 
     name: str
     most: Rates = Rates()
@@ -61,65 +61,63 @@ class Profile:
     operations: Mapping[str, float] = field(default_factory=lambda: OPERATIONS)
     bundles: int = 4
     jobs: tuple[int, ...] = (1, 1, 2, 3)
-    """How many jobs a bundle may have."""
+    """Possible numbers of jobs per bundle."""
     changes: int = 8
     nodes: int = 3
     capacity_milli: int = 4000
-    """Of each node that joins by itself."""
+    """Capacity of each static node."""
     pauses: tuple[float, ...] = (0.0, 0.1, 0.5, 3.0, 10.0, 30.0)
-    """Seconds between two operations of the client."""
+    """Seconds between client operations."""
     sizes: tuple[float, ...] = (0.5, 1, 2)
     disconnect: tuple[str, ...] = ("replace", "replace", "stop", "hold")
     copies: float = 0.4
-    """Share of bundles with a backup."""
+    """Fraction of bundles with a backup replica."""
     crashers: float = 0.15
-    """Share of jobs that exit by themselves."""
+    """Fraction of jobs that exit on their own."""
     stalled: tuple[str, ...] = ("passes", "agents-")
-    """Prefixes of the names of threads that may be suspended."""
+    """Name prefixes of the threads that may stall."""
     stall_seconds: tuple[float, ...] = (0.5, 3.0, 30.0, 130.0, 150.0)
     file: bool = False
     servers: int = 1
     hangs: float = 0.0
-    """How often one of several servers hangs in a run."""
+    """Mean number of server hangs per multi-server run."""
     drift: float = 0.02
     span_seconds: float = 120.0
-    """Faults begin at some instant within this time."""
+    """Each fault begins at a random time within this window."""
     pace: float = 1.0
-    """Factor for how long faults last."""
+    """Multiplier for fault durations."""
     limits: tuple[tuple[float, float], ...] = ((15, 60), (12, 45))
-    """After how many seconds a node is silent, and lost."""
+    """Possible pairs of silent and lost timeouts, in seconds."""
     stops: tuple[float, ...] = (0.0, 0.2, 3.0)
     """Seconds that instances take to stop."""
     pool: Mapping[str, Any] = field(default_factory=dict)
-    """More of the pool's spec."""
+    """Extra fields for the pool's spec."""
     effect_workers: int = 3
-    """How many effects of a provider the server carries out at once."""
+    """Number of effects that the server applies concurrently per provider."""
     settle_seconds: float = 600.0
     """How long the fleet may take to settle after the last fault."""
     cloud: Callable[[Random], Odds] | None = None
-    """Draws how often the calls to a cloud fail; None without a cloud."""
+    """Draws the cloud's failure rates; None if the profile has no cloud."""
     rented: float = 0.0
-    """Share of runs in which the server has ordered one of the machines. Some jobs are the only ones on theirs then."""
+    """Fraction of runs in which the server launches one of the nodes. Some jobs in those runs are exclusive."""
     naming: float = 0.0
-    """Share of entries that use the addresses of others, of their own bundle or of another one."""
+    """Fraction of entries that reference another job's address, in the same bundle or a different one."""
     counts: tuple[int, ...] = ()
-    """How many jobs an entry may make; empty for one each."""
+    """Possible values of an entry's `count`; if empty, each entry creates one job."""
     alerts: bool = False
     """Whether an alert reports problems."""
     mixed: bool = False
     """Whether the workload is drawn from features.py instead of `operations`."""
     varied: bool = True
-    """Whether there are templates, reservations, schedules and webhooks beside the bundles, and placements are replayed
-    at the end.
-    """
+    """Whether the run also uses templates, reservations, schedules and webhooks, and replays placements at the end."""
 
     def drawn(self, random: Random) -> Rates:
-        """Draw the rates for one run. Some seeds leave a kind of fault out, so that the others also occur alone."""
+        """Draw the rates for one run. Some runs omit a fault type, so that the others are also tested in isolation."""
         drawn = {}
-        for one in fields(Rates):
-            most, always = getattr(self.most, one.name), getattr(self.always, one.name)
-            share = random.random()
-            drawn[one.name] = max(always, most * random.random() if share < 0.6 else 0)
+        for rate in fields(Rates):
+            upper, lower = getattr(self.most, rate.name), getattr(self.always, rate.name)
+            roll = random.random()
+            drawn[rate.name] = max(lower, upper * random.random() if roll < 0.6 else 0)
         return replace(Rates(), **drawn)
 
 
@@ -151,7 +149,7 @@ SMALL: dict[str, Any] = {
     },
     "varied": False,
 }
-"""A short run of one bundle, in which the deadlines of moves pass soon."""
+"""A short run with one bundle and short migration deadlines."""
 TIER = {
     "name": "cloud",
     "kind": "aws",
@@ -167,11 +165,11 @@ TIER = {
     "candidateInstanceTypes": [{"instanceType": "m", "totalCapacity": 4, "totalCores": 4, "memoryMiB": 1024}],
 }
 ROOMY = {**TIER, "maxNodes": 7}
-"""With room for spares beside the machines of jobs."""
+"""A tier large enough for spares in addition to the jobs' instances."""
 
 
 def a_cloud(random: Random) -> Odds:
-    """Of which calls go wrong, and how long things take. Some seeds leave a kind of fault out."""
+    """Draw a cloud's failure rates and latencies. Some runs omit a fault type."""
     pick = random.choice
     return Odds(
         lost=pick([0.0, 0.2, 0.6]),
@@ -185,7 +183,7 @@ def a_cloud(random: Random) -> Odds:
 
 
 def a_fast_cloud(random: Random) -> Odds:
-    """Instances boot well within the provision timeout. The lasting failures are in cloud_features.py."""
+    """Instances boot well within the provision timeout. Persistent failures are in cloud_features.py."""
     pick = random.choice
     return Odds(
         lost=pick([0.0, 0.0, 0.2]),
@@ -321,7 +319,7 @@ PROFILES = {
             Rates(kills=3, stops=0.5, cuts=0.5, agent_kills=0.5, crashes=1, torn=0.1),
             operations={"apply": 5.0, "delete": 2.0, "again": 2.0, "stop": 1.0, "start": 1.0, "delete machine": 3.0},
             cloud=a_cloud,
-            settle_seconds=1200.0,  # a node that is deleted gives its jobs ten minutes to move
+            settle_seconds=1200.0,  # deleting a node gives its jobs ten minutes to move
             **{
                 **SMALL,
                 "bundles": 3,

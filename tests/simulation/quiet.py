@@ -1,4 +1,4 @@
-"""Logging switched off for simulated runs."""
+"""Disables logging for simulated runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A machine that the server has ordered from a provider, and gives back once its jobs have left."""
+"""A node whose instance the server launches, and terminates once its jobs have left."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SPEC = {"pool": "local", "provider": "aws", "region": "here", "instanceType": "s
 
 
 class Rented:
-    """The provider outlives the servers. It switches the machine of one simulated node on and off."""
+    """A provider that powers one simulated node's machine on and off. It survives server restarts."""
 
     def __init__(self, tx: Tx, agent: SimAgent, outside: Environment) -> None:
         self._agent = agent
@@ -30,8 +30,8 @@ class Rented:
     def driver(self, environment: Environment) -> MachineDriver:
         return MachineDriver(SimulatedCloud(self._cloud), environment, fleet="simulated", join_token=join_token)
 
-    def _switch_on(self, order: Order) -> str:
-        _, _, tags = order
+    def _switch_on(self, launch: Order) -> str:
+        _, _, tags = launch
         self._agent.token = join_token(tags[EFFECT_TAG])
         if not self._agent.up:
             self._agent.start()

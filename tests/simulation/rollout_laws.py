@@ -1,4 +1,4 @@
-"""Laws about rollouts: which jobs may receive a new version, and which image digest they start with."""
+"""Invariants of rollouts: which jobs may receive a new version, and which image digest they start with."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ ROUNDING_SECONDS = 0.002
 
 @dataclass(frozen=True)
 class Release:
-    """A job that had a ready instance has received a new version."""
+    """Records that a job with a ready instance received a new version."""
 
     version: str
     generation: int
-    """Of its owner."""
+    """The owner's generation."""
     at: float
 
 
 def version_of(spec: JobSpec) -> str:
-    """Changes with the process and the file texts, but not with a restart, an address or a node service's node."""
+    """Changes with the process and file contents, but not with a restart, an address or a node service's node."""
     plain = spec.model_copy(update={"restarted_at": None, "node": None, "files": {}, "member": 1})
     ports = plain.requirements.model_copy(update={"required_host_ports": ()})
     process = run_fingerprint(plain.model_copy(update={"requirements": ports}))
@@ -51,10 +51,10 @@ class RolloutLaws:
         self._first_released_at: dict[tuple[object, ...], float] = {}
         """By group and version. A job that is down, or is created during the rollout, can be the first batch too."""
         self._ready: set[str] = set()
-        """Jobs whose latest status says that they are ready with their version."""
+        """Jobs whose latest status is ready on their current version."""
         self._released_now: list[Job] = []
         self._owners_before: dict[str, Owner] = {}
-        """The owners that the current commit writes, as they were before it."""
+        """The previous state of each owner that the current commit writes."""
         self._pins: dict[tuple[object, ...], str] = {}
         self._earlier_pins: dict[tuple[object, ...], set[str]] = defaultdict(set)
 
@@ -96,7 +96,7 @@ class RolloutLaws:
             self._first_released_at.setdefault(_group_version(job, version), self._world.scheduler.now)
 
     def _check_batch(self, owner: Owner, job: Job, version: str) -> None:
-        """A ready job receives a version only while its batch has room, and after the first batch has passed."""
+        """A ready job receives a version only if its batch is not full and the first batch has passed."""
         self._world.counts["releases"] += 1
         update, now = owner.spec.update, self._world.scheduler.now
         earlier = {
@@ -144,7 +144,7 @@ class RolloutLaws:
         if before.halt is not None and after.halt is not None and before.target == after.target:
             self._world.fail(f"{job.ref} receives a new version, although {owner.ref} is halted: {after.halt.message}")
 
-    # image digests
+    # Image digests
 
     def _follow_pins(self, owner: Owner) -> None:
         """A version keeps its digest, and an undo restores a digest that the version has had."""
@@ -171,7 +171,7 @@ class RolloutLaws:
             known.add(digest)
 
     def _check_digest(self, command: EffectRecord, earlier: dict[tuple[object, ...], str]) -> None:
-        """Starts after a pin use that digest. Applying an old spec again, unlike an undo, removes its pin."""
+        """Starts use the pinned digest. Reapplying an old spec removes its pin, whereas an undo does not."""
         job = self._world.watcher.jobs.get(command.uid)
         if job is None or job.spec.image is None:
             return
@@ -180,7 +180,7 @@ class RolloutLaws:
         if pinned is not None and key in earlier:
             self._world.counts["starts with a pinned digest"] += 1
             if (requested := command.request.get("imageDigest")) != pinned:
-                self._world.fail(f"{job.ref} starts with the digest {requested}, and its version has {pinned}")
+                self._world.fail(f"{job.ref} starts with the digest {requested}, but its version pins {pinned}")
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
         """Every rollout is done, halted or paused, and no halt is still waiting for its undo."""
@@ -219,7 +219,7 @@ def _is_wanted(owner: Owner, job: Job) -> bool:
 
 
 def _is_untried(owner: Owner, jobs: list[Job]) -> bool:
-    """A node service whose version fits on no node has nothing left to release, and watches for the first start."""
+    """A node service whose version fits on no node has nothing left to release, and awaits its first start."""
     return isinstance(owner, NodeService) and all(
         job.status.phase == "pending" and job.spec.env == owner.spec.job.env for job in jobs
     )

@@ -1,4 +1,4 @@
-"""Runs seeds one after the other, and adds up what happened."""
+"""Runs seeds sequentially and aggregates their statistics."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ RUNS_PER_COLLECTION = 20
 
 @dataclass
 class Tally:
-    """What some runs have had in common."""
+    """Totals across runs."""
 
     seeds: int = 0
     steps: int = 0
@@ -42,7 +42,7 @@ class Tally:
 
 @dataclass(frozen=True)
 class Plan:
-    """`seeds` of each profile, or as many as fit into `seconds`."""
+    """Run `seeds` seeds per profile or, if that is None, as many as fit in `seconds`."""
 
     first: int
     profiles: Sequence[str]
@@ -59,8 +59,8 @@ def play(plan: Plan, share: int) -> Tally:
     total = None if plan.seeds is None else plan.seeds * len(plan.profiles)
     with manual_collection():
         for run in itertools.count(share, plan.processes):
-            over = time.perf_counter() - began >= plan.seconds if total is None else run >= total
-            if over or tally.violations >= MAX_VIOLATIONS:
+            done = time.perf_counter() - began >= plan.seconds if total is None else run >= total
+            if done or tally.violations >= MAX_VIOLATIONS:
                 break
             seed, profile = plan.first + run // len(plan.profiles), plan.profiles[run % len(plan.profiles)]
             if time.perf_counter() - reported >= PROGRESS_SECONDS and seed > plan.first:
@@ -85,7 +85,7 @@ def manual_collection() -> Iterator[None]:
 
 
 def progress(plan: Plan, share: int, last: int, tally: Tally) -> str:
-    """With several processes, the seeds up to the lowest `last` of them are covered."""
+    """Format a progress line. With several processes, coverage is complete up to the lowest `last` among them."""
     process = f"process {share + 1} of {plan.processes}: " if plan.processes > 1 else ""
     profiles = "every profile" if len(plan.profiles) == len(PROFILES) else ", ".join(plan.profiles)
     return f"{process}seeds {plan.first} to {last} of {profiles} done, {tally.violations} violations"
@@ -108,8 +108,8 @@ def run_seed(seed: int, profile: str, *, verbose: bool) -> Tally:
 def print_failure(world: World, error: Exception) -> None:
     """Print the commit, the last steps, and the stack trace."""
     root = Path(__file__).resolve().parents[2]
-    asked = subprocess.run(["git", "rev-parse", "HEAD"], cwd=root, capture_output=True, text=True, check=False)
-    print(f"commit {asked.stdout.strip() or 'unknown'}, last steps:")
+    git = subprocess.run(["git", "rev-parse", "HEAD"], cwd=root, capture_output=True, text=True, check=False)
+    print(f"commit {git.stdout.strip() or 'unknown'}, last steps:")
     for at, name in world.scheduler.last:
         print(f"  {at:10.3f} {name}")
     traceback.print_exception(error)

@@ -1,4 +1,4 @@
-"""A seeded scheduler of greenlets on a virtual clock, which may run any other task at every wait."""
+"""A seeded greenlet scheduler with a virtual clock, which may switch to any other task at every wait."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ STEPS_KEPT = 50
 
 
 class Stuck(Exception):
-    """The run took more steps than allowed: a task probably loops."""
+    """The run exceeded its step limit, probably because a task is looping."""
 
 
 class SimTask:
-    """A greenlet of one process. `join` waits on the virtual clock."""
+    """A greenlet that belongs to a simulated process. `join` waits on the virtual clock."""
 
     def __init__(self, scheduler: Scheduler, name: str, target: Callable[[], None], process: object) -> None:
         self.name = name
@@ -33,7 +33,7 @@ class SimTask:
     def _run(self) -> None:
         try:
             self._target()
-        except Exception as error:  # the scheduler raises it again
+        except Exception as error:  # the scheduler re-raises it
             self.error = error
         self.done.set()
 
@@ -74,7 +74,7 @@ class SimSignal:
 
 
 class Wait:
-    """A waiting task, or a call that is due later. It is woken once."""
+    """A waiting task or a scheduled callback. It is woken at most once."""
 
     __slots__ = ("call", "task", "woken")
 
@@ -85,10 +85,10 @@ class Wait:
 
 
 class Scheduler:
-    """Runs tasks in a random order that depends on the seed alone.
+    """Runs tasks in a random order that depends only on the seed.
 
-    `now` is in unix seconds and may jump. `monotonic` advances if no task can run, and otherwise with the probability
-    `drift`.
+    `now` is Unix time and may jump. `monotonic` advances whenever no task is runnable, and otherwise with probability
+    `drift` per step.
     """
 
     def __init__(self, seed: int, *, start: float = START, drift: float = 0.02) -> None:
@@ -101,20 +101,20 @@ class Scheduler:
         self.last: deque[tuple[float, str]] = deque(maxlen=STEPS_KEPT)
         self.hub = greenlet.getcurrent()
         self.forbidden = False
-        """A transaction is under way."""
+        """Whether a transaction is open, which forbids yielding."""
         self.held = 0
-        """How many times the publishing lock is held."""
+        """The publishing lock's hold count."""
         self.stall: Callable[[SimTask], float] = lambda _task: 0.0
-        """Seconds for which a task that is next to run is suspended."""
+        """Returns the number of seconds to stall a task that is about to run."""
         self._illegal_yield: AssertionError | None = None
-        """Raised again between two steps, in case the tested code caught it."""
+        """Re-raised between steps, in case the code under test swallowed it."""
         self._hash = hashlib.blake2b(digest_size=8)
         self._ready: list[SimTask] = []
         self._sleeping: list[tuple[float, int, Wait]] = []
         self._order = itertools.count()
         self._dead: set[object] = set()
         self._tasks: list[SimTask] = []
-        """Every task, so that a killed one is not finalized, which would run its `finally` blocks."""
+        """References every task, because finalizing a killed task would run its `finally` blocks."""
         self._closed = False
 
     @property
@@ -131,7 +131,7 @@ class Scheduler:
         return task
 
     def kill(self, process: object) -> None:
-        """The tasks of the process never run again, and run no `finally` either."""
+        """Kill a process. Its tasks never run again, not even their `finally` blocks."""
         self._dead.add(process)
         self._ready = [task for task in self._ready if task.process is not process]
 
@@ -150,11 +150,11 @@ class Scheduler:
         self.leave()
 
     def later(self, seconds: float, call: Callable[[], None]) -> None:
-        """Call a function after some seconds. It may wake tasks and must not wait."""
+        """Schedule a callback after `seconds`. It may wake tasks, but must not block."""
         self._sleep(seconds, Wait(None, call))
 
     def pause(self) -> None:
-        """Give other tasks the chance to run."""
+        """Yield to other tasks."""
         assert self.current is not None
         self._ready.append(self.current)
         self.leave()
@@ -183,9 +183,9 @@ class Scheduler:
                 self._ready.append(wait.task)
 
     def run(self, until: Callable[[], bool], *, limit: int, after_step: Callable[[], None] = lambda: None) -> None:
-        """Run tasks until `until` is true between two steps, or no task can run any more.
+        """Run tasks until `until` is true between steps, or no task is runnable.
 
-        Raises Stuck after `limit` steps, and any exception of a task.
+        Raises Stuck after `limit` steps, and propagates any exception from a task.
         """
         while not until():
             self.steps += 1
@@ -232,7 +232,7 @@ class Scheduler:
         return self._ready.pop()
 
     def _advance(self) -> None:
-        """Advance the time to the next sleeping task or call."""
+        """Advance the clock to the next sleeping task or callback."""
         at, _, wait = heapq.heappop(self._sleeping)
         while wait.woken:
             if not self._sleeping:
@@ -245,7 +245,7 @@ class Scheduler:
 
 
 class Turn:
-    """A fair lock between tasks, which may wait while they hold it."""
+    """A FIFO lock. A task may block while holding it."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler

@@ -1,4 +1,4 @@
-"""The simulated server process: the real store, manager and connections, and the agents' end of the API."""
+"""The simulated server process: the real store, manager and connections, and the server side of the agent API."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 HELLO_SECONDS = 10.0
 QUIET_HEARTBEATS = 6
 LOST = object()
-"""There was no answer: the call may or may not have happened."""
+"""No response arrived, so the call may or may not have taken effect."""
 
 
 class Promised:
@@ -55,7 +55,7 @@ class Promised:
 
 
 class SimServer:
-    """One run of the server process. The store outlives it."""
+    """One incarnation of the server process. The store outlives it."""
 
     def __init__(self, world: World, life: int) -> None:
         self.world = world
@@ -71,7 +71,7 @@ class SimServer:
         self.connections = Connections(lambda: Promised(self.environment.signal()))
         self.manager: Manager | None = None
         self.booted_at = world.scheduler.monotonic
-        self._turns: dict[str, Turn] = {}
+        self._locks: dict[str, Turn] = {}
         self.environment.spawn("boot", self._boot)
 
     def _text(self, digest: str) -> str | None:
@@ -79,7 +79,7 @@ class SimServer:
             return texts.find(tx, digest)
 
     def _boot(self) -> None:
-        """Open the store, take over the work of the last server, and run."""
+        """Open the store, take over the previous server's work, and start the manager."""
         self.store.start()
         machines = self.world.machines.drivers(self.environment)
         self.audit = self.world.machines.audit(self.store, self.environment, machines)
@@ -125,36 +125,36 @@ class SimServer:
         self.environment.spawn(f"door-{session.agent.name}", lambda: self._serve(session))
 
     def call(self, work: Callable[[], Any], seconds: float) -> Any:
-        """Run `work` in this process for a client. Returns the result, the StoreError, or LOST without an answer."""
+        """Run `work` in this process for a client. Returns the result, the StoreError, or LOST if nothing arrives."""
         reply = self.world.scheduler.signal()
-        answer: list[Any] = []
+        results: list[Any] = []
 
         def serve() -> None:
             try:
-                answer.append(work())
+                results.append(work())
             except StoreError as error:
-                answer.append(error)
+                results.append(error)
             reply.set()
 
         self.environment.spawn("call", serve)
         self.callers.append(reply)
         reply.wait(seconds)
         self.callers.remove(reply)
-        return answer[0] if answer else LOST
+        return results[0] if results else LOST
 
     def _serve(self, session: Session) -> None:
-        """Serve the stream of one agent, from Hello to its end."""
+        """Serve one agent's stream, from its Hello until it closes."""
         name = session.agent.name
         hello = self._next(session, HELLO_SECONDS)
         if not isinstance(hello, Hello):
             session.leave_down()
             return
-        turn = self._turns.setdefault(name, Turn(self.world.scheduler))
+        lock = self._locks.setdefault(name, Turn(self.world.scheduler))
         try:
-            with turn:
-                if session.up.closed and self.membership is None:  # one of several may read an outdated Hello
+            with lock:
+                if session.up.closed and self.membership is None:  # in a cluster, a server may read a stale Hello
                     return
-                welcome = self.facts.hello(self._sane(hello))
+                welcome = self.facts.hello(self._clamp_timestamps(hello))
                 if not isinstance(welcome, Welcomed):
                     session.leave_down()
                     return
@@ -166,13 +166,13 @@ class SimServer:
         except StoreError:
             self.world.counts["store errors"] += 1
         session.leave_down()
-        with turn:
+        with lock:
             if self.connections.unregister(name, session):
                 self._disconnected(name)
 
-    def _sane(self, hello: Hello) -> Hello:
+    def _clamp_timestamps(self, hello: Hello) -> Hello:
         now = self.environment.now()
-        return replace(hello, instances=tuple(capped(one, now) for one in hello.instances))
+        return replace(hello, instances=tuple(capped(instance, now) for instance in hello.instances))
 
     def _disconnected(self, name: str) -> None:
         try:
@@ -209,7 +209,7 @@ class SimServer:
 
 
 def capped(instance: Any, now: float) -> Any:
-    """Replace instants ahead of the server's clock by the present one."""
+    """Clamp the instance's timestamps to the server's current time."""
     return instance.__class__(**{**vars(instance), **_capped(instance, now)})
 
 

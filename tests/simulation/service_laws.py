@@ -1,4 +1,4 @@
-"""What must hold of node services: one job on each of their nodes, and no other job in the place that it needs."""
+"""Invariants of node services: each selected node has one job, and other jobs do not take its capacity."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class ServiceLaws:
-    """The watcher calls it for each write, in the order of the writes."""
+    """The watcher reports every write, in order."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -43,7 +43,7 @@ class ServiceLaws:
 
     def reserved(self, allocation: Allocation) -> None:
         """A service stays on its node, and no other job takes capacity there that a service still needs."""
-        here = [one for one in self._world.watcher.allocations.values() if one.node == allocation.node]
+        claims = [claim for claim in self._world.watcher.allocations.values() if claim.node == allocation.node]
         if allocation.service:
             self._world.counts["services"] += 1
             if not allocation.owner.name.endswith(f".{allocation.node}"):
@@ -51,8 +51,8 @@ class ServiceLaws:
             return
         node = self._nodes.get(allocation.node)
         with self._world.committed() as tx:
-            free = ledger.room(tx, allocation.node)["vcpu"][1] - sum(one.capacity_milli for one in here)
-        owners = {one.owner.name for one in here}
+            free = ledger.room(tx, allocation.node)["vcpu"][1] - sum(claim.capacity_milli for claim in claims)
+        owners = {claim.owner.name for claim in claims}
         for service in self._services.values():
             needs = service.status.needs
             if node is None or needs is None or service.deleting or not selects(service.spec, node, None):
@@ -61,16 +61,16 @@ class ServiceLaws:
                 self._world.fail(f"{allocation.owner} takes capacity on {node.name} that {service.ref} needs")
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
-        """Each selected node has the job. It runs, or other jobs were there first."""
+        """Each selected node has the service's job, and it is running unless other jobs claimed the capacity first."""
         for service in resources.list_all(tx, "node-service"):
             wanted = set()
             for node in resources.list_all(tx, "node"):
                 if isinstance(node, Node) and is_there(node.status) and selects(service.spec, node, None):
                     wanted.add(job_name_on(service.name, node.name))
                     yield from _job_on(tx, service, node)
-            strangers = {job.name for job in resources.children(tx, service.uid)} - wanted
-            if strangers:
-                yield f"{service.ref} has {sorted(strangers)} where no node wants them"
+            extra = {job.name for job in resources.children(tx, service.uid)} - wanted
+            if extra:
+                yield f"{service.ref} has jobs on unselected nodes: {sorted(extra)}"
 
 
 def _job_on(tx: Tx, service: NodeService, node: Node) -> Iterator[str]:
@@ -79,6 +79,6 @@ def _job_on(tx: Tx, service: NodeService, node: Node) -> Iterator[str]:
         yield f"{service.ref} has no job on {node.name}"
     elif job.status.phase != "running" and job.spec.active and not is_bound_to_exit(job.spec):
         needed = round(job.spec.requirements.required_capacity * 1000)
-        _, most, claimed = ledger.room(tx, node.name)["vcpu"]
-        if most - claimed >= needed:
-            yield f"{job.ref} is {job.status.phase}, and {node.name} has {most - claimed} of {needed} free"
+        _, allocatable, claimed = ledger.room(tx, node.name)["vcpu"]
+        if allocatable - claimed >= needed:
+            yield f"{job.ref} is {job.status.phase}, but {node.name} has {allocatable - claimed} of {needed} free"

@@ -1,4 +1,4 @@
-"""What must hold of spares: a pool never orders one too many, and never ends one that has had a job."""
+"""Invariants of spares: a pool never launches more than its target, and never terminates a used spare."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 REOPENED_SECONDS = 10.0
-"""So long after it was opened again, a pass may not have seen that a spare counts."""
+"""Grace period after an uncordon, during which a reconcile may not count the spare yet."""
 UNSETTLED = frozenset({"Provisioning", "BackingOff"})
 
 
 class SpareLaws:
-    """The watcher calls it for each write, in the order of the writes."""
+    """The watcher reports every write, in order."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._target = 0
         self._nodes: dict[str, Node] = {}
-        self._reopened: dict[str, float] = {}
+        self._uncordoned_at: dict[str, float] = {}
 
     def written(self, resource: Resource[Any, Any]) -> None:
         match resource:
@@ -40,38 +40,38 @@ class SpareLaws:
                 before = self._nodes.get(resource.name)
                 is_new = before is None or before.uid != resource.uid
                 if before is not None and not is_new and not self._counts(before) and self._counts(resource):
-                    self._reopened[resource.name] = self._world.scheduler.monotonic
+                    self._uncordoned_at[resource.name] = self._world.scheduler.monotonic
                 self._nodes[resource.name] = resource
                 if is_new and resource.spec.spare is not None and is_ordered(resource):
-                    self._ordered(resource)
+                    self._check_launch(resource)
             case Drain(spec=spec) if spec.reason.endswith(("too many in pool local", "spare-pool/local is deleted")):
                 node = self._nodes.get(resource.name)
                 if node is not None and not node.is_spare:
-                    self._world.fail(f"{node.ref} is ended as a spare, and has had a job")
+                    self._world.fail(f"{node.ref} is terminated as a spare, but has run a job")
             case _:
                 pass
 
     def deleted(self, node: Node) -> None:
         self._nodes.pop(node.name, None)
-        self._reopened.pop(node.name, None)
+        self._uncordoned_at.pop(node.name, None)
 
-    def _ordered(self, node: Node) -> None:
+    def _check_launch(self, node: Node) -> None:
         self._world.counts["spares"] += 1
         now = self._world.scheduler.monotonic
-        since = {name: at for name, at in self._reopened.items() if now < at + REOPENED_SECONDS}
-        closed = self._world.watcher.drains.closed
-        ready = [one.name for one in self._nodes.values() if self._counts(one) and one.name not in since]
-        ready = [name for name in ready if not closed(name)]
+        since = {name: at for name, at in self._uncordoned_at.items() if now < at + REOPENED_SECONDS}
+        is_blocked = self._world.watcher.drains.closed
+        ready = [other.name for other in self._nodes.values() if self._counts(other) and other.name not in since]
+        ready = [name for name in ready if not is_blocked(name)]
         if len(ready) > self._target:
-            self._world.fail(f"{node.ref} is ordered for a target of {self._target}, which makes {sorted(ready)}")
+            self._world.fail(f"{node.ref} exceeds the target of {self._target} spares: {sorted(ready)}")
 
     @staticmethod
     def _counts(node: Node) -> bool:
-        open_ = not (node.spec.cordoned or node.deleting or node.status.terminate)
-        return node.is_spare and open_ and node.status.phase not in ("lost", "terminated")
+        schedulable = not (node.spec.cordoned or node.deleting or node.status.terminate)
+        return node.is_spare and schedulable and node.status.phase not in ("lost", "terminated")
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
-        """Every spare pool has its target, or a reason that needs somebody. It backs off only while stock is short."""
+        """Every spare pool is at its target or needs an operator. It backs off only during a capacity shortage."""
         cloud = self._world.machines.cloud
         unsettled = UNSETTLED - {"BackingOff"} if cloud and (cloud.full or cloud.refused_types) else UNSETTLED
         for spares in resources.list_all(tx, "spare-pool"):
@@ -79,7 +79,9 @@ class SpareLaws:
             if ready is None or ready.reason in unsettled:
                 yield f"{spares.ref} is not settled: {ready}"
             elif ready.status == "True":
-                nodes = [one for one in resources.list_all(tx, "node") if isinstance(one, Node) and self._counts(one)]
-                free = [one.name for one in nodes if not ledger.block_rows(tx, one.name)]
+                nodes = [
+                    node for node in resources.list_all(tx, "node") if isinstance(node, Node) and self._counts(node)
+                ]
+                free = [node.name for node in nodes if not ledger.block_rows(tx, node.name)]
                 if len(free) != spares.spec.target_count:
-                    yield f"{spares.ref} wants {spares.spec.target_count} spares, and has {free}"
+                    yield f"{spares.ref} wants {spares.spec.target_count} spares, but has {free}"

@@ -1,4 +1,4 @@
-"""Writes and waits for stories, which `World.play` runs."""
+"""Write and wait helpers for the scripted scenarios that `World.play` runs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def write(world: World, work: Callable[[Tx], object]) -> None:
-    """As a client that repeats a write until it has an answer."""
+    """Retry a write until it succeeds, as a client would."""
 
     def done(server: SimServer) -> bool:
         server.store.write(work)
@@ -28,17 +28,17 @@ def write(world: World, work: Callable[[Tx], object]) -> None:
 
 
 def put(ref: Ref, document: Document, tx: Tx) -> None:
-    found = resources.find(tx, ref)
-    if found is None:
+    existing = resources.find(tx, ref)
+    if existing is None:
         resources.create(tx, ref, document)
-    elif not found.deleting:
-        resources.replace(tx, found, document=document)
+    elif not existing.deleting:
+        resources.replace(tx, existing, document=document)
 
 
 def delete(ref: Ref, tx: Tx) -> None:
-    found = resources.find(tx, ref)
-    if found is not None:
-        resources.request_deletion(tx, found)
+    existing = resources.find(tx, ref)
+    if existing is not None:
+        resources.request_deletion(tx, existing)
 
 
 def until(world: World, seconds: float, condition: Callable[[], bool]) -> None:

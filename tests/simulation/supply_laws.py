@@ -1,6 +1,6 @@
-"""Laws of the cost cascade: a job gets a node if any tier has stock, and no launch is sent in vain.
+"""Invariants of the cost cascade: a job gets a node if any tier has capacity, and no launch is wasted.
 
-They work out from the pool's spec and the simulated provider which launches would succeed, and never ask the
+The checks derive which launches would succeed from the pool's spec and the simulated provider. They never use the
 server's own view of the supply.
 """
 
@@ -27,13 +27,13 @@ if TYPE_CHECKING:
 
 MARGIN_SECONDS = 10.0
 IN_FLIGHT_SECONDS = 3.0
-"""How long after a launch was abandoned an attempt that had already begun may still reach the provider."""
+"""How long an in-flight attempt may take to reach the provider after its launch is abandoned."""
 SERVICE_VCPUS = 0.5
-"""What the node service of features.py takes on every node."""
+"""The CPU that the node service in features.py claims on every node."""
 
 
 class Offer(NamedTuple):
-    """An instance type in one place of a tier. There are several `zones` if the provider chooses."""
+    """An instance type in one of a tier's zones. `zones` has several entries if the provider chooses the zone."""
 
     tier: str
     instance_type: InstanceType
@@ -49,15 +49,15 @@ class SupplyLaws:
         self._pool: PoolSpec | None = None
         self._nodes: dict[str, Node] = {}
         self._offers: list[Offer] = []
-        """Those that have had stock throughout the run. The server may avoid the others for a while."""
+        """Offers that have had capacity throughout the run. The server may avoid the others for a while."""
         self._launching: dict[str, float] = {}
-        """By node: since when its instance has been awaited."""
+        """When each node that has not connected yet began launching."""
         self._never_connected: set[str] = set()
         """Includes nodes that have been deleted."""
         self._abandoned_at: dict[str, float] = {}
-        """By node: when its jobs were told to go elsewhere."""
+        """When each node's launch was abandoned, and its jobs were sent elsewhere."""
         self._charged: defaultdict[str, set[str]] = defaultdict(set)
-        """By job uid: the nodes that were launched for it, except those that the provider has failed or reclaimed."""
+        """The nodes launched for each job UID, except those that failed or were reclaimed on the provider's side."""
         self._waiting_since: dict[str, float] = {}
 
     def written(self, resource: Resource[Any, Any]) -> None:
@@ -91,19 +91,19 @@ class SupplyLaws:
             self._charged[allocation.uid].add(allocation.node)
 
     def reclaimed(self, instance: Made) -> None:
-        """An instance that ends before its agent has connected looks like an image that does not boot."""
+        """An instance that is reclaimed before its agent connects looks like an image that does not boot."""
         request = instance.request
         self._write_off(request.tier, None if request.node in self._launching else instance.zone)
 
     def sending(self, request: MachineRequest) -> None:
-        """A launch that no job is waiting for any more is not sent again."""
+        """A launch is not retried once no job is waiting for it."""
         now = self._world.scheduler.monotonic
         late = now - self._abandoned_at.get(request.node, now)
         if late > IN_FLIGHT_SECONDS:
             self._world.fail(f"the launch of {request.node} is sent {late:.0f} s after its jobs have left")
 
     def check(self) -> None:
-        """An unschedulable job gets a node within one provision timeout per tier, if any tier has stock for it."""
+        """An unschedulable job gets a node within one provision timeout per tier, if any tier has capacity for it."""
         if self._pool is None:
             return
         now = self._world.scheduler.monotonic
@@ -115,13 +115,13 @@ class SupplyLaws:
             waited = min(now - self._waiting_since[uid], self._world.calm())
             if waited > limit + MARGIN_SECONDS:
                 ready = conditions.find(job.status.conditions, "Ready")
-                stock = f"{offer.tier} has {offer.instance_type.name} in {', '.join(offer.zones)}"
+                available = f"{offer.tier} has {offer.instance_type.name} in {', '.join(offer.zones)}"
                 self._world.fail(
-                    f"{job.ref} has had no node for {waited:.0f} s, and {stock}: {ready and ready.message}"
+                    f"{job.ref} has had no node for {waited:.0f} s, although {available}: {ready and ready.message}"
                 )
 
     def pending(self) -> bool:
-        """Whether a job is waiting for a node that it must get."""
+        """Whether any job is still waiting for a node that it is guaranteed to get."""
         self._write_off_failures()
         return any(self._waiting_jobs())
 
@@ -132,14 +132,14 @@ class SupplyLaws:
 
     def _write_off_failures(self) -> None:
         now = self._world.scheduler.monotonic
-        self._offers = [offer for offer in self._offers if self._has_stock(offer)]
+        self._offers = [offer for offer in self._offers if self._has_capacity(offer)]
         for name, since in self._launching.items():
             tier = self._tier(self._nodes[name].spec.tier)
             if now > since + tier.provision_timeout_seconds - 2:
                 self._write_off(tier.name)
                 self._refund(name)
 
-    def _has_stock(self, offer: Offer) -> bool:
+    def _has_capacity(self, offer: Offer) -> bool:
         cloud, tier = self._cloud, self._tier(offer.tier)
         refusals = {name: code for (region, name), code in cloud.refused_types.items() if region == tier.region}
         return not (
@@ -158,7 +158,7 @@ class SupplyLaws:
             nodes.discard(node)
 
     def _waiting_jobs(self) -> Iterator[tuple[Job, Offer]]:
-        """Jobs that are unschedulable, or waiting for an instance, each with an offer that would serve it."""
+        """Yield each job that is unschedulable or waiting for an instance, with an offer that would fit it."""
         watcher = self._world.watcher
         awaited = {claim.uid: claim.node for claim in watcher.allocations.values() if claim.node in self._launching}
         for job in watcher.jobs.values():
@@ -170,7 +170,7 @@ class SupplyLaws:
                 yield job, offer
 
     def _offer_for(self, job: Job, awaited: str | None = None, count: int = 1) -> Offer | None:
-        """An offer that fits the job, of which the pool's limits allow `count` instances besides the `awaited` one."""
+        """Return an offer that fits the job, if the pool's limits allow `count` instances besides `awaited`."""
         assert self._pool is not None
         limits, spec = self._pool.limits, job.spec
         is_pinned = spec.node_service or spec.co_locate_with or job.status.data_node
@@ -180,12 +180,12 @@ class SupplyLaws:
         spent = sum(TYPES[node.instance_type or ""].price for node in others)
         for offer in self._offers:
             tier = self._tier(offer.tier)
-            has_room = (
+            below_max_nodes = (
                 tier.max_nodes is None or sum(node.tier == tier.name for node in others) + count <= tier.max_nodes
             )
             cost = count * (offer.instance_type.price if count == 1 else max(t.price for t, _ in offered_types(tier)))
             affordable = limits.spend_per_hour is None or spent + cost <= limits.spend_per_hour
-            if has_room and affordable and self._fits(job, tier, offer.instance_type):
+            if below_max_nodes and affordable and self._fits(job, tier, offer.instance_type):
                 return offer
         return None
 
@@ -209,5 +209,5 @@ def _offers_of(tier: Tier) -> Iterator[Offer]:
     if tier.machine is not None:
         zones = [SUBNET_ZONES[subnet] for subnet in tier.machine.subnets] or tier.zones
         for instance_type, _ in offered_types(tier):
-            for place in [(zone,) for zone in zones] or [zones_of(tier.region or "")]:
-                yield Offer(tier.name, instance_type, place)
+            for offer_zones in [(zone,) for zone in zones] or [zones_of(tier.region or "")]:
+                yield Offer(tier.name, instance_type, offer_zones)

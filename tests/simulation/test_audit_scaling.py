@@ -33,5 +33,5 @@ def effect_lookups_per_audit(instances: int) -> int:
     return counts[0]
 
 
-def test_four_times_the_instances_take_four_times_the_lookups() -> None:
+def test_effect_lookups_grow_linearly_with_the_instance_count() -> None:
     assert 0 < effect_lookups_per_audit(8) <= 4 * effect_lookups_per_audit(2)

@@ -1,4 +1,4 @@
-"""No job of a broken bundle is placed, whether or not its bundle or the essential job has been reconciled yet."""
+"""A broken bundle's jobs are never placed, even before the bundle or its essential job has been reconciled."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DROP, NO_RESTARTS = {"onRuntimeFailure": "drop"}, {"maxRestartsPerHour": 0}
 
 
 def after_loss(essential: dict[str, object], order: tuple[str, str], *, reboot: bool) -> JobStatus:
-    """The status of a non-essential job after the node that it shared with an essential one was lost or rebooted."""
+    """Lose or reboot a node that runs an essential and a non-essential job, and return the latter's status."""
     world = World(1, Profile("loss", limits=((15, 60),), drift=0.0))
     main, side = order
     jobs = [
@@ -53,11 +53,11 @@ def after_loss(essential: dict[str, object], order: tuple[str, str], *, reboot: 
 @pytest.mark.parametrize("reboot", [False, True])
 @pytest.mark.parametrize("order", [("a", "b"), ("b", "a")])
 @pytest.mark.parametrize("essential", [DROP, NO_RESTARTS])
-def test_a_loss_that_breaks_the_bundle_places_no_sibling(essential, order, reboot) -> None:
+def test_a_sibling_is_not_placed_when_node_loss_breaks_the_bundle(essential, order, reboot) -> None:
     side = after_loss(essential, order, reboot=reboot)
     ready = conditions.find(side.conditions, "Ready")
     assert (side.phase, side.node, ready and ready.reason) == ("pending", None, "Broken")
 
 
-def test_a_loss_that_the_essential_job_survives_holds_no_sibling_back() -> None:
+def test_a_sibling_restarts_when_the_essential_job_survives_node_loss() -> None:
     assert after_loss({}, ("b", "a"), reboot=False).phase == "running"

@@ -1,4 +1,4 @@
-"""The ledger and the provider agree to the last machine, whatever happens to the server and to the calls in between."""
+"""The ledger and the provider agree on every instance, despite server crashes and lost responses."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ SPEC: Document = {
     "region": "eu-central-1",
     "zone": "zone-a",
 }
-"""Without a tier, since a tier does not repeat a launch that no job is waiting for."""
+"""Has no tier, because a tier does not retry a launch that no job is waiting for."""
 WORKERS = 8
-"""As many as a server has by default."""
+"""The server's default."""
 POOL: Document = {
     "tiers": [
         {"name": "local", "kind": "local-servers", "scaleOut": "fixed"},
@@ -44,7 +44,7 @@ POOL: Document = {
 
 
 def a_world(odds: Odds) -> World:
-    """No machine boots, so that all of them stand until somebody ends them."""
+    """Instances never boot, so they all exist until they are explicitly terminated."""
     limits = ((15, 60),)
     cloud = lambda _random: odds
     return World(
@@ -58,14 +58,14 @@ def order(tx: Tx, numbers: Iterable[int]) -> None:
 
 
 def nodes(world: World) -> dict[str, str | None]:
-    """The ids of the machines, by node."""
+    """Return each node's provider ID."""
     with world.committed() as tx:
         return {node.name: node.status.provider_id for node in resources.list_all(tx, "node")}
 
 
 def standing(world: World) -> dict[str, str | None]:
     assert world.machines.cloud is not None
-    return {made.request.node: f"{made.region}/{made.id}" for made in world.machines.cloud.standing}
+    return {instance.request.node: f"{instance.region}/{instance.id}" for instance in world.machines.cloud.standing}
 
 
 def kill(world: World) -> None:
@@ -77,7 +77,7 @@ def kill(world: World) -> None:
 
 
 @pytest.mark.timeout(1800)  # all 1,000 take minutes on a busy machine
-def test_many_machines_with_lost_answers_and_kills_are_each_made_and_ended_once() -> None:
+def test_each_instance_is_launched_and_terminated_once_despite_lost_responses_and_crashes() -> None:
     world = a_world(Odds(lost=0.05, stillborn=1.0, call_seconds=2.0, late_seconds=20.0, lag_seconds=15.0))
     names = {f"m{number}" for number in range(DEMANDS)}
 
@@ -100,18 +100,18 @@ def test_many_machines_with_lost_answers_and_kills_are_each_made_and_ended_once(
     assert world.scheduler.monotonic < 600
     assert world.counts["kills"] == KILLS
     assert world.machines.cloud is not None
-    assert Counter(made.request.node for made in world.machines.cloud.made.values()) == Counter(names)
+    assert Counter(instance.request.node for instance in world.machines.cloud.made.values()) == Counter(names)
 
 
 def _delete(tx: Tx, name: str) -> None:
-    found = resources.find(tx, Ref("node", name))
-    if found is not None:
-        resources.request_deletion(tx, found)
+    node = resources.find(tx, Ref("node", name))
+    if node is not None:
+        resources.request_deletion(tx, node)
 
 
 @pytest.mark.parametrize("happens", ["now", "late"])
-def test_a_node_that_is_deleted_during_its_launch_stays_until_its_machine_has_ended(happens) -> None:  # type: ignore[no-untyped-def]
-    """The answer is lost, and lists lag by half a minute."""
+def test_a_node_deleted_during_launch_remains_until_its_instance_is_terminated(happens) -> None:  # type: ignore[no-untyped-def]
+    """The launch response is lost, and listings lag by up to 30 seconds."""
     world = a_world(Odds(stillborn=1.0, call_seconds=1.0, lag_seconds=30.0))
     cloud = world.machines.cloud
     assert cloud is not None
@@ -127,5 +127,5 @@ def test_a_node_that_is_deleted_during_its_launch_stays_until_its_machine_has_en
             world.scheduler.sleep(1.0)
 
     world.play(story)
-    assert [made.ended for made in cloud.made.values()] == [True]
+    assert [instance.ended for instance in cloud.made.values()] == [True]
     assert world.scheduler.monotonic < 360

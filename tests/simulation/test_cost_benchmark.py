@@ -1,4 +1,4 @@
-"""The cost benchmark: the arithmetic of its bound and bill, and its exit code."""
+"""Tests the cost benchmark's lower bound, billing and exit code."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_the_hourly_bound_is_the_cheapest_fractional_mix(vcpu: float, memory_mib
 
 
 def test_the_bound_pools_concurrent_jobs_and_charges_nothing_between_jobs() -> None:
-    """Alone, the first two jobs cost 0.75 and 0.75 per hour. Together they fill exactly one instance."""
+    """Separately, the first two jobs cost 0.75 per hour each. Together they fill exactly one instance."""
     jobs = [Job(0, 2 * HOUR, 3, 1000), Job(HOUR, 2 * HOUR, 1, 3000), Job(10 * HOUR, HOUR / 2, 4, 4000)]
     assert lower_bound(jobs, [COMPUTE]) == pytest.approx(0.75 + 1.0 + 0.75 + 0.5)
 

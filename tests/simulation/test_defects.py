@@ -15,7 +15,7 @@ CHEAP = (
     "drain_closes_late", "prospective_uncounted", "exit_code_before_cause", "stop_without_permit", "halt_ignored",
     "timeout_steers_nothing", "idle_instance_kept", "notices_not_polled",
 )  # fmt: skip
-"""Defects that are found within few seeds; `./dev defects` runs all."""
+"""Defects that take only a few seeds to find. `./dev defects` runs them all."""
 PROMISED = {
     "attempt_not_in_key", "batch_survivor_acked", "effect_after_call", "fence_from_receive_time", "finalizer_early",
     "gen_not_in_key", "ignore_pending_on_delete", "lost_view_update", "no_grace",
@@ -27,12 +27,12 @@ PROMISED = {
 @pytest.mark.parametrize("name", CHEAP)
 @pytest.mark.slow
 def test_the_simulation_finds_the_defect(name: str) -> None:
-    found, told = verdict(DEFECTS[name], budget=20)
-    assert found, told
+    caught, output = verdict(DEFECTS[name], budget=20)
+    assert caught, output
 
 
 @pytest.mark.parametrize("defect", DEFECTS.values(), ids=DEFECTS.keys())
-def test_a_listed_defect_can_be_put_in(defect: Defect) -> None:
+def test_a_listed_defect_applies_cleanly(defect: Defect) -> None:
     """Each edit matches the source exactly once, and the result is valid Python."""
     sources: dict[str, str] = {}
     for edit in defect.edits:
@@ -43,6 +43,6 @@ def test_a_listed_defect_can_be_put_in(defect: Defect) -> None:
     assert defect.profile in PROFILES
 
 
-def test_every_promised_defect_is_listed_once() -> None:
+def test_every_required_defect_is_listed_once() -> None:
     assert [name for name, times in Counter(d.name for d in listed()).items() if times > 1] == []
     assert PROMISED - DEFECTS.keys() == set()

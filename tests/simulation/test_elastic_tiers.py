@@ -1,4 +1,4 @@
-"""An elastic tier on the virtual clock: how many machines it buys, how soon, and when it gives them back."""
+"""Elastic tiers on the virtual clock: how many instances are launched, how soon, and when they are terminated."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def cloud(world: World) -> CloudWorld:
 
 
 def apply_jobs(world: World, count: int) -> None:
-    """Five of them fit on a machine."""
+    """Apply `count` jobs, five of which fit on one instance."""
     jobs = [a_job_entry(f"j{number}", requirements={"requiredCapacity": 0.8}) for number in range(count)]
     write(world, partial(put, BUNDLE, {"pool": "local", "jobs": jobs}))
 
@@ -47,10 +47,10 @@ def running(world: World) -> int:
 
 
 def message(world: World, ref: Ref, condition: str) -> str:
-    """Empty unless the condition is True."""
+    """Return the condition's message, or an empty string unless its status is True."""
     with world.committed() as tx:
-        found = conditions.find(resources.get(tx, ref).status.conditions, condition)
-    return found.message if found is not None and found.status == "True" else ""
+        current = conditions.find(resources.get(tx, ref).status.conditions, condition)
+    return current.message if current is not None and current.status == "True" else ""
 
 
 def test_ten_jobs_that_fit_on_two_machines_get_exactly_two(world: World, cloud: CloudWorld) -> None:
@@ -58,15 +58,17 @@ def test_ten_jobs_that_fit_on_two_machines_get_exactly_two(world: World, cloud: 
         apply_jobs(world, 10)
         until(world, 45, lambda: running(world) == 10)
         with world.committed() as tx:
-            told = [one for job in resources.list_all(tx, "job") for one in events.list_for(tx, uid=job.uid)]
-        bought = [f"{made.request.node}, a new machine, tier cloud" for made in cloud.standing]
-        assert sorted(one.message for one in told if "new machine" in one.message) == sorted(bought)
+            job_events = [event for job in resources.list_all(tx, "job") for event in events.list_for(tx, uid=job.uid)]
+        expected = [f"{instance.request.node}, a new machine, tier cloud" for instance in cloud.standing]
+        assert sorted(event.message for event in job_events if "new machine" in event.message) == sorted(expected)
 
     world.play(story)
     assert len(cloud.made) == 2
 
 
-def test_the_next_zone_is_asked_within_seconds_and_the_full_one_rests(world: World, cloud: CloudWorld) -> None:
+def test_insufficient_capacity_fails_over_within_seconds_and_backs_off_the_zone(
+    world: World, cloud: CloudWorld
+) -> None:
     def story() -> None:
         cloud.full = {"zone-a"}
         apply_jobs(world, 1)
@@ -75,7 +77,10 @@ def test_the_next_zone_is_asked_within_seconds_and_the_full_one_rests(world: Wor
         until(world, 45, lambda: running(world) == 10)
 
     world.play(story)
-    assert (cloud.calls["launch"], [made.request.zone for made in cloud.made.values()]) == (3, ["zone-b", "zone-b"])
+    assert (cloud.calls["launch"], [instance.request.zone for instance in cloud.made.values()]) == (
+        3,
+        ["zone-b", "zone-b"],
+    )
 
 
 def test_a_spare_that_takes_a_job_is_replaced_within_seconds(world: World, cloud: CloudWorld) -> None:
@@ -89,10 +94,10 @@ def test_a_spare_that_takes_a_job_is_replaced_within_seconds(world: World, cloud
         world.scheduler.sleep(BOOT + 2 * IDLE)
 
     world.play(story)
-    assert [made.ended for made in cloud.made.values()] == [False] * 3
+    assert [instance.ended for instance in cloud.made.values()] == [False] * 3
 
 
-def test_a_machine_whose_job_is_deleted_while_it_boots_is_given_back(world: World, cloud: CloudWorld) -> None:
+def test_an_instance_is_terminated_if_its_job_is_deleted_during_boot(world: World, cloud: CloudWorld) -> None:
     def story() -> None:
         apply_jobs(world, 1)
         until(world, 5, lambda: bool(cloud.made))
@@ -107,7 +112,7 @@ def uncordon(node: str, tx: Tx) -> None:
     resources.replace(tx, resources.get(tx, Ref("node", node)), annotations={"rmctl/uncordoned": "1"})
 
 
-def test_a_machine_that_a_drain_keeps_is_idle_from_its_uncordon_on(world: World, cloud: CloudWorld) -> None:
+def test_the_idle_timeout_of_a_drained_instance_starts_at_its_uncordon(world: World, cloud: CloudWorld) -> None:
     def story() -> None:
         apply_jobs(world, 1)
         until(world, 45, lambda: running(world) == 1)
@@ -125,7 +130,7 @@ def test_a_machine_that_a_drain_keeps_is_idle_from_its_uncordon_on(world: World,
 
 
 @pytest.mark.parametrize("cancelled", [False, True])
-def test_a_drain_that_left_its_job_behind_keeps_no_empty_machine(
+def test_a_stalled_drain_does_not_retain_an_instance_once_it_is_empty(
     world: World, cloud: CloudWorld, cancelled: bool
 ) -> None:
     def story() -> None:
@@ -144,7 +149,7 @@ def test_a_drain_that_left_its_job_behind_keeps_no_empty_machine(
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_the_job_of_an_evicted_machine_restarts_within_seconds_and_uncounted(seed: int) -> None:
+def test_an_evicted_job_restarts_within_seconds_without_counting_as_a_restart(seed: int) -> None:
     """The seeds vary whether the job's reconcile and its stop come before or after the termination."""
     tier = {**TIER, "maxNodes": 2, "idleSeconds": 600}
     odds = lambda _random: Odds(call_seconds=0.01, least_boot_seconds=1)

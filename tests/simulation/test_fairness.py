@@ -1,4 +1,4 @@
-"""Fairness of the queue on the virtual clock: idle keys beside busy ones, and keys that always fail."""
+"""Work queue fairness on the virtual clock, with hot keys, idle keys and keys that always fail."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ LIMIT = 2_000_000
 
 
 class Punctual(Scheduler):
-    """Passes take time here, so sleepers that are overdue run first."""
+    """Reconciles consume virtual time here, so overdue sleepers are woken first."""
 
     def _next(self) -> SimTask | None:
         while self._sleeping and self._sleeping[0][0] <= self.monotonic:
@@ -44,7 +44,7 @@ class Punctual(Scheduler):
 
 @dataclass
 class Counted:
-    """A controller whose passes take `seconds`. `scripts` return the decision for a name."""
+    """A controller whose reconciles take `seconds`. `scripts` overrides the decision per resource name."""
 
     scheduler: Scheduler
     kind = "pool"
@@ -62,7 +62,7 @@ class Counted:
 
 
 class Bench:
-    """A store in memory, passes over it, and tasks of the test beside them."""
+    """An in-memory store and its reconcile loop, running alongside the test's tasks."""
 
     def __init__(self, seed: int, *, seconds: float) -> None:
         self.scheduler = Punctual(seed, drift=0.0)
@@ -87,7 +87,7 @@ class Bench:
         ).start()
 
     def run(self, script: Callable[[], None]) -> None:
-        """Run the script as a task beside the others, until it ends."""
+        """Run the script as a task until it returns."""
         task = self.scheduler.spawn("script", script, self.environment)
         self.scheduler.run(lambda: task.done.is_set(), limit=LIMIT)
         assert task.error is None
@@ -98,8 +98,8 @@ def names(kind: str, number: int) -> Iterator[str]:
 
 
 @pytest.mark.req("S1")
-def test_idle_keys_are_served_while_others_never_rest() -> None:
-    """500 idle and 20 busy resources; a server starts with all of them due; every pass takes 50 ms."""
+def test_hot_keys_do_not_starve_idle_keys() -> None:
+    """The server starts with 500 idle and 20 busy keys, all ready. Each reconcile takes 50 ms."""
     bench = Bench(1, seconds=PASS_SECONDS)
     idle, busy = list(names("idle", 500)), list(names("busy", 20))
     ages: list[tuple[float, float]] = []
@@ -136,8 +136,8 @@ def test_idle_keys_are_served_while_others_never_rest() -> None:
 
 
 @pytest.mark.req("S2")
-def test_what_always_fails_slows_down_and_says_why() -> None:
-    """One status is too large, one controller raises, one resource is well: ten minutes of it."""
+def test_a_failing_reconcile_backs_off_and_reports_its_error() -> None:
+    """Runs three resources for ten minutes: one has an oversized status, one raises, and one is healthy."""
     bench = Bench(2, seconds=0.0)
     huge = PoolStatus(conditions=(condition("Ready", True, "HasCapacity", "x" * 2_000_000),))
 
@@ -159,9 +159,9 @@ def test_what_always_fails_slows_down_and_says_why() -> None:
 
     bench.run(story)
     with bench.store.read() as tx:
-        found = {name: resources.get(tx, Ref("pool", name)) for name in ("huge", "faulty", "well")}
-        told = {name: events.list_for(tx, Ref("pool", name), without=CHRONICLE) for name in found}
-    for name, words in (
+        pools = {name: resources.get(tx, Ref("pool", name)) for name in ("huge", "faulty", "well")}
+        pool_events = {name: events.list_for(tx, Ref("pool", name), without=CHRONICLE) for name in pools}
+    for name, expected in (
         ("huge", "TooLarge: status is over its limit of 1048576 bytes"),
         ("faulty", "RuntimeError: this controller has a fault"),
     ):
@@ -172,10 +172,10 @@ def test_what_always_fails_slows_down_and_says_why() -> None:
         assert growing == sorted(growing)
         assert all(CAP_SECONDS * 0.8 <= gap <= CAP_SECONDS * 1.2 + 1 for gap in gaps[len(growing) :])
         assert len(set(gaps)) == len(gaps)
-        ready = conditions.find(found[name].status.conditions, "Ready")
+        ready = conditions.find(pools[name].status.conditions, "Ready")
         assert ready is not None
-        assert (ready.status, ready.reason, words in ready.message) == ("False", "ReconcileFailed", True)
-        (event,) = told[name]
+        assert (ready.status, ready.reason, expected in ready.message) == ("False", "ReconcileFailed", True)
+        (event,) = pool_events[name]
         assert (event.type, event.count) == ("ReconcileFailed", len(times))
     assert bench.controller.ran["well"] == bench.controller.ran["well"][:1]
-    assert found["well"].resource_version == before[0]
+    assert pools["well"].resource_version == before[0]

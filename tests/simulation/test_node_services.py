@@ -1,4 +1,4 @@
-"""Node services on simulated nodes: first on each one that joins, once on each, and in nobody's way."""
+"""Node services on simulated nodes: they are placed first, run once per node, and never block a drain."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ def jobs_of(count: int) -> Document:
 
 
 def living(node: SimAgent) -> Counter[str]:
-    """How many instances of each bundle and service live on the node."""
+    """Count the node's running instances per bundle and service."""
     return Counter(process.facts.job.partition(".")[0] for process in node.machine.alive())
 
 
-def test_a_service_is_first_on_a_node_that_joins_and_no_drain_waits_for_it() -> None:
+def test_a_service_is_placed_first_on_a_new_node_and_does_not_block_a_drain() -> None:
     world = a_world()
 
     def story() -> None:
@@ -65,8 +65,8 @@ def test_a_service_is_first_on_a_node_that_joins_and_no_drain_waits_for_it() -> 
 
 def is_deleting(world: World) -> bool:
     with world.committed() as tx:
-        found = resources.find(tx, SERVICE)
-        return found is not None and found.deleting
+        stored = resources.find(tx, SERVICE)
+        return stored is not None and stored.deleting
 
 
 def leftovers(world: World) -> list[str]:
@@ -80,12 +80,12 @@ def phase_of(world: World, node: str) -> str:
 
 
 @pytest.mark.parametrize("seed", range(share(24)))
-def test_after_any_order_of_joins_applies_and_deletes_each_node_with_room_has_exactly_one(seed: int) -> None:
+def test_each_node_runs_exactly_one_service_job_after_random_joins_applies_and_deletes(seed: int) -> None:
     world, draw = a_world(seed), Random(seed)
     bundles = [Ref("bundle", name, "default") for name in ("a", "b", "c")]
 
     def turn() -> None:
-        """A node joins, or its machine fails."""
+        """Start a node that is down, or crash a node that is up."""
         node = draw.choice(world.nodes)
         node.reboot(wiped=False) if node.up else node.start()
 
@@ -106,7 +106,7 @@ def test_after_any_order_of_joins_applies_and_deletes_each_node_with_room_has_ex
         for node in world.nodes:
             if not node.up:
                 node.start()
-        for bundle in bundles:  # there is room then
+        for bundle in bundles:  # free up capacity
             write(world, partial(delete, bundle))
         while is_deleting(world):
             world.scheduler.sleep(1.0)

@@ -1,4 +1,4 @@
-"""The kept seeds and a few of every profile find no violation, and a seed always gives the same run."""
+"""Runs the regression seeds and a few seeds per profile, and checks that runs are deterministic."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ from tests.support.sampling import share
 
 ROOT = Path(__file__).resolve().parents[2]
 EACH = share(3)
-"""Fixed seeds of every profile."""
 DIGEST = """
 from tests.simulation.quiet import log_nothing
 from tests.simulation.world import World
@@ -43,21 +42,23 @@ def kept() -> Iterator[tuple[str, int]]:
         *(pytest.param(*regression, marks=pytest.mark.slow) for regression in kept()),
     ],
 )
-def test_what_is_promised_holds(profile: str, seed: int) -> None:
+def test_invariants_hold(profile: str, seed: int) -> None:
     World(seed, profile).run()
 
 
 @pytest.mark.slow
-def test_a_seed_plays_the_same_run_whatever_the_hashes_of_the_process() -> None:
+def test_a_run_does_not_depend_on_the_python_hash_seed() -> None:
     digests = set()
-    for hashes in ("1", "2"):
-        environment = {**os.environ, "PYTHONHASHSEED": hashes}
-        ran = subprocess.run([sys.executable, "-c", DIGEST], cwd=ROOT, env=environment, capture_output=True, check=True)
-        digests.add(ran.stdout)
+    for hash_seed in ("1", "2"):
+        environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
+        result = subprocess.run(
+            [sys.executable, "-c", DIGEST], cwd=ROOT, env=environment, capture_output=True, check=True
+        )
+        digests.add(result.stdout)
     assert len(digests) == 1
 
 
-def test_a_seed_plays_the_same_run_twice_in_one_process() -> None:
+def test_a_run_is_repeatable_within_one_process() -> None:
     digests = set()
     for _ in range(2):
         world = World(3, "all")
@@ -67,8 +68,8 @@ def test_a_seed_plays_the_same_run_twice_in_one_process() -> None:
 
 
 @pytest.mark.slow
-def test_every_kind_with_a_controller_is_touched_by_the_workload() -> None:
-    left = {controller.kind for controller in CONTROLLERS}
+def test_the_workload_covers_every_kind_with_a_controller() -> None:
+    uncovered = {controller.kind for controller in CONTROLLERS}
     for seed, profile in (
         *((seed, "quiet") for seed in range(3)),
         *((seed, "drains") for seed in range(12)),
@@ -76,14 +77,14 @@ def test_every_kind_with_a_controller_is_touched_by_the_workload() -> None:
         (1, "alerts"),
         (1, "services"),
     ):
-        if left:
+        if uncovered:
             world = World(seed, profile)
             world.run()
-            left -= world.watcher.kinds
-    assert left == set()
+            uncovered -= world.watcher.kinds
+    assert uncovered == set()
 
 
 @pytest.mark.parametrize("seed", range(1, 1 + EACH))
-def test_the_promises_hold_if_pending_jobs_are_replanned_only_by_offers(monkeypatch, seed: int) -> None:
+def test_invariants_hold_when_only_offers_replan_pending_jobs(monkeypatch, seed: int) -> None:
     monkeypatch.setattr(backlog, "MAX_REFRESHED", 0)
     World(seed, "crowded").run()

@@ -24,7 +24,7 @@ POLL_SECONDS = 1.0
 
 
 def undo(ref: Ref, tx: Tx) -> None:
-    """`rmctl undo`, which is refused if no earlier generation became ready."""
+    """Run `rmctl undo`, which is rejected if no earlier generation became ready."""
     with suppress(Problem):
         tx.attempt(lambda part: undo_all(part, [Wish(ref)], WriteOptions("rmctl", caller=CALLER), CALLER))
 

@@ -1,4 +1,4 @@
-"""Checks invariants during a run: on every commit, on every start of an instance, and every few seconds."""
+"""Checks invariants during a run: on every commit, on every instance start, and every few seconds."""
 
 from __future__ import annotations
 
@@ -42,18 +42,18 @@ if TYPE_CHECKING:
 
 CHECK_SECONDS = 2.0
 MASS_FAILURE = 3
-"""With so many silent nodes in these small pools none may count as lost."""
+"""The number of silent nodes at which these small pools stop marking nodes as lost."""
 BACK_SECONDS = 10.0
-"""After its node returns, an older instance is stopped within five seconds, and exits within four more."""
+"""When a node reconnects, a superseded instance is stopped within five seconds and exits within four more."""
 LATE_SECONDS = 15.0
-"""A key or an effect that is due for longer without any fault has been forgotten."""
+"""The longest that a key or effect may be overdue in the absence of faults."""
 _command_keys = prepared(
     select(tables.effects.c.uid, tables.effects.c.key).where(tables.effects.c.provider == "agents")
 )
 
 
 class Watcher:
-    """Reports violations to the world. It follows the notes of the store, and the simulated agents call it."""
+    """Reports violations to the world, based on store notifications and calls from the simulated agents."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -72,20 +72,20 @@ class Watcher:
         self.jobs: dict[str, Job] = {}
         self.allocations: dict[str, Allocation] = {}
         self.causes: Counter[str] = Counter()
-        """By job uid: how often an instance exited by itself or lost its node."""
+        """The number of unrequested exits and node losses, by job UID."""
         self._exits: dict[str, tuple[str | None, int | None]] = {}
         self._observed: dict[str, int] = {}
         self._phases: dict[str, str] = {}
-        self._turned_at: dict[str, float] = {}
+        self._phase_changed_at: dict[str, float] = {}
         self._reserved_at: dict[str, float] = {}
         self._given_up_at: dict[str, frozenset[str]] = {}
-        """By instance: the nodes that a person had given up when the instance was placed."""
+        """For each instance, the nodes that an operator had declared lost by the time it was placed."""
         self._given_up: set[str] = set()
         self._announced: set[str] = set()
-        """Nodes whose machines are to be taken away, so that their silence surprises nobody."""
+        """Nodes that are about to be reclaimed, and are therefore expected to go silent."""
         self._since: dict[tuple[str, str], float] = {}
 
-    # from the store
+    # Store notifications
 
     def follow(self, notes: Sequence[object]) -> None:
         moving = self._moving()
@@ -103,7 +103,7 @@ class Watcher:
                     self._world.fail(problem)
 
     def _follow_commands(self, notes: Sequence[object]) -> None:
-        """Show the laws the commands to agents that this commit has recorded."""
+        """Pass the agent commands that this commit recorded to the invariant checks."""
         commands: list[EffectRecord] = []
         if self.disruptions.needs_reports or any(isinstance(note, EffectDue) for note in notes):
             with self._world.committed() as tx:
@@ -117,7 +117,7 @@ class Watcher:
             self.lists.ordered(command)
 
     def _moving(self) -> list[tuple[str, str, int]]:
-        """The jobs that move, and the number of the phase."""
+        """Return each moving job's UID, migration name and step count."""
         moves = ((uid, job.status.move) for uid, job in self.jobs.items())
         return [(uid, move.migration, len(move.steps)) for uid, move in moves if move is not None]
 
@@ -130,7 +130,7 @@ class Watcher:
                     self.jobs.pop(job.uid, None)
                     held = [a.id for a in self.allocations.values() if a.uid == job.uid]
                     if held:
-                        self._world.fail(f"{job.ref} is gone and holds {held}")
+                        self._world.fail(f"{job.ref} was deleted while holding {held}")
                 case ResourceDeleted(resource=Node() as node):
                     self._phases.pop(node.name, None)
                     self._world.machines.laws.deleted(node)
@@ -152,7 +152,9 @@ class Watcher:
         if observed > resource.generation:
             self._world.fail(f"{resource.ref} observed {observed} of {resource.generation}")
         if observed < self._observed.get(resource.uid, 0):
-            self._world.fail(f"{resource.ref} observed {self._observed[resource.uid]}, and then {observed}")
+            self._world.fail(
+                f"{resource.ref}: observedGeneration fell from {self._observed[resource.uid]} to {observed}"
+            )
         self._observed[resource.uid] = observed
         self.drains.written(resource)
         self.spares.written(resource)
@@ -173,9 +175,9 @@ class Watcher:
                 self.lists.job_written(before, resource)
                 self._check_observed_spec(resource)
                 self._check_completion(before, resource)
-                made = resource.status.restarts
-                if made.failed + made.lost > self.causes[resource.uid]:
-                    text = f"{made.failed} failures and {made.lost} losses, had {self.causes[resource.uid]}"
+                restarts = resource.status.restarts
+                if restarts.failed + restarts.lost > self.causes[resource.uid]:
+                    text = f"{restarts.failed} failures and {restarts.lost} losses, but had {self.causes[resource.uid]}"
                     self._world.fail(f"{resource.ref} counts {text}")
             case Migration():
                 self.moves.reported(resource)
@@ -187,7 +189,7 @@ class Watcher:
                     self._lost(resource)
                 self._world.machines.laws.written(resource)
                 if phase != before:
-                    self._turned_at[resource.name] = self._world.scheduler.monotonic
+                    self._phase_changed_at[resource.name] = self._world.scheduler.monotonic
                 self._phases[resource.name] = phase
             case _:
                 pass
@@ -203,7 +205,7 @@ class Watcher:
             self._world.fail(f"{job.ref} is completed, but reports the exit {reported} and had {real}")
 
     def _check_observed_spec(self, job: Job) -> None:
-        """A status that names the present generation must be about its spec, or say why that is deferred."""
+        """A status that reports the current generation must describe that spec, or explain why it is deferred."""
         ready = conditions.find(job.status.conditions, "Ready")
         if (
             job.status.observed_generation != job.generation
@@ -225,27 +227,27 @@ class Watcher:
         return node is None or self._phases.get(node) == "lost"
 
     def _lost(self, node: Node) -> None:
-        """A node may be lost only after the full time limit, and not while most others are silent too."""
+        """A node is marked as lost only after the full timeout, and never while most other nodes are also silent."""
         world = self._world
         self.causes.update({a.uid for a in self.allocations.values() if a.node == node.name})
         if node.status.given_up or world.server is None:
             return
-        up = world.scheduler.monotonic - world.server.booted_at
-        if up < world.lost_seconds - 1:
-            world.fail(f"{node.name} is lost {up:.0f} s after the server's start")
+        uptime = world.scheduler.monotonic - world.server.booted_at
+        if uptime < world.lost_seconds - 1:
+            world.fail(f"{node.name} is lost {uptime:.0f} s after server startup")
         agent = world.find_node(node.name)
-        heard = 0.0 if agent is None else agent.connected_for()
-        if heard > BACK_SECONDS and world.calm() > BACK_SECONDS:
-            world.fail(f"{node.name} is lost, and has been connected for {heard:.0f} s")
-        quiet = [
+        connected_seconds = 0.0 if agent is None else agent.connected_for()
+        if connected_seconds > BACK_SECONDS and world.calm() > BACK_SECONDS:
+            world.fail(f"{node.name} is lost, but has been connected for {connected_seconds:.0f} s")
+        silent = [
             name
             for name, phase in self._phases.items()
             if phase in ("silent", "lost")
             and name not in self._announced
-            and world.scheduler.monotonic - self._turned_at[name] > BACK_SECONDS
+            and world.scheduler.monotonic - self._phase_changed_at[name] > BACK_SECONDS
         ]
-        if len(quiet) >= MASS_FAILURE and not world.client.given_up and not world.counts["jumps"]:
-            world.fail(f"{node.name} is lost though {len(quiet)} of {len(world.nodes)} nodes are silent")
+        if len(silent) >= MASS_FAILURE and not world.client.given_up and not world.counts["jumps"]:
+            world.fail(f"{node.name} is lost though {len(silent)} of {len(world.nodes)} nodes are silent")
 
     def _reserved(self, allocation: Allocation) -> None:
         self.drains.reserved(allocation)
@@ -267,9 +269,9 @@ class Watcher:
         if node is None or process is None or not process.alive or self._phases.get(node.name) == "lost":
             return
         if node.connected_for() > BACK_SECONDS and self._world.calm() > BACK_SECONDS:
-            self._world.fail(f"{allocation.id} runs on {node.name}, and its capacity was released")
+            self._world.fail(f"{allocation.id} is running on {node.name}, but its capacity was released")
 
-    # from the nodes
+    # Agent callbacks
 
     def sent(self, command: Command) -> None:
         uid, _, key = command.effect.partition(":")
@@ -293,17 +295,17 @@ class Watcher:
 
     def _check_second_instance(self, agent: SimAgent, command: StartJob, node: SimAgent, other: Process) -> None:
         if other.facts.id == command.instance:
-            self._world.fail(f"{command.instance} lives on {node.name} and starts on {agent.name}")
+            self._world.fail(f"{command.instance} is running on {node.name} and starts on {agent.name}")
         if self.moves.may_overlap(command.instance, other.facts.id):
             return
         job, rule = self.jobs.get(command.job_uid), command.spec.on_disconnect
         if job is not None and job.spec.on_disconnect == "replace":
             rule = "replace"  # changed after the instance was prepared
-        where = f"{other.facts.id} lives on {node.name}, and {command.instance} starts on {agent.name}"
+        where = f"{other.facts.id} is running on {node.name}, and {command.instance} starts on {agent.name}"
         if node.name in self._given_up_at.get(command.instance, ()):
             return
         if rule != "replace" or other.fenced:
-            self._world.fail(f"a job with the rule {'stop' if rule == 'replace' else rule} runs twice: {where}")
+            self._world.fail(f"a job with onDisconnect {'stop' if rule == 'replace' else rule} runs twice: {where}")
         decided = self._reserved_at.get(command.instance, 0.0)
         if node.connected_at is not None and node.connected_at < decided - 1 and self._world.calm() > BACK_SECONDS:
             self._world.fail(f"no node was disconnected: {where}")
@@ -313,10 +315,10 @@ class Watcher:
         if not process.asked:
             self.causes[process.facts.uid] += 1
 
-    # every few seconds
+    # Periodic checks
 
     def run(self) -> None:
-        looks = 0
+        rounds = 0
         while True:
             self._world.scheduler.sleep(CHECK_SECONDS)
             self._check_instances()
@@ -326,15 +328,15 @@ class Watcher:
                 self._world.final_checks.check_waiting_jobs()
             if self._world.calm() > BACK_SECONDS:
                 self.drains.check_timeouts()
-            looks += 1
-            if looks % 5 == 0 and self._world.calm() > LATE_SECONDS:
+            rounds += 1
+            if rounds % 5 == 0 and self._world.calm() > LATE_SECONDS:
                 self._check_overdue()
                 self._world.final_checks.check_in_calm()
 
     def _check_instances(self) -> None:
-        """Second instances and instances without a claim may run only while their node is disconnected."""
+        """Duplicate and unclaimed instances may run only while their node is disconnected."""
         now = self._world.scheduler.monotonic
-        found: dict[tuple[str, str], float] = {}
+        suspects: dict[tuple[str, str], float] = {}
         by_job: dict[str, list[SimAgent]] = {}
         for node in self._world.nodes:
             used = 0
@@ -342,17 +344,17 @@ class Watcher:
                 used += process.command.capacity_milli
                 by_job.setdefault(process.facts.uid, []).append(node)
                 if process.facts.id not in self.allocations and node.connected_at is not None:
-                    found["nobody's", process.facts.id] = now
+                    suspects["unclaimed instance", process.facts.id] = now
             if used > node.inventory.capacity_milli:
-                self._world.fail(f"{node.name} carries {used} of {node.inventory.capacity_milli}")
+                self._world.fail(f"{node.name} is overcommitted: {used} of {node.inventory.capacity_milli}")
         for uid, nodes in by_job.items():
             moves = uid in self.jobs and self.jobs[uid].status.move is not None
             if len(nodes) > 1 and not moves and all(node.connected_at is not None for node in nodes):
-                found["two of", uid] = now
-        self._since = {key: self._since.get(key, now) for key in found}
-        for (what, who), since in self._since.items():
+                suspects["two instances of", uid] = now
+        self._since = {key: self._since.get(key, now) for key in suspects}
+        for (problem, subject), since in self._since.items():
             if now - since > BACK_SECONDS + CHECK_SECONDS and self._world.calm() > BACK_SECONDS + CHECK_SECONDS:
-                self._world.fail(f"{what} {who} ran for {now - since:.0f} s though all nodes are connected")
+                self._world.fail(f"{problem} {subject} ran for {now - since:.0f} s though all nodes are connected")
 
     def _check_overdue(self) -> None:
         with self._world.committed() as tx:

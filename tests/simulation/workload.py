@@ -1,4 +1,4 @@
-"""The simulated client: applies, changes, deletes, starts, stops and cordons, and records the answers."""
+"""The simulated client: issues random operations, and records which writes were acknowledged."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PROJECT = "default"
 TEMPLATES = ("encode", "mux")
 ANSWER_SECONDS = 30.0
 READY_TIMEOUT_SECONDS = 60
-"""Well within `settle_seconds`: an unschedulable job holds its permit, and delays its rollout, for this long."""
+"""Well below `settle_seconds`, because an unschedulable job holds its permit and delays its rollout until then."""
 INITIAL: dict[tuple[str, str], Document] = {
     ("reservation", "short"): {"pool": "local", "amounts": {"vcpuMilli": 100}, "durationSeconds": 90},
     ("reservation", "held"): {"pool": "local", "amounts": {"vcpuMilli": 1500}, "durationSeconds": 150, "holder": "b0"},
@@ -35,14 +35,14 @@ INITIAL: dict[tuple[str, str], Document] = {
         "wakes": [{"kind": "bundle", "key": "b0"}],
     },
 }
-"""Resources that exist from the start: reservations that end or never fit, a schedule and a webhook."""
+"""Initial resources: reservations that expire or never fit, a schedule and a webhook."""
 ALERT: Document = {"to": [{"mail": "ops@example.org"}], "after": {"Available": 1, "Unschedulable": 5}}
 TIME_LIMITS = ((15, 60), (12, 45), (8, 30))
-"""After how many seconds a node is silent, and lost."""
+"""Pairs of silent and lost timeouts, in seconds."""
 
 
 class Client:
-    """`acknowledged` is the spec that must be stored for each bundle: None if deleted, absent after a lost answer."""
+    """`acknowledged` maps each bundle to its expected spec: None if it was deleted, no entry after a lost response."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -51,9 +51,9 @@ class Client:
         self._movers = Movers(world, self.write)
         self.acknowledged: dict[str, str | None] = {}
         self._overwritten: set[str] = set()
-        """Bundles whose last write is a request that had timed out."""
+        """Bundles whose last write came from a request that had already timed out."""
         self.given_up: set[str] = set()
-        """Nodes that a person has given up."""
+        """Nodes that an operator has declared lost."""
 
     def run(self) -> None:
         profile = self._world.profile
@@ -95,7 +95,7 @@ class Client:
         self._put(self._pick_bundle(), None)
 
     def _reserve(self) -> None:
-        """Create, change or delete a reservation for the jobs of a bundle. Some preempt others."""
+        """Create, change or delete a reservation for a bundle's jobs. Some reservations preempt others."""
         pick = self._random.choice
         ref = Ref("reservation", f"r{self._random.randrange(4)}", PROJECT)
         role: Document = pick([{"preemptible": True}, {"preemptible": True}, {"preempts": True}, {}])
@@ -105,26 +105,26 @@ class Client:
         deleted = self._random.random() < 0.3
 
         def reserve(tx: Tx) -> None:
-            found = resources.find(tx, ref)
-            if found is None:
+            existing = resources.find(tx, ref)
+            if existing is None:
                 resources.create(tx, ref, document)
             elif deleted:
-                resources.request_deletion(tx, found)
-            elif not found.deleting:
-                resources.replace(tx, found, document=document)
+                resources.request_deletion(tx, existing)
+            elif not existing.deleting:
+                resources.replace(tx, existing, document=document)
 
         self.write(reserve)
 
     def _seesaw(self) -> None:
-        """Two jobs compete for the same capacity: one starts at about the moment at which the other one stops."""
+        """Make two jobs compete for the same capacity: one starts just as the other stops."""
         down, up = self._random.sample(("b0", "b1"), 2)
         for name in (down, up):
             if name not in self.acknowledged:
                 entry = a_job_entry("j0", requirements={"requiredCapacity": 4}, startMode="manual")
                 self._put(name, {"pool": "local", "jobs": [entry]})
         self._turn(down, active=False)
-        there_and_back = 2 * self._world.nodes[0].link.up.latency
-        self._world.scheduler.sleep(self._random.choice(self._world.profile.stops) + there_and_back)
+        round_trip = 2 * self._world.nodes[0].link.up.latency
+        self._world.scheduler.sleep(self._random.choice(self._world.profile.stops) + round_trip)
         self._turn(up, active=True)
 
     def _turn(self, bundle: str, *, active: bool) -> None:
@@ -139,17 +139,17 @@ class Client:
         ref = Ref("bundle", name, PROJECT)
 
         def apply(tx: Tx) -> str | None:
-            found = resources.find(tx, ref)
+            existing = resources.find(tx, ref)
             if document is None:
-                if found is not None:
-                    resources.request_deletion(tx, found)
+                if existing is not None:
+                    resources.request_deletion(tx, existing)
                 return None
-            if found is None:
+            if existing is None:
                 resources.create(tx, ref, document, finalizers=("rmctl/jobs",))
-            elif not found.deleting:
-                resources.replace(tx, found, document=document)
-            elif canonical(found.document) != canonical(document):
-                resources.cancel_deletion(tx, found, document)
+            elif not existing.deleting:
+                resources.replace(tx, existing, document=document)
+            elif canonical(existing.document) != canonical(document):
+                resources.cancel_deletion(tx, existing, document)
             else:
                 return None
             return canonical(document)
@@ -157,11 +157,11 @@ class Client:
         self._write_bundle(name, apply)
 
     def _write_bundle(self, name: str, work: Callable[[Tx], str | None]) -> None:
-        """A server that hangs may store a request after its timeout, and so after later ones to other servers."""
-        answer: Any = None
+        """A hung server may commit a request after it has timed out, overwriting later writes to other servers."""
+        response: Any = None
 
         def write(tx: Tx) -> str | None:
-            if answer is LOST:
+            if response is LOST:
                 self._overwritten.add(name)
                 self.acknowledged.pop(name, None)
             else:
@@ -169,9 +169,9 @@ class Client:
             return work(tx)
 
         self.acknowledged.pop(name, None)
-        answer = self.write(write)
-        if answer is not LOST and not isinstance(answer, Exception) and name not in self._overwritten:
-            self.acknowledged[name] = answer
+        response = self.write(write)
+        if response is not LOST and not isinstance(response, Exception) and name not in self._overwritten:
+            self.acknowledged[name] = response
 
     def _bundle(self) -> Document:
         pick, profile = self._random.choice, self._world.profile
@@ -180,21 +180,21 @@ class Client:
             jobs[1][pick(["coLocateWith", "separateFrom"])] = ["j0"]
         if profile.counts:
             self._connect(jobs)
-        more: Document = {"update": {"readyTimeoutSeconds": READY_TIMEOUT_SECONDS}}
+        extra: Document = {"update": {"readyTimeoutSeconds": READY_TIMEOUT_SECONDS}}
         if self._random.random() < profile.copies:
-            more["resiliencePolicy"] = {"sameNode": pick(["forbid", "allow"])}
-            more["update"]["strategy"] = pick(["backupFirst", "allAtOnce"])
-        return {"pool": "local", "jobs": jobs, **more}
+            extra["resiliencePolicy"] = {"sameNode": pick(["forbid", "allow"])}
+            extra["update"]["strategy"] = pick(["backupFirst", "allAtOnce"])
+        return {"pool": "local", "jobs": jobs, **extra}
 
     def _connect(self, jobs: list[Document]) -> None:
-        """Let entries make several jobs, and use addresses. Circles are allowed."""
+        """Give the entries a `count` and references to each other's addresses. Cycles are allowed."""
         pick, profile = self._random.choice, self._world.profile
         for number, job in enumerate(jobs):
             job["count"] = pick(profile.counts)
             job["requirements"]["requiredHostPorts"] = [f"{8000 + 10 * number}+/tcp"]
         for job in jobs:
             if self._random.random() < profile.naming:
-                other = pick([*(one["jobName"] for one in jobs), "b0/j0", "b1/j0"])
+                other = pick([*(entry["jobName"] for entry in jobs), "b0/j0", "b1/j0"])
                 if self._random.random() < 0.3:
                     text = "${each.address}:${each.port},"
                     job |= {"files": {"peers": {"each": other, "text": text}}, "reloadSignal": "HUP"}
@@ -210,9 +210,9 @@ class Client:
             parameters["invalid"] = True
         if not profile.varied and self._random.random() < 0.1:
             parameters["mute"] = True
-        more: Document = {"template": pick(TEMPLATES)} if self._random.random() < 0.3 and profile.varied else {}
+        extra: Document = {"template": pick(TEMPLATES)} if self._random.random() < 0.3 and profile.varied else {}
         if self._world.rented is not None and self._random.random() < 0.5:
-            more |= {"exclusive": True, "singleUse": True}
+            extra |= {"exclusive": True, "singleUse": True}
         requirements: Document = {
             "requiredCapacity": pick(profile.sizes),
             "essential": pick([True, True, False]),
@@ -226,7 +226,7 @@ class Client:
             requirements=requirements,
             onDisconnect=pick(profile.disconnect),
             startMode=pick(["auto"] * 7 + ["manual"]),
-            **more,
+            **extra,
         )
 
     def _stop(self) -> None:
@@ -250,11 +250,11 @@ class Client:
         ref = Ref("bundle", self._pick_bundle(), PROJECT)
 
         def restart(tx: Tx) -> str | None:
-            found = resources.find(tx, ref)
-            if found is None or found.deleting:
+            bundle = resources.find(tx, ref)
+            if bundle is None or bundle.deleting:
                 return None
-            document = {**found.document, "restartedAt": rfc3339(tx.now)}
-            return canonical(resources.replace(tx, found, document=document).document)
+            document = {**bundle.document, "restartedAt": rfc3339(tx.now)}
+            return canonical(resources.replace(tx, bundle, document=document).document)
 
         self._write_bundle(ref.name, restart)
 
@@ -263,43 +263,43 @@ class Client:
         cordoned = self._random.random() < 0.5
 
         def cordon(tx: Tx) -> None:
-            found = resources.find(tx, ref)
-            if found is not None:
-                resources.replace(tx, found, document={**found.document, "cordoned": cordoned})
+            node = resources.find(tx, ref)
+            if node is not None:
+                resources.replace(tx, node, document={**node.document, "cordoned": cordoned})
 
         self.write(cordon)
 
     def _delete_machine(self) -> None:
-        """Delete a node that has its machine from the cloud, if possible one whose launch is under way."""
+        """Delete a cloud node, preferring one that is still launching."""
         draw = self._random.random()
 
         def delete(tx: Tx) -> None:
-            ordered = [node for node in resources.list_all(tx, "node") if machine.is_ordered(node)]
-            launching = [node for node in ordered if node.status.provider_id is None and not node.deleting]
-            if found := launching or ordered:
-                resources.request_deletion(tx, found[int(draw * len(found))])
+            cloud_nodes = [node for node in resources.list_all(tx, "node") if machine.is_ordered(node)]
+            launching = [node for node in cloud_nodes if node.status.provider_id is None and not node.deleting]
+            if candidates := launching or cloud_nodes:
+                resources.request_deletion(tx, candidates[int(draw * len(candidates))])
 
         self.write(delete)
 
     def _spares(self) -> None:
-        """Change how many spares the pool keeps ready, or delete its spare pool."""
+        """Change the spare pool's target count, or delete it."""
         ref, target = Ref("spare-pool", "local"), self._random.choice((0, 1, 2, 3))
         deleted = self._random.random() < 0.2
         shape = {"instanceType": "m", "region": "eu-central-1"}
 
         def put(tx: Tx) -> None:
-            found = resources.find(tx, ref)
-            if found is None:
+            existing = resources.find(tx, ref)
+            if existing is None:
                 resources.create(tx, ref, {"pool": "local", "targetCount": target, "shape": shape})
             elif deleted:
-                resources.request_deletion(tx, found)
-            elif not found.deleting:
-                resources.replace(tx, found, document={**found.document, "targetCount": target})
+                resources.request_deletion(tx, existing)
+            elif not existing.deleting:
+                resources.replace(tx, existing, document={**existing.document, "targetCount": target})
 
         self.write(put)
 
     def _service(self) -> None:
-        """Create, change or delete a node service. Some select only a part of the nodes."""
+        """Create, change or delete a node service. Some services select only a subset of the nodes."""
         pick = self._random.choice
         ref = Ref("node-service", pick(["s0", "s1"]))
         job = {
@@ -314,25 +314,25 @@ class Client:
         deleted = self._random.random() < 0.25
 
         def put(tx: Tx) -> None:
-            found = resources.find(tx, ref)
-            if found is None:
+            existing = resources.find(tx, ref)
+            if existing is None:
                 resources.create(tx, ref, {**document, "job": job})
             elif deleted:
-                resources.request_deletion(tx, found)
-            elif not found.deleting:
-                resources.replace(tx, found, document={**document, "job": job})
+                resources.request_deletion(tx, existing)
+            elif not existing.deleting:
+                resources.replace(tx, existing, document={**document, "job": job})
 
         self.write(put)
 
     def _label(self) -> None:
-        """Change whether the node services with a selector select a node."""
+        """Toggle the node label that service selectors match."""
         ref = Ref("node", self._random.choice(self._world.nodes).name)
 
         def label(tx: Tx) -> None:
-            found = resources.find(tx, ref)
-            if found is not None:
-                others = {key: value for key, value in found.labels.items() if key != "odd"}
-                resources.replace(tx, found, labels=others if "odd" in found.labels else {**others, "odd": "1"})
+            node = resources.find(tx, ref)
+            if node is not None:
+                others = {key: value for key, value in node.labels.items() if key != "odd"}
+                resources.replace(tx, node, labels=others if "odd" in node.labels else {**others, "odd": "1"})
 
         self.write(label)
 
@@ -352,22 +352,22 @@ class Client:
         self._movers.interrupt()
 
     def _give_up(self) -> None:
-        """Give up a disconnected node, as `rmctl node lost` does."""
-        away = [node for node in self._world.nodes if not node.link.open]
-        if away:
-            ref = Ref("node", self._random.choice(away).name)
+        """Declare a disconnected node lost, as `rmctl node lost` does."""
+        disconnected = [node for node in self._world.nodes if not node.link.open]
+        if disconnected:
+            ref = Ref("node", self._random.choice(disconnected).name)
             self.given_up.add(ref.name)
 
             def give_up(tx: Tx) -> None:
-                found = resources.find(tx, ref)
-                if found is not None and found.status.phase in ("silent", "lost"):
-                    said = {**found.annotations, LOST_ANNOTATION: rfc3339(tx.now)}
-                    resources.replace(tx, found, annotations=said)
+                node = resources.find(tx, ref)
+                if node is not None and node.status.phase in ("silent", "lost"):
+                    annotations = {**node.annotations, LOST_ANNOTATION: rfc3339(tx.now)}
+                    resources.replace(tx, node, annotations=annotations)
 
             self.write(give_up)
 
     def _patience(self) -> None:
-        """Change the time limits after which nodes are silent and lost."""
+        """Change the pool's silent and lost timeouts."""
         ref, limits = Ref("pool", "local"), self._random.choice(TIME_LIMITS)
 
         def change(tx: Tx) -> None:
@@ -386,16 +386,16 @@ class Client:
         document: Document = {"env": {"LEVEL": str(self._random.randrange(3))}}
 
         def put(tx: Tx) -> None:
-            found = resources.find(tx, ref)
-            if found is None:
+            existing = resources.find(tx, ref)
+            if existing is None:
                 resources.create(tx, ref, document)
             else:
-                resources.replace(tx, found, document=document)
+                resources.replace(tx, existing, document=document)
 
         self.write(put)
 
 
 def _set_active(tx: Tx, job: Resource[Any, Any], *, active: bool, now: bool) -> None:
-    """As `rmctl start` and `rmctl stop` do; `now` also stops the running instance."""
-    more = {"restartedAt": rfc3339(tx.now)} if now else {}
-    resources.replace(tx, job, document={**job.document, "active": active, **more})
+    """Mimic `rmctl start` or `rmctl stop`. With `now`, the running instance is stopped too."""
+    extra = {"restartedAt": rfc3339(tx.now)} if now else {}
+    resources.replace(tx, job, document={**job.document, "active": active, **extra})

@@ -1,4 +1,4 @@
-"""One simulated run: a server, a fleet, a client and faults, all from one seed, and the checks on them."""
+"""One simulated run: a server, a fleet, a client, faults and invariant checks, all driven by one seed."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Violation(AssertionError):
 
 
 class World:
-    """`run` runs one seed to its end. Raises Violation, or any exception of a task."""
+    """`run` runs one seed to completion. It raises Violation, or propagates an exception from a task."""
 
     def __init__(self, seed: int, profile: Profile | str = "all") -> None:
         self.seed = seed
@@ -56,13 +56,13 @@ class World:
         self.cluster = Cluster(self) if self.profile.servers > 1 else None
         self.healing = False
         self.answered: set[str] = set()
-        """Messages of alerts whose delivery the server may know of."""
+        """IDs of the alert messages whose delivery was confirmed to the server."""
         self.nodes: list[SimAgent] = []
         self._agents: dict[str, SimAgent] = {}
-        """By node, with those whose machines have ended."""
+        """Keyed by node name. Includes agents whose machines were terminated."""
         self.rented: Rented | None = None
         self._disturbed_until = 0.0
-        self._lives = itertools.count(1)
+        self._incarnations = itertools.count(1)
         self._pids = itertools.count(100)
         self._open_faults = 0
         self._over = False
@@ -91,10 +91,10 @@ class World:
         if self.broken:
             raise Violation(self.broken[0])
         if not self._over:
-            raise Violation("no task can run any more")
+            raise Violation("deadlock: no task is runnable")
 
     def play(self, story: Callable[[], None], *, limit: int = STEP_LIMIT) -> None:
-        """Run a story beside a server, without the client, the random faults and the final checks."""
+        """Run a scripted scenario against a server, without the client, random faults or final checks."""
         try:
             self._prepare()
             for _ in range(self.profile.servers):
@@ -108,7 +108,7 @@ class World:
         if self.broken:
             raise Violation(self.broken[0])
         if self._open_faults:
-            raise Violation("no task can run any more")
+            raise Violation("deadlock: no task is runnable")
 
     def _prepare(self) -> None:
         silent, self.lost_seconds = self.random.choice(self.profile.limits)
@@ -129,7 +129,7 @@ class World:
                 self.rented = Rented(tx, self.nodes[-1], self.outside)
 
     def committed(self) -> AbstractContextManager[Tx]:
-        """The committed state, read outside of the server."""
+        """Read the committed state from outside the server."""
         return self._memory() if not self.disk.file else self.disk.snapshot(self.outside.now)
 
     @contextmanager
@@ -144,10 +144,10 @@ class World:
         """Record a violation; the run ends after this step."""
         self.broken.append(text)
 
-    # faults
+    # Faults
 
     def disturb(self, seconds: float = 0.0) -> None:
-        """Reactions may be late until so many seconds from now."""
+        """Mark the next `seconds` as disturbed, so that timing checks tolerate late reactions."""
         self._disturbed_until = max(self._disturbed_until, self.scheduler.monotonic + seconds)
 
     def calm(self) -> float:
@@ -158,7 +158,7 @@ class World:
         return self.scheduler.monotonic - since
 
     def run_fault(self, name: str, work: Callable[[], None]) -> None:
-        """Run a task that must end before the final checks."""
+        """Run a task that must finish before the final checks."""
         self._open_faults += 1
 
         def play() -> None:
@@ -171,20 +171,20 @@ class World:
         """Start a server process."""
         if self.broken:
             return
-        SimServer(self, next(self._lives))
+        SimServer(self, next(self._incarnations))
 
     def pick_server(self) -> SimServer | None:
-        """Any one that runs."""
+        """Return a random running server, if any."""
         return self.random.choice(self.cluster.servers) if self.cluster and self.cluster.servers else self.server
 
     def withdraw(self, server: SimServer) -> None:
-        """Nobody connects to this server any more."""
+        """Stop routing new connections to this server."""
         self.server = self.cluster.remove(server) if self.cluster else None
         if self.cluster:
             self.disturb(2 * LEASE_SECONDS)
 
     def down(self, server: SimServer) -> None:
-        """Kill a server process, with its end of every stream."""
+        """Kill a server process, and close its end of every stream."""
         self.scheduler.kill(server.environment)
         self.withdraw(server)
         self.counts["kills"] += 1
@@ -213,17 +213,17 @@ class World:
         self._over = True
 
     def _settle(self) -> None:
-        patience = self.scheduler.monotonic + self.profile.settle_seconds
-        good = 0
-        while good < 2:
+        deadline = self.scheduler.monotonic + self.profile.settle_seconds
+        clean_checks = 0
+        while clean_checks < 2:
             self.scheduler.sleep(8.0)
             problem = self.final_checks.first_problem()
-            good = 0 if problem else good + 1
-            if problem and self.scheduler.monotonic > patience:
+            clean_checks = 0 if problem else clean_checks + 1
+            if problem and self.scheduler.monotonic > deadline:
                 self.fail(f"not settled after {self.profile.settle_seconds:g} s: {problem}")
                 self.scheduler.pause()  # the run ends here
 
-    # what nodes and watchers ask
+    # Callbacks for agents and the watcher
 
     def add(self, agent: SimAgent) -> None:
         self.nodes.append(agent)
@@ -233,7 +233,7 @@ class World:
         return self._agents[name]
 
     def find_node(self, name: str) -> SimAgent | None:
-        """None for a node whose machine has not booted."""
+        """Return the node's agent, or None if its machine has not booted."""
         return self._agents.get(name)
 
     def next_pid(self) -> int:
@@ -256,10 +256,10 @@ class World:
         return not self.healing and self.random.random() < self.rates.refusals
 
     def lie(self, liar: SimAgent) -> list[Instance]:
-        """False reports: instances of other nodes as exited here, and one of a job that never existed."""
+        """Return false reports: other nodes' instances as having exited here, and an instance of an unknown job."""
         others = [p.facts for node in self.nodes if node is not liar for p in node.machine.alive()]
-        told = [Instance(**{**vars(facts), "node": liar.name, "state": "exited", "code": 1}) for facts in others]
-        return [*told, Instance("no-such-uid", "no-such-uid.1.1", "primary", liar.name, 1, "exited", job="x.y.z")]
+        reports = [Instance(**{**vars(facts), "node": liar.name, "state": "exited", "code": 1}) for facts in others]
+        return [*reports, Instance("no-such-uid", "no-such-uid.1.1", "primary", liar.name, 1, "exited", job="x.y.z")]
 
     def forking(self, agent: SimAgent, command: StartJob) -> None:
         self.counts["starts"] += 1

@@ -1,4 +1,4 @@
-"""Calls that the agent service batches, made for a single node."""
+"""Single-node wrappers for the agent service's batched calls."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rmctl.resources.records.agent_report import Instance
 
 
 class UnbatchedFacts(AgentFacts):
-    """Sends batches of one value, and raises its error."""
+    """Sends single-item batches, and raises the item's error."""
 
     def hello(self, hello: Hello) -> Greeting:
         (greeting,) = self.hello_all([hello])

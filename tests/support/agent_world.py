@@ -1,4 +1,4 @@
-"""A store, the API for agents and real agent processes, for tests that wait for writes and never for time."""
+"""A store, the agent API and real agent processes. Tests wait for writes instead of sleeping."""
 
 from __future__ import annotations
 
@@ -55,48 +55,48 @@ sys.exit(main(AgentSettings(**(given | {name: Path(given[name]) for name in give
 class Watched(AgentFacts):
     """Notifies the tests after every write."""
 
-    def __init__(self, store: Store, connections: Connections, ring: Callable[[], None]) -> None:
+    def __init__(self, store: Store, connections: Connections, notify: Callable[[], None]) -> None:
         super().__init__(store, lambda node, folder: connections.tell(node, forget_command(folder)))
-        self._ring = ring
+        self._notify = notify
         self.arrivals: Counter[str] = Counter()
         self.beats = 0
         self.full = False
-        """Whether the disk refuses writes."""
+        """Whether to simulate a full disk."""
         self.welcoming = threading.Event()
-        """Hellos wait until it is set."""
+        """Hello calls block until this event is set."""
         self.welcoming.set()
 
     def hello_all(self, hellos: Any) -> Any:
         self.welcoming.wait()
-        answer = super().hello_all(hellos)
-        self._ring()
-        return answer
+        greetings = super().hello_all(hellos)
+        self._notify()
+        return greetings
 
     def heartbeats(self, beating: Sequence[str]) -> None:
         if self.full:
             raise Full
         super().heartbeats(beating)
         self.beats += len(beating)
-        self._ring()
+        self._notify()
 
     def log_tail(self, node: str, tail: LogTail) -> None:
         super().log_tail(node, tail)
-        self._ring()
+        self._notify()
 
     def hurry_all(self, names: Sequence[str]) -> Any:
         errors = super().hurry_all(names)
         self.arrivals.update(names)
-        self._ring()
+        self._notify()
         return errors
 
     def disconnected(self, node: str) -> None:
         super().disconnected(node)
-        self._ring()
+        self._notify()
 
 
 @dataclass(frozen=True)
 class AgentProcess:
-    """An agent process under test, and its data folder."""
+    """An agent process under test, and its data directory."""
 
     process: subprocess.Popen[bytes]
     data: Path
@@ -123,7 +123,7 @@ class World:
         self.connections = Connections()
         self.heartbeat_seconds = heartbeat_seconds
         self._loop = asyncio.get_running_loop()
-        self._looks: set[anyio.Event] = set()
+        self._waiters: set[anyio.Event] = set()
         self._agents: list[AgentProcess] = []
         self._jobs = 0
         self._tokens = 0
@@ -131,14 +131,14 @@ class World:
         self.door: AgentService | None = None
 
     async def open(self) -> None:
-        """Serve agents. Each start has its own socket, since gRPC removes the old one some time after a stop."""
-        self.facts = Watched(self.store, self.connections, lambda: self._loop.call_soon_threadsafe(self._ring))
+        """Start serving agents. Each start uses a new socket, because gRPC unlinks the old one asynchronously."""
+        self.facts = Watched(self.store, self.connections, lambda: self._loop.call_soon_threadsafe(self._notify))
         self.door = AgentService(self.facts, self.connections, heartbeat_seconds=self.heartbeat_seconds)
         self._opened += 1
-        own = self.folder / f"agents-{self._opened}.sock"
-        await self.door.start([f"unix:{own}"])
+        path = self.folder / f"agents-{self._opened}.sock"
+        await self.door.start([f"unix:{path}"])
         link = self.folder / "agents.new"
-        link.symlink_to(own)
+        link.symlink_to(path)
         link.rename(self.folder / "agents.sock")
 
     async def shut(self) -> None:
@@ -155,40 +155,40 @@ class World:
             await to_thread.run_sync(lambda data=data: stop_all(data, grace=0))
         await self.shut()
 
-    def _ring(self) -> None:
-        for look in self._looks:
-            look.set()
+    def _notify(self) -> None:
+        for waiter in self._waiters:
+            waiter.set()
 
     async def until(self, find: Callable[[Tx], Any]) -> Any:
-        """Call `find` after every write until it returns a true value, and return that."""
-        look = anyio.Event()
+        """Call `find` after every write until its result is truthy, and return that result."""
+        waiter = anyio.Event()
         while True:
-            self._looks.add(look)
+            self._waiters.add(waiter)
             with self.store.read() as tx:
-                found = find(tx)
-            if found:
-                self._looks.discard(look)
-                return found
-            await look.wait()
-            self._looks.discard(look)
-            look = anyio.Event()
+                result = find(tx)
+            if result:
+                self._waiters.discard(waiter)
+                return result
+            await waiter.wait()
+            self._waiters.discard(waiter)
+            waiter = anyio.Event()
 
     async def agent(self, name: str = "node-a", *, wait: bool = True, first: str = "", **settings: Any) -> AgentProcess:
-        """Start an agent on the folder of the node, and wait until it connects. `first` is Python code to run first."""
+        """Start an agent in the node's data directory, and wait for it to connect. `first` is Python setup code."""
         data = self.folder / name
         if not data.exists() and "token" not in settings:
             settings["token"] = self.join_token(name)
-        given = {"node": name, "server": self.socket, "data": str(data), "capacity": 4.0} | settings
+        merged = {"node": name, "server": self.socket, "data": str(data), "capacity": 4.0} | settings
         output = self.folder / f"{name}.out"
         before = self.facts.arrivals[name]
-        agent = AgentProcess(await to_thread.run_sync(_run, given, output, first), data, output)
+        agent = AgentProcess(await to_thread.run_sync(_run, merged, output, first), data, output)
         self._agents.append(agent)
         if wait:
             await self._connected(agent, lambda: self.facts.arrivals[name] > before)
         return agent
 
     def join_token(self, node: str) -> str:
-        """A new join token for the node."""
+        """Issue a new join token for the node."""
         self._tokens += 1
         token = f"{TOKEN}{node}-{self._tokens}"
         self.store.write(lambda tx: node_credentials.issue_join(tx, token, node, pool="local"))
@@ -197,7 +197,7 @@ class World:
     async def _connected(self, agent: AgentProcess, arrived: Callable[[], bool]) -> None:
         async def fail_early() -> None:
             code = await to_thread.run_sync(agent.process.wait, abandon_on_cancel=True)
-            raise AssertionError(f"the agent ended with {code}: {agent.said}")
+            raise AssertionError(f"the agent exited with code {code}: {agent.said}")
 
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(fail_early)
@@ -208,14 +208,14 @@ class World:
         """Create a job with a claim on the node, and return the command that starts its first instance."""
         self._jobs += 1
         name = f"b{self._jobs}.primary.web"
-        asks = {"requiredCapacity": 0.1, "onRuntimeFailure": "avoidSpare"} | fields.pop("requirements", {})
+        requirements = {"requiredCapacity": 0.1, "onRuntimeFailure": "avoidSpare"} | fields.pop("requirements", {})
         document = {
             "bundle": f"b{self._jobs}",
             "role": "primary",
             "index": 0,
             "pool": "local",
             "jobName": "web",
-            "requirements": asks,
+            "requirements": requirements,
             "stopGraceSeconds": 5,
         } | fields
         ref = Ref("job", name, "default")
@@ -223,8 +223,8 @@ class World:
         def create(tx: Tx) -> str:
             uid = str(resources.create(tx, ref, document).uid)
             ledger.set_room(tx, node, "local", {"vcpu": (9000, 9000), "cores": (9, 9), "memory": (1 << 20, 1 << 20)})
-            room = Allocation(f"{uid}:1", uid, ref, f"{uid[-12:]}-1-1", "local", node, 1)
-            ledger.reserve(tx, room)
+            allocation = Allocation(f"{uid}:1", uid, ref, f"{uid[-12:]}-1-1", "local", node, 1)
+            ledger.reserve(tx, allocation)
             return uid
 
         uid = self.store.write(create)
@@ -243,12 +243,14 @@ class World:
 
     def claim(self, job: StartJob, node: str) -> None:
         """Claim capacity for another instance of the job, as its controller does before it starts one."""
-        room = Allocation(job.instance, job.job_uid, Ref("job", job.job, "default"), job.instance, "local", node, 1)
-        rooms = {"vcpu": (9000, 9000), "cores": (9, 9), "memory": (1 << 20, 1 << 20)}
+        allocation = Allocation(
+            job.instance, job.job_uid, Ref("job", job.job, "default"), job.instance, "local", node, 1
+        )
+        capacity = {"vcpu": (9000, 9000), "cores": (9, 9), "memory": (1 << 20, 1 << 20)}
 
         def write(tx: Tx) -> None:
-            ledger.set_room(tx, node, "local", rooms)
-            ledger.reserve(tx, room)
+            ledger.set_room(tx, node, "local", capacity)
+            ledger.reserve(tx, allocation)
 
         self.store.write(write)
 
@@ -268,8 +270,8 @@ class World:
         )
 
     def instances(self, tx: Tx, job: StartJob) -> list[Instance]:
-        """The instance of this command, if its agent has reported it."""
-        return [one for one in nodes.list_instances(tx, uid=job.job_uid) if one.id == job.instance]
+        """Return the command's instance, if its agent has reported it."""
+        return [instance for instance in nodes.list_instances(tx, uid=job.job_uid) if instance.id == job.instance]
 
     async def tail(self, job: StartJob, enough: Callable[[bytes], bool]) -> LogTail:
         return await self.until(
@@ -277,7 +279,7 @@ class World:
         )
 
     async def heartbeats(self, count: int) -> None:
-        """Wait for so many more heartbeats, from any node."""
+        """Wait for `count` more heartbeats from any node."""
         enough = self.facts.beats + count
         await self.until(lambda _tx: self.facts.beats >= enough)
 
@@ -286,7 +288,7 @@ class World:
         return int(json.loads((self.folder / node / "instances" / job.instance / "shim.json").read_text())["pid"])
 
     def move_on(self, job: StartJob, instance: str) -> None:
-        """Make another instance the wanted one, as the job's controller does."""
+        """Make a different instance the job's current one, as the job controller does."""
 
         def write(tx: Tx) -> None:
             stored = resources.by_uid(tx, job.job_uid)
@@ -306,7 +308,7 @@ class World:
         self.store.write(write)
 
     def work(self, job: StartJob, node: str = "node-a") -> Path:
-        """The folder of the job on its node."""
+        """Return the job's working directory on its node."""
         return self.folder / node / "jobs" / job.job
 
 
@@ -317,7 +319,7 @@ def _run(settings: dict[str, Any], output: Path, first: str) -> subprocess.Popen
 
 
 def once_there(name: str) -> dict[str, Any]:
-    """A readiness probe that waits for a file of the job."""
+    """Return a readiness probe that passes once the file exists in the job's directory."""
     return {"exec": ["test", "-e", name], "periodSeconds": 0.05}
 
 
@@ -328,12 +330,12 @@ def attempt(job: StartJob, number: int) -> StartJob:
 
 
 def alive(pid: int) -> bool:
-    found = stat(pid)
-    return found is not None and lives(pid, found.start_time)
+    process = stat(pid)
+    return process is not None and lives(pid, process.start_time)
 
 
 async def gone(pid: int) -> None:
-    """Wait for the end of a process that is not a child."""
+    """Wait for a non-child process to exit."""
     with contextlib.suppress(ProcessLookupError):
         handle = os.pidfd_open(pid)
         try:

@@ -1,4 +1,4 @@
-"""An alert without a store, reconcile by reconcile."""
+"""Drives the alert controller one reconcile at a time, without a store."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CHAT = {"url": {"secret": "chat", "key": "hook"}}
 
 
 class Watch:
-    """An alert, the problems that it sees, and its messages."""
+    """An alert, the problems that it observes, and the messages that it has sent."""
 
     def __init__(self, *to: dict[str, Any], **spec: Any) -> None:
         self.now = START
@@ -39,19 +39,19 @@ class Watch:
         )
 
     def problem(self, name: str, condition: str = "Available", *, reason: str = "NoCopyRunning") -> Problem:
-        found = Problem(Ref("bundle", name, "default"), f"u-{name}", condition, reason, "no copy runs", self.now, {})
-        self.problems.append(found)
-        return found
+        problem = Problem(Ref("bundle", name, "default"), f"u-{name}", condition, reason, "no copy runs", self.now, {})
+        self.problems.append(problem)
+        return problem
 
     def over(self, name: str) -> None:
-        self.problems = [one for one in self.problems if one.ref.name != name]
+        self.problems = [problem for problem in self.problems if problem.ref.name != name]
 
     def after(self, seconds: float) -> Watch:
         self.now += seconds
         return self
 
     def run(self, *, delivered: bool = True) -> list[Effect]:
-        """The messages of one pass."""
+        """Reconcile once, and return the messages to send."""
         view = AlertView(self.problems, self.records)
         decision: Decision = AlertController().decide(self.alert, view, Facts(now=self.now, seed=1))
         assert isinstance(decision.status, AlertStatus)
@@ -76,5 +76,5 @@ class Watch:
 
     @property
     def ready(self) -> tuple[str, str, str]:
-        one = self.alert.status.conditions[0]
-        return one.status, one.reason, one.message
+        condition = self.alert.status.conditions[0]
+        return condition.status, condition.reason, condition.message

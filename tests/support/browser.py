@@ -1,4 +1,4 @@
-"""Chromium without a window, driven over a pipe by its own protocol: visits, keys, clicks and pictures."""
+"""Drives headless Chromium over a DevTools protocol pipe: navigation, key presses, clicks and screenshots."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ FLAGS = (
 START = (
     "import os, sys; os.dup2(int(sys.argv[1]), 3); os.dup2(int(sys.argv[2]), 4); os.execvp(sys.argv[3], sys.argv[3:])"
 )
-"""The browser reads commands from descriptor 3 and writes answers to 4."""
+"""The browser reads commands from file descriptor 3, and writes responses to 4."""
 KEYS = {"Tab": 9, "Enter": 13, "/": 191}
 
 
 class BrowserError(Exception):
-    """The browser refused a command, or a script failed."""
+    """The browser rejected a command, or a script failed."""
 
 
 class Browser:
-    """One page of a browser. `complaints` are errors of its console."""
+    """A single browser tab, which collects its console errors and warnings."""
 
-    def __init__(self, commands: int, answers: int) -> None:
+    def __init__(self, commands: int, responses: int) -> None:
         self._commands = commands
-        self._answers = os.fdopen(answers, "rb", buffering=0)
-        self._rest = b""
+        self._responses = os.fdopen(responses, "rb", buffering=0)
+        self._buffer = b""
         self._last = 0
         self._session = ""
         self.complaints: list[str] = []
@@ -46,11 +46,11 @@ class Browser:
         self._call("Emulation.setFocusEmulationEnabled", enabled=True)
 
     def close(self) -> None:
-        self._answers.close()
+        self._responses.close()
         os.close(self._commands)
 
     def visit(self, address: str) -> None:
-        """Returns when the page is loaded."""
+        """Navigate to the address, and wait for the page to load."""
         before = self._loaded
         self._call("Page.navigate", url=address)
         self.until_loaded(before)
@@ -60,14 +60,14 @@ class Browser:
             self._read()
 
     def evaluate(self, script: str) -> Any:
-        """The value of a script, which may be a promise. Raises BrowserError."""
-        found = self._call("Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True)
-        if "exceptionDetails" in found:
-            raise BrowserError(found["exceptionDetails"])
-        return found["result"].get("value")
+        """Return a script's value, awaiting it if it is a promise. Raises BrowserError."""
+        result = self._call("Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True)
+        if "exceptionDetails" in result:
+            raise BrowserError(result["exceptionDetails"])
+        return result["result"].get("value")
 
     def until(self, script: str) -> Any:
-        """Waits in the page until the value of a script is true."""
+        """Poll inside the page until the script's value is truthy."""
         loop = f"for (;;) {{ const is = {script}; if (is) return is; await new Promise(go => setTimeout(go, 50)); }}"
         return self.evaluate(f"(async () => {{ {loop} }})()")
 
@@ -78,12 +78,14 @@ class Browser:
         self.until(f"document.querySelector({json.dumps(selector)}).textContent.includes({json.dumps(part)})")
 
     def names_of(self, role: str) -> list[str]:
-        """The names that a screen reader gets for the elements of a role."""
-        found = self._call("Accessibility.getFullAXTree")["nodes"]
-        return [one["name"]["value"].strip() for one in found if not one["ignored"] and one["role"]["value"] == role]
+        """Return the accessible names of the elements with this role."""
+        nodes = self._call("Accessibility.getFullAXTree")["nodes"]
+        return [
+            node["name"]["value"].strip() for node in nodes if not node["ignored"] and node["role"]["value"] == role
+        ]
 
     def click(self, selector: str) -> None:
-        """Clicks a link or button, and waits for the page that follows."""
+        """Click a link or button, and wait for the next page to load."""
         before = self._loaded
         self.evaluate(f"document.querySelector({json.dumps(selector)}).click()")
         self.until_loaded(before)
@@ -93,7 +95,7 @@ class Browser:
         self._call("Input.insertText", text=text)
 
     def press(self, key: str, *, loads: bool = False) -> None:
-        """With `loads`, waits for the page that follows."""
+        """Press a key. With `loads`, also wait for the next page to load."""
         code, before = KEYS[key], self._loaded
         text = {"Enter": "\r", "Tab": ""}.get(key, key)
         values = {"key": key, "code": key, "windowsVirtualKeyCode": code, **({"text": text} if text else {})}
@@ -103,7 +105,7 @@ class Browser:
             self.until_loaded(before)
 
     def show(self, width: int, height: int, *, dark: bool) -> None:
-        """The size of the window, and the theme that the reader prefers."""
+        """Set the viewport size and the preferred color scheme."""
         narrow = width < 800
         self._call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=narrow)
         feature = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
@@ -113,8 +115,8 @@ class Browser:
         self._call("Emulation.setScriptExecutionDisabled", value=not allowed)
 
     def picture(self, path: Path, *, whole: bool = True) -> None:
-        found = self._call("Page.captureScreenshot", format="png", captureBeyondViewport=whole)
-        path.write_bytes(base64.b64decode(found["data"]))
+        result = self._call("Page.captureScreenshot", format="png", captureBeyondViewport=whole)
+        path.write_bytes(base64.b64decode(result["data"]))
 
     def _call(self, method: str, **values: Any) -> Any:
         self._last += 1
@@ -123,24 +125,24 @@ class Browser:
             message["sessionId"] = self._session
         os.write(self._commands, json.dumps(message).encode() + b"\0")
         while True:
-            found = self._read()
-            if found.get("id") == self._last:
-                if "error" in found:
-                    raise BrowserError(found["error"])
-                return found["result"]
+            response = self._read()
+            if response.get("id") == self._last:
+                if "error" in response:
+                    raise BrowserError(response["error"])
+                return response["result"]
 
     def _read(self) -> dict[str, Any]:
-        while b"\0" not in self._rest:
-            part = self._answers.read(1 << 20)
+        while b"\0" not in self._buffer:
+            part = self._responses.read(1 << 20)
             if not part:
-                raise BrowserError("the browser has ended")
-            self._rest += part
-        text, _, self._rest = self._rest.partition(b"\0")
-        found: dict[str, Any] = json.loads(text)
-        self._note(found.get("method"), found.get("params") or {})
-        return found
+                raise BrowserError("the browser has exited")
+            self._buffer += part
+        text, _, self._buffer = self._buffer.partition(b"\0")
+        message: dict[str, Any] = json.loads(text)
+        self._handle_event(message.get("method"), message.get("params") or {})
+        return message
 
-    def _note(self, event: str | None, values: dict[str, Any]) -> None:
+    def _handle_event(self, event: str | None, values: dict[str, Any]) -> None:
         match event:
             case "Page.loadEventFired":
                 self._loaded += 1
@@ -152,21 +154,21 @@ class Browser:
 
 @contextmanager
 def browser() -> Iterator[Browser]:
-    """A browser with a profile of its own."""
+    """Launch a browser with a temporary profile."""
     with tempfile.TemporaryDirectory(prefix="rmctl-browser-", ignore_cleanup_errors=True) as profile:
-        commands, answers = os.pipe(), os.pipe()
+        commands, responses = os.pipe(), os.pipe()
 
-        line = [sys.executable, "-c", START, str(commands[0]), str(answers[1]), "chromium", *FLAGS]
-        line += [f"--user-data-dir={profile}", "about:blank"]
+        argv = [sys.executable, "-c", START, str(commands[0]), str(responses[1]), "chromium", *FLAGS]
+        argv += [f"--user-data-dir={profile}", "about:blank"]
         with subprocess.Popen(
-            line, pass_fds=(commands[0], answers[1]), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+            argv, pass_fds=(commands[0], responses[1]), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         ) as process:
             os.close(commands[0])
-            os.close(answers[1])
-            made = Browser(commands[1], answers[0])
+            os.close(responses[1])
+            page = Browser(commands[1], responses[0])
             try:
-                yield made
+                yield page
             finally:
-                made.close()
+                page.close()
                 process.terminate()
                 process.wait()

@@ -1,4 +1,4 @@
-"""Documents for tests, which name only the fields that matter to them."""
+"""Builders for test documents, so that a test specifies only the fields it cares about."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def a_job_entry(name: str = "web", **fields: Any) -> Document:
 
 
 def a_job_spec(name: str = "web", **fields: Any) -> Document:
-    """The spec of a job as its bundle writes it."""
+    """Return a job spec as the bundle controller would write it."""
     return {"bundle": "b", "role": "primary", "index": 0, "pool": "local", **a_job_entry(name, **fields)}
 
 

@@ -1,4 +1,4 @@
-"""Compares the rows that the writer keeps with those in the database."""
+"""Compares the writer's cached rows with the database."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rmctl.store.store import Store
 
 
 def stale_rows(tx: Tx, store: Store) -> Iterator[str]:
-    """Describe each value that the writer keeps and that differs from a snapshot. No write may be in progress."""
+    """Describe each cached value that differs from the snapshot. No write may be in progress."""
     cache = store.writer._cache
     for finding in memory_audit.compare(tx, cache, cache.keys()):
-        yield f"the kept {finding.where} {finding.message}"
+        yield f"the cached {finding.where} {finding.message}"

@@ -1,6 +1,6 @@
-"""The real controllers, machine driver and audit against a local EC2 or OCI server, on a clock that the test moves.
+"""Runs the real controllers, machine driver and audit against a local EC2 or OCI server, on a manual clock.
 
-Nothing runs by itself: `run` advances the clock, and does the work that is due at each step.
+Nothing runs in the background: `run` advances the clock, and does the work that is due at each step.
 """
 
 from __future__ import annotations
@@ -55,9 +55,9 @@ STEP_SECONDS = 5.0
 class Agent:
     """Starts every job, and stops it immediately unless `stops` is false."""
 
-    def __init__(self, made: Made) -> None:
-        self.made = made
-        self.node = made.tags[NODE_TAG]
+    def __init__(self, cloud_instance: Made) -> None:
+        self.made = cloud_instance
+        self.node = cloud_instance.tags[NODE_TAG]
         self.stops = True
         self.commands: list[Command] = []
         self.instances: dict[str, Instance] = {}
@@ -70,7 +70,7 @@ class Agent:
         return
 
     def carry_out(self, command: Command, now: float) -> Instance | None:
-        """The instance to report, if it has changed."""
+        """Execute the command, and return the instance to report if it changed."""
         match command:
             case StartJob():
                 identity = (command.job_uid, command.instance, command.instance_key, self.node, command.attempt)
@@ -92,15 +92,15 @@ class CascadeStage:
         clouds.doors[kind].site = self.site
         self.world = self.site.world
         self.boots: Callable[[Made], bool] = lambda _made: True
-        """Whether an instance's agent connects, which it then does at the next step."""
+        """Decides whether an instance's agent connects. If so, it connects at the next step."""
         self.agents: dict[str, Agent] = {}
-        """By node."""
+        """Keyed by node name."""
         self._cloud = clouds.client(kind)
         self.store = Store.in_memory(self.clock, WATCHES)
         self.restart()
 
     def restart(self) -> None:
-        """A new server, which remembers nothing. Only before the first agent has connected."""
+        """Restart the server with no in-memory state. Only valid before the first agent connects."""
         self.driver = MachineDriver(self._cloud, self.clock, fleet=FLEET, join_token=join_token)
         self._connections = Connections()
         self._manager = Manager(
@@ -137,7 +137,7 @@ class CascadeStage:
         self.store.write(lambda tx: resources.create(tx, BUNDLE, a_bundle(job or a_job_entry())))
 
     def run(self, seconds: float, until: Callable[[], object] | None = None, step: float = STEP_SECONDS) -> None:
-        """Let this much time pass. With `until`, stop once it holds, and fail if it does not in time."""
+        """Advance the clock by `seconds`. With `until`, stop as soon as it holds, and fail if it never does."""
         end = self.clock.time + seconds
         self.settle()
         while not (until and until()) and self.clock.time < end:
@@ -153,9 +153,9 @@ class CascadeStage:
     def settle(self) -> None:
         """Do everything that is due now."""
         for _ in range(500):
-            if not (self._carry_out_effects() or self._answer_commands() or self._has_due_keys()):
+            if not (self._apply_effects() or self._execute_commands() or self._has_ready_keys()):
                 return
-        raise AssertionError("the controllers do not come to rest")
+        raise AssertionError("the controllers did not converge")
 
     def get(self, ref: Ref) -> Any:
         with self.store.read() as tx:
@@ -170,7 +170,7 @@ class CascadeStage:
 
     def launched(self) -> list[tuple[str, str | None]]:
         """The tier and zone of every instance that ever existed."""
-        return [(made.tags[TIER_TAG], made.request.zone) for made in self.world.made.values()]
+        return [(instance.tags[TIER_TAG], instance.request.zone) for instance in self.world.made.values()]
 
     def degraded(self) -> tuple[str, str] | None:
         condition = conditions.find(self.get(POOL).status.conditions, "ProviderDegraded")
@@ -184,12 +184,12 @@ class CascadeStage:
             return build_report(tx, resource, Sources(plan))
 
     def text(self, ref: Ref) -> str:
-        """Everything that `why` says."""
+        """Return the full output of `why` as text."""
         reasons = self.why(ref)
         rows = (row for section in reasons.sections for row in (section.title, *section.rows))
         return "\n".join((reasons.sentence, *(r if isinstance(r, str) else "  ".join(r) for r in rows), *reasons.steps))
 
-    def _carry_out_effects(self) -> bool:
+    def _apply_effects(self) -> bool:
         busy = False
         for provider, workers in zip((self.kind, effects.AGENTS), self._manager.effects, strict=True):
             for claim in self.store.write(partial(effects.claim, provider=provider, limit=100, token=self.clock.token)):
@@ -197,7 +197,7 @@ class CascadeStage:
                 busy = True
         return busy
 
-    def _answer_commands(self) -> bool:
+    def _execute_commands(self) -> bool:
         commands = [(agent, agent.commands.pop(0)) for agent in self.agents.values() for _ in list(agent.commands)]
         for agent, command in commands:
             assert isinstance(command, StartJob | StopJob)
@@ -209,17 +209,17 @@ class CascadeStage:
                 self._facts.report(agent.node, agent.reports, instance)
         return bool(commands)
 
-    def _has_due_keys(self) -> bool:
+    def _has_ready_keys(self) -> bool:
         with self.store.read() as tx:
             ready_at = queue.next_due(tx)
             return ready_at is not None and ready_at <= tx.now
 
     def _follow_instances(self) -> None:
-        for made in self.world.standing:
-            if made.tags[NODE_TAG] not in self.agents and self.boots(made):
-                agent = self.agents[made.tags[NODE_TAG]] = Agent(made)
-                inventory = Inventory(2000, 2, 4096, f"10.0.0.{len(self.agents)}", made.request.zone or "")
-                hello = Hello(agent.node, "boot-1", inventory, join_token=join_token(made.tags[EFFECT_TAG]))
+        for instance in self.world.standing:
+            if instance.tags[NODE_TAG] not in self.agents and self.boots(instance):
+                agent = self.agents[instance.tags[NODE_TAG]] = Agent(instance)
+                inventory = Inventory(2000, 2, 4096, f"10.0.0.{len(self.agents)}", instance.request.zone or "")
+                hello = Hello(agent.node, "boot-1", inventory, join_token=join_token(instance.tags[EFFECT_TAG]))
                 self._connections.register(agent.node, agent)
                 assert isinstance(self._facts.hello(hello), Welcomed)
                 self._facts.hurry_all([agent.node])

@@ -1,4 +1,4 @@
-"""The calls that fill a catalog, added to the local clouds.
+"""Adds the catalog APIs to the mock clouds.
 
 moto supplies the instance types, their zones and the subnets. It has no price list, no real spot prices and no public
 image parameters, and it ignores paging, so these are added here. The prices are invented.
@@ -28,7 +28,7 @@ AMI, NEWER_AMI = "ami-12c6146b", "ami-1812c061"
 DEBIAN = "/aws/service/debian/release/12/latest/amd64"
 PRICE_PER_VCPU = {"c6i": 0.0425, "m6i": 0.048, "r6i": 0.063, "m7g": 0.04, "g4dn": 0.13}
 PAGE = 5
-"""A service may return fewer items than were asked for."""
+"""A service may return fewer items than requested."""
 RESULT_SETS = {
     "DescribeInstanceTypes": "instanceTypeSet",
     "DescribeInstanceTypeOfferings": "instanceTypeOfferingSet",
@@ -51,7 +51,7 @@ OTHER_PRODUCTS = {
     "capacitystatus": "UnusedCapacityReservation",
     "marketoption": "CapacityBlock",
 }
-"""The price list has a dearer product that differs from the right one in just one of these attributes."""
+"""For each of these attributes, the price list has a more expensive decoy that differs only in that attribute."""
 _MOTO_REPLIES: dict[object, Reply] = {}
 """moto's instance types never change, and it is slow to render them."""
 
@@ -79,7 +79,7 @@ class CatalogEc2(Ec2):
         self.actions: list[str] = []
         """Each call as an IAM action."""
         self.regions: dict[str, str] = {}
-        """By service, the region for which its last call was signed."""
+        """The signing region of each service's last call."""
 
     def subnet_in(self, zone: str) -> str:
         from moto.core import DEFAULT_ACCOUNT_ID
@@ -168,7 +168,7 @@ def _check_ec2_limits(action: str, request: Mapping[str, Any]) -> None:
 
 
 def _paged(action: str, reply: Reply, request: Mapping[str, Any]) -> Reply:
-    """The spot price history ends with an empty token, the other lists without one."""
+    """Paginate a reply. The last spot price page has an empty token, and other lists omit the token."""
     tree = ET.fromstring(reply.body)  # noqa: S314  it comes from this process
     namespace = tree.tag.rpartition("}")[0] + "}" * ("}" in tree.tag)
     results = tree.find(f"{namespace}{RESULT_SETS[action]}")
@@ -188,7 +188,7 @@ def _passes(term: Mapping[str, str], attributes: Mapping[str, str]) -> bool:
 
 
 def _product(attributes: Mapping[str, str], price: float) -> str:
-    """In the layout of botocore's GetProducts example, with a cheaper reserved term beside the on-demand one."""
+    """Follows the layout of botocore's GetProducts example, with a cheaper reserved term as a decoy."""
 
     def term(amount: float) -> dict[str, Any]:
         return {"term": {"priceDimensions": {"rate": {"unit": "Hrs", "pricePerUnit": {"USD": f"{amount:.10f}"}}}}}

@@ -1,4 +1,4 @@
-"""Wire objects of moves under way: a drain, an interruption, migrations in every phase, and the jobs that they move."""
+"""Wire objects for moves in progress: a drain, an interruption, migrations in every phase, and their jobs."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ ENDS = ("done", "aborted", "lost")
 
 
 def phases(names: tuple[str, ...], since: float) -> list[Object]:
-    """Each took two seconds, the last one began `since` seconds ago."""
+    """Build a phase history in which each phase took two seconds, and the last began `since` seconds ago."""
     begun = [since + TOOK * (len(names) - 1 - number) for number in range(len(names))]
-    found = []
+    history = []
     for name, (at, until) in zip(names, pairwise([*begun, None]), strict=True):
         limit = {"deadline": ago(at - LIMITS[name])} if name in LIMITS else {}
         end = {} if until is None and name not in ENDS else {"endedAt": ago(at if until is None else until)}
-        found.append({"name": name, "startedAt": ago(at), **end, **limit})
-    return found
+        history.append({"name": name, "startedAt": ago(at), **end, **limit})
+    return history
 
 
 def a_migration(
@@ -73,20 +73,22 @@ def a_moving_job(name: str, migration: str, *names: str, reason: str = "") -> Ob
 
 
 def a_drain(node: str, ready: tuple[str, str, str], *jobs: tuple[str, str, str], **status: Any) -> Object:
-    """`jobs` are name, state and reason."""
-    found = [{"jobId": job, "project": "default", "status": state, "reason": why} for job, state, why in jobs]
+    """Each item in `jobs` is a name, a state and a reason."""
+    entries = [{"jobId": job, "project": "default", "status": state, "reason": why} for job, state, why in jobs]
     left = [state for _, state, _ in jobs if state in ("migrated", "moved")]
     counts = {"total": len(jobs), "moved": len(left), "stuck": [state for _, state, _ in jobs].count("stuck")}
-    given = {"phase": ready[1].lower(), "started": ago(21), "endsAt": ago(-39), "jobs": found, "counts": counts}
+    defaults = {"phase": ready[1].lower(), "started": ago(21), "endsAt": ago(-39), "jobs": entries, "counts": counts}
     return an_object(
-        "drain", node, ready, spec={"node": node, "reason": "new disk"}, nodeId=node, **{**given, **status}
+        "drain", node, ready, spec={"node": node, "reason": "new disk"}, nodeId=node, **{**defaults, **status}
     )
 
 
 def an_interruption(node: str, ready: tuple[str, str, str], **status: Any) -> Object:
-    """`status` replaces fields of the status."""
-    found = an_object("interruption", node, ready, spec={"node": node, "kind": "spot-interruption", "source": "agent"})
-    found["status"] |= {
+    """`status` overrides the default status fields."""
+    interruption = an_object(
+        "interruption", node, ready, spec={"node": node, "kind": "spot-interruption", "source": "agent"}
+    )
+    interruption["status"] |= {
         "nodeId": node,
         "kind": "spot-interruption",
         "deadline": ago(-69),
@@ -95,19 +97,19 @@ def an_interruption(node: str, ready: tuple[str, str, str], **status: Any) -> Ob
         "drain": {"name": node, "phase": "migrating"},
         **status,
     }
-    return found
+    return interruption
 
 
 def moves_under_way() -> dict[str, list[Object]]:
-    """node-a is drained and will be taken away. One of its jobs has left, one moves, one waits and one is stuck."""
-    no_room = "waits for a place: no node fits (3 nodes): 2 × fits: 1 of 3 vcpu free"
+    """node-a is draining before a reclaim. One job has moved, one is moving, one is waiting and one is stuck."""
+    no_fit = "waits for a place: no node fits (3 nodes): 2 × fits: 1 of 3 vcpu free"
     return {
         "interruptions": [an_interruption("node-a", ("False", "Draining", "3 jobs left on node-a"))],
         "drains": [
             a_drain(
                 "node-a",
                 ("False", "Waiting", "waits for 1 job"),
-                ("big/primary/app", "stuck", no_room),
+                ("big/primary/app", "stuck", no_fit),
                 ("hello/primary/web", "migrating", "prepares the new instance on node-b"),
                 ("music/primary/web", "migrating", "waits for its turn"),
                 ("news/primary/web", "migrated", "runs on node-c"),
@@ -115,12 +117,12 @@ def moves_under_way() -> dict[str, list[Object]]:
             )
         ],
         "migrations": [
-            a_migration("0badcafe", "big/primary/app", "pending", "placing", reason=no_room),
+            a_migration("0badcafe", "big/primary/app", "pending", "placing", reason=no_fit),
             a_migration("3f9c1e2a", "hello/primary/web", "pending", "placing", "preparing"),
             a_migration("b81d07c4", "news/primary/web", *ORDER),
         ],
         "jobs": [
-            a_moving_job("big/primary/app", "0badcafe", "pending", "placing", reason=no_room),
+            a_moving_job("big/primary/app", "0badcafe", "pending", "placing", reason=no_fit),
             a_moving_job("hello/primary/web", "3f9c1e2a", "pending", "placing", "preparing"),
         ],
     }

@@ -1,4 +1,4 @@
-"""Wire objects as a server shows them: the fleet of the examples, a minute after it was made."""
+"""Wire objects as the server returns them, for the example fleet about a minute after its creation."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def an_object(
     metadata: Object | None = None,
     **fields: Any,
 ) -> Object:
-    """`ready` is status, reason and message of the Ready condition."""
+    """`ready` holds the Ready condition's status, reason and message."""
     seen = generation if observed is None else observed
     status, reason, *message = ready
     first = a_condition("Ready", status, reason, *message, generation=seen)
@@ -61,15 +61,15 @@ def an_object(
 
 
 def a_job(name: str, ready: tuple[str, ...], *, spec: Object | None = None, **fields: Any) -> Object:
-    """`name` as people write it."""
+    """`name` is the display name, such as `hello/primary/web`."""
     key = job_key(name)
     assert key is not None
     requirements = {"requiredCapacity": 0.5, "onRuntimeFailure": "avoidSpare"}
     identity = {"bundle": key.bundle, "role": key.role, "jobName": key.job, "index": 0}
-    asked = {**identity, "pool": "local", "requirements": requirements}
+    defaults = {**identity, "pool": "local", "requirements": requirements}
     owner = {"kind": "bundle", "name": key.bundle, "uid": f"uid-{key.bundle}", "controller": True}
     metadata = {"ownerReferences": [owner]}
-    return an_object("job", key.wire, ready, spec={**asked, **(spec or {})}, metadata=metadata, **fields)
+    return an_object("job", key.wire, ready, spec={**defaults, **(spec or {})}, metadata=metadata, **fields)
 
 
 def a_running_job(name: str, node: str, pid: int, *ports: str, **fields: Any) -> Object:
@@ -139,9 +139,11 @@ def a_node(name: str, reserved: float, count: int, **fields: Any) -> Object:
     vcpu = {"total": 4, "cap": 4, "reserved": reserved, "free": 4 - reserved}
     spec = {"pool": "local", **fields.pop("spec", {})}
     jobs = [f"app-{number}/primary/web" for number in range(count)]
-    given = {"phase": "running", "zone": f"zone-{name[-1]}", "capacity": {"vcpu": vcpu}, "jobs": jobs}
-    told = f"is connected, {reserved:g} of 4 vcpu claimed, {count} job{'s' * (count != 1)}"
-    return an_object("node", name, fields.pop("ready", ("True", "Connected", told)), spec=spec, **{**given, **fields})
+    defaults = {"phase": "running", "zone": f"zone-{name[-1]}", "capacity": {"vcpu": vcpu}, "jobs": jobs}
+    message = f"is connected, {reserved:g} of 4 vcpu claimed, {count} job{'s' * (count != 1)}"
+    return an_object(
+        "node", name, fields.pop("ready", ("True", "Connected", message)), spec=spec, **{**defaults, **fields}
+    )
 
 
 ONE_JOB = {"jobs": [{"jobName": "report", "command": ["true"]}]}
@@ -161,11 +163,11 @@ def a_pool() -> Object:
 
 
 def the_demo() -> dict[str, list[Object]]:
-    """Lists by plural."""
+    """Return the demo's objects, keyed by plural kind name."""
     restarted = {"attempt": 3, "restarts": {"lastHour": 2, "ceiling": 6, "failed": 2}}
     manual = {"startMode": "manual"}
-    told = "is stopped: `rmctl start standby/primary/report` starts it"
-    dormant = a_job("standby/primary/report", ("True", "Dormant", told), spec=manual, age=15, phase="dormant")
+    message = "is stopped: `rmctl start standby/primary/report` starts it"
+    dormant = a_job("standby/primary/report", ("True", "Dormant", message), spec=manual, age=15, phase="dormant")
     return {
         "pools": [a_pool()],
         "spare-pools": [],
@@ -202,9 +204,9 @@ def the_demo() -> dict[str, list[Object]]:
 
 
 def all_kinds(*others: dict[str, Any]) -> Answer:
-    """What a server of this version says that it serves, and `others`."""
-    own = [
+    """Return the discovery response for the built-in kinds plus `others`."""
+    built_in = [
         {"name": kind.plural, "singularName": kind.name, "shortNames": list(kind.short), "namespaced": kind.namespaced}
         for kind in KINDS
     ]
-    return Answer({"resources": [*own, *others]})
+    return Answer({"resources": [*built_in, *others]})

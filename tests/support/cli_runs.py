@@ -1,4 +1,4 @@
-"""What came of a call of rmctl."""
+"""Helpers for running rmctl and capturing its result."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Rmctl = Callable[..., Ran]
 
 
 def at_terminal(api: FakeApi, *words: str, **environment: str) -> str:
-    """The output of a command in a pseudo terminal, then whether it has imported rich."""
+    """Run a command in a pseudo-terminal. Returns its output, followed by whether it imported rich."""
     ours, theirs = pty.openpty()
     clean = {name: text for name, text in os.environ.items() if name not in ("NO_COLOR", "TERM", "COLUMNS")}
     with subprocess.Popen(
@@ -45,7 +45,7 @@ def at_terminal(api: FakeApi, *words: str, **environment: str) -> str:
 
 
 def read_all(terminal: int) -> Iterator[bytes]:
-    """Until the other side is closed, which Linux reports as an error."""
+    """Read until the other end closes, which Linux reports as an error."""
     while True:
         try:
             part = os.read(terminal, 65536)

@@ -1,4 +1,4 @@
-"""Request validation for the local clouds, driven by the API models that ship with botocore and the OCI SDK.
+"""Request validation for the mock clouds, driven by the API models that ship with botocore and the OCI SDK.
 
 The SDKs check little before they send a request. These functions check names, types, enums and required fields
 against the models, and then the limits that the models state only in their documentation strings.
@@ -20,7 +20,7 @@ OCI_PRIMITIVES = {"str": str, "int": int, "float": int | float, "bool": bool, "o
 
 
 class BadRequest(Exception):
-    """A request that the provider would answer with status 400 and this error code."""
+    """A request that the provider would reject with status 400 and this error code."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)
@@ -38,7 +38,7 @@ def ec2_model() -> Any:
 
 
 def parse_ec2_form(form: Mapping[str, str]) -> dict[str, Any]:
-    """The parameters of a call, as they were passed to boto3. Raises BadRequest."""
+    """Decode a call's parameters into the form in which they were passed to boto3. Raises BadRequest."""
     shape = ec2_model().operation_model(form["Action"]).input_shape
     unread = {name: value for name, value in form.items() if name not in ("Action", "Version")}
     parameters = _take(unread, shape, "")
@@ -78,7 +78,7 @@ def _wire_name(name: str, member: Any) -> str:
 
 
 def check_run_instances(launch: Mapping[str, Any]) -> None:
-    """`launch` is the request laid over its launch template. Raises BadRequest."""
+    """`launch` is the request merged over its launch template. Raises BadRequest."""
     invalid, combination = "InvalidParameterValue", "InvalidParameterCombination"
     require(launch.get("ImageId"), "MissingParameter", "ImageId is required")
     require(len(base64.b64decode(launch.get("UserData", ""))) <= 16_384, invalid, "UserData exceeds 16384 bytes")
@@ -111,7 +111,7 @@ def _check_ebs(ebs: Mapping[str, Any]) -> None:
 
 def check_oci_model(value: Any, type_name: str, path: str = "body") -> None:
     """Check a JSON value against a type of `oci.core.models`. Raises BadRequest."""
-    from oci.core import models  # takes a second, which tests of EC2 do not pay
+    from oci.core import models  # imported lazily, because it takes a second
 
     container = re.fullmatch(r"list\[(.+)\]|dict\(str, (.+)\)", type_name)
     expected: Any = OCI_PRIMITIVES.get(type_name, list if container and container[1] else dict)

@@ -1,4 +1,4 @@
-"""A real server whose provider is a local cloud."""
+"""Runs a real server against a mock cloud provider."""
 
 from __future__ import annotations
 

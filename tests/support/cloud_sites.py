@@ -1,4 +1,4 @@
-"""Clouds over HTTP on loopback, for the real SDKs: EC2 by moto behind a stricter front, and a plain OCI.
+"""Mock cloud APIs on loopback for the real SDKs: moto's EC2 behind a stricter proxy, and a minimal OCI.
 
 Both validate requests against the SDKs' own models: see `cloud_models`.
 """
@@ -91,7 +91,7 @@ class Reply(NamedTuple):
 
 @dataclass
 class Reservation:
-    """A capacity reservation. The instances in it that have not ended use up its `count`."""
+    """A capacity reservation. Its live instances count against `count`."""
 
     instance_type: str
     zone: str
@@ -101,11 +101,11 @@ class Reservation:
 
     @property
     def used(self) -> int:
-        return sum(not made.ended for made in self.instances)
+        return sum(not instance.ended for instance in self.instances)
 
 
 class Moto(Exception):
-    """The refusal of the server behind the front."""
+    """An error response from moto, which the proxy passes through."""
 
     def __init__(self, reply: Reply) -> None:
         super().__init__(reply.body.decode())
@@ -113,19 +113,19 @@ class Moto(Exception):
 
 
 class Site(ABC):
-    """An HTTP server over a simulated cloud. `requests` has the body of every call, by action or method."""
+    """An HTTP API for a simulated cloud. `requests` records every call's action or method, and its body."""
 
     def __init__(self, environment: Environment) -> None:
         self.world = CloudWorld(environment, create=self.create, destroy=self.destroy)
         self.drops = False
-        """Whether the connection ends instead of an answer that says that the outcome is unknown."""
+        """Whether to drop the connection instead of returning an error whose outcome is unknown."""
         self.verbatim: deque[Reply] = deque()
-        """The answers of the next calls, which have no effect."""
+        """Canned responses to the next calls, which then have no effect."""
         self.silent = threading.Event()
-        """While set, launches are carried out and get no answer."""
+        """While set, launches take effect but get no response."""
         self.requests: list[tuple[str, bytes]] = []
         self.late_failures: dict[str, Refusal] = {}
-        """By zone or subnet: a launch there is accepted, and its instance then ends for this reason."""
+        """Zones or subnets where a launch is accepted, and the instance then fails with the given reason."""
         self.termination_errors: deque[Reply] = deque()
         """The responses to the next terminations, which leave the instance running: `OCI_BUSY`, for example."""
         self.errors: dict[str, Reply] = {}
@@ -136,14 +136,14 @@ class Site(ABC):
 
     @abstractmethod
     def create(self, order: Order) -> str:
-        """Make the machine of a launch, and return its id."""
+        """Create the instance for a launch, and return its ID."""
 
     def destroy(self, machine: str) -> None:
         return
 
     @abstractmethod
     def answer(self, environ: dict[str, Any], body: bytes) -> Reply:
-        """Carry out a call."""
+        """Handle a call."""
 
     @abstractmethod
     def refusal(self, failed: CallFailed) -> Reply:
@@ -151,12 +151,12 @@ class Site(ABC):
 
     @abstractmethod
     def bad_request(self, error: BadRequest) -> Reply:
-        """The error that this cloud sends for a request that breaks a rule of its API."""
+        """The error that this cloud sends for an invalid request."""
 
-    def _fail_late(self, made: Made) -> None:
-        for place in (made.request.zone, made.request.subnet):
-            if place in self.late_failures:
-                self.world.end(made.id, self.late_failures[place])
+    def _fail_late(self, instance: Made) -> None:
+        for location in (instance.request.zone, instance.request.subnet):
+            if location in self.late_failures:
+                self.world.end(instance.id, self.late_failures[location])
 
     def __call__(self, environ: dict[str, Any], start_response: Any) -> list[bytes]:
         body = environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
@@ -194,7 +194,7 @@ class Quiet(WSGIRequestHandler):
 
 @contextmanager
 def served(site: Any) -> Iterator[str]:
-    """The address of the site, on a free port."""
+    """Serve the site on a free port, and yield its URL."""
     server = make_server("127.0.0.1", 0, site, threaded=True, request_handler=Quiet)
     thread = threading.Thread(target=server.serve_forever, args=(0.02,))
     thread.start()
@@ -208,28 +208,28 @@ def served(site: Any) -> Iterator[str]:
 
 @cache
 def moto() -> DomainDispatcherApplication:
-    """One for the whole process: it keeps its machines there, and takes seconds to build."""
+    """Return the process-wide moto app. Its state is global, and it takes seconds to build."""
     return DomainDispatcherApplication(create_backend_app)
 
 
 class Ec2(Site):
-    """moto makes the machines. The front adds what it lacks: tokens, capacity, delays, protection, and errors."""
+    """moto creates the instances. This proxy adds client tokens, capacity, delays, protection and errors."""
 
     def __init__(self, environment: Environment) -> None:
         super().__init__(environment)
         self._moto = moto()
         ec2_model()  # loading it would delay the first response
         self._sent: dict[str, tuple[dict[str, Any], bytes]] = {}
-        """The requests of launches, by token and then by machine."""
+        """Launch requests, keyed by client token and also by instance ID."""
         self.launches: list[dict[str, Any]] = []
-        """The parameters of each valid RunInstances, laid over those of its launch template."""
+        """The parameters of each valid RunInstances call, merged over its launch template."""
         self.nitro = True
         """Whether instances support `Latest` in GetConsoleOutput."""
         reset = {"REQUEST_METHOD": "POST", "PATH_INFO": "/moto-api/reset", "SERVER_NAME": "localhost"}
         self._forward({**reset, "SERVER_PORT": "80", "wsgi.url_scheme": "http", "HTTP_HOST": "localhost"}, b"")
 
     def answer(self, environ: dict[str, Any], body: bytes) -> Reply:
-        target = environ.get("HTTP_X_AMZ_TARGET")  # of a service with a JSON protocol, such as Systems Manager
+        target = environ.get("HTTP_X_AMZ_TARGET")  # set by JSON protocol services, such as Systems Manager
         form = {name: values[0] for name, values in parse_qs(body.decode(), keep_blank_values=True).items()}
         action = target.rpartition(".")[2] if target else form["Action"]
         self.requests.append((action, body))
@@ -248,7 +248,7 @@ class Ec2(Site):
                 self.world.terminate(form["InstanceId.1"])
                 return _xml(action, "<instancesSet/>")
             case "DescribeInstances":
-                listed = {one.id: one for one in self.world.listed(region)}
+                listed = {instance.id: instance for instance in self.world.listed(region)}
                 return _edited(self._forward(environ, body), listed)
             case "DescribeImages":
                 for image in parameters.get("ImageIds", ()):
@@ -282,29 +282,31 @@ class Ec2(Site):
         check_run_instances(launch)
         self.launches.append(launch)
         subnet = next(iter(launch.get("NetworkInterfaces", ())), launch).get("SubnetId")
-        asked_zone = launch.get("Placement", {}).get("AvailabilityZone")
+        requested_zone = launch.get("Placement", {}).get("AvailabilityZone")
         zone = next(
             (subnets[subnet].availability_zone for subnets in backend.subnets.values() if subnet in subnets), None
         )
-        require(None in (zone, asked_zone) or zone == asked_zone, "InvalidParameterValue", "the subnet is elsewhere")
+        require(
+            None in (zone, requested_zone) or zone == requested_zone, "InvalidParameterValue", "the subnet is elsewhere"
+        )
         request = MachineRequest(
             node="",
             pool="",
             tier="",
             region=region,
-            zone=zone or asked_zone,
+            zone=zone or requested_zone,
             subnet=subnet,
             instance_type=launch["InstanceType"],
             image=self._resolve_image(environ, launch["ImageId"]),
-            user_data=json.dumps(form, sort_keys=True),  # stands for all other parameters
+            user_data=json.dumps(form, sort_keys=True),  # stands in for all other parameters
         )
         self._sent[token] = environ, urlencode({**form, "ClientToken": token, "ImageId": request.image}).encode()
-        made = self.world.launch((token, request, _tags(form)))
-        reservation = self._targeted(made.request)
-        if reservation is not None and made not in reservation.instances:
-            reservation.instances.append(made)
-        reply = self._described(made.id)
-        self._fail_late(made)
+        instance = self.world.launch((token, request, _tags(form)))
+        reservation = self._targeted(instance.request)
+        if reservation is not None and instance not in reservation.instances:
+            reservation.instances.append(instance)
+        reply = self._described(instance.id)
+        self._fail_late(instance)
         return reply
 
     def _resolve_image(self, environ: dict[str, Any], image: str) -> str:
@@ -360,7 +362,7 @@ class Ec2(Site):
         self._ask(machine, "TerminateInstances")
 
     def _described(self, machine: str) -> Reply:
-        """The answer to a launch: the same one each time, with the present state."""
+        """Build the RunInstances response from the instance's current state, so that retries get the same instance."""
         reply = self._ask(machine, "DescribeInstances")
         tree = ET.fromstring(reply.body)  # noqa: S314  it comes from this process
         space = tree.tag.partition("}")[0] + "}"
@@ -374,14 +376,14 @@ class Ec2(Site):
         return self._forward(self._sent[machine][0], body)
 
     def _forward(self, environ: dict[str, Any], body: bytes) -> Reply:
-        own = {**environ, "wsgi.input": io.BytesIO(body), "CONTENT_LENGTH": str(len(body))}
-        parts, status, headers = run_wsgi_app(self._moto, own, buffered=True)
+        forwarded = {**environ, "wsgi.input": io.BytesIO(body), "CONTENT_LENGTH": str(len(body))}
+        parts, status, headers = run_wsgi_app(self._moto, forwarded, buffered=True)
         kind = headers.get("Content-Type", "text/xml")
         return Reply(int(status.split()[0]), b"".join(parts), {"Content-Type": kind})
 
 
 def _template(backend: Any, reference: Mapping[str, str] | None) -> dict[str, Any]:
-    """The data of a launch template version. A parameter of the request replaces the template's as a whole."""
+    """Return a launch template version's data. A request parameter replaces the template's value entirely."""
     if reference is None:
         return {}
     template = backend.launch_templates.get(reference["LaunchTemplateId"])
@@ -395,22 +397,22 @@ def _xml(action: str, content: str) -> Reply:
 
 def _tags(form: Mapping[str, str]) -> dict[str, str]:
     named = re.compile(r"TagSpecification\.1\.Tag\.(\d+)\.Key")
-    found = [(match[1], key) for name, key in form.items() if (match := named.fullmatch(name))]
-    return {key: form[f"TagSpecification.1.Tag.{number}.Value"] for number, key in found}
+    keys = [(match[1], key) for name, key in form.items() if (match := named.fullmatch(name))]
+    return {key: form[f"TagSpecification.1.Tag.{number}.Value"] for number, key in keys}
 
 
 def _edited(reply: Reply, listed: Mapping[str, Made]) -> Reply:
-    """The list without machines that do not show yet, and with the reasons of those that ended."""
+    """Hide the instances that are not visible yet, and add state reasons to the terminated ones."""
     tree = ET.fromstring(reply.body)  # noqa: S314  it comes from this process
     space = tree.tag.partition("}")[0] + "}"
     for machines in tree.iter(f"{space}instancesSet"):
         for item in list(machines):
-            made = listed.get(item.findtext(f"{space}instanceId", ""))
-            if made is None:
+            instance = listed.get(item.findtext(f"{space}instanceId", ""))
+            if instance is None:
                 machines.remove(item)
-            elif made.ended:
+            elif instance.ended:
                 _set(item, space, "instanceState", {"code": "48", "name": "terminated"})
-                code = EC2_STATE_REASONS[made.reason]
+                code = EC2_STATE_REASONS[instance.reason]
                 _set(item, space, "stateReason", {"code": code, "message": f"{code}: ended"})
     return reply._replace(body=ET.tostring(tree))
 
@@ -429,12 +431,12 @@ def ec2_error(status: int, code: str, message: str) -> Reply:
 
 
 class OciSite(Site):
-    """The routes of OCI Compute that launch, list and terminate instances, and read their consoles and reservations."""
+    """The OCI Compute routes for launching, listing and terminating instances, and for consoles and reservations."""
 
     def __init__(self, environment: Environment) -> None:
         super().__init__(environment)
         self.ended_state = "TERMINATED"
-        """Set to TERMINATING to keep ended instances in that state."""
+        """Set to TERMINATING to keep terminated instances in that state."""
         self.capture_state = "SUCCEEDED"
         """The state that console histories reach."""
         self.histories: dict[str, str] = {}
@@ -452,12 +454,14 @@ class OciSite(Site):
             case "POST", ["instances"]:
                 return self._launch_instance(environ["HTTP_OPC_RETRY_TOKEN"], json.loads(body))
             case "GET", ["instances"]:
-                found = [self._instance(one) for one in self.world.listed("eu-frankfurt-1")]
-                return _page([one for one in found if query.get("displayName") in (None, one["displayName"])], query)
+                instances = [self._instance(instance) for instance in self.world.listed("eu-frankfurt-1")]
+                return _page(
+                    [item for item in instances if query.get("displayName") in (None, item["displayName"])], query
+                )
             case "GET", ["instances", machine]:
-                for one in self.world.listed("eu-frankfurt-1"):
-                    if one.id == machine:
-                        return _json(self._instance(one))
+                for instance in self.world.listed("eu-frankfurt-1"):
+                    if instance.id == machine:
+                        return _json(self._instance(instance))
                 raise CallFailed("NOT_FOUND", "")
             case "DELETE", ["instances", _] if self.termination_errors:
                 return self.termination_errors.popleft()
@@ -502,12 +506,12 @@ class OciSite(Site):
     def _launch_instance(self, token: str, details: Mapping[str, Any]) -> Reply:
         require(0 < len(token) <= 64, "InvalidParameter", "opc-retry-token must have 1 to 64 characters")
         check_launch_instance(details)
-        made = self.world.launch((token, self._request(details), details["freeformTags"]))
+        instance = self.world.launch((token, self._request(details), details["freeformTags"]))
         reservation = self.reservations.get(details.get("capacityReservationId", ""))
-        if reservation is not None and made not in reservation.instances:
-            reservation.instances.append(made)
-        reply = _json({**self._instance(made), "lifecycleState": "PROVISIONING"})
-        self._fail_late(made)
+        if reservation is not None and instance not in reservation.instances:
+            reservation.instances.append(instance)
+        reply = _json({**self._instance(instance), "lifecycleState": "PROVISIONING"})
+        self._fail_late(instance)
         return reply
 
     def _console_history(self, method: str, path: list[str], query: Mapping[str, str], body: bytes) -> Reply:
@@ -545,10 +549,15 @@ class OciSite(Site):
             user_data=json.dumps(details, sort_keys=True),
         )
 
-    def _instance(self, made: Made) -> dict[str, Any]:
-        state = self.ended_state if made.ended else "RUNNING"
-        created = datetime.fromtimestamp(made.launched_at, UTC).isoformat()
-        return {**json.loads(made.request.user_data), "id": made.id, "lifecycleState": state, "timeCreated": created}
+    def _instance(self, instance: Made) -> dict[str, Any]:
+        state = self.ended_state if instance.ended else "RUNNING"
+        created = datetime.fromtimestamp(instance.launched_at, UTC).isoformat()
+        return {
+            **json.loads(instance.request.user_data),
+            "id": instance.id,
+            "lifecycleState": state,
+            "timeCreated": created,
+        }
 
 
 def _oci_reservation(name: str, reservation: Reservation) -> dict[str, Any]:
@@ -562,14 +571,14 @@ def _oci_reservation(name: str, reservation: Reservation) -> dict[str, Any]:
 
 
 def _work_request(machine: str, status: str) -> dict[str, Any]:
-    own = {"id": f"request-{machine}", "status": status, "operationType": "LaunchInstance", "resources": []}
-    return {**own, "percentComplete": 100.0, "compartmentId": "c", "timeAccepted": "2026-01-01T00:00:00Z"}
+    fields = {"id": f"request-{machine}", "status": status, "operationType": "LaunchInstance", "resources": []}
+    return {**fields, "percentComplete": 100.0, "compartmentId": "c", "timeAccepted": "2026-01-01T00:00:00Z"}
 
 
-def _page(found: list[Any], query: Mapping[str, str]) -> Reply:
+def _page(items: list[Any], query: Mapping[str, str]) -> Reply:
     first, limit = int(query.get("page", 0)), int(query.get("limit", 100))
-    reply = _json(found[first : first + limit])
-    more = {"opc-next-page": str(first + limit)} if len(found) > first + limit else {}
+    reply = _json(items[first : first + limit])
+    more = {"opc-next-page": str(first + limit)} if len(items) > first + limit else {}
     return reply._replace(headers={**reply.headers, **more})
 
 
