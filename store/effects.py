@@ -295,11 +295,18 @@ def answer(tx: Tx, claim: EffectClaim, answer: Answer | Observation) -> EffectRe
             values |= {"code": code} if code else {}
         case Absent():
             values = {"state": "pending", "available_at": tx.now}
+    if "available_at" in values and _was_withdrawn_during(tx, claim):
+        values["available_at"] = tx.now  # the owner is waiting for the withdrawal, not for a retry
     stored = _finish(tx, claim, values)
     tx.notify(EffectFinished(stored.kind, stored.state, stored.code or ""))
     if not stored.final:
         tx.notify(EffectDue(stored.provider, stored.available_at))
     return stored
+
+
+def _was_withdrawn_during(tx: Tx, claim: EffectClaim) -> bool:
+    current = None if claim.record.cancelled else find(tx, claim.record.uid, claim.record.key)
+    return current is not None and current.cancelled
 
 
 def _finish(tx: Tx, claim: EffectClaim, values: dict[str, Any]) -> EffectRecord:

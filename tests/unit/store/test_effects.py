@@ -172,3 +172,17 @@ def test_an_effect_is_claimed_without_statements_that_older_releases_of_sqlite_l
     assert (claimed.record.attempts, claimed.record.started_at) == (1, 1000.0)
     assert [text for text in statements if "RETURNING" in text] == []
     assert any(text.startswith("UPDATE effects") for text in statements)
+
+
+@pytest.mark.parametrize("result", [Deferred("node-a is not connected", 60.0), Unknown("no response")])
+def test_an_effect_withdrawn_during_an_attempt_skips_the_retry_delay(
+    store: Store, owner: Resource, clock: Clocked, result: Deferred | Unknown
+) -> None:
+    record(store, owner)
+    (first,) = claim(store, clock)
+    store.write(lambda tx: effects.withdraw(tx, owner.uid, START.key))
+    store.write(lambda tx: effects.answer(tx, first, result))
+    (second,) = claim(store, clock)
+    assert second.record.cancelled
+    store.write(lambda tx: effects.answer(tx, second, result))
+    assert claim(store, clock) == []
