@@ -189,12 +189,13 @@ class DisruptionLaws:
         return bool(self._left_service)
 
     def _check_permit(self, tx: Tx, command: EffectRecord, instance: str) -> None:
-        job = self._world.watcher.jobs.get(command.uid)
+        uid = command.request["jobUid"]  # not the command's owner, which a defect can make another resource
+        job = self._world.watcher.jobs.get(uid)
         permit = None if job is None else job.status.disruption
         if instance in self._permitted or (permit is not None and permit.instance == instance):
             if command.kind == "StopJob":
                 self._unprotected.discard(instance)
-        elif instance in self._unprotected and self._is_reported_ready(tx, command.uid, instance):
+        elif instance in self._unprotected and self._is_reported_ready(tx, uid, instance):
             self._world.fail(f"{command.owner} orders {command.words} for a ready instance without a permit")
 
     def _is_reported_ready(self, tx: Tx, uid: str, instance: str) -> bool:
