@@ -1,4 +1,4 @@
-"""Settings and fixtures of all tests."""
+"""Settings and fixtures shared by all tests."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ NO_METADATA_SERVICE = socket.socket()
 NO_METADATA_SERVICE.bind(("127.0.0.1", 0))
 atexit.register(NO_METADATA_SERVICE.close)
 os.environ["AWS_EC2_METADATA_SERVICE_ENDPOINT"] = f"http://127.0.0.1:{NO_METADATA_SERVICE.getsockname()[1]}"
-signal.signal(signal.SIGINT, signal.default_int_handler)  # in the background of a shell, children would ignore it
+signal.signal(signal.SIGINT, signal.default_int_handler)  # children of a background shell job would ignore SIGINT
 GOLDEN = Path(__file__).parent / "golden"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--update-golden", action="store_true", help="accept what tests print as the new golden files")
+    parser.addoption("--update-golden", action="store_true", help="overwrite the golden files with the actual output")
 
 
 def pytest_collection() -> None:
-    """Nearly everything that collection allocates lives until the end, so garbage collections would find nothing."""
+    """Almost everything allocated during collection lives until exit, so garbage collection would be wasted."""
     gc.disable()
 
 
@@ -56,7 +56,7 @@ def _schema_from_a_template() -> Iterator[None]:
 
 
 def _restore_custom_kinds() -> Iterator[None]:
-    """The registry of kinds is global, and a test or a module's fixture may add to it."""
+    """The kind registry is global, and tests and module-scoped fixtures may add to it."""
     before = [(table, dict(table)) for table in (registry.BY_NAME, registry.BY_PLURAL)]
     yield
     for table, entries in before:
@@ -76,7 +76,7 @@ def anyio_backend() -> str:
 
 @pytest.fixture
 def golden(request: pytest.FixtureRequest) -> Callable[[str, str], None]:
-    """`golden("placement/no-fit.txt", text)`: the text is what that file below tests/golden holds."""
+    """`golden("placement/no-fit.txt", text)` asserts that `text` matches that file under tests/golden."""
     update = request.config.getoption("--update-golden")
 
     def compare(name: str, text: str) -> None:
@@ -84,7 +84,7 @@ def golden(request: pytest.FixtureRequest) -> Callable[[str, str], None]:
         if update:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(text, encoding="utf-8")
-        assert path.exists(), f"no golden file {name}: ./dev golden writes it"
+        assert path.exists(), f"golden file {name} not found: run `./dev golden` to create it"
         assert text == path.read_text(encoding="utf-8")
 
     return compare

@@ -1,7 +1,7 @@
-"""Every defect listed in defects.toml must be found by the simulation: `python -m tests.defects [NAME]...`.
+"""Checks that the simulation catches every defect listed in defects.toml: `python -m tests.defects [NAME]...`.
 
-A defect is put into the source of the product, or of a simulated agent, while it is imported in a process of its own.
-No file changes.
+Each defect is injected into the product or a simulated agent at import time, in a separate process. No file is
+modified.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from types import CodeType, ModuleType
 ROOT = Path(__file__).resolve().parents[1]
 LIST = Path(__file__).with_name("defects.toml")
 BUDGET = 200
-"""Seeds within which a defect must be found."""
+"""The number of seeds within which a defect must be caught."""
 AT_ONCE = 2
 
 
 @dataclass(frozen=True)
 class Edit:
-    """The text `before` of a file becomes `after`."""
+    """Replaces `before` with `after` in a file."""
 
     file: str
     before: str
@@ -42,7 +42,7 @@ class Edit:
 
 @dataclass(frozen=True)
 class Defect:
-    """What is wrong, and the profile whose seeds show it from `seed` on."""
+    """A defect, with the simulation profile that exposes it and the first seed to try."""
 
     name: str
     profile: str
@@ -61,14 +61,14 @@ def listed() -> list[Defect]:
 
 
 def edited(source: str, edit: Edit) -> str:
-    """The source with the defect in it. Raises ValueError unless the text to change stands there exactly once."""
+    """Return the source with the edit applied. Raises ValueError unless the text to replace occurs exactly once."""
     if source.count(edit.before) != 1:
-        raise ValueError(f"{edit.file} holds the text to change {source.count(edit.before)} times, not once")
+        raise ValueError(f"{edit.file} contains the text to replace {source.count(edit.before)} times, expected 1")
     return source.replace(edit.before, edit.after)
 
 
 class Rewriting(importlib.machinery.SourceFileLoader):
-    """Compiles the edited source, and never a cached one."""
+    """Compiles the edited source, bypassing the bytecode cache."""
 
     def __init__(self, name: str, path: str, edits: Sequence[Edit]) -> None:
         super().__init__(name, path)
@@ -98,7 +98,7 @@ class Finder(importlib.abc.MetaPathFinder):
 
 
 def play(defect: Defect, budget: int) -> int:
-    """In this process, and for good: 0 once a seed shows the defect, 1 when none does."""
+    """Inject the defect into this process permanently. Return 0 as soon as a seed exposes it, or 1 if none does."""
     sys.meta_path.insert(0, Finder(defect))
     from tests.simulation.quiet import log_nothing
     from tests.simulation.world import World
@@ -114,23 +114,25 @@ def play(defect: Defect, budget: int) -> int:
 
 
 def verdict(defect: Defect, budget: int = BUDGET) -> tuple[bool, str]:
-    """Whether a process of its own finds it, and what it said."""
+    """Run the simulation in a subprocess, and return whether it caught the defect, along with its output."""
     command = [sys.executable, "-B", "-m", "tests.defects", "--play", defect.name, str(budget)]
-    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    told = ran.stdout.strip() or f"not found in {budget} seeds of {defect.profile} from {defect.seed}"
-    return ran.returncode == 0, told if ran.returncode < 2 and not ran.stderr else ran.stderr.strip()[-500:]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    output = result.stdout.strip() or f"not found in {budget} seeds of {defect.profile} from {defect.seed}"
+    return result.returncode == 0, output if result.returncode < 2 and not result.stderr else result.stderr.strip()[
+        -500:
+    ]
 
 
 def main(names: list[str]) -> int:
-    began = time.perf_counter()
+    started = time.perf_counter()
     defects = [defect for defect in listed() if not names or defect.name in names]
     with ThreadPoolExecutor(AT_ONCE) as pool:
-        found = 0
-        for defect, (caught, told) in zip(defects, pool.map(verdict, defects), strict=True):
-            found += caught
-            print(f"{'found' if caught else 'SURVIVED':8} {defect.name:28} {told}", flush=True)
-    print(f"{found} of {len(defects)} found in {time.perf_counter() - began:.0f} s")
-    return int(found < len(defects))
+        caught_count = 0
+        for defect, (caught, output) in zip(defects, pool.map(verdict, defects), strict=True):
+            caught_count += caught
+            print(f"{'found' if caught else 'SURVIVED':8} {defect.name:28} {output}", flush=True)
+    print(f"{caught_count} of {len(defects)} found in {time.perf_counter() - started:.0f} s")
+    return int(caught_count < len(defects))
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ def test_only_store_db_touches_the_cache() -> None:
 
 
 def test_only_cached_resources_prepares_writes_to_resources_and_labels() -> None:
-    """Tx.write leaves it to that module to update the cache after these statements."""
+    """Tx.write relies on that module to update the cache after these statements."""
     names = (f"rmctl.{shown(path).removesuffix('.py').replace('/', '.')}" for path in modules("store"))
     writers = {
         name

@@ -1,4 +1,4 @@
-"""The page of the command line is what the verbs say of themselves."""
+"""The CLI reference is up to date and covers every required command."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from rmctl.cli.command_table import ALIASES, GROUPS
 from tests.architecture.tree import ROOT
 
 
-def test_the_page_of_the_command_line_is_up_to_date() -> None:
-    written = runpy.run_path(str(ROOT / "docs" / "cli_reference.py"))["page"]()
-    told = (ROOT / "docs" / "cli.md").read_text(encoding="utf-8")
-    assert told == written, "python docs/cli_reference.py writes it"
+def test_the_cli_reference_is_up_to_date() -> None:
+    generated = runpy.run_path(str(ROOT / "docs" / "cli_reference.py"))["page"]()
+    committed = (ROOT / "docs" / "cli.md").read_text(encoding="utf-8")
+    assert committed == generated, "run `python docs/cli_reference.py` to regenerate it"
 
 
-def test_every_verb_of_the_contract_has_a_place() -> None:
+def test_every_required_command_is_in_a_group_or_is_an_alias() -> None:
     known = {name for group in (*GROUPS.values(), ALIASES) for name in group}
     wanted = (
         "apply get describe why plan wait delete logs exec events top start stop restart cordon uncordon node pause"

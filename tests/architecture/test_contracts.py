@@ -1,4 +1,4 @@
-"""The rules that machines check are the rules of the house."""
+"""The lint rules and import contracts enforce the project's conventions."""
 
 from __future__ import annotations
 
@@ -16,38 +16,37 @@ RUFF = project()["tool"]["ruff"]["lint"]
 ENVIRONMENT = {"controllers/runtime/environment.py"}
 
 
-def test_every_controller_stands_where_the_contracts_look() -> None:
-    homes = {type(controller).__module__.rpartition(".")[0] for controller in CONTROLLERS}
-    assert {home for home in homes if not home.startswith("rmctl.controllers.kinds")} == set()
+def test_every_controller_is_in_the_package_covered_by_the_import_contracts() -> None:
+    packages = {type(controller).__module__.rpartition(".")[0] for controller in CONTROLLERS}
+    assert {package for package in packages if not package.startswith("rmctl.controllers.kinds")} == set()
 
 
 def test_only_the_environment_reads_the_clock_in_the_core() -> None:
-    """TID251 is lifted for the edges, the tests, and the environment itself."""
-    lifted = [pattern for pattern, rules in RUFF["per-file-ignores"].items() if "TID251" in rules]
+    """TID251 is disabled only for the outer layers, the tests and the environment module."""
+    exempt = [pattern for pattern, rules in RUFF["per-file-ignores"].items() if "TID251" in rules]
     core = [shown(path) for path in modules(*CORE)]
-    assert {path for path in core for pattern in lifted if fnmatch.fnmatch(path, pattern)} <= ENVIRONMENT
+    assert {path for path in core for pattern in exempt if fnmatch.fnmatch(path, pattern)} <= ENVIRONMENT
 
 
 @pytest.mark.parametrize(
     "name", ["time", "random.random", "random.choice", "secrets", "uuid.uuid4", "datetime.datetime.now"]
 )
-def test_clocks_and_draws_are_banned(name: str) -> None:
+def test_clock_and_random_apis_are_banned(name: str) -> None:
     assert name in RUFF["flake8-tidy-imports"]["banned-api"]
 
 
-def test_no_rule_is_switched_off_without_a_word() -> None:
-    """Every code in an ignore list has its reason on the line."""
+def test_every_ignored_lint_rule_has_a_comment() -> None:
     lines = (ROOT / "pyproject.toml").read_text(encoding="utf-8").split("[tool.ruff.lint]")[1].split("\nignore = [")[1]
     ignores = lines.split("[tool.ruff.lint.flake8-tidy-imports]")[0].splitlines()
     bare = [line for line in ignores if line.strip().startswith('"') and not line.endswith("[") and "#" not in line]
     assert bare == []
 
 
-def test_every_kind_has_a_controller_and_no_controller_is_without_a_kind() -> None:
+def test_kinds_and_controllers_match_one_to_one() -> None:
     assert sorted(controller.kind for controller in CONTROLLERS) == sorted(kind.name for kind in KINDS)
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
-def test_every_kind_is_told_in_a_page(kind: Kind) -> None:
+def test_every_kind_is_documented(kind: Kind) -> None:
     pages = "\n".join(page.read_text(encoding="utf-8").lower() for page in (ROOT / "docs").glob("*.md"))
     assert re.search(rf"^#+ .*\b{kind.name}s?\b", pages, re.MULTILINE)

@@ -1,4 +1,4 @@
-"""The shipped examples are manifests that the product takes."""
+"""The shipped examples are valid manifests."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ def documents(path: Path) -> list[dict[str, Any]]:
 
 
 def bundles() -> dict[str, BundleSpec]:
-    every = [document for path in EXAMPLES for document in documents(path) if document["kind"] == "bundle"]
-    return {document["metadata"]["name"]: parse(BundleSpec, document["spec"]) for document in every}
+    manifests = [document for path in EXAMPLES for document in documents(path) if document["kind"] == "bundle"]
+    return {document["metadata"]["name"]: parse(BundleSpec, document["spec"]) for document in manifests}
 
 
 @pytest.mark.parametrize("path", [*EXAMPLES, *CLOUD, DATA / "seed-fleet.yaml"], ids=shown)
@@ -41,13 +41,13 @@ def test_every_document_is_valid(path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", AWAITED, ids=shown)
-def test_every_example_says_what_to_expect(path: Path) -> None:
+def test_every_example_has_an_expect_annotation(path: Path) -> None:
     for document in documents(path):
         assert EXPECTATION.fullmatch(document["metadata"]["annotations"]["rmctl/expect"])
 
 
 def test_the_examples_use_the_default_pool_and_the_ports_that_the_demo_checks() -> None:
-    """No two share a port, so each can be applied whatever else is running."""
+    """Ports are unique, so any combination of examples can run together."""
     jobs = [job for spec in bundles().values() for job in spec.jobs if job.requirements]
     ports = [str(port) for job in jobs for port in job.requirements.required_host_ports or ()]
     assert {spec.pool for spec in bundles().values()} == {"default"}
@@ -59,14 +59,14 @@ def test_the_index_lists_every_example() -> None:
     assert sorted(listed) == sorted(path.name for path in DIRECTORY.iterdir() if path.name != "README.md")
 
 
-def test_the_readme_shows_the_custom_kind_of_the_examples() -> None:
+def test_the_readme_matches_the_custom_kind_example() -> None:
     (shown_code,) = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(encoding="utf-8"), re.DOTALL)
     source = (DIRECTORY / "10-custom-kind" / "text-file.resource_manager.py").read_text(encoding="utf-8")
     _docstring, _, code = source.partition("\n\n")
     assert shown_code == code
 
 
-def test_programs_of_the_examples_compile() -> None:
+def test_inline_example_programs_compile() -> None:
     commands = [job.command for spec in bundles().values() for job in spec.jobs if job.command]
     programs = [command[-1] for command in commands if command[0] == "python3" and "-c" in command]
     assert len(programs) == 3
@@ -74,7 +74,7 @@ def test_programs_of_the_examples_compile() -> None:
         compile(program, "example", "exec")
 
 
-def test_the_seed_bundle_is_a_bundle_once_its_id_is_its_name() -> None:
+def test_the_seed_bundle_is_valid_without_its_bundle_id() -> None:
     seed = json.loads((DATA / "seed-channel.json").read_text(encoding="utf-8"))
     name = seed.pop("bundleId")
     spec = parse(BundleSpec, seed)

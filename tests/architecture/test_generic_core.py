@@ -1,4 +1,4 @@
-"""The store, apart from the capacity ledger, and the controller runtime name no built-in kind."""
+"""The store (except the capacity ledger) and the controller runtime do not refer to any built-in kind."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rmctl.store.db.tables import metadata
 from tests.architecture.tree import modules, parsed, shown
 
 COLUMNS = {column.name for table in metadata.sorted_tables for column in table.c}
-"""A kind such as `node` is also a column, and counts only where it is used as a kind."""
+"""Some kinds, such as `node`, are also column names. They count only where they are used as a kind."""
 SQL_FILTER = re.compile(r"WHERE.*\bkind (?:=|<>|IN) \(?'([a-z-]+)'", re.DOTALL)
 
 
@@ -58,7 +58,7 @@ def literals(nodes: Iterable[ast.AST | None]) -> Iterator[object]:
             yield from literals(node.elts)
 
 
-def test_the_store_and_the_runtime_name_no_kind() -> None:
+def test_the_store_and_the_runtime_do_not_refer_to_built_in_kinds() -> None:
     paths = (path for path in modules("store", "controllers/runtime") if not shown(path).startswith("store/capacity/"))
     assert {shown(path): kinds for path in paths if (kinds := named_kinds(parsed(path)))} == {}
 
@@ -78,5 +78,5 @@ def test_the_store_and_the_runtime_name_no_kind() -> None:
         ('Column("node", Text), {"node": name}, row.purpose == "node"', set()),
     ],
 )
-def test_a_kind_is_told_apart_from_a_column(code: str, kinds: set[str]) -> None:
+def test_a_kind_is_distinguished_from_a_column(code: str, kinds: set[str]) -> None:
     assert named_kinds(ast.parse(code)) == kinds

@@ -1,4 +1,4 @@
-"""The pages of the kinds have the tables that the models give, and the pages' commands are found."""
+"""The kind reference matches the models, and commands are extracted from the docs correctly."""
 
 from __future__ import annotations
 
@@ -52,14 +52,14 @@ Words.
 @pytest.mark.parametrize(("name", "kind"), REFERENCE["PAGES"].items())
 def test_the_tables_of_a_kind_are_up_to_date(name: str, kind: str) -> None:
     path = ROOT / "docs" / "kinds" / f"{name}.md"
-    assert path.exists(), "python docs/kinds_reference.py begins it"
-    told = path.read_text(encoding="utf-8")
-    assert told == REFERENCE["page"](kind, told), "python docs/kinds_reference.py writes it"
-    assert "## Conditions" in told or name not in BUILT_IN
+    assert path.exists(), "run `python docs/kinds_reference.py` to create it"
+    text = path.read_text(encoding="utf-8")
+    assert text == REFERENCE["page"](kind, text), "run `python docs/kinds_reference.py` to regenerate it"
+    assert "## Conditions" in text or name not in BUILT_IN
 
 
 def undescribed(schema: Any, path: str) -> Iterator[str]:
-    """The fields without a description of their own, at any depth."""
+    """Yield the fields that lack a description, at any depth."""
     if isinstance(schema, dict):
         fields = schema.get("properties", {})
         yield from (f"{path}.{name}" for name, field in fields.items() if not field.get("description"))
@@ -79,22 +79,22 @@ def test_every_field_has_a_description(kind: str) -> None:
     assert [field for field in missing if field not in parts] == []
 
 
-def test_a_field_without_a_description_is_noticed() -> None:
+def test_a_field_without_a_description_is_detected() -> None:
     class Extended(NodeStatus):
         novel: int = 0
 
     assert list(undescribed(Extended.model_json_schema(), "node")) == ["node.novel"]
 
 
-def test_the_names_of_conditions_are_those_on_the_pages() -> None:
-    """A missing name would be taken for a misspelt one in an alert."""
+def test_condition_names_match_the_docs() -> None:
+    """A name missing from CONDITION_NAMES would be treated as a typo in an alert."""
     pages = [ROOT / "docs" / "conditions.md", *(ROOT / "docs" / "kinds").glob("*.md")]
     parts = [page.read_text(encoding="utf-8").partition("## Conditions\n")[2].partition("\n## ")[0] for page in pages]
     tables = [line for part in parts for line in part.splitlines() if line.startswith("|")]
     assert {name for line in tables for name in re.findall("`([A-Z][A-Za-z]+)`", line)} == CONDITION_NAMES
 
 
-def test_blocks_of_a_page_are_found_with_their_use() -> None:
+def test_code_blocks_are_extracted_with_their_directives() -> None:
     assert [tuple(block) for block in COMMANDS["blocks"](PAGE)] == [
         (1, "file", "a.yaml", "a:\n  b: 1\n"),
         (6, "more", "a.yaml", "  c: 2\n"),
@@ -105,7 +105,7 @@ def test_blocks_of_a_page_are_found_with_their_use() -> None:
     ]
 
 
-def test_a_script_stops_at_an_exit_code_that_is_not_the_one_on_the_page() -> None:
-    written = COMMANDS["script"]("docs/x.md", "<!-- run: exit 6 -->\n\n    rmctl plan -f a.yaml\n\nWords.\n")
-    assert written.startswith("set -eu -o pipefail\n")
-    assert "at=docs/x.md:1\ngot=0; ( rmctl plan -f a.yaml ) || got=$?\n[ $got = 6 ]\n" in written
+def test_a_generated_script_fails_on_an_unexpected_exit_code() -> None:
+    script = COMMANDS["script"]("docs/x.md", "<!-- run: exit 6 -->\n\n    rmctl plan -f a.yaml\n\nWords.\n")
+    assert script.startswith("set -eu -o pipefail\n")
+    assert "at=docs/x.md:1\ngot=0; ( rmctl plan -f a.yaml ) || got=$?\n[ $got = 6 ]\n" in script

@@ -1,4 +1,4 @@
-"""Only the listed functions take a message apart, so rewording one cannot change other behaviour."""
+"""Only the listed functions parse messages, so rewording a message cannot change other behaviour."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ ANY_TEXT = f"(?:{'|'.join(TEXTS)})"
 SUSPECT = re.compile(
     rf"{ANY_TEXT}\b.{{0,20}}(?:\.\w+\(| [=!]= )|(?: in |\.(?:{'|'.join(REGEX_METHODS)})\().*{ANY_TEXT}"
 )
-"""Spares parsing the modules and functions in which no line could match."""
+"""A prefilter that avoids parsing modules and functions in which no line could match."""
 EXCEPTIONS = {
-    "resources/kinds/job.py: _convert_legacy_texts": "earlier releases stored only the texts",
+    "resources/kinds/job.py: _convert_legacy_texts": "earlier releases stored only the messages",
     "resources/deletion.py: clause": "drops the prefix that it shares with the controllers",
-    "controllers/service_jobs.py: in_service": "renames a field path, whatever the words around it",
-    "api/agents/messages.py: parse_result": "an old agent can only refuse files by quoting a marker",
+    "controllers/service_jobs.py: in_service": "renames a field path, regardless of the surrounding text",
+    "api/agents/messages.py: parse_result": "an old agent can only reject files by quoting a marker",
     "api/http/operations/exec.py: _run": "this detail is a document",
     "api/http/resources/node_output.py: ask": "this detail is a document",
     "api/http/presenters/base.py: sentence": "chooses the final punctuation",
-    "cli/reporting.py: restore_keys": "renames a job, whatever the words around it",
-    "cli/typer_app.py: _usage": "Typer's errors have only a text",
-    "cli/typer_app.py: _hint": "Typer's errors have only a text",
+    "cli/reporting.py: restore_keys": "renames a job, regardless of the surrounding text",
+    "cli/typer_app.py: _usage": "Typer's errors carry only a message",
+    "cli/typer_app.py: _hint": "Typer's errors carry only a message",
 }
 
 

@@ -1,4 +1,4 @@
-"""How a module looks before one reads what it does."""
+"""Every module starts with a one-sentence docstring summary."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ def docstring(path: Path) -> str:
 
 @pytest.mark.parametrize("path", EVERY, ids=shown)
 def test_a_module_opens_with_one_sentence(path: Path) -> None:
-    """The first line says what the module is, and ends there."""
     opening = (docstring(path)).split("\n\n")[0].replace("\n", " ")
     assert opening.endswith((".", "?"))
     assert not re.search(r"[.?!] [A-Z]", opening)

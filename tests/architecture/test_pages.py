@@ -1,4 +1,4 @@
-"""The pages are linked, name every field of the product, and show valid manifests only."""
+"""The docs have working links, cover every setting, and contain only valid manifests."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ FENCED_MANIFEST = re.compile(r"^```yaml\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
 
 def manifests() -> list[Any]:
-    """Each manifest in an indented or fenced block of a page, with the page's name and its own."""
-    found = []
+    """Return the manifests in indented and fenced code blocks, each identified by page and resource name."""
+    params = []
     for page in PAGES:
         text = page.read_text(encoding="utf-8")
         for block in MANIFEST.findall(text) + FENCED_MANIFEST.findall(text):
             _, start, rest = textwrap.dedent(block).partition("apiVersion: rmctl/v1\n")
             document = YAML(typ="safe", pure=True).load(start + rest.split("\nEND")[0]) if start else None
             if document:
-                found.append(pytest.param(document, id=f"{page.name}:{document['metadata']['name']}"))
-    return found
+                params.append(pytest.param(document, id=f"{page.name}:{document['metadata']['name']}"))
+    return params
 
 
 @pytest.mark.parametrize("page", ALL_PAGES, ids=shown)
-def test_links_lead_to_existing_files(page: Path) -> None:
+def test_links_point_to_existing_files(page: Path) -> None:
     targets = [target for target in LINK.findall(page.read_text(encoding="utf-8")) if "://" not in target]
     assert [target for target in targets if not (page.parent / target).exists()] == []
 
@@ -55,24 +55,24 @@ def test_every_page_is_in_a_table_of_contents() -> None:
     assert set(ROOT.glob("docs/**/*.md")) - listed - {contents[0]} == set()
 
 
-def test_every_event_is_on_the_page_of_events_and_no_other() -> None:
-    """Types that are not written where the event is made are only checked the other way round."""
+def test_documented_events_match_the_source() -> None:
+    """If an event type is not a literal in the `Event` call, only the docs-to-source direction is checked."""
     recorded, texts = set(), set()
     for path in modules(*PACKAGES):
         nodes = list(ast.walk(parsed(path)))
-        events = (node for node in nodes if isinstance(node, ast.Call) and _called(node) == "Event" and node.args)
-        recorded.update(text for event in events for text in _texts(ast.walk(event.args[0])))
-        texts.update(_texts(nodes))
+        events = (node for node in nodes if isinstance(node, ast.Call) and _callee_name(node) == "Event" and node.args)
+        recorded.update(text for event in events for text in _string_literals(ast.walk(event.args[0])))
+        texts.update(_string_literals(nodes))
     _, _, table = (ROOT / "docs" / "conditions.md").read_text(encoding="utf-8").partition("## Events")
     listed = {name for row in re.findall(r"^\| (`.*?) \|", table, re.MULTILINE) for name in re.findall(r"`(\w+)`", row)}
     assert (recorded - listed, listed - texts) == (set(), set())
 
 
-def _called(call: ast.Call) -> str:
+def _callee_name(call: ast.Call) -> str:
     return call.func.id if isinstance(call.func, ast.Name) else ""
 
 
-def _texts(nodes: Iterable[ast.AST]) -> Iterator[str]:
+def _string_literals(nodes: Iterable[ast.AST]) -> Iterator[str]:
     return (node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str))
 
 
@@ -96,10 +96,10 @@ def test_manifests_in_the_pages_are_valid(document: dict[str, Any], tmp_path: Pa
         ("settings", ServerSettings),
     ],
 )
-def test_every_field_is_told(page: str, model: type[BaseModel]) -> None:
-    """The fields of kinds are in the generated reference instead."""
-    told = (ROOT / "docs" / f"{page}.md").read_text(encoding="utf-8")
-    words = set(re.findall(r"[A-Za-z]+", " ".join(re.findall(r"`([^`\n]+)`", told))))
+def test_every_setting_is_documented(page: str, model: type[BaseModel]) -> None:
+    """Resource fields are covered by the generated reference instead."""
+    text = (ROOT / "docs" / f"{page}.md").read_text(encoding="utf-8")
+    words = set(re.findall(r"[A-Za-z]+", " ".join(re.findall(r"`([^`\n]+)`", text))))
     fields = {field.alias or name for name, field in model.model_fields.items()}
     assert fields - words == set()
 

@@ -1,4 +1,4 @@
-"""Only presenters know how a kind is shown: the renderers have no table and no branch by kind."""
+"""Kind-specific display logic lives in presenters, never in renderers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ KIND_MODULES = tuple(
 
 
 def kind_dependencies(tree: ast.AST) -> Iterator[str]:
-    """Imports of a kind's model, presenter or constant, and comparisons, cases and tables with a kind's name."""
+    """Yield imports of a kind's model, presenter or constant, and comparisons, cases and dicts that use its name."""
     for node in ast.walk(tree):
         match node:
             case ast.ImportFrom(module, names) if module in KIND_MODULES or CONSTANTS & {n.name for n in names}:

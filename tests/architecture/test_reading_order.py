@@ -1,4 +1,4 @@
-"""The files, functions and classes that the architecture page names exist where it says."""
+"""The files, functions and classes mentioned on the architecture page exist."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ FILE = re.compile(r"`([\w/]+\.py)[`:]")
 
 
 def definitions(path: Path) -> set[str]:
-    """Functions and classes by their names, and methods as `Class.method` too."""
+    """Return the names of all functions and classes. Methods are also listed as `Class.method`."""
     tree = ast.parse(path.read_text(encoding="utf-8"))
     functions = (ast.FunctionDef, ast.AsyncFunctionDef)
     names = {node.name for node in ast.walk(tree) if isinstance(node, (*functions, ast.ClassDef))}
@@ -29,5 +29,5 @@ def test_every_file_on_the_page_exists() -> None:
 
 def test_every_function_on_the_page_is_defined_in_its_file() -> None:
     steps = [(file, name) for file, names in STEP.findall(PAGE) for name in names.split(", ")]
-    assert len(steps) > 30, "the tables have another form than this test reads"
+    assert len(steps) > 30, "the table format has changed; update STEP"
     assert [step for step in steps if step[1] not in definitions(ROOT / step[0])] == []

@@ -30,7 +30,7 @@ RELEASES = (
 
 
 def required_change(last: Release, current: Release) -> str:
-    """What a developer must do so that the last row of the table describes the code; empty if it does."""
+    """Return the change needed to bring the last row of RELEASES up to date, or an empty string if it is current."""
     if current == last._replace(commit=""):
         return ""
     row = f'Release("{current.version}", "{current.schema}", "{current.protocol}")'
@@ -48,9 +48,9 @@ def test_the_last_release_in_the_table_describes_this_code() -> None:
     assert not advice, advice
 
 
-def test_versions_rise_and_only_the_last_is_unreleased() -> None:
+def test_versions_increase_and_only_the_last_is_unreleased() -> None:
     """The first two releases share a version."""
-    assert all(is_older(one.version, later.version) for one, later in pairwise(RELEASES[1:]))
+    assert all(is_older(earlier.version, later.version) for earlier, later in pairwise(RELEASES[1:]))
     assert all(release.commit for release in RELEASES[:-1])
 
 

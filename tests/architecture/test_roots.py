@@ -1,4 +1,4 @@
-"""The names that this project takes in everybody's import space."""
+"""The top-level import names that this project occupies."""
 
 from __future__ import annotations
 
@@ -14,30 +14,30 @@ from tests.architecture.tree import PACKAGES, ROOT, project
 HATCH = project()["tool"]["hatch"]["build"]["targets"]["wheel"]
 
 
-def test_the_roots_are_these_and_no_others() -> None:
-    """A new root is a decision; it is made here."""
-    found = {path.parent.name for path in ROOT.glob("*/__init__.py")} - {"tests", "benchmarks"}
-    assert found == set(PACKAGES)
+def test_there_are_no_unlisted_top_level_packages() -> None:
+    """Adding a top-level package must be deliberate, so it requires updating PACKAGES."""
+    packages = {path.parent.name for path in ROOT.glob("*/__init__.py")} - {"tests", "benchmarks"}
+    assert packages == set(PACKAGES)
 
 
-def test_wheel_types_and_contracts_know_the_same_roots() -> None:
+def test_the_wheel_mypy_and_import_linter_use_the_same_root_package() -> None:
     tool = project()["tool"]
     assert [HATCH["packages"], [tool["importlinter"]["root_package"]], tool["mypy"]["files"]] == [["rmctl"]] * 3
 
 
 @pytest.mark.parametrize("root", ["rmctl"])
-def test_the_import_name_hides_nobody_elses_package(root: str) -> None:
-    """Neither the standard library nor any locked distribution has a package of that name."""
+def test_the_import_name_does_not_shadow_another_package(root: str) -> None:
+    """Neither the standard library nor any locked distribution has a package with the same name."""
     owners = {name.lower() for name in importlib.metadata.packages_distributions().get(root, [])}
     assert root not in sys.stdlib_module_names
     assert owners <= {"rmctl-fleet"}
 
 
 def test_every_package_is_imported_as_a_part_of_rmctl() -> None:
-    """Its folder stands in the root, and a link to it in rmctl; migrations and examples ship the same way."""
+    """Each package lives in the repository root and is symlinked into rmctl, as are migrations and examples."""
     links = {path.name: str(path.readlink()) for path in (ROOT / "rmctl").iterdir() if path.is_symlink()}
     assert links == {name: f"../{name}" for name in (*PACKAGES, "migrations", "examples") if name != "rmctl"}
 
 
-def test_the_version_stands_in_one_place() -> None:
+def test_the_version_has_a_single_source() -> None:
     assert (rmctl.__version__, project()["tool"]["hatch"]["version"]["path"]) == (VERSION, "resources/version.py")

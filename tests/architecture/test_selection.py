@@ -1,4 +1,4 @@
-"""Which tests `./dev test` runs, and what it says about the others."""
+"""Which tests `./dev test` selects, and how it reports the deselected ones."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_main_path(): pass
 
 
 def run(directory: Path, *arguments: str) -> tuple[dict[str, str], str]:
-    """The outcome of each test that ran, and the output. No program is on PATH."""
+    """Run pytest with an empty PATH, and return each test's outcome and the output."""
     (directory / "e2e").mkdir()
     (directory / "test_unit.py").write_text(UNIT)
     (directory / "e2e" / "test_stories.py").write_text(END_TO_END)
@@ -40,14 +40,14 @@ def run(directory: Path, *arguments: str) -> tuple[dict[str, str], str]:
     return {name: outcome for outcome, name in re.findall(r"^([A-Z]+) \S+::test_(\w+)", out, re.MULTILINE)}, out
 
 
-def test_the_default_set_counts_the_tests_that_it_leaves_out(tmp_path):
+def test_the_default_run_reports_the_number_of_deselected_tests(tmp_path):
     outcomes, out = run(tmp_path, "-p", "xdist.plugin", "-n", "1")
     assert outcomes == {"plain": "PASSED", "main_path": "PASSED"}
     assert "Left out 3 tests: 2 are slow, and 1 need" in out
     assert "./dev test --all" in out
 
 
-def test_the_remaining_tests_are_all_others_and_a_missing_program_fails(tmp_path):
+def test_remaining_runs_the_other_tests_and_fails_on_a_missing_program(tmp_path):
     outcomes, out = run(tmp_path, "--remaining")
     assert outcomes == {"slow": "PASSED", "story": "PASSED", "with_program": "ERROR"}
     assert "this test needs promtool" in out
@@ -57,7 +57,7 @@ def test_the_remaining_tests_are_all_others_and_a_missing_program_fails(tmp_path
     ("argument", "expected"),
     [("--all", "main_path plain slow story with_program"), ("test_unit.py", "plain slow with_program")],
 )
-def test_nothing_is_left_out_of_all_or_of_a_named_file(tmp_path, argument, expected):
+def test_nothing_is_deselected_with_all_or_an_explicit_file(tmp_path, argument, expected):
     outcomes, out = run(tmp_path, argument)
     assert (sorted(outcomes), "Left out" in out) == (expected.split(), False)
 

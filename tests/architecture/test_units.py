@@ -1,4 +1,4 @@
-"""The unit files for systemd say what their page says, and systemd takes them."""
+"""The systemd unit files are valid and match their documentation."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ def service(name: str) -> dict[str, str]:
 
 
 def settings(file: str) -> dict[str, str]:
-    """The settings of the Service section; none is given twice."""
+    """Parse the [Service] section, and check that no key is repeated."""
     text = (UNITS / file).read_text(encoding="utf-8")
     section = text.partition("[Service]\n")[2].partition("\n[")[0]
     pairs = [line.partition("=") for line in section.splitlines() if line and not line.startswith("#")]
-    found = {key: value for key, _, value in pairs}
-    assert len(found) == len(pairs)
-    return found
+    values = {key: value for key, _, value in pairs}
+    assert len(values) == len(pairs)
+    return values
 
 
-def test_the_end_of_an_agent_is_not_the_end_of_its_jobs() -> None:
+def test_stopping_the_agent_unit_does_not_kill_its_jobs() -> None:
     unit = service("agent")
     assert (unit["KillMode"], unit["Delegate"], unit["OOMPolicy"]) == ("process", "yes", "continue")
     assert unit["DelegateSubgroup"] == cgroups.OWN
@@ -55,55 +55,55 @@ def test_jobs_are_stopped_only_at_shutdown_after_the_agent_and_before_the_engine
 
 
 def dependencies(name: str) -> dict[str, set[str]]:
-    """The words of each setting in the Unit section."""
+    """Parse the [Unit] section into a set of values per key."""
     section = (UNITS / f"rmctl-{name}.service").read_text(encoding="utf-8").partition("[Service]")[0]
-    found: dict[str, set[str]] = {}
+    values: dict[str, set[str]] = {}
     for key, value in re.findall(r"^(\w+)=(.*)$", section, re.MULTILINE):
-        found.setdefault(key, set()).update(value.split())
-    return found
+        values.setdefault(key, set()).update(value.split())
+    return values
 
 
-def test_the_server_writes_to_its_own_folder_alone() -> None:
+def test_the_server_can_write_only_to_its_state_directory() -> None:
     unit = service("server")
     assert (unit["StateDirectory"], unit["StateDirectoryMode"], unit["ProtectSystem"]) == ("rmctl", "0700", "strict")
     assert unit["Environment"] == f"RM_DATA=/var/lib/{unit['StateDirectory']}"
 
 
 @pytest.mark.parametrize(("name", "verb"), [("server", server), ("agent", agent)])
-def test_what_a_unit_starts_is_a_verb_with_flags_that_exist(name: str, verb: object) -> None:
-    program, word, *flags = service(name)["ExecStart"].split()
-    assert (program, word) == (PROGRAM, name)
+def test_exec_start_uses_an_existing_command_and_flags(name: str, verb: object) -> None:
+    program, command, *flags = service(name)["ExecStart"].split()
+    assert (program, command) == (PROGRAM, name)
     known = {f"--{parameter.replace('_', '-')}" for parameter in inspect.signature(verb).parameters}  # type: ignore[arg-type]
     assert {flag for flag in flags if flag.startswith("--")} <= known
     assert flags[-1] == f"$RMCTL_{name.upper()}_FLAGS"
     assert f"RMCTL_{name.upper()}_FLAGS=" in PAGE
 
 
-def test_the_page_explains_lines_that_are_there() -> None:
+def test_documented_settings_match_the_agent_unit() -> None:
     explained = re.findall(r"^\| `(\w+)=(\w+)` \|", PAGE, re.MULTILINE)
     unit = service("agent")
     assert explained
     assert {key: unit.get(key) for key, _ in explained} == dict(explained)
 
 
-def test_the_page_creates_a_user_for_each_role_whose_home_its_unit_creates() -> None:
+def test_documented_users_have_their_units_state_directory_as_home() -> None:
     homes = {user: home for home, user in re.findall(r"useradd .*--home-dir (\S+) .* (\S+)$", PAGE, re.MULTILINE)}
     units = (service("server"), settings(AGENT_USER))
     assert homes == {unit["User"]: f"/var/lib/{unit['StateDirectory']}" for unit in units}
     assert len({*homes.values(), f"/var/lib/{service('agent')['StateDirectory']}"}) == 3
 
 
-def test_the_unit_alone_keeps_the_user_of_existing_installations() -> None:
+def test_the_agent_unit_keeps_the_existing_user_without_the_drop_in() -> None:
     assert (service("agent")["User"], service("agent")["Group"]) == ("rmctl", "rmctl")
 
 
 @pytest.mark.parametrize("name", ["server", "agent"])
-def test_the_page_creates_the_environment_file_of_a_unit(name: str) -> None:
+def test_the_docs_create_each_units_environment_file(name: str) -> None:
     file = service(name)["EnvironmentFile"].removeprefix("-")
     assert f"install -D -m 600 /dev/null {file}\n" in PAGE
 
 
-def test_the_wheel_puts_them_where_the_page_says() -> None:
+def test_the_wheel_installs_the_units_at_the_documented_path() -> None:
     shared = project()["tool"]["hatch"]["build"]["targets"]["wheel"]["shared-data"]
     assert shared == {"cli/units": "share/rmctl/systemd", "requirements.lock": "share/rmctl/requirements.lock"}
     assert "share/rmctl/systemd" in PAGE
@@ -118,14 +118,14 @@ def test_systemd_accepts_the_unit(tmp_path: Path, name: str, *, with_drop_in: bo
 
 
 @pytest.mark.needs("systemd-analyze")
-def test_systemd_would_notice_a_mistake_in_the_drop_in(tmp_path: Path) -> None:
+def test_systemd_detects_a_typo_in_the_drop_in(tmp_path: Path) -> None:
     unit = install(tmp_path, "agent", with_drop_in=True)
     (tmp_path / AGENT_USER).write_text("[Service]\nUsr=rmctl-agent\n", encoding="utf-8")
     assert ["'Usr'" in line for line in verify(unit)[1]] == [True]
 
 
 def install(directory: Path, name: str, *, with_drop_in: bool) -> Path:
-    """Copy a unit, with a program that exists on this machine."""
+    """Copy a unit, replacing its executable with one that exists on this machine."""
     unit = directory / f"rmctl-{name}.service"
     unit.write_text((UNITS / unit.name).read_text(encoding="utf-8").replace(PROGRAM, "/bin/true"), encoding="utf-8")
     if with_drop_in:
@@ -134,6 +134,6 @@ def install(directory: Path, name: str, *, with_drop_in: bool) -> Path:
 
 
 def verify(unit: Path) -> tuple[int, list[str]]:
-    """The exit code and complaints of systemd. Before version 254 it warns about DelegateSubgroup, and ignores it."""
-    ran = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
-    return ran.returncode, [line for line in ran.stderr.splitlines() if "'DelegateSubgroup'" not in line]
+    """Return systemd's exit code and warnings, except the one about DelegateSubgroup that versions before 254 print."""
+    result = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
+    return result.returncode, [line for line in result.stderr.splitlines() if "'DelegateSubgroup'" not in line]

@@ -12,14 +12,14 @@ from rmctl.cli.command_table import VERBS
 from tests.architecture.tree import PACKAGES, ROOT, files, modules, shown
 
 PUBLIC = ("rmctl/", "controllers/definitions/sdk/", "controllers/definitions/shipped/")
-"""Users' programs call these, or the server loads them as it does users' files."""
+"""Called by user programs, or loaded by the server in the same way as user files."""
 LOADED_BY_NAME = {"cli/server/main.py: run", "store/cluster/postgres/dialect.py: Dialect"}
 CALLED_BY_LIBRARIES = re.compile(
     r"__\w+__|do_[A-Z]+|visit_\w+|_get_socket|capture_signals|collect|emit|find_spec|get_data|get_filename"
     r"|handle_error|log_message|processing_version"
 )
 
-# The formatter fixes the layout, so patterns suffice, and they are several times faster than syntax trees.
+# The formatter normalizes the layout, so regular expressions suffice. They are several times faster than parsing.
 LONG_STRING = re.compile(r"(f?)(\"{3}|'{3}).*?\2", re.DOTALL)
 REGISTERED = re.compile(r"^ *@(?:\w*app\.\w+|\w+_validator)\(.*?def \w+", re.MULTILINE | re.DOTALL)
 TOP_LEVEL = re.compile(r"^(?:(?:async def|def|class) (\w+)|(\w+(?:, \w+)*)(?:: [^=\n]+)? = )", re.MULTILINE)
@@ -44,12 +44,12 @@ def test_every_definition_is_used_by_the_source() -> None:
 
 
 def interpolations(string: re.Match[str]) -> str:
-    """The only code in a docstring or a template."""
+    """Return a triple-quoted string's f-string expressions, the only code that it can contain."""
     return " ".join(re.findall(r"\{.*\}", string[0])) if string[1] else ""
 
 
 def definitions(path: Path, code: str) -> Iterator[tuple[str, str]]:
-    """Everything that needs a use outside its module, each with the reference that would be that use."""
+    """Yield each definition that must be used outside its module, with the reference that would count as a use."""
     file = shown(path)
     module = "rmctl." + file.removesuffix(".py").replace("/", ".")
     words = Counter(re.findall(r"(?<![\w.])\w+", code))
@@ -64,7 +64,7 @@ def definitions(path: Path, code: str) -> Iterator[tuple[str, str]]:
 
 
 def references(code: str) -> Iterator[str]:
-    """The full names of imports and of their attributes, and `.NAME` for every attribute."""
+    """Yield the qualified names of imports and their attributes, and `.NAME` for every attribute access."""
     yield from re.findall(r"\.\w+", code)
     imports: dict[str, str] = {}
     for module, names in IMPORT.findall(code):

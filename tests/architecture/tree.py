@@ -1,4 +1,4 @@
-"""The files of this checkout, as the architecture tests read them."""
+"""Access to the repository's files for the architecture tests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NOT_OURS = {".git", ".venv", ".demo", ".docs", ".hypothesis", "__pycache__", "bu
 
 
 def files(folder: Path = ROOT) -> Iterator[Path]:
-    """Every file but those that tools leave behind."""
+    """Yield every file except build artifacts and caches."""
     for path in sorted(folder.iterdir()):
         if path.is_symlink():
             continue
@@ -29,9 +29,9 @@ def files(folder: Path = ROOT) -> Iterator[Path]:
 
 
 def modules(*folders: str) -> list[Path]:
-    """Python files below these folders, without generated ones."""
-    found = [path for folder in folders for path in files(ROOT / folder) if path.suffix == ".py"]
-    return [path for path in found if GENERATED not in path.name]
+    """Return the Python files under these directories, excluding generated code."""
+    paths = [path for folder in folders for path in files(ROOT / folder) if path.suffix == ".py"]
+    return [path for path in paths if GENERATED not in path.name]
 
 
 def shown(path: Path) -> str:
@@ -39,7 +39,7 @@ def shown(path: Path) -> str:
 
 
 def parsed(path: Path) -> ast.Module:
-    """Not cached: the trees of all modules would slow down every later garbage collection."""
+    """Not cached, because retaining every module's syntax tree would slow down all later garbage collections."""
     return ast.parse(path.read_text(encoding="utf-8"))
 
 
@@ -49,6 +49,5 @@ def project() -> dict[str, Any]:
 
 
 def contract(name: str) -> dict[str, Any]:
-    """The import contract of that name."""
     contracts: list[dict[str, Any]] = project()["tool"]["importlinter"]["contracts"]
     return next(entry for entry in contracts if entry["name"] == name)

@@ -1,4 +1,4 @@
-"""Runs the programs in this folder as their authors do: with the installed command, in a folder of their own."""
+"""Runs these programs as a user would: with the installed command, in a separate working directory."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ BIN = Path(sys.executable).parent
 
 
 class Workplace:
-    """A copy of one program's folder, with an empty data folder beside it."""
+    """A copy of one program's directory, next to an empty data directory."""
 
     def __init__(self, root: Path, program: Path) -> None:
         self.folder = root / "work"
         self.data = root / "data"
         shutil.copytree(program, self.folder)
-        kept = {name: value for name, value in os.environ.items() if not name.startswith(("RM_", "RMCTL_"))}
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith(("RM_", "RMCTL_"))}
         self.environment = {
-            **kept,
+            **inherited,
             "PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}",
             "HOME": str(root),
             "XDG_CONFIG_HOME": str(root / "config"),
@@ -34,15 +34,17 @@ class Workplace:
         self._processes: list[subprocess.Popen[str]] = []
 
     def run(self, *command: str, expect: int = 0) -> str:
-        """Run a command to its end and return its output. Fails unless it exits with `expect`."""
-        ran = subprocess.run(
+        """Run a command to completion and return its output. Fails unless it exits with `expect`."""
+        result = subprocess.run(
             command, cwd=self.folder, env=self.environment, capture_output=True, text=True, check=False
         )
-        assert ran.returncode == expect, f"{' '.join(command)} exited with {ran.returncode}:\n{ran.stdout}{ran.stderr}"
-        return ran.stdout
+        assert result.returncode == expect, (
+            f"{' '.join(command)} exited with {result.returncode}:\n{result.stdout}{result.stderr}"
+        )
+        return result.stdout
 
     def start(self, *command: str, **environment: str) -> str:
-        """Start a server or an agent, wait until it is ready, and return the line that says so."""
+        """Start a server or an agent, and return its ready line once it is printed."""
         with self._log.open("a") as log:
             process = subprocess.Popen(
                 command,
@@ -59,12 +61,12 @@ class Workplace:
         return line
 
     def join(self, node: str, *token_flags: str, address: str = "127.0.0.1") -> None:
-        """Start an agent that joins with a token of its own."""
+        """Start an agent with its own join token."""
         token = self.run("rmctl", "node", "token", node, *token_flags).strip()
         self.start("rmctl", "agent", "--node", node, "--capacity", "4", "--address", address, RM_JOIN_TOKEN=token)
 
     def stop(self) -> None:
-        """Delete what is left of the bundles, since jobs outlive their agent, and stop every process."""
+        """Stop every process. Remaining bundles are deleted first, because jobs outlive their agent."""
         for bundle in self._bundles():
             self.run("rmctl", "delete", bundle)
         for process in reversed(self._processes):
@@ -79,10 +81,10 @@ class Workplace:
 
 @pytest.fixture
 def workplace(request: pytest.FixtureRequest) -> Iterator[Workplace]:
-    """The folder of the test module, copied; its processes stop with the test."""
-    with tempfile.TemporaryDirectory(prefix="rm") as root:  # short: the path of a unix socket has 107 bytes
-        made = Workplace(Path(root), request.path.parent)
+    """A copy of the test module's directory. Its processes are stopped on teardown."""
+    with tempfile.TemporaryDirectory(prefix="rm") as root:  # Unix socket paths are limited to 107 bytes
+        workspace = Workplace(Path(root), request.path.parent)
         try:
-            yield made
+            yield workspace
         finally:
-            made.stop()
+            workspace.stop()

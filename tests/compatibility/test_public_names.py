@@ -1,7 +1,7 @@
-"""The names that programs import from rmctl, with their attributes and parameters, stay as they are recorded.
+"""The public names of rmctl, with their attributes and parameters, stay backward compatible.
 
-`public_names.json` lists them: after each name its parameters, `*` before one that is given by keyword only, `?` behind
-one that may be left out. Names may be added there, never removed.
+`public_names.json` maps each name to its parameters. A leading `*` marks a keyword-only parameter, and a trailing `?`
+an optional one. Names may be added to that file, but never removed.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ STARS = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "
 
 
 def public_names(module: str) -> dict[str, str]:
-    """The parameters of every exported name, and of every public attribute of the exported classes."""
+    """Map every exported name, and every public attribute of an exported class, to its parameters."""
     exported = import_module(module)
-    found: dict[str, str] = {}
+    signatures: dict[str, str] = {}
     for name in exported.__all__:
         value = getattr(exported, name)
-        found[name] = parameters(value)
+        signatures[name] = parameters(value)
         if inspect.isclass(value):
             attributes = {*dir(value), *getattr(value, "__annotations__", {})} - INHERITED
-            public = sorted(one for one in attributes if not one.startswith("_"))
-            found |= {f"{name}.{one}": parameters(getattr(value, one, None)) for one in public}
-    return found
+            public = sorted(attribute for attribute in attributes if not attribute.startswith("_"))
+            signatures |= {f"{name}.{attribute}": parameters(getattr(value, attribute, None)) for attribute in public}
+    return signatures
 
 
 def parameters(value: Any) -> str:
@@ -40,26 +40,27 @@ def parameters(value: Any) -> str:
     except (TypeError, ValueError):
         return ""
     return " ".join(
-        STARS.get(one.kind) or f"{'*' * (one.kind is one.KEYWORD_ONLY)}{one.name}{'?' * (one.default is not one.empty)}"
-        for one in signature.parameters.values()
+        STARS.get(param.kind)
+        or f"{'*' * (param.kind is param.KEYWORD_ONLY)}{param.name}{'?' * (param.default is not param.empty)}"
+        for param in signature.parameters.values()
     )
 
 
-def still_fits(recorded: str, present: str) -> bool:
-    """Whether every call that fits the recorded parameters fits the present ones."""
-    names = [one.rstrip("?") for one in recorded.split()]
-    kept = [one.rstrip("?") for one in present.split() if one.rstrip("?") in names]
-    required = {one for one in present.split() if not one.endswith("?")}
-    return kept == names and required <= set(recorded.split())
+def still_fits(recorded: str, current: str) -> bool:
+    """Return whether every call that is valid for the recorded signature is still valid."""
+    names = [param.rstrip("?") for param in recorded.split()]
+    retained = [param.rstrip("?") for param in current.split() if param.rstrip("?") in names]
+    required = {param for param in current.split() if not param.endswith("?")}
+    return retained == names and required <= set(recorded.split())
 
 
 @pytest.mark.parametrize("module", sorted(RECORDED))
-def test_recorded_names_still_fit(module: str) -> None:
-    present = public_names(module)
+def test_recorded_signatures_are_still_compatible(module: str) -> None:
+    current = public_names(module)
     changed = {
-        name: present.get(name, "is missing")
+        name: current.get(name, "is missing")
         for name, recorded in RECORDED[module].items()
-        if name not in present or not still_fits(recorded, present[name])
+        if name not in current or not still_fits(recorded, current[name])
     }
     assert changed == {}
 
@@ -79,5 +80,5 @@ def test_every_exported_name_is_recorded() -> None:
         ("key", "key *now", False),
     ],
 )
-def test_a_changed_call_is_noticed(recorded: str, present: str, fits: bool) -> None:
+def test_an_incompatible_signature_is_detected(recorded: str, present: str, fits: bool) -> None:
     assert still_fits(recorded, present) is fits

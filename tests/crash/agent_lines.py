@@ -1,4 +1,4 @@
-"""Runs inside of an agent: counts the lines of one StartJob, and kills the process at one of them."""
+"""Runs inside an agent: counts the lines executed for one StartJob, and kills the process at a given line."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def counted(counter: Path) -> int:
 
 
 def startup_code(counter: Path, kill_at: int) -> str:
-    """Code that an agent has to run first. With `kill_at` 0 it only counts."""
+    """Return code for an agent to run at startup. If `kill_at` is 0, it only counts lines."""
     return (
         "from pathlib import Path\nfrom tests.crash.agent_lines import StartLines\n"
         f"StartLines(Path({str(counter)!r}), {kill_at}).arm()\n"

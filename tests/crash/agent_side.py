@@ -1,6 +1,6 @@
-"""Kills a real agent at the lines of a StartJob.
+"""Kills a real agent at each line of a StartJob.
 
-The next agent has to find the job or start it, exactly once.
+The restarted agent must adopt or start the job, so that it is started exactly once.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ COMMAND = ["sh", "-c", "echo $$ >> starts; exec sleep 1000"]
 
 
 async def lines_of_a_start(world: World) -> int:
-    """The number of lines that the agent executes for one StartJob."""
+    """Return the number of lines that the agent executes for one StartJob."""
     counter = world.folder / "lines"
     agent = await world.agent(first=startup_code(counter, 0))
     job = world.job(command=COMMAND)
@@ -31,7 +31,7 @@ async def lines_of_a_start(world: World) -> int:
 
 
 async def trials(folder: Path, stride: int, offset: int) -> AsyncIterator[tuple[int, str]]:
-    """(line, problem) for every `stride`th line. The problem is empty if all is well."""
+    """Yield (line, problem) for every `stride`th line. The problem is empty if the trial passed."""
     async with a_world(folder) as world:
         count = await lines_of_a_start(world)
         for line in range(1 + offset, count + 1, stride):
@@ -41,20 +41,20 @@ async def trials(folder: Path, stride: int, offset: int) -> AsyncIterator[tuple[
 async def trial(world: World, line: int) -> str:
     first = await world.agent(first=startup_code(world.folder / "lines", line))
     job = world.job(command=COMMAND)
-    answer = await world.send(job)
-    if isinstance(answer, Applied):  # threads ran in another order, and did not reach the line
+    response = await world.send(job)
+    if isinstance(response, Applied):  # a different thread interleaving never reached the line
         await first.kill()
     elif await first.ended() != -signal.SIGKILL:
-        return f"the agent exited by itself: {first.said}"
+        return f"the agent exited unexpectedly: {first.said}"
     second = await world.agent()
-    answer = await world.send(job)
+    response = await world.send(job)
     running = await world.state(job, "ready")
     starts = (world.work(job) / "starts").read_text().split()
     await _stop(world, job)
     await second.kill()
-    if answer != Applied(job.effect, {"pid": running.pid}):
-        return f"the second StartJob was answered with {answer}"
-    return "" if starts == [str(running.pid)] else f"{running.pid} runs, but the job was started as {starts}"
+    if response != Applied(job.effect, {"pid": running.pid}):
+        return f"the second StartJob returned {response}"
+    return "" if starts == [str(running.pid)] else f"{running.pid} is running, but the started pids are {starts}"
 
 
 async def _stop(world: World, job: StartJob) -> None:

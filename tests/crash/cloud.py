@@ -1,4 +1,4 @@
-"""A cloud whose machines are in a file that survives a kill."""
+"""A fake cloud that stores its instances in a file, so that they survive a kill."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.simulation.scheduler import Scheduler
 
 REGION = "region-1"
 FULL, OPEN = "full", "open"
-"""Zones: the first has no machines."""
+"""Availability zones. The first has no capacity."""
 LATENCY_SECONDS = 0.05
 TABLE = """
 CREATE TABLE IF NOT EXISTS machines
@@ -25,7 +25,7 @@ CREATE TABLE IF NOT EXISTS mismatches (token TEXT);
 
 
 def a_tier(*zones: str) -> Document:
-    """Its machines are larger than the nodes that are there from the start."""
+    """Return an elastic tier whose instances are larger than the fixed nodes."""
     return {
         "name": "cloud",
         "kind": "aws",
@@ -40,7 +40,7 @@ def a_tier(*zones: str) -> Document:
 
 
 class DurableCloud(Cloud):
-    """A call takes effect between two delays, so that a kill may come before it, or before its answer."""
+    """Each call takes effect between two delays, so a kill can land before the effect or before the response."""
 
     provider = "aws"
     region = REGION
@@ -62,11 +62,11 @@ class DurableCloud(Cloud):
         sent = canonical([request.model_dump(mode="json"), dict(tags)])
         new = (token, sent, json.dumps(dict(tags)), self._clock.now)
         self._file.execute("INSERT OR IGNORE INTO machines (token, request, tags, at) VALUES (?, ?, ?, ?)", new)
-        made = next(one for one in self._rows() if one[1] == token)
-        if made[2] != sent:
+        launched = next(row for row in self._rows() if row[1] == token)
+        if launched[2] != sent:
             self._file.execute("INSERT INTO mismatches VALUES (?)", (token,))
         self._clock.sleep(LATENCY_SECONDS)
-        return _machine(made)
+        return _machine(launched)
 
     def terminate(self, region: str, machine: str) -> None:
         self._clock.sleep(LATENCY_SECONDS)
@@ -74,19 +74,22 @@ class DurableCloud(Cloud):
         self._clock.sleep(LATENCY_SECONDS)
 
     def find(self, region: str, machine: str) -> Machine | None:
-        return next((one for one in self.list_all(region, {}) if one.provider_id == f"{region}/{machine}"), None)
+        return next(
+            (candidate for candidate in self.list_all(region, {}) if candidate.provider_id == f"{region}/{machine}"),
+            None,
+        )
 
     def list_all(self, region: str, tags: Mapping[str, str]) -> tuple[Machine, ...]:
-        return tuple(one for one in map(_machine, self._rows()) if has_tags(one.tags, tags))
+        return tuple(machine for machine in map(_machine, self._rows()) if has_tags(machine.tags, tags))
 
     def join_tokens(self) -> Iterator[tuple[str, str]]:
-        """Node and join token of each machine that stands."""
+        """Yield the node name and join token of each live instance."""
         for row in self._rows():
             if not row[5]:
                 yield json.loads(row[3])[NODE_TAG], re.findall(r"RM_JOIN_TOKEN=([^\\]*)", row[2])[0]
 
     def mismatches(self) -> int:
-        """How often a launch was repeated with another request."""
+        """Return how often a launch was retried with a different request."""
         return int(self._file.execute("SELECT count(*) FROM mismatches").fetchone()[0])
 
     def _rows(self) -> list[tuple[int, str, str, str, float, int]]:
@@ -94,8 +97,8 @@ class DurableCloud(Cloud):
 
 
 def _machine(row: tuple[int, str, str, str, float, int]) -> Machine:
-    number, _, _, told, at, ended = row
-    tags = json.loads(told)
+    number, _, _, tags_json, at, ended = row
+    tags = json.loads(tags_json)
     return Machine(
         f"{REGION}/{number}", tags[NODE_TAG], tags[EFFECT_TAG], "ended" if ended else "running", at, tags=tags
     )

@@ -20,7 +20,7 @@ from tests.support.ledger_totals import sum_claims
 
 
 def settled(life: Life) -> bool:
-    """Whether no key is due, claimed or failing, no effect is open, and every job is ready."""
+    """Return whether no key is ready, claimed or failing, no effect is pending, and every job is ready."""
     assert life.store is not None
     with life.store.read() as tx:
         names = {*NODES, *(node.name for node in resources.list_all(tx, "node"))}
@@ -32,35 +32,35 @@ def settled(life: Life) -> bool:
         open_effects = [record for record in effects.list_all(tx) if not record.final]
         stored = _all(tx)
         busy = any(row.errors or row.expires_at is not None or row.available_at <= now + 0.6 for row in rows)
-        waits = any(_ready(one) != "True" for one in stored if one.ref.kind in ("job", "spare-pool"))
-        ordered = [node for node in stored if isinstance(node, Node) and is_ordered(node)]
-        idle = any(node.status.phase != "running" or not (node.status.jobs or node.is_spare) for node in ordered)
-    unseen = any(r.status.observed_generation != r.generation for r in stored)
-    return not (busy or open_effects or unseen or waits or idle or any(r.deleting for r in stored))
+        waiting = any(_ready(resource) != "True" for resource in stored if resource.ref.kind in ("job", "spare-pool"))
+        launched = [node for node in stored if isinstance(node, Node) and is_ordered(node)]
+        idle = any(node.status.phase != "running" or not (node.status.jobs or node.is_spare) for node in launched)
+    unobserved = any(r.status.observed_generation != r.generation for r in stored)
+    return not (busy or open_effects or unobserved or waiting or idle or any(r.deleting for r in stored))
 
 
 def violations(life: Life, applied: Sequence[str], before: str) -> Iterator[str]:
-    """Every violated invariant. `applied` are the specs that the story applies, `before` is the spec from before it."""
+    """Yield each violated invariant. `applied` lists the story's specs, and `before` is the spec that preceded them."""
     assert life.store is not None
     with life.store.read() as tx:
         yield from _specs(life, tx, applied, before)
-        yield from _seen(tx)
+        yield from _convergence(tx)
         yield from _ledger(tx)
         jobs = {job.uid: job for job in resources.list_all(tx, "job")}
         nodes = [node for node in resources.list_all(tx, "node") if is_ordered(node)]
-        targets = [one.spec.target_count for one in resources.list_all(tx, "spare-pool")]
+        targets = [spare_pool.spec.target_count for spare_pool in resources.list_all(tx, "spare-pool")]
         (health,) = tx.connection.exec_driver_sql("PRAGMA integrity_check").one()
     if health != "ok":
         yield f"CORRUPT {health}"
-    living = life.outside.living()
-    for uid, instances in living.items():
+    running = life.outside.living()
+    for uid, instances in running.items():
         if uid not in jobs:
             yield f"LEAK {instances} have no owner"
         elif len(instances) > 1:
-            yield f"TWO {instances} live"
+            yield f"TWO {instances} are all running"
     for uid, job in jobs.items():
-        if living.get(uid, []) != [job.status.instance_id]:
-            yield f"WRONG_LIVE {job.ref} says {job.status.instance_id}, alive are {living.get(uid)}"
+        if running.get(uid, []) != [job.status.instance_id]:
+            yield f"WRONG_LIVE {job.ref} reports {job.status.instance_id}, but running: {running.get(uid)}"
     for instance, times in life.outside.starts():
         if times > 1:
             yield f"DUPLICATE {instance} was started {times} times"
@@ -68,19 +68,19 @@ def violations(life: Life, applied: Sequence[str], before: str) -> Iterator[str]
         yield from _machines(life.cloud, nodes)
     spares = [node.name for node in nodes if node.is_spare]
     if len(spares) != sum(targets):
-        yield f"SPARES {spares} are ready, {targets} are wanted"
+        yield f"SPARES {spares} are ready, expected {targets}"
     for effect in life.outside.unrecorded():
         yield f"UNRECORDED {effect}"
 
 
 def _machines(cloud: DurableCloud, nodes: Sequence[Node]) -> Iterator[str]:
-    """Every machine that stands is that of one node, and no launch was repeated with another request."""
-    standing = {one.provider_id: one.node for one in cloud.list_all(cloud.region, {}) if one.stands}
+    """Every live instance must belong to one node, and no launch may be retried with a different request."""
+    live = {machine.provider_id: machine.node for machine in cloud.list_all(cloud.region, {}) if machine.stands}
     known = {node.status.provider_id: node.name for node in nodes}
-    if standing != known:
-        yield f"MACHINES {standing} stand, nodes have {known}"
+    if live != known:
+        yield f"MACHINES {live} are live, but the nodes refer to {known}"
     if cloud.mismatches():
-        yield "MISMATCH a launch was repeated with another request"
+        yield "MISMATCH a launch was retried with a different request"
 
 
 def acknowledged(life: Life) -> list[str]:
@@ -92,13 +92,13 @@ def _specs(life: Life, tx: Tx, applied: Sequence[str], before: str) -> Iterator[
     """The stored spec must be the last acknowledged one, or the one that was being applied."""
     known = acknowledged(life)
     allowed = {known[-1] if known else before, *applied[len(known) : len(known) + 1]}
-    found = resources.find(tx, BUNDLE)
-    have = GONE if found is None else canonical(found.document)
-    if have not in allowed:
-        yield f"LOST_SPEC stored {have}, acknowledged {known[-1:]}"
+    bundle = resources.find(tx, BUNDLE)
+    stored = GONE if bundle is None else canonical(bundle.document)
+    if stored not in allowed:
+        yield f"LOST_SPEC stored {stored}, acknowledged {known[-1:]}"
 
 
-def _seen(tx: Tx) -> Iterator[str]:
+def _convergence(tx: Tx) -> Iterator[str]:
     for resource in _all(tx):
         if resource.status.observed_generation != resource.generation:
             yield f"OBSERVED {resource.ref} {resource.status.observed_generation} of {resource.generation}"
@@ -118,7 +118,7 @@ def _ledger(tx: Tx) -> Iterator[str]:
     rolled = {resource: claimed for resource, (_, claimed) in ledger.rollup(tx, "default").items()}
     summed = sum_claims(tx, "default")
     if any(summed[resource] != rolled.get(resource, 0) for resource in summed):
-        yield f"ROLLUP {rolled} is not {summed}"
+        yield f"ROLLUP {rolled} differs from {summed}"
     uids = {job.uid for job in resources.list_all(tx, "job")}
     for allocation in ledger.list_allocations(tx):
         if allocation.uid not in uids:
@@ -130,5 +130,5 @@ def _all(tx: Tx) -> list[Resource]:  # type: ignore[type-arg]
 
 
 def _ready(resource: Resource) -> str:  # type: ignore[type-arg]
-    found = conditions.find(resource.status.conditions, "Ready")
-    return "" if found is None else found.status
+    condition = conditions.find(resource.status.conditions, "Ready")
+    return "" if condition is None else condition.status

@@ -1,4 +1,4 @@
-"""One run of the server on a data folder, with greenlets as tasks and a virtual clock."""
+"""One server lifetime on a data directory, with greenlets as tasks and a virtual clock."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ NODES = ("n1", "n2")
 BOOT_SECONDS = 1.0
 STEPS = 20_000
 DROPPED: list[Life] = []
-"""Never freed, because a greenlet that is garbage collected runs to its end."""
+"""Never freed, because garbage collecting a greenlet resumes it."""
 
 
 class Traced(Simulated):
-    """Counts the lines of all tasks."""
+    """An environment that counts the lines executed by all tasks."""
 
     def __init__(self, scheduler: Scheduler, lines: Lines) -> None:
         super().__init__(scheduler, "server")
@@ -50,7 +50,7 @@ class Life:
     """A server with its nodes. `run` starts it, runs a story as a task, and returns once everything has settled."""
 
     def __init__(self, folder: Path, lines: Lines, *, seed: int, start: float, buys: bool = False) -> None:
-        """With `buys` there is a cloud."""
+        """If `buys` is set, the server has a cloud provider."""
         self.scheduler = Scheduler(seed)
         self.scheduler.offset = start
         self.environment = Traced(self.scheduler, lines)
@@ -88,17 +88,17 @@ class Life:
         self.store.write(fn)
 
     def acknowledge(self, line: str) -> None:
-        """Record the answer that a client got, in a file that survives the process."""
+        """Record a response to the client in a file that survives the process."""
         descriptor = os.open(self.folder / "acknowledged", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         os.write(descriptor, f"{line}\n".encode())
         os.close(descriptor)
 
-    def until(self, found: Callable[[Tx], bool], every: float = 0.01) -> None:
-        """Wait for a condition. It is looked for every so many seconds, which costs lines."""
+    def until(self, condition: Callable[[Tx], bool], every: float = 0.01) -> None:
+        """Poll a condition every `every` seconds. Each poll adds executed lines, and therefore kill points."""
         assert self.store is not None
         while True:
             with self.store.read() as tx:
-                if found(tx):
+                if condition(tx):
                     return
             self.scheduler.sleep(every)
 
@@ -128,7 +128,7 @@ class Life:
             effect_workers=2,
             scheduling=PLAIN if self.cloud is None else Scheduling(clouds=frozenset({"aws"}), agents="server.invalid"),
         )
-        self.store.write(_first_pool)
+        self.store.write(_ensure_default_pool)
         manager.start()
         for name in NODES:
             token = f"join-{name}-{self._life}"
@@ -139,7 +139,7 @@ class Life:
             self.environment.spawn("machines", partial(self._boot_machines, self.cloud, facts, connections))
 
     def _boot_machines(self, cloud: DurableCloud, facts: UnbatchedFacts, connections: Connections) -> None:
-        """Start the agent of each machine that stands."""
+        """Start an agent for each live cloud instance."""
         assert self.store is not None
         started: set[str] = set()
         while True:
@@ -155,7 +155,7 @@ def join_token(effect: str) -> str:
     return f"joins-{effect}"
 
 
-def _first_pool(tx: Tx) -> None:
-    """The default pool, as a new server creates it."""
+def _ensure_default_pool(tx: Tx) -> None:
+    """Create the default pool, as a new server does."""
     if not resources.list_all(tx, "pool"):
         resources.create(tx, Ref("pool", "default"), a_pool())

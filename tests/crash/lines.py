@@ -1,4 +1,4 @@
-"""Counts the executed lines of the core, and kills the process at one of them."""
+"""Counts the lines executed in the core, and kills the process at a given line."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ ROOT = Path(__file__).resolve().parents[2]
 CORE = tuple(str(ROOT / "rmctl" / part) for part in ("store/", "controllers/", "migrations/", "api/agents/reports.py"))
 
 HOST = "file_system"
-"""The function of the core that reads the mounts of the machine. They change while other tests run containers."""
+"""Not counted: this function reads the host's mounts, which change while other tests are running containers."""
 
 
 class Lines:
-    """Counts the lines of functions that are wrapped by `watch`.
+    """Counts the lines executed by functions wrapped with `watch`.
 
-    The process is killed before it executes line `kill_at`, counted from 1. `spans` are the lines before which the
-    process has written to a file. A kill at any line of a span leaves the same files, except for created and truncated
-    ones. `call_at` calls a function at the given lines.
+    The process is killed just before line `kill_at` (1-based). `spans` lists the lines that follow a file write. A kill
+    anywhere within a span leaves the same files, apart from file creation and truncation. `call_at` registers a
+    callback for the given lines.
     """
 
     def __init__(self, kill_at: int | None = None) -> None:
@@ -61,14 +61,14 @@ class Lines:
         if event == "line":
             self.count += 1
             if self._account >= 0:
-                self._note(frame)
+                self._record_line(frame)
             elif self.count == self.kill_at:
                 os.kill(os.getpid(), signal.SIGKILL)
             elif self.count in self._call_lines:
                 self._callback(self.count)
         return self._line
 
-    def _note(self, frame: FrameType) -> None:
+    def _record_line(self, frame: FrameType) -> None:
         self.places.add((frame.f_code.co_filename, frame.f_lineno))
         writes = os.pread(self._account, 512, 0).decode().split("syscw:")[1].split()[0]
         if writes != self._writes:

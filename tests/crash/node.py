@@ -1,4 +1,4 @@
-"""The agent of a node, as a task in the process of the server.
+"""A fake node agent that runs as a task in the server process.
 
 Its state is in `Outside`, which survives a kill.
 """
@@ -20,7 +20,7 @@ from tests.support.agent_facts import UnbatchedFacts, hurry
 HEARTBEAT_SECONDS = 5.0
 LATENCY_SECONDS = 0.05
 LEAST_SECONDS = 0.001
-"""A shorter time could be lost in rounding, and the clock would stand still."""
+"""A shorter wait could be lost to rounding, and the clock would never advance."""
 
 
 class Agent:
@@ -53,7 +53,7 @@ class Agent:
         """Never called: the server is always killed."""
 
     def run(self, facts: UnbatchedFacts, token: str) -> None:
-        self._greet(facts, token)
+        self._send_hello(facts, token)
         last_heartbeat = self._clock.monotonic
         while True:
             self._changed.clear()
@@ -61,20 +61,20 @@ class Agent:
             report = self._outside.next_report(self.name)
             since = self._clock.monotonic - last_heartbeat
             if self._commands:
-                self._carry_out(self._commands.popleft(), facts)
+                self._execute(self._commands.popleft(), facts)
             elif report is not None:
-                end = facts.report(self.name, *report)
+                stop_command = facts.report(self.name, *report)
                 self._outside.acknowledged(self.name, report[0])
-                if end is not None:
-                    self.deliver(end)
+                if stop_command is not None:
+                    self.deliver(stop_command)
             elif since >= HEARTBEAT_SECONDS:
                 last_heartbeat = self._clock.monotonic
                 facts.heartbeats((self.name,))
             else:
-                left = min(HEARTBEAT_SECONDS - since, HEARTBEAT_SECONDS if due is None else due)
-                self._changed.wait(max(left, LEAST_SECONDS))
+                remaining = min(HEARTBEAT_SECONDS - since, HEARTBEAT_SECONDS if due is None else due)
+                self._changed.wait(max(remaining, LEAST_SECONDS))
 
-    def _greet(self, facts: UnbatchedFacts, token: str) -> None:
+    def _send_hello(self, facts: UnbatchedFacts, token: str) -> None:
         seq = self._outside.last_seq()
         facts.hello(
             Hello(
@@ -98,15 +98,15 @@ class Agent:
         self._connections.register(self.name, self)
         hurry(facts, self.name)
 
-    def _carry_out(self, command: Command, facts: UnbatchedFacts) -> None:
-        """Execute a command. The command and its answer take a moment to arrive."""
+    def _execute(self, command: Command, facts: UnbatchedFacts) -> None:
+        """Execute a command, with simulated latency for both the command and its response."""
         uid, _, key = command.effect.partition(":")
         with self._store.read() as tx:
             record = effects.find(tx, uid, key)
         if record is None or record.fingerprint != command.fingerprint:
             self._outside.unrecorded(command.effect)
         self._clock.sleep(LATENCY_SECONDS)
-        answer = self._outside.carry_out(self.name, command, self._clock.now)
+        response = self._outside.carry_out(self.name, command, self._clock.now)
         self._clock.sleep(LATENCY_SECONDS)
-        if not self._connections.settle(self.name, command.effect, answer):
+        if not self._connections.settle(self.name, command.effect, response):
             hurry(facts, self.name)

@@ -1,4 +1,4 @@
-"""The world outside of the server: nodes with their processes and journals, in a file that survives a kill."""
+"""The state outside the server: the nodes' processes and journals, stored in a file that survives a kill."""
 
 from __future__ import annotations
 
@@ -34,52 +34,52 @@ class Outside:
         self._file.close()
 
     def carry_out(self, node: str, command: Command, now: float) -> Answer:
-        """Execute the command of an effect once, and reject another command with the same effect."""
+        """Execute a command at most once per effect, and reject a different command with the same effect ID."""
         known = self._one("SELECT fingerprint, ref FROM journal WHERE effect = ?", command.effect)
         if known is not None:
             return Applied(known[1]) if known[0] == command.fingerprint else Rejected("another request", "DUPLICATE")
-        with self._together():
+        with self._transaction():
             assert isinstance(command, StartJob | StopJob)
             if isinstance(command, StartJob):
                 self._start(node, command, now)
             else:
-                self._move(command.instance, "stopping", now)
+                self._transition(command.instance, "stopping", now)
             row = (command.effect, node, command.fingerprint, command.instance)
             self._file.execute("INSERT INTO journal VALUES (?, ?, ?, ?)", row)
         return Applied(command.instance)
 
     def advance(self, node: str, now: float) -> float | None:
-        """Move the processes of a node to the next state if it is time. Returns the seconds until the next change."""
+        """Apply the process state transitions that are due on a node, and return the seconds until the next one."""
         due = []
         for instance, since in self._alive(node):
-            left = {"running": 1.0, "stopping": 0.5}.get(instance.state)
-            if left is None:
+            duration = {"running": 1.0, "stopping": 0.5}.get(instance.state)
+            if duration is None:
                 continue
-            if now - since >= left:
-                self._move(instance.id, "ready" if instance.state == "running" else "exited", now)
+            if now - since >= duration:
+                self._transition(instance.id, "ready" if instance.state == "running" else "exited", now)
             else:
-                due.append(left - (now - since))
+                due.append(duration - (now - since))
         return min(due, default=None)
 
     def end(self, instance: str, now: float) -> None:
-        """Let a process fail."""
-        self._move(instance, "exited", now, code=1)
+        """Make a process exit with an error."""
+        self._transition(instance, "exited", now, code=1)
 
     def instances(self, node: str) -> tuple[Instance, ...]:
         rows = self._file.execute("SELECT told FROM processes WHERE node = ? ORDER BY id", (node,))
         return tuple(_read(text) for (text,) in rows.fetchall())
 
     def living(self) -> dict[str, list[str]]:
-        """The ids of running instances, by the uid of their job."""
-        found: dict[str, list[str]] = {}
+        """Return the IDs of running instances, keyed by job UID."""
+        running: dict[str, list[str]] = {}
         for (text,) in self._file.execute("SELECT told FROM processes ORDER BY id").fetchall():
             instance = _read(text)
             if instance.alive:
-                found.setdefault(instance.uid, []).append(instance.id)
-        return found
+                running.setdefault(instance.uid, []).append(instance.id)
+        return running
 
     def starts(self) -> list[tuple[str, int]]:
-        """How often each instance was started."""
+        """Return how often each instance was started."""
         return self._file.execute("SELECT uid || ' ' || instance, count(*) FROM starts GROUP BY 1").fetchall()
 
     def next_report(self, node: str) -> tuple[int, Instance] | None:
@@ -94,10 +94,10 @@ class Outside:
         self._file.execute("DELETE FROM outbox WHERE node = ? AND seq <= ?", (node, seq))
 
     def unrecorded(self, effect: str | None = None) -> list[str]:
-        """Effects that reached a node before they were recorded. With an argument, adds one."""
+        """Return the effects that reached a node before they were recorded, after adding `effect` if given."""
         if effect is not None:
             self._file.execute("INSERT INTO unrecorded VALUES (?)", (effect,))
-        return [found for (found,) in self._file.execute("SELECT effect FROM unrecorded")]
+        return [effect_id for (effect_id,) in self._file.execute("SELECT effect FROM unrecorded")]
 
     def _start(self, node: str, command: StartJob, now: float) -> None:
         instance = Instance(
@@ -115,26 +115,26 @@ class Outside:
         row = (command.effect, command.instance, command.job_uid, command.attempt)
         self._file.execute("INSERT INTO starts VALUES (?, ?, ?, ?)", row)
         self._file.execute("INSERT OR IGNORE INTO processes VALUES (?, ?, ?, ?)", (instance.id, node, now, ""))
-        self._tell(instance, now)
+        self._report(instance, now)
 
-    def _move(self, instance: str, state: Any, now: float, **more: Any) -> None:
+    def _transition(self, instance: str, state: Any, now: float, **more: Any) -> None:
         row = self._one("SELECT told FROM processes WHERE id = ?", instance)
         if row is not None and (known := _read(row[0])).alive:
-            self._tell(replace(known, state=state, at=now, **more), now)
+            self._report(replace(known, state=state, at=now, **more), now)
 
-    def _tell(self, instance: Instance, now: float) -> None:
+    def _report(self, instance: Instance, now: float) -> None:
         text = json.dumps(asdict(instance))
         self._file.execute("UPDATE processes SET told = ?, since = ? WHERE id = ?", (text, now, instance.id))
         self._file.execute("INSERT INTO outbox (node, told) VALUES (?, ?)", (instance.node, text))
 
     def _alive(self, node: str) -> list[tuple[Instance, float]]:
         rows = self._file.execute("SELECT told, since FROM processes WHERE node = ? ORDER BY id", (node,)).fetchall()
-        return [(found, since) for text, since in rows if (found := _read(text)).alive]
+        return [(instance, since) for text, since in rows if (instance := _read(text)).alive]
 
     def _one(self, statement: str, *values: Any) -> Any:
         return self._file.execute(statement, values).fetchone()
 
-    def _together(self) -> Any:
+    def _transaction(self) -> Any:
         self._file.execute("BEGIN IMMEDIATE")
         return self._file
 

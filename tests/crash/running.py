@@ -1,4 +1,4 @@
-"""Runs the crash tests in a process of their own."""
+"""Runs the crash tests in a subprocess."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def run_crash_tests(*words: str) -> subprocess.CompletedProcess[str]:
-    """Run `python -m tests.crash`, which has to fork and therefore needs a process with one thread."""
-    command = [sys.executable, "-m", "tests.crash", *words, "--agent-stride", "0", "--jobs", "1"]
+def run_crash_tests(*args: str) -> subprocess.CompletedProcess[str]:
+    """Run `python -m tests.crash`, which forks and therefore needs a single-threaded process."""
+    command = [sys.executable, "-m", "tests.crash", *args, "--agent-stride", "0", "--jobs", "1"]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

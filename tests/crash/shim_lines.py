@@ -1,6 +1,6 @@
-"""Runs inside of a job's shim: counts its lines until it has reported to the agent, and kills it at one of them.
+"""Runs inside a job's shim: counts the lines executed before it reports to the agent, and kills it at a given line.
 
-Only the first shim that uses a counter is counted. Later ones run undisturbed.
+Only the first shim to use a counter file is traced. Later shims run normally.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 
 AGENT = str(Path(__file__).resolve().parents[2] / "rmctl" / "agent")
 SIZE = 16
-"""The counter file has the count, and a flag that a shim uses it."""
+"""The counter file holds the count and an in-use flag."""
 
 
 class ShimLines:
@@ -32,7 +32,7 @@ class ShimLines:
         code = frame.f_code
         if not code.co_filename.startswith(AGENT):
             return None
-        if code.co_name == "run":  # from here on the shim has reported to the agent
+        if code.co_name == "run":  # by now the shim has reported to the agent
             sys.settrace(None)
             self._pid = 0
             return None
@@ -57,7 +57,7 @@ def arm(counter: str, kill_at: int) -> None:
 
 
 def startup_code(counter: str, kill_at: int) -> str:
-    """Code that an agent has to run first, so that its shims are counted. With `kill_at` 0 they are not killed."""
+    """Return code for an agent to run at startup to trace its shims. If `kill_at` is 0, it only counts lines."""
     begin = "from rmctl.agent.shim.main import main;"
     arming = f"from tests.crash.shim_lines import arm; arm({counter!r}, {kill_at}); {begin}"
     return (

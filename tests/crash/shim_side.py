@@ -1,6 +1,6 @@
-"""Kills the shim of a job before it has reported to its agent.
+"""Kills a job's shim before it has reported to the agent.
 
-The job has to start exactly once, or be finished.
+The job must either start exactly once or be reported as exited.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ COMMAND = ["sh", "-c", "echo $$ >> starts; exec sleep 1000"]
 
 
 async def trials(folder: Path, stride: int, offset: int) -> AsyncIterator[tuple[int, str]]:
-    """(line, problem) for every `stride`th line. The problem is empty if all is well."""
+    """Yield (line, problem) for every `stride`th line. The problem is empty if the trial passed."""
     async with a_world(folder) as world:
         count = await lines_of_a_start(world)
         for line in range(1 + offset, count + 1, stride):
@@ -26,7 +26,7 @@ async def trials(folder: Path, stride: int, offset: int) -> AsyncIterator[tuple[
 
 
 async def lines_of_a_start(world: World) -> int:
-    """The number of lines that a shim executes for one start."""
+    """Return the number of lines that a shim executes for one job start."""
     counter = _counter(world)
     agent = await world.agent(first=startup_code(str(counter), 0))
     job = world.job(command=COMMAND)
@@ -39,34 +39,32 @@ async def lines_of_a_start(world: World) -> int:
 
 
 async def trial(world: World, line: int) -> str:
-    """Check that the answer of the agent is true: the job has not started, or it has started and exited."""
+    """Check that the agent's response is accurate: either the job never started, or it started and then exited."""
     agent = await world.agent(first=startup_code(str(_counter(world)), line))
     job = world.job(command=COMMAND)
-    answer = await world.send(job)
+    response = await world.send(job)
     problem = ""
-    match answer:
+    match response:
         case Deferred():
             if _starts(world, job):
-                problem = f"the answer is {answer}, but the job ran"
+                problem = f"the response was {response}, but the job ran"
         case Applied():
-            ended = await world.state(job, "exited", "ready")
-            if ended.state == "exited" and ended.reason != "its shim was killed":
-                problem = f"the job exited: {ended.reason}"
-            if ended.state == "exited":
+            instance = await world.state(job, "exited", "ready")
+            if instance.state == "exited" and instance.reason != "its shim was killed":
+                problem = f"the job exited: {instance.reason}"
+            if instance.state == "exited":
                 job = attempt(job, 2)
                 world.claim(job, "node-a")
         case _:
-            problem = f"the answer is {answer}"
+            problem = f"unexpected response: {response}"
     before = len(_starts(world, job))
-    again = await world.send(job)
+    retry = await world.send(job)
     running = await world.state(job, "ready")
     starts = _starts(world, job)
     if not problem and (
-        not isinstance(again, Applied) or starts[-1:] != [str(running.pid)] or len(starts) > before + 1
+        not isinstance(retry, Applied) or starts[-1:] != [str(running.pid)] or len(starts) > before + 1
     ):
-        problem = (
-            f"the second StartJob was answered with {again}; {running.pid} runs, but the job was started as {starts}"
-        )
+        problem = f"the second StartJob returned {retry}; {running.pid} is running, but the started pids are {starts}"
     await _stop(world, job)
     await agent.kill()
     return problem

@@ -1,4 +1,4 @@
-"""The actions of a client while the server is killed.
+"""The client scenarios, called stories, during which the server is killed.
 
 Each story starts from the final state of another one.
 """
@@ -26,14 +26,14 @@ GONE = "gone"
 
 @dataclass(frozen=True)
 class Story:
-    """`after` is the story that comes before this one. `applied` are the specs that this one applies, in order."""
+    """`after` names the preceding story. `applied` lists the specs that this story applies, in order."""
 
     name: str
     tell: Callable[[Life], None]
     after: str | None = None
     applied: tuple[str, ...] = ()
     buys: bool = False
-    """Whether there is a cloud."""
+    """Whether the story needs a cloud provider."""
 
 
 def _document(version: int, **more: Any) -> Document:
@@ -41,7 +41,7 @@ def _document(version: int, **more: Any) -> Document:
 
 
 def _template(life: Life) -> None:
-    """Create a template with defaults for the job. It has the name of the job."""
+    """Create a template that has the job's name and supplies its defaults."""
 
     def write(tx: Tx) -> None:
         if resources.find(tx, TEMPLATE) is None:
@@ -51,17 +51,17 @@ def _template(life: Life) -> None:
 
 
 def _apply(life: Life, document: Document | None) -> None:
-    """Write what the API writes, then record the answer for the client."""
+    """Make the same write as the API, then record the acknowledgement to the client."""
 
     def write(tx: Tx) -> None:
-        found = resources.find(tx, BUNDLE)
+        bundle = resources.find(tx, BUNDLE)
         if document is None:
-            if found is not None:
-                resources.request_deletion(tx, found)
-        elif found is None:
+            if bundle is not None:
+                resources.request_deletion(tx, bundle)
+        elif bundle is None:
             resources.create(tx, BUNDLE, document, finalizers=("rmctl/jobs",))
         else:
-            resources.replace(tx, found, document=document)
+            resources.replace(tx, bundle, document=document)
 
     life.write(write)
     life.acknowledge(_spec_text(document))
@@ -82,7 +82,7 @@ def _delete_while_pending(life: Life) -> None:
 
 
 def _fail(life: Life) -> None:
-    """Let the process of the job fail, and wait for its restart."""
+    """Make the job's process fail, and wait for it to restart."""
     with _read(life) as tx:
         (running,) = [i for i in nodes.list_instances(tx) if i.alive]
     life.outside.end(running.id, life.scheduler.now)
@@ -100,14 +100,14 @@ def _add_tier(tx: Tx, zones: Sequence[str]) -> None:
     resources.replace(tx, pool, document={**pool.document, "tiers": [*fixed, a_tier(*zones)]})
 
 
-def _buy(life: Life, zones: Sequence[str]) -> None:
-    """Apply a job that needs a machine from the cloud."""
+def _scale_out(life: Life, zones: Sequence[str]) -> None:
+    """Apply a job that requires launching a cloud instance."""
     life.write(partial(_add_tier, zones=zones))
     _apply(life, LARGE)
 
 
 def _refill(life: Life, zones: Sequence[str]) -> None:
-    """Keep a spare, and apply a job that takes it."""
+    """Create a spare pool with one spare, and apply a job that consumes it."""
 
     def write(tx: Tx) -> None:
         _add_tier(tx, zones)
@@ -119,8 +119,7 @@ def _refill(life: Life, zones: Sequence[str]) -> None:
     _apply(life, LARGE)
 
 
-def _end_a_spare(life: Life) -> None:
-    """Keep one spare less."""
+def _shrink_spare_pool(life: Life) -> None:
 
     def write(tx: Tx) -> None:
         spares = resources.get(tx, SPARES)
@@ -129,8 +128,7 @@ def _end_a_spare(life: Life) -> None:
     life.write(write)
 
 
-def _end_spares(life: Life) -> None:
-    """Delete the spare pool."""
+def _delete_spare_pool(life: Life) -> None:
     life.write(lambda tx: resources.request_deletion(tx, resources.get(tx, SPARES)))
 
 
@@ -145,13 +143,15 @@ STORIES = (
     Story("fail", _fail, after="create"),
     Story("delete", partial(_apply, document=None), after="create", applied=(GONE,)),
     Story("delete-pending", _delete_while_pending, after="start", applied=(FIRST, GONE)),
-    Story("buy", partial(_buy, zones=[OPEN]), after="start", applied=(_spec_text(LARGE),), buys=True),
-    Story("buy-elsewhere", partial(_buy, zones=[FULL, OPEN]), after="start", applied=(_spec_text(LARGE),), buys=True),
+    Story("buy", partial(_scale_out, zones=[OPEN]), after="start", applied=(_spec_text(LARGE),), buys=True),
+    Story(
+        "buy-elsewhere", partial(_scale_out, zones=[FULL, OPEN]), after="start", applied=(_spec_text(LARGE),), buys=True
+    ),
     Story("refill", partial(_refill, zones=[OPEN]), after="start", applied=(_spec_text(LARGE),), buys=True),
     Story(
         "refill-elsewhere", partial(_refill, zones=[FULL, OPEN]), after="start", applied=(_spec_text(LARGE),), buys=True
     ),
-    Story("end-a-spare", _end_a_spare, after="refill", buys=True),
-    Story("end-spares", _end_spares, after="refill", buys=True),
+    Story("end-a-spare", _shrink_spare_pool, after="refill", buys=True),
+    Story("end-spares", _delete_spare_pool, after="refill", buys=True),
     Story("give-back", partial(_apply, document=None), after="buy", applied=(GONE,), buys=True),
 )

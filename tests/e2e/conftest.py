@@ -1,4 +1,4 @@
-"""One event loop for all end-to-end tests of a process, as a server has one, and a server with a cloud."""
+"""End-to-end fixtures: one event loop per process, as in a real server, and a server with a cloud provider."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ def anyio_backend() -> str:
 
 @pytest.fixture(scope="session", autouse=True)
 async def one_loop(anyio_backend: str) -> None:
-    """Holds the loop. gRPC wakes every loop it has seen through one socket, and what reads it in vain raises."""
+    """Keeps the loop alive. gRPC wakes all the loops it has seen through one socket, and an empty read raises."""
 
 
 @pytest.fixture
 def cloud() -> Iterator[tuple[Fleet, Ec2]]:
-    """A server that buys its machines from an EC2 of the test."""
+    """A server that launches its instances in a mock EC2."""
     from tests.support.cloud_servers import server_of
     from tests.support.cloud_sites import Ec2  # takes seconds to import
 

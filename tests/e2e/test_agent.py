@@ -1,4 +1,4 @@
-"""Real agents and real jobs: started, watched, ended, adopted."""
+"""Real agents start, monitor, stop and adopt real jobs."""
 
 from __future__ import annotations
 
@@ -28,24 +28,24 @@ pytestmark = pytest.mark.anyio
 
 @pytest.fixture
 async def world(tmp_path: Path) -> AsyncIterator[World]:
-    async with a_world(tmp_path) as made:
-        yield made
+    async with a_world(tmp_path) as instance:
+        yield instance
 
 
-async def test_a_job_runs_becomes_ready_and_its_exit_code_is_told(world: World):
-    """It ends when its folder gets the file that it waits for."""
+async def test_a_job_runs_becomes_ready_and_reports_its_exit_code(world: World):
+    """The job exits once the file that it is waiting for appears in its working directory."""
     await world.agent()
     job = world.job(command=["sh", "-c", "while [ ! -e go ]; do sleep 0.05; done; exit 7"])
-    answer = await world.send(job)
+    response = await world.send(job)
     ready = await world.state(job, "ready")
-    assert answer == Applied(job.effect, {"pid": ready.pid})
+    assert response == Applied(job.effect, {"pid": ready.pid})
     (world.work(job) / "go").touch()
-    ended = await world.state(job, "exited")
-    assert (ended.code, ended.signal, ended.reason, ended.ran_seconds >= 1) == (7, None, "", True)
+    exited = await world.state(job, "exited")
+    assert (exited.code, exited.signal, exited.reason, exited.ran_seconds >= 1) == (7, None, "", True)
 
 
-async def test_the_node_is_made_by_the_hello_that_spends_the_token(world: World):
-    """With pool and capabilities; a second agent on the same name brings nothing and is refused."""
+async def test_the_hello_that_redeems_the_token_creates_the_node(world: World):
+    """The node gets its pool, zone and capabilities."""
     await world.agent("node-a", capabilities=["nvenc"], zone="zone-a", address="127.0.0.11")
     with world.store.read() as tx:
         node = resources.get(tx, Ref("node", "node-a"))
@@ -65,20 +65,20 @@ async def test_the_node_is_made_by_the_hello_that_spends_the_token(world: World)
     assert (facts.inventory.address, facts.inventory.memory_mib > 0) == ("127.0.0.11", True)
 
 
-async def test_an_agent_that_never_joined_says_that_it_needs_a_token(world: World):
+async def test_an_agent_that_never_joined_asks_for_a_token(world: World):
     agent = await world.agent("node-a", token="", wait=False)
     assert await agent.ended() == 3
     assert "RM_JOIN_TOKEN=$(rmctl node token node-a)" in agent.said
 
 
-async def test_the_ready_line_says_what_the_node_offers(world: World):
+async def test_the_ready_line_shows_the_node_inventory(world: World):
     agent = await world.agent("node-c", capabilities=["nvenc"], zone="zone-c", address="127.0.0.13")
     await world.until(lambda _tx: "ready" in agent.said)
     assert agent.said.splitlines()[0] == "rmctl agent ready   node-c  4 vcpu  zone-c  127.0.0.13  nvenc"
 
 
 @pytest.mark.req("B94")
-async def test_a_node_without_a_valid_token_is_refused_and_ends(world: World):
+async def test_an_agent_with_an_invalid_token_is_rejected_and_exits(world: World):
     agent = await world.agent("node-a", token="not-a-token-that-was-ever-issued", wait=False)
     assert await agent.ended() == 3
     assert agent.said.splitlines()[-1].startswith("rmctl: error: UNAUTHENTICATED: ")
@@ -86,14 +86,14 @@ async def test_a_node_without_a_valid_token_is_refused_and_ends(world: World):
 
 
 async def test_an_agent_that_was_killed_adopts_its_jobs(world: World):
-    """Same pid, same instance, and the exit is still told."""
+    """The pid and instance stay the same, and the exit is still reported."""
     agent = await world.agent()
     job = world.job(command=["sh", "-c", "while [ ! -e go ]; do sleep 0.05; done; exit 4"])
     await world.send(job)
     before = await world.state(job, "ready")
     await agent.kill()
-    again = await world.agent()
-    await world.until(lambda _tx: "adopted" in again.said)
+    restarted = await world.agent()
+    await world.until(lambda _tx: "adopted" in restarted.said)
     adopted = await world.state(job, "ready")
     assert (adopted.pid, alive(adopted.pid)) == (before.pid, True)
     (world.work(job) / "go").touch()
@@ -101,10 +101,8 @@ async def test_an_agent_that_was_killed_adopts_its_jobs(world: World):
 
 
 @pytest.mark.parametrize("folder", ["node-a", "node-a-new"])
-async def test_an_agent_without_its_folder_stops_the_old_instances_before_they_count_as_ended(
-    world: World, folder: str
-):
-    """Also the part of a job that left its session and cleared its environment. Other nodes keep their instances."""
+async def test_an_agent_that_lost_its_data_stops_old_instances_before_reporting_their_exit(world: World, folder: str):
+    """This includes a child that left the session and cleared its environment. Other nodes are unaffected."""
     agent = await world.agent()
     await world.agent("node-b")
     script = "(setsid env -i sleep 1000 & echo $! > new; mv new stray); sleep 1000"
@@ -123,23 +121,23 @@ async def test_an_agent_without_its_folder_stops_the_old_instances_before_they_c
     assert alive(neighbour.pid)
 
 
-async def test_an_agent_whose_folder_is_removed_says_so_starts_nothing_and_stops_its_jobs(world: World):
+async def test_an_agent_reports_a_removed_data_directory_and_rejects_starts_but_not_stops(world: World):
     agent = await world.agent()
     job = world.job(command=["sleep", "1000"])
     await world.send(job)
-    runs = await world.state(job, "ready")
+    running = await world.state(job, "ready")
     shutil.rmtree(agent.data)
     await world.until(lambda tx: "is gone" in nodes.facts(tx, "node-a").inventory.problem)
     await anyio.to_thread.run_sync(until, lambda: world.connections.connected("node-a"))  # the Hello is stored first
-    refused = await world.send(world.job(command=["sleep", "1000"]))
-    assert isinstance(refused, Rejected)
-    assert refused.code == "JOB_REJECTED_NO_FOLDER"
+    response = await world.send(world.job(command=["sleep", "1000"]))
+    assert isinstance(response, Rejected)
+    assert response.code == "JOB_REJECTED_NO_FOLDER"
     await world.stop(job)
     await world.state(job, "exited")
-    assert not alive(runs.pid)
+    assert not alive(running.pid)
 
 
-async def test_a_job_that_ends_while_its_agent_is_down_is_told_with_its_own_time(world: World):
+async def test_an_exit_while_the_agent_is_down_is_reported_with_its_actual_time(world: World):
     agent = await world.agent()
     job = world.job(command=["sh", "-c", "while [ ! -e go ]; do sleep 0.05; done; date +%s.%N > end; exit 5"])
     await world.send(job)
@@ -153,7 +151,7 @@ async def test_a_job_that_ends_while_its_agent_is_down_is_told_with_its_own_time
     assert ended.at == pytest.approx(float((world.work(job) / "end").read_text()), abs=60)
 
 
-async def test_an_agent_that_is_told_to_end_leaves_its_jobs_alone(world: World):
+async def test_sigterm_stops_the_agent_but_not_its_jobs(world: World):
     agent = await world.agent()
     job = world.job(command=["sleep", "1000"])
     await world.send(job)
@@ -162,8 +160,8 @@ async def test_an_agent_that_is_told_to_end_leaves_its_jobs_alone(world: World):
     assert (await agent.ended(), alive(running.pid)) == (0, True)
 
 
-async def test_a_stop_ends_the_job_and_all_that_it_left_behind(world: World):
-    """A grandchild in a session of its own, with an empty environment."""
+async def test_a_stop_terminates_the_job_and_all_its_descendants(world: World):
+    """This includes a grandchild in its own session with an empty environment."""
     await world.agent()
     script = "(setsid env -i sleep 1000 & echo $! > new; mv new stray); sleep 1000"
     job = world.job(command=["sh", "-c", script], readiness=once_there("stray"))
@@ -176,7 +174,7 @@ async def test_a_stop_ends_the_job_and_all_that_it_left_behind(world: World):
     assert (ended.signal, ended.reason, alive(ended.pid), alive(stray)) == (15, "stopped as asked", False, False)
 
 
-async def test_a_program_that_goes_to_the_background_is_stopped_with_a_reason(world: World):
+async def test_a_program_that_daemonizes_is_stopped_with_a_reason(world: World):
     await world.agent()
     job = world.job(command=["sh", "-c", "setsid sh -c 'touch up; exec sleep 1000' & until [ -e up ]; do :; done"])
     await world.send(job)
@@ -184,7 +182,7 @@ async def test_a_program_that_goes_to_the_background_is_stopped_with_a_reason(wo
     assert (ended.code, ended.reason) == (0, "it left 1 process in the background, which rmctl stopped")
 
 
-async def test_a_job_that_ignores_the_stop_is_killed_when_its_grace_is_over(world: World):
+async def test_a_job_that_ignores_sigterm_is_killed_after_the_grace_period(world: World):
     await world.agent()
     script = "trap '' TERM; touch deaf; while :; do sleep 0.1; done"
     job = world.job(command=["sh", "-c", script], stopGraceSeconds=0.5, readiness=once_there("deaf"))
@@ -194,7 +192,7 @@ async def test_a_job_that_ignores_the_stop_is_killed_when_its_grace_is_over(worl
     assert (await world.state(job, "exited")).signal == 9
 
 
-async def test_children_that_outlive_the_main_process_are_ended_with_it(world: World):
+async def test_children_are_terminated_when_the_main_process_exits(world: World):
     await world.agent()
     job = world.job(command=["sh", "-c", "sleep 1000 & echo $! > child; exit 0"])
     await world.send(job)
@@ -202,7 +200,7 @@ async def test_children_that_outlive_the_main_process_are_ended_with_it(world: W
     assert not alive(int((world.work(job) / "child").read_text()))
 
 
-async def test_a_job_without_its_shim_is_ended_and_told(world: World):
+async def test_a_job_whose_shim_dies_is_killed_and_reported(world: World):
     await world.agent()
     script = "sleep 1000 & echo $! > new; mv new child; wait"
     job = world.job(command=["sh", "-c", script], readiness=once_there("child"))
@@ -214,8 +212,8 @@ async def test_a_job_without_its_shim_is_ended_and_told(world: World):
     assert (ended.signal, ended.reason, alive(running.pid), alive(child)) == (9, "its shim was killed", False, False)
 
 
-async def test_a_command_that_comes_twice_is_carried_out_once(world: World):
-    """Also after the agent was killed; with another content it is refused."""
+async def test_a_duplicate_command_is_executed_once(world: World):
+    """This holds across an agent restart. A duplicate with different content is rejected."""
     agent = await world.agent()
     job = world.job(command=["sh", "-c", "echo start >> starts; sleep 1000"], readiness=once_there("starts"))
     first = await world.send(job)
