@@ -222,31 +222,31 @@ async def test_a_duplicate_command_is_executed_once(world: World):
     await agent.kill()
     await world.agent()
     assert await world.send(job) == first
-    refused = await world.send(replace(job, fingerprint="another"))
-    assert isinstance(refused, Rejected)
-    assert refused.code == "EFFECT_FINGERPRINT_DIFFERS"
+    rejected = await world.send(replace(job, fingerprint="another"))
+    assert isinstance(rejected, Rejected)
+    assert rejected.code == "EFFECT_FINGERPRINT_DIFFERS"
     assert (world.work(job) / "starts").read_text() == "start\n"
 
 
-async def test_a_start_that_comes_after_its_stop_starts_nothing(world: World):
+async def test_a_start_that_arrives_after_its_stop_is_rejected(world: World):
     await world.agent()
     job = world.job(command=["touch", "ran"])
     await world.stop(job)
-    answer = await world.send(job)
-    assert isinstance(answer, Rejected)
-    assert answer.code == "JOB_REJECTED_CANCELLED"
+    response = await world.send(job)
+    assert isinstance(response, Rejected)
+    assert response.code == "JOB_REJECTED_CANCELLED"
     assert not world.work(job).exists()
 
 
 @pytest.mark.req("F213")
-async def test_a_declared_port_that_is_taken_refuses_the_start(world: World):
+async def test_a_start_is_rejected_if_a_declared_port_is_in_use(world: World):
     await world.agent(address="127.0.0.11")
     with socket.socket() as other:
         other.bind(("127.0.0.11", 0))
         other.listen()
         port = f"{other.getsockname()[1]}/tcp"
-        answer = await world.send(world.job(requirements={"requiredHostPorts": [port]}, command=["true"]))
-    assert answer == Rejected(f"{port} at 127.0.0.11: Address already in use", "JOB_REJECTED_PORT_TAKEN")
+        response = await world.send(world.job(requirements={"requiredHostPorts": [port]}, command=["true"]))
+    assert response == Rejected(f"{port} at 127.0.0.11: Address already in use", "JOB_REJECTED_PORT_TAKEN")
 
 
 @pytest.mark.req("F213")
@@ -256,18 +256,18 @@ async def test_the_same_port_at_another_nodes_address_is_free(world: World):
         other.bind(("127.0.0.11", 0))
         other.listen()
         port = f"{other.getsockname()[1]}/tcp"
-        answer = await world.send(world.job(requirements={"requiredHostPorts": [port]}, command=["true"]))
-    assert isinstance(answer, Applied)
+        response = await world.send(world.job(requirements={"requiredHostPorts": [port]}, command=["true"]))
+    assert isinstance(response, Applied)
 
 
 @pytest.mark.req("F406")
-async def test_a_start_above_the_nodes_capacity_is_refused(world: World):
+async def test_a_start_that_exceeds_the_nodes_capacity_is_rejected(world: World):
     await world.agent()
     assert isinstance(
         await world.send(world.job(requirements={"requiredCapacity": 3}, command=["sleep", "100"])), Applied
     )
-    answer = await world.send(world.job(requirements={"requiredCapacity": 1.5}, command=["true"]))
-    assert answer == Rejected("1 of 1.5 vcpu free", "JOB_REJECTED_NO_CAPACITY")
+    response = await world.send(world.job(requirements={"requiredCapacity": 1.5}, command=["true"]))
+    assert response == Rejected("1 of 1.5 vcpu free", "JOB_REJECTED_NO_CAPACITY")
 
 
 @pytest.mark.parametrize(
@@ -292,32 +292,32 @@ async def test_a_start_above_the_nodes_capacity_is_refused(world: World):
         ),
     ],
 )
-async def test_what_can_never_run_here_is_refused_and_leaves_nothing(world: World, fields: Any, answer: Rejected):
+async def test_an_unrunnable_job_is_rejected_and_leaves_no_files(world: World, fields: Any, answer: Rejected):
     agent = await world.agent()
     assert await world.send(world.job(**fields)) == answer
     assert list((agent.data / "instances").iterdir()) == []
 
 
 @pytest.mark.req("B53")
-async def test_a_job_finds_its_environment_and_nothing_of_the_agents(world: World):
-    """Arguments reach it literally, references filled in."""
+async def test_a_job_gets_its_own_environment_and_not_the_agents(world: World):
+    """Arguments are passed literally, apart from the expansion of references."""
     os.environ["SECRET_OF_THE_AGENT"] = "x"
     try:
         await world.agent(address="127.0.0.11")
     finally:
         del os.environ["SECRET_OF_THE_AGENT"]
-    words = ["$(id)", ";id", "`id`", "${param.bit-rate}k at ${node.address}", "$${kept}"]
+    args = ["$(id)", ";id", "`id`", "${param.bit-rate}k at ${node.address}", "$${kept}"]
     script = 'env > env.tmp; printf "%s\\n" "$@" > words; mv env.tmp env'
     job = world.job(
-        command=["sh", "-c", script, "sh", *words],
+        command=["sh", "-c", script, "sh", *args],
         parameters={"bit-rate": 4500, "live": True, "share": 0.5},
         env={"WHERE": "http://${node.address}/", "PATH": os.environ["PATH"]},
     )
     await world.send(job)
     await world.state(job, "exited")
-    found = dict(line.split("=", 1) for line in (world.work(job) / "env").read_text().splitlines())
+    actual_env = dict(line.split("=", 1) for line in (world.work(job) / "env").read_text().splitlines())
     inherited = {name for name in os.environ if name in ("HOME", "USER", "LANG", "TZ") or name.startswith("LC_")}
-    told = {
+    expected_env = {
         "RM_JOB": job.job.replace(".", "/"),
         "RM_INSTANCE": job.instance,
         "RM_ATTEMPT": "1",
@@ -331,8 +331,8 @@ async def test_a_job_finds_its_environment_and_nothing_of_the_agents(world: Worl
         "RM_PARAM_SHARE": "0.5",
         "WHERE": "http://127.0.0.11/",
     }
-    assert {name: found.get(name) for name in told} == told
-    assert set(found) - set(told) - inherited <= {"PATH", "PWD", "OLDPWD", "SHLVL", "_"}
+    assert {name: actual_env.get(name) for name in expected_env} == expected_env
+    assert set(actual_env) - set(expected_env) - inherited <= {"PATH", "PWD", "OLDPWD", "SHLVL", "_"}
     expected = ["$(id)", ";id", "`id`", "4500k at 127.0.0.11", "${kept}"]
     assert (world.work(job) / "words").read_text().splitlines() == expected
 
@@ -349,7 +349,7 @@ sys.stdout.buffer.write(b"first\n" + b"x" * 200_000 + b"\xff\xfe\x00last")
     assert (len(tail.text), tail.text[-8:], tail.truncated) == (65536, b"x\xff\xfe\x00last", True)
 
 
-async def test_the_log_tail_of_a_living_job_follows_it_and_the_attempt_before_is_kept(world: World):
+async def test_the_log_tail_follows_a_running_job_and_retains_the_previous_attempt(world: World):
     await world.agent()
     job = world.job(command=["sh", "-c", "echo attempt $RM_ATTEMPT; [ $RM_ATTEMPT = 2 ] && sleep 1000"])
     await world.send(job)
@@ -358,11 +358,11 @@ async def test_the_log_tail_of_a_living_job_follows_it_and_the_attempt_before_is
     await world.send(second)
     await world.tail(second, lambda text: text == b"attempt 2\n")
     with world.store.read() as tx:
-        kept = [(tail.attempt, tail.text) for tail in nodes.list_log_tails(tx, job.job_uid)]
-    assert kept == [(2, b"attempt 2\n"), (1, b"attempt 1\n")]
+        retained = [(tail.attempt, tail.text) for tail in nodes.list_log_tails(tx, job.job_uid)]
+    assert retained == [(2, b"attempt 2\n"), (1, b"attempt 1\n")]
 
 
-async def test_a_server_that_was_away_hears_all_that_happened(world: World):
+async def test_a_restarted_server_receives_the_reports_that_it_missed(world: World):
     await world.agent()
     job = world.job(command=["sh", "-c", "while [ ! -e go ]; do sleep 0.05; done; echo over; exit 6"])
     await world.send(job)
@@ -376,7 +376,7 @@ async def test_a_server_that_was_away_hears_all_that_happened(world: World):
     await world.tail(job, lambda text: text == b"over\n")
 
 
-async def test_a_second_agent_on_the_same_folder_is_refused(world: World):
+async def test_a_second_agent_cannot_use_the_same_data_directory(world: World):
     first = await world.agent()
     second = await world.agent(wait=False)
     assert await second.ended() == 5
@@ -384,8 +384,8 @@ async def test_a_second_agent_on_the_same_folder_is_refused(world: World):
     assert second.said.splitlines()[-1] == f"rmctl: error: {owner}: stop it, or use another folder"
 
 
-async def test_an_instance_that_has_been_replaced_is_ended_when_its_node_returns(world: World):
-    """The job has another instance by then, on another node."""
+async def test_a_replaced_instance_is_stopped_when_its_node_reconnects(world: World):
+    """By then the job has a newer instance on another node."""
     agent = await world.agent()
     job = world.job(command=["sleep", "1000"])
     await world.send(job)
@@ -397,26 +397,26 @@ async def test_an_instance_that_has_been_replaced_is_ended_when_its_node_returns
     assert (ended.reason, alive(running.pid)) == ("a newer instance took over", False)
 
 
-async def test_a_job_that_is_gone_leaves_nothing_on_its_node(tmp_path: Path):
-    """Whether the node hears of it at once or when it connects again; another job's folder stays."""
+async def test_a_deleted_job_leaves_nothing_on_its_node(tmp_path: Path):
+    """This holds whether the node is notified immediately or on reconnect. Another job's directory is unaffected."""
     async with a_world(tmp_path, heartbeat_seconds=0.2) as world:
         agent = await world.agent()
         jobs = [world.job(command=["touch", "made"]) for _ in range(3)]
         for job in jobs:
             await world.send(job)
             await world.state(job, "exited")
-        heard, missed, kept = (world.work(job) for job in jobs)
+        notified, missed, retained = (world.work(job) for job in jobs)
         world.delete(jobs[0])
-        await world.until(lambda _tx: not heard.exists())
+        await world.until(lambda _tx: not notified.exists())
         await agent.kill()
         world.delete(jobs[1])
         await world.agent()
         instances = agent.data / "instances"  # they are removed last
         await world.until(lambda _tx: {path.name for path in instances.iterdir()} == {jobs[2].instance})
-        assert (missed.exists(), (kept / "made").exists()) == (False, True)
+        assert (missed.exists(), (retained / "made").exists()) == (False, True)
 
 
-async def test_the_work_folder_is_kept_over_the_attempts_of_its_job(world: World):
+async def test_the_working_directory_persists_across_attempts(world: World):
     await world.agent()
     job = world.job(command=["sh", "-c", "echo $RM_ATTEMPT >> attempts"])
     for number in (1, 2, 3, 4):

@@ -1,4 +1,4 @@
-"""A node makes up for the cleanup that it has missed, and follows only the newest epoch of its server's database."""
+"""A node catches up on missed cleanup, and accepts only the newest database epoch."""
 
 from __future__ import annotations
 
@@ -18,37 +18,37 @@ CHECK_ALWAYS = "from rmctl.agent.server import session; session.DIRECTORY_CHECK_
 
 @pytest.fixture
 async def world(tmp_path: Path) -> AsyncIterator[World]:
-    async with a_world(tmp_path, heartbeat_seconds=0.5) as made:
-        yield made
+    async with a_world(tmp_path, heartbeat_seconds=0.5) as instance:
+        yield instance
 
 
-async def eventually(holds: Callable[[], object]) -> None:
+async def eventually(condition: Callable[[], object]) -> None:
     with anyio.fail_after(60):
-        while not holds():  # noqa: ASYNC110 - another process changes it
+        while not condition():  # noqa: ASYNC110 - another process changes it
             await anyio.sleep(0.05)
 
 
-async def test_a_node_removes_the_data_of_jobs_whose_deletion_it_has_missed(world: World):
+async def test_a_node_cleans_up_after_missed_job_deletions(world: World):
     agent = await world.agent()
-    deleted, kept = world.job(command=["sleep", "1000"]), world.job(command=["true"])
+    deleted, survivor = world.job(command=["sleep", "1000"]), world.job(command=["true"])
     await world.send(deleted)
-    await world.send(kept)
+    await world.send(survivor)
     running = await world.state(deleted, "running", "ready")
-    await world.state(kept, "exited")
+    await world.state(survivor, "exited")
     await agent.kill()
     world.delete(deleted)
     agent = await world.agent()
     await eventually(lambda: not (agent.data / "instances" / deleted.instance).exists())
-    assert (alive(running.pid), world.work(deleted).exists(), world.work(kept).exists()) == (False, False, True)
+    assert (alive(running.pid), world.work(deleted).exists(), world.work(survivor).exists()) == (False, False, True)
 
     await agent.kill()
     await world.agent(first=CHECK_ALWAYS)
     world.connections.tell = lambda _node, _command: None  # the Forget is lost
-    world.delete(kept)
-    await eventually(lambda: not world.work(kept).exists())
+    world.delete(survivor)
+    await eventually(lambda: not world.work(survivor).exists())
 
 
-async def test_an_agent_refuses_an_older_epoch_until_its_epoch_file_is_deleted(world: World):
+async def test_an_agent_rejects_an_older_epoch_until_its_epoch_file_is_deleted(world: World):
     original = world.facts.epoch
     world.facts.epoch = replace(original, number=7)
     agent = await world.agent()

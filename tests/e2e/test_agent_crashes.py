@@ -1,4 +1,4 @@
-"""An agent that dies while it starts a job, and a node that is cut off from its server."""
+"""Agent crashes during a job start, and fencing of a node that is cut off from the server."""
 
 from __future__ import annotations
 
@@ -47,36 +47,36 @@ journal.Journal.add_report = lambda *_: os.kill(os.getpid(), 9)
     "crash", [BEFORE_THE_SHIM, AFTER_THE_SHIM, AFTER_THE_ORDER, BEFORE_THE_RESULT, BEFORE_THE_REPORT]
 )
 async def test_an_agent_killed_in_the_middle_of_a_start_starts_the_job_once(tmp_path: Path, crash: str):
-    """The answer was unknown; asked again, the next agent finds the job or starts it, and there is one of it."""
+    """The outcome is unknown. On retry, the next agent adopts or starts the job, leaving exactly one process."""
     async with a_world(tmp_path) as world:
         first = await world.agent(first=crash)
         job = world.job(command=COUNTED, readiness=once_there("starts"))
         assert isinstance(await world.send(job), Unknown)
         assert await first.ended() == -signal.SIGKILL
         await world.agent()
-        answer = await world.send(job)
+        response = await world.send(job)
         running = await world.state(job, "ready")
-        assert answer == Applied(job.effect, {"pid": running.pid})
+        assert response == Applied(job.effect, {"pid": running.pid})
         starts = (world.work(job) / "starts").read_text().split()
         assert starts == [str(running.pid)]
 
 
 @pytest.fixture
 async def brief(tmp_path: Path) -> AsyncIterator[World]:
-    """A pool whose nodes are lost so soon that their fenced jobs have one second."""
+    """A pool with a lost timeout so short that fenced jobs expire after one second."""
     lost = {"silentSeconds": 1, "lostSeconds": 21}
     async with a_world(tmp_path, heartbeat_seconds=0.2, disconnect=lost) as world:
         yield world
 
 
-async def test_a_fenced_job_ends_by_itself_when_its_agent_is_dead(brief: World):
-    """Its neighbour, which is to be replaced, lives on."""
+async def test_a_fenced_job_stops_automatically_when_its_agent_dies(brief: World):
+    """A job with `onDisconnect: replace` on the same node keeps running."""
     agent = await brief.agent()
-    fenced, free = (brief.job(command=["sleep", "1000"], onDisconnect=rule) for rule in ("stop", "replace"))
+    fenced, unfenced = (brief.job(command=["sleep", "1000"], onDisconnect=rule) for rule in ("stop", "replace"))
     await brief.send(fenced)
-    await brief.send(free)
+    await brief.send(unfenced)
     pid = (await brief.state(fenced, "running", "ready")).pid
-    neighbour = (await brief.state(free, "running", "ready")).pid
+    neighbour = (await brief.state(unfenced, "running", "ready")).pid
     await agent.kill()
     await gone(pid)
     assert alive(neighbour)
@@ -85,7 +85,7 @@ async def test_a_fenced_job_ends_by_itself_when_its_agent_is_dead(brief: World):
     assert (ended.reason, ended.signal) == ("cut off from the server", 15)
 
 
-async def test_a_fenced_job_ends_when_the_server_is_away(brief: World):
+async def test_a_fenced_job_stops_when_the_server_is_unreachable(brief: World):
     await brief.agent()
     job = brief.job(command=["sleep", "1000"], onDisconnect="stop")
     await brief.send(job)
@@ -96,8 +96,8 @@ async def test_a_fenced_job_ends_when_the_server_is_away(brief: World):
     assert (await brief.state(job, "exited")).reason == "cut off from the server"
 
 
-async def test_a_fence_that_is_renewed_holds_nobody_back(brief: World):
-    """Ten heartbeats are twice the fence."""
+async def test_a_fenced_job_keeps_running_while_the_fence_is_renewed(brief: World):
+    """Ten heartbeats take twice as long as the fence timeout."""
     await brief.agent()
     job = brief.job(command=["sleep", "1000"], onDisconnect="stop")
     await brief.send(job)
@@ -108,15 +108,15 @@ async def test_a_fence_that_is_renewed_holds_nobody_back(brief: World):
         assert nodes.list_instances(tx, uid=job.job_uid)[0].state == "ready"
 
 
-async def test_an_agent_told_to_end_in_the_middle_of_a_start_lets_it_come_to_its_end(tmp_path: Path):
-    told = """
+async def test_an_agent_finishes_an_in_flight_start_on_sigterm(tmp_path: Path):
+    startup_code = """
 import os
 from rmctl.agent.jobs import launch
 heard = launch._read_answer
 launch._read_answer = lambda *given: (os.kill(os.getpid(), 15), heard(*given))[1]
 """
     async with a_world(tmp_path) as world:
-        first = await world.agent(first=told)
+        first = await world.agent(first=startup_code)
         job = world.job(command=COUNTED, readiness=once_there("starts"))
         await world.send(job)
         assert await first.ended() == 0

@@ -1,4 +1,4 @@
-"""Readiness and liveness of real jobs, by port, page and command."""
+"""TCP, HTTP and exec probes for the readiness and liveness of real jobs."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ SOON = {"periodSeconds": 0.1, "graceSeconds": 60, "failures": 2}
 
 @pytest.fixture
 async def world(tmp_path: Path) -> AsyncIterator[World]:
-    async with a_world(tmp_path) as made:
-        yield made
+    async with a_world(tmp_path) as instance:
+        yield instance
 
 
-async def test_a_command_that_succeeds_makes_a_job_ready(world: World):
-    """It runs in the job's folder, with the job's environment."""
+async def test_a_successful_exec_probe_makes_a_job_ready(world: World):
+    """The probe runs in the job's working directory, with the job's environment."""
     await world.agent()
     probe = {"exec": ["sh", "-c", 'test -e "$SIGN" && [ "$RM_ATTEMPT" = 1 ]'], **SOON}
     job = world.job(command=["sleep", "1000"], env={"SIGN": "up"}, readiness=probe)
@@ -52,8 +52,8 @@ async def test_a_command_that_succeeds_makes_a_job_ready(world: World):
     assert ready.ready_at is not None
 
 
-async def test_a_port_that_answers_makes_a_job_ready_and_misses_say_so(world: World):
-    """Two misses in a row make it not ready, restart nothing, and one good answer takes it back."""
+async def test_readiness_follows_probe_failures_and_recovery(world: World):
+    """Two consecutive failures mark the job as not ready without restarting it. One success restores readiness."""
     await world.agent(address="127.0.0.21")
     job = world.job(
         command=[sys.executable, "-c", SERVE, "0"],
@@ -62,25 +62,25 @@ async def test_a_port_that_answers_makes_a_job_ready_and_misses_say_so(world: Wo
     await world.send(job)
     running = await world.state(job, "ready")
     (world.work(job) / "port").rename(world.work(job) / "hidden")
-    away = await world.until(lambda tx: _if(nodes.list_instances(tx, uid=job.job_uid)[0], ready=False))
-    assert (away.state, away.pid, away.not_ready_detail != "") == ("ready", running.pid, True)
+    unready = await world.until(lambda tx: _if_ready(nodes.list_instances(tx, uid=job.job_uid)[0], ready=False))
+    assert (unready.state, unready.pid, unready.not_ready_detail != "") == ("ready", running.pid, True)
     (world.work(job) / "hidden").rename(world.work(job) / "port")
-    back = await world.until(lambda tx: _if(nodes.list_instances(tx, uid=job.job_uid)[0], ready=True))
-    assert (back.state, back.pid, back.not_ready_detail) == ("ready", running.pid, "")
+    recovered = await world.until(lambda tx: _if_ready(nodes.list_instances(tx, uid=job.job_uid)[0], ready=True))
+    assert (recovered.state, recovered.pid, recovered.not_ready_detail) == ("ready", running.pid, "")
 
 
 @pytest.mark.parametrize("probe", [{"tcp": 0}, {"http": "/"}, {"http": "http://${node.address}:PORT/"}])
-async def test_a_port_or_a_page_makes_a_job_ready(world: World, probe: dict[str, Any]):
-    """A path is asked for at the first declared tcp port."""
+async def test_a_tcp_or_http_probe_makes_a_job_ready(world: World, probe: dict[str, Any]):
+    """A bare path is requested on the first declared TCP port."""
     await world.agent(address="127.0.0.22")
     with socket.socket() as free:
         free.bind(("127.0.0.22", 0))
         port = free.getsockname()[1]
-    way = {"tcp": port} if "tcp" in probe else {"http": probe["http"].replace("PORT", str(port))}
+    check = {"tcp": port} if "tcp" in probe else {"http": probe["http"].replace("PORT", str(port))}
     job = world.job(
         command=[sys.executable, "-c", SERVE, str(port)],
         requirements={"requiredHostPorts": [f"{port}/tcp"]},
-        readiness={**way, **SOON},
+        readiness={**check, **SOON},
     )
     await world.send(job)
     await world.state(job, "running", "ready")
@@ -88,11 +88,11 @@ async def test_a_port_or_a_page_makes_a_job_ready(world: World, probe: dict[str,
     await world.state(job, "ready")
 
 
-def _if(instance: Instance, *, ready: bool) -> Instance | None:
+def _if_ready(instance: Instance, *, ready: bool) -> Instance | None:
     return instance if instance.ready is ready else None
 
 
-async def test_a_job_that_is_slow_to_get_ready_says_why_and_is_ended_when_its_grace_is_over(world: World):
+async def test_a_job_that_never_becomes_ready_is_stopped_with_a_reason_after_the_grace_period(world: World):
     await world.agent(first="from rmctl.agent.jobs import instance; instance.SLOW_SECONDS = 0.0")
     probe = {"exec": ["false"], "periodSeconds": 0.1, "graceSeconds": 0.5}
     job = world.job(command=["sleep", "1000"], readiness=probe)
@@ -103,10 +103,10 @@ async def test_a_job_that_is_slow_to_get_ready_says_why_and_is_ended_when_its_gr
     assert ended.cause == "probeFailed"
 
 
-async def test_a_job_that_stops_answering_its_liveness_is_ended(world: World):
+async def test_a_job_that_fails_its_liveness_probe_is_stopped(world: World):
     await world.agent()
-    asked = {"exec": ["test", "!", "-e", "stuck"], **SOON, "graceSeconds": 0.1}
-    job = world.job(command=["sleep", "1000"], liveness=asked)
+    probe = {"exec": ["test", "!", "-e", "stuck"], **SOON, "graceSeconds": 0.1}
+    job = world.job(command=["sleep", "1000"], liveness=probe)
     await world.send(job)
     await world.state(job, "ready")
     (world.work(job) / "stuck").touch()

@@ -1,4 +1,4 @@
-"""A shim and its job, without an agent: what a program that cannot be run leads to."""
+"""Launch failures in a shim that runs without an agent."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ def start(path: Path, *command: str, fence: Path | None = None) -> tuple[Folder,
         (("echo", "a\0b"), "echo: embedded null byte", INVALID_SPEC),
     ],
 )
-def test_a_start_is_refused_for_what_the_node_lacks_or_for_its_spec(
+def test_a_launch_fails_for_a_missing_program_or_an_invalid_spec(
     tmp_path: Path, command: tuple[str, ...], reason: str, code: str
 ):
-    folder, answer = start(tmp_path, *command)
-    assert (answer, folder.has_living_shim(), folder.job()) == (NotLaunched(reason, code), False, None)
+    folder, result = start(tmp_path, *command)
+    assert (result, folder.has_living_shim(), folder.job()) == (NotLaunched(reason, code), False, None)
 
 
-def test_an_instance_that_is_held_is_not_started_again(tmp_path: Path):
+def test_a_locked_instance_is_not_started_again(tmp_path: Path):
     folder, first = start(tmp_path, "sleep", "1000")
     assert isinstance(first, Launched)
     try:
@@ -51,9 +51,9 @@ def test_an_instance_that_is_held_is_not_started_again(tmp_path: Path):
         folder.ask_to_stop("stopped", "stopped as asked", 0)
         first.shim.terminate()
         first.shim.wait()
-    end = folder.exit()
-    assert end is not None
-    assert (end.signal, end.reason, folder.has_living_shim(), (tmp_path / "again").exists()) == (
+    exit_status = folder.exit()
+    assert exit_status is not None
+    assert (exit_status.signal, exit_status.reason, folder.has_living_shim(), (tmp_path / "again").exists()) == (
         15,
         "stopped as asked",
         False,
@@ -61,11 +61,11 @@ def test_an_instance_that_is_held_is_not_started_again(tmp_path: Path):
     )
 
 
-def test_a_job_that_its_fence_would_end_at_once_is_not_started(tmp_path: Path):
-    """An order that lay about until the node was cut off: another node may have the job by now."""
+def test_a_job_with_an_expired_fence_is_not_started(tmp_path: Path):
+    """The start request was delayed until the node was cut off, so the job may be running elsewhere by now."""
     write_fence(tmp_path / "fence", boottime() - 1)
-    folder, answer = start(tmp_path, "touch", "ran", fence=tmp_path / "fence")
-    assert (answer, folder.job(), (tmp_path / "ran").exists()) == (
+    folder, result = start(tmp_path, "touch", "ran", fence=tmp_path / "fence")
+    assert (result, folder.job(), (tmp_path / "ran").exists()) == (
         NotLaunched("touch: cut off from the server"),
         None,
         False,

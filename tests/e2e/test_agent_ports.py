@@ -1,4 +1,4 @@
-"""Ports are tried by binding them."""
+"""The agent checks whether a port is free by binding it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 
 @pytest.mark.req("F213")
 @pytest.mark.parametrize("protocol", ["tcp", "udp"])
-def test_a_port_in_use_is_taken_at_its_address_and_protocol_only(protocol: str):
+def test_a_port_conflicts_only_on_the_same_address_and_protocol(protocol: str):
     with socket.socket(socket.AF_INET, KINDS[protocol]) as holder:
         holder.bind(("127.0.0.31", 0))
         if protocol == "tcp":
@@ -28,9 +28,9 @@ def test_a_port_in_use_is_taken_at_its_address_and_protocol_only(protocol: str):
     assert find_taken_port((f"{number}/{protocol}",), "127.0.0.31") is None
 
 
-def test_an_address_that_is_not_this_machines_is_said_so():
+def test_a_non_local_address_is_reported():
     assert find_taken_port(("8101/tcp",), "192.0.2.1") == "8101/tcp at 192.0.2.1: Cannot assign requested address"
 
 
-def test_a_job_without_ports_needs_none():
+def test_a_job_without_ports_has_no_conflict():
     assert find_taken_port((), "127.0.0.31") is None

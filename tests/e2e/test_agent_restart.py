@@ -1,4 +1,4 @@
-"""Restarting an agent changes nothing for its jobs, and jobs inherit nothing from the way it was started."""
+"""Jobs are unaffected by an agent restart, and inherit no process state from the agent."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SECRET = "correct-horse-battery"
 CHECK = 'echo "$${#PW}" >> probed; test -n "$PW"'
 PROBE = {"exec": ["sh", "-c", CHECK], "periodSeconds": 0.1, "failures": 1}
 WITHOUT_ENVIRONMENT = ["env", "-i", "sleep", "1000"]
-"""As with Redis and nginx, /proc does not show the variables that it was started with."""
+"""Like Redis and nginx, this command hides its initial environment from /proc."""
 PIPE_FOR_ORDERS = """
 import os
 from rmctl.agent.jobs import launch
@@ -31,7 +31,7 @@ def pipe(data):
     return read
 launch.memory_file = pipe
 """
-"""Earlier releases passed the order through a pipe."""
+"""Earlier releases passed the start request through a pipe."""
 HOSTILE_START = """
 import os, signal
 for name in ("SIGQUIT", "SIGHUP", "SIGUSR1", "SIGCHLD"):
@@ -45,8 +45,8 @@ NO_SIGNALS = "SigBlk:\t0000000000000000\nSigIgn:\t0000000000000000\n"
 
 @pytest.fixture
 async def world(tmp_path: Path) -> AsyncIterator[World]:
-    async with a_world(tmp_path) as made:
-        yield made
+    async with a_world(tmp_path) as instance:
+        yield instance
 
 
 async def start_with_secret(world: World, command: list[str]) -> StartJob:
@@ -57,7 +57,7 @@ async def start_with_secret(world: World, command: list[str]) -> StartJob:
 
 
 async def next_probes(world: World, job: StartJob) -> set[int]:
-    """The lengths of the secret as the next few probes see it."""
+    """Return the secret lengths observed by the next few probes."""
     path = anyio.Path(world.work(job) / "probed")
     await path.write_text("")
     with anyio.fail_after(60):
@@ -67,9 +67,9 @@ async def next_probes(world: World, job: StartJob) -> set[int]:
 
 
 async def run(world: World, job: StartJob, *argv: str) -> Document:
-    answer = await world.send(ExecJob("exec", job.instance, argv, 30.0))
-    assert isinstance(answer, Applied)
-    return answer.detail
+    response = await world.send(ExecJob("exec", job.instance, argv, 30.0))
+    assert isinstance(response, Applied)
+    return response.detail
 
 
 async def test_probes_and_exec_keep_their_environment_across_a_restart_without_a_server(world: World):
@@ -96,25 +96,25 @@ async def test_jobs_of_an_older_agent_survive_the_upgrade_even_if_their_secrets_
     await world.agent()
     assert (await next_probes(world, plain), await next_probes(world, hidden)) == ({len(SECRET)}, {0})
     for job in (plain, hidden):
-        found = await world.state(job, "ready", "stopping", "exited")
-        assert (found.state, found.ready, alive(found.pid)) == ("ready", True, True)
+        adopted = await world.state(job, "ready", "stopping", "exited")
+        assert (adopted.state, adopted.ready, alive(adopted.pid)) == ("ready", True, True)
     warning = b"rmctl: warning: PW not set, since an older agent started this job: restart the job\n"
     assert [(await run(world, job, "true"))["error"] for job in (plain, hidden)] == [b"", warning]
 
 
-async def test_a_job_that_is_not_ready_stays_so_across_a_restart(world: World):
+async def test_an_unready_job_stays_unready_across_an_agent_restart(world: World):
     agent = await world.agent()
     probe = {"exec": ["sh", "-c", "test ! -e sick || { test ! -e hang || sleep 4; false; }"], "periodSeconds": 0.05}
     job = world.job(command=["sleep", "1000"], readiness=probe)
     await world.send(job)
     await world.state(job, "ready")
     (world.work(job) / "sick").touch()
-    (sick,) = await world.until(lambda tx: [one for one in world.instances(tx, job) if not one.ready])
+    (unready,) = await world.until(lambda tx: [instance for instance in world.instances(tx, job) if not instance.ready])
     await agent.kill()
     (world.work(job) / "hang").touch()
     await world.agent()
     adopted = await world.state(job, "ready")
-    assert (adopted.ready, adopted.not_ready_detail) == (False, sick.not_ready_detail)
+    assert (adopted.ready, adopted.not_ready_detail) == (False, unready.not_ready_detail)
 
 
 async def test_jobs_probes_and_exec_start_with_default_signals_on_a_python_without_optional_functions(world: World):

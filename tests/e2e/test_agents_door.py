@@ -1,4 +1,4 @@
-"""The agents' door over its socket: strangers, garbage, and a node that connects twice."""
+"""The agent gRPC endpoint: authentication, malformed messages and reconnects."""
 
 from __future__ import annotations
 
@@ -34,10 +34,12 @@ SESSION = "/rmctl.agent.v1.Agents/Session"
 
 @pytest.fixture
 async def world(tmp_path: Path) -> AsyncIterator[World]:
-    async with a_world(tmp_path) as made:
+    async with a_world(tmp_path) as instance:
         for node in ("node-a", "node-b"):
-            made.store.write(lambda tx, node=node: node_credentials.issue_join(tx, TOKEN + node, node, pool="local"))
-        yield made
+            instance.store.write(
+                lambda tx, node=node: node_credentials.issue_join(tx, TOKEN + node, node, pool="local")
+            )
+        yield instance
 
 
 @asynccontextmanager
@@ -48,17 +50,17 @@ async def a_channel(world: World) -> AsyncIterator[aio.Channel]:
 
 
 def a_hello(node: str = "node-a", **fields: Any) -> wire.Up:
-    known = {
+    defaults = {
         "credential": OWN + node,
         "join_token": TOKEN + node,
         "boot_id": "b",
         "inventory": wire.Inventory(capacity_milli=4000, cores=4),
     }
-    return wire.Up(hello=wire.Hello(node=node, **(known | fields)))
+    return wire.Up(hello=wire.Hello(node=node, **(defaults | fields)))
 
 
 async def status(channel: aio.Channel, *messages: bytes, metadata: Any = None) -> tuple[grpc.StatusCode, str]:
-    """What a stream of these bytes ends with."""
+    """Send these messages on a stream, and return its final status."""
     call = channel.stream_stream(SESSION)(iter(messages), metadata=metadata)
     try:
         while await call.read() is not aio.EOF:
@@ -73,47 +75,47 @@ async def still_answers(channel: aio.Channel) -> bool:
     return bool((await call.read()).welcome.heartbeat_seconds)
 
 
-async def test_a_connected_node_is_heard_while_others_wait_to_connect(world: World, monkeypatch: pytest.MonkeyPatch):
+async def test_heartbeats_are_acknowledged_while_other_nodes_wait_to_connect(
+    world: World, monkeypatch: pytest.MonkeyPatch
+):
     arrived: asyncio.Queue[None] = asyncio.Queue()
-    monkeypatch.setattr(
-        "rmctl.api.agents.service.hello_of", lambda *given: arrived.put_nowait(None) or hello_of(*given)
-    )
+    monkeypatch.setattr("rmctl.api.agents.service.hello_of", lambda *args: arrived.put_nowait(None) or hello_of(*args))
     async with a_channel(world) as channel:
         connected = AgentsStub(channel).Session()
         await connected.write(a_hello())
         await connected.read()
         world.facts.welcoming.clear()
         try:
-            crowd = [AgentsStub(channel).Session(iter([a_hello(f"n{number}")])) for number in range(WRITES_AT_ONCE)]
-            for _ in (connected, *crowd):
+            pending = [AgentsStub(channel).Session(iter([a_hello(f"n{number}")])) for number in range(WRITES_AT_ONCE)]
+            for _ in (connected, *pending):
                 await arrived.get()
             await connected.write(wire.Up(heartbeat=wire.Heartbeat(seq=7)))
             assert (await connected.read()).ack.heartbeat == 7
         finally:
             world.facts.welcoming.set()
-        assert {await call.code() for call in crowd} == {grpc.StatusCode.UNAUTHENTICATED}
+        assert {await call.code() for call in pending} == {grpc.StatusCode.UNAUTHENTICATED}
 
 
 @pytest.mark.req("B94")
-async def test_a_stranger_is_refused_with_one_text(world: World):
+async def test_all_authentication_failures_get_the_same_message(world: World):
     async with a_channel(world) as channel:
-        answers = {
-            await status(channel, a_hello(**wrong).SerializeToString())
-            for wrong in (
+        responses = {
+            await status(channel, a_hello(**fields).SerializeToString())
+            for fields in (
                 {"join_token": "", "credential": ""},
                 {"join_token": "x" * 43},
                 {"join_token": "", "credential": "x" * 43},
             )
         }
-    told = "the node's credential or join token is not valid; create a new join token: rmctl node token node-a"
-    assert answers == {(grpc.StatusCode.UNAUTHENTICATED, told)}
+    message = "the node's credential or join token is not valid; create a new join token: rmctl node token node-a"
+    assert responses == {(grpc.StatusCode.UNAUTHENTICATED, message)}
 
 
 @pytest.mark.req("B95")
-async def test_a_token_of_another_node_is_refused(world: World):
+async def test_another_nodes_token_is_rejected(world: World):
     async with a_channel(world) as channel:
-        answer = await status(channel, a_hello("node-c", join_token=TOKEN + "node-a").SerializeToString())
-    assert answer == (grpc.StatusCode.PERMISSION_DENIED, "this join token is not for node node-c")
+        response = await status(channel, a_hello("node-c", join_token=TOKEN + "node-a").SerializeToString())
+    assert response == (grpc.StatusCode.PERMISSION_DENIED, "this join token is not for node node-c")
 
 
 @pytest.mark.req("B105")
@@ -141,14 +143,14 @@ async def test_a_token_of_another_node_is_refused(world: World):
         ),
     ],
 )
-async def test_garbage_ends_its_stream_and_nobody_elses(world: World, messages: list[bytes], words: str):
+async def test_a_malformed_message_closes_only_its_own_stream(world: World, messages: list[bytes], words: str):
     async with a_channel(world) as channel:
         assert await status(channel, *messages) == (grpc.StatusCode.INVALID_ARGUMENT, words)
         assert await still_answers(channel)
 
 
 @pytest.mark.req("B20", "B104")
-async def test_metadata_and_messages_above_their_limits_are_refused(world: World):
+async def test_oversized_metadata_and_messages_are_rejected(world: World):
     async with a_channel(world) as channel:
         code, _ = await status(channel, a_hello().SerializeToString(), metadata=(("x", "y" * 17000),))
         assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
@@ -157,7 +159,7 @@ async def test_metadata_and_messages_above_their_limits_are_refused(world: World
         assert await still_answers(channel)
 
 
-async def test_a_node_that_connects_again_ends_its_older_stream(world: World):
+async def test_a_reconnect_closes_the_previous_stream(world: World):
     async with a_channel(world) as channel:
         first = AgentsStub(channel).Session()
         await first.write(a_hello())
@@ -172,44 +174,44 @@ async def test_a_node_that_connects_again_ends_its_older_stream(world: World):
         assert world.connections.connected("node-a")
 
 
-async def test_a_command_is_answered_or_unknown_when_the_stream_ends(world: World):
+async def test_a_command_returns_its_result_or_unknown_if_the_stream_closes(world: World):
     async with a_channel(world) as channel:
         call = AgentsStub(channel).Session()
         await call.write(a_hello())
         await call.read()
         await world.until(lambda _tx: world.facts.arrivals["node-a"])
-        answers = []
+        responses = []
 
-        async def ask(effect: str) -> None:
-            answers.append(await world.send(StopJob(effect, "f", "i")))
+        async def send_stop(effect: str) -> None:
+            responses.append(await world.send(StopJob(effect, "f", "i")))
 
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(ask, "e1")
+            tasks.start_soon(send_stop, "e1")
             command = (await call.read()).command
             assert (command.effect_id, command.stop.instance_id) == ("e1", "i")
             result = wire.Result(effect_id="e1", outcome=wire.Result.APPLIED)
             await call.write(wire.Up(result=result))
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(ask, "e2")
+            tasks.start_soon(send_stop, "e2")
             await call.read()
             call.cancel()
-    assert answers == [Applied("e1"), Unknown("the stream ended before the answer came")]
+    assert responses == [Applied("e1"), Unknown("the stream ended before the answer came")]
 
 
-async def test_the_socket_is_its_owners_alone(world: World):
-    found = await anyio.Path(world.socket.removeprefix("unix:")).stat()
-    assert found.st_mode & 0o777 == 0o600
+async def test_only_the_owner_can_access_the_socket(world: World):
+    socket_stat = await anyio.Path(world.socket.removeprefix("unix:")).stat()
+    assert socket_stat.st_mode & 0o777 == 0o600
 
 
 async def test_a_listener_on_loopback_is_served_too(world: World):
-    door = build(world.store, Connections())
-    await door.start(["127.0.0.1:0"])
+    service = build(world.store, Connections())
+    await service.start(["127.0.0.1:0"])
     try:
-        async with aio.insecure_channel(f"127.0.0.1:{door.ports[0]}") as channel:
+        async with aio.insecure_channel(f"127.0.0.1:{service.ports[0]}") as channel:
             call = AgentsStub(channel).Session(iter([a_hello()]))
             assert (await call.read()).HasField("welcome")
     finally:
-        await door.stop(0)
+        await service.stop(0)
 
 
 @pytest.mark.parametrize(
@@ -220,18 +222,18 @@ async def test_a_listener_on_loopback_is_served_too(world: World):
         ("", "is not HOST:PORT with a port of 1 to 65535"),
     ],
 )
-async def test_what_is_no_address_is_refused(address: str, words: str):
+async def test_an_invalid_address_is_rejected(address: str, words: str):
     with pytest.raises(AddressRefused, match=words):
         target(address)
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0:7071", "example.org:7071", "tls://127.0.0.1:7071"])
-async def test_nothing_leaves_the_machine_without_a_certificate(world: World, address: str):
+async def test_non_loopback_and_tls_listeners_require_a_certificate(world: World, address: str):
     with pytest.raises(AddressRefused, match="need TLS"):
         await build(world.store, Connections()).start([address])
 
 
-async def test_an_address_that_is_taken_is_said_so(world: World):
+async def test_an_address_in_use_is_reported(world: World):
     first = build(world.store, Connections())
     await first.start(["127.0.0.1:0"])
     second: AgentService = build(world.store, Connections())
@@ -242,8 +244,8 @@ async def test_an_address_that_is_taken_is_said_so(world: World):
         await first.stop(0)
 
 
-async def test_a_disk_that_is_full_is_said_and_acknowledges_nothing(world: World):
-    """The node comes again later; meanwhile its stream is not left open."""
+async def test_a_full_disk_returns_an_error_instead_of_an_ack(world: World):
+    """The stream is closed, and the node reconnects later."""
     async with a_channel(world) as channel:
         call = AgentsStub(channel).Session()
         await call.write(a_hello())
@@ -259,7 +261,7 @@ async def test_a_disk_that_is_full_is_said_and_acknowledges_nothing(world: World
 
 
 @pytest.mark.parametrize("name", ["C#", "a%2Fb", "w?d"])
-async def test_an_agent_finds_a_socket_whose_path_has_the_marks_of_a_url(tmp_path: Path, name: str):
+async def test_an_agent_connects_to_a_socket_path_with_url_metacharacters(tmp_path: Path, name: str):
     (tmp_path / name).mkdir()
     address = f"unix:{tmp_path / name}/agents.sock"
     server = aio.server()

@@ -1,4 +1,4 @@
-"""Many agents over a restart of their server: all come back by themselves, and none was ever taken for lost."""
+"""After a server restart, all agents reconnect automatically and none is declared lost."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ AGENTS = 40
 
 @pytest.mark.req("S17")
 @pytest.mark.anyio
-async def test_agents_come_back_to_a_server_that_was_away():
+async def test_agents_reconnect_after_a_server_restart():
     names = [f"node-{number:02d}" for number in range(AGENTS)]
     with a_fleet() as fleet:
         prepare_folder(fleet.folder, names)
@@ -33,9 +33,12 @@ async def test_agents_come_back_to_a_server_that_was_away():
             with anyio.fail_after(60):
                 await fakes.all_connected()
             listed = await asyncio.to_thread(fleet.rmctl, "get", "nodes", "-o", "json")
-            told = await asyncio.to_thread(fleet.rmctl, "events", "-o", "json")
-    ready = [one["status"] for one in json.loads(listed.out)["items"]]
-    assert len(ready) == AGENTS
-    assert {c["reason"] for one in ready for c in one["conditions"] if c["type"] == "Ready"} <= {"Connected", "Silent"}
-    assert "no heartbeat: lost" not in told.out
+            events = await asyncio.to_thread(fleet.rmctl, "events", "-o", "json")
+    statuses = [node["status"] for node in json.loads(listed.out)["items"]]
+    assert len(statuses) == AGENTS
+    assert {c["reason"] for status in statuses for c in status["conditions"] if c["type"] == "Ready"} <= {
+        "Connected",
+        "Silent",
+    }
+    assert "no heartbeat: lost" not in events.out
     assert len(fakes.arrivals) >= 2 * AGENTS

@@ -1,4 +1,4 @@
-"""Problems reach people: through a real mail server and a real web hook on loopback."""
+"""Alert delivery through a real mail server and a real webhook on loopback."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from tests.support.waiting import until
 from tests.support.web_hook import a_hook
 
 SECONDS = 60.0
-"""How long a message may take, so that a missing one ends the test."""
 
 
 @pytest.fixture(scope="module")
@@ -31,24 +30,27 @@ def site() -> Iterator[tuple[Fleet, Inbox]]:
 
 def apply(fleet: Fleet, kind: str, name: str, spec: dict[str, Any]) -> None:
     document = {"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
-    ran = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(document))
-    assert ran.code == 0, ran.err
+    result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(document))
+    assert result.code == 0, result.err
 
 
 def a_bundle() -> dict[str, Any]:
-    needs = {"requiredCapacity": 0.5, "onRuntimeFailure": "avoidSpare"}
-    return {"pool": "default", "jobs": [{"jobName": "main", "command": ["sleep", "1000"], "requirements": needs}]}
+    requirements = {"requiredCapacity": 0.5, "onRuntimeFailure": "avoidSpare"}
+    return {
+        "pool": "default",
+        "jobs": [{"jobName": "main", "command": ["sleep", "1000"], "requirements": requirements}],
+    }
 
 
-def test_a_problem_and_its_end_are_reported_by_mail_and_to_a_web_hook(site: tuple[Fleet, Inbox]) -> None:
-    """No node has joined, so that the bundle cannot run."""
+def test_a_problem_and_its_resolution_are_reported_by_mail_and_webhook(site: tuple[Fleet, Inbox]) -> None:
+    """No node has joined, so the bundle cannot run."""
     fleet, inbox = site
     apply(fleet, "bundle", "site", a_bundle())
     assert fleet.rmctl("wait", "bundle/site", "--for=jsonpath={.status.conditions[0].reason}=NoFit").code == 0
     with a_hook() as (url, calls):
         assert fleet.rmctl("secret", "set", "chat", "hook", stdin=url).code == 0
-        to = [{"mail": "ops@example.org"}, {"url": {"secret": "chat", "key": "hook"}}]
-        apply(fleet, "alert", "ops", {"to": to, "after": {"Available": 0}})
+        receivers = [{"mail": "ops@example.org"}, {"url": {"secret": "chat", "key": "hook"}}]
+        apply(fleet, "alert", "ops", {"to": receivers, "after": {"Available": 0}})
         mail, (headers, body) = inbox.next(), calls.get(timeout=SECONDS)
     subject = "rmctl: bundle/site NoCopyRunning"
     assert (mail["To"], mail["From"], mail["Subject"]) == ("ops@example.org", "rmctl@example.org", subject)
@@ -60,7 +62,7 @@ def test_a_problem_and_its_end_are_reported_by_mail_and_to_a_web_hook(site: tupl
     assert headers["path"] == "/b%C3%BCro%201?key=%2F"
     assert headers["Idempotency-Key"].endswith("send/2")
     assert body["text"] == f"{subject}\n\n{text.rstrip()}"
-    assert [(one["state"], one["resource"], one["condition"]) for one in body["items"]] == [
+    assert [(item["state"], item["resource"], item["condition"]) for item in body["items"]] == [
         ("problem", "bundle/site", "Available")
     ]
     assert fleet.rmctl("wait", "alert/ops").code == 0
@@ -68,12 +70,12 @@ def test_a_problem_and_its_end_are_reported_by_mail_and_to_a_web_hook(site: tupl
     assert "1 open problem; last message at " in listed
     assert "Problems\n  bundle/site  NoCopyRunning  due " in fleet.rmctl("why", "alert/ops").out
     assert fleet.rmctl("delete", "bundle/site").code == 0
-    # a changed alert does not wait for the minute between two messages
-    apply(fleet, "alert", "ops", {"to": to[:1], "resolveAfterSeconds": 0})
+    # Changing the alert bypasses the one-minute interval between messages.
+    apply(fleet, "alert", "ops", {"to": receivers[:1], "resolveAfterSeconds": 0})
     assert inbox.next()["Subject"] == "rmctl: over: bundle/site Available"
 
 
-def test_a_message_that_cannot_be_delivered_says_why(site: tuple[Fleet, Inbox]) -> None:
+def test_an_undeliverable_message_reports_the_reason(site: tuple[Fleet, Inbox]) -> None:
     fleet, _ = site
     apply(fleet, "alert", "lost", {"to": [{"mail": "nobody@example.org"}]})
     assert fleet.rmctl("wait", "alert/lost", "--for=jsonpath={.status.conditions[0].reason}=Undeliverable").code == 0
@@ -90,7 +92,7 @@ def test_a_message_that_cannot_be_delivered_says_why(site: tuple[Fleet, Inbox]) 
         ("https://0.0.0.0:9/", "may not lead to 0.0.0.0"),
     ],
 )
-def test_a_web_hook_that_leads_elsewhere_is_not_called(site: tuple[Fleet, Inbox], url: str, reason: str) -> None:
+def test_a_webhook_with_a_disallowed_url_is_not_called(site: tuple[Fleet, Inbox], url: str, reason: str) -> None:
     fleet, _ = site
     assert fleet.rmctl("secret", "set", "odd", "hook", stdin=url).code == 0
     apply(fleet, "alert", "odd", {"to": [{"url": {"secret": "odd", "key": "hook"}}]})
@@ -103,13 +105,13 @@ def test_a_web_hook_that_leads_elsewhere_is_not_called(site: tuple[Fleet, Inbox]
     ("address", "encrypted", "reason"),
     [("192.0.2.1", False, "needs an https URL"), ("fe80::1", True, "may not lead to")],
 )
-def test_addresses_of_other_machines_are_checked(address: str, encrypted: bool, reason: str) -> None:
-    """Without a server, which would call them if the check were broken."""
+def test_remote_addresses_are_validated(address: str, encrypted: bool, reason: str) -> None:
+    """Runs without a server, which would connect to these addresses if the check were broken."""
     with pytest.raises(Undelivered, match=reason):
         check_address(address, encrypted=encrypted)
 
 
-def test_a_web_hook_is_called_at_the_next_address_if_one_refuses() -> None:
+def test_a_webhook_falls_back_to_the_next_address_on_connection_refused() -> None:
     with socket.create_server(("127.0.0.1", 0)) as hook, socket.socket() as closed:
         port = hook.getsockname()[1]
         closed.bind(("127.0.0.2", port))

@@ -1,4 +1,4 @@
-"""A backup made while the server works comes back as the store of a folder, and nothing acts before a person says."""
+"""An online backup can be restored, and the restored server stays paused until an operator resumes it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.waiting import until
 
 
 class Site:
-    """A fleet with one node, and its server's process."""
+    """A one-node fleet and its server process."""
 
     def __init__(self, fleet: Fleet, server: Process) -> None:
         self.fleet = fleet
@@ -28,8 +28,8 @@ class Site:
         self.rmctl = fleet.rmctl
 
     def run(self, name: str) -> None:
-        ran = self.rmctl("apply", "-f", "-", "--wait", stdin=SLEEPER.replace("NAME", name))
-        assert ran.code == 0, ran.err
+        result = self.rmctl("apply", "-f", "-", "--wait", stdin=SLEEPER.replace("NAME", name))
+        assert result.code == 0, result.err
 
     def stop(self) -> None:
         assert self.rmctl("server", "stop").code == 0
@@ -44,33 +44,33 @@ class Site:
 
 @pytest.fixture
 def site() -> Iterator[Site]:
-    with a_fleet() as made:
-        server = made.server()
-        made.agent("mybox", "--capacity", "4")
-        assert made.rmctl("wait", "node/mybox").code == 0
-        yield Site(made, server)
+    with a_fleet() as fleet:
+        server = fleet.server()
+        fleet.agent("mybox", "--capacity", "4")
+        assert fleet.rmctl("wait", "node/mybox").code == 0
+        yield Site(fleet, server)
 
 
-def test_a_restored_server_holds_until_a_person_lets_it_act(site: Site, tmp_path: Path) -> None:
+def test_a_restored_server_is_paused_until_resumed(site: Site, tmp_path: Path) -> None:
     site.run("kept")
     before = site.pids()
     file = tmp_path / "backup.db"
-    told = json.loads(site.rmctl("backup", str(file), "-o", "json").out)
-    assert (told["file"], told["bytes"], told["resources"]) == (str(file), file.stat().st_size, 4)
-    assert json.loads(site.rmctl("doctor", "-o", "json").out)["facts"]["lastBackup"]["sha256"] == told["sha256"]
+    backup = json.loads(site.rmctl("backup", str(file), "-o", "json").out)
+    assert (backup["file"], backup["bytes"], backup["resources"]) == (str(file), file.stat().st_size, 4)
+    assert json.loads(site.rmctl("doctor", "-o", "json").out)["facts"]["lastBackup"]["sha256"] == backup["sha256"]
     site.run("later")
     watched = int(json.loads(site.rmctl("server", "status", "-o", "json").out)["revision"])
     (stray,) = site.pids() - before
     assert site.rmctl("restore", str(file)).code == 5
     site.stop()
 
-    refused = site.rmctl("restore", str(file))
-    assert (refused.code, refused.err.splitlines()[1]) == (5, "hint: --replace moves it aside")
+    rejected = site.rmctl("restore", str(file))
+    assert (rejected.code, rejected.err.splitlines()[1]) == (5, "hint: --replace moves it aside")
     restored = site.rmctl("restore", str(file), "--replace")
     assert restored.code == 0, restored.err
-    (aside,) = site.fleet.folder.glob("replaced-*")
-    assert [path.name for path in aside.iterdir()] == ["state.db"]
-    assert f"the previous database is in {aside}" in restored.out
+    (replaced,) = site.fleet.folder.glob("replaced-*")
+    assert [path.name for path in replaced.iterdir()] == ["state.db"]
+    assert f"the previous database is in {replaced}" in restored.out
 
     site.start()
     assert site.rmctl("wait", "node/mybox").code == site.rmctl("wait", "bundle/kept").code == 0
@@ -78,7 +78,7 @@ def test_a_restored_server_holds_until_a_person_lets_it_act(site: Site, tmp_path
     assert site.rmctl("get", "bundle/later").code == 3
     assert json.loads(site.rmctl("doctor", "-o", "json").out)["facts"]["held"]["reason"] == "restored from backup.db"
     audits = (site.rmctl("audit", "capacity").out for _ in range(200))
-    audit = next(told for told in audits if "job/later/primary/main runs as" in told)
+    audit = next(output for output in audits if "job/later/primary/main runs as" in output)
     assert f"pid {stray}, but its job does not exist (uid " in audit
     status = json.loads(site.rmctl("server", "status", "-o", "json").out)
     assert status["revision"] > watched
@@ -86,14 +86,14 @@ def test_a_restored_server_holds_until_a_person_lets_it_act(site: Site, tmp_path
     resumed = site.rmctl("resume", "server")
     assert f"pid {stray}, but its job does not exist (uid " in resumed.out
     assert "job/later/primary/main is not in the backup; resuming stops it and removes its directory" in resumed.out
-    ends = (site.rmctl("audit", "capacity") and Path(f"/proc/{stray}").exists() for _ in range(200))
-    assert not all(ends)
+    still_running = (site.rmctl("audit", "capacity") and Path(f"/proc/{stray}").exists() for _ in range(200))
+    assert not all(still_running)
     site.run("after")
     assert before < site.pids()
 
 
-def test_a_lost_change_that_is_applied_again_runs_at_its_first_attempt(site: Site, tmp_path: Path) -> None:
-    """Although the node still runs, and remembers, the instance of the lost change."""
+def test_a_reapplied_lost_change_runs_on_its_first_attempt(site: Site, tmp_path: Path) -> None:
+    """The node is still running the instance from the lost change, and has it in its journal."""
     file, changed = tmp_path / "backup.db", SLEEPER.replace("NAME", "shop").replace("1000", "2000")
     site.run("shop")
     assert site.rmctl("backup", str(file)).code == 0
@@ -107,8 +107,8 @@ def test_a_lost_change_that_is_applied_again_runs_at_its_first_attempt(site: Sit
     assert site.rmctl("get", "job/shop/primary/main", "-o", "jsonpath={.status.attempt}").out == "1\n"
 
 
-def test_a_watch_of_the_lost_store_is_told_to_list_again(site: Site, tmp_path: Path) -> None:
-    """Revisions leap past every one that the lost store may have given out."""
+def test_a_watch_from_before_the_restore_must_relist(site: Site, tmp_path: Path) -> None:
+    """Revisions skip past any that the lost database may have issued."""
     file = tmp_path / "backup.db"
     assert site.rmctl("backup", str(file)).code == 0
     site.run("lost")
@@ -123,27 +123,27 @@ def test_a_watch_of_the_lost_store_is_told_to_list_again(site: Site, tmp_path: P
     assert (refused.value.code, refused.value.message) == (410, "the resource version is too old; list again")
 
 
-def test_a_backup_under_load_is_whole_and_holds_what_was_acknowledged_before_it(site: Site, tmp_path: Path) -> None:
-    """Labels are counted up by another process while copies are made."""
-    counted = [0]
+def test_a_backup_under_load_is_consistent_and_contains_all_acknowledged_writes(site: Site, tmp_path: Path) -> None:
+    """Another process increments a label while the backups are being taken."""
+    counter = [0]
     done = threading.Event()
 
     def count() -> None:
         while not done.is_set():
-            number = counted[0] + 1
+            number = counter[0] + 1
             assert site.rmctl("label", "pool/default", f"count=n{number}", "--overwrite").code == 0
-            counted[0] = number
+            counter[0] = number
 
     worker = threading.Thread(target=count)
     worker.start()
     try:
-        for copy in range(5):
-            least, file = counted[0], tmp_path / f"{copy}.db"
+        for index in range(5):
+            minimum, file = counter[0], tmp_path / f"{index}.db"
             assert site.rmctl("backup", str(file)).code == 0
             assert site.rmctl("restore", str(file), "--verify-only").code == 0
             with sqlite3.connect(file) as connection:
                 (labels,) = connection.execute("SELECT labels FROM resources WHERE kind = 'pool'").fetchone()
-            assert int((json.loads(labels).get("count") or "n0")[1:]) >= least
+            assert int((json.loads(labels).get("count") or "n0")[1:]) >= minimum
     finally:
         done.set()
         worker.join()
@@ -151,7 +151,7 @@ def test_a_backup_under_load_is_whole_and_holds_what_was_acknowledged_before_it(
 
 
 def sql(statement: str) -> Callable[[Path], None]:
-    """A change that SQLite itself finds nothing wrong with."""
+    """Return a corruption that SQLite's own integrity check does not detect."""
 
     def change(file: Path) -> None:
         with sqlite3.connect(file) as connection:
@@ -176,26 +176,26 @@ ROTTEN = {
 
 
 @pytest.mark.req("B114")
-def test_a_backup_that_rotted_is_named_and_changes_nothing(site: Site, tmp_path: Path) -> None:
-    whole = tmp_path / "whole.db"
-    assert site.rmctl("backup", str(whole)).code == 0
+def test_a_corrupt_backup_is_rejected_and_changes_nothing(site: Site, tmp_path: Path) -> None:
+    intact = tmp_path / "whole.db"
+    assert site.rmctl("backup", str(intact)).code == 0
     site.stop()
     before = {path.name: path.stat().st_mtime_ns for path in site.fleet.folder.glob("state.db*")}
-    for number, (told, damage) in enumerate(ROTTEN.items()):
+    for number, (expected, damage) in enumerate(ROTTEN.items()):
         file = tmp_path / f"{number}.db"
-        shutil.copy(whole, file)
+        shutil.copy(intact, file)
         damage(file)
-        ran = site.rmctl("restore", str(file), "--replace")
-        assert (ran.code, ran.out, ran.err.startswith(f"rmctl: error: {file}: ")) == (5, "", True), ran.err
-        assert any(part in ran.err for part in told.split("|")), ran.err
+        result = site.rmctl("restore", str(file), "--replace")
+        assert (result.code, result.out, result.err.startswith(f"rmctl: error: {file}: ")) == (5, "", True), result.err
+        assert any(part in result.err for part in expected.split("|")), result.err
         assert {path.name: path.stat().st_mtime_ns for path in site.fleet.folder.glob("state.db*")} == before
 
 
-def test_a_file_is_replaced_only_when_asked_to_and_only_by_a_whole_one(site: Site, tmp_path: Path) -> None:
+def test_a_file_is_overwritten_only_with_replace_and_only_by_a_complete_backup(site: Site, tmp_path: Path) -> None:
     file = tmp_path / "backup.db"
     file.write_text("precious")
-    refused = site.rmctl("backup", str(file))
-    assert (refused.code, file.read_text()) == (2, "precious")
+    rejected = site.rmctl("backup", str(file))
+    assert (rejected.code, file.read_text()) == (2, "precious")
     assert site.rmctl("backup", str(tmp_path)).code == 2
     assert site.rmctl("backup", str(tmp_path / "no" / "folder.db")).code == 5
     assert site.rmctl("backup", str(file), "--replace").code == 0
@@ -208,19 +208,19 @@ def test_a_file_is_replaced_only_when_asked_to_and_only_by_a_whole_one(site: Sit
     ]
 
 
-def test_what_a_killed_server_left_of_a_copy_goes_with_the_next_one(site: Site, tmp_path: Path) -> None:
-    beside = site.fleet.folder / "backups"
-    beside.mkdir()
+def test_a_backup_removes_partial_files_left_by_a_killed_server(site: Site, tmp_path: Path) -> None:
+    backups = site.fleet.folder / "backups"
+    backups.mkdir()
     for name in ("made-half", "made-half-journal", "schema-0000-1.db"):
-        (beside / name).touch()
+        (backups / name).touch()
     assert site.rmctl("backup", str(tmp_path / "backup.db")).code == 0
-    assert [path.name for path in beside.iterdir()] == ["schema-0000-1.db"]
+    assert [path.name for path in backups.iterdir()] == ["schema-0000-1.db"]
 
 
 def test_a_restore_recognizes_completed_jobs_and_lists_those_that_it_would_start_again(
     site: Site, tmp_path: Path
 ) -> None:
-    """The node still has the exit of `done`, but not of `deleted`."""
+    """The node still has the exit status of `done`, but not of `deleted`."""
     file, runs, go = tmp_path / "backup.db", tmp_path / "runs", tmp_path / "go"
     command = json.dumps(["sh", "-c", f"echo $RM_JOB >> {runs}; until [ -e {go} ]; do sleep 0.1; done"])
     bundles = [SLEEPER.replace("NAME", name).replace('[sleep, "1000"]', command) for name in ("done", "deleted")]
@@ -260,7 +260,7 @@ def test_resuming_before_a_node_has_connected_lists_its_jobs_and_counts_no_resta
     site.start()
 
     findings = json.loads(site.rmctl("resume", "server", "-o", "json").out)["findings"]
-    assert [(one["kind"], one["message"].split()[0]) for one in findings] == [
+    assert [(finding["kind"], finding["message"].split()[0]) for finding in findings] == [
         ("unheard", "not"),
         ("start", "job/deleted/primary/main"),
         ("start", "job/stopped/primary/main"),
@@ -278,7 +278,7 @@ def test_resuming_before_a_node_has_connected_lists_its_jobs_and_counts_no_resta
     assert [status["restarts"][count] for status in statuses for count in ("failed", "lost", "lastHour")] == [0] * 6
 
 
-def test_a_server_on_the_replaced_database_says_so(site: Site, tmp_path: Path) -> None:
+def test_a_server_on_the_replaced_database_reports_it_as_stale(site: Site, tmp_path: Path) -> None:
     file, epoch = tmp_path / "backup.db", site.fleet.folder / "agents" / "mybox" / "epoch"
     assert site.rmctl("backup", str(file)).code == 0
     site.stop()
@@ -286,8 +286,8 @@ def test_a_server_on_the_replaced_database_says_so(site: Site, tmp_path: Path) -
     site.start()
     until(lambda: json.loads(epoch.read_text())["number"])
     site.stop()
-    (aside,) = site.fleet.folder.glob("replaced-*")
-    (aside / "state.db").replace(site.fleet.folder / "state.db")
+    (replaced,) = site.fleet.folder.glob("replaced-*")
+    (replaced / "state.db").replace(site.fleet.folder / "state.db")
     (site.fleet.folder / "lock").unlink()  # as in a copy of the old directory; it records the newest revision
     site.start()
 

@@ -1,4 +1,4 @@
-"""Bad inputs through the installed rmctl and over the raw wire: each gets its answer, and nothing of it is stored."""
+"""Invalid input, sent through the CLI or as raw requests, gets a specific error and is never stored."""
 
 from __future__ import annotations
 
@@ -37,15 +37,15 @@ UNPRINTED = re.compile(r"[\x00-\x08\x0b-\x1f\x7f\x80-\x9f\u202a-\u202e\u2066-\u2
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
-    with a_fleet() as made:
-        made.server()
-        assert made.rmctl("wait", "pool/default", "--for=condition=Ready=False").code == 0
-        yield made
+    with a_fleet() as instance:
+        instance.server()
+        assert instance.rmctl("wait", "pool/default", "--for=condition=Ready=False").code == 0
+        yield instance
 
 
 @pytest.fixture
 def unchanged(fleet: Fleet) -> Iterator[None]:
-    """Whatever the test does, every table is as it was before."""
+    """Assert that the test leaves every table unchanged."""
     before = tables(fleet.folder, but=PASSING)
     yield
     assert tables(fleet.folder, but=PASSING) == before
@@ -57,7 +57,7 @@ class Answer(NamedTuple):
 
 
 def wire(fleet: Fleet, method: str, path: str, data: bytes, media: str = "application/json") -> Answer:
-    """One request, byte by byte as given."""
+    """Send one request with exactly these bytes as its body."""
     connection: HTTPConnection = UnixConnection(f"{fleet.folder}/rmctl.sock")
     try:
         connection.request(method, path, data, {"Content-Type": media})
@@ -67,18 +67,18 @@ def wire(fleet: Fleet, method: str, path: str, data: bytes, media: str = "applic
         connection.close()
 
 
-def refused(ran: Ran, code: int, line: str) -> None:
-    """One line that says what is wrong, no traceback, no raw control characters, and nothing on stdout."""
-    assert (ran.code, ran.out) == (code, ""), ran.err
-    first = ran.err.splitlines()[0]
-    assert first.startswith("rmctl: error: "), ran.err
+def refused(result: Ran, code: int, line: str) -> None:
+    """Assert a one-line error with no traceback, no raw control characters and nothing on stdout."""
+    assert (result.code, result.out) == (code, ""), result.err
+    first = result.err.splitlines()[0]
+    assert first.startswith("rmctl: error: "), result.err
     assert line in first
-    assert "Traceback" not in ran.err
-    assert not UNPRINTED.search(ran.err.replace("\n", "")), repr(ran.err)
+    assert "Traceback" not in result.err
+    assert not UNPRINTED.search(result.err.replace("\n", "")), repr(result.err)
 
 
 def bundle(change: Callable[[dict[str, Any]], None] = lambda document: None) -> dict[str, Any]:
-    """A bundle that is refused for nothing but what the test changes."""
+    """Return a bundle that is valid apart from `change`."""
     document = {
         "apiVersion": "rmctl/v1",
         "kind": "bundle",
@@ -90,21 +90,21 @@ def bundle(change: Callable[[dict[str, Any]], None] = lambda document: None) -> 
 
 
 def put(path: str, value: object) -> Callable[[dict[str, Any]], None]:
-    """Sets a field; `job` and `requirements` lead into the first entry."""
+    """Return a change that sets a field. The `job` and `requirements` prefixes refer to the first job entry."""
 
     def change(document: dict[str, Any]) -> None:
         job = document["spec"]["jobs"][0]
-        place, _, field = path.rpartition(".")
-        starts = {"job": job, "requirements": job["requirements"], "": document}
-        here: Any = starts.get(place) if place in starts else document
-        for step in place.split(".") if place not in starts else ():
-            here = here.setdefault(step, {})
-        here[field] = value
+        parent, _, field = path.rpartition(".")
+        roots = {"job": job, "requirements": job["requirements"], "": document}
+        target: Any = roots.get(parent) if parent in roots else document
+        for step in parent.split(".") if parent not in roots else ():
+            target = target.setdefault(step, {})
+        target[field] = value
 
     return change
 
 
-# A. Text: the same answer from a file, from stdin and over the wire
+# Malformed text: the same error from a file, from stdin and over HTTP
 
 TEXTS = [
     pytest.param("", "empty manifest", marks=pytest.mark.req("B1", "B80")),
@@ -129,7 +129,7 @@ TEXTS = [
 
 @pytest.mark.usefixtures("unchanged")
 @pytest.mark.parametrize(("text", "line"), TEXTS)
-def test_text_that_is_no_manifest(fleet: Fleet, tmp_path: Path, text: str, line: str) -> None:
+def test_malformed_manifest_text_is_rejected(fleet: Fleet, tmp_path: Path, text: str, line: str) -> None:
     path = tmp_path / "bad.json"
     path.write_text(text, encoding="utf-8")
     refused(fleet.rmctl("apply", "-f", str(path)), 2, line)
@@ -158,25 +158,25 @@ OVER_THE_WIRE = [
 @pytest.mark.usefixtures("unchanged")
 @pytest.mark.parametrize("data", OVER_THE_WIRE)
 @pytest.mark.parametrize("path", [BATCH, f"{ROOT}/namespaces/default/bundles", f"{ROOT}/tokens", f"{ROOT}/plan"])
-def test_bytes_that_are_no_request(fleet: Fleet, data: bytes, path: str) -> None:
-    answer = wire(fleet, "POST", path, data)
-    assert answer.code in (400, 422), answer
-    assert (answer.body["kind"], answer.body["status"]) == ("Status", "Failure")
-    assert not UNPRINTED.search(json.dumps(answer.body, ensure_ascii=False))
+def test_a_malformed_request_body_is_rejected(fleet: Fleet, data: bytes, path: str) -> None:
+    response = wire(fleet, "POST", path, data)
+    assert response.code in (400, 422), response
+    assert (response.body["kind"], response.body["status"]) == ("Status", "Failure")
+    assert not UNPRINTED.search(json.dumps(response.body, ensure_ascii=False))
 
 
 @pytest.mark.req("B17", "B20")
 @pytest.mark.usefixtures("unchanged")
-def test_what_is_too_large_is_told_its_limit(fleet: Fleet, tmp_path: Path) -> None:
+def test_oversized_input_is_rejected_with_its_limit(fleet: Fleet, tmp_path: Path) -> None:
     document = bundle(put("metadata.annotations", {}))
     document["spec"]["x"] = ""
-    spare = 1024 * 1024 + 1 - len(json.dumps(document["spec"], separators=(",", ":")))
-    document["spec"]["x"] = "y" * spare
+    padding = 1024 * 1024 + 1 - len(json.dumps(document["spec"], separators=(",", ":")))
+    document["spec"]["x"] = "y" * padding
     path = tmp_path / "large.json"
     path.write_text(json.dumps(document), encoding="utf-8")
     refused(fleet.rmctl("apply", "-f", str(path)), 2, "spec is 1048577 bytes, limit is 1048576 (1 MiB)")
-    answer = wire(fleet, "POST", f"{ROOT}/namespaces/default/bundles", json.dumps(document).encode())
-    assert (answer.code, "spec is 1048577 bytes" in answer.body["message"]) == (422, True)
+    response = wire(fleet, "POST", f"{ROOT}/namespaces/default/bundles", json.dumps(document).encode())
+    assert (response.code, "spec is 1048577 bytes" in response.body["message"]) == (422, True)
     huge = wire(fleet, "POST", BATCH, b" " * (5 * 1024 * 1024 + 1))
     assert (huge.code, "1048576 bytes (1 MiB)" in huge.body["message"]) == (413, True)
 
@@ -193,12 +193,12 @@ def test_what_is_too_large_is_told_its_limit(fleet: Fleet, tmp_path: Path) -> No
         (b"\xfa\x3f\x01x", grpc.StatusCode.INVALID_ARGUMENT),
     ],
 )
-def test_a_stream_that_no_agent_would_open(fleet: Fleet, data: bytes, code: grpc.StatusCode) -> None:
+def test_a_malformed_agent_stream_is_rejected(fleet: Fleet, data: bytes, code: grpc.StatusCode) -> None:
     with grpc.insecure_channel(f"unix:{fleet.folder}/agents.sock") as channel:
         call = channel.stream_stream("/rmctl.agent.v1.Agents/Session")(iter([data]))
-        with pytest.raises(grpc.RpcError) as ended:
+        with pytest.raises(grpc.RpcError) as raised:
             list(call)
-        assert ended.value.code() is code
+        assert raised.value.code() is code
     assert fleet.rmctl("get", "pool/default").code == 0
 
 
@@ -216,13 +216,15 @@ def test_a_stream_that_no_agent_would_open(fleet: Fleet, data: bytes, code: grpc
         ("tag.yaml", b"kind: !!python/object:os.system x\n", "tags are not allowed"),
     ],
 )
-def test_files_of_other_kinds(fleet: Fleet, tmp_path: Path, name: str, data: bytes, line: str) -> None:
+def test_bad_encodings_and_unsafe_yaml_are_rejected(
+    fleet: Fleet, tmp_path: Path, name: str, data: bytes, line: str
+) -> None:
     path = tmp_path / name
     path.write_bytes(data)
     refused(fleet.rmctl("apply", "-f", str(path)), 2, line)
 
 
-# B and C. Documents: the same field, by the file's line and over the wire
+# Invalid fields: reported with a line number by the CLI, and rejected over HTTP
 
 NUL, ESC = "a\0b", "\x1b[2J\x1b[31mX"
 FIELDS: list[tuple[str, object, str]] = [
@@ -343,19 +345,19 @@ FIELDS: list[tuple[str, object, str]] = [
     ("path", "value", "line"),
     [pytest.param(*field, id=f"{field[0]}-{number}") for number, field in enumerate(FIELDS)],
 )
-def test_a_field_that_cannot_be_taken(fleet: Fleet, tmp_path: Path, path: str, value: object, line: str) -> None:
+def test_an_invalid_field_is_rejected(fleet: Fleet, tmp_path: Path, path: str, value: object, line: str) -> None:
     document = bundle(put(path, value))
     text = json.dumps(document)
     file = tmp_path / "bad.json"
     file.write_text(text, encoding="utf-8")
-    ran = fleet.rmctl("apply", "-f", str(file))
-    refused(ran, 2, line)
-    assert ran.err.startswith(f"rmctl: error: {file}:1:")
-    assert "hunter2" not in ran.err
-    whole = json.dumps({"documents": [document], "fieldManager": "test"}).encode()
-    answer = wire(fleet, "POST", BATCH, whole)
-    assert answer.code in (400, 422), answer
-    assert "hunter2" not in json.dumps(answer.body)
+    result = fleet.rmctl("apply", "-f", str(file))
+    refused(result, 2, line)
+    assert result.err.startswith(f"rmctl: error: {file}:1:")
+    assert "hunter2" not in result.err
+    batch = json.dumps({"documents": [document], "fieldManager": "test"}).encode()
+    response = wire(fleet, "POST", BATCH, batch)
+    assert response.code in (400, 422), response
+    assert "hunter2" not in json.dumps(response.body)
     if isinstance(document["metadata"].get("name"), str) and path != "kind":
         single = wire(fleet, "POST", f"{ROOT}/namespaces/default/bundles", text.encode())
         assert single.code in (400, 422), single
@@ -363,15 +365,15 @@ def test_a_field_that_cannot_be_taken(fleet: Fleet, tmp_path: Path, path: str, v
 
 @pytest.mark.req("B21")
 @pytest.mark.usefixtures("unchanged")
-def test_a_byte_order_mark_is_no_difference(fleet: Fleet, tmp_path: Path) -> None:
+def test_a_byte_order_mark_is_ignored(fleet: Fleet, tmp_path: Path) -> None:
     text = json.dumps(bundle(put("spec.pool", "nosuch")))
     path = tmp_path / "bad.json"
     for mark in ("", "\ufeff"):
         path.write_text(mark + text, encoding="utf-8")
         refused(fleet.rmctl("apply", "-f", str(path)), 2, 'spec.pool: no pool "nosuch"')
         refused(fleet.rmctl("apply", "-f", "-", stdin=mark + text), 2, 'spec.pool: no pool "nosuch"')
-        answer = wire(fleet, "POST", f"{ROOT}/namespaces/default/bundles", (mark + text).encode())
-        assert (answer.code, answer.body["details"]["causes"][0]["field"]) == (422, "spec.pool")
+        response = wire(fleet, "POST", f"{ROOT}/namespaces/default/bundles", (mark + text).encode())
+        assert (response.code, response.body["details"]["causes"][0]["field"]) == (422, "spec.pool")
 
 
 @pytest.mark.req("B72", "S5")
@@ -384,12 +386,14 @@ def test_a_byte_order_mark_is_no_difference(fleet: Fleet, tmp_path: Path) -> Non
         ([bundle(put("metadata.name", "good")), bundle(put("spec.pool", "defualt"))], "did you mean default?"),
     ],
 )
-def test_one_bad_document_keeps_all_out(fleet: Fleet, tmp_path: Path, documents: list[Any], line: str) -> None:
+def test_one_invalid_document_rejects_the_whole_batch(
+    fleet: Fleet, tmp_path: Path, documents: list[Any], line: str
+) -> None:
     path = tmp_path / "many.json"
     path.write_text(json.dumps({"kind": "List", "items": documents}), encoding="utf-8")
     refused(fleet.rmctl("apply", "-f", str(path)), 2, line)
-    answer = wire(fleet, "POST", BATCH, json.dumps({"documents": documents}).encode())
-    assert (answer.code, line in json.dumps(answer.body)) == (422, True)
+    response = wire(fleet, "POST", BATCH, json.dumps({"documents": documents}).encode())
+    assert (response.code, line in json.dumps(response.body)) == (422, True)
 
 
 @pytest.mark.req("B71", "B77")
@@ -420,7 +424,7 @@ def test_one_bad_document_keeps_all_out(fleet: Fleet, tmp_path: Path, documents:
         ({"tiers": [{**ELASTIC, "machine": {"image": ""}}]}, "spec.tiers[0].machine.image: expected a name"),
     ],
 )
-def test_a_pool_that_cannot_be_taken(fleet: Fleet, tmp_path: Path, spec: dict[str, Any], line: str) -> None:
+def test_an_invalid_pool_is_rejected(fleet: Fleet, tmp_path: Path, spec: dict[str, Any], line: str) -> None:
     document = {"apiVersion": "rmctl/v1", "kind": "pool", "metadata": {"name": "bad"}, "spec": spec}
     path = tmp_path / "pool.json"
     path.write_text(json.dumps(document), encoding="utf-8")
@@ -429,11 +433,11 @@ def test_a_pool_that_cannot_be_taken(fleet: Fleet, tmp_path: Path, spec: dict[st
 
 
 @pytest.mark.usefixtures("unchanged")
-def test_a_spare_node_for_an_unknown_template_is_refused(fleet: Fleet) -> None:
+def test_a_spare_node_for_an_unknown_template_is_rejected(fleet: Fleet) -> None:
     spec = {"pool": "default", "spare": {"reservedFor": ["nope"]}}
     document = {"apiVersion": "rmctl/v1", "kind": "node", "metadata": {"name": "bad"}, "spec": spec}
-    ran = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(document))
-    refused(ran, 2, 'spec.spare.reservedFor[0]: no template "nope"')
+    result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(document))
+    refused(result, 2, 'spec.spare.reservedFor[0]: no template "nope"')
 
 
 @pytest.mark.usefixtures("unchanged")
@@ -444,15 +448,15 @@ def test_a_node_with_a_bad_option_gets_no_token(fleet: Fleet, option: str, value
 
 @pytest.mark.req("B69")
 @pytest.mark.usefixtures("unchanged")
-def test_a_circle_of_rules_is_printed(fleet: Fleet) -> None:
-    """a and b share a node, so do b and c, and a and c must not."""
+def test_contradictory_placement_rules_are_reported_with_their_cycle(fleet: Fleet) -> None:
+    """a must share a node with b, and b with c, but a must not share one with c."""
     rules = ({"coLocateWith": ["b"]}, {"coLocateWith": ["c"]}, {"separateFrom": ["a"]})
     jobs = [{**JOB, "jobName": name, **rule} for name, rule in zip("abc", rules, strict=True)]
-    ran = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(bundle(put("spec.jobs", jobs))))
-    refused(ran, 2, 'spec.jobs[2].separateFrom: "a" shares a node with this job: c → b → a')
+    result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(bundle(put("spec.jobs", jobs))))
+    refused(result, 2, 'spec.jobs[2].separateFrom: "a" shares a node with this job: c → b → a')
     both = [{**JOB, "coLocateWith": ["b"], "separateFrom": ["b"]}, {**JOB, "jobName": "b"}]
-    ran = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(bundle(put("spec.jobs", both))))
-    refused(ran, 2, 'spec.jobs[0].coLocateWith: "b" is in separateFrom too')
+    result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(bundle(put("spec.jobs", both))))
+    refused(result, 2, 'spec.jobs[0].coLocateWith: "b" is in separateFrom too')
 
 
 @pytest.mark.req("B42", "B43", "B44", "B47", "B48", "B88", "B87", "B86", "B36", "B79", "B81")
@@ -487,7 +491,7 @@ def test_a_circle_of_rules_is_printed(fleet: Fleet) -> None:
         (("get", "pool/a\u202eb"), 2, "pool name"),
     ],
 )
-def test_a_command_line_that_cannot_be_meant(fleet: Fleet, words: tuple[str, ...], code: int, line: str) -> None:
+def test_an_invalid_command_line_is_rejected(fleet: Fleet, words: tuple[str, ...], code: int, line: str) -> None:
     refused(fleet.rmctl(*words), code, line)
 
 
@@ -507,15 +511,15 @@ def test_a_command_line_that_cannot_be_meant(fleet: Fleet, words: tuple[str, ...
         "labelSelector=%00",
     ],
 )
-def test_a_question_that_cannot_be_answered(fleet: Fleet, query: str) -> None:
-    answer = wire(fleet, "GET", f"{ROOT}/pools?{query}", b"")
-    assert (answer.code, answer.body["status"]) == (400, "Failure"), answer
+def test_an_invalid_query_parameter_is_rejected(fleet: Fleet, query: str) -> None:
+    response = wire(fleet, "GET", f"{ROOT}/pools?{query}", b"")
+    assert (response.code, response.body["status"]) == (400, "Failure"), response
 
 
 @pytest.mark.req("B34", "B35")
 @pytest.mark.usefixtures("unchanged")
 @pytest.mark.parametrize("name", ["..", ".", "a%2fb", "%2e%2e", "x'%20OR%201=1--", "a%00b", "default%0a"])
 @pytest.mark.parametrize("method", ["GET", "DELETE", "PATCH"])
-def test_a_path_that_is_no_name(fleet: Fleet, method: str, name: str) -> None:
-    answer = wire(fleet, method, f"{ROOT}/pools/{name}", b"{}", "application/merge-patch+json")
-    assert answer.code in (400, 404, 405, 422), answer
+def test_an_invalid_name_in_the_path_is_rejected(fleet: Fleet, method: str, name: str) -> None:
+    response = wire(fleet, method, f"{ROOT}/pools/{name}", b"{}", "application/merge-patch+json")
+    assert response.code in (400, 404, 405, 422), response

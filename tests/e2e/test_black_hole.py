@@ -1,4 +1,4 @@
-"""One node of ten swallows every job: the others run them all, and it gets no more."""
+"""One node in ten fails every job, so it is marked unhealthy and the other nodes run all the jobs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.fleet import Fleet, a_fleet
 
 NODES, BUNDLES, JOBS = 10, 10, 10
 SHARE = 0.33
-"""Of 4 vcpu: the hundred jobs leave no good node with 3 free."""
+"""Nodes have 4 vCPUs, so a hundred such jobs leave no healthy node with 3 vCPUs free."""
 
 
 def manifest(name: str, jobs: int, vcpu: float) -> dict[str, Any]:
@@ -26,7 +26,9 @@ def manifest(name: str, jobs: int, vcpu: float) -> dict[str, Any]:
 
 
 def listed(fleet: Fleet, plural: str) -> dict[str, Any]:
-    return {one["metadata"]["name"]: one for one in json.loads(fleet.rmctl("get", plural, "-o", "json").out)["items"]}
+    return {
+        item["metadata"]["name"]: item for item in json.loads(fleet.rmctl("get", plural, "-o", "json").out)["items"]
+    }
 
 
 def condition(document: dict[str, Any], type_: str) -> dict[str, Any]:
@@ -35,18 +37,18 @@ def condition(document: dict[str, Any], type_: str) -> dict[str, Any]:
 
 def run_them(fleet: Fleet) -> None:
     items = [manifest(f"b{number}", JOBS, SHARE) for number in range(BUNDLES)]
-    ran = fleet.rmctl("apply", "-f", "-", stdin=json.dumps({"kind": "List", "items": items}))
-    assert ran.code == 0, ran.err
+    result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps({"kind": "List", "items": items}))
+    assert result.code == 0, result.err
     for number in range(BUNDLES):
-        ran = fleet.rmctl("wait", f"bundle/b{number}", "--for=Ready", "--timeout=300s")
-        assert ran.code == 0, ran.err
+        result = fleet.rmctl("wait", f"bundle/b{number}", "--for=Ready", "--timeout=300s")
+        assert result.code == 0, result.err
 
 
 @pytest.mark.req("S14")
 @pytest.mark.parametrize("manner", ["refuses", "ends"])
 @pytest.mark.anyio
-async def test_a_hundred_jobs_run_although_one_node_takes_none(manner: Manner) -> None:
-    """It is named first and stays the emptiest, so the placer would like it best."""
+async def test_all_jobs_run_despite_a_black_hole_node(manner: Manner) -> None:
+    """The bad node sorts first and stays the emptiest, so the placer would otherwise prefer it."""
     names = [f"node-{number}" for number in range(NODES)]
     bad = names[0]
     with a_fleet() as fleet:
@@ -57,25 +59,25 @@ async def test_a_hundred_jobs_run_although_one_node_takes_none(manner: Manner) -
         with anyio.fail_after(600):
             async with workers.running():
                 await asyncio.to_thread(run_them, fleet)
-                waited = await asyncio.to_thread(
+                result = await asyncio.to_thread(
                     fleet.rmctl, "wait", f"node/{bad}", "--for=condition=Unhealthy", "--timeout=300s"
                 )
-                assert waited.code == 0, waited.err
+                assert result.code == 0, result.err
                 more = json.dumps(manifest("more", 1, 3))
                 assert (await asyncio.to_thread(fleet.rmctl, "apply", "-f", "-", stdin=more)).code == 0
-                waited = await asyncio.to_thread(
+                result = await asyncio.to_thread(
                     fleet.rmctl, "wait", "job/more/primary/j0", "--for=condition=Unschedulable", "--timeout=300s"
                 )
-                assert waited.code == 0, waited.err
+                assert result.code == 0, result.err
                 jobs = await asyncio.to_thread(listed, fleet, "jobs")
                 nodes = await asyncio.to_thread(listed, fleet, "nodes")
                 bundles = await asyncio.to_thread(listed, fleet, "bundles")
-    told = condition(nodes[bad], "Unhealthy")
+    unhealthy = condition(nodes[bad], "Unhealthy")
     if manner == "refuses":
-        assert (told["reason"], len(nodes[bad]["status"]["rejections"])) == ("Rejections", 3)
-        assert REFUSAL in told["message"]
+        assert (unhealthy["reason"], len(nodes[bad]["status"]["rejections"])) == ("Rejections", 3)
+        assert REFUSAL in unhealthy["message"]
     else:
-        assert told["reason"] == "BlackHole"
+        assert unhealthy["reason"] == "BlackHole"
     running = [job["status"].get("node") for name, job in jobs.items() if not name.startswith("more")]
     assert (len(running), bad in running, None in running) == (BUNDLES * JOBS, False, False)
     assert all(bundle["status"]["state"] == "live" for bundle in bundles.values())

@@ -1,4 +1,4 @@
-"""The pages in a real browser, over `rmctl open`: they draw themselves, light and dark, and nothing is refused."""
+"""The web UI in a real browser via `rmctl open`: pages render in both themes without console errors."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ TWO_REFRESHES = 5000
 
 
 class Seen(NamedTuple):
-    """`complaints` are what the browser's console says."""
+    """`complaints` holds the browser's console messages."""
 
     text: str
     complaints: list[str]
@@ -38,28 +38,28 @@ class Seen(NamedTuple):
 def fleet() -> Iterator[Fleet]:
     import json
 
-    with a_fleet() as found:
-        found.server()
-        found.agent("node-w", "--capacity", "4", "--address", "127.0.0.1")
+    with a_fleet() as instance:
+        instance.server()
+        instance.agent("node-w", "--capacity", "4", "--address", "127.0.0.1")
         document = a_bundle("seen")
         document["spec"]["jobs"][0]["command"] = ["sh", "-c", "echo it runs; exec sleep 100000"]
-        bundle = found.rmctl("apply", "-f", "-", "--wait", "--timeout", "60s", stdin=json.dumps(document))
+        bundle = instance.rmctl("apply", "-f", "-", "--wait", "--timeout", "60s", stdin=json.dumps(document))
         assert bundle.code == 0, bundle.err
-        yield found
+        yield instance
 
 
 def browse(address: str, *flags: str) -> Seen:
-    """One visit with a profile of its own."""
+    """Load a page with a fresh browser profile."""
     with tempfile.TemporaryDirectory(prefix="rmctl-browser-") as profile:
-        ran = subprocess.run(
+        result = subprocess.run(
             [*BROWSER, f"--user-data-dir={profile}", *flags, address], capture_output=True, text=True, check=False
         )
-    assert ran.returncode == 0, ran.stderr
-    return Seen(ran.stdout, [line for line in ran.stderr.splitlines() if "CONSOLE" in line])
+    assert result.returncode == 0, result.stderr
+    return Seen(result.stdout, [line for line in result.stderr.splitlines() if "CONSOLE" in line])
 
 
 class Picture(NamedTuple):
-    """`corner` is the first pixel; `inked` the share of bytes that differ from their neighbours."""
+    """`corner` is the first pixel. `inked` is the fraction of bytes that differ from their neighbours."""
 
     size: tuple[int, int]
     corner: tuple[int, int, int]
@@ -67,24 +67,24 @@ class Picture(NamedTuple):
 
 
 def picture(path: Path) -> Picture:
-    """Reads as much of a PNG as the tests look at: every row's filter leaves the first pixel as it is."""
+    """Decode just enough of a PNG for these tests. No row filter alters the first pixel."""
     data = path.read_bytes()
     assert data.startswith(b"\x89PNG\r\n\x1a\n")
-    at, packed = 8, b""
-    while at < len(data):
-        length, name = int.from_bytes(data[at : at + 4], "big"), data[at + 4 : at + 8]
-        body = data[at + 8 : at + 8 + length]
+    offset, compressed = 8, b""
+    while offset < len(data):
+        length, name = int.from_bytes(data[offset : offset + 4], "big"), data[offset + 4 : offset + 8]
+        body = data[offset + 8 : offset + 8 + length]
         if name == b"IHDR":
             size = (int.from_bytes(body[:4], "big"), int.from_bytes(body[4:8], "big"))
             assert (body[8], body[9] in (2, 6), body[12]) == (8, True, 0)
-        packed += body if name == b"IDAT" else b""
-        at += 12 + length
-    raw = zlib.decompress(packed)
+        compressed += body if name == b"IDAT" else b""
+        offset += 12 + length
+    raw = zlib.decompress(compressed)
     return Picture(size, (raw[1], raw[2], raw[3]), 1 - raw.count(0) / len(raw))
 
 
 @pytest.mark.parametrize(("scheme", "top"), [(LIGHT, (255, 255, 255)), (DARK, (28, 32, 36))])
-def test_the_overview_is_drawn_in_light_and_in_dark(fleet, tmp_path, scheme, top):
+def test_the_overview_renders_in_light_and_dark_themes(fleet, tmp_path, scheme, top):
     shot = tmp_path / "overview.png"
     flags = (
         f"--screenshot={shot}",
@@ -93,20 +93,20 @@ def test_the_overview_is_drawn_in_light_and_in_dark(fleet, tmp_path, scheme, top
     )
     with fleet.opened() as address:
         assert browse(address, *flags).complaints == []
-    drawn = picture(shot)
-    assert (drawn.size, drawn.corner, drawn.inked > 0.01) == (SIZE, top, True)
+    screenshot = picture(shot)
+    assert (screenshot.size, screenshot.corner, screenshot.inked > 0.01) == (SIZE, top, True)
 
 
-def test_the_page_refreshes_itself_and_its_policy_stops_nothing_of_its_own(fleet):
+def test_the_page_auto_refreshes_without_csp_violations(fleet):
     with fleet.opened() as address:
-        seen = browse(address, "--dump-dom", f"--virtual-time-budget={TWO_REFRESHES}")
-    assert seen.complaints == []
-    assert ("All is well: 1 job runs on 1 node." in seen.text, "not connected" in seen.text) == (True, False)
-    assert "live, " in seen.text
+        page = browse(address, "--dump-dom", f"--virtual-time-budget={TWO_REFRESHES}")
+    assert page.complaints == []
+    assert ("All is well: 1 job runs on 1 node." in page.text, "not connected" in page.text) == (True, False)
+    assert "live, " in page.text
 
 
 def test_a_log_is_followed_through_the_proxy(fleet):
-    """Its lines come in parts, while the answer goes on."""
+    """Lines arrive in chunks while the response is still streaming."""
     with fleet.opened("job/seen/primary/web") as address, browser() as page:
         page.visit(address)
         page.click('a[href$="/log"]')
@@ -126,23 +126,23 @@ def test_actions_go_through_the_proxy(fleet):
         assert "is being restarted" in page.evaluate("document.querySelector('.done').textContent")
 
 
-def test_a_page_of_a_resource_opens_by_its_name(fleet):
+def test_a_resource_page_opens_by_name(fleet):
     with fleet.opened("job/seen/primary/web") as address:
-        seen = browse(address, "--dump-dom")
-    assert seen.complaints == []
-    assert "<h1>job/seen/primary/web</h1>" in seen.text
-    assert "job/seen/primary/web runs on node-w" in seen.text
+        page = browse(address, "--dump-dom")
+    assert page.complaints == []
+    assert "<h1>job/seen/primary/web</h1>" in page.text
+    assert "job/seen/primary/web runs on node-w" in page.text
 
 
-def test_the_page_of_moves_refreshes_itself_too(fleet):
+def test_the_moves_page_auto_refreshes(fleet):
     with fleet.opened() as address:
-        seen = browse(address.replace("/ui?", "/ui/moves?"), "--dump-dom", f"--virtual-time-budget={TWO_REFRESHES}")
-    assert seen.complaints == []
-    assert ("No job is moving." in seen.text, "not connected" in seen.text) == (True, False)
+        page = browse(address.replace("/ui?", "/ui/moves?"), "--dump-dom", f"--virtual-time-budget={TWO_REFRESHES}")
+    assert page.complaints == []
+    assert ("No job is moving." in page.text, "not connected" in page.text) == (True, False)
 
 
-def test_the_console_would_have_told(tmp_path):
-    """The proof that silence means something: a page that breaks its own policy is heard."""
+def test_a_csp_violation_appears_in_the_console(tmp_path):
+    """A control for the other tests: a page that violates its own policy does produce a console message."""
     page = tmp_path / "page.html"
     policy = "<meta http-equiv=Content-Security-Policy content=\"default-src 'none'\">"
     page.write_text(f"<!doctype html>{policy}<script>1</script>")

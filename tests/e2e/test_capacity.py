@@ -1,4 +1,4 @@
-"""Pending jobs, moves, updates and spares get their instances in one way, against the local EC2 server."""
+"""Pending jobs, moves, updates and spares share one provisioning path, tested against the local EC2 server."""
 
 from __future__ import annotations
 
@@ -20,25 +20,24 @@ from tests.support.elastic_fleet import BOOT_SECONDS, FIXED, SMALL, ZONES, Elast
 
 POOL, BUNDLE, JOB = "pool/local", "bundle/b", "job/b/primary/web"
 WHOLE = {"requiredCapacity": 2}
-"""Fills an instance."""
 DATABASE = {"image": "db:1", "container": {"volumes": {"/data": "data"}}}
 ONE_PER_HOUR = {"machinesPerJobPerHour": 1}
 
 
 @pytest.fixture(scope="module")
 def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as made:
-        yield made
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
 
 
 @pytest.fixture
 def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
-    with elastic_fleet(tmp_path, clouds) as made:
-        yield made
+    with elastic_fleet(tmp_path, clouds) as instance:
+        yield instance
 
 
 def start(fleet: ElasticFleet, pool: dict[str, Any], *entries: dict[str, Any], **bundle: Any) -> str:
-    """Returns the node of the first job, once all are running."""
+    """Apply the pool and bundle, wait until all jobs are running, and return the first job's node."""
     fleet.apply(POOL, pool)
     fleet.apply(BUNDLE, a_bundle(*entries, **bundle))
     fleet.wait(fleet.is_running, BOOT_SECONDS + 2)
@@ -66,7 +65,7 @@ def zones(fleet: ElasticFleet) -> list[str | None]:
 
 
 @pytest.mark.parametrize("strategy", ["overlap", "stopThenStart"])
-def test_a_move_tries_the_next_place_as_soon_as_one_is_refused(fleet: ElasticFleet, strategy: str) -> None:
+def test_a_move_tries_the_next_zone_as_soon_as_a_launch_is_rejected(fleet: ElasticFleet, strategy: str) -> None:
     tiers = [a_tier(zones=ZONES[:2]), a_tier("od", zones=ZONES[2:])]
     node = start(fleet, a_pool(tiers=tiers), a_job_entry(migrationStrategy=strategy, image="web:1"))
     fleet.cloud.full = set(ZONES[:2])
@@ -79,7 +78,7 @@ def test_a_move_tries_the_next_place_as_soon_as_one_is_refused(fleet: ElasticFle
     assert (migration.status.outcome, fleet.get(JOB).status.tier, len(fleet.cloud.made)) == ("done", "od", 2)
 
 
-def test_co_located_jobs_follow_each_other_past_a_refused_instance(fleet: ElasticFleet) -> None:
+def test_co_located_jobs_stay_together_after_a_rejected_launch(fleet: ElasticFleet) -> None:
     entries = a_job_entry(coLocateWith=["log"]), a_job_entry("log")
     node = start(fleet, a_pool(tiers=[a_tier(zones=ZONES)]), *entries)
     fleet.cloud.full = set(ZONES[:2])
@@ -133,7 +132,7 @@ def test_a_drain_launches_all_of_its_instances_concurrently(fleet: ElasticFleet)
     assert len(fleet.cloud.made) == 4
 
 
-def test_an_overlapping_update_launches_a_batch_concurrently_and_passes_a_full_zone(fleet: ElasticFleet) -> None:
+def test_an_overlapping_update_launches_a_batch_concurrently_and_skips_a_full_zone(fleet: ElasticFleet) -> None:
     entry = a_job_entry(count=3, migrationStrategy="overlap", requirements=WHOLE)
     start(fleet, a_pool(tiers=[a_tier(zones=ZONES[:2])]), entry, update={"maxUnavailable": 2})
     old = list(fleet.agents.values())
@@ -162,7 +161,7 @@ def test_an_update_keeps_the_job_running_until_its_larger_instance_has_booted(
     assert (job.status.restarts.moved, job.status.move, job.status.disruption) == (0, None, None)
 
 
-def test_an_update_whose_instance_is_sold_out_leaves_the_job_running(fleet: ElasticFleet) -> None:
+def test_an_update_with_insufficient_capacity_leaves_the_job_running(fleet: ElasticFleet) -> None:
     large = {**SMALL, "instanceType": "m5.xlarge", "totalCapacity": 4}
     start(fleet, a_pool(tiers=[a_tier(candidateInstanceTypes=[SMALL, large])]), a_job_entry())
     (old,) = fleet.agents.values()
@@ -179,7 +178,7 @@ def test_an_update_whose_instance_is_sold_out_leaves_the_job_running(fleet: Elas
     ("tier", "limits", "reason"),
     [({"maxNodes": 1}, {}, "it has 1 of at most 1 nodes"), ({}, {"spendPerHour": 0.15}, "spends 0.1 of at most 0.15")],
 )
-def test_a_dry_run_predicts_with_the_limits_of_the_drain(fleet: ElasticFleet, tier, limits, reason: str) -> None:
+def test_a_drain_dry_run_applies_the_same_limits_as_the_drain(fleet: ElasticFleet, tier, limits, reason: str) -> None:
     fleet.apply(POOL, a_pool(tiers=[FIXED]))
     fleet.join("big", vcpu=4)
     start(fleet, a_pool(tiers=[FIXED, a_tier(**tier)], limits=limits), *(a_job_entry(name) for name in "abc"))
@@ -191,7 +190,7 @@ def test_a_dry_run_predicts_with_the_limits_of_the_drain(fleet: ElasticFleet, ti
     assert [job.status for job in fleet.get("drain/big").status.jobs] == ["migrated", "migrated", "stuck"]
 
 
-def test_a_dry_run_knows_that_a_tier_is_out_of_capacity(fleet: ElasticFleet) -> None:
+def test_a_dry_run_reports_that_a_tier_is_out_of_capacity(fleet: ElasticFleet) -> None:
     node = start(fleet, a_pool(tiers=[a_tier()]), a_job_entry(requirements=WHOLE))
     fleet.cloud.full = {ZONES[0]}
     fleet.apply("bundle/other", a_bundle())
@@ -199,7 +198,7 @@ def test_a_dry_run_knows_that_a_tier_is_out_of_capacity(fleet: ElasticFleet) -> 
     assert (job["fits"], "InsufficientInstanceCapacity" in job["reason"]) == (False, True)
 
 
-def test_refusals_and_reclaims_are_not_charged_to_the_job(fleet: ElasticFleet) -> None:
+def test_rejected_launches_and_reclaims_are_not_charged_to_the_job(fleet: ElasticFleet) -> None:
     fleet.cloud.full = set(ZONES[:2])
     pool = a_pool(tiers=[a_tier(zones=ZONES[:2]), a_tier("od", zones=ZONES[2:])], limits=ONE_PER_HOUR)
     node = start(fleet, pool, a_job_entry())
@@ -211,7 +210,7 @@ def test_refusals_and_reclaims_are_not_charged_to_the_job(fleet: ElasticFleet) -
     assert (zones(fleet), fleet.get(JOB).status.machines_at) == ([ZONES[2]] * 2, ())
 
 
-def test_a_job_that_uses_up_its_instances_waits_until_it_is_restarted(fleet: ElasticFleet) -> None:
+def test_a_job_that_exhausts_its_launch_budget_waits_until_it_is_restarted(fleet: ElasticFleet) -> None:
     entry = a_job_entry(exclusive=True, singleUse=True)
     start(fleet, a_pool(tiers=[a_tier()], limits=ONE_PER_HOUR), entry)
     fleet.write(lambda tx: ledger.block(tx, fleet.get(JOB).status.node, "unhealthy", "test"))
@@ -264,7 +263,7 @@ def test_an_image_that_cannot_start_the_job_is_launched_once(fleet: ElasticFleet
     fleet.wait(fleet.is_running, BOOT_SECONDS + 2)
 
 
-def test_a_new_instance_that_refuses_for_a_passing_reason_is_tried_again(fleet: ElasticFleet) -> None:
+def test_a_transient_rejection_is_retried_on_the_same_new_instance(fleet: ElasticFleet) -> None:
     fleet.refusal = lambda agent, _start: (
         Rejected("in use", "JOB_REJECTED_PORT_TAKEN") if len(agent.starts) < 3 else None
     )
@@ -287,7 +286,7 @@ def test_a_drain_launches_an_image_without_the_program_once(fleet: ElasticFleet)
 
 
 @pytest.mark.parametrize("how", ["stopped", "cron", "never ready"])
-def test_an_idle_instance_with_a_volume_is_kept_until_the_job_is_deleted(fleet: ElasticFleet, how: str) -> None:
+def test_an_idle_instance_with_a_volume_is_retained_until_the_job_is_deleted(fleet: ElasticFleet, how: str) -> None:
     fleet.apply(POOL, a_pool(tiers=[a_tier(idleSeconds=20)]))
     schedule = {"schedule": {"cron": "0 0 1 1 *"}} if how == "cron" else {}
     fleet.apply(BUNDLE, a_bundle(a_job_entry(**DATABASE, **schedule)))
@@ -344,7 +343,7 @@ def test_why_suggests_a_drain_once_the_jobs_of_an_instance_fit_on_the_fixed_tier
     assert fleet.why(f"node/{node}").steps == (f"rmctl drain {node}",)
 
 
-def test_a_reservation_says_that_it_launches_nothing_and_uses_a_later_tier(fleet: ElasticFleet) -> None:
+def test_a_reservation_reports_that_it_launches_nothing_and_uses_a_later_tier(fleet: ElasticFleet) -> None:
     fleet.apply(POOL, a_pool(tiers=[a_tier(), FIXED]))
     fleet.apply("reservation/r", {"pool": "local", "amounts": {"vcpuMilli": 1000}})
     message = "the pool has no nodes; no instance is launched for a reservation, but a spare-pool can provide nodes"

@@ -1,4 +1,4 @@
-"""What the real SDKs read from the local clouds for a tier's catalog, and what survives a failed call."""
+"""Catalog lookups through the real SDKs against the local clouds, including partial failures."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ UNAUTHORIZED = "UnauthorizedOperation: You are not authorized to perform this op
 
 @pytest.fixture(scope="module")
 def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as made:
-        yield made
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
 
 
 @pytest.fixture
@@ -78,7 +78,7 @@ def test_many_families_are_priced_with_one_query(clouds: Clouds, ec2: CatalogEc2
     assert (ec2.actions.count("pricing:GetProducts"), ec2.regions["pricing"]) == (1, "eu-central-1")
 
 
-def test_the_spot_price_is_the_latest_in_the_dearest_zone_of_the_tier(clouds: Clouds, ec2: CatalogEc2) -> None:
+def test_the_spot_price_is_the_latest_in_the_tiers_most_expensive_zone(clouds: Clouds, ec2: CatalogEc2) -> None:
     ec2.spot_history = [
         ("m6i.large", zone, price, f"2027-01-15T0{hour}:00:00Z")
         for hour, by_zone in ((7, (0.03, 0.04, 0.09)), (6, (0.08, 0.08, 0.08)))
@@ -156,7 +156,7 @@ def test_an_image_parameter_is_followed_and_its_value_is_never_quoted(clouds: Cl
         ("DescribeSubnets", "subnets"),
     ],
 )
-def test_a_failed_call_keeps_its_old_part_and_the_others_are_updated(
+def test_a_failed_call_retains_its_cached_data_while_the_rest_is_updated(
     clouds: Clouds, ec2: CatalogEc2, action: str, part: str
 ) -> None:
     tier = a_tier("m6i.large", machine={"image": AMI, "subnets": [ec2.subnet_in(ZONES[0])]})
@@ -185,7 +185,7 @@ def test_a_missing_subnet_does_not_hide_the_others(clouds: Clouds, ec2: CatalogE
 
 
 @pytest.mark.parametrize("body", [b"<html>", b'{"PriceList": ["[]"]}', b'{"PriceList": ["{"]}'])
-def test_an_unreadable_price_list_is_a_problem_of_the_prices(clouds: Clouds, ec2: CatalogEc2, body: bytes) -> None:
+def test_a_malformed_price_list_affects_only_prices(clouds: Clouds, ec2: CatalogEc2, body: bytes) -> None:
     ec2.errors["GetProducts"] = Reply(200, body, {})
     catalog = refreshed(clouds, a_tier("m6i.large"))
     assert (list(catalog.problems), len(catalog.types)) == (["prices"], 1)
@@ -207,7 +207,7 @@ def test_oci_shapes_are_launched_at_declared_prices(clouds: Clouds, oci: Catalog
     ]
 
 
-def test_oci_says_which_declared_shapes_are_flexible(clouds: Clouds, oci: CatalogOci) -> None:
+def test_oci_reports_which_declared_shapes_are_flexible(clouds: Clouds, oci: CatalogOci) -> None:
     names = ("VM.GPU.A10.1", "VM.Standard.E4.Flex")
     shapes = [{"instanceType": name, "totalCapacity": 30, "totalCores": 30} for name in names]
     tier = a_tier(kind="oci", zones=["AD-1"], candidateInstanceTypes=shapes)

@@ -1,4 +1,4 @@
-"""The refresh task with the real controllers and store, against a local EC2."""
+"""The catalog refresh task with the real controllers and store, against a local EC2."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ JOB = Ref("job", "b.primary.web", "default")
 
 
 class Server:
-    """The controllers run, and record launches without sending them. The test calls `refresh`, or starts the task."""
+    """Runs the controllers, which record launches but never send them. Tests call `refresh` or start the task."""
 
     def __init__(self, store: Store, clock: Clocked, clouds: Clouds, stack: ExitStack) -> None:
         self.store, self.clock = store, clock
@@ -108,8 +108,8 @@ class Server:
 
 @pytest.fixture(scope="module")
 def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as made:
-        yield made
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
 
 
 @pytest.fixture
@@ -200,11 +200,13 @@ def test_a_backup_is_launched_in_a_subnet_of_another_zone(server: Server, ec2: C
     server.run_job(policy={"sameAz": "forbid"})
     server.condition(JOB, "Unschedulable", "NoFit")
     server.refresh()
-    places = sorted((node.spec.zone, node.spec.subnet) for node in server.launched(2))
-    assert (places, ec2.actions) == (list(zip(ZONES[:2], subnets, strict=True)), ["ec2:DescribeSubnets"])
+    locations = sorted((node.spec.zone, node.spec.subnet) for node in server.launched(2))
+    assert (locations, ec2.actions) == (list(zip(ZONES[:2], subnets, strict=True)), ["ec2:DescribeSubnets"])
 
 
-def test_a_pool_without_the_new_permissions_launches_as_before_and_says_why(server: Server, ec2: CatalogEc2) -> None:
+def test_a_pool_without_catalog_permissions_still_launches_and_reports_the_error(
+    server: Server, ec2: CatalogEc2
+) -> None:
     ec2.errors["DescribeSubnets"] = denied("DescribeSubnets")
     server.apply_pool({**DECLARED, "machine": {"image": AMI, "subnets": ["subnet-1"]}})
     server.run_job()
@@ -270,7 +272,7 @@ def test_an_adopted_instance_of_a_discovered_type_counts_with_its_price(server: 
         assert machines.spent(tx, POOL.name) == 0.096
 
 
-def test_the_catalog_goes_with_its_tier_and_with_its_pool(server: Server) -> None:
+def test_the_catalog_is_deleted_with_its_tier_or_pool(server: Server) -> None:
     server.apply_pool(DISCOVERED)
     server.refresh()
     server.apply_pool(DECLARED)
@@ -283,7 +285,7 @@ def test_the_catalog_goes_with_its_tier_and_with_its_pool(server: Server) -> Non
     until(lambda: server.stored() is None)
 
 
-def test_a_lookup_for_a_tier_that_changed_meanwhile_is_discarded(server: Server, ec2: CatalogEc2) -> None:
+def test_a_lookup_is_discarded_if_the_tier_changes_while_it_runs(server: Server, ec2: CatalogEc2) -> None:
     class Changing(dict[str, str]):
         def __getitem__(self, name: str) -> str:
             server.apply_pool({**DISCOVERED, "instanceTypes": ["m6i.large"]})
@@ -298,7 +300,7 @@ def test_a_lookup_for_a_tier_that_changed_meanwhile_is_discarded(server: Server,
 def test_two_servers_share_one_refresh_and_the_first_pinned_image(
     tmp_path: Path, clouds: Clouds, ec2: CatalogEc2
 ) -> None:
-    """The second server's lookup finishes first, while the first one's is being answered with a newer image."""
+    """The second server's lookup finishes first, while the first server's lookup is returning a newer image."""
 
     class Overtaken(dict[str, str]):
         def __getitem__(self, name: str) -> str:

@@ -1,4 +1,4 @@
-"""The first minutes with rmctl: a server, a node, a bundle, a crash, a stop, all of it by the command line alone."""
+"""A new user's first steps through the CLI: start a server and a node, then apply, crash and stop a bundle."""
 
 from __future__ import annotations
 
@@ -32,33 +32,33 @@ CLOCK = "job/tick/primary/clock"
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
-    with a_fleet() as made:
-        assert made.server().line.startswith("rmctl server ready")
-        assert made.agent("mybox", "--capacity", "4").line.split()[:4] == ["rmctl", "agent", "ready", "mybox"]
-        assert made.rmctl("wait", "node/mybox").code == 0
-        yield made
+    with a_fleet() as instance:
+        assert instance.server().line.startswith("rmctl server ready")
+        assert instance.agent("mybox", "--capacity", "4").line.split()[:4] == ["rmctl", "agent", "ready", "mybox"]
+        assert instance.rmctl("wait", "node/mybox").code == 0
+        yield instance
 
 
 @pytest.fixture
 def tick(fleet: Fleet, tmp_path: Path) -> Iterator[str]:
-    """The file of a bundle that runs; it is gone afterwards."""
+    """The manifest path of a running bundle, which is deleted on teardown."""
     path = tmp_path / "tick.yaml"
     path.write_text(TICK, encoding="utf-8")
-    ran = fleet.rmctl("apply", "-f", str(path), "--wait")
-    assert (ran.code, ran.out) == (0, "bundle/tick created\n"), ran.err
+    result = fleet.rmctl("apply", "-f", str(path), "--wait")
+    assert (result.code, result.out) == (0, "bundle/tick created\n"), result.err
     yield str(path)
-    gone = fleet.rmctl("delete", "bundle/tick", "--ignore-not-found")
-    assert gone.code == 0, gone.err
+    deleted = fleet.rmctl("delete", "bundle/tick", "--ignore-not-found")
+    assert deleted.code == 0, deleted.err
 
 
-def test_a_server_logs_nothing_while_all_goes_well(fleet: Fleet, tick: str) -> None:
-    """Its log may share a terminal with the commands that a person types."""
+def test_a_healthy_server_logs_only_node_connections(fleet: Fleet, tick: str) -> None:
+    """The server's log may share a terminal with the user's commands."""
     lines = (fleet.folder / "server.log").read_text(encoding="utf-8").splitlines()
     assert [json.loads(line)["event"] for line in lines] == ["node connected"]
 
 
 @pytest.mark.req("S20")
-def test_what_was_applied_runs_and_an_equal_apply_changes_nothing(fleet: Fleet, tick: str) -> None:
+def test_an_applied_bundle_runs_and_reapplying_it_is_a_no_op(fleet: Fleet, tick: str) -> None:
     again = fleet.rmctl("apply", "-f", tick)
     assert (again.code, again.out) == (0, "bundle/tick unchanged\n")
     assert fleet.rmctl("logs", "tick/clock").out == "begun\n"
@@ -72,15 +72,15 @@ def test_what_was_applied_runs_and_an_equal_apply_changes_nothing(fleet: Fleet, 
     ]
 
 
-def test_a_killed_job_comes_back_and_says_why(fleet: Fleet, tick: str) -> None:
+def test_a_killed_job_restarts_and_records_the_signal(fleet: Fleet, tick: str) -> None:
     pid = fleet.rmctl("get", CLOCK, "-o", "jsonpath={.status.pid}").out.strip()
     assert fleet.rmctl("stop", "tick/primary/spare").code == 0
     os.kill(int(pid), signal.SIGKILL)
     assert fleet.rmctl("wait", CLOCK, "--for=jsonpath={.status.attempt}=2").code == 0
     assert fleet.rmctl("wait", CLOCK).code == 0
     assert fleet.rmctl("get", CLOCK, "-o", "jsonpath={.status.pid}").out.strip() != pid
-    told = fleet.rmctl("events", "--for", CLOCK).out
-    assert "SIGKILL" in told
+    events = fleet.rmctl("events", "--for", CLOCK).out
+    assert "SIGKILL" in events
     described = fleet.rmctl("describe", CLOCK).out
     assert described.startswith(f"{CLOCK} runs on mybox, ready for ")
     assert "StartJob  applied" in described
@@ -94,25 +94,25 @@ def test_a_manual_job_starts_and_stops_on_demand(fleet: Fleet, tick: str) -> Non
     assert fleet.rmctl("wait", spare, "--for=jsonpath={.status.phase}=dormant").code == 0
 
 
-def test_why_tells_how_a_job_that_runs_got_there_and_why_there(fleet: Fleet, tick: str) -> None:
-    told = fleet.rmctl("why", "tick/clock").out
-    begun = told.partition("How it got here\n")[2].partition("\nWhy this node\n")[0].splitlines()
-    words = [line.split(maxsplit=1)[1] for line in begun]
-    assert words[1].startswith("placed on mybox of 1 node, tier local")
-    assert [word.partition(" ")[0] for word in words[2:]] == ["StartJob", "applied", "ready"]
-    assert "generation" in words[0]
-    assert "mybox  chosen  the only one that fits" in told.partition("Why this node\n")[2]
+def test_why_shows_the_history_and_placement_of_a_running_job(fleet: Fleet, tick: str) -> None:
+    output = fleet.rmctl("why", "tick/clock").out
+    timeline = output.partition("How it got here\n")[2].partition("\nWhy this node\n")[0].splitlines()
+    entries = [line.split(maxsplit=1)[1] for line in timeline]
+    assert entries[1].startswith("placed on mybox of 1 node, tier local")
+    assert [entry.partition(" ")[0] for entry in entries[2:]] == ["StartJob", "applied", "ready"]
+    assert "generation" in entries[0]
+    assert "mybox  chosen  the only one that fits" in output.partition("Why this node\n")[2]
 
 
-def test_a_restart_gives_a_new_process_and_counts_nothing(fleet: Fleet, tick: str) -> None:
+def test_a_manual_restart_starts_a_new_process_and_is_not_counted(fleet: Fleet, tick: str) -> None:
     before = fleet.rmctl("get", CLOCK, "-o", "jsonpath={.status.pid}").out
-    ran = fleet.rmctl("restart", "bundle/tick")
-    assert (ran.code, ran.out) == (0, "bundle/tick restarted\n")
-    pid, used = fleet.rmctl("get", CLOCK, "-o", "jsonpath={.status.pid} {.status.restarts.lastHour}").out.split()
-    assert (pid != before.strip(), used) == (True, "0")
+    result = fleet.rmctl("restart", "bundle/tick")
+    assert (result.code, result.out) == (0, "bundle/tick restarted\n")
+    pid, restarts = fleet.rmctl("get", CLOCK, "-o", "jsonpath={.status.pid} {.status.restarts.lastHour}").out.split()
+    assert (pid != before.strip(), restarts) == (True, "0")
 
 
-def test_what_cannot_be_placed_waits_and_says_why(fleet: Fleet) -> None:
+def test_an_unschedulable_job_waits_and_reports_why(fleet: Fleet) -> None:
     big = TICK.replace("tick", "big").replace("requiredCapacity: 0.5", "requiredCapacity: 6")
     plan = fleet.rmctl("plan", "-f", "-", stdin=big)
     assert plan.code == 6
@@ -127,7 +127,7 @@ def test_what_cannot_be_placed_waits_and_says_why(fleet: Fleet) -> None:
     assert fleet.rmctl("delete", "bundle", "big").out == "bundle/big deleted\n"
 
 
-def test_a_plan_tells_what_stays_what_starts_anew_and_what_then_has_no_place(fleet: Fleet, tick: str) -> None:
+def test_a_plan_shows_unchanged_restarted_and_unschedulable_jobs(fleet: Fleet, tick: str) -> None:
     done = TICK.replace("startMode: manual", "restartOn: failure").replace('[sleep, "1000"]', '["true"]')
     assert fleet.rmctl("apply", "-f", "-", "--wait", stdin=done).code == 0
     assert fleet.rmctl("wait", "job/tick/primary/spare", "--for=jsonpath={.status.phase}=completed").code == 0
@@ -173,30 +173,30 @@ def test_nothing_more_is_placed_on_a_cordoned_node(fleet: Fleet) -> None:
         ("metadata:", "spec: {}\nmetadata:", '5:1: spec: duplicate key "spec"'),
     ],
 )
-def test_a_bad_file_is_refused_at_its_line_and_stores_nothing(
+def test_an_invalid_file_is_rejected_with_its_line_number_and_not_stored(
     fleet: Fleet, tmp_path: Path, old: str, new: str, line: str
 ) -> None:
     path = tmp_path / "bad.yaml"
     path.write_text(TICK.replace(old, new, 1), encoding="utf-8")
-    ran = fleet.rmctl("apply", "-f", str(path))
-    assert (ran.code, ran.out) == (2, "")
-    assert ran.err.startswith(f"rmctl: error: {tmp_path}/bad.yaml:{line}"), ran.err
+    result = fleet.rmctl("apply", "-f", str(path))
+    assert (result.code, result.out) == (2, "")
+    assert result.err.startswith(f"rmctl: error: {tmp_path}/bad.yaml:{line}"), result.err
     assert fleet.rmctl("get", "bundles").err == "no bundles in project default\n"
 
 
 @pytest.mark.req("S5")
-def test_one_bad_document_keeps_the_whole_file_out(fleet: Fleet) -> None:
+def test_one_invalid_document_rejects_the_whole_file(fleet: Fleet) -> None:
     two = f"{TICK}---\nkind: pool\napiVersion: rmctl/v1\nmetadata: {{name: x}}\nspec: {{tiers: []}}\n"
-    ran = fleet.rmctl("apply", "-f", "-", stdin=two)
-    assert (ran.code, ran.err.splitlines()[0]) == (2, "rmctl: error: stdin:18:8: spec.tiers: at least 1 needed")
+    result = fleet.rmctl("apply", "-f", "-", stdin=two)
+    assert (result.code, result.err.splitlines()[0]) == (2, "rmctl: error: stdin:18:8: spec.tiers: at least 1 needed")
     assert fleet.rmctl("get", "bundles").err == "no bundles in project default\n"
 
 
 @pytest.mark.req("S20", "B91")
-def test_each_end_has_its_code(fleet: Fleet, tick: str) -> None:
+def test_each_outcome_has_its_exit_code(fleet: Fleet, tick: str) -> None:
     codes = {
-        " ".join(words): fleet.rmctl(*words).code
-        for words in (
+        " ".join(args): fleet.rmctl(*args).code
+        for args in (
             ("get", "bundle/tick"),
             ("get", "bundle/nosuch"),
             ("get", "nosuchkind"),
@@ -211,7 +211,7 @@ def test_each_end_has_its_code(fleet: Fleet, tick: str) -> None:
 
 
 @pytest.mark.req("S20", "B111")
-def test_a_second_server_names_the_first(fleet: Fleet) -> None:
+def test_a_second_server_reports_the_pid_of_the_first(fleet: Fleet) -> None:
     pid = json.loads(fleet.rmctl("server", "status", "-o", "json").out)["pid"]
-    ran = fleet.rmctl("server")
-    assert (ran.code, f"pid {pid}" in ran.err) == (5, True)
+    result = fleet.rmctl("server")
+    assert (result.code, f"pid {pid}" in result.err) == (5, True)

@@ -1,4 +1,4 @@
-"""What the EC2 and OCI clients report about an instance that failed: its console, and the reason for its end."""
+"""The EC2 and OCI clients report the console output and termination reason of a failed instance."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ OCI = pytest.mark.parametrize("stage", ["oci"], indirect=True)
 
 @pytest.fixture(scope="module")
 def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as made:
-        yield made
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
 
 
 @pytest.fixture
 def stage(request: pytest.FixtureRequest, tmp_path: Path, clouds: Clouds) -> Iterator[Stage]:
-    with staged(request.param, tmp_path, clouds) as made:
-        yield made
+    with staged(request.param, tmp_path, clouds) as instance:
+        yield instance
 
 
 @pytest.fixture
@@ -62,7 +62,7 @@ def test_an_instance_without_a_live_console_returns_its_buffered_output(stage: S
 
 
 @OCI
-def test_a_console_history_is_deleted_however_its_capture_ends(stage: Stage, clouds: Clouds) -> None:
+def test_a_console_history_is_deleted_whether_or_not_the_capture_succeeds(stage: Stage, clouds: Clouds) -> None:
     cloud = clouds.client("oci", capture_seconds=0)
     machine = launch(stage, cloud)
     cloud.console_output(stage.region, machine)
@@ -98,16 +98,18 @@ def test_the_reason_is_known_while_the_instance_is_still_terminating(stage: Stag
 
 @OCI
 def test_throttled_work_requests_delay_the_reasons_but_not_the_list(stage: Stage, cloud: Cloud) -> None:
-    """By default the SDK's circuit breaker opens after ten such responses, and raises an error of its own."""
+    """By default, the SDK's circuit breaker opens after ten throttled responses and raises its own error."""
     stage.site.late_failures["AD-1"] = "NO_CAPACITY"
     for number in range(3):
         launch(stage, cloud, str(number))
     stage.site.errors["GET workRequests"] = oci_error(429, "TooManyRequests", "Too many requests.")
     for _ in range(12):
-        assert [(one.state, one.reason) for one in cloud.list_all(stage.region, {})] == [("ended", None)] * 3
+        assert [(machine.state, machine.reason) for machine in cloud.list_all(stage.region, {})] == [
+            ("ended", None)
+        ] * 3
     assert [call for call, _ in stage.site.requests].count("GET workRequests") == 12
     stage.site.errors.clear()
-    assert [one.reason for one in cloud.list_all(stage.region, {})] == ["NO_CAPACITY"] * 3
+    assert [machine.reason for machine in cloud.list_all(stage.region, {})] == ["NO_CAPACITY"] * 3
 
 
 @BOTH

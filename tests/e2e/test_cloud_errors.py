@@ -1,4 +1,4 @@
-"""What every error of EC2 and OCI means, as their SDKs raise it over HTTP."""
+"""Classification of the EC2 and OCI errors that the real SDKs raise over HTTP."""
 
 from __future__ import annotations
 
@@ -103,30 +103,30 @@ OCI = [
 
 @pytest.fixture(scope="module")
 def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as made:
-        yield made
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
 
 
 @pytest.fixture
 def aws(tmp_path: Path, clouds: Clouds) -> Iterator[Stage]:
-    with staged("aws", tmp_path, clouds) as made:
-        yield made
+    with staged("aws", tmp_path, clouds) as stage:
+        yield stage
 
 
 @pytest.fixture
 def oci(tmp_path: Path, clouds: Clouds) -> Iterator[Stage]:
-    with staged("oci", tmp_path, clouds) as made:
-        yield made
+    with staged("oci", tmp_path, clouds) as stage:
+        yield stage
 
 
 @pytest.fixture(params=["aws", "oci"])
 def either(request: pytest.FixtureRequest) -> Stage:
-    made: Stage = request.getfixturevalue(request.param)
-    return made
+    stage: Stage = request.getfixturevalue(request.param)
+    return stage
 
 
 def answered(stage: Stage, reply: Reply, number: int) -> str:
-    """The code of a launch that is refused by this answer, or the state of one that is still open."""
+    """Launch with this reply. Return the error code if it is rejected, or the effect's state if it is still open."""
     assert stage.site is not None
     stage.site.verbatim.append(reply)
     stage.launch(number)
@@ -140,25 +140,25 @@ def as_json(status: int, value: object) -> Reply:
     return Reply(status, json.dumps(value).encode(), {"Content-Type": "application/json"})
 
 
-def test_every_error_of_ec2(aws: Stage) -> None:
-    """Each case has a server of its own, since a region that limits calls is left alone."""
-    found = []
+def test_every_ec2_error_is_classified(aws: Stage) -> None:
+    """Each case gets a fresh server, because the driver backs off from a region that is throttling requests."""
+    actual = []
     for number, (status, code, _) in enumerate(EC2, start=1):
         aws.restart()
-        found.append((status, code, answered(aws, ec2_error(status, code, "message"), number)))
-    assert found == EC2
+        actual.append((status, code, answered(aws, ec2_error(status, code, "message"), number)))
+    assert actual == EC2
 
 
-def test_every_error_of_oci(oci: Stage) -> None:
-    found = []
+def test_every_oci_error_is_classified(oci: Stage) -> None:
+    actual = []
     for number, (status, code, message, _) in enumerate(OCI, start=1):
         oci.restart()
-        told = as_json(status, {"code": code, "message": message})
-        found.append((status, code, message, answered(oci, told, number)))
-    assert found == OCI
+        reply = as_json(status, {"code": code, "message": message})
+        actual.append((status, code, message, answered(oci, reply, number)))
+    assert actual == OCI
 
 
-def test_an_answer_of_a_proxy_is_read_by_its_status(either: Stage) -> None:
+def test_a_proxy_response_is_classified_by_its_status(either: Stage) -> None:
     page = Reply(502, b"<html>Bad gateway</html>", {"Content-Type": "text/html"})
     assert answered(either, page, 1) == UNKNOWN
 
@@ -167,7 +167,7 @@ PAGE = b"<!doctype html>\n<html lang=en><title>500 Internal Server Error</title>
 
 
 @pytest.mark.parametrize(("status", "page"), [(500, PAGE), (200, PAGE), (200, b'{"sorry": true}')])
-def test_an_answer_that_is_not_the_cloud_s_becomes_one_sentence(either: Stage, status: int, page: bytes) -> None:
+def test_a_non_api_response_produces_a_short_error(either: Stage, status: int, page: bytes) -> None:
     assert either.site is not None
     either.site.verbatim.append(Reply(status, page, {"Content-Type": "text/html"}))
     either.launch()
@@ -176,7 +176,7 @@ def test_an_answer_that_is_not_the_cloud_s_becomes_one_sentence(either: Stage, s
     assert (either.found().state, either.found().error) == (UNKNOWN, sentence)
 
 
-def test_a_launch_without_an_answer_is_one_machine(either: Stage) -> None:
+def test_retrying_a_timed_out_launch_creates_one_instance(either: Stage) -> None:
     assert either.site is not None
     either.restart(read_seconds=0.2)
     either.site.silent.set()
@@ -188,9 +188,9 @@ def test_a_launch_without_an_answer_is_one_machine(either: Stage) -> None:
     assert (either.finish().state, len(either.world.made)) == ("applied", 1)
 
 
-def test_a_provider_that_cannot_be_reached_is_asked_later(aws: Stage) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as own:
-        port = own.getsockname()[1]
+def test_an_unreachable_provider_is_retried_later(aws: Stage) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
     aws.restart(endpoint=f"http://127.0.0.1:{port}")
     aws.launch()
     aws.attempt()
@@ -198,25 +198,27 @@ def test_a_provider_that_cannot_be_reached_is_asked_later(aws: Stage) -> None:
     assert (aws.found().state, aws.found().error) == (LATER, error)
 
 
-def test_errors_hold_neither_credentials_nor_join_tokens(
+def test_errors_contain_no_credentials_or_join_tokens(
     either: Stage, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The provider quotes the whole request in its error."""
+    """The provider echoes the entire request in its error."""
     token = join_token(f"{either.node.uid}:run/1")
     script = f"#!/bin/sh\n: {token}\n"
-    coded = base64.b64encode(script.encode()).decode()
-    quoted = f"bad request: {script} {coded} {token}"
-    told = as_json(400, {"code": "InvalidParameter", "message": quoted})
-    answered(either, ec2_error(400, "InvalidParameterValue", quoted) if either.kind == "aws" else told, 1)
+    encoded = base64.b64encode(script.encode()).decode()
+    quoted = f"bad request: {script} {encoded} {token}"
+    reply = as_json(400, {"code": "InvalidParameter", "message": quoted})
+    answered(either, ec2_error(400, "InvalidParameterValue", quoted) if either.kind == "aws" else reply, 1)
     with either.store.read() as tx:
-        kept = repr([effects.list_of(tx, either.node.uid), events.list_for(tx, uid=either.node.uid)])
-    assert "bad request: [join token] [join token] [join token]" in kept
-    written = kept + "".join(capsys.readouterr()) + "".join(record.getMessage() for record in caplog.records)
-    assert [one for one in (token, coded, SECRET_KEY, private_key()[100:150]) if one in written] == []
+        stored = repr([effects.list_of(tx, either.node.uid), events.list_for(tx, uid=either.node.uid)])
+    assert "bad request: [join token] [join token] [join token]" in stored
+    written = stored + "".join(capsys.readouterr()) + "".join(record.getMessage() for record in caplog.records)
+    assert [secret for secret in (token, encoded, SECRET_KEY, private_key()[100:150]) if secret in written] == []
 
 
-def test_nobody_but_ec2_is_asked_for_credentials(aws: Stage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """boto3 would ask the address of the machine's metadata, which is a server of this test."""
+def test_the_metadata_service_is_not_queried_for_credentials(
+    aws: Stage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """By default boto3 falls back to the instance metadata service, which this test replaces with a mock."""
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_PROFILE", "AWS_EC2_METADATA_DISABLED"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
@@ -230,7 +232,7 @@ def test_nobody_but_ec2_is_asked_for_credentials(aws: Stage, tmp_path: Path, mon
     assert (aws.found().code, len(metadata.verbatim)) == ("CREDENTIALS", 1)
 
 
-def test_a_request_is_sent_with_all_that_it_names(aws: Stage) -> None:
+def test_a_launch_request_includes_all_its_options(aws: Stage) -> None:
     aws.launch(
         launch_mode="spot", root_volume=RootVolume(size_gib=40, type="gp3", iops=4000), instance_profile="worker"
     )
@@ -251,7 +253,7 @@ def test_a_request_is_sent_with_all_that_it_names(aws: Stage) -> None:
     }
 
 
-def test_a_launch_without_a_region_is_refused_and_sent_nowhere(either: Stage) -> None:
+def test_a_launch_without_a_region_is_rejected_before_it_is_sent(either: Stage) -> None:
     assert either.site is not None
     either.launch(region="")
     either.attempt()
@@ -259,7 +261,7 @@ def test_a_launch_without_a_region_is_refused_and_sent_nowhere(either: Stage) ->
     assert (either.found().code, either.found().error, either.site.requests) == ("INVALID", error, [])
 
 
-def test_a_request_that_the_provider_cannot_read_names_the_field(aws: Stage, oci: Stage) -> None:
+def test_an_invalid_request_error_names_the_field(aws: Stage, oci: Stage) -> None:
     aws.launch(image="ami-0000000000000000f")
     aws.attempt()
     assert (aws.found().code, "ami-0000000000000000f" in (aws.found().error or "")) == ("INVALID", True)

@@ -1,4 +1,4 @@
-"""What `why`, `get`, `describe` and the web pages say while instances are launched, refused and terminated."""
+"""The output of `why`, `get`, `describe` and the web UI as instances are launched, rejected and terminated."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ BACKOFFS = "Avoided after failed launches"
 
 @pytest.fixture(scope="module")
 def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as made:
-        yield made
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
 
 
 @pytest.fixture
 def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
-    with elastic_fleet(tmp_path, clouds) as made:
-        yield made
+    with elastic_fleet(tmp_path, clouds) as instance:
+        yield instance
 
 
 def submit(fleet: ElasticFleet, **tier: Any) -> None:
@@ -46,7 +46,7 @@ def submit(fleet: ElasticFleet, **tier: Any) -> None:
 
 
 def start(fleet: ElasticFleet, **tier: Any) -> str:
-    """Returns the job's node, once the job is running."""
+    """Submit a job, wait until it is running, and return its node."""
     submit(fleet, **tier)
     fleet.wait(fleet.is_running, BOOT_SECONDS + 2)
     return fleet.get(JOB).status.node
@@ -56,7 +56,7 @@ def sections(fleet: ElasticFleet, name: str) -> dict[str, Any]:
     return {section.title: section.rows for section in fleet.why(name).sections}
 
 
-def test_a_refused_termination_is_quoted_and_uncordon_is_never_suggested(fleet: ElasticFleet) -> None:
+def test_a_rejected_termination_is_quoted_and_uncordon_is_never_suggested(fleet: ElasticFleet) -> None:
     name = start(fleet, idleSeconds=5)
     node, drain = f"node/{name}", f"drain/{name}"
     instance = fleet.get(node).status.provider_id
@@ -108,7 +108,7 @@ def test_a_running_job_shows_the_launch_that_it_is_waiting_for(fleet: ElasticFle
         assert shown["If it does not join"][0] == "in 9m58s its jobs are rescheduled"
 
 
-def test_an_image_that_never_boots_is_not_called_a_refusal(fleet: ElasticFleet) -> None:
+def test_a_boot_timeout_is_not_reported_as_a_rejected_launch(fleet: ElasticFleet) -> None:
     submit(fleet, provisionTimeoutMs=20_000)
     fleet.cloud.standing[0].boots = False
     fleet.advance(25, step=5)
@@ -133,7 +133,7 @@ def test_an_abandoned_launch_is_not_counted_as_capacity(fleet: ElasticFleet) -> 
     assert fleet.get(POOL).status.tiers[0].prospective == 0
 
 
-def test_describe_groups_the_refusals_of_a_spot_tier(fleet: ElasticFleet) -> None:
+def test_describe_groups_the_rejected_launches_of_a_spot_tier(fleet: ElasticFleet) -> None:
     fleet.cloud.full = set(ZONES)
     types = [{**SMALL, "instanceType": f"m{generation}.large"} for generation in range(3, 8)]
     submit(fleet, launchMode="spot", candidateInstanceTypes=types)

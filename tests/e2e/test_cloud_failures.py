@@ -1,4 +1,4 @@
-"""A failed launch steers jobs to the next option, and a termination ends only when the instance is gone."""
+"""A failed launch falls back to the next option, and a termination completes only when the instance is gone."""
 
 from __future__ import annotations
 
@@ -39,21 +39,23 @@ def by_title(report: Report) -> dict[str, tuple[Row, ...]]:
 
 @pytest.fixture(scope="module")
 def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as made:
-        yield made
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as instance:
+        yield instance
 
 
 @pytest.fixture(params=["aws", "oci"])
 def stage(request: pytest.FixtureRequest, clouds: Clouds) -> Iterator[CascadeStage]:
-    with cascade(request.param, clouds) as made:
-        yield made
+    with cascade(request.param, clouds) as instance:
+        yield instance
 
 
 def delete(ref: Ref, tx: Tx) -> None:
     resources.request_deletion(tx, resources.get(tx, ref))
 
 
-def test_refusals_spill_to_the_next_tier_immediately_and_are_not_charged_to_the_job(stage: CascadeStage) -> None:
+def test_rejected_launches_spill_to_the_next_tier_immediately_and_are_not_charged_to_the_job(
+    stage: CascadeStage,
+) -> None:
     stage.world.full = set(stage.zones[FIRST_TWO])
     tiers = stage.tier("spot", zones=FIRST_TWO, types=3), stage.tier("od", zones=THIRD)
     stage.apply(*tiers, limits={"machinesPerJobPerHour": 1})
@@ -62,7 +64,7 @@ def test_refusals_spill_to_the_next_tier_immediately_and_are_not_charged_to_the_
     stage.run(10, stage.is_running)
 
 
-def test_why_quotes_the_provider_and_advises_no_join_when_every_tier_is_sold_out(stage: CascadeStage) -> None:
+def test_why_quotes_the_provider_and_suggests_no_join_when_no_tier_has_capacity(stage: CascadeStage) -> None:
     stage.world.full = set(stage.zones)
     stage.apply({"name": "own", "kind": "local-servers", "scaleOut": "fixed"}, stage.tier("spot", types=2))
     stage.run(5)
@@ -74,14 +76,14 @@ def test_why_quotes_the_provider_and_advises_no_join_when_every_tier_is_sold_out
         assert "a new" not in str(by_title(reasons).get("Planned just now"))
 
 
-def test_refused_credentials_close_the_whole_tier(stage: CascadeStage) -> None:
+def test_rejected_credentials_back_off_the_whole_tier(stage: CascadeStage) -> None:
     stage.world.faults["launch"].append(Fault("CREDENTIALS"))
     stage.apply(stage.tier("spot", zones=FIRST_TWO, types=3), stage.tier("od", zones=THIRD))
     stage.settle()
     assert (stage.world.calls["launch"], stage.launched()) == (2, [("od", stage.zones[2])])
 
 
-def test_a_tier_whose_provider_is_down_is_left_and_its_launch_is_not_sent_again(stage: CascadeStage) -> None:
+def test_a_tier_whose_provider_is_down_is_skipped_and_its_launch_is_not_resent(stage: CascadeStage) -> None:
     down = stage.world.faults["launch"]
     down.extend([Fault("UNKNOWN")] * 3)
     stage.apply(stage.tier("one", zones=FIRST_TWO, types=3, provisionTimeoutMs=15_000), stage.tier("two", zones=THIRD))
@@ -92,11 +94,14 @@ def test_a_tier_whose_provider_is_down_is_left_and_its_launch_is_not_sent_again(
 
 
 def test_an_abandoned_launch_that_happened_after_all_is_terminated(stage: CascadeStage) -> None:
-    stage.boots = lambda made: made.tags[TIER_TAG] == "two"
+    stage.boots = lambda machine: machine.tags[TIER_TAG] == "two"
     stage.world.faults["launch"].extend([Fault("UNKNOWN", "late", 40), Fault("UNKNOWN")])
     stage.apply(stage.tier("one", provisionTimeoutMs=10_000), stage.tier("two", zones=THIRD))
     stage.run(50, lambda: len(stage.world.made) == 2 and len(stage.nodes()) == 1)
-    assert [(made.tags[TIER_TAG], made.ended) for made in stage.world.made.values()] == [("two", False), ("one", True)]
+    assert [(machine.tags[TIER_TAG], machine.ended) for machine in stage.world.made.values()] == [
+        ("two", False),
+        ("one", True),
+    ]
 
 
 @only_oci
@@ -120,7 +125,7 @@ def test_the_launch_of_a_deleted_job_is_not_sent_again(stage: CascadeStage) -> N
     assert (stage.world.calls["launch"], stage.world.made) == (1, {})
 
 
-def test_a_refusal_after_a_crash_during_the_call_does_not_hold_the_job(stage: CascadeStage) -> None:
+def test_a_rejection_after_a_crash_during_the_call_does_not_block_the_job(stage: CascadeStage) -> None:
     stage.world.full = {stage.zones[0]}
     stage.apply(stage.tier("spot"), stage.tier("od", zones=THIRD))
     assert stage.store.write(partial(effects.claim, provider=stage.kind, limit=1, token=stage.clock.token))
@@ -131,7 +136,7 @@ def test_a_refusal_after_a_crash_during_the_call_does_not_hold_the_job(stage: Ca
     assert (stage.world.calls["launch"], stage.launched()) == (2, [("od", stage.zones[2])])
 
 
-def test_a_late_failure_closes_its_zone_and_is_quoted(stage: CascadeStage) -> None:
+def test_a_late_failure_backs_off_its_zone_and_is_quoted(stage: CascadeStage) -> None:
     stage.site.late_failures[stage.zones[0]] = "NO_CAPACITY"
     stage.apply(stage.tier("spot", zones=FIRST_TWO), stage.tier("od", zones=THIRD))
     stage.run(10, lambda: len(stage.world.made) == 2)
@@ -149,7 +154,7 @@ def test_slow_failures_of_many_types_and_zones_do_not_use_up_the_timeout(stage: 
 
 
 @only_oci
-def test_a_skipped_tier_gets_another_turn_if_the_later_tier_has_nothing(stage: CascadeStage) -> None:
+def test_a_skipped_tier_is_retried_if_the_later_tier_has_no_capacity(stage: CascadeStage) -> None:
     stage.site.late_failures[stage.zones[0]] = "NO_CAPACITY"
     stage.world.full = {stage.zones[2]}
     stage.apply(stage.tier("spot", zones=FIRST_TWO, provisionTimeoutMs=50_000), stage.tier("od", zones=THIRD, **QUICK))
@@ -158,7 +163,7 @@ def test_a_skipped_tier_gets_another_turn_if_the_later_tier_has_nothing(stage: C
 
 
 def test_each_tier_whose_image_never_boots_costs_one_timeout(stage: CascadeStage) -> None:
-    stage.boots = lambda made: made.tags[TIER_TAG] == "good"
+    stage.boots = lambda machine: machine.tags[TIER_TAG] == "good"
     broken = (stage.tier(name, zones=FIRST_TWO, types=3, **QUICK) for name in ("one", "two"))
     stage.apply(*broken, stage.tier("good"))
     stage.run(2 * TIMEOUT + 25, stage.is_running, step=25)
@@ -167,8 +172,10 @@ def test_each_tier_whose_image_never_boots_costs_one_timeout(stage: CascadeStage
 
 @only_oci
 @pytest.mark.parametrize("on_disconnect", ["stop", "hold"])
-def test_a_job_awaits_no_stop_on_an_instance_that_never_connected(stage: CascadeStage, on_disconnect: str) -> None:
-    stage.boots = lambda made: made.tags[TIER_TAG] == "good"
+def test_a_job_does_not_wait_for_a_stop_on_an_instance_that_never_connected(
+    stage: CascadeStage, on_disconnect: str
+) -> None:
+    stage.boots = lambda machine: machine.tags[TIER_TAG] == "good"
     broken = stage.tier("broken", provisionTimeoutMs=TIMEOUT * 1000)
     stage.apply(broken, stage.tier("good"), job=a_job_entry(onDisconnect=on_disconnect))
     stage.run(TIMEOUT + 25, stage.is_running, step=25)
@@ -176,7 +183,7 @@ def test_a_job_awaits_no_stop_on_an_instance_that_never_connected(stage: Cascade
 
 @only_oci
 def test_the_backoff_alone_bounds_the_launches_of_an_image_that_never_boots(stage: CascadeStage) -> None:
-    stage.boots = lambda _made: False
+    stage.boots = lambda _machine: False
     stage.apply(stage.tier("spot", zones=FIRST_TWO, types=3), limits={"machinesPerJobPerHour": 1000})
     stage.run(3300, step=300)
     assert [zone for _, zone in stage.launched()] == [*stage.zones[FIRST_TWO] * 2, stage.zones[0]]
@@ -184,11 +191,11 @@ def test_the_backoff_alone_bounds_the_launches_of_an_image_that_never_boots(stag
 
 
 def test_why_shows_the_console_of_an_instance_that_never_joins_without_the_token(stage: CascadeStage) -> None:
-    stage.boots = lambda _made: False
+    stage.boots = lambda _machine: False
     stage.apply(stage.tier("spot", **QUICK))
     stage.settle()
-    ((made,), (node,)) = stage.world.standing, stage.nodes()
-    token = join_token(made.tags[EFFECT_TAG])
+    ((machine,), (node,)) = stage.world.standing, stage.nodes()
+    token = join_token(machine.tags[EFFECT_TAG])
     stage.site.console = "early\n" * 50 + f"+ RM_JOIN_TOKEN={token}\r\n\x1b[0;31mUnit rmctl-agent not found\x1b[0m\r\n"
     stage.run(TIMEOUT + 25, lambda: not stage.nodes(), step=25)
     lines = by_title(stage.why(JOB))[f"Console of {node.name}, whose agent did not connect"]
@@ -217,7 +224,7 @@ def started(stage: CascadeStage, job: object = None, **tier: object) -> Ref:
     indirect=["stage"],
     ids=["busy", "not authorized", "protected", "unknown code", "accepted in vain"],
 )
-def test_a_refused_termination_is_reported_and_retried(stage: CascadeStage, refusal: Reply, quote: str) -> None:
+def test_a_rejected_termination_is_reported_and_retried(stage: CascadeStage, refusal: Reply, quote: str) -> None:
     node = started(stage)
     instance = stage.get(node).status.provider_id
     stage.site.termination_errors.extend([refusal] * 3)
@@ -285,7 +292,7 @@ def test_an_interrupted_instance_is_terminated_at_the_timeout_and_replaced_in_it
     stage.run(timeout - 1, step=timeout - 1)
     assert len(stage.world.made) == len(stage.world.standing) == 1
     stage.run(5, lambda: stage.is_running() and stage.get(JOB).status.node != node.name, step=1)
-    assert [made.ended for made in stage.world.made.values()] == [True, False]
+    assert [machine.ended for machine in stage.world.made.values()] == [True, False]
     status, restarts = stage.get(Ref("interruption", node.name)).status, stage.get(JOB).status.restarts
     assert (status.outcome, status.lost_jobs, restarts.last_hour) == ("nodeGone", ("b/primary/web",), 0)
     assert [reclaim.node for reclaim in stage.get(POOL).status.reclaims] == [node.name] * bool(deadline)
@@ -295,8 +302,8 @@ def test_an_interrupted_instance_is_terminated_at_the_timeout_and_replaced_in_it
 def test_the_audit_records_an_ended_instance_again_after_a_server_start(stage: CascadeStage) -> None:
     stage.apply(stage.tier("spot"), job=a_job_entry(onDisconnect="hold"))
     stage.run(10, stage.is_running)
-    ((made,), (node,)) = stage.world.standing, stage.nodes()
-    stage.world.end(made.id, "RECLAIMED")
+    ((machine,), (node,)) = stage.world.standing, stage.nodes()
+    stage.world.end(machine.id, "RECLAIMED")
     stage.run(1, step=1)
     stage.audit.settle()
     stage.run(1, step=1)

@@ -1,4 +1,4 @@
-"""The documented IAM policy, and the names of the stock images, against what the server really calls."""
+"""The documented IAM policy and the stock image names match the calls that the server makes."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from tests.support.cloud_stage import clouds_in, staged
 PAGE = Path(__file__).parents[2] / "docs" / "cloud-permissions.md"
 
 
-def test_the_policy_allows_the_calls_of_the_server_and_no_others(tmp_path: Path) -> None:
-    """Tags in a launch need `CreateTags`, which is not a call of its own."""
+def test_the_policy_allows_exactly_the_calls_that_the_server_makes(tmp_path: Path) -> None:
+    """Tagging at launch requires `CreateTags`, although it is never called separately."""
     from moto.iam.policy_validation import IAMPolicyDocumentValidator  # after the sites have configured moto
 
     policy = PAGE.read_text(encoding="utf-8").partition("```json")[2].partition("```")[0]
@@ -39,15 +39,15 @@ def test_the_policy_allows_the_calls_of_the_server_and_no_others(tmp_path: Path)
         stage.finish("terminate/1")
         stage.driver.list_fleets(REGION)
         site.reservations["cr-1"] = Reservation("m5.large", f"{REGION}a", expired=True)
-        for refused in (
+        for request in (
             stage.request(launch_template=LaunchTemplate(id="lt-1", version=1)),
             stage.request(launch_mode="reserved", capacity_reservation="cr-1"),
         ):
             with suppress(CallFailed):
-                cloud.launch("token", refused, {"Name": "m2"})
+                cloud.launch("token", request, {"Name": "m2"})
         for spot in (False, True):
-            wanted = {"patterns": ("m6i.large",), "subnets": ("subnet-1",), "image": "debian-12", "machine": Machine()}
-            query = CatalogQuery(provider="aws", region=REGION, spot=spot, **wanted)
+            fields = {"patterns": ("m6i.large",), "subnets": ("subnet-1",), "image": "debian-12", "machine": Machine()}
+            query = CatalogQuery(provider="aws", region=REGION, spot=spot, **fields)
             look_up(AwsCatalog(cloud), query, TierCatalog(), stage.clock.time)
     assert allowed == {*site.actions, "ec2:CreateTags"}
 

@@ -1,4 +1,4 @@
-"""Files of jobs on real nodes: in containers, and over the death of the agent that writes them."""
+"""Job files on real nodes: inside containers, and across an agent crash during a write."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 async def printed(world: World, job: StartJob, lines: int) -> list[str]:
     tail = await world.tail(job, lambda text: text.count(b"\n") >= lines)
-    found: list[str] = tail.text.decode().splitlines()
-    return found
+    output: list[str] = tail.text.decode().splitlines()
+    return output
 
 
 async def test_a_container_sees_its_files_and_their_changes(world: World, site: Site):
@@ -46,8 +46,8 @@ async def test_a_container_sees_its_files_and_their_changes(world: World, site: 
         File("own", "own\n"),
         File("/tls/key", "to be hidden", secret=True),
     )
-    made = world.job(image=f"{site.registry}/shell:1", command=["sh", "-c", code])
-    job = replace(made, files=files)
+    base = world.job(image=f"{site.registry}/shell:1", command=["sh", "-c", code])
+    job = replace(base, files=files)
     await start(world, job)
     await world.state(job, "ready")
     assert await printed(world, job, 4) == ["first", "own", "***", "0 400"]
@@ -61,20 +61,20 @@ async def test_a_container_sees_its_files_and_their_changes(world: World, site: 
     await world.state(job, "exited")
 
 
-async def test_the_secret_of_a_container_belongs_to_its_user(world: World, site: Site):
+async def test_a_secret_file_is_owned_by_the_container_user(world: World, site: Site):
     await world.agent(engine=f"unix:{site.socket}")
     container = {"user": "1234"}
-    made = world.job(image=f"{site.registry}/shell:1", command=["sh", "-c", KEY], container=container)
-    job = replace(made, files=(File("/tls/key", "to be hidden", secret=True),))
+    base = world.job(image=f"{site.registry}/shell:1", command=["sh", "-c", KEY], container=container)
+    job = replace(base, files=(File("/tls/key", "to be hidden", secret=True),))
     await start(world, job)
     assert await printed(world, job, 2) == ["***", "1234 400"]
 
 
 async def test_an_agent_that_dies_before_the_signal_repeats_the_write(world: World):
-    """The text is there, and the process has not been told."""
+    """The file has been written, but the process has not been signalled yet."""
     agent = await world.agent(first=DIE_AT_SIGNAL)
-    made = world.job(command=["sh", "-c", "trap 'cat conf' HUP; echo up; while :; do sleep 0.1; done"])
-    job = replace(made, files=(File("conf", "first\n"),))
+    base = world.job(command=["sh", "-c", "trap 'cat conf' HUP; echo up; while :; do sleep 0.1; done"])
+    job = replace(base, files=(File("conf", "first\n"),))
     await world.send(job)
     await world.state(job, "ready")
     write = WriteFiles("w1", "f", job.instance, (File("conf", "second\n"),), signal.SIGHUP)

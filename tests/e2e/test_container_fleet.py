@@ -1,4 +1,4 @@
-"""Container jobs through a whole fleet: a server, agents and the command line."""
+"""Container jobs end to end, with a server, agents and the CLI."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ COUNTS_AND_SERVES = """\
 
 
 class Shop:
-    """A server, a node without an engine and one with it. The bundle `site` serves a page and prints numbers."""
+    """A server and two nodes, one with a container engine. The `site` bundle serves a page and prints numbers."""
 
     def __init__(self, fleet: Fleet, site: Site) -> None:
         self.fleet = fleet
@@ -83,8 +83,8 @@ def test_an_image_runs_on_the_node_with_an_engine_and_outlives_the_agent(shop: S
     assert applied.code == 0, applied.err
     pid, digest = int(shop.status("pid")), shop.status("imageDigest")
     assert (shop.status("node"), digest[:7], shop.serves()) == ("docked", "sha256:", True)
-    ran = shop.fleet.rmctl("run", "--image", f"{site.registry}/shell:1", "--", "sh", "-c", "echo hi; exit 3")
-    assert (ran.code, ran.out) == (3, "hi\n"), ran.err
+    result = shop.fleet.rmctl("run", "--image", f"{site.registry}/shell:1", "--", "sh", "-c", "echo hi; exit 3")
+    assert (result.code, result.out) == (3, "hi\n"), result.err
     shop.restart_agent()
     assert shop.fleet.rmctl("wait", "node/docked").code == 0
     numbers = [int(line) for line in shop.fleet.rmctl("logs", "site/web", "--attempt", "1").out.split()]
@@ -96,21 +96,21 @@ def test_an_image_runs_on_the_node_with_an_engine_and_outlives_the_agent(shop: S
     events = site.podman("events", "--stream=false", "--filter", "type=container", "--format", "{{.Status}} {{.Name}}")
     first, second = (f"{shop.status('instanceId')[:-1]}{attempt}" for attempt in (1, 2))
     lines = events.splitlines()
-    assert lines.index(f"remove {first}") < lines.index(f"start {second}"), "never two at a time"
+    assert lines.index(f"remove {first}") < lines.index(f"start {second}"), "the two containers must not overlap"
 
 
-def test_output_is_whole_although_the_log_of_the_engine_overflows(shop: Shop, site: Site) -> None:
-    ran = shop.fleet.rmctl("run", "--image", f"{site.registry}/shell:1", "--", "busybox", "seq", "500000")
-    assert (ran.code, ran.out == "".join(f"{number}\n" for number in range(1, 500_001))) == (0, True), ran.err
+def test_output_is_complete_even_if_the_engine_log_overflows(shop: Shop, site: Site) -> None:
+    result = shop.fleet.rmctl("run", "--image", f"{site.registry}/shell:1", "--", "busybox", "seq", "500000")
+    assert (result.code, result.out == "".join(f"{number}\n" for number in range(1, 500_001))) == (0, True), result.err
 
 
 def test_a_wrong_tag_interrupts_nothing_and_can_be_undone(shop: Shop, site: Site) -> None:
     manifest = shop.manifest(f"{site.registry}/shell:1")
     assert shop.apply(manifest).code == 0
     pid = shop.status("pid")
-    refused = shop.apply(manifest.replace("shell:1", "shell:9"))
-    assert refused.code == 8
-    assert "shell:9: its registry has no such image on docked" in refused.err
+    failed = shop.apply(manifest.replace("shell:1", "shell:9"))
+    assert failed.code == 8
+    assert "shell:9: its registry has no such image on docked" in failed.err
     assert shop.serves()
     assert shop.fleet.rmctl("undo", "bundle/site").code == 0
     assert shop.fleet.rmctl("wait", "bundle/site", "--timeout", "30s").code == 0
@@ -125,16 +125,18 @@ def test_a_wrong_tag_interrupts_nothing_and_can_be_undone(shop: Shop, site: Site
 def test_a_private_image_runs_once_the_job_has_a_login(shop: Shop, site: Site) -> None:
     site.push_shell(f"{site.private}/shell:1")
     manifest = shop.manifest(f"{site.private}/shell:1")
-    refused = shop.apply(manifest)
-    assert (refused.code, f"{site.private} denies access" in refused.err) == (8, True), refused.err
+    failed = shop.apply(manifest)
+    assert (failed.code, f"{site.private} denies access" in failed.err) == (8, True), failed.err
     assert (shop.status("restarts.failed"), shop.status("conditions[?(@.type=='Ready')].reason")) == ("0", "NoImage")
     assert shop.fleet.rmctl("secret", "set", "registry", "example", stdin=f"{USER}:{PASSWORD}").code == 0
     login = "container: {login: {secret: registry, key: example}}"
     applied = shop.apply(manifest.replace("image: ", f"{login}\n      image: "))
     assert applied.code == 0, applied.err
     files = [path for path in shop.fleet.folder.rglob("*") if path.is_file()]
-    found = {path.relative_to(shop.fleet.folder).parts[0] for path in files if PASSWORD.encode() in path.read_bytes()}
-    assert found <= {"secrets"}
+    locations = {
+        path.relative_to(shop.fleet.folder).parts[0] for path in files if PASSWORD.encode() in path.read_bytes()
+    }
+    assert locations <= {"secrets"}
 
 
 def test_a_server_that_is_killed_during_a_pull_starts_one_container(shop: Shop, site: Site) -> None:

@@ -1,4 +1,4 @@
-"""Jobs whose entry names an image run as containers of a real engine."""
+"""Jobs that specify an image run as containers on a real engine."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def a_job(world: World, site: Site, code: str, **fields: object) -> StartJob:
     return world.job(**{"image": f"{site.registry}/shell:1", "command": ["sh", "-c", code], **fields})
 
 
-async def test_a_container_has_the_environment_and_the_folder_of_its_job(world: World, site: Site):
+async def test_a_container_gets_the_jobs_environment_and_working_directory(world: World, site: Site):
     await world.agent(engine=f"unix:{site.socket}")
     code = "echo $A $RM_JOB $PATH >/rmctl/seen; echo out; echo err >&2; exit 4"
     job = a_job(world, site, code, env={"A": "b"})
@@ -66,7 +66,7 @@ async def test_a_container_has_the_environment_and_the_folder_of_its_job(world: 
     assert site.podman("ps", "--all", "--quiet") == ""
 
 
-async def test_a_container_lives_on_without_its_agent_and_stops_within_its_grace(world: World, site: Site):
+async def test_a_container_survives_an_agent_restart_and_stops_gracefully(world: World, site: Site):
     agent = await world.agent(engine=f"unix:{site.socket}")
     job = a_job(world, site, LOOP)
     await start(world, job)
@@ -82,27 +82,33 @@ async def test_a_container_lives_on_without_its_agent_and_stops_within_its_grace
     assert site.podman("ps", "--all", "--quiet") == ""
 
 
-async def test_commands_and_probes_run_inside_of_the_container(world: World, site: Site):
+async def test_exec_and_probes_run_inside_the_container(world: World, site: Site):
     await world.agent(engine=f"unix:{site.socket}")
     probe = {"exec": ["sh", "-c", "test -e /only-inside"], "periodSeconds": 0.5}
     job = a_job(world, site, f"echo >/only-inside; {LOOP}", readiness=probe)
     await start(world, job)
     await world.state(job, "ready")
-    ran = await world.send(ExecJob("x1", job.instance, ("sh", "-c", "echo $RM_INSTANCE; echo no >&2; exit 5"), 20.0))
-    assert isinstance(ran, Applied)
-    assert (ran.detail["code"], ran.detail["output"], ran.detail["error"]) == (5, f"{job.instance}\n".encode(), b"no\n")
-    given = b"line\n" * 50_000
-    ran = await world.send(ExecJob("x2", job.instance, ("busybox", "cat"), 20.0, given))
-    assert isinstance(ran, Applied)
-    assert (ran.detail["code"], ran.detail["output"] == given) == (0, True)
+    response = await world.send(
+        ExecJob("x1", job.instance, ("sh", "-c", "echo $RM_INSTANCE; echo no >&2; exit 5"), 20.0)
+    )
+    assert isinstance(response, Applied)
+    assert (response.detail["code"], response.detail["output"], response.detail["error"]) == (
+        5,
+        f"{job.instance}\n".encode(),
+        b"no\n",
+    )
+    stdin = b"line\n" * 50_000
+    response = await world.send(ExecJob("x2", job.instance, ("busybox", "cat"), 20.0, stdin))
+    assert isinstance(response, Applied)
+    assert (response.detail["code"], response.detail["output"] == stdin) == (0, True)
 
 
-async def test_a_command_in_a_container_ends_with_its_timeout_and_with_its_agent(world: World, site: Site):
+async def test_an_exec_in_a_container_is_killed_on_timeout_or_agent_death(world: World, site: Site):
     agent = await world.agent(engine=f"unix:{site.socket}")
     job = a_job(world, site, "exec busybox sleep 1000")
     await start(world, job)
     await world.state(job, "ready")
-    own = set(members(marker(job.instance)))
+    baseline = set(members(marker(job.instance)))
     for name, seconds in (("timeout", 3.0), ("kill", 600.0)):
         command = ExecJob(name, job.instance, ("sh", "-c", f"busybox sleep 1000 & : >/rmctl/{name}; wait"), seconds)
         async with anyio.create_task_group() as tasks:
@@ -110,11 +116,11 @@ async def test_a_command_in_a_container_ends_with_its_timeout_and_with_its_agent
             await to_thread.run_sync(until, (world.work(job) / name).exists)
             if name == "kill":
                 await agent.kill()
-        await to_thread.run_sync(until, lambda: set(members(marker(job.instance))) == own)
+        await to_thread.run_sync(until, lambda: set(members(marker(job.instance))) == baseline)
 
 
-async def test_a_container_hands_its_output_over_and_gets_signals(world: World, site: Site):
-    """Python and the helper of rmctl come from the node."""
+async def test_a_container_supports_handover_and_receives_signals(world: World, site: Site):
+    """Python and the rmctl handover library are mounted from the node."""
     engine = f"unix:{site.socket}"
     agent = await world.agent(engine=engine, shares=["/"])
     job = world.job(
@@ -138,7 +144,7 @@ async def test_a_container_hands_its_output_over_and_gets_signals(world: World, 
     await world.state(job, "exited")
 
 
-async def test_a_container_does_not_outlive_the_process_that_stands_for_it(world: World, site: Site):
+async def test_a_container_does_not_outlive_its_runner(world: World, site: Site):
     await world.agent(engine=f"unix:{site.socket}")
     job = a_job(world, site, LOOP)
     await start(world, job)
@@ -150,10 +156,8 @@ async def test_a_container_does_not_outlive_the_process_that_stands_for_it(world
     assert (ended.signal, site.podman("ps", "--all", "--quiet")) == (signal.SIGKILL, "")
 
 
-async def test_a_container_lives_on_while_the_engine_restarts_and_its_output_has_no_gap(
-    world: World, site: Site, tmp_path: Path
-):
-    """Podman keeps its containers without its API, as Docker does with live-restore."""
+async def test_a_container_survives_an_engine_restart_without_losing_output(world: World, site: Site, tmp_path: Path):
+    """Podman's containers survive a restart of its API service, like Docker's with live-restore."""
     path = tmp_path / "engine.sock"
     with running_engine(site, path) as engine:
         await world.agent(engine=f"unix:{path}")
@@ -207,7 +211,7 @@ async def test_a_new_agent_removes_the_container_of_a_shim_that_was_killed_too(w
     assert (ended.reason, site.podman("ps", "--all", "--quiet")) == (SHIM_LOST, "")
 
 
-async def test_a_container_has_ended_only_when_its_engine_says_so(world: World, site: Site, tmp_path: Path):
+async def test_a_container_exit_is_reported_only_after_the_engine_confirms_it(world: World, site: Site, tmp_path: Path):
     path = tmp_path / "engine.sock"
     with running_engine(site, path) as engine:
         await world.agent(engine=f"unix:{path}")
