@@ -1,4 +1,4 @@
-"""Nothing of a deleted container job stays on its node or reaches a new job of the same name."""
+"""A deleted container job leaves no data on its node, and none is inherited by a new job with the same name."""
 
 from __future__ import annotations
 
@@ -78,7 +78,9 @@ async def test_a_new_job_does_not_get_a_volume_that_outlasted_an_engine_outage(
     new = replace(a_job(world, site, tmp_path), job=old.job)
     assert await run(world, new) == b"found:\n"
     await JobData(agent.data, Images(f"unix:{link}")).sweep()
-    assert site.podman("volume", "ls", "--quiet").split() == [f"{old.job}.data"], "that of the new job stays"
+    assert site.podman("volume", "ls", "--quiet").split() == [f"{old.job}.data"], (
+        "the new job's volume must be retained"
+    )
 
     link.unlink()
     await forget(world, new)

@@ -1,4 +1,4 @@
-"""The commands of the pages that need a container engine, with images of a local registry in place of public ones."""
+"""Runs the documented commands that need a container engine, using a local registry instead of public images."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ def test_the_commands_with_images_succeed(tmp_path: Path) -> None:
         image = f"{site.registry}/any:1"
         site.push_scripts(image, PROGRAMS)
         pages = "".join((ROOT / "docs" / f"{name}.md").read_text() for name in ("containers", "run"))
-        pages = IMAGE.sub(rf"\g<1>{image}", pages).replace("[5432/tcp]", "[15432/tcp]")  # a real one may listen there
+        pages = IMAGE.sub(rf"\g<1>{image}", pages).replace("[5432/tcp]", "[15432/tcp]")  # PostgreSQL may be using it
         manifest = pages.partition("<!-- file: shop.yaml -->")[2].partition("<!--")[0]
         (tmp_path / "shop.yaml").write_text(textwrap.dedent(manifest))
         fleet.cwd = tmp_path
         fleet.environment["DOCKER_HOST"] = f"unix://{site.socket}"
         fleet.server()
         fleet.agent("db1", "--capacity", "8", "--address", "127.0.0.1")
-        commands = ["".join(found) for found in UNMARKED.findall(pages)]
+        commands = ["".join(groups) for groups in UNMARKED.findall(pages)]
         assert len(commands) == 5
         for command in ("rmctl secret set shop password", *commands):
-            ran = fleet.rmctl(*shlex.split(command, comments=True)[1:], stdin="user:password")
-            assert ran.code == 0, (command, ran)
+            result = fleet.rmctl(*shlex.split(command, comments=True)[1:], stdin="user:password")
+            assert result.code == 0, (command, result)

@@ -1,4 +1,4 @@
-"""The process that stands for a container, with an engine that behaves as Docker does."""
+"""The container runner process, tested against a fake Docker engine."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def reason(folder: Path) -> str:
 
 
 def outlived(folder: Path, docker: FakeDocker, state: dict[str, Any]) -> int:
-    """Restart the engine while a container runs, which then has this state. Returns the exit code of the runner."""
+    """Restart the engine under a running container, leaving it in `state`. Return the runner's exit code."""
     with ThreadPoolExecutor(1) as threads:
         with served(docker, folder / "s"):
             code = threads.submit(a_runner(folder).run)
@@ -56,7 +56,7 @@ def outlived(folder: Path, docker: FakeDocker, state: dict[str, Any]) -> int:
             return code.result()
 
 
-def test_a_container_that_docker_took_with_it_has_not_failed(tmp_path: Path) -> None:
+def test_a_container_killed_by_an_engine_restart_has_not_failed(tmp_path: Path) -> None:
     assert (outlived(tmp_path, FakeDocker(), KILLED), reason(tmp_path)) == (137, ENGINE_RESTARTED)
 
 
@@ -65,11 +65,11 @@ def test_a_container_that_exits_cleanly_when_docker_stops_has_not_completed(tmp_
     assert json.loads((tmp_path / "reason.json").read_text())["cause"] == "engineRestarted"
 
 
-def test_with_live_restore_the_exit_of_a_container_is_its_own(tmp_path: Path) -> None:
+def test_with_live_restore_an_exit_is_not_attributed_to_the_engine(tmp_path: Path) -> None:
     assert (outlived(tmp_path, FakeDocker(live_restore=True), KILLED), reason(tmp_path)) == (137, "")
 
 
-def test_a_container_without_memory_says_so(tmp_path: Path) -> None:
+def test_an_oom_kill_is_reported(tmp_path: Path) -> None:
     docker = FakeDocker()
     docker.dies_with = {**KILLED, "OOMKilled": True}
     docker.ended.set()
@@ -87,7 +87,7 @@ def test_a_repeated_start_finds_the_first_container(tmp_path: Path) -> None:
     assert "POST create" not in docker.calls
 
 
-def test_a_repeated_start_does_not_run_a_container_again_that_has_ended(tmp_path: Path) -> None:
+def test_a_repeated_start_does_not_rerun_an_exited_container(tmp_path: Path) -> None:
     docker = FakeDocker()
     docker.containers["i1"] = {"Running": False, "Status": "exited", "ExitCode": 3}
     docker.ended.set()
@@ -95,7 +95,7 @@ def test_a_repeated_start_does_not_run_a_container_again_that_has_ended(tmp_path
         assert (a_runner(tmp_path).run(), "POST start" in docker.calls) == (3, False)
 
 
-def test_a_volume_but_no_shared_directory_changes_its_owner_before_the_start(tmp_path: Path) -> None:
+def test_volumes_but_not_bind_mounts_are_chowned_before_the_start(tmp_path: Path) -> None:
     docker = FakeDocker()
     docker.user, docker.containers["i1"] = "1000", {"Status": "created"}
     docker.ended.set()
@@ -121,23 +121,23 @@ def test_a_stop_waits_for_the_engine(tmp_path: Path) -> None:
 
 
 @pytest.mark.anyio
-async def test_a_signal_reaches_the_container_and_not_the_process_that_stands_for_it(tmp_path: Path) -> None:
-    order, docker, images = an_order(image="nginx"), FakeDocker(), Images(f"unix:{tmp_path}/s")
-    docker.containers[order.instance] = {"Running": True}
+async def test_a_signal_is_sent_to_the_container_and_not_to_its_runner(tmp_path: Path) -> None:
+    command, docker, images = an_order(image="nginx"), FakeDocker(), Images(f"unix:{tmp_path}/s")
+    docker.containers[command.instance] = {"Running": True}
     target = ProbeTarget(tmp_path, {}, "127.0.0.1", 0)
-    facts = first_facts(order, "node-a")
+    facts = first_facts(command, "node-a")
     socket = tmp_path / "sockets" / "job"
-    instance = JobInstance(order, Folder(tmp_path), facts, target, unheard, socket=socket, engine=images)
+    instance = JobInstance(command, Folder(tmp_path), facts, target, unheard, socket=socket, engine=images)
     with served(docker, tmp_path / "s"):
         await instance.signal(1)
     assert docker.calls == ["GET _ping", "POST kill"]
 
 
 async def unheard(_: Instance) -> None:
-    """Nobody listens to reports."""
+    """Discard the report."""
 
 
-def test_only_the_engine_can_tell_that_a_container_is_removed(tmp_path: Path) -> None:
+def test_container_removal_waits_for_the_engine(tmp_path: Path) -> None:
     docker = FakeDocker()
     docker.containers["i1"] = {"Running": True}
     with ThreadPoolExecutor(1) as threads:
@@ -152,21 +152,21 @@ def test_only_the_engine_can_tell_that_a_container_is_removed(tmp_path: Path) ->
 async def test_a_container_becomes_ready_only_if_it_is_still_running(
     tmp_path: Path, state: dict[str, Any], reported: list[str]
 ) -> None:
-    """This process plays the shim and the runner, which have not noticed the exit yet."""
-    order, docker, folder = an_order(image="nginx"), FakeDocker(), Folder(tmp_path)
-    docker.containers[order.instance] = state
-    me = {"pid": os.getpid(), "start_time": start_time(os.getpid())}
-    replace_json(tmp_path / "shim.json", {**me, "boot_id": boot_id()})
-    replace_json(tmp_path / "job.json", {**me, "at": 0.0, "started": 0.0})
+    """This process stands in for the shim and the runner, which have not noticed the exit yet."""
+    command, docker, folder = an_order(image="nginx"), FakeDocker(), Folder(tmp_path)
+    docker.containers[command.instance] = state
+    identity = {"pid": os.getpid(), "start_time": start_time(os.getpid())}
+    replace_json(tmp_path / "shim.json", {**identity, "boot_id": boot_id()})
+    replace_json(tmp_path / "job.json", {**identity, "at": 0.0, "started": 0.0})
     replace_json(folder.container, {"started": 0.0})
     states: list[str] = []
 
     async def report(facts: Instance) -> None:
         states.append(facts.state)
 
-    facts, target = replace(first_facts(order, "node-a"), state="running"), ProbeTarget(tmp_path, {}, "127.0.0.1", 0)
+    facts, target = replace(first_facts(command, "node-a"), state="running"), ProbeTarget(tmp_path, {}, "127.0.0.1", 0)
     images = Images(f"unix:{tmp_path}/s")
-    instance = JobInstance(order, folder, facts, target, report, socket=tmp_path / "job", engine=images)
+    instance = JobInstance(command, folder, facts, target, report, socket=tmp_path / "job", engine=images)
     with served(docker, tmp_path / "s"):
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(instance.run)

@@ -1,4 +1,4 @@
-"""What a job may say about its container: volumes, folders, user, network, ports, and the login for its image."""
+"""A job's container settings: volumes, bind mounts, user, network, ports and registry login."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def a_job(world: World, site: Site, code: str, **fields: object) -> StartJob:
 
 
 async def output(world: World, job: StartJob) -> str:
-    """What the job prints until it ends."""
+    """Run a job to completion and return its output."""
     assert isinstance(await start(world, job), Applied)
     ended = await world.state(job, "exited")
     tail = await world.tail(job, lambda text: bool(text))
@@ -46,22 +46,22 @@ async def output(world: World, job: StartJob) -> str:
     return tail.text.decode().strip()
 
 
-async def test_a_volume_stays_over_restarts_and_goes_with_its_job(world: World, site: Site):
+async def test_a_volume_survives_restarts_and_is_deleted_with_its_job(world: World, site: Site):
     await world.agent(engine=f"unix:{site.socket}")
     code = "echo x >>/var/lib/db/rows; busybox wc -l </var/lib/db/rows"
     job = a_job(world, site, code, container={"volumes": {"/var/lib/db": "data"}})
     assert await output(world, job) == "1"
-    again = attempt(job, 2)
-    world.claim(again, "node-a")
-    await start(world, again)
-    await world.state(again, "exited")
-    assert (await world.tail(again, lambda text: text == b"2\n")).text == b"2\n"
+    retry = attempt(job, 2)
+    world.claim(retry, "node-a")
+    await start(world, retry)
+    await world.state(retry, "exited")
+    assert (await world.tail(retry, lambda text: text == b"2\n")).text == b"2\n"
     assert site.podman("volume", "ls", "--quiet").split() == [f"{job.job}.data"]
     await world.send(ForgetJob("f1", "f", "default", job.job, job.job_uid))
     assert site.podman("volume", "ls", "--quiet") == ""
 
 
-async def test_a_folder_of_the_node_is_mounted_only_if_its_agent_shares_it(world: World, site: Site, tmp_path: Path):
+async def test_a_host_directory_is_mounted_only_if_the_agent_shares_it(world: World, site: Site, tmp_path: Path):
     shared, secret = tmp_path / "shared", tmp_path / "secret"
     for folder in (shared, secret):
         folder.mkdir()
@@ -74,36 +74,36 @@ async def test_a_folder_of_the_node_is_mounted_only_if_its_agent_shares_it(world
 
     assert await output(world, job(shared)) == "shared"
     for folder in (secret, shared / "way-out"):
-        refused = await world.send(job(folder))
-        words = f"container.volumes: this node does not share {folder}; start its agent with --share {folder}"
-        assert refused == Rejected(words, NOT_SHARED)
+        response = await world.send(job(folder))
+        message = f"container.volumes: this node does not share {folder}; start its agent with --share {folder}"
+        assert response == Rejected(message, NOT_SHARED)
 
 
-async def test_a_container_has_the_user_and_the_folder_that_its_job_names(world: World, site: Site):
+async def test_a_container_uses_the_jobs_user_and_working_directory(world: World, site: Site):
     await world.agent(engine=f"unix:{site.socket}")
     job = a_job(world, site, "busybox id -u; pwd", container={"user": "1234", "network": "host"}, workingDir="/bin")
     assert (await output(world, job)).split() == ["1234", "/bin"]
 
 
-async def test_a_port_of_the_node_leads_to_another_one_inside(world: World, site: Site, tmp_path: Path):
+async def test_a_host_port_maps_to_a_different_container_port(world: World, site: Site, tmp_path: Path):
     path = tmp_path / "apart.sock"
     image = f"{site.registry}/shell:1"
-    site.podman("pull", "--quiet", "--tls-verify=false", image)  # the registry cannot be reached from there
+    site.podman("pull", "--quiet", "--tls-verify=false", image)  # the isolated engine cannot reach the registry
     with running_engine(site, path, apart=True) as engine:
         await world.agent(engine=f"unix:{path}")
         code = "echo inside >index.html; exec busybox httpd -f -p 80"
-        asks = {"requiredHostPorts": ["8101:80/tcp"]}
-        job = a_job(world, site, code, container={"network": "bridge"}, workingDir="www", requirements=asks)
+        requirements = {"requiredHostPorts": ["8101:80/tcp"]}
+        job = a_job(world, site, code, container={"network": "bridge"}, workingDir="www", requirements=requirements)
         assert isinstance(await start(world, job), Applied)
         ready = await world.state(job, "ready")
-        there = ["nsenter", "--net", "--target", str(engine.pid), "busybox", "wget", "-q", "-O-"]
-        page = await anyio.run_process([*there, "http://127.0.0.1:8101/"], check=False)
+        fetch = ["nsenter", "--net", "--target", str(engine.pid), "busybox", "wget", "-q", "-O-"]
+        page = await anyio.run_process([*fetch, "http://127.0.0.1:8101/"], check=False)
         assert (page.stdout, page.stderr, ready.ports) == (b"inside\n", b"", ("8101/tcp",))
         await world.stop(job, grace=0)
         await world.state(job, "exited")
 
 
-async def test_a_restart_has_the_version_of_the_image_that_was_ready(world: World, site: Site):
+async def test_a_restart_uses_the_image_digest_that_was_last_ready(world: World, site: Site):
     image = f"{site.registry}/moves:latest"
     site.push_shell(image, "first")
     await world.agent(engine=f"unix:{site.socket}")
@@ -115,14 +115,14 @@ async def test_a_restart_has_the_version_of_the_image_that_was_ready(world: Worl
     await to_thread.run_sync(site.podman, "pull", "--quiet", image)
 
     async def version(number: int, digest: str | None) -> str:
-        again = replace(attempt(job, number), image_digest=digest or "")
-        world.claim(again, "node-a")
-        started = await start(world, again)
+        retry = replace(attempt(job, number), image_digest=digest or "")
+        world.claim(retry, "node-a")
+        started = await start(world, retry)
         assert isinstance(started, Applied), started
-        assert (await world.state(again, "ready", "exited")).alive
-        tail = await world.tail(again, lambda text: bool(text))
-        await world.send(StopJob(f"stop-{number}", "f", again.instance, 0))
-        await world.state(again, "exited")
+        assert (await world.state(retry, "ready", "exited")).alive
+        tail = await world.tail(retry, lambda text: bool(text))
+        await world.send(StopJob(f"stop-{number}", "f", retry.instance, 0))
+        await world.state(retry, "exited")
         return tail.text.decode()
 
     assert await version(2, ready.image_digest) == "first"
@@ -131,7 +131,7 @@ async def test_a_restart_has_the_version_of_the_image_that_was_ready(world: Worl
     assert await version(4, f"sha256:{'0' * 64}") == "second", "no registry has it"
 
 
-async def test_a_command_that_the_image_lacks_is_named(world: World, site: Site):
+async def test_a_command_missing_from_the_image_is_reported(world: World, site: Site):
     await world.agent(engine=f"unix:{site.socket}")
     job = world.job(image=f"{site.registry}/shell:1", command=["no-such-tool"])
     await start(world, job)
@@ -140,12 +140,12 @@ async def test_a_command_that_the_image_lacks_is_named(world: World, site: Site)
     assert site.podman("ps", "--all", "--quiet") == ""
 
 
-async def test_the_login_of_the_job_opens_a_private_registry_and_is_stored_nowhere(world: World, site: Site):
+async def test_a_registry_login_pulls_a_private_image_and_is_never_stored(world: World, site: Site):
     await world.agent(engine=f"unix:{site.socket}")
     job = world.job(image=f"{site.private}/shell:1", command=["sh", "-c", "echo in"])
-    refused = await start(world, job)
-    assert isinstance(refused, Rejected)
-    assert (refused.code, refused.error.partition(";")[0]) == (
+    response = await start(world, job)
+    assert isinstance(response, Rejected)
+    assert (response.code, response.error.partition(";")[0]) == (
         NO_IMAGE,
         f"{site.private}/shell:1: {site.private} denies access",
     )
@@ -158,10 +158,12 @@ async def test_the_login_of_the_job_opens_a_private_registry_and_is_stored_nowhe
     assert [path for path in files if PASSWORD.encode() in path.read_bytes()] == []
 
 
-async def test_a_job_replaces_the_entry_point_and_mounts_a_folder_read_only(world: World, site: Site, tmp_path: Path):
+async def test_a_job_overrides_the_entrypoint_and_mounts_a_directory_read_only(
+    world: World, site: Site, tmp_path: Path
+):
     await world.agent(engine=f"unix:{site.socket}", shares=[str(tmp_path)])
-    chosen = {"entrypoint": ["sh", "-c"], "volumes": {"/mnt": f"{tmp_path}:ro"}}
-    job = world.job(image=f"{site.registry}/shell:1", command=["busybox touch /mnt/new; true"], container=chosen)
+    container = {"entrypoint": ["sh", "-c"], "volumes": {"/mnt": f"{tmp_path}:ro"}}
+    job = world.job(image=f"{site.registry}/shell:1", command=["busybox touch /mnt/new; true"], container=container)
     assert await output(world, job) == "touch: /mnt/new: Read-only file system"
 
 
@@ -200,15 +202,15 @@ async def test_an_engine_without_cpusets_runs_the_container_unpinned(world: Worl
     assert (ended.cpus, ended.unpinned_reason) == (None, NO_CPUSET)
 
 
-async def test_an_image_for_another_architecture_is_refused(world: World, site: Site):
+async def test_an_image_for_another_architecture_is_rejected(world: World, site: Site):
     image = f"{site.registry}/foreign:1"
     site.push_for_architecture(image, "mips64le")
     await world.agent(engine=f"unix:{site.socket}")
-    refused = await start(world, world.job(image=image))
-    assert refused == Rejected(f"{image}: the image has no build for this node's CPU architecture", NO_IMAGE)
+    response = await start(world, world.job(image=image))
+    assert response == Rejected(f"{image}: the image has no build for this node's CPU architecture", NO_IMAGE)
 
 
-async def test_a_container_that_exceeds_its_memory_says_so(world: World, site: Site):
+async def test_a_container_that_exceeds_its_memory_limit_is_reported_as_out_of_memory(world: World, site: Site):
     await world.agent(engine=f"unix:{site.socket}")
     job = a_job(
         world, site, "busybox dd if=/dev/zero of=/dev/null bs=200M count=1", requirements={"requiredMemoryMiB": 20}
@@ -219,7 +221,7 @@ async def test_a_container_that_exceeds_its_memory_says_so(world: World, site: S
 
 
 async def test_podman_gives_a_container_its_gpu_and_all_other_settings(world: World, site: Site, tmp_path: Path):
-    """Each GPU is a copy of /dev/null."""
+    """Each fake GPU is a /dev/null device node."""
     nodes = [{"path": f"/dev/nvidia{index}", "type": "c", "major": 1, "minor": 3} for index in range(2)]
     gpus = [{"name": name, "containerEdits": {"deviceNodes": [node]}} for name, node in zip(GPUS, nodes, strict=True)]
     devices, path = tmp_path / "nvidia.json", tmp_path / "gpus.sock"
@@ -243,8 +245,8 @@ async def test_podman_gives_a_container_its_gpu_and_all_other_settings(world: Wo
         assert isinstance(await start(world, replace(job, devices=(GPUS[1],))), Applied)
         ready = await world.state(job, "ready", "exited")
         assert ready.alive, ready.reason
-        there = ["nsenter", "--net", "--target", str(engine.pid), "busybox", "wget", "-q", "-O-"]
-        page = await anyio.run_process([*there, "http://127.0.0.1:8101/"], check=False)
+        fetch = ["nsenter", "--net", "--target", str(engine.pid), "busybox", "wget", "-q", "-O-"]
+        page = await anyio.run_process([*fetch, "http://127.0.0.1:8101/"], check=False)
         await world.stop(job, grace=0)
         await world.state(job, "exited")
         await world.send(ForgetJob("f1", "f", "default", job.job, job.job_uid))

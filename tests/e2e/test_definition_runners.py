@@ -1,4 +1,4 @@
-"""Runner processes: reused, bounded, ended with all they started; what one does costs its own key only."""
+"""Runner processes are reused, limited and killed with their children, and a failure affects only one key."""
 
 from __future__ import annotations
 
@@ -24,21 +24,21 @@ def house(tmp_path: Path) -> Iterator[House]:
 
 
 @pytest.mark.req("T50")
-def test_a_runner_serves_pass_after_pass_until_the_file_changes(house: House) -> None:
+def test_a_runner_is_reused_until_the_file_changes(house: House) -> None:
     path = house.put("gadget")
-    one, two = house.create("gadget", "one"), house.create("gadget", "two")
+    first_ref, second_ref = house.create("gadget", "one"), house.create("gadget", "two")
     assert house.run(most=5) == 2
-    assert house.pid(one) == house.pid(two) != os.getpid()
-    first = house.pid(one)
+    assert house.pid(first_ref) == house.pid(second_ref) != os.getpid()
+    first = house.pid(first_ref)
     path.write_text(path.read_text() + "\n# changed\n")
-    house.wake(one)
+    house.wake(first_ref)
     house.run()
-    assert house.pid(one) != first
+    assert house.pid(first_ref) != first
     assert gone(first)
 
 
 @pytest.mark.req("T49")
-def test_a_runner_leads_a_group_of_its_own_and_sees_little_of_the_server(
+def test_a_runner_has_its_own_process_group_and_a_restricted_environment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "sentinel-secret")
@@ -57,8 +57,8 @@ def test_a_runner_leads_a_group_of_its_own_and_sees_little_of_the_server(
 
 
 @pytest.mark.req("T18", "T49")
-def test_the_runner_is_never_told_the_claims_token(tmp_path: Path) -> None:
-    """What it is sent is written down by the definition itself, from the stack of its own process."""
+def test_the_runner_never_receives_the_claim_token(tmp_path: Path) -> None:
+    """The definition records everything that its runner received by dumping its own call stack."""
     body = """
     frame, found = sys._getframe(), []
     while frame:
@@ -97,7 +97,7 @@ async def reconcile(ctx, resource):
     ],
     ids=["plain", "async"],
 )
-def test_a_pass_that_heeds_its_deadline_ends_cleanly(house: House, tmp_path: Path, head: str) -> None:
+def test_a_reconcile_that_times_out_runs_its_cleanup(house: House, tmp_path: Path, head: str) -> None:
     body = """
     try:
         time.sleep(3600)
@@ -111,13 +111,13 @@ def test_a_pass_that_heeds_its_deadline_ends_cleanly(house: House, tmp_path: Pat
     house.run()
     assert (tmp_path / "cleaned").read_text() == "yes"
     line = next(number for number, text in enumerate(path.read_text().splitlines(), 1) if "sleep(3600)" in text)
-    told = f"no result after 1 s, at slow.resource_manager.py:{line}: the runner was stopped"
-    assert house.events(ref) == [f"ReconcileFailed: {told}"]
+    message = f"no result after 1 s, at slow.resource_manager.py:{line}: the runner was stopped"
+    assert house.events(ref) == [f"ReconcileFailed: {message}"]
     assert house.errors(ref) == 1
 
 
 @pytest.mark.req("CM9", "T49")
-def test_a_pass_that_ignores_its_deadline_is_killed_with_all_it_started(house: House, tmp_path: Path) -> None:
+def test_a_reconcile_that_ignores_its_deadline_is_killed_with_its_children(house: House, tmp_path: Path) -> None:
     body = """
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     child = subprocess.Popen(["sleep", "3600"], preexec_fn=lambda: signal.signal(signal.SIGTERM, signal.SIG_IGN))
@@ -171,21 +171,21 @@ HOSTILE = {
 
 @pytest.mark.req("T49", "T23")
 @pytest.mark.parametrize("what", HOSTILE)
-def test_whatever_a_definition_does_costs_its_own_key_only(house: House, what: str) -> None:
-    body, told = HOSTILE[what]
+def test_a_misbehaving_definition_affects_only_its_own_key(house: House, what: str) -> None:
+    body, message = HOSTILE[what]
     house.put("bad", body, deadline=2)
     house.put("good")
     bad = house.create("bad", "b")
     house.run()
     good = house.create("good", "g")
     house.run()
-    assert told in house.events(bad)[0]
+    assert message in house.events(bad)[0]
     assert house.errors(bad) == 1
     assert house.ready(good) == "True/Fine"
 
 
 @pytest.mark.req("T49")
-def test_a_definition_that_forks_speaks_once_and_its_children_end_with_it(house: House, tmp_path: Path) -> None:
+def test_a_definition_that_forks_replies_once_and_leaks_no_children(house: House, tmp_path: Path) -> None:
     body = """
     for _ in range(5):
         if os.fork() == 0:
@@ -212,8 +212,8 @@ def test_a_definition_that_forks_speaks_once_and_its_children_end_with_it(house:
 
 
 @pytest.mark.req("T49")
-def test_a_thread_that_outlives_its_pass_makes_no_effect_of_another_resource(house: House) -> None:
-    """It asks in the name of its own pass, while the runner stands ready, and while it is at another pass."""
+def test_a_leaked_thread_cannot_create_effects_for_another_resource(house: House) -> None:
+    """The thread uses its original context, both while the runner is idle and during another reconcile."""
     body = """
     def late():
         for _ in range(200):
@@ -227,16 +227,16 @@ def test_a_thread_that_outlives_its_pass_makes_no_effect_of_another_resource(hou
     time.sleep(0.1)
     """
     house.put("thr", body)
-    worker, well = house.create("thr", "worker"), house.create("thr", "well")
+    worker, bystander = house.create("thr", "worker"), house.create("thr", "well")
     assert house.run(most=2) == 2
-    assert (house.ready(well), house.effects(well)) == ("True/Fine", [])
-    house.wake(well)
+    assert (house.ready(bystander), house.effects(bystander)) == ("True/Fine", [])
+    house.wake(bystander)
     house.wake(worker)
     house.run(most=2)
-    assert (house.ready(well), house.effects(well), house.errors(well)) == ("True/Fine", [], 0)
+    assert (house.ready(bystander), house.effects(bystander), house.errors(bystander)) == ("True/Fine", [], 0)
 
 
-def test_a_runner_that_says_what_nobody_asked_is_not_used_again(house: House) -> None:
+def test_a_runner_that_sends_unsolicited_messages_is_not_reused(house: House) -> None:
     spam = """
     if resource.key == "spam":
         for number in range(3, 64):
@@ -248,13 +248,13 @@ def test_a_runner_that_says_what_nobody_asked_is_not_used_again(house: House) ->
     house.put("sock", spam)
     house.create("sock", "spam")
     house.run()
-    well = house.create("sock", "well", {"size": 7})
+    bystander = house.create("sock", "well", {"size": 7})
     house.run()
-    assert (house.ready(well), house.get(well).status.own["size"]) == ("True/Fine", 7)
+    assert (house.ready(bystander), house.get(bystander).status.own["size"]) == ("True/Fine", 7)
 
 
 @pytest.mark.req("T49")
-def test_what_a_definition_prints_is_read_and_only_the_last_of_it_kept(house: House) -> None:
+def test_definition_output_is_drained_and_only_its_tail_is_retained(house: House) -> None:
     house.put(
         "loud", "[sys.stdout.write('x' * 1_000_000 + '\\n') for _ in range(200)]\n    os.write(1, b'last words\\n')"
     )
@@ -289,14 +289,12 @@ def test_a_file_that_cannot_be_loaded_stalls_its_own_resources(
         bad = house.create("bad", "b")
         house.run()
         assert house.ready(bad) == "False/DefinitionUnusable"
-        stalled = next(one for one in house.get(bad).status.conditions if one.type == "Stalled")
+        stalled = next(condition for condition in house.get(bad).status.conditions if condition.type == "Stalled")
         assert told in stalled.message
 
 
 @pytest.mark.req("T49")
-def test_a_file_that_could_not_be_loaded_is_not_tried_again_at_once_nor_for_each_of_its_resources(
-    house: House, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_load_failure_is_cached_until_the_file_changes(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
     house.put("bad").write_text("def (")
     tried: list[str] = []
     started = RunnerPool._started
@@ -314,39 +312,39 @@ def test_a_file_that_could_not_be_loaded_is_not_tried_again_at_once_nor_for_each
 
 
 @pytest.mark.req("T49", "T27")
-def test_passes_that_never_come_back_leave_runners_to_the_other_kinds(house: House, tmp_path: Path) -> None:
-    """As many of one kind as there are workers, and more: the other kind does not wait for any deadline."""
+def test_stuck_reconciles_do_not_starve_other_kinds(house: House, tmp_path: Path) -> None:
+    """One kind has more stuck resources than there are workers, yet the other kind does not wait for a deadline."""
     house.put("deaf", "Path(resource.spec.folder, str(os.getpid())).touch(); time.sleep(3600)")
     house.put("good")
-    began = tmp_path / "began"
-    began.mkdir()
+    markers = tmp_path / "began"
+    markers.mkdir()
     for number in range(6):
-        house.create("deaf", f"d{number}", {"folder": str(began)})
+        house.create("deaf", f"d{number}", {"folder": str(markers)})
     house.host.passes.start()
-    until(lambda: len(list(began.iterdir())) >= 3)
+    until(lambda: len(list(markers.iterdir())) >= 3)
     good = house.create("good", "g")
     until(lambda: house.ready(good) == "True/Fine")
-    assert len(list(began.iterdir())) == 3
+    assert len(list(markers.iterdir())) == 3
 
 
 @pytest.mark.req("T51")
-def test_a_runner_of_a_dead_server_is_ended_and_a_stranger_with_its_number_is_not(tmp_path: Path) -> None:
-    ours, stranger = (
+def test_an_orphaned_runner_is_killed_but_a_process_that_reused_its_pid_is_not(tmp_path: Path) -> None:
+    ours, unrelated = (
         psutil.Popen(["sleep", "3600"], start_new_session=True),
         psutil.Popen(["sleep", "3600"], start_new_session=True),
     )
-    notes = tmp_path / "runners"
-    notes.mkdir()
-    (notes / str(ours.pid)).write_text(repr(ours.create_time()))
-    (notes / str(stranger.pid)).write_text(repr(stranger.create_time() - 1))
-    (notes / "999999999").write_text("1.0")
-    (notes / "junk").write_text("")
-    assert reap(notes) == 1
+    records = tmp_path / "runners"
+    records.mkdir()
+    (records / str(ours.pid)).write_text(repr(ours.create_time()))
+    (records / str(unrelated.pid)).write_text(repr(unrelated.create_time() - 1))
+    (records / "999999999").write_text("1.0")
+    (records / "junk").write_text("")
+    assert reap(records) == 1
     assert ours.wait(60) == -signal.SIGKILL
-    assert stranger.poll() is None
-    assert list(notes.iterdir()) == []
-    stranger.kill()
-    stranger.wait()
+    assert unrelated.poll() is None
+    assert list(records.iterdir()) == []
+    unrelated.kill()
+    unrelated.wait()
 
 
 @pytest.mark.req("T51")
@@ -355,14 +353,14 @@ def test_a_runner_notices_that_its_server_is_gone(house: House, tmp_path: Path) 
     ref = house.create("gadget", "g")
     house.run()
     runner = psutil.Process(house.pid(ref))
-    (note,) = (tmp_path / "data" / "runners").iterdir()
-    assert (int(note.name), float(note.read_text())) == (runner.pid, runner.create_time())
+    (record,) = (tmp_path / "data" / "runners").iterdir()
+    assert (int(record.name), float(record.read_text())) == (runner.pid, runner.create_time())
     house.host._pool._idle[0].channel.close()
     assert psutil.wait_procs([runner], timeout=60)[1] == []
 
 
 @pytest.mark.req("T23")
-def test_a_server_that_stops_gives_the_claim_back_and_counts_nothing(house: House, tmp_path: Path) -> None:
+def test_shutdown_releases_the_claim_without_counting_an_error(house: House, tmp_path: Path) -> None:
     house.put("slow", "Path(resource.spec.folder, 'begun').touch(); time.sleep(3600)")
     ref = house.create("slow", "s", {"folder": str(tmp_path)})
     house.host.passes.start()
@@ -377,18 +375,18 @@ def test_a_server_that_stops_gives_the_claim_back_and_counts_nothing(house: Hous
 
 
 @pytest.mark.req("T23")
-def test_a_server_that_stops_while_a_file_is_loaded_blames_nobody(house: House, tmp_path: Path) -> None:
-    begun = tmp_path / "begun"
-    house.put("slow", head=f"Path({str(begun)!r}).touch(); time.sleep(3600)")
+def test_shutdown_while_loading_a_file_records_no_error(house: House, tmp_path: Path) -> None:
+    marker = tmp_path / "begun"
+    house.put("slow", head=f"Path({str(marker)!r}).touch(); time.sleep(3600)")
     ref = house.create("slow", "s")
     house.host.passes.start()
-    until(begun.exists)
+    until(marker.exists)
     house.host.passes.stop(timeout=120)
     assert (house.errors(ref), house.events(ref), house.ready(ref)) == (0, [], "")
 
 
 @pytest.mark.req("T57", "S19")
-def test_what_a_definition_was_trusted_with_stands_nowhere_though_it_tells_everything(
+def test_a_secret_leaked_by_a_definition_is_masked_and_never_stored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     secret = 'sentinel-"quoted"-credential'
@@ -410,22 +408,22 @@ def test_what_a_definition_was_trusted_with_stands_nowhere_though_it_tells_every
         house.put("leaky", body)
         ref = house.create("leaky", "l")
         house.run(most=5)
-        told = house.get(ref).status.conditions[0].message
-        assert told == "efficient ***"
+        message = house.get(ref).status.conditions[0].message
+        assert message == "efficient ***"
         for generation in (2, 3):
             house.store.write(
                 lambda tx, size=generation: resources.replace(tx, resources.get(tx, ref), document={"size": size})
             )
             until(house.run)
-        assert any("ValueError: ***" in one for one in house.events(ref))
-        assert any("the runner exited with 1: ***" in one for one in house.events(ref))
+        assert any("ValueError: ***" in event for event in house.events(ref))
+        assert any("the runner exited with 1: ***" in event for event in house.events(ref))
     files = [path for path in (tmp_path / "data").rglob("*") if path.is_file()]
     assert files
     assert not [path for path in files if b"sentinel" in path.read_bytes()]
 
 
 @pytest.mark.req("CM6")
-def test_a_host_that_is_started_and_stopped_twice_works_once(house: House) -> None:
+def test_starting_and_stopping_a_host_are_idempotent(house: House) -> None:
     house.put("gadget")
     ref = house.create("gadget", "g")
     house.host.start()

@@ -1,4 +1,4 @@
-"""A credential that a definition tells everywhere it can: nobody reads it anywhere."""
+"""A credential that a definition leaks through every channel is never shown or stored."""
 
 from __future__ import annotations
 
@@ -70,9 +70,9 @@ def spill(run, given):
 def fleet() -> Iterator[Fleet]:
     with tempfile.TemporaryDirectory(prefix="rm") as name:
         folder = Path(name)
-        started = Fleet(folder)
-        started.cwd = folder
-        started.environment |= {
+        instance = Fleet(folder)
+        instance.cwd = folder
+        instance.environment |= {
             "PYTHONPATH": str(ROOT),
             "XDG_CONFIG_HOME": str(folder / "config"),
             "FORGE_TOKEN": SENTINEL,
@@ -87,33 +87,37 @@ def fleet() -> Iterator[Fleet]:
         (folder / "server.toml").write_text(
             '[definitions]\nloadSeconds = 120\npassEnvironment = ["FORGE_TOKEN", "PIN"]\n'
         )
-        yield started
-        started.end()
+        yield instance
+        instance.end()
 
 
 def put(fleet: Fleet, kind: str, name: str, spec: object) -> tuple[int, str]:
     document = {"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
-    ran = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(document))
-    return ran.code, ran.out + ran.err
+    result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(document))
+    return result.code, result.out + result.err
 
 
 @pytest.mark.req("S19", "T57")
-def test_the_credential_of_a_provider_is_found_nowhere(fleet: Fleet, tmp_path: Path) -> None:
-    served = fleet.server("--config", str(fleet.folder / "server.toml"))
-    assert "ready" in served.line
+def test_a_provider_credential_is_never_shown_or_stored(fleet: Fleet, tmp_path: Path) -> None:
+    server = fleet.server("--config", str(fleet.folder / "server.toml"))
+    assert "ready" in server.line
     assert fleet.rmctl("secret", "set", "hooks", "key", stdin=HOOK).code == 0
     wakes = [{"kind": "leak", "key": "settle"}]
-    told = [put(fleet, "webhook", "forge", {"secret": {"secret": "hooks", "key": "key"}, "wakes": wakes})]
-    told += [put(fleet, "leak", mode, {"mode": mode, "pw": PASSWORD}) for mode in ("settle", "raise", "die", "refuse")]
-    assert [code for code, _ in told] == [0, 0, 0, 0, 2]
-    shown = {"settle": "efficient ***", "raise": "ValueError: ***", "die": "exited with 3"}
-    until(lambda: all(words in fleet.rmctl("events", "--for", f"leak/{name}").out for name, words in shown.items()))
+    outputs = [put(fleet, "webhook", "forge", {"secret": {"secret": "hooks", "key": "key"}, "wakes": wakes})]
+    outputs += [
+        put(fleet, "leak", mode, {"mode": mode, "pw": PASSWORD}) for mode in ("settle", "raise", "die", "refuse")
+    ]
+    assert [code for code, _ in outputs] == [0, 0, 0, 0, 2]
+    expected = {"settle": "efficient ***", "raise": "ValueError: ***", "die": "exited with 3"}
+    until(
+        lambda: all(message in fleet.rmctl("events", "--for", f"leak/{name}").out for name, message in expected.items())
+    )
     until(lambda: "failed" in fleet.rmctl("runs").out)
     assert fleet.rmctl("reconcile", "leak/settle").code == 0
     until(lambda: "indeterminate" in fleet.rmctl("effects").out)
     debug = tmp_path / "debug.tgz"
     assert fleet.rmctl("doctor", "--bundle", str(debug)).code == 0
-    words = (
+    commands = (
         *(("describe", f"leak/{name}") for name in ("settle", "raise", "die")),
         *(("why", f"leak/{name}") for name in ("settle", "raise", "die")),
         *((verb, "-o", "json") for verb in ("events", "effects", "runs")),
@@ -121,14 +125,14 @@ def test_the_credential_of_a_provider_is_found_nowhere(fleet: Fleet, tmp_path: P
         ("get", "queue", "-o", "json"),
         ("metrics",),
     )
-    told += [(ran.code, ran.out + ran.err) for ran in (fleet.rmctl(*one) for one in words)]
-    assert not [text for _, text in told if SENTINEL in text or HOOK in text]
+    outputs += [(result.code, result.out + result.err) for result in (fleet.rmctl(*args) for args in commands)]
+    assert not [text for _, text in outputs if SENTINEL in text or HOOK in text]
     with tarfile.open(debug) as archive:
         for member in archive.getmembers():
             file = archive.extractfile(member)
             assert file is not None
             content = file.read()
-            assert not [one for one in (SENTINEL, HOOK, PASSWORD) if one.encode() in content], member.name
+            assert not [secret for secret in (SENTINEL, HOOK, PASSWORD) if secret.encode() in content], member.name
     files = [path for path in fleet.folder.rglob("*") if path.is_file()]
     assert {"state.db", "state.db-wal"} <= {path.name for path in files}
     assert [path for path in files if SENTINEL.encode() in path.read_bytes()] == []

@@ -1,4 +1,4 @@
-"""A kind in one file, from a project's folder to the wire: applied, shown, patched, deleted, mended."""
+"""The lifecycle of a single-file custom kind through a real server: apply, get, patch, delete and recovery."""
 
 from __future__ import annotations
 
@@ -70,17 +70,17 @@ def reconcile(ctx, resource):
 
 @pytest.fixture
 def fleet() -> Iterator[Fleet]:
-    """Two projects with files of their own, and a server that knows them."""
+    """Two projects with separate definition directories, and a server configuration that lists both."""
     with tempfile.TemporaryDirectory(prefix="rm") as name:
         folder = Path(name)
         for project in ("site", "shop"):
             (folder / project / ".rm" / "resource-managers").mkdir(parents=True)
         projects = f'default = "{folder / "site"}"\nshop = "{folder / "shop"}"\n'
         (folder / "server.toml").write_text(f"[definitions]\nloadSeconds = 120\n[definitions.projects]\n{projects}")
-        started = Fleet(folder)
-        started.environment["XDG_CONFIG_HOME"] = str(folder / "config")
-        yield started
-        started.end()
+        instance = Fleet(folder)
+        instance.environment["XDG_CONFIG_HOME"] = str(folder / "config")
+        yield instance
+        instance.end()
 
 
 def put(fleet: Fleet, project: str, text: str = NOTE, name: str = "note") -> Path:
@@ -100,7 +100,7 @@ def serve(fleet: Fleet) -> None:
 
 @pytest.mark.req("T47", "T48", "T54")
 @pytest.mark.quick
-def test_a_resource_of_a_kind_in_one_file_lives_and_goes(fleet: Fleet) -> None:
+def test_a_custom_resource_is_created_patched_and_deleted(fleet: Fleet) -> None:
     put(fleet, "site")
     serve(fleet)
     created = fleet.rmctl("apply", "-f", "-", "--wait", "--timeout", "300s", stdin=a_note(fleet, text="one"))
@@ -118,8 +118,8 @@ def test_a_resource_of_a_kind_in_one_file_lives_and_goes(fleet: Fleet) -> None:
     assert patched.code == 0, patched.err
     assert fleet.rmctl("wait", "note/hi", "--for=Ready", "--timeout", "300s").code == 0
     assert out.read_text() == "four"
-    gone = fleet.rmctl("delete", "note/hi", "--timeout", "300s")
-    assert (gone.code, out.exists()) == (0, False)
+    deleted = fleet.rmctl("delete", "note/hi", "--timeout", "300s")
+    assert (deleted.code, out.exists()) == (0, False)
     assert "notes" in fleet.rmctl("api-resources").out
 
 
@@ -134,15 +134,15 @@ def reconcile(ctx, resource):
 
 
 @pytest.mark.req("T18", "T49")
-def test_a_started_server_keeps_the_claims_of_its_own_passes(fleet: Fleet) -> None:
-    """A claim that is voided during its pass lets a second pass over the same key begin."""
+def test_a_starting_server_does_not_void_its_own_claims(fleet: Fleet) -> None:
+    """Voiding a claim during its reconcile would allow a second, concurrent reconcile of the same key."""
     put(fleet, "site", BUSY, "busy")
     settings = fleet.folder / "server.toml"
     settings.write_text(f'logLevel = "debug"\n{settings.read_text()}')
     serve(fleet)
     manifest = "apiVersion: rmctl/v1\nkind: busy\nmetadata: {name: NAME}\nspec: {}\n---\n"
-    made = fleet.rmctl("apply", "-f", "-", stdin="".join(manifest.replace("NAME", name) for name in "abcd"))
-    assert made.code == 0, made.err
+    applied = fleet.rmctl("apply", "-f", "-", stdin="".join(manifest.replace("NAME", name) for name in "abcd"))
+    assert applied.code == 0, applied.err
     fleet.end()
     log = fleet.folder / "server.log"
     log.unlink()
@@ -164,31 +164,31 @@ def test_a_definition_can_apply_a_resource_of_another_kind(fleet: Fleet) -> None
     assert (fleet.folder / "out.txt").read_text() == "one"
 
 
-def test_the_fields_of_a_kind_are_those_of_its_file_in_this_project(fleet: Fleet) -> None:
+def test_explain_shows_the_fields_defined_in_the_current_project(fleet: Fleet) -> None:
     put(fleet, "site")
     put(fleet, "shop", NOTE.replace("text: str", "words: str"))
     serve(fleet)
-    told = fleet.rmctl("explain", "notes.spec")
-    assert [line.split() for line in told.out.splitlines()[-2:]] == [
+    explained = fleet.rmctl("explain", "notes.spec")
+    assert [line.split() for line in explained.out.splitlines()[-2:]] == [
         ["path", "string", "required"],
         ["text", "string", "default", "hello"],
     ]
     assert "words" in fleet.rmctl("explain", "note.spec", "-p", "shop").out
     assert "length" in fleet.rmctl("explain", "note.status").out
-    refused = fleet.rmctl("explain", "note.spec.pat")
-    assert (refused.code, "did you mean path?" in refused.err) == (2, True)
+    rejected = fleet.rmctl("explain", "note.spec.pat")
+    assert (rejected.code, "did you mean path?" in rejected.err) == (2, True)
 
 
 @pytest.mark.req("T48")
-def test_a_spec_that_the_files_model_does_not_take_is_refused_where_it_stands(fleet: Fleet) -> None:
+def test_an_invalid_spec_is_rejected_with_its_line_and_column(fleet: Fleet) -> None:
     put(fleet, "site")
     serve(fleet)
     bad = fleet.folder / "bad.yaml"
     bad.write_text("apiVersion: rmctl/v1\nkind: note\nmetadata: {name: hi}\nspec:\n  path: 3\n  txt: x\n")
-    refused = fleet.rmctl("apply", "-f", str(bad))
-    assert refused.code == 2
-    assert f"{bad}:5:3: spec.path: expected text, got 3" in refused.err
-    assert f"{bad}:6:3: unknown field spec.txt (did you mean text?)" in refused.err
+    rejected = fleet.rmctl("apply", "-f", str(bad))
+    assert rejected.code == 2
+    assert f"{bad}:5:3: spec.path: expected text, got 3" in rejected.err
+    assert f"{bad}:6:3: unknown field spec.txt (did you mean text?)" in rejected.err
     assert fleet.rmctl("get", "notes").out == ""
     patched = fleet.rmctl("apply", "-f", "-", "--dry-run=server", stdin=a_note(fleet))
     assert (patched.code, fleet.rmctl("get", "notes").out) == (0, "")
@@ -207,17 +207,17 @@ def test_a_spec_that_the_files_model_does_not_take_is_refused_where_it_stands(fl
     ],
     ids=["syntax", "name", "exits"],
 )
-def test_a_file_that_is_no_definition_refuses_the_apply_with_the_reason(fleet: Fleet, text: str, told: str) -> None:
+def test_an_invalid_definition_file_fails_the_apply_with_a_reason(fleet: Fleet, text: str, told: str) -> None:
     put(fleet, "site", text)
     serve(fleet)
-    refused = fleet.rmctl("apply", "-f", "-", stdin=a_note(fleet))
-    assert refused.code == 2
-    assert told in refused.err
+    rejected = fleet.rmctl("apply", "-f", "-", stdin=a_note(fleet))
+    assert rejected.code == 2
+    assert told in rejected.err
     assert fleet.rmctl("get", "notes").out == ""
 
 
 @pytest.mark.req("T14", "CX7", "T47")
-def test_files_of_the_same_name_in_two_projects_never_meet(fleet: Fleet) -> None:
+def test_definitions_with_the_same_name_are_isolated_by_project(fleet: Fleet) -> None:
     put(fleet, "site")
     put(fleet, "shop", NOTE.replace("len(text)", "-1").replace("path: str", "path: str\n    price: int"))
     serve(fleet)
@@ -239,7 +239,7 @@ def test_files_of_the_same_name_in_two_projects_never_meet(fleet: Fleet) -> None
 
 
 @pytest.mark.req("T47", "T50")
-def test_a_file_that_goes_stalls_its_resources_and_one_that_comes_back_heals_them(fleet: Fleet) -> None:
+def test_resources_stall_while_their_definition_is_missing_and_then_recover(fleet: Fleet) -> None:
     path = put(fleet, "site")
     serve(fleet)
     fleet.rmctl("apply", "-f", "-", "--wait", "--timeout", "300s", stdin=a_note(fleet))
@@ -252,7 +252,7 @@ def test_a_file_that_goes_stalls_its_resources_and_one_that_comes_back_heals_the
 
 
 @pytest.mark.req("T47")
-def test_a_key_that_is_no_name_has_one_on_the_wire_and_people_need_not_know_it(fleet: Fleet) -> None:
+def test_a_free_form_key_gets_a_generated_name_that_the_cli_hides(fleet: Fleet) -> None:
     put(fleet, "site")
     serve(fleet)
     document = json.loads(a_note(fleet))
@@ -264,45 +264,47 @@ def test_a_key_that_is_no_name_has_one_on_the_wire_and_people_need_not_know_it(f
     assert len(shown["metadata"]["name"]) == 18
     assert "annotations" not in shown["metadata"]
     assert fleet.rmctl("get", "notes").out.splitlines()[1].startswith("note/acme/site#12  True")
-    found = fleet.rmctl("get", "notes", "--field-selector", "metadata.key=acme/site#12", "-o", "name")
-    assert found.out == "note/acme/site#12\n"
+    selected = fleet.rmctl("get", "notes", "--field-selector", "metadata.key=acme/site#12", "-o", "name")
+    assert selected.out == "note/acme/site#12\n"
     again = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(shown))
     assert again.out == "note/acme/site#12 unchanged\n"
     assert fleet.rmctl("describe", "note/acme/site#12").out.startswith("note/acme/site#12: ")
-    for words in (("effects",), ("events",), ("why", "note/acme/site#12")):
-        told = fleet.rmctl(*words).out
-        assert ("note/acme/site#12" in told, shown["metadata"]["name"] in told) == (True, False), told
+    for args in (("effects",), ("events",), ("why", "note/acme/site#12")):
+        output = fleet.rmctl(*args).out
+        assert ("note/acme/site#12" in output, shown["metadata"]["name"] in output) == (True, False), output
     (effect,) = json.loads(fleet.rmctl("get", "effects", "-o", "json").out)["items"]
     assert effect["owner"]["resourceKey"] == "acme/site#12"
-    gone = fleet.rmctl("delete", "note/acme/site#12", "--timeout", "300s")
-    assert (gone.code, gone.out) == (0, "note/acme/site#12 deleted\n")
+    deleted = fleet.rmctl("delete", "note/acme/site#12", "--timeout", "300s")
+    assert (deleted.code, deleted.out) == (0, "note/acme/site#12 deleted\n")
 
 
-def test_a_key_with_control_characters_is_refused(fleet: Fleet) -> None:
+def test_a_key_with_control_characters_is_rejected(fleet: Fleet) -> None:
     put(fleet, "site")
     serve(fleet)
     document = json.loads(a_note(fleet))
     document["metadata"] = {"key": "a\u0007b"}
-    refused = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(document))
-    assert refused.code == 2
-    assert "metadata.key: control characters are not allowed" in refused.err
+    rejected = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(document))
+    assert rejected.code == 2
+    assert "metadata.key: control characters are not allowed" in rejected.err
 
 
 @pytest.mark.req("CL1", "CL2", "CL3", "CL4", "CL5")
-def test_a_kind_of_ones_own_is_listed_and_told_of_like_any_other(fleet: Fleet) -> None:
+def test_a_custom_kind_is_listed_and_described_like_a_built_in_one(fleet: Fleet) -> None:
     put(fleet, "site")
     serve(fleet)
     empty = fleet.rmctl("get", "notes")
     assert (empty.code, empty.out, empty.err) == (0, "", "no notes in project default\n")
     fleet.rmctl("apply", "-f", "-", "--wait", "--timeout", "300s", stdin=a_note(fleet))
-    heads, row = fleet.rmctl("get", "notes").out.splitlines()
-    assert heads.split() == ["NAME", "READY", "REASON", "AGE", "WHERE", "DETAIL"]
+    header, row = fleet.rmctl("get", "notes").out.splitlines()
+    assert header.split() == ["NAME", "READY", "REASON", "AGE", "WHERE", "DETAIL"]
     assert row.split()[:3] == ["note/hi", "True", "Written"]
-    told = fleet.rmctl("describe", "note/hi").out
-    assert [one for one in ("Generation", "Conditions", "Effects", "Finalizers", "Events") if one not in told] == []
-    for words in (("get", "notes", "--nope"), ("describe",), ("get", "notes", "-o", "nope"), ("runs", "--nope")):
-        refused = fleet.rmctl(*words)
-        assert (refused.code, refused.out, refused.err.startswith("rmctl: error: ")) == (2, "", True)
+    described = fleet.rmctl("describe", "note/hi").out
+    assert [
+        title for title in ("Generation", "Conditions", "Effects", "Finalizers", "Events") if title not in described
+    ] == []
+    for args in (("get", "notes", "--nope"), ("describe",), ("get", "notes", "-o", "nope"), ("runs", "--nope")):
+        rejected = fleet.rmctl(*args)
+        assert (rejected.code, rejected.out, rejected.err.startswith("rmctl: error: ")) == (2, "", True)
     for verb in ("get", "runs", "init", "dev"):
-        helped = fleet.rmctl(verb, "--help")
-        assert (helped.code, f"rmctl {verb}" in helped.out, helped.err) == (0, True, "")
+        usage = fleet.rmctl(verb, "--help")
+        assert (usage.code, f"rmctl {verb}" in usage.out, usage.err) == (0, True, "")

@@ -1,4 +1,4 @@
-"""The cloud demo, and demos that share a machine; test_readme.py and test_wheel.py run the main demo."""
+"""The cloud demo and concurrent demos; test_readme.py and test_wheel.py cover the main demo."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def test_the_cloud_demo_launches_instances_for_its_jobs_and_terminates_them(gold
     golden("cli/demo-cloud.txt", output)
 
 
-# Each of these tests has subnets of its own, which real demos and tests that run in parallel never take.
+# Each test uses its own subnets, so it cannot collide with a real demo or a parallel test.
 
 
 def test_a_second_demo_gets_another_subnet(tmp_path: Path) -> None:
@@ -40,7 +40,7 @@ def test_a_subnet_is_held_until_its_demo_ends(tmp_path: Path) -> None:
         assert again.subnet == 242
 
 
-def test_a_port_in_use_is_named(tmp_path: Path) -> None:
+def test_a_port_in_use_is_reported(tmp_path: Path) -> None:
     with (
         socket.create_server(("127.0.243.12", 8301)),
         pytest.raises(CliError, match=r"^127\.0\.243\.12:8301, .*: Address already in use$"),

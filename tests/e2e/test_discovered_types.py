@@ -1,4 +1,4 @@
-"""A real server launches from the first tier on the page of instance types, which has no image ID, size or price."""
+"""A real server launches from the first tier in instance-types.md, which specifies no image ID, size or price."""
 
 from __future__ import annotations
 
@@ -72,5 +72,5 @@ def test_the_cheapest_fitting_type_is_launched_with_the_pinned_image(discovering
         assert re.search(line, described), described
     assert fleet.rmctl("apply", "-f", "-", stdin=SPARES % "m6i.large").code == 0
     for name in ("c6i.large", "m6i.*"):
-        refused = fleet.rmctl("apply", "-f", "-", stdin=SPARES % name)
-        assert f'"{name}" is not one of tier on-demand' in refused.err
+        rejected = fleet.rmctl("apply", "-f", "-", stdin=SPARES % name)
+        assert f'"{name}" is not one of tier on-demand' in rejected.err

@@ -1,4 +1,4 @@
-"""Full disks: the server refuses writes, reads on and heals by itself, and a job does not wait for its log."""
+"""On a full disk, the server rejects writes, serves reads and recovers, and jobs never block on their logs."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ APART = ["unshare", "--map-root-user", "--mount"]
 
 
 def may_mount() -> bool:
-    """In a namespace of its own; some containers forbid even that."""
+    """Return whether mounting works in a new namespace, which some containers forbid."""
     probe = [*APART, "mount", "-t", "tmpfs", "tmpfs", "/mnt"]
     return subprocess.run(probe, capture_output=True, check=False).returncode == 0
 
 
 @pytest.mark.req("B113")
-def test_a_server_on_a_full_disk() -> None:
+def test_a_server_on_a_full_disk_rejects_writes_serves_reads_and_recovers() -> None:
     if not may_mount():
-        print("no file system may be mounted here: tests/unit/store/test_full_disk.py limits pages instead")
+        print("cannot mount a file system here: tests/unit/store/test_full_disk.py limits pages instead")
         return
     with tempfile.TemporaryDirectory(prefix="rmctl-") as folder:
-        story = [*APART, sys.executable, "-m", "tests.support.full_disk", folder]
-        told = subprocess.run(story, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert told.returncode == 0, told.stderr
+        command = [*APART, sys.executable, "-m", "tests.support.full_disk", folder]
+        result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
     full = "rmctl: error: (InsufficientStorage) disk full: nothing can be written until space is freed\n"
     file = Path(folder) / "data" / "state.db"
-    assert json.loads(told.stdout) == {
+    assert json.loads(result.stdout) == {
         "before": 0,
         "while it is full": [5, full],
         "reads go on": [0, "bundle/before\n"],
@@ -44,14 +44,14 @@ def test_a_server_on_a_full_disk() -> None:
     }
 
 
-def test_a_job_writes_on_while_the_disk_for_its_output_is_full(tmp_path: Path) -> None:
+def test_a_job_keeps_running_while_its_log_disk_is_full(tmp_path: Path) -> None:
     if not may_mount():
-        print("no file system may be mounted here: tests/unit/agent/test_output.py refuses writes instead")
+        print("cannot mount a file system here: tests/unit/agent/test_output.py fails writes instead")
         return
-    story = [*APART, sys.executable, "-m", "tests.support.full_log_disk", str(tmp_path)]
-    told = subprocess.run(story, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert told.returncode == 0, told.stderr
-    assert json.loads(told.stdout) == {
+    command = [*APART, sys.executable, "-m", "tests.support.full_log_disk", str(tmp_path)]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    assert json.loads(result.stdout) == {
         "code": 0,
         "gaps": 1,
         "secrets": 0,

@@ -1,4 +1,4 @@
-"""Nodes are emptied with real servers, agents and processes: what moves, what stays and why, and who may stop it."""
+"""Drains with real servers, agents and processes: which jobs move or stay, and how a drain is cancelled."""
 
 from __future__ import annotations
 
@@ -31,47 +31,47 @@ JOB = """\
 
 @pytest.fixture
 def fleet() -> Iterator[Fleet]:
-    with a_fleet() as made:
-        made.server()
-        yield made
+    with a_fleet() as instance:
+        instance.server()
+        yield instance
 
 
 def applied(fleet: Fleet, name: str, jobs: int, *, command: list[str] | None = None, policy: str = "") -> None:
     text = JOBS.format(name=name, policy=policy)
     text += "".join(JOB.format(number=n, command=json.dumps(command or ["sleep", "1000"])) for n in range(jobs))
-    ran = fleet.rmctl("apply", "-f", "-", "--wait", stdin=text)
-    assert ran.code == 0, ran.err
+    result = fleet.rmctl("apply", "-f", "-", "--wait", stdin=text)
+    assert result.code == 0, result.err
 
 
-def read(fleet: Fleet, *words: str) -> Any:
-    ran = fleet.rmctl("get", *words, "-o", "json")
-    assert ran.code == 0, ran.err
-    return json.loads(ran.out)
+def read(fleet: Fleet, *args: str) -> Any:
+    result = fleet.rmctl("get", *args, "-o", "json")
+    assert result.code == 0, result.err
+    return json.loads(result.out)
 
 
 def nodes_of_jobs(fleet: Fleet) -> dict[str, str | None]:
     return {job["metadata"]["name"]: job["status"].get("node") for job in read(fleet, "jobs")["items"]}
 
 
-def awaited(fleet: Fleet, what: str, path: str, value: str) -> None:
-    ran = fleet.rmctl("wait", what, f"--for=jsonpath={path}={value}")
-    assert ran.code == 0, ran.err
+def awaited(fleet: Fleet, resource: str, path: str, value: str) -> None:
+    result = fleet.rmctl("wait", resource, f"--for=jsonpath={path}={value}")
+    assert result.code == 0, result.err
 
 
 @pytest.mark.req("F250", "F258", "F260", "F261", "F262", "F264", "F266", "F267", "F274", "FA28", "S7")
-def test_jobs_that_fit_nowhere_are_named_and_stay_when_the_time_is_up(fleet: Fleet) -> None:
-    """The drain outlives its server: only rows keep it going."""
+def test_jobs_that_fit_nowhere_are_reported_and_stay_after_the_timeout(fleet: Fleet) -> None:
+    """The drain survives a server restart, because all its state is in the database."""
     fleet.agent("a", "--capacity", "8")
     applied(fleet, "ch", 8)
     fleet.agent("b", "--capacity", "6")
     assert fleet.rmctl("get", "drain/a").code == 3
     assert fleet.rmctl("drain", "a", "--wait=false").out == "drain/a started\n"
-    begun = read(fleet, "drain/a")["status"]
-    assert begun.get("counts", {}).get("moved", 0) < 6, "the command has waited for the moves"
+    initial = read(fleet, "drain/a")["status"]
+    assert initial.get("counts", {}).get("moved", 0) < 6, "the command must not wait for the moves"
     awaited(fleet, "drain/a", "{.status.counts.moved}", "6")
     awaited(fleet, "drain/a", "{.status.phase}", "waiting")
     before = read(fleet, "drain/a")["status"]
-    stuck = {one["jobId"]: one["reason"] for one in before["jobs"] if one["status"] == "stuck"}
+    stuck = {entry["jobId"]: entry["reason"] for entry in before["jobs"] if entry["status"] == "stuck"}
     assert len(stuck) == 2
     described = fleet.rmctl("describe", "drain/a").out
     for job, reason in stuck.items():
@@ -82,33 +82,33 @@ def test_jobs_that_fit_nowhere_are_named_and_stay_when_the_time_is_up(fleet: Fle
     assert fleet.rmctl("server", "stop").code == 0
     fleet.server()
     assert read(fleet, "drain/a")["status"]["endsAt"] == before["endsAt"]
-    sooner = fleet.rmctl("drain", "a", "--timeout", "1s")
-    assert sooner.code == 8
-    assert all(job in sooner.err for job in stuck)
+    timed_out = fleet.rmctl("drain", "a", "--timeout", "1s")
+    assert timed_out.code == 8
+    assert all(job in timed_out.err for job in stuck)
     status = read(fleet, "drain/a")["status"]
     assert (status["phase"], status["counts"]) == ("partial", {"total": 8, "moved": 6, "stuck": 2})
     assert sorted(node or "" for node in nodes_of_jobs(fleet).values()) == ["a"] * 2 + ["b"] * 6
-    conditions = {one["type"]: one["reason"] for one in read(fleet, "node/a")["status"]["conditions"]}
+    conditions = {condition["type"]: condition["reason"] for condition in read(fleet, "node/a")["status"]["conditions"]}
     assert conditions["Schedulable"] == "Draining"
     assert read(fleet, "job/ch/primary/j0")["status"]["restarts"]["lastHour"] == 0
 
 
 @pytest.mark.quick
-def test_two_drains_never_take_both_copies_of_a_bundle(fleet: Fleet) -> None:
+def test_concurrent_drains_never_stop_both_replicas_of_a_bundle(fleet: Fleet) -> None:
     fleet.agent("a", "--capacity", "1")
     fleet.agent("b", "--capacity", "1")
     applied(fleet, "pair", 1, policy="  resiliencePolicy: {sameNode: forbid}")
     fleet.agent("c", "--capacity", "1")
     fleet.agent("d", "--capacity", "1")
-    ran = fleet.rmctl("drain", "a", "b")
-    assert ran.code == 0, ran.err
+    result = fleet.rmctl("drain", "a", "b")
+    assert result.code == 0, result.err
     assert set(nodes_of_jobs(fleet).values()) == {"c", "d"}
     gaps = sorted(map(gap, read(fleet, "migrations", "--all")["items"]))
     assert len(gaps) == 2
-    assert gaps[0][1] <= gaps[1][0], "the second copy was stopped before the first ran again"
+    assert gaps[0][1] <= gaps[1][0], "the second replica was stopped before the first was running again"
 
 
-def test_a_job_stays_while_its_other_copy_is_stopped_unless_a_person_forces_its_move(fleet: Fleet) -> None:
+def test_the_last_ready_replica_moves_only_when_forced(fleet: Fleet) -> None:
     fleet.agent("a", "--capacity", "1")
     fleet.agent("b", "--capacity", "1")
     applied(fleet, "pair", 1, policy="  resiliencePolicy: {sameNode: forbid}")
@@ -119,8 +119,8 @@ def test_a_job_stays_while_its_other_copy_is_stopped_unless_a_person_forces_its_
     assert node is not None
     reason = "stays: it is the last ready job, and pair/backup/j0 is not ready; --force does not wait"
     assert reason in fleet.rmctl("drain", node, "--dry-run").out
-    ran = fleet.rmctl("drain", node, "--timeout", "1s")
-    assert (ran.code, "pair/primary/j0" in ran.err) == (8, True), ran.err
+    result = fleet.rmctl("drain", node, "--timeout", "1s")
+    assert (result.code, "pair/primary/j0" in result.err) == (8, True), result.err
     assert nodes_of_jobs(fleet)["pair.primary.j0"] == node
     forced = fleet.rmctl("migrate", "pair/j0", "--force", "--reason", "the disk fails")
     assert forced.code == 0, forced.err
@@ -128,72 +128,76 @@ def test_a_job_stays_while_its_other_copy_is_stopped_unless_a_person_forces_its_
 
 
 def gap(migration: dict[str, Any]) -> tuple[str, str]:
-    """When the old instance was ordered to stop, and when the new one ran."""
-    begun = {phase["name"]: phase["startedAt"] for phase in migration["status"]["phases"]}
-    return begun["stoppingSource"], begun["done"]
+    """Return when the old instance was asked to stop, and when the new one was running."""
+    started_at = {phase["name"]: phase["startedAt"] for phase in migration["status"]["phases"]}
+    return started_at["stoppingSource"], started_at["done"]
 
 
 @pytest.mark.req("F271", "F272", "S8")
-def test_an_uncordon_names_every_job_and_lets_a_move_that_has_begun_arrive(fleet: Fleet, tmp_path: Path) -> None:
-    """Three of six jobs have moved. The next one stops only once a file exists, so that it is still on its way.
+def test_an_uncordon_lists_every_job_and_lets_an_in_flight_move_finish(fleet: Fleet, tmp_path: Path) -> None:
+    """Three of six jobs have moved. The fourth blocks in its SIGTERM handler until a file exists, so it is mid-move.
 
     The five jobs that fit on b move in the order in which their new instances are prepared, which varies.
     """
     go, stopped = tmp_path / "go", tmp_path / "stopped"
     stopped.touch()
     hold = f"while [ $(wc -l < {stopped}) -ge 4 ] && [ ! -e {go} ]; do sleep 0.05; done"
-    stops = f"echo $RM_JOB >> {stopped}; {hold}; exit 0"
-    waits = f"trap '{stops}' TERM; while :; do sleep 0.05; done"
+    handler = f"echo $RM_JOB >> {stopped}; {hold}; exit 0"
+    script = f"trap '{handler}' TERM; while :; do sleep 0.05; done"
     fleet.agent("a", "--capacity", "6")
-    applied(fleet, "ch", 6, command=["sh", "-c", waits])
+    applied(fleet, "ch", 6, command=["sh", "-c", script])
     fleet.agent("b", "--capacity", "5")
     assert fleet.rmctl("drain", "a", "--wait=false").code == 0
-    *left, moving = until(lambda: stopped.read_text().split(), lambda jobs: len(jobs) == 4)
+    *moved, moving = until(lambda: stopped.read_text().split(), lambda jobs: len(jobs) == 4)
     awaited(fleet, f"job/{moving}", "{.status.phase}", "stopping")
     jobs = [f"ch/primary/j{number}" for number in range(5)]
-    fates = dict.fromkeys(jobs, "stays on a: its move had not begun") | dict.fromkeys(left, "has left: runs on b")
-    fates[moving] = "moves on to b: its move has begun"
+    outcomes = dict.fromkeys(jobs, "stays on a: its move had not begun") | dict.fromkeys(moved, "has left: runs on b")
+    outcomes[moving] = "moves on to b: its move has begun"
 
     preview = fleet.rmctl("uncordon", "a", "--dry-run")
     assert preview.out.startswith("node/a would be uncordoned\n")
-    opened = fleet.rmctl("uncordon", "a")
-    assert opened.out.splitlines() == [
+    uncordoned = fleet.rmctl("uncordon", "a")
+    assert uncordoned.out.splitlines() == [
         "node/a uncordoned",
-        *(f"  {job}  {fates[job]}" for job in jobs),
+        *(f"  {job}  {outcomes[job]}" for job in jobs),
         "  ch/primary/j5  stays on a",
     ]
-    assert preview.out.splitlines()[1:] == opened.out.splitlines()[1:]
+    assert preview.out.splitlines()[1:] == uncordoned.out.splitlines()[1:]
     assert fleet.rmctl("uncordon", "a").out == "node/a uncordoned\n"
     go.touch()
     awaited(fleet, f"job/{moving}", "{.status.node}", "b")
     assert fleet.rmctl("wait", f"job/{moving}").code == 0
     applied(fleet, "new", 2)
     nodes = nodes_of_jobs(fleet)
-    expected = ["b" if job in (*left, moving) else "a" for job in jobs]
+    expected = ["b" if job in (*moved, moving) else "a" for job in jobs]
     assert [nodes[f"ch.primary.j{number}"] for number in range(6)] == [*expected, "a"]
-    assert "a" in {nodes["new.primary.j0"], nodes["new.primary.j1"]}, "the node takes no new jobs"
-    ready = next(one for one in read(fleet, "drain/a")["status"]["conditions"] if one["type"] == "Ready")
+    assert "a" in {nodes["new.primary.j0"], nodes["new.primary.j1"]}, "the node is still unschedulable"
+    ready = next(
+        condition for condition in read(fleet, "drain/a")["status"]["conditions"] if condition["type"] == "Ready"
+    )
     assert (ready["status"], ready["reason"]) == ("True", "Cancelled")
 
 
 @pytest.mark.req("F263", "F290", "S7", "S9", "FA7")
-def test_a_forced_drain_ends_a_job_that_does_not_stop_and_counts_no_restart(fleet: Fleet) -> None:
+def test_a_forced_drain_kills_a_job_that_does_not_stop_and_counts_no_restart(fleet: Fleet) -> None:
     stubborn = ["sh", "-c", 'trap "" TERM; while :; do sleep 0.1; done']
     fleet.agent("a", "--capacity", "1")
     applied(fleet, "ch", 1, command=stubborn)
     assert fleet.rmctl("drain", "a", "--force").code == 2
-    ran = fleet.rmctl("drain", "a", "--timeout", "2s", "--force", "--reason", "new kernel")
-    assert ran.code == 0, ran.err
-    outage, grace = ran.err.splitlines()[:2]
+    result = fleet.rmctl("drain", "a", "--timeout", "2s", "--force", "--reason", "new kernel")
+    assert result.code == 0, result.err
+    outage, grace = result.err.splitlines()[:2]
     assert outage == "rmctl: warning: no job of ch/j0 will be running: no other node fits"
-    assert grace.startswith("rmctl: warning: ch/primary/j0 may take 30s to stop"), ran.err
+    assert grace.startswith("rmctl: warning: ch/primary/j0 may take 30s to stop"), result.err
     assert nodes_of_jobs(fleet) == {"ch.primary.j0": None}
     status = read(fleet, "job/ch/primary/j0")["status"]
     assert (status["phase"], status["restarts"]["lastHour"], status["restarts"]["moved"]) == ("pending", 0, 1)
     assert status["lastExit"]["signal"] == signal.SIGKILL
-    assert status["lastExit"]["at"] >= read(fleet, "drain/a")["status"]["endsAt"], "it was killed before its time"
+    assert status["lastExit"]["at"] >= read(fleet, "drain/a")["status"]["endsAt"], (
+        "the job was killed before the deadline"
+    )
     drained = read(fleet, "drain/a")["status"]["jobs"]
-    assert [(one["jobId"], one["status"]) for one in drained] == [("ch/primary/j0", "terminated")]
+    assert [(job["jobId"], job["status"]) for job in drained] == [("ch/primary/j0", "terminated")]
 
     assert fleet.rmctl("uncordon", "a").code == 0
     assert fleet.rmctl("wait", "job/ch/primary/j0").code == 0
@@ -201,20 +205,20 @@ def test_a_forced_drain_ends_a_job_that_does_not_stop_and_counts_no_restart(flee
 
 
 @pytest.mark.req("F276", "F278", "F338")
-def test_an_eviction_lists_the_jobs_that_end_and_asks_first(fleet: Fleet) -> None:
+def test_an_eviction_lists_the_affected_jobs_and_requires_confirmation(fleet: Fleet) -> None:
     fleet.agent("a", "--capacity", "1")
     applied(fleet, "ch", 1)
     fleet.agent("b", "--capacity", "1")
-    refused = fleet.rmctl("evict", "a", "--reason", "on fire")
-    assert (refused.code, refused.err.splitlines()[0]) == (2, "ends ch/primary/j0 on a")
+    unconfirmed = fleet.rmctl("evict", "a", "--reason", "on fire")
+    assert (unconfirmed.code, unconfirmed.err.splitlines()[0]) == (2, "ends ch/primary/j0 on a")
     assert nodes_of_jobs(fleet) == {"ch.primary.j0": "a"}
-    ran = fleet.rmctl("evict", "a", "--reason", "on fire", "--yes")
-    assert (ran.code, ran.out) == (0, "node/a drained\n"), ran.err
+    result = fleet.rmctl("evict", "a", "--reason", "on fire", "--yes")
+    assert (result.code, result.out) == (0, "node/a drained\n"), result.err
     awaited(fleet, "job/ch/primary/j0", "{.status.node}", "b")
 
 
 @pytest.mark.req("FA47")
-def test_a_stopped_job_that_still_runs_ends_and_is_not_placed_again(fleet: Fleet) -> None:
+def test_a_drain_terminates_a_stopped_but_running_job_without_rescheduling_it(fleet: Fleet) -> None:
     fleet.agent("a", "--capacity", "1")
     applied(fleet, "ch", 1)
     fleet.agent("b", "--capacity", "1")
@@ -223,12 +227,12 @@ def test_a_stopped_job_that_still_runs_ends_and_is_not_placed_again(fleet: Fleet
     assert "ends: it was stopped with `rmctl stop`" in preview.out
     assert fleet.rmctl("drain", "a").code == 0
     assert read(fleet, "job/ch/primary/j0")["status"]["phase"] == "dormant"
-    assert [one["status"] for one in read(fleet, "drain/a")["status"]["jobs"]] == ["terminated"]
+    assert [job["status"] for job in read(fleet, "drain/a")["status"]["jobs"]] == ["terminated"]
 
 
 @pytest.mark.req("S8")
 def test_an_uncordon_can_also_abort_a_move_whose_old_instance_still_serves(fleet: Fleet, tmp_path: Path) -> None:
-    """The new instance is not ready before a file exists."""
+    """The new instance stays unready until a file exists."""
     fleet.agent("a", "--capacity", "1")
     flag = tmp_path / "ready"
     flag.touch()
@@ -241,8 +245,8 @@ def test_an_uncordon_can_also_abort_a_move_whose_old_instance_still_serves(fleet
     assert fleet.rmctl("drain", "a", "--strategy", "overlap", "--wait=false").code == 0
     awaited(fleet, "job/ch/primary/j0", "{.status.move.targetNode}", "b")
 
-    opened = fleet.rmctl("uncordon", "a", "--abort-moves")
-    assert opened.out.splitlines()[1:] == ["  ch/primary/j0  stays on a: its move to b is aborted"]
+    uncordoned = fleet.rmctl("uncordon", "a", "--abort-moves")
+    assert uncordoned.out.splitlines()[1:] == ["  ch/primary/j0  stays on a: its move to b is aborted"]
     awaited(fleet, "node/b", "{.status.capacity.vcpu.reserved}", "0.0")
     after = read(fleet, "job/ch/primary/j0")["status"]
     assert (after["node"], after["pid"]) == ("a", before["pid"])

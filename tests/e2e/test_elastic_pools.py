@@ -1,7 +1,7 @@
-"""A pool without machines of its own: it buys one from EC2 for a job that fits nowhere, and gives it back.
+"""An elastic pool launches EC2 instances for unschedulable jobs, and terminates them when they are idle.
 
-EC2 is a server of this test. For each machine that it launches, the test starts an agent with what the machine's first
-boot would have: the address and the join token in its user data.
+EC2 is a mock server. For each launched instance, the test starts an agent with the address and join token from the
+instance's user data, as the first boot would.
 """
 
 from __future__ import annotations
@@ -58,27 +58,27 @@ pool/cloud would spend 0.1 per hour; now 0 per hour
 
 
 def launches(site: Ec2) -> list[str]:
-    """The user data of each machine that was launched."""
+    """Return the user data of each launched instance."""
     bodies = [parse_qs(body.decode()) for action, body in site.requests if action == "RunInstances"]
     return [base64.b64decode(body["UserData"][0]).decode() for body in bodies]
 
 
-def boot(fleet: Fleet, user_data: str, *has: str) -> str:
-    """Start the agent of a machine as its first boot does. Returns the name of the node. `has` are flags for it."""
+def boot(fleet: Fleet, user_data: str, *device_flags: str) -> str:
+    """Start an instance's agent as its first boot would, with `has` as extra flags. Return the node name."""
     flags = shlex.split(re.findall("RMCTL_AGENT_FLAGS=(.*)", user_data)[0].replace(" --metadata ec2", ""))
     token = re.findall("RM_JOIN_TOKEN=(.*)", user_data)[0]
     name = flags[flags.index("--node") + 1]
-    fleet.joined(name, token, "--capacity", "2", *(has or ("--no-gpus",)))
+    fleet.joined(name, token, "--capacity", "2", *(device_flags or ("--no-gpus",)))
     return name
 
 
-def get(fleet: Fleet, *words: str):
-    return json.loads(fleet.rmctl("get", *words, "-o", "json").out or "{}")
+def get(fleet: Fleet, *args: str):
+    return json.loads(fleet.rmctl("get", *args, "-o", "json").out or "{}")
 
 
 @pytest.mark.req("F9", "F12", "F29", "F251", "F252")
 @pytest.mark.quick
-def test_two_jobs_get_one_machine_which_is_given_back_once_it_stands_empty(cloud):
+def test_two_jobs_share_one_instance_that_is_terminated_when_idle(cloud):
     fleet, site = cloud
     planned = fleet.rmctl("plan", "-f", "-", stdin=FLEET)
     assert (planned.code, planned.out.splitlines()[2:]) == (0, PLANNED)
@@ -95,9 +95,9 @@ def test_two_jobs_get_one_machine_which_is_given_back_once_it_stands_empty(cloud
     assert fleet.rmctl("delete", "bundle/web").code == 0
     until(lambda: any(action == "TerminateInstances" for action, _ in site.requests))
     until(lambda: fleet.rmctl("get", f"node/{node}").code != 0)
-    told = json.loads(fleet.rmctl("events", "--for", f"node/{node}", "-o", "json").out)["items"]
-    assert [event["type"] for event in told].count("NodeTerminated") == 1
-    assert [made.ended for made in site.world.listed("eu-central-1")] == [True]
+    events = json.loads(fleet.rmctl("events", "--for", f"node/{node}", "-o", "json").out)["items"]
+    assert [event["type"] for event in events].count("NodeTerminated") == 1
+    assert [machine.ended for machine in site.world.listed("eu-central-1")] == [True]
     token = re.findall("RM_JOIN_TOKEN=(.*)", user_data)[0]
     assert token.encode() not in (fleet.folder / "state.db").read_bytes()
 
@@ -113,16 +113,16 @@ def test_a_deleted_node_is_terminated_once_its_job_has_moved_to_another_machine(
     forced = fleet.rmctl("delete", f"node/{first}", "--force", "--reason", "it must go")
     assert (forced.code, "is in use by job/web/primary/app" in forced.err) == (3, True), forced.err
     assert f"rmctl delete node/{first}" in forced.err
-    asked = fleet.rmctl("delete", f"node/{first}", "--no-wait")
-    assert asked.code == 0, asked.err
-    second = boot(fleet, until(lambda: found if len(found := launches(site)) == 2 else [])[1])
-    until(lambda: [made.ended for made in site.world.made.values()] == [True, False])
+    deleted = fleet.rmctl("delete", f"node/{first}", "--no-wait")
+    assert deleted.code == 0, deleted.err
+    second = boot(fleet, until(lambda: launched if len(launched := launches(site)) == 2 else [])[1])
+    until(lambda: [machine.ended for machine in site.world.made.values()] == [True, False])
     until(lambda: fleet.rmctl("get", f"node/{first}").code == 3)
     assert get(fleet, "job/web/primary/app")["status"]["node"] == second
 
 
-def test_a_restored_server_takes_its_machines_back_before_it_orders_others(cloud):
-    """The backup is older than the machine: its node is adopted, and the job that is applied again runs there."""
+def test_a_restored_server_adopts_its_instances_before_launching_more(cloud):
+    """The backup predates the instance, so its node is adopted and the reapplied job runs there."""
     fleet, site = cloud
     pool, bundle = FLEET.replace("idleSeconds: 2", "idleSeconds: 600").split("---\n")
     assert fleet.rmctl("apply", "-f", "-", stdin=pool).code == 0
@@ -142,7 +142,7 @@ def test_a_restored_server_takes_its_machines_back_before_it_orders_others(cloud
         "describe", f"node/{node}"
     ).out
     assert fleet.rmctl("resume", "server").code == 0
-    until(lambda: fleet.rmctl("audit", "capacity").out == "no differences\n")  # the old instances have ended
+    until(lambda: fleet.rmctl("audit", "capacity").out == "no differences\n")  # the old processes have exited
     assert fleet.rmctl("apply", "-f", "-", stdin=bundle).code == 0
     assert fleet.rmctl("wait", "bundle/web", "--timeout", "40s").code == 0, fleet.rmctl("why", "web/primary/app").out
     assert {job["status"]["node"] for job in get(fleet, "jobs")["items"]} == {node}
@@ -150,19 +150,19 @@ def test_a_restored_server_takes_its_machines_back_before_it_orders_others(cloud
     assert fleet.rmctl("audit", "capacity").out == "no differences\n"
 
 
-def test_a_zone_without_capacity_is_left_out_and_the_next_one_is_asked(cloud):
+def test_a_zone_without_capacity_is_skipped_for_the_next_one(cloud):
     fleet, site = cloud
     site.world.full.add("eu-central-1a")
     two_zones = FLEET.replace("zones: [eu-central-1a]", "zones: [eu-central-1a, eu-central-1b]")
     assert fleet.rmctl("apply", "-f", "-", stdin=two_zones).code == 0
     until(lambda: site.world.standing)
     assert [machine.request.zone for machine in site.world.standing] == ["eu-central-1b"]
-    told = json.loads(fleet.rmctl("events", "--for", "job/web/primary/app", "-o", "json").out)["items"]
-    left = [event["message"] for event in told if event["message"].startswith("leaves ")]
-    assert (len(left), len(launches(site))) == (1, 2), told
+    events = json.loads(fleet.rmctl("events", "--for", "job/web/primary/app", "-o", "json").out)["items"]
+    departures = [event["message"] for event in events if event["message"].startswith("leaves ")]
+    assert (len(departures), len(launches(site))) == (1, 2), events
 
 
-def test_a_tier_without_a_region_gets_its_machines_in_that_of_the_settings(cloud):
+def test_a_tier_without_a_region_uses_the_region_from_the_settings(cloud):
     fleet, site = cloud
     bare = FLEET.replace("      region: eu-central-1\n", "").replace("      zones: [eu-central-1a]\n", "")
     assert fleet.rmctl("apply", "-f", "-", stdin=bare).code == 0
@@ -171,53 +171,53 @@ def test_a_tier_without_a_region_gets_its_machines_in_that_of_the_settings(cloud
 
 
 @pytest.mark.req("F27")
-def test_jobs_leave_a_machine_that_is_late_and_it_takes_new_ones_once_it_comes(cloud):
+def test_an_instance_that_boots_late_loses_its_jobs_but_is_usable_once_it_joins(cloud):
     fleet, site = cloud
     assert fleet.rmctl("apply", "-f", "-", stdin=FLEET).code == 0
     until(lambda: [node["status"]["phase"] for node in get(fleet, "nodes")["items"]] == ["booting"])
-    hasty = FLEET.replace("      idleSeconds: 2\n", "      idleSeconds: 0\n      provisionTimeoutMs: 1000\n")
-    assert fleet.rmctl("apply", "-f", "-", stdin=hasty).code == 0
+    short_timeout = FLEET.replace("      idleSeconds: 2\n", "      idleSeconds: 0\n      provisionTimeoutMs: 1000\n")
+    assert fleet.rmctl("apply", "-f", "-", stdin=short_timeout).code == 0
     (first,) = launches(site)
     until(lambda: get(fleet, "job/web/primary/app")["status"]["phase"] == "pending")
-    found = get(fleet, "job/web/primary/app")["status"]
-    assert found["attempt"] == 2, "it was placed on a machine that was late"
+    status = get(fleet, "job/web/primary/app")["status"]
+    assert status["attempt"] == 2, "the job was placed on an instance that had timed out"
     node = boot(fleet, first)
     assert fleet.rmctl("wait", "bundle/web", "--timeout", "40s").code == 0
     assert {job["status"]["node"] for job in get(fleet, "jobs")["items"]} == {node}
     assert len(launches(site)) == 1
 
 
-def test_a_job_with_a_gpu_leaves_a_machine_that_comes_without_and_runs_on_one_that_has_it(cloud):
+def test_a_gpu_job_is_rescheduled_if_its_instance_boots_without_a_gpu(cloud):
     fleet, site = cloud
     types = "{instanceType: m5.large, gpus: [{model: T4, count: 1}], "
-    asking = "{requiredCapacity: 1, requiredGpuModel: T4, requiredGpuCapacity: 1, "
-    wanting = FLEET.replace("{instanceType: m5.large, ", types).replace("{requiredCapacity: 1, ", asking, 1)
-    wanting = wanting.replace("[eu-central-1a]", "[eu-central-1a, eu-central-1b]").replace(
+    requirements = "{requiredCapacity: 1, requiredGpuModel: T4, requiredGpuCapacity: 1, "
+    manifest = FLEET.replace("{instanceType: m5.large, ", types).replace("{requiredCapacity: 1, ", requirements, 1)
+    manifest = manifest.replace("[eu-central-1a]", "[eu-central-1a, eu-central-1b]").replace(
         "idleSeconds: 2", "idleSeconds: 0"
     )
-    assert fleet.rmctl("apply", "-f", "-", stdin=wanting).code == 0
-    without = boot(fleet, until(lambda: launches(site))[0])
-    second = until(lambda: found if len(found := launches(site)) == 2 else [])[1]
-    told = fleet.rmctl("events", "--for", "job/web/primary/app").out
-    assert f"leaves {without}: it has 0 gpu free, 1 needed" in told
-    resting = get(fleet, "pool/cloud")["status"]["tiers"][0]["backoff"]
-    assert [(place["zone"], place["reason"]) for place in resting] == [
-        ("eu-central-1a", f"{without} came with 0 of the 1 gpus that the pool describes")
+    assert fleet.rmctl("apply", "-f", "-", stdin=manifest).code == 0
+    without_gpu = boot(fleet, until(lambda: launches(site))[0])
+    second = until(lambda: launched if len(launched := launches(site)) == 2 else [])[1]
+    events = fleet.rmctl("events", "--for", "job/web/primary/app").out
+    assert f"leaves {without_gpu}: it has 0 gpu free, 1 needed" in events
+    backoffs = get(fleet, "pool/cloud")["status"]["tiers"][0]["backoff"]
+    assert [(backoff["zone"], backoff["reason"]) for backoff in backoffs] == [
+        ("eu-central-1a", f"{without_gpu} came with 0 of the 1 gpus that the pool describes")
     ]
     (fleet.folder / "gpus.json").write_text('[{"id": "GPU-7", "class": "gpu", "attributes": {"gpuModel": "T4"}}]')
     node = boot(fleet, second, "--devices", str(fleet.folder / "gpus.json"))
     assert fleet.rmctl("wait", "bundle/web", "--timeout", "40s").code == 0
-    found = get(fleet, "job/web/primary/app")["status"]
-    assert (found["node"], found["devices"]) == (node, ["GPU-7"])
+    status = get(fleet, "job/web/primary/app")["status"]
+    assert (status["node"], status["devices"]) == (node, ["GPU-7"])
 
 
-def test_a_type_that_declares_more_than_its_machines_have_is_not_bought_again_and_again(cloud):
+def test_a_type_with_overstated_capacity_is_not_launched_repeatedly(cloud):
     fleet, site = cloud
     overstated = FLEET.replace("totalCapacity: 2, totalCores: 2", "totalCapacity: 4, totalCores: 4")
     overstated = overstated.replace("[eu-central-1a]", "[eu-central-1a, eu-central-1b]")
     overstated = overstated.replace("requiredCapacity: 1", "requiredCapacity: 3")
     assert fleet.rmctl("apply", "-f", "-", stdin=overstated).code == 0
-    for user_data in until(lambda: found if len(found := launches(site)) == 2 else []):
+    for user_data in until(lambda: launched if len(launched := launches(site)) == 2 else []):
         boot(fleet, user_data)
     reason = "m5.large declares 4 vCPU, its machine has 2"
     for command in (("describe", "pool/cloud"), ("why", "web/primary/app"), ("why", "web/primary/log")):
@@ -225,24 +225,24 @@ def test_a_type_that_declares_more_than_its_machines_have_is_not_bought_again_an
     assert len(launches(site)) <= 3
 
 
-def test_a_pool_tells_everywhere_that_its_cloud_refuses_the_server_until_it_does_not(cloud):
+def test_a_pool_reports_rejected_credentials_until_they_work_again(cloud):
     fleet, site = cloud
     site.world.faults["launch"].append(Fault("CREDENTIALS"))
     assert fleet.rmctl("apply", "-f", "-", stdin=FLEET).code == 0
     waited = fleet.rmctl("wait", "pool/cloud", "--for=condition=ProviderDegraded", "--timeout", "60s")
     assert waited.code == 0, waited.err
-    words = "aws is refusing the server's credentials: AuthFailure: simulated: CREDENTIALS"
+    message = "aws is refusing the server's credentials: AuthFailure: simulated: CREDENTIALS"
     for command in ("get", "describe", "why"):
-        assert words in " ".join(fleet.rmctl(command, "pool/cloud").out.split()), command
+        assert message in " ".join(fleet.rmctl(command, "pool/cloud").out.split()), command
     labels = 'condition="ProviderDegraded",kind="pool",reason="BadCredentials",status="True"'
     assert f"rm_resources{{{labels}}} 1" in fleet.rmctl("metrics").out
     assert fleet.rmctl("apply", "-f", "-", stdin=FLEET.replace("maxNodes: 3", "maxNodes: 4")).code == 0
-    over = fleet.rmctl("wait", "pool/cloud", "--for=condition=ProviderDegraded=False", "--timeout", "60s")
-    assert over.code == 0, over.err
+    recovered = fleet.rmctl("wait", "pool/cloud", "--for=condition=ProviderDegraded=False", "--timeout", "60s")
+    assert recovered.code == 0, recovered.err
     until(lambda: site.world.standing)
 
 
-def test_a_corrected_pool_orders_again_at_once(cloud):
+def test_a_corrected_pool_retries_the_launch_immediately(cloud):
     fleet, site = cloud
     wrong = FLEET.replace("{image: ami-12c6146b}", "{image: ami-00000000}")
     assert fleet.rmctl("apply", "-f", "-", stdin=wrong).code == 0
@@ -263,5 +263,5 @@ def test_the_jobs_of_an_evicted_machine_are_stopped_and_restart_uncounted(cloud)
     second = boot(fleet, until(lambda: launches(site)[1:])[0])
     assert fleet.rmctl("wait", "bundle/web", "--timeout", "40s").code == 0
     statuses = [job["status"] for job in get(fleet, "jobs")["items"]]
-    seen = [(one["node"], one["lastExit"]["cause"], one["restarts"]["lastHour"]) for one in statuses]
-    assert seen == [(second, "evicted", 0)] * 2
+    actual = [(status["node"], status["lastExit"]["cause"], status["restarts"]["lastHour"]) for status in statuses]
+    assert actual == [(second, "evicted", 0)] * 2

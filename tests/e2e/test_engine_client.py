@@ -1,4 +1,4 @@
-"""The client of the container engine against scripted responses: deadlines, API versions, errors and volume owners."""
+"""The container engine client against scripted responses: deadlines, API versions, errors and volume owners."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from rmctl.agent.containers.volumes import hand_over_volumes
 OK = b"HTTP/1.1 200 OK\r\n\r\n"
 UPGRADED = b"HTTP/1.1 101 UPGRADED\r\n\r\n"
 OUTPUT = FRAME.pack(1, 100_000) + b"x" * 100_000
-"""More than one read from the socket returns."""
+"""Larger than a single socket read."""
 
 
 class Request(NamedTuple):
@@ -47,11 +47,11 @@ def ping(version: str = "1.45") -> bytes:
 
 @contextmanager
 def scripted(path: Path, *responses: bytes | Endless) -> Iterator[list[Request]]:
-    """Answer requests in this order, over any number of connections, and then stay silent. Yields the requests."""
+    """Send these responses in order, across any number of connections, then stop responding. Yields the requests."""
     requests: list[Request] = []
     script = iter(responses)
 
-    def answer(connection: socket.socket) -> None:
+    def respond(connection: socket.socket) -> None:
         with suppress(ConnectionError), connection, connection.makefile("rb") as incoming:
             while line := incoming.readline():
                 headers = dict(header.split(b": ", 1) for header in iter(incoming.readline, b"\r\n"))
@@ -65,7 +65,7 @@ def scripted(path: Path, *responses: bytes | Endless) -> Iterator[list[Request]]
     def serve() -> None:
         with suppress(OSError):
             while True:
-                answer(listener.accept()[0])
+                respond(listener.accept()[0])
 
     with socket.create_server(str(path), family=socket.AF_UNIX) as listener:
         thread = threading.Thread(target=serve)
@@ -78,7 +78,7 @@ def scripted(path: Path, *responses: bytes | Endless) -> Iterator[list[Request]]
 
 
 def ticking(step: float) -> Callable[[], float]:
-    """A clock that advances whenever it is read, so with every read from the socket."""
+    """Return a clock that advances on every call, and therefore on every socket read."""
     return count(0.0, step).__next__
 
 
@@ -108,7 +108,7 @@ def test_a_silent_engine_times_out(tmp_path: Path, call: Callable[[Engine], obje
         call(engine)
 
 
-def test_a_pull_has_a_longer_deadline_of_its_own(tmp_path: Path):
+def test_a_pull_has_its_own_longer_deadline(tmp_path: Path):
     clock = ticking(60)
     with (
         scripted(tmp_path / "s", ping(), Endless(OK, b'{"status": "Downloading"}\n')),
@@ -119,7 +119,7 @@ def test_a_pull_has_a_longer_deadline_of_its_own(tmp_path: Path):
     assert clock() > PULL_TIMEOUT_SECONDS
 
 
-def test_a_stop_may_take_its_grace_period_on_top(tmp_path: Path):
+def test_the_stop_deadline_is_extended_by_the_grace_period(tmp_path: Path):
     slow = response(b"", f"Padding: {'x' * 10_000}\r\n" * 20)
     with scripted(tmp_path / "s", ping(), slow, slow), Engine(tmp_path / "s", 1000, ticking(100)) as engine:
         assert engine.is_podman() is False
@@ -148,7 +148,7 @@ def test_the_output_of_a_process_has_no_deadline(
 @pytest.mark.parametrize(
     ("newest", "oldest", "spoken"), [("1.41", None, "1.41"), ("1.52", "1.44", "1.45"), ("1.100", "1.60", "1.60")]
 )
-def test_the_api_version_is_capped_unless_the_engine_would_refuse_that(
+def test_the_api_version_is_capped_but_not_below_the_engines_minimum(
     tmp_path: Path, newest: str, oldest: str | None, spoken: str
 ):
     versions = [response({"MinAPIVersion": oldest})] if oldest else []
@@ -168,7 +168,7 @@ def test_a_failed_pull_is_read_from_either_field(tmp_path: Path, report: object)
 
 
 def archive(name: str, *, uid: int = 0, text: bytes | None = None, children: int = 0) -> bytes:
-    """The response with a directory, or with a file if `text` is given."""
+    """Return a tar response that contains a directory, or a file if `text` is given."""
     data, entry = BytesIO(), tarfile.TarInfo(name)
     entry.type, entry.size = (tarfile.DIRTYPE, 0) if text is None else (tarfile.REGTYPE, len(text))
     entry.uid, entry.gid, entry.mode = uid, 7, 0o775
@@ -189,7 +189,7 @@ def archive(name: str, *, uid: int = 0, text: bytes | None = None, children: int
         ("1000", [archive("db", children=500)], None),
     ],
 )
-def test_an_empty_volume_of_root_goes_to_the_containers_user(
+def test_an_empty_root_owned_volume_is_chowned_to_the_container_user(
     tmp_path: Path, user: str, archives: list[bytes], owner: int | None
 ):
     responses = [ping(), response({"Config": {"User": user}}), *archives, response(b"")]

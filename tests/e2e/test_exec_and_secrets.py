@@ -1,4 +1,4 @@
-"""Commands beside jobs, and secrets: given to jobs, masked in what they print, and to be found nowhere else."""
+"""`rmctl exec`, and secrets, which are passed to jobs, masked in their output and stored in only one file."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ SENTINEL = secrets.token_hex(20)
 
 
 class Vault:
-    """A fleet whose one job knows the sentinel."""
+    """A fleet with one job, which receives the sentinel as a secret."""
 
     def __init__(self, fleet: Fleet, server: Process, agent: Process) -> None:
         self.fleet = fleet
@@ -47,54 +47,54 @@ class Vault:
 
 @pytest.fixture(scope="module")
 def vault() -> Iterator[Vault]:
-    with a_fleet() as made:
-        server = made.server()
-        agent = made.agent("mybox", "--capacity", "4")
-        assert made.rmctl("wait", "node/mybox").code == 0
-        assert made.rmctl("secret", "set", "api", "token", stdin=f"{SENTINEL}\n").out == "secret/api token created\n"
-        short = made.rmctl("secret", "set", "api", "pin", stdin="ok")
+    with a_fleet() as fleet:
+        server = fleet.server()
+        agent = fleet.agent("mybox", "--capacity", "4")
+        assert fleet.rmctl("wait", "node/mybox").code == 0
+        assert fleet.rmctl("secret", "set", "api", "token", stdin=f"{SENTINEL}\n").out == "secret/api token created\n"
+        short = fleet.rmctl("secret", "set", "api", "pin", stdin="ok")
         assert "is not masked" in short.err
-        ran = made.rmctl("apply", "-f", "-", "--wait", stdin=BUNDLE)
-        assert ran.code == 0, ran.err
-        yield Vault(made, server, agent)
+        result = fleet.rmctl("apply", "-f", "-", "--wait", stdin=BUNDLE)
+        assert result.code == 0, result.err
+        yield Vault(fleet, server, agent)
 
 
-def test_a_command_runs_beside_a_job_and_its_code_is_ours(vault: Vault) -> None:
-    ran = vault.rmctl("exec", "vault/primary/main", "--", "sh", "-c", "echo out; echo err >&2; exit 7")
-    assert ran == (7, "out\n", "err\n")
+def test_exec_runs_in_the_job_and_propagates_the_exit_code(vault: Vault) -> None:
+    result = vault.rmctl("exec", "vault/primary/main", "--", "sh", "-c", "echo out; echo err >&2; exit 7")
+    assert result == (7, "out\n", "err\n")
     assert vault.rmctl("exec", JOB, "--", "sh", "-c", "echo $RM_JOB").out == "vault/primary/main\n"
     assert vault.rmctl("exec", JOB, "-i", "--", "tr", "a-z", "A-Z", stdin="aloud").out == "ALOUD"
-    ended = vault.rmctl("exec", JOB, "--", "sh", "-c", "kill -9 $$")
-    assert (ended.code, ended.err) == (137, "rmctl: sh was killed by SIGKILL\n")
-    absent = vault.rmctl("exec", JOB, "--", "/nosuch")
-    assert (absent.code, absent.err) == (126, "/nosuch: No such file or directory\n")
+    killed = vault.rmctl("exec", JOB, "--", "sh", "-c", "kill -9 $$")
+    assert (killed.code, killed.err) == (137, "rmctl: sh was killed by SIGKILL\n")
+    missing = vault.rmctl("exec", JOB, "--", "/nosuch")
+    assert (missing.code, missing.err) == (126, "/nosuch: No such file or directory\n")
 
 
-def test_a_command_that_has_ended_is_not_kept_by_its_children(vault: Vault) -> None:
-    """Neither by one in its session, which is killed, nor by one that has left it."""
+def test_exec_does_not_wait_for_background_children(vault: Vault) -> None:
+    """This covers both a child in the same session, which is killed, and a child that has left the session."""
     script = "sleep 1000 & setsid sleep 1000 & seq 1 20000"
-    ran = vault.rmctl("exec", JOB, "--timeout", "10m", "--", "sh", "-c", script)
-    assert (ran.code, ran.out.split()[-1], ran.err) == (0, "20000", "")
+    result = vault.rmctl("exec", JOB, "--timeout", "10m", "--", "sh", "-c", script)
+    assert (result.code, result.out.split()[-1], result.err) == (0, "20000", "")
 
 
-def test_output_that_is_cut_off_is_a_failure(vault: Vault) -> None:
-    """A script must not take half a dump for a whole one. The command's own failure comes first."""
-    ran = vault.rmctl("exec", JOB, "--", "sh", "-c", "seq 1 200000")
-    assert (ran.code, len(ran.out)) == (1, 512 * 1024)
-    assert ran.err.startswith("rmctl: error: sh printed more than 512 KiB; the rest is missing\nhint: ")
-    ran = vault.rmctl("exec", JOB, "--", "sh", "-c", "seq 1 200000; exit 7")
-    assert (ran.code, ran.err) == (7, "rmctl: warning: sh printed more than 512 KiB; the rest is missing\n")
+def test_truncated_output_is_a_failure(vault: Vault) -> None:
+    """A script must not mistake a partial dump for a complete one. The command's own exit code takes precedence."""
+    result = vault.rmctl("exec", JOB, "--", "sh", "-c", "seq 1 200000")
+    assert (result.code, len(result.out)) == (1, 512 * 1024)
+    assert result.err.startswith("rmctl: error: sh printed more than 512 KiB; the rest is missing\nhint: ")
+    result = vault.rmctl("exec", JOB, "--", "sh", "-c", "seq 1 200000; exit 7")
+    assert (result.code, result.err) == (7, "rmctl: warning: sh printed more than 512 KiB; the rest is missing\n")
 
 
-def test_a_command_that_does_not_end_is_ended_with_all_that_it_started(vault: Vault) -> None:
-    ran = vault.rmctl("exec", JOB, "--timeout", "500ms", "--", "sh", "-c", "echo begun; sleep 1000")
-    assert (ran.code, ran.out) == (7, "begun\n")
-    assert ran.err == "rmctl: error: sh timed out after 500ms and was killed\n"
-    answer = json.loads(vault.rmctl("exec", JOB, "-o", "json", "--", "true").out)
-    assert (answer["code"], answer["node"], answer["timedOut"]) == (0, "mybox", False)
+def test_a_command_that_times_out_is_killed_with_its_children(vault: Vault) -> None:
+    result = vault.rmctl("exec", JOB, "--timeout", "500ms", "--", "sh", "-c", "echo begun; sleep 1000")
+    assert (result.code, result.out) == (7, "begun\n")
+    assert result.err == "rmctl: error: sh timed out after 500ms and was killed\n"
+    response = json.loads(vault.rmctl("exec", JOB, "-o", "json", "--", "true").out)
+    assert (response["code"], response["node"], response["timedOut"]) == (0, "mybox", False)
 
 
-def test_a_command_ends_with_its_agent_and_the_client_says_why(vault: Vault, tmp_path: Path) -> None:
+def test_a_command_dies_with_its_agent_and_the_client_reports_it(vault: Vault, tmp_path: Path) -> None:
     pids = tmp_path / "pids"
     script = f"sleep 1000 & echo $$ $! >{pids}.new; mv {pids}.new {pids}; wait"
     with ThreadPoolExecutor(1) as threads:
@@ -102,15 +102,15 @@ def test_a_command_ends_with_its_agent_and_the_client_says_why(vault: Vault, tmp
         until(pids.exists)
         vault.agent.popen.kill()
         vault.agent.popen.wait()
-        ran = running.result()
+        result = running.result()
     until(lambda: not any(alive(int(pid)) for pid in pids.read_text().split()))
     vault.agent = vault.fleet.again("mybox", "--capacity", "4")
     message = "(AgentDisconnected) the agent of mybox disconnected before sh finished; it may have run in part"
-    assert ran == (1, "", f"rmctl: error: {message}\nhint: rmctl why node/mybox\n")
+    assert result == (1, "", f"rmctl: error: {message}\nhint: rmctl why node/mybox\n")
 
 
-def test_a_node_that_is_connecting_again_is_waited_for(vault: Vault) -> None:
-    """As it does behind a pause of the server, and behind a new start of it."""
+def test_exec_waits_for_a_reconnecting_node(vault: Vault) -> None:
+    """The node reconnects after the server is paused, resumed or restarted."""
     assert vault.rmctl("pause", "server", "--reason", "a look").code == 0
     assert vault.rmctl("exec", JOB, "--", "echo", "paused") == (0, "paused\n", "")
     assert vault.rmctl("resume", "server").code == 0
@@ -125,16 +125,16 @@ def test_a_node_that_is_connecting_again_is_waited_for(vault: Vault) -> None:
     assert vault.rmctl("exec", JOB, "--", "echo", "again") == (0, "again\n", "")
 
 
-def test_who_ran_what_is_kept_without_its_arguments(vault: Vault) -> None:
+def test_the_audit_event_records_the_user_and_program_but_not_the_arguments(vault: Vault) -> None:
     assert vault.rmctl("exec", JOB, "--", "echo", "between-us").code == 0
-    told = vault.rmctl("events", "--for", JOB).out
-    assert f"{getpass.getuser()} exec echo with 1 argument" in told
-    assert "between-us" not in told
+    events = vault.rmctl("events", "--for", JOB).out
+    assert f"{getpass.getuser()} exec echo with 1 argument" in events
+    assert "between-us" not in events
 
 
-def test_there_is_no_command_beside_a_job_that_does_not_run(vault: Vault) -> None:
-    ran = vault.rmctl("exec", "vault/backup/main", "--", "true")
-    assert (ran.code, ran.err) == (
+def test_exec_rejects_an_unknown_job_and_invalid_arguments(vault: Vault) -> None:
+    result = vault.rmctl("exec", "vault/backup/main", "--", "true")
+    assert (result.code, result.err) == (
         3,
         'rmctl: error: (NotFound) job "vault/backup/main": not found in project default\n',
     )
@@ -143,18 +143,18 @@ def test_there_is_no_command_beside_a_job_that_does_not_run(vault: Vault) -> Non
 
 
 @pytest.mark.req("S19", "T57")
-def test_a_secret_is_masked_and_a_word_of_two_letters_is_not(vault: Vault) -> None:
-    words = "key ***, tea for two and ok ok\n******\n"
-    assert vault.rmctl("logs", "vault/main").out == words
-    asked = vault.rmctl("exec", JOB, "--", "sh", "-c", "echo $KEY; env")
-    assert asked.out.startswith("***\n")
-    assert SENTINEL not in asked.out
+def test_a_secret_is_masked_unless_it_is_too_short(vault: Vault) -> None:
+    expected = "key ***, tea for two and ok ok\n******\n"
+    assert vault.rmctl("logs", "vault/main").out == expected
+    result = vault.rmctl("exec", JOB, "--", "sh", "-c", "echo $KEY; env")
+    assert result.out.startswith("***\n")
+    assert SENTINEL not in result.out
     assert "***" in vault.rmctl("why", JOB).out or "key" not in vault.rmctl("why", JOB).out
 
 
 @pytest.mark.req("S19", "T57")
-def test_an_agent_that_started_anew_masks_what_it_was_never_told(vault: Vault) -> None:
-    """The job writes a secret while there is no agent, and ends."""
+def test_output_written_while_the_agent_is_down_is_masked(vault: Vault) -> None:
+    """The job prints a secret and exits while its agent is down."""
     vault.agent.popen.send_signal(signal.SIGKILL)
     vault.agent.popen.wait()
     pid = int(vault.rmctl("get", JOB, "-o", "jsonpath={.status.pid}").out)
@@ -169,14 +169,14 @@ def test_an_agent_that_started_anew_masks_what_it_was_never_told(vault: Vault) -
 
 
 @pytest.mark.req("S19", "T57", "B78")
-def test_the_sentinel_is_found_nowhere_but_in_its_file(vault: Vault, tmp_path: Path) -> None:
-    """Database, log, journals, events, effects, metrics, describe, a debug bundle and a backup."""
+def test_a_secret_is_stored_only_in_its_own_file(vault: Vault, tmp_path: Path) -> None:
+    """Checks the database, logs, journals, events, effects, metrics, describe output, a debug bundle and a backup."""
     debug, backup = tmp_path / "debug.tgz", tmp_path / "backup.db"
     assert vault.rmctl("doctor", "--bundle", str(debug)).code == 0
     assert vault.rmctl("backup", str(backup)).code == 0
-    told = [
-        vault.rmctl(*words)
-        for words in (
+    results = [
+        vault.rmctl(*args)
+        for args in (
             ("describe", JOB, "--effective"),
             ("describe", JOB, "-o", "json"),
             ("get", "resources", "-o", "json"),
@@ -188,8 +188,8 @@ def test_the_sentinel_is_found_nowhere_but_in_its_file(vault: Vault, tmp_path: P
             ("logs", JOB),
         )
     ]
-    assert all(ran.code == 0 for ran in told)
-    assert not any(SENTINEL in ran.out + ran.err for ran in told)
+    assert all(result.code == 0 for result in results)
+    assert not any(SENTINEL in result.out + result.err for result in results)
     needle = SENTINEL.encode()
     with sqlite3.connect(backup) as connection:
         assert SENTINEL not in "\n".join(connection.iterdump())
@@ -198,16 +198,16 @@ def test_the_sentinel_is_found_nowhere_but_in_its_file(vault: Vault, tmp_path: P
             file = archive.extractfile(member)
             assert file is not None
             assert needle not in file.read(), member.name
-    own = vault.fleet.folder / "secrets" / "default" / "api.json"
-    found = [path for path in vault.fleet.folder.rglob("*") if path.is_file() and needle in path.read_bytes()]
-    assert found == [own]
-    assert {own.stat().st_mode & 0o777, own.parent.stat().st_mode & 0o777} == {0o600, 0o700}
+    secret_file = vault.fleet.folder / "secrets" / "default" / "api.json"
+    matches = [path for path in vault.fleet.folder.rglob("*") if path.is_file() and needle in path.read_bytes()]
+    assert matches == [secret_file]
+    assert {secret_file.stat().st_mode & 0o777, secret_file.parent.stat().st_mode & 0o777} == {0o600, 0o700}
 
 
 @pytest.mark.req("B78")
 def test_a_secret_can_be_listed_and_deleted_and_never_read(vault: Vault) -> None:
     listed = json.loads(vault.rmctl("secret", "list", "-o", "json").out)["items"]
-    assert [(one["name"], one["key"], one["usedBy"]) for one in listed] == [
+    assert [(secret["name"], secret["key"], secret["usedBy"]) for secret in listed] == [
         ("api", "pin", [JOB]),
         ("api", "token", [JOB]),
     ]
@@ -215,18 +215,18 @@ def test_a_secret_can_be_listed_and_deleted_and_never_read(vault: Vault) -> None
     assert vault.rmctl("secret", "set", "gone", "key", stdin="something").code == 0
     before = json.loads(vault.rmctl("secret", "list", "-o", "json").out)["items"]
     assert vault.rmctl("secret", "set", "gone", "key", stdin="something").out == "secret/gone key configured\n"
-    again = json.loads(vault.rmctl("secret", "list", "-o", "json").out)["items"]
-    assert [one["digest"] for one in before] == [one["digest"] for one in again]
+    after = json.loads(vault.rmctl("secret", "list", "-o", "json").out)["items"]
+    assert [secret["digest"] for secret in before] == [secret["digest"] for secret in after]
     assert vault.rmctl("secret", "delete", "gone").out == "secret/gone deleted\n"
     assert vault.rmctl("secret", "delete", "gone").code == 3
     assert not (vault.fleet.folder / "secrets" / "default" / "gone.json").exists()
 
 
 @pytest.mark.req("B78")
-def test_a_job_whose_secret_is_missing_is_refused_by_name(vault: Vault) -> None:
+def test_a_job_with_a_missing_secret_is_rejected_with_the_key_name(vault: Vault) -> None:
     text = BUNDLE.replace("vault", "locked").replace("key: token", "key: tokan")
-    ran = vault.rmctl("apply", "-f", "-", stdin=text)
-    assert (ran.code, ran.err.splitlines()) == (
+    result = vault.rmctl("apply", "-f", "-", stdin=text)
+    assert (result.code, result.err.splitlines()) == (
         2,
         [
             "rmctl: error: stdin:9:19: spec.jobs[0].secretEnv.KEY: secret not found: api has no key tokan",
@@ -251,8 +251,8 @@ def test_a_job_whose_secret_is_missing_is_refused_by_name(vault: Vault) -> None:
         (("a",), "x", 2, "missing argument 'KEY'"),
     ],
 )
-def test_a_value_that_cannot_be_kept_is_refused_and_never_shown(
+def test_an_invalid_secret_is_rejected_without_echoing_its_value(
     vault: Vault, words: tuple[str, ...], stdin: str, code: int, line: str
 ) -> None:
-    ran = vault.rmctl("secret", "set", *words, stdin=stdin)
-    assert (ran.code, ran.out, ran.err.splitlines()[0]) == (code, "", f"rmctl: error: {line}")
+    result = vault.rmctl("secret", "set", *words, stdin=stdin)
+    assert (result.code, result.out, result.err.splitlines()[0]) == (code, "", f"rmctl: error: {line}")

@@ -1,4 +1,4 @@
-"""A job with files from end to end: read beside the manifest, changed with and without a signal, and undone."""
+"""Job files end to end: loaded relative to the manifest, updated with and without a signal, and rolled back."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ spec:
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
-    with a_fleet() as made:
-        made.server()
-        (made.folder / "show.sh").write_text(SHOW)
-        yield made
+    with a_fleet() as instance:
+        instance.server()
+        (instance.folder / "show.sh").write_text(SHOW)
+        yield instance
 
 
 def written(fleet: Fleet, version: str, *, reloads: bool = True) -> str:
-    """The path of a manifest with this text in its file."""
+    """Write a manifest whose config file contains `version`, and return its path."""
     text = BUNDLE.replace("VERSION", version)
     manifest = fleet.folder / "site.yaml"
     manifest.write_text(text if reloads else text.replace("      reloadSignal: HUP\n", ""))
@@ -62,12 +62,12 @@ def until_last(fleet: Fleet, line: str) -> None:
 
 
 def files_with(folder: Path, text: str) -> list[str]:
-    """The names of the files that contain the text. Links lead into memory."""
+    """Return the names of the files that contain `text`. Symlinks are skipped because they point to in-memory files."""
     files = (path for path in folder.rglob("*") if path.is_file() and not path.is_symlink())
     return [path.name for path in files if text.encode() in path.read_bytes()]
 
 
-def test_the_life_of_a_job_with_files(fleet: Fleet) -> None:
+def test_job_files_are_reloaded_rolled_back_and_keep_secrets_off_disk(fleet: Fleet) -> None:
     agent = fleet.agent("node-a")
     assert fleet.rmctl("secret", "set", "site", "tls", stdin="first-private-key").code == 0
     apply(fleet, written(fleet, "one"))

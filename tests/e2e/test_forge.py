@@ -1,4 +1,4 @@
-"""Pull requests over real HTTP: the client against the demo forge, and the whole story through a server."""
+"""Pull requests over real HTTP: the client against the demo forge, and the full workflow through a server."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ SITE = "acme/site"
 
 
 class Serving:
-    """A forge on loopback."""
+    """A fake GitHub server on loopback."""
 
     def __init__(self) -> None:
         self.forge = FakeGitHub()
         self.forge.pulls[SITE, 12] = Pull(12, HEAD, {"test": "success"}, approvals=("ada",))
-        self._door = socket.socket()
-        self._door.bind(("127.0.0.1", 0))
-        self.url = f"http://127.0.0.1:{self._door.getsockname()[1]}"
+        self._listener = socket.socket()
+        self._listener.bind(("127.0.0.1", 0))
+        self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
         config = uvicorn.Config(self.forge.app(), log_config=None, access_log=False, lifespan="off")
         self._server = uvicorn.Server(config)
         self._server.install_signal_handlers = lambda: None  # type: ignore[attr-defined]
-        self._thread = threading.Thread(target=self._server.run, args=([self._door],), daemon=True)
+        self._thread = threading.Thread(target=self._server.run, args=([self._listener],), daemon=True)
         self._thread.start()
 
     @property
@@ -49,18 +49,18 @@ class Serving:
     def end(self) -> None:
         self._server.should_exit = True
         self._thread.join()
-        self._door.close()
+        self._listener.close()
 
 
 @pytest.fixture
 def serving() -> Iterator[Serving]:
-    made = Serving()
-    yield made
-    made.end()
+    server = Serving()
+    yield server
+    server.end()
 
 
 def asked(serving: Serving, call: Any) -> Any:
-    """What the client says of one call."""
+    """Run one client call and return its result."""
 
     async def run() -> Any:
         async with connected("a-token", serving.url) as github:
@@ -74,21 +74,21 @@ def merge(github: GitHub) -> Any:
 
 
 @pytest.mark.req("T38")
-def test_a_merge_names_the_head_and_another_head_is_told_apart(serving: Serving) -> None:
+def test_a_merge_pins_the_head_and_detects_a_changed_head(serving: Serving) -> None:
     serving.pull.head = OTHER
-    refused = asked(serving, merge)
-    assert isinstance(refused, Rejected)
-    assert (refused.code, serving.pull.merged) == ("HeadChanged", "")
+    rejected = asked(serving, merge)
+    assert isinstance(rejected, Rejected)
+    assert (rejected.code, serving.pull.merged) == ("HeadChanged", "")
     serving.pull.head = HEAD
     assert asked(serving, merge) == Applied(serving.pull.merged)
     assert asked(serving, lambda github: github.observe_merge(SITE, 12)) == Applied(serving.pull.merged)
     again = asked(serving, merge)
     assert isinstance(again, Rejected)
     assert again.code == "MergeRejected"
-    assert [one["sha"] for one in serving.pull.merges] == [HEAD] * 3
+    assert [request["sha"] for request in serving.pull.merges] == [HEAD] * 3
 
 
-def test_a_merge_that_the_rules_of_the_branch_refused_succeeds_once_they_are_met(serving: Serving) -> None:
+def test_a_merge_blocked_by_branch_protection_succeeds_once_the_rules_are_met(serving: Serving) -> None:
     serving.pull.protection = 'Required status check "ci/jenkins" is expected.'
     assert asked(serving, merge) == Rejected(f"405: {serving.pull.protection}", "MergeRejected")
     serving.pull.protection = ""
@@ -99,24 +99,24 @@ def test_a_merge_that_the_rules_of_the_branch_refused_succeeds_once_they_are_met
 @pytest.mark.parametrize(
     ("fault", "type_"), [("500", Unknown), ("502", Unknown), ("401", Rejected), ("404", Rejected), ("429", Deferred)]
 )
-def test_each_answer_is_what_it_means_for_the_deed(serving: Serving, fault: str, type_: type) -> None:
+def test_each_error_status_maps_to_an_effect_outcome(serving: Serving, fault: str, type_: type) -> None:
     serving.forge.faults["merge"] = [fault]
     assert isinstance(asked(serving, merge), type_)
     assert asked(serving, lambda github: github.observe_merge(SITE, 12)) == Absent()
 
 
-def test_a_limit_of_another_sort_says_itself_when_to_ask_again(serving: Serving) -> None:
-    """GitHub's secondary limit: 403, though there is much left of the first one."""
+def test_a_secondary_rate_limit_defers_by_its_retry_after(serving: Serving) -> None:
+    """GitHub's secondary rate limit returns 403 even though the primary limit is not exhausted."""
     serving.forge.faults["merge"] = ["limited"]
     assert asked(serving, merge) == Deferred("the forge limits how often it is asked; again in 7 s", 7.0)
 
 
-def test_a_limit_in_older_words_is_no_refusal(serving: Serving) -> None:
+def test_a_legacy_abuse_limit_is_deferred_and_not_rejected(serving: Serving) -> None:
     serving.forge.faults["merge"] = ["abuse"]
     assert asked(serving, merge) == Deferred("the forge limits how often it is asked; again in 60 s", 60.0)
 
 
-def test_an_exhausted_limit_is_waited_for_whatever_its_status_is(serving: Serving) -> None:
+def test_an_exhausted_rate_limit_defers_until_it_resets(serving: Serving) -> None:
     serving.forge.faults["merge"], serving.forge.remaining = ["429"], 0
     deferred = asked(serving, merge)
     assert isinstance(deferred, Deferred)
@@ -130,29 +130,29 @@ def test_a_renamed_repository_is_followed(serving: Serving) -> None:
     assert asked(serving, lambda github: github.merge("old/name", 12, HEAD, "squash")) == Applied(serving.pull.merged)
 
 
-def test_an_answer_that_was_lost_is_unknown_and_the_merge_is_found(serving: Serving) -> None:
+def test_a_lost_response_is_unknown_until_the_merge_is_observed(serving: Serving) -> None:
     serving.forge.faults["merge"] = ["lost"]
     assert isinstance(asked(serving, merge), Unknown)
     assert asked(serving, lambda github: github.observe_merge(SITE, 12)) == Applied(serving.pull.merged)
 
 
-def test_nobody_there_is_certainly_not_merged(serving: Serving) -> None:
+def test_a_refused_connection_defers_the_merge(serving: Serving) -> None:
     serving.end()
     assert isinstance(asked(serving, merge), Deferred)
 
 
-def test_what_has_not_changed_costs_nothing_of_the_limit(serving: Serving) -> None:
-    def look(github: GitHub) -> Any:
+def test_an_unchanged_response_does_not_count_against_the_rate_limit(serving: Serving) -> None:
+    def fetch(github: GitHub) -> Any:
         return github.pull_request(SITE, 12)
 
-    first = asked(serving, look)
-    left = serving.forge.remaining
-    assert asked(serving, look) == first
-    assert (serving.forge.remaining, serving.forge.calls[-1][:3]) == (left, "304")
+    first = asked(serving, fetch)
+    remaining = serving.forge.remaining
+    assert asked(serving, fetch) == first
+    assert (serving.forge.remaining, serving.forge.calls[-1][:3]) == (remaining, "304")
     serving.forge.remaining = 0
     serving.pull.head = OTHER
     with pytest.raises(RateLimited) as limited:
-        asked(serving, look)
+        asked(serving, fetch)
     assert 3000 < limited.value.after <= 3600
 
 
@@ -169,7 +169,7 @@ def test_checks_and_approvals_count_for_this_head_only(serving: Serving) -> None
 
 
 @pytest.mark.parametrize("conclusions", [["failure", "success"], ["success", "failure"], ["failure", ""]])
-def test_a_name_that_several_checks_have_is_failed_if_one_of_them_is(serving: Serving, conclusions: list[str]) -> None:
+def test_a_shared_check_name_fails_if_any_of_its_checks_fails(serving: Serving, conclusions: list[str]) -> None:
     serving.pull.checks = {"test": conclusions, "other": ["success", ""], "lint": ["success", "skipped"]}
     for required in (None, ["test", "other", "lint"]):
         checks = asked(serving, lambda github, names=required: github.checks(SITE, HEAD, names))
@@ -177,7 +177,7 @@ def test_a_name_that_several_checks_have_is_failed_if_one_of_them_is(serving: Se
 
 
 def test_the_failed_jobs_of_a_workflow_run_are_run_again_together(serving: Serving) -> None:
-    """With an ordinary token, and not before the workflow run has ended."""
+    """This works with an ordinary token, but only after the workflow run has finished."""
     serving.pull.checks = {"build": "failure", "lint": "success", "test": "failure", "slow": ""}
     serving.pull.mends = ("build", "test")
 
@@ -194,7 +194,7 @@ def test_the_failed_jobs_of_a_workflow_run_are_run_again_together(serving: Servi
     assert asked(serving, lambda github: github.checks(SITE, HEAD)).passed == ("build", "lint", "slow", "test")
 
 
-def test_the_check_of_another_app_runs_again_with_the_token_of_an_app_only(serving: Serving) -> None:
+def test_rerunning_a_third_party_check_requires_an_app_token(serving: Serving) -> None:
     serving.pull.checks, serving.pull.external = {"scan": "failure"}, ("scan",)
 
     async def rerun(token: str) -> None:
@@ -226,10 +226,10 @@ YES, NO, DISMISSED, COMMENT = "APPROVED", "CHANGES_REQUESTED", "DISMISSED", "COM
         ([(None, YES, HEAD), (None, NO, HEAD)], 1),
     ],
 )
-def test_the_latest_opinion_of_people_who_may_write_counts(
+def test_only_the_latest_review_of_each_user_with_write_access_counts(
     serving: Serving, reviews: list[tuple[str | None, str, str]], approvals: int
 ) -> None:
-    """Beside ada, who approves. Eve may only read."""
+    """Ada always approves. Eve has read-only access."""
     serving.pull.readers = ("eve",)
     serving.pull.reviews = [{"login": login, "state": state, "commit": commit} for login, state, commit in reviews]
     assert asked(serving, lambda github: github.approvals(SITE, 12, HEAD)) == approvals
@@ -242,22 +242,22 @@ def fleet(serving: Serving) -> Iterator[Fleet]:
         (folder / "server.toml").write_text(
             '[definitions]\nloadSeconds = 120\npassEnvironment = ["GITHUB_TOKEN", "GITHUB_API_URL"]\n'
         )
-        started = Fleet(folder)
-        started.cwd = folder
-        started.environment |= {
+        instance = Fleet(folder)
+        instance.cwd = folder
+        instance.environment |= {
             "PYTHONPATH": str(ROOT),
             "XDG_CONFIG_HOME": str(folder / "config"),
             "GITHUB_API_URL": serving.url,
             "GITHUB_TOKEN": "sentinel-credential",
         }
-        yield started
-        started.end()
+        yield instance
+        instance.end()
 
 
 @pytest.mark.req("CA1", "T57")
 @pytest.mark.quick
 def test_a_pull_request_goes_from_red_checks_to_merged(serving: Serving, fleet: Fleet) -> None:
-    """The answer of its merge is lost on the way, and its credential is written down nowhere."""
+    """The merge response is lost in transit, and the credential is never stored."""
     serving.pull.checks, serving.pull.mends = {"build": "success", "test": "failure"}, ("test",)
     serving.forge.faults["merge"] = ["lost"]
     fleet.server("--config", str(fleet.folder / "server.toml"))
@@ -265,11 +265,11 @@ def test_a_pull_request_goes_from_red_checks_to_merged(serving: Serving, fleet: 
     document = {"apiVersion": "rmctl/v1", "kind": "pull-request", "metadata": {"key": "acme/site#12"}, "spec": spec}
     applied = fleet.rmctl("apply", "-f", "-", "--wait", "--timeout", "300s", stdin=json.dumps(document))
     assert applied.code == 0, applied.err
-    assert [one["sha"] for one in serving.pull.merges] == [HEAD]
-    told = fleet.rmctl("describe", "pull-request", "acme/site#12")
-    assert told.out.startswith(f"pull-request/acme/site#12 is merged as {serving.pull.merged[:12]}")
-    assert "repair-pull-request" in told.out
-    assert "EffectRecovered" in told.out
+    assert [request["sha"] for request in serving.pull.merges] == [HEAD]
+    described = fleet.rmctl("describe", "pull-request", "acme/site#12")
+    assert described.out.startswith(f"pull-request/acme/site#12 is merged as {serving.pull.merged[:12]}")
+    assert "repair-pull-request" in described.out
+    assert "EffectRecovered" in described.out
     for path in (*fleet.folder.glob("*.db*"), *fleet.folder.glob("*.log")):
         assert b"sentinel-credential" not in path.read_bytes()
     events = fleet.rmctl("events", "-o", "json").out + fleet.rmctl("get", "effects", "-o", "json").out
@@ -289,10 +289,8 @@ def read(ctx, given):
 """
 
 
-def test_a_review_reads_the_head_in_a_worktree_and_only_what_it_agrees_with_is_merged(
-    serving: Serving, fleet: Fleet
-) -> None:
-    """Through a server, its runners and a workflow's process, with a real git."""
+def test_a_review_runs_in_a_worktree_and_only_an_approved_head_is_merged(serving: Serving, fleet: Fleet) -> None:
+    """Uses a real server, runners, workflow process and git."""
     site = Site(fleet.folder / "git")
     workflows = fleet.folder / ".rm" / "workflows"
     workflows.mkdir(parents=True)
@@ -306,24 +304,26 @@ def test_a_review_reads_the_head_in_a_worktree_and_only_what_it_agrees_with_is_m
         document = {"apiVersion": "rmctl/v1", "kind": "pull-request", "metadata": {"key": "acme/site#12"}, "spec": spec}
         return fleet.rmctl("apply", "-f", "-", "--wait", "--timeout", "300s", stdin=json.dumps(document))
 
-    refused = applied("broken")
-    assert "read-it rejected it: it gave no reason" in refused.err + refused.out
+    rejected = applied("broken")
+    assert "read-it rejected it: it gave no reason" in rejected.err + rejected.out
     assert len(site.worktrees) == 1
-    agreed = applied("mended")
-    assert agreed.code == 0, agreed.err
-    assert [one["sha"] for one in serving.pull.merges] == [serving.pull.head]
-    gone = fleet.rmctl("wait", "pull-request/acme/site#12", "--for", "condition=WorktreeRemoved", "--timeout", "300s")
-    assert gone.code == 0, gone.err
+    approved = applied("mended")
+    assert approved.code == 0, approved.err
+    assert [request["sha"] for request in serving.pull.merges] == [serving.pull.head]
+    removed = fleet.rmctl(
+        "wait", "pull-request/acme/site#12", "--for", "condition=WorktreeRemoved", "--timeout", "300s"
+    )
+    assert removed.code == 0, removed.err
     assert site.worktrees == []
     for path in (*fleet.folder.glob("*.db*"), *fleet.folder.glob("*.log"), site.clone / ".git" / "config"):
         assert b"sentinel-credential" not in path.read_bytes()
 
 
-def test_the_demo_forge_stays_on_this_machine(fleet: Fleet) -> None:
-    refused = fleet.rmctl("dev", "forge", "--listen", "0.0.0.0:0")
-    assert (refused.code, "expected 127.0.0.1:PORT" in refused.err) == (2, True)
+def test_the_demo_forge_listens_only_on_loopback(fleet: Fleet) -> None:
+    rejected = fleet.rmctl("dev", "forge", "--listen", "0.0.0.0:0")
+    assert (rejected.code, "expected 127.0.0.1:PORT" in rejected.err) == (2, True)
     forge = fleet._started("dev", "forge", "--listen", "127.0.0.1:0")
     assert forge.line.startswith("rmctl forge ready  http://127.0.0.1:")
     url = forge.line.split()[3]
-    found = httpx.get(f"{url}/repos/acme/site/pulls/12", timeout=60).json()
-    assert (found["state"], found["merged"]) == ("open", False)
+    pull = httpx.get(f"{url}/repos/acme/site/pulls/12", timeout=60).json()
+    assert (pull["state"], pull["merged"]) == ("open", False)

@@ -1,4 +1,4 @@
-"""Who is told of a token: the forge that it is for, over real HTTP, and no other host."""
+"""A git token is sent only to the forge that it was issued for, tested over real HTTP."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ KNOWN = "Basic " + base64.b64encode(b"x-access-token:sentinel-credential").decod
 
 
 class Asked(SimpleHTTPRequestHandler):
-    """Files for those who say who they are."""
+    """Serves files to authenticated clients only."""
 
     heard: list[str | None]
 
@@ -40,7 +40,7 @@ class Asked(SimpleHTTPRequestHandler):
 
 
 class Serving:
-    """A repository on loopback. `site` is what a login is good for."""
+    """A git repository served on loopback. `site` is the URL that a login must be scoped to."""
 
     def __init__(self, folder: Path) -> None:
         self.repository = Site(folder)
@@ -66,30 +66,30 @@ class Serving:
 
 @pytest.fixture
 def serving(tmp_path: Path) -> Iterator[Serving]:
-    made = Serving(tmp_path)
-    yield made
-    made.end()
+    server = Serving(tmp_path)
+    yield server
+    server.end()
 
 
 @pytest.mark.req("T57")
-def test_the_forge_is_told_the_token_and_no_file_is(serving: Serving, tmp_path: Path) -> None:
-    told = serving.fetch(Login(serving.site, "sentinel-credential"))
-    assert isinstance(told, Applied), told
+def test_the_token_is_sent_to_the_forge_and_never_written_to_disk(serving: Serving, tmp_path: Path) -> None:
+    result = serving.fetch(Login(serving.site, "sentinel-credential"))
+    assert isinstance(result, Applied), result
     assert set(serving.heard) == {KNOWN}
     written = [path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()]
     assert not any(word in text for text in written for word in (b"sentinel-credential", KNOWN.encode()))
 
 
 @pytest.mark.parametrize("site", ["https://github.com", "http://127.0.0.1", None])
-def test_nobody_else_is_and_nobody_is_asked(serving: Serving, site: str | None) -> None:
-    told = serving.fetch(None if site is None else Login(site, "sentinel-credential"))
-    assert isinstance(told, Rejected)
-    assert (told.code, "terminal prompts disabled" in told.error) == ("CannotFetch", True)
+def test_the_token_is_not_sent_to_other_hosts_and_git_does_not_prompt(serving: Serving, site: str | None) -> None:
+    result = serving.fetch(None if site is None else Login(site, "sentinel-credential"))
+    assert isinstance(result, Rejected)
+    assert (result.code, "terminal prompts disabled" in result.error) == ("CannotFetch", True)
     assert set(serving.heard) == {None}
 
 
-def test_a_token_in_the_clone_gives_way(serving: Serving) -> None:
-    """Two headers would be refused."""
+def test_the_login_overrides_a_token_in_the_clones_config(serving: Serving) -> None:
+    """The server would reject two Authorization headers."""
     git(serving.repository.clone, "config", f"http.{serving.site}/.extraHeader", "Authorization: Basic other")
     assert isinstance(serving.fetch(Login(serving.site, "sentinel-credential")), Applied)
     assert set(serving.heard) == {KNOWN}

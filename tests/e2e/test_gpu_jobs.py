@@ -1,4 +1,4 @@
-"""Cards from a file: jobs that get them are told which, a sick one takes nothing more, and the rest goes on."""
+"""GPUs declared in a devices file: jobs receive their assigned IDs, and unhealthy GPUs are skipped."""
 
 from __future__ import annotations
 
@@ -28,29 +28,31 @@ PAIR = 'devices: [{class: gpu, count: 2, selector: "gpuModel = H100, vramGiB >= 
 HALF = "requiredGpuCapacity: 0.5\n        requiredGpuModel: H100"
 
 
-def cards(*sick: int) -> str:
-    """Four cards; 1 and 2 are linked to each other, the others by the bus."""
+def cards(*unhealthy: int) -> str:
+    """Return four GPUs. GPUs 1 and 2 are connected by NVLink, and all others by PCIe."""
     listed = [
         {
-            "id": f"GPU-{at}",
+            "id": f"GPU-{index}",
             "class": "gpu",
             "attributes": {"gpuModel": "H100", "vramGiB": 80},
-            "healthy": at not in sick,
-            "links": {f"GPU-{other}": "NV18" if {at, other} == {1, 2} else "PHB" for other in range(4) if other != at},
+            "healthy": index not in unhealthy,
+            "links": {
+                f"GPU-{other}": "NV18" if {index, other} == {1, 2} else "PHB" for other in range(4) if other != index
+            },
         }
-        for at in range(4)
+        for index in range(4)
     ]
     return json.dumps(listed)
 
 
 @pytest.fixture
 def fleet() -> Iterator[Fleet]:
-    with a_fleet() as made:
-        made.server()
-        (made.folder / "devices.json").write_text(cards())
-        made.agent("box", "--capacity", "4", "--devices", str(made.folder / "devices.json"))
-        assert made.rmctl("wait", "node/box").code == 0
-        yield made
+    with a_fleet() as instance:
+        instance.server()
+        (instance.folder / "devices.json").write_text(cards())
+        instance.agent("box", "--capacity", "4", "--devices", str(instance.folder / "devices.json"))
+        assert instance.rmctl("wait", "node/box").code == 0
+        yield instance
 
 
 def apply(fleet: Fleet, folder: Path, name: str, asks: str, *flags: str):
@@ -64,13 +66,13 @@ def told(fleet: Fleet, what: str, path: str) -> str:
 
 
 @pytest.mark.req("S11")
-def test_a_job_gets_the_linked_cards_and_is_told_which(fleet: Fleet, tmp_path: Path) -> None:
-    ran = apply(fleet, tmp_path, "pair", PAIR, "--wait")
-    assert ran.code == 0, ran.err
+def test_a_job_gets_the_linked_gpus_and_their_ids(fleet: Fleet, tmp_path: Path) -> None:
+    result = apply(fleet, tmp_path, "pair", PAIR, "--wait")
+    assert result.code == 0, result.err
     assert told(fleet, "job/pair/primary/train", ".status.devices[*]") == "GPU-1 GPU-2"
     assert fleet.rmctl("logs", "pair/train").out == "GPU-1,GPU-2 1\n"
-    refused = apply(fleet, tmp_path, "other", PAIR)
-    assert refused.code == 0, refused.err
+    second = apply(fleet, tmp_path, "other", PAIR)
+    assert second.code == 0, second.err
     waited = fleet.rmctl("wait", "job/other/primary/train", "--for=condition=Unschedulable")
     assert waited.code == 0, waited.err
     why = fleet.rmctl("why", "job/other/primary/train").out
@@ -79,14 +81,14 @@ def test_a_job_gets_the_linked_cards_and_is_told_which(fleet: Fleet, tmp_path: P
         assert fleet.rmctl("delete", f"bundle/{name}").code == 0
 
 
-def test_a_sick_card_is_passed_over_from_the_next_report_on(fleet: Fleet, tmp_path: Path) -> None:
-    """Of the healthy ones, the job gets the card whose use leaves the linked pair whole."""
+def test_an_unhealthy_gpu_is_skipped_once_it_is_reported(fleet: Fleet, tmp_path: Path) -> None:
+    """Among the healthy GPUs, the job gets the one that keeps the NVLink pair free."""
     (fleet.folder / "devices.json").write_text(cards(0))
-    sick = fleet.rmctl("wait", "node/box", "--for=jsonpath={.status.gpus[0].healthy}=false")
-    assert sick.code == 0, sick.err
+    unhealthy = fleet.rmctl("wait", "node/box", "--for=jsonpath={.status.gpus[0].healthy}=false")
+    assert unhealthy.code == 0, unhealthy.err
     assert fleet.rmctl("wait", "node/box").code == 0
-    ran = apply(fleet, tmp_path, "half", HALF, "--wait")
-    assert ran.code == 0, ran.err
+    result = apply(fleet, tmp_path, "half", HALF, "--wait")
+    assert result.code == 0, result.err
     assert fleet.rmctl("logs", "half/train").out == "GPU-3 3\n"
     reserved = fleet.rmctl("wait", "node/box", "--for=jsonpath={.status.gpus[3].reserved}=0.5")
     assert reserved.code == 0, reserved.err
@@ -94,7 +96,7 @@ def test_a_sick_card_is_passed_over_from_the_next_report_on(fleet: Fleet, tmp_pa
 
 
 @pytest.mark.req("P68", "P8")
-def test_a_wrong_ask_is_refused_with_its_field(fleet: Fleet, tmp_path: Path) -> None:
+def test_an_invalid_device_request_is_rejected_with_its_field(fleet: Fleet, tmp_path: Path) -> None:
     cases = {
         "devices: [{class: gpu, count: 0}]": "devices[0].count: must be >= 1",
         "devices: [{class: gpu, count: 1.5}]": "devices[0].count: expected an integer",
@@ -102,20 +104,20 @@ def test_a_wrong_ask_is_refused_with_its_field(fleet: Fleet, tmp_path: Path) -> 
         'devices: [{class: gpu, count: 1, selector: "a b"}]': "devices[0].selector: column 3: expected =",
         "devices: [{class: gpu, count: 1, selector: {matchExpressions: [{key: a, op: Is}]}}]": '"Is" is not one of In',
     }
-    for asks, said in cases.items():
-        refused = apply(fleet, tmp_path, "wrong", asks)
-        assert (refused.code, said in refused.err) == (2, True), refused.err
+    for request, message in cases.items():
+        rejected = apply(fleet, tmp_path, "wrong", request)
+        assert (rejected.code, message in rejected.err) == (2, True), rejected.err
 
 
 @pytest.mark.req("F177")
-def test_a_plan_names_the_place_that_applying_takes_and_changes_nothing(fleet: Fleet, tmp_path: Path) -> None:
+def test_a_plan_predicts_the_placement_and_changes_nothing(fleet: Fleet, tmp_path: Path) -> None:
     path = tmp_path / "asked.yaml"
     path.write_text(JOB.format(name="asked", asks=PAIR))
     claimed = told(fleet, "node/box", ".status.capacity")
     planned = fleet.rmctl("plan", "-f", str(path), "-o", "json")
     assert planned.code in (0, 1), planned.err
     (item,) = json.loads(planned.out)["items"]
-    assert [(one["answer"], one["node"]) for one in item["placements"]] == [("placed", "box")]
+    assert [(placement["answer"], placement["node"]) for placement in item["placements"]] == [("placed", "box")]
     assert (fleet.rmctl("get", "bundle/asked").code, told(fleet, "node/box", ".status.capacity")) == (3, claimed)
     assert fleet.rmctl("apply", "-f", str(path), "--wait").code == 0
     assert told(fleet, "job/asked/primary/train", ".status.node") == "box"
@@ -123,17 +125,17 @@ def test_a_plan_names_the_place_that_applying_takes_and_changes_nothing(fleet: F
 
 
 @pytest.mark.req("P10")
-def test_a_decision_is_made_again_from_the_log_and_comes_out_equal(fleet: Fleet, tmp_path: Path) -> None:
-    ran = apply(fleet, tmp_path, "again", HALF, "--wait")
-    assert ran.code == 0, ran.err
+def test_replaying_a_logged_decision_gives_the_same_result(fleet: Fleet, tmp_path: Path) -> None:
+    result = apply(fleet, tmp_path, "again", HALF, "--wait")
+    assert result.code == 0, result.err
     assert apply(fleet, tmp_path, "big", "devices: [{class: gpu, count: 9}]").code == 0
     assert fleet.rmctl("wait", "job/big/primary/train", "--for=condition=Unschedulable").code == 0
     for name, outcome in (("again", "placed"), ("big", "unschedulable")):
         replayed = fleet.rmctl("dev", "replay", f"job/{name}/primary/train", "-o", "json")
-        found = json.loads(replayed.out)
-        assert (replayed.code, found["equal"], found["decided"]["outcome"]) == (0, True, outcome), replayed.out
-    told = fleet.rmctl("dev", "replay", "job/again/primary/train").out
-    assert told.splitlines()[0].endswith(": equal")
+        report = json.loads(replayed.out)
+        assert (replayed.code, report["equal"], report["decided"]["outcome"]) == (0, True, outcome), replayed.out
+    output = fleet.rmctl("dev", "replay", "job/again/primary/train").out
+    assert output.splitlines()[0].endswith(": equal")
     assert fleet.rmctl("dev", "replay", "999999").code == 3
     for name in ("again", "big"):
         assert fleet.rmctl("delete", f"bundle/{name}").code == 0

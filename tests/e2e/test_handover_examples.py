@@ -1,4 +1,4 @@
-"""The programs of the handover page and of the demo count on while a real server moves them."""
+"""The counters from the handover docs and the demo keep counting while a real server moves them."""
 
 from __future__ import annotations
 
@@ -29,36 +29,36 @@ def demo_command() -> list[str]:
 
 
 def start(fleet: Fleet) -> dict[str, Process]:
-    """Start a server and two agents. A busy machine aborts no move."""
+    """Start a server and two agents, with a cutover timeout long enough that a busy machine cannot abort a move."""
     fleet.server()
     agents = {name: fleet.agent(name, "--capacity", "4", "--no-gpus") for name in ("node-a", "node-b")}
-    patient = fleet.rmctl("patch", "pool/default", "--patch", '{"spec": {"migration": {"cutoverMs": 600000}}}')
-    assert patient.code == 0, patient.err
+    patched = fleet.rmctl("patch", "pool/default", "--patch", '{"spec": {"migration": {"cutoverMs": 600000}}}')
+    assert patched.code == 0, patched.err
     return agents
 
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
-    with a_fleet() as made:
-        start(made)
-        yield made
+    with a_fleet() as instance:
+        start(instance)
+        yield instance
 
 
 def get(fleet: Fleet, name: str) -> dict[str, Any]:
-    found = fleet.rmctl("get", name, "-o", "json")
-    assert found.code == 0, found.err
-    return json.loads(found.out)
+    result = fleet.rmctl("get", name, "-o", "json")
+    assert result.code == 0, result.err
+    return json.loads(result.out)
 
 
 def apply(fleet: Fleet, kind: str, name: str, spec: dict[str, object], *flags: str, killed: bool = False) -> None:
-    """With `killed` the server may kill itself before it answers: the first phases are committed with the request."""
+    """With `killed`, the server may die before it responds, because the first phases commit with the request."""
     document = {"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
-    ran = fleet.rmctl("apply", "-f", "-", *flags, stdin=json.dumps(document))
-    assert ran.code == 0 or (killed and ran.code == UNREACHABLE), ran.out + ran.err
+    result = fleet.rmctl("apply", "-f", "-", *flags, stdin=json.dumps(document))
+    assert result.code == 0 or (killed and result.code == UNREACHABLE), result.out + result.err
 
 
 def count(fleet: Fleet, name: str, command: list[str]) -> None:
-    """Run a counter until it is ready."""
+    """Start a counter and wait until it is ready."""
     job = {
         "jobName": "count",
         "command": command,
@@ -70,26 +70,26 @@ def count(fleet: Fleet, name: str, command: list[str]) -> None:
 
 
 def outcome(fleet: Fleet, migration: str) -> tuple[str, str]:
-    """Wait until a migration is over. Returns its outcome and the reason."""
+    """Wait for a migration to finish, and return its outcome and reason."""
     status = until(lambda: get(fleet, f"migration/{migration}")["status"], lambda status: status.get("outcome"))
     return status["outcome"], status.get("reason", "")
 
 
 def numbers(fleet: Fleet, name: str, instances: int) -> list[int]:
-    """What so many instances have put out, in the order in which they started, once the last one has begun."""
+    """Wait until the last of `instances` instances has printed, and return all their numbers in start order."""
     uid = get(fleet, f"job/{name}/primary/count")["metadata"]["uid"]
 
     def read() -> list[str]:
         logs = fleet.folder.glob(f"agents/*/instances/{uid}.*/log")
         return [log.read_text() for log in sorted(logs, key=lambda log: int(log.parent.name.rpartition(".")[2]))]
 
-    found = until(read, lambda texts: len(texts) == instances and texts[-1])
-    return [int(number) for text in found for number in text.split()]
+    outputs = until(read, lambda texts: len(texts) == instances and texts[-1])
+    return [int(number) for text in outputs for number in text.split()]
 
 
 @pytest.mark.req("F316", "F317", "F318", "F319", "F408")
 @pytest.mark.parametrize("example", ["counter.py", "counter.pl", "demo"])
-def test_a_counter_that_moves_twice_leaves_no_gap_and_no_repeat(fleet: Fleet, example: str):
+def test_a_counter_that_moves_twice_has_no_gaps_or_duplicates(fleet: Fleet, example: str):
     program, name = fleet.folder / example, example.replace(".", "-")
     program.write_text(PROGRAMS.get(example, ""))
     interpreter = "perl" if example.endswith(".pl") else sys.executable
@@ -97,14 +97,14 @@ def test_a_counter_that_moves_twice_leaves_no_gap_and_no_repeat(fleet: Fleet, ex
     for _ in range(2):
         moved = fleet.rmctl("migrate", f"{name}/count")
         assert moved.code == 0, moved.err
-    found = numbers(fleet, name, 3)
-    assert found == list(range(1, len(found) + 1))
+    sequence = numbers(fleet, name, 3)
+    assert sequence == list(range(1, len(sequence) + 1))
 
 
 @pytest.mark.parametrize("victim", ["", "source", "target"])
 @pytest.mark.parametrize("phase", ["startingTarget", "awaitingTarget", "cutover", "stoppingSource", "done"])
-def test_a_handover_goes_on_after_a_kill_in_any_phase(phase: str, victim: str):
-    """The server kills itself in the phase, and the agent of one of both instances is killed together with it."""
+def test_a_handover_resumes_after_a_kill_in_any_phase(phase: str, victim: str):
+    """The server kills itself in `phase`, and the source or target agent is killed along with it."""
     with a_fleet() as fleet:
         agents = start(fleet)
         program = fleet.folder / "counter.py"
@@ -125,5 +125,5 @@ def test_a_handover_goes_on_after_a_kill_in_any_phase(phase: str, victim: str):
         for name in killed:
             fleet.again(name)
         assert outcome(fleet, "move") == ("done", "")
-        found = numbers(fleet, "counter", 2)
-        assert found == list(range(1, len(found) + 1))
+        sequence = numbers(fleet, "counter", 2)
+        assert sequence == list(range(1, len(sequence) + 1))

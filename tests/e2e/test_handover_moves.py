@@ -1,4 +1,4 @@
-"""A counter hands itself over between its instances, on two agents, without a gap and without a repeat."""
+"""A counter is handed over between instances on two agents, with no gaps or duplicates."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ while True:
 
 
 PHASES = ("starting", "ready", "pausing", "paused", "applying", "applied")
-"""The phases of a move in which the agent of the instance that has to act is killed."""
+"""The phases of a move in which the acting instance's agent is killed."""
 
 
 @contextlib.contextmanager
 def frozen(pid: int) -> Iterator[None]:
-    """A process that answers nothing for a while."""
+    """Suspend a process for the duration of the block."""
     os.kill(pid, signal.SIGSTOP)
     try:
         yield
@@ -58,7 +58,7 @@ def frozen(pid: int) -> Iterator[None]:
 
 
 class Moves:
-    """Moves one job between its nodes with the commands of the server."""
+    """Moves one job between two nodes by sending the same commands as the server."""
 
     def __init__(self, world: World, job: StartJob, sink: Path) -> None:
         self.world = world
@@ -75,7 +75,7 @@ class Moves:
         return await self.world.send(Handover(effect, "f", job.instance, message, number, payload), node)  # type: ignore[arg-type]
 
     async def start_target(self, *, killed: bool = False) -> tuple[StartJob, str, str]:
-        """Begin a move. Returns the target, its node, and what it tells the source."""
+        """Start a move. Return the target, its node, and its payload for the source."""
         self.number += 1
         self.attempt += 1
         target = a_target(self.source, self.attempt)
@@ -90,7 +90,9 @@ class Moves:
 
     async def handover_of(self, target: StartJob) -> Instance:
         return await self.world.until(
-            lambda tx: next((one for one in self.world.instances(tx, target) if one.handover is not None), None)
+            lambda tx: next(
+                (instance for instance in self.world.instances(tx, target) if instance.handover is not None), None
+            )
         )
 
     async def stop(self, job: StartJob, node: str) -> None:
@@ -98,12 +100,12 @@ class Moves:
         await self.world.state(job, "exited")
 
     async def pause(self, payload: str) -> str:
-        answer = await self.send(self.source, self.node, "pause", payload)
-        assert isinstance(answer, Applied), answer
-        return answer.ref
+        response = await self.send(self.source, self.node, "pause", payload)
+        assert isinstance(response, Applied), response
+        return response.ref
 
     async def move(self, *, killed: str = "") -> None:
-        """Move the counter. `killed` is the phase in which an agent is killed and started again."""
+        """Move the counter. `killed` is the phase in which an agent is killed and restarted."""
         target, node, payload = await self.start_target(killed=killed == "starting")
         if killed == "ready":
             await self.restart(node)
@@ -125,20 +127,20 @@ class Moves:
     async def kill_during(
         self, job: StartJob, node: str, message: str, payload: str, field: str, value: int | str
     ) -> None:
-        """Kill the agent after it has recorded a command, and before the job answers."""
-        answers: list[Answer] = []
+        """Kill the agent after it has recorded a command but before the job responds."""
+        responses: list[Answer] = []
         with frozen(self.pid(job, node)):
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(self.note, answers, job, node, message, payload)
+                tasks.start_soon(self.note, responses, job, node, message, payload)
                 await self.recorded(job, node, field, value)
                 await self.restart(node)
-        assert answers == [Unknown("the stream ended before the answer came")]
+        assert responses == [Unknown("the stream ended before the answer came")]
 
     async def note(self, answers: list[Answer], job: StartJob, node: str, message: str, payload: str = "") -> None:
         answers.append(await self.send(job, node, message, payload))
 
     async def recorded(self, job: StartJob, node: str, field: str, value: int | str) -> None:
-        """Wait until the agent has this value on its disk."""
+        """Wait until the agent has persisted this value."""
         folder = Folder(self.world.folder / node / "instances" / job.instance)
         while (folder.handover() or {}).get(field) != value:
             await anyio.lowlevel.checkpoint()
@@ -148,34 +150,34 @@ class Moves:
         self.agents[node] = await self.world.agent(node)
 
     def pid(self, job: StartJob, node: str) -> int:
-        found = Folder(self.world.folder / node / "instances" / job.instance).job()
-        assert found is not None
-        return found.pid
+        process = Folder(self.world.folder / node / "instances" / job.instance).job()
+        assert process is not None
+        return process.pid
 
     async def abort_after_pause(self) -> None:
-        """End a move whose source has stopped its output."""
+        """Abort a move after the source has paused its output."""
         target, node, payload = await self.start_target()
         await self.pause(payload)
         await self.stop(target, node)
         assert isinstance(await self.send(self.source, self.node, "resume"), Applied)
 
     async def abort_during_pause(self) -> None:
-        """End a move while the source is asked to stop its output."""
+        """Abort a move while the pause request to the source is in flight."""
         target, node, payload = await self.start_target()
-        answers: list[Answer] = []
+        responses: list[Answer] = []
         with frozen(self.pid(self.source, self.node)):
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(self.note, answers, self.source, self.node, "pause", payload)
+                tasks.start_soon(self.note, responses, self.source, self.node, "pause", payload)
                 await self.recorded(self.source, self.node, "paused_by", self.number)
                 await self.stop(target, node)
                 assert isinstance(await self.send(self.source, self.node, "resume"), Applied)
-        assert answers == [Rejected(f"move {self.number} of this job is over", "HANDOVER_MOVE_OVER")]
+        assert responses == [Rejected(f"move {self.number} of this job is over", "HANDOVER_MOVE_OVER")]
 
     def numbers(self) -> list[int]:
         return [int(line) for line in self.sink.read_text().split()]
 
     async def grows(self) -> None:
-        """Wait until the counter has gone on."""
+        """Wait until the counter advances."""
         before = len(self.numbers())
         while len(self.numbers()) <= before:
             await anyio.lowlevel.checkpoint()
@@ -189,8 +191,8 @@ def a_target(source: StartJob, attempt: int) -> StartJob:
 
 @pytest.fixture
 async def world(tmp_path: Path) -> AsyncIterator[World]:
-    async with a_world(tmp_path) as made:
-        yield made
+    async with a_world(tmp_path) as instance:
+        yield instance
 
 
 async def a_counter(world: World) -> Moves:
@@ -205,13 +207,13 @@ async def a_counter(world: World) -> Moves:
 
 
 async def ended(moves: Moves) -> list[int]:
-    """All numbers, once the counter has been stopped."""
+    """Stop the counter and return all its numbers."""
     await moves.stop(moves.source, moves.node)
     return moves.numbers()
 
 
-async def test_a_hundred_moves_of_which_twenty_are_aborted_leave_no_gap_and_no_repeat(world: World):
-    """Every fifth one ends in cutover: before the source has answered, or after that. One run takes a share of them."""
+async def test_repeated_moves_and_aborts_leave_no_gaps_or_duplicates(world: World):
+    """Every fifth move is aborted in cutover, before or after the source responds. Only a full run does all 100."""
     moves = await a_counter(world)
     for number in range(100 if WHOLE else 10):
         if number % 5:
@@ -225,7 +227,7 @@ async def test_a_hundred_moves_of_which_twenty_are_aborted_leave_no_gap_and_no_r
 
 
 @pytest.mark.parametrize("phase", PHASES)
-async def test_an_agent_that_is_killed_in_a_move_goes_on_with_it(world: World, phase: str):
+async def test_a_move_resumes_after_an_agent_restart(world: World, phase: str):
     moves = await a_counter(world)
     await moves.move(killed=phase)
     await moves.grows()
@@ -233,7 +235,7 @@ async def test_an_agent_that_is_killed_in_a_move_goes_on_with_it(world: World, p
     assert numbers == list(range(1, len(numbers) + 1))
 
 
-async def test_a_source_whose_agent_is_killed_before_the_resume_goes_on_after_it(world: World):
+async def test_a_paused_source_can_be_resumed_after_an_agent_restart(world: World):
     moves = await a_counter(world)
     target, node, payload = await moves.start_target()
     await moves.pause(payload)
@@ -246,7 +248,7 @@ async def test_a_source_whose_agent_is_killed_before_the_resume_goes_on_after_it
 
 
 async def test_late_messages_of_an_earlier_move_change_nothing(world: World):
-    """The number of a move that is over outlives the agent."""
+    """The number of a finished move survives an agent restart."""
     moves = await a_counter(world)
     await moves.abort_after_pause()
     await moves.restart(moves.node)
@@ -266,20 +268,20 @@ async def test_late_messages_of_an_earlier_move_change_nothing(world: World):
     assert numbers == list(range(1, len(numbers) + 1))
 
 
-async def test_a_stop_does_not_wait_for_the_answer_of_the_job(world: World):
+async def test_a_stop_does_not_wait_for_a_pending_pause(world: World):
     moves = await a_counter(world)
     moves.number = 1
     with frozen(moves.pid(moves.source, moves.node)):
         async with anyio.create_task_group() as tasks:
-            answers: list[Answer] = []
-            tasks.start_soon(moves.note, answers, moves.source, moves.node, "pause")
+            responses: list[Answer] = []
+            tasks.start_soon(moves.note, responses, moves.source, moves.node, "pause")
             await moves.recorded(moves.source, moves.node, "paused_by", 1)
             await moves.stop(moves.source, moves.node)
-    assert answers == [Rejected("the job exited before it had stopped its output", "HANDOVER_NOT_RUNNING")]
+    assert responses == [Rejected("the job exited before it had stopped its output", "HANDOVER_NOT_RUNNING")]
 
 
-async def test_a_deep_data_folder_has_sockets_that_jobs_can_reach(world: World):
-    """Their paths must be short, so they are elsewhere."""
+async def test_job_sockets_work_with_a_long_data_directory_path(world: World):
+    """Socket paths have a length limit, so the sockets are created outside the data directory."""
     data = world.folder / ("deep" * 30)
     await world.agent(data=str(data))
     sink = world.folder / "numbers"
@@ -296,11 +298,11 @@ async def test_a_deep_data_folder_has_sockets_that_jobs_can_reach(world: World):
         await to_thread.run_sync(partial(stop_all, data, grace=0))
 
 
-async def test_instances_that_do_not_run_are_neither_paused_nor_started(world: World):
+async def test_pause_and_apply_are_rejected_for_an_instance_that_is_not_running(world: World):
     await world.agent()
     job = world.job(command=["true"])
     moves = Moves(world, job, world.folder / "numbers")
-    answers = [await moves.send(job, "node-a", message, move=1) for message in ("pause", "apply", "resume")]
-    refusal = Rejected("this instance does not run on this node", "HANDOVER_NOT_RUNNING")
-    assert answers[:2] == [refusal, refusal]
-    assert isinstance(answers[2], Applied)
+    responses = [await moves.send(job, "node-a", message, move=1) for message in ("pause", "apply", "resume")]
+    rejection = Rejected("this instance does not run on this node", "HANDOVER_NOT_RUNNING")
+    assert responses[:2] == [rejection, rejection]
+    assert isinstance(responses[2], Applied)

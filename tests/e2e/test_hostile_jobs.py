@@ -1,4 +1,4 @@
-"""What a job may ask for and write that would hurt its node, or whoever reads about it on a terminal."""
+"""Job specs and output that could harm the node or the user's terminal."""
 
 from __future__ import annotations
 
@@ -20,33 +20,33 @@ HOSTILE = "\x1b[2J\x1b[31mX\x1b]0;title\x07\u202egnp.exe\r\x9b5n"
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
-    with a_fleet() as made:
-        made.server()
-        made.agent("mybox", "--capacity", "8")
-        assert made.rmctl("wait", "node/mybox").code == 0
-        yield made
+    with a_fleet() as instance:
+        instance.server()
+        instance.agent("mybox", "--capacity", "8")
+        assert instance.rmctl("wait", "node/mybox").code == 0
+        yield instance
 
 
 def a_document(name: str, *, annotations: dict[str, str] | None = None, **job: Any) -> dict[str, Any]:
-    """A bundle of one job."""
-    asked = {"requiredCapacity": 0.5, "onRuntimeFailure": "avoidSpare"}
+    """Return a single-job bundle manifest."""
+    requirements = {"requiredCapacity": 0.5, "onRuntimeFailure": "avoidSpare"}
     return {
         "apiVersion": "rmctl/v1",
         "kind": "bundle",
         "metadata": {"name": name, "annotations": annotations or {}},
-        "spec": {"pool": "default", "jobs": [{"jobName": "main", "requirements": asked, **job}]},
+        "spec": {"pool": "default", "jobs": [{"jobName": "main", "requirements": requirements, **job}]},
     }
 
 
 def apply(fleet: Fleet, name: str, **fields: Any) -> str:
-    """Apply a bundle of one job; the job's name."""
-    ran = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(a_document(name, **fields)))
-    assert ran.code == 0, ran.err
+    """Apply a single-job bundle and return the job's name."""
+    result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(a_document(name, **fields)))
+    assert result.code == 0, result.err
     return f"job/{name}/primary/main"
 
 
 @pytest.mark.req("B53")
-def test_nothing_in_a_command_is_for_a_shell(fleet: Fleet) -> None:
+def test_command_arguments_are_not_interpreted_by_a_shell(fleet: Fleet) -> None:
     job = apply(fleet, "literal", command=["echo", "$(id)", ";id", "`id`", "$HOME", "*"])
     assert fleet.rmctl("wait", job).code == 0
     assert fleet.rmctl("logs", "literal/main").out == "$(id) ;id `id` $HOME *\n"
@@ -54,14 +54,14 @@ def test_nothing_in_a_command_is_for_a_shell(fleet: Fleet) -> None:
 
 @pytest.mark.req("B62")
 def test_a_job_cannot_run_as_another_user(fleet: Fleet) -> None:
-    ran = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(a_document("root", command=["id"], runAs="root")))
-    assert (ran.code, "runAs: jobs run as the user of their agent" in ran.err) == (2, True)
+    result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(a_document("root", command=["id"], runAs="root")))
+    assert (result.code, "runAs: jobs run as the user of their agent" in result.err) == (2, True)
     assert fleet.rmctl("get", "bundle/root").code == 3
 
 
 @pytest.mark.req("B55", "S13")
-def test_arguments_that_no_kernel_takes_end_the_job_at_the_first_try(fleet: Fleet) -> None:
-    """Each part is within its limit; what the node makes of them is not."""
+def test_arguments_over_the_kernel_limit_fail_the_job_without_a_retry(fleet: Fleet) -> None:
+    """Each field is within its limit, but the expanded argument is not."""
     job = apply(fleet, "huge", command=["echo", "${param.x}${param.x}"], parameters={"x": "y" * 100_000})
     waited = fleet.rmctl("wait", job)
     assert (waited.code, "InvalidSpec" in waited.err) == (8, True), waited.err
@@ -69,7 +69,7 @@ def test_arguments_that_no_kernel_takes_end_the_job_at_the_first_try(fleet: Flee
 
 
 @pytest.mark.req("B59")
-def test_a_link_in_a_job_folder_leads_nowhere_else(fleet: Fleet) -> None:
+def test_a_symlink_cannot_escape_the_job_directory(fleet: Fleet) -> None:
     job = apply(fleet, "links", command=["ln", "-s", "/etc", "out"])
     assert fleet.rmctl("wait", job).code == 0
     job = apply(fleet, "links", command=["cat", "passwd"], workingDir="out")
@@ -78,7 +78,7 @@ def test_a_link_in_a_job_folder_leads_nowhere_else(fleet: Fleet) -> None:
 
 
 @pytest.mark.req("B37", "B40", "B83")
-def test_nothing_that_a_job_or_a_person_wrote_moves_the_cursor(fleet: Fleet) -> None:
+def test_control_sequences_from_jobs_and_users_never_reach_the_terminal(fleet: Fleet) -> None:
     quoted = HOSTILE.encode("unicode_escape").decode().replace("\\x9b", "\\u009b")
     job = apply(
         fleet,
@@ -88,7 +88,7 @@ def test_nothing_that_a_job_or_a_person_wrote_moves_the_cursor(fleet: Fleet) -> 
         env={"A": HOSTILE},
     )
     assert fleet.rmctl("wait", job).code == 0
-    for words in (
+    for args in (
         ("get", "resources"),
         ("get", "bundle/loud", "-o", "yaml"),
         ("get", "bundle/loud", "-o", "json"),
@@ -102,24 +102,24 @@ def test_nothing_that_a_job_or_a_person_wrote_moves_the_cursor(fleet: Fleet) -> 
         ("exec", job, "--", "printf", HOSTILE),
         ("get", "pool/" + HOSTILE),
     ):
-        shown = on_a_terminal(fleet, *words)
+        shown = on_a_terminal(fleet, *args)
         rest = OWN_COLOURS.sub(b"", shown).replace(b"\r\n", b"\n")
-        assert not re.search(rb"[\x00-\x08\x0b-\x1f\x7f]", rest), (words, rest)
-        assert "\u202e" not in rest.decode(), words
-        assert "\x9b" not in rest.decode(), words
+        assert not re.search(rb"[\x00-\x08\x0b-\x1f\x7f]", rest), (args, rest)
+        assert "\u202e" not in rest.decode(), args
+        assert "\x9b" not in rest.decode(), args
     document = json.loads(fleet.rmctl("get", "bundle/loud", "-o", "json").out)
     assert document["metadata"]["annotations"]["note"] == HOSTILE
     assert b"Traceback" not in on_a_terminal(fleet, "logs", "loud/main", ascii_only=True)
 
 
-def on_a_terminal(fleet: Fleet, *words: str, ascii_only: bool = False) -> bytes:
-    """All that a terminal would get to see."""
+def on_a_terminal(fleet: Fleet, *args: str, ascii_only: bool = False) -> bytes:
+    """Run a command on a pseudo-terminal and return its raw output."""
     ours, theirs = pty.openpty()
     environment = {**fleet.environment, "TERM": "xterm"}
     if ascii_only:
         environment |= {"LANG": "C", "PYTHONIOENCODING": "ascii"}
     process = subprocess.Popen(
-        [*COMMAND, *words], env=environment, stdin=subprocess.DEVNULL, stdout=theirs, stderr=theirs
+        [*COMMAND, *args], env=environment, stdin=subprocess.DEVNULL, stdout=theirs, stderr=theirs
     )
     os.close(theirs)
     parts = []
@@ -137,8 +137,8 @@ def on_a_terminal(fleet: Fleet, *words: str, ascii_only: bool = False) -> bytes:
 
 
 @pytest.mark.req("S16")
-def test_the_last_words_outlive_what_was_too_much_to_keep(fleet: Fleet) -> None:
-    """Ten thousand lines, one of 200 kB and bytes that are no text, then a crash."""
+def test_the_final_output_survives_log_truncation(fleet: Fleet) -> None:
+    """The job prints ten thousand lines, a 200 kB line and invalid UTF-8, and then crashes."""
     program = (
         "import sys\n"
         "for n in range(10000): print('line', n)\n"
@@ -148,9 +148,9 @@ def test_the_last_words_outlive_what_was_too_much_to_keep(fleet: Fleet) -> None:
     )
     job = apply(fleet, "chatty", command=["python3", "-c", program])
     assert fleet.rmctl("wait", job, "--for=jsonpath={.status.attempt}=2").code == 0
-    told = fleet.rmctl("logs", "chatty/main", "--previous")
-    assert (told.out, len(told.err.splitlines())) == ("\\xff\\xfe\nthe end\n", 1)
-    assert told.err.startswith("attempt 1, ")
-    assert told.err.endswith(" KiB more: --since 1h, --all\n")
+    logs = fleet.rmctl("logs", "chatty/main", "--previous")
+    assert (logs.out, len(logs.err.splitlines())) == ("\\xff\\xfe\nthe end\n", 1)
+    assert logs.err.startswith("attempt 1, ")
+    assert logs.err.endswith(" KiB more: --since 1h, --all\n")
     assert fleet.rmctl("logs", "chatty/main", "--previous", "--tail", "1").out == "the end\n"
     assert fleet.rmctl("delete", "bundle/chatty").code == 0

@@ -1,4 +1,4 @@
-"""What may be written to jobs, which writes restart them, their logs, and why they are as they are."""
+"""The jobs HTTP API: writable fields, restarts caused by writes, logs and `why`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ JOBS = "namespaces/default/jobs"
 
 @dataclass(frozen=True)
 class Explained:
-    """What a placer would say."""
+    """A stub for the placer's explanation."""
 
     sentence: str
     nodes: tuple[tuple[str, str], ...]
@@ -43,28 +43,28 @@ def explain(_tx, _job):
 
 @pytest.fixture
 def served() -> Iterator[Served]:
-    with serving(explain=explain) as found:
-        found.put_pool()
-        found.apply(a_document())
-        found.store.write(expand)
-        yield found
+    with serving(explain=explain) as server:
+        server.put_pool()
+        server.apply(a_document())
+        server.store.write(expand)
+        yield server
 
 
 def expand(tx):
-    """The jobs of bundle ch-1, as its controller makes them."""
+    """Create the jobs of bundle ch-1 as its controller would."""
     bundle = resources.get(tx, Ref("bundle", "ch-1", "default"))
 
     class Nothing:
         def template(self, _project, _name):
             return None
 
-    for made in expected(bundle.ref, bundle.spec, Nothing()):
-        ref = Ref("job", made.key.wire, "default")
-        resources.create(tx, ref, made.document, labels=made.labels, owner=bundle.uid)
+    for job in expected(bundle.ref, bundle.spec, Nothing()):
+        ref = Ref("job", job.key.wire, "default")
+        resources.create(tx, ref, job.document, labels=job.labels, owner=bundle.uid)
 
 
 def settle(served, **status):
-    """The job's controller has come to this status."""
+    """Set the job's status as its controller would."""
 
     def write(tx):
         job = resources.get(tx, JOB)
@@ -73,9 +73,9 @@ def settle(served, **status):
     served.store.write(write)
 
 
-def test_verbs_write_two_fields_under_their_own_manager(served):
-    answer = served.patch(f"{JOBS}/ch-1.primary.web", {"spec": {"active": False}}, fieldManager="somebody")
-    assert (answer.status_code, answer.json()["spec"]["active"]) == (200, False)
+def test_start_and_stop_writes_use_their_own_field_manager(served):
+    response = served.patch(f"{JOBS}/ch-1.primary.web", {"spec": {"active": False}}, fieldManager="somebody")
+    assert (response.status_code, response.json()["spec"]["active"]) == (200, False)
     with served.store.read() as tx:
         assert managed_fields.managers(tx, resources.get(tx, JOB).uid) == {"rmctl-verbs": {"spec": {"active": False}}}
 
@@ -88,28 +88,28 @@ def test_verbs_write_two_fields_under_their_own_manager(served):
         ({"metadata": {"labels": {"a": "b"}}}, "metadata.labels.a"),
     ],
 )
-def test_nothing_else_of_a_job_can_be_written(served, patch, path):
-    answer = served.patch(f"{JOBS}/ch-1.primary.web", patch)
-    assert answer.status_code == 403
+def test_other_job_fields_are_read_only(served, patch, path):
+    response = served.patch(f"{JOBS}/ch-1.primary.web", patch)
+    assert response.status_code == 403
     writable = "only spec.active and spec.restartedAt can be changed"
-    assert answer.json()["message"] == f'job "ch-1/primary/web": belongs to bundle/ch-1: {writable}, not {path}'
+    assert response.json()["message"] == f'job "ch-1/primary/web": belongs to bundle/ch-1: {writable}, not {path}'
 
 
-def test_a_job_is_not_deleted_by_people(served):
-    answer = served.client.delete(f"{API}/{JOBS}/ch-1.primary.web")
-    assert (answer.status_code, answer.json()["details"]["hint"]) == (
+def test_users_cannot_delete_a_job(served):
+    response = served.client.delete(f"{API}/{JOBS}/ch-1.primary.web")
+    assert (response.status_code, response.json()["details"]["hint"]) == (
         403,
         "rmctl stop ch-1/primary/web, or rmctl delete bundle/ch-1",
     )
 
 
-def test_an_apply_tells_which_running_jobs_it_restarts(served):
+def test_an_apply_lists_the_running_jobs_that_it_restarts(served):
     settle(served, phase="running")
     plain = served.apply(a_document(spec=a_bundle(priority=3)), dryRun=True).json()["items"][0]
     assert "restarts" not in plain
     other = a_bundle(a_job_entry(command=["sleep", "2000"]))
-    told = served.apply(a_document(spec=other), dryRun=True).json()["items"][0]
-    assert told["restarts"] == ["ch-1/primary/web"]
+    item = served.apply(a_document(spec=other), dryRun=True).json()["items"][0]
+    assert item["restarts"] == ["ch-1/primary/web"]
     template = a_document("template", "web", {"env": {"A": "1"}})
     assert served.apply(template).json()["items"][0]["outcome"] == "created"
     changed = served.apply(a_document("template", "web", {"env": {"A": "2"}})).json()["items"][0]
@@ -117,14 +117,14 @@ def test_an_apply_tells_which_running_jobs_it_restarts(served):
 
 
 @pytest.mark.parametrize("path", ["batch", "plan"])
-def test_apply_and_plan_name_the_running_jobs_that_a_change_ends(served, path):
+def test_apply_and_plan_list_the_running_jobs_that_a_change_terminates(served, path):
     renamed = a_document(spec=a_bundle(a_job_entry("www")))
     body = {"documents": [renamed], "fieldManager": "rmctl", "dryRun": True}
 
     def item():
         return served.client.post(f"{API}/{path}", json=body).json()["items"][0]
 
-    assert "ends" not in item(), "the job does not run yet"
+    assert "ends" not in item(), "the job is not running yet"
     settle(served, phase="running", node="n")
     assert item()["ends"] == [{"job": "ch-1/primary/web", "node": "n"}]
 
@@ -139,16 +139,16 @@ def test_an_apply_and_a_restart_warn_of_jobs_that_stay_stopped(served):
     assert "Warning" not in served.apply(a_document()).headers
 
 
-def test_why_a_job_runs_on_after_a_stop_names_the_start(served):
+def test_why_suggests_start_for_a_stopped_job_that_is_still_running(served):
     settle(served, phase="running", node="n")
     served.patch(f"{JOBS}/ch-1.primary.web", {"spec": {"active": False}})
-    found = served.get(f"{JOBS}/ch-1.primary.web/why")
-    assert "not started again until `rmctl start ch-1/primary/web`" in found["sentence"]
-    assert found["next"] == ["rmctl start ch-1/primary/web"]
+    why = served.get(f"{JOBS}/ch-1.primary.web/why")
+    assert "not started again until `rmctl start ch-1/primary/web`" in why["sentence"]
+    assert why["next"] == ["rmctl start ch-1/primary/web"]
 
 
-def test_an_equal_apply_of_a_resource_that_fails_names_the_failure(served):
-    """Its spec may have become invalid, which only its passes notice."""
+def test_a_no_op_apply_of_a_failing_resource_reports_the_failure(served):
+    """A stored spec can become invalid, which only a reconcile detects."""
     failure = "cannot be reconciled, and is retried: Invalid: spec.channel: required"
 
     def fail(tx):
@@ -164,7 +164,7 @@ def test_an_equal_apply_of_a_resource_that_fails_names_the_failure(served):
     assert [(item["outcome"], item.get("hint")) for item in outcomes] == [("configured", None), ("unchanged", None)]
 
 
-def test_an_equal_apply_of_a_broken_bundle_names_the_cure(served):
+def test_a_no_op_apply_of_a_broken_bundle_suggests_a_restart(served):
     def break_it(tx):
         bundle = resources.get(tx, Ref("bundle", "ch-1", "default"))
         broken = Broken(since=tx.now, reason="RestartCeiling", job="web")
@@ -179,15 +179,15 @@ def test_an_equal_apply_of_a_broken_bundle_names_the_cure(served):
 def test_a_bundle_under_deletion_is_revived_by_a_changed_spec_only(served):
     deleted = served.client.delete(f"{API}/namespaces/default/bundles/ch-1").json()
     since = deleted["metadata"]["deletionTimestamp"]
-    answer = served.apply(a_document())
-    assert (answer.status_code, answer.json()["message"]) == (409, f'bundle "ch-1": is being deleted since {since}')
+    response = served.apply(a_document())
+    assert (response.status_code, response.json()["message"]) == (409, f'bundle "ch-1": is being deleted since {since}')
     assert served.apply(a_document(spec=a_bundle(priority=1))).json()["items"][0]["outcome"] == "configured"
-    found = served.get("namespaces/default/bundles/ch-1")
-    assert ("deletionTimestamp" in found["metadata"], found["metadata"]["uid"]) == (False, deleted["metadata"]["uid"])
+    bundle = served.get("namespaces/default/bundles/ch-1")
+    assert ("deletionTimestamp" in bundle["metadata"], bundle["metadata"]["uid"]) == (False, deleted["metadata"]["uid"])
 
 
 def tail(served, text, attempt=1):
-    """An agent has shipped the end of what the job wrote."""
+    """Store a log tail as if an agent had sent it."""
 
     def write(tx):
         uid = resources.get(tx, JOB).uid
@@ -197,7 +197,7 @@ def tail(served, text, attempt=1):
 
 
 def instance(served, attempt, state):
-    """What the agent last told of an attempt."""
+    """Store an attempt's state as if an agent had reported it."""
 
     def write(tx):
         uid = resources.get(tx, JOB).uid
@@ -206,7 +206,7 @@ def instance(served, attempt, state):
     served.store.write(write)
 
 
-def test_logs_of_this_attempt_and_of_the_one_before(served):
+def test_logs_are_served_for_the_current_and_previous_attempts(served):
     path = f"{API}/{JOBS}/ch-1.primary.web/log"
     assert served.client.get(path).text == ""
     tail(served, b"first\n", 1)
@@ -222,8 +222,8 @@ def test_logs_of_this_attempt_and_of_the_one_before(served):
 
 def test_logs_are_followed(served):
     tail(served, b"one\n")
-    with served.client.stream("GET", f"{API}/{JOBS}/ch-1.primary.web/log", params={"follow": "true"}) as answer:
-        lines = answer.iter_lines()
+    with served.client.stream("GET", f"{API}/{JOBS}/ch-1.primary.web/log", params={"follow": "true"}) as response:
+        lines = response.iter_lines()
         assert next(lines) == "one"
         tail(served, b"one\ntwo\n")
         assert next(lines) == "two"
@@ -231,10 +231,10 @@ def test_logs_are_followed(served):
         assert next(lines) == "next life"
 
 
-def test_why_a_job_waits(served):
-    waits = condition("Ready", False, "NoFit", "waits for a place")
+def test_why_explains_an_unschedulable_job(served):
+    waiting = condition("Ready", False, "NoFit", "waits for a place")
     unschedulable = condition("Unschedulable", True, "NoFit", "waits for a place")
-    settle(served, phase="pending", conditions=(waits, unschedulable))
+    settle(served, phase="pending", conditions=(waiting, unschedulable))
     why = served.get(f"{JOBS}/ch-1.primary.web/why")
     join = "rmctl node join n-1 --capacity 1 --capability nvenc"
     assert why["sentence"] == "job/ch-1/primary/web waits for a place."
@@ -247,18 +247,20 @@ def test_why_a_job_waits(served):
         },
         {"id": "would-fit", "title": "Would fit if", "rows": [f"1. more: {join}"]},
     ]
-    assert "Conditions" not in {section["title"] for section in why["sections"]}, "the first line has their message"
+    assert "Conditions" not in {section["title"] for section in why["sections"]}, (
+        "their message is already in the first line"
+    )
     assert why["next"] == [join]
 
 
-def test_why_a_job_crashes(served):
-    def happen(tx):
+def test_why_explains_a_crash_looping_job(served):
+    def record_crash(tx):
         uid = resources.get(tx, JOB).uid
         ended = Instance(uid, "i1", "primary", "node-a", 1, "exited", code=3, at=1767225600.0, ran_seconds=2.5)
         nodes.put_instance(tx, ended)
         events.add(tx, JOB, uid, Event("JobUpdated", "exit 3", "Warning"))
 
-    served.store.write(happen)
+    served.store.write(record_crash)
     tail(served, b"starting\nboom\n")
     crashing = condition("Ready", False, "CrashLooping", "keeps crashing: exit 3 after 2.5s")
     settle(served, phase="backoff", conditions=(crashing,))
@@ -271,8 +273,8 @@ def test_why_a_job_crashes(served):
 
 
 def test_why_a_bundle_is_not_ready_points_at_its_job(served):
-    waits = condition("Ready", False, "NoFit", "waits for a place")
-    settle(served, phase="pending", conditions=(waits,))
+    waiting = condition("Ready", False, "NoFit", "waits for a place")
+    settle(served, phase="pending", conditions=(waiting,))
     why = served.get("namespaces/default/bundles/ch-1/why")
     assert why["sections"][0] == {
         "id": "children",
