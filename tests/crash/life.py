@@ -49,15 +49,15 @@ class Traced(Simulated):
 class Life:
     """A server with its nodes. `run` starts it, runs a story as a task, and returns once everything has settled."""
 
-    def __init__(self, folder: Path, lines: Lines, *, seed: int, start: float, buys: bool = False) -> None:
-        """If `buys` is set, the server has a cloud provider."""
+    def __init__(self, folder: Path, lines: Lines, *, seed: int, start: float, has_cloud: bool = False) -> None:
+        """If `has_cloud` is set, the server has a cloud provider."""
         self.scheduler = Scheduler(seed)
         self.scheduler.offset = start
         self.environment = Traced(self.scheduler, lines)
         self.folder = folder
         self._life = seed
         self.outside = Outside(folder / "outside.db")
-        self.cloud = DurableCloud(folder / "cloud.db", self.scheduler) if buys else None
+        self.cloud = DurableCloud(folder / "cloud.db", self.scheduler) if has_cloud else None
         self.finished = False
         self.ticked: Callable[[float], None] = lambda _now: None
         self.store: Store | None = None

@@ -32,13 +32,13 @@ class Lines:
         self.spans: list[int] = []
         self._core: dict[CodeType, bool] = {}
         self._writes = ""
-        self._account = -1
+        self._io_stats_fd = -1
         self._call_lines: Container[int] = ()
         self._callback: Callable[[int], None] = lambda _line: None
 
     def count_writes(self) -> None:
         """Record `spans`. Must be called in the process whose lines are counted."""
-        self._account = os.open("/proc/self/io", os.O_RDONLY | os.O_CLOEXEC)
+        self._io_stats_fd = os.open("/proc/self/io", os.O_RDONLY | os.O_CLOEXEC)
 
     def call_at(self, lines: Container[int], callback: Callable[[int], None]) -> None:
         self._call_lines, self._callback = lines, callback
@@ -60,7 +60,7 @@ class Lines:
     def _line(self, frame: FrameType, event: str, _argument: Any) -> Any:
         if event == "line":
             self.count += 1
-            if self._account >= 0:
+            if self._io_stats_fd >= 0:
                 self._record_line(frame)
             elif self.count == self.kill_at:
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -70,7 +70,7 @@ class Lines:
 
     def _record_line(self, frame: FrameType) -> None:
         self.places.add((frame.f_code.co_filename, frame.f_lineno))
-        writes = os.pread(self._account, 512, 0).decode().split("syscw:")[1].split()[0]
+        writes = os.pread(self._io_stats_fd, 512, 0).decode().split("syscw:")[1].split()[0]
         if writes != self._writes:
             self._writes = writes
             self.spans.append(self.count)

@@ -35,7 +35,7 @@ class Outside:
 
     def carry_out(self, node: str, command: Command, now: float) -> Answer:
         """Execute a command at most once per effect, and reject a different command with the same effect ID."""
-        known = self._one("SELECT fingerprint, ref FROM journal WHERE effect = ?", command.effect)
+        known = self._fetch_one("SELECT fingerprint, ref FROM journal WHERE effect = ?", command.effect)
         if known is not None:
             return Applied(known[1]) if known[0] == command.fingerprint else Rejected("another request", "DUPLICATE")
         with self._transaction():
@@ -83,11 +83,11 @@ class Outside:
         return self._file.execute("SELECT uid || ' ' || instance, count(*) FROM starts GROUP BY 1").fetchall()
 
     def next_report(self, node: str) -> tuple[int, Instance] | None:
-        row = self._one("SELECT seq, told FROM outbox WHERE node = ? ORDER BY seq LIMIT 1", node)
+        row = self._fetch_one("SELECT seq, told FROM outbox WHERE node = ? ORDER BY seq LIMIT 1", node)
         return None if row is None else (row[0], _read(row[1]))
 
     def last_seq(self) -> int:
-        row = self._one("SELECT coalesce(max(seq), 0) FROM sqlite_sequence WHERE name = 'outbox' LIMIT 1")
+        row = self._fetch_one("SELECT coalesce(max(seq), 0) FROM sqlite_sequence WHERE name = 'outbox' LIMIT 1")
         return 0 if row is None else int(row[0])
 
     def acknowledged(self, node: str, seq: int) -> None:
@@ -118,7 +118,7 @@ class Outside:
         self._report(instance, now)
 
     def _transition(self, instance: str, state: Any, now: float, **more: Any) -> None:
-        row = self._one("SELECT told FROM processes WHERE id = ?", instance)
+        row = self._fetch_one("SELECT told FROM processes WHERE id = ?", instance)
         if row is not None and (known := _read(row[0])).alive:
             self._report(replace(known, state=state, at=now, **more), now)
 
@@ -131,7 +131,7 @@ class Outside:
         rows = self._file.execute("SELECT told, since FROM processes WHERE node = ? ORDER BY id", (node,)).fetchall()
         return [(instance, since) for text, since in rows if (instance := _read(text)).alive]
 
-    def _one(self, statement: str, *values: Any) -> Any:
+    def _fetch_one(self, statement: str, *values: Any) -> Any:
         return self._file.execute(statement, values).fetchone()
 
     def _transaction(self) -> Any:

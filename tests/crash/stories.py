@@ -32,7 +32,7 @@ class Story:
     tell: Callable[[Life], None]
     after: str | None = None
     applied: tuple[str, ...] = ()
-    buys: bool = False
+    has_cloud: bool = False
     """Whether the story needs a cloud provider."""
 
 
@@ -143,15 +143,23 @@ STORIES = (
     Story("fail", _fail, after="create"),
     Story("delete", partial(_apply, document=None), after="create", applied=(GONE,)),
     Story("delete-pending", _delete_while_pending, after="start", applied=(FIRST, GONE)),
-    Story("buy", partial(_scale_out, zones=[OPEN]), after="start", applied=(_spec_text(LARGE),), buys=True),
+    Story("buy", partial(_scale_out, zones=[OPEN]), after="start", applied=(_spec_text(LARGE),), has_cloud=True),
     Story(
-        "buy-elsewhere", partial(_scale_out, zones=[FULL, OPEN]), after="start", applied=(_spec_text(LARGE),), buys=True
+        "buy-elsewhere",
+        partial(_scale_out, zones=[FULL, OPEN]),
+        after="start",
+        applied=(_spec_text(LARGE),),
+        has_cloud=True,
     ),
-    Story("refill", partial(_refill, zones=[OPEN]), after="start", applied=(_spec_text(LARGE),), buys=True),
+    Story("refill", partial(_refill, zones=[OPEN]), after="start", applied=(_spec_text(LARGE),), has_cloud=True),
     Story(
-        "refill-elsewhere", partial(_refill, zones=[FULL, OPEN]), after="start", applied=(_spec_text(LARGE),), buys=True
+        "refill-elsewhere",
+        partial(_refill, zones=[FULL, OPEN]),
+        after="start",
+        applied=(_spec_text(LARGE),),
+        has_cloud=True,
     ),
-    Story("end-a-spare", _shrink_spare_pool, after="refill", buys=True),
-    Story("end-spares", _delete_spare_pool, after="refill", buys=True),
-    Story("give-back", partial(_apply, document=None), after="buy", applied=(GONE,), buys=True),
+    Story("end-a-spare", _shrink_spare_pool, after="refill", has_cloud=True),
+    Story("end-spares", _delete_spare_pool, after="refill", has_cloud=True),
+    Story("give-back", partial(_apply, document=None), after="buy", applied=(GONE,), has_cloud=True),
 )

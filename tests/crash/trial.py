@@ -58,7 +58,9 @@ class Place:
             if story.name not in _with_predecessors(names):
                 continue
             directory = self._reset(story)
-            life = Life(directory, Lines(), seed=2 * STORIES.index(story), start=self._get_clock(), buys=story.buys)
+            life = Life(
+                directory, Lines(), seed=2 * STORIES.index(story), start=self._get_clock(), has_cloud=story.has_cloud
+            )
             life.run(story.tell, settled)
             life.drop()
             (directory / "acknowledged").unlink(missing_ok=True)
@@ -162,14 +164,14 @@ class Place:
         return directory
 
     def _run(self, story: Story, directory: Path, lines: Lines) -> list[str]:
-        life = Life(directory, lines, seed=2 * STORIES.index(story), start=self._get_clock(), buys=story.buys)
+        life = Life(directory, lines, seed=2 * STORIES.index(story), start=self._get_clock(), has_cloud=story.has_cloud)
         life.ticked = self._set_clock
         life.run(story.tell, settled)
         return self._problems(life, story)
 
     def _restart(self, story: Story, directory: Path) -> list[str]:
         start, seed = self._get_clock() + PAUSE_SECONDS, 2 * STORIES.index(story) + 1
-        life = Life(directory, Lines(), seed=seed, start=start, buys=story.buys)
+        life = Life(directory, Lines(), seed=seed, start=start, has_cloud=story.has_cloud)
         stuck = []
         try:
             life.run(lambda _life: None, settled)
