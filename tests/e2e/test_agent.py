@@ -1,4 +1,4 @@
-"""Real agents and real jobs: started, watched, ended, adopted."""
+"""Real agents start, monitor, stop and adopt real jobs."""
 
 from __future__ import annotations
 
@@ -28,24 +28,24 @@ pytestmark = pytest.mark.anyio
 
 @pytest.fixture
 async def world(tmp_path: Path) -> AsyncIterator[World]:
-    async with a_world(tmp_path) as made:
-        yield made
+    async with a_world(tmp_path) as instance:
+        yield instance
 
 
-async def test_a_job_runs_becomes_ready_and_its_exit_code_is_told(world: World):
-    """It ends when its folder gets the file that it waits for."""
+async def test_a_job_runs_becomes_ready_and_reports_its_exit_code(world: World):
+    """The job exits once the file that it is waiting for appears in its working directory."""
     await world.agent()
     job = world.job(command=["sh", "-c", "while [ ! -e go ]; do sleep 0.05; done; exit 7"])
-    answer = await world.send(job)
+    response = await world.send(job)
     ready = await world.state(job, "ready")
-    assert answer == Applied(job.effect, {"pid": ready.pid})
+    assert response == Applied(job.effect, {"pid": ready.pid})
     (world.work(job) / "go").touch()
-    ended = await world.state(job, "exited")
-    assert (ended.code, ended.signal, ended.reason, ended.ran_seconds >= 1) == (7, None, "", True)
+    exited = await world.state(job, "exited")
+    assert (exited.code, exited.signal, exited.reason, exited.ran_seconds >= 1) == (7, None, "", True)
 
 
-async def test_the_node_is_made_by_the_hello_that_spends_the_token(world: World):
-    """With pool and capabilities; a second agent on the same name brings nothing and is refused."""
+async def test_the_hello_that_redeems_the_token_creates_the_node(world: World):
+    """The node gets its pool, zone and capabilities."""
     await world.agent("node-a", capabilities=["nvenc"], zone="zone-a", address="127.0.0.11")
     with world.store.read() as tx:
         node = resources.get(tx, Ref("node", "node-a"))
@@ -65,20 +65,20 @@ async def test_the_node_is_made_by_the_hello_that_spends_the_token(world: World)
     assert (facts.inventory.address, facts.inventory.memory_mib > 0) == ("127.0.0.11", True)
 
 
-async def test_an_agent_that_never_joined_says_that_it_needs_a_token(world: World):
+async def test_an_agent_that_never_joined_asks_for_a_token(world: World):
     agent = await world.agent("node-a", token="", wait=False)
     assert await agent.ended() == 3
     assert "RM_JOIN_TOKEN=$(rmctl node token node-a)" in agent.said
 
 
-async def test_the_ready_line_says_what_the_node_offers(world: World):
+async def test_the_ready_line_shows_the_node_inventory(world: World):
     agent = await world.agent("node-c", capabilities=["nvenc"], zone="zone-c", address="127.0.0.13")
     await world.until(lambda _tx: "ready" in agent.said)
     assert agent.said.splitlines()[0] == "rmctl agent ready   node-c  4 vcpu  zone-c  127.0.0.13  nvenc"
 
 
 @pytest.mark.req("B94")
-async def test_a_node_without_a_valid_token_is_refused_and_ends(world: World):
+async def test_an_agent_with_an_invalid_token_is_rejected_and_exits(world: World):
     agent = await world.agent("node-a", token="not-a-token-that-was-ever-issued", wait=False)
     assert await agent.ended() == 3
     assert agent.said.splitlines()[-1].startswith("rmctl: error: UNAUTHENTICATED: ")
@@ -86,14 +86,14 @@ async def test_a_node_without_a_valid_token_is_refused_and_ends(world: World):
 
 
 async def test_an_agent_that_was_killed_adopts_its_jobs(world: World):
-    """Same pid, same instance, and the exit is still told."""
+    """The pid and instance stay the same, and the exit is still reported."""
     agent = await world.agent()
     job = world.job(command=["sh", "-c", "while [ ! -e go ]; do sleep 0.05; done; exit 4"])
     await world.send(job)
     before = await world.state(job, "ready")
     await agent.kill()
-    again = await world.agent()
-    await world.until(lambda _tx: "adopted" in again.said)
+    restarted = await world.agent()
+    await world.until(lambda _tx: "adopted" in restarted.said)
     adopted = await world.state(job, "ready")
     assert (adopted.pid, alive(adopted.pid)) == (before.pid, True)
     (world.work(job) / "go").touch()
@@ -101,10 +101,8 @@ async def test_an_agent_that_was_killed_adopts_its_jobs(world: World):
 
 
 @pytest.mark.parametrize("folder", ["node-a", "node-a-new"])
-async def test_an_agent_without_its_folder_stops_the_old_instances_before_they_count_as_ended(
-    world: World, folder: str
-):
-    """Also the part of a job that left its session and cleared its environment. Other nodes keep their instances."""
+async def test_an_agent_that_lost_its_data_stops_old_instances_before_reporting_their_exit(world: World, folder: str):
+    """This includes a child that left the session and cleared its environment. Other nodes are unaffected."""
     agent = await world.agent()
     await world.agent("node-b")
     script = "(setsid env -i sleep 1000 & echo $! > new; mv new stray); sleep 1000"
@@ -123,23 +121,23 @@ async def test_an_agent_without_its_folder_stops_the_old_instances_before_they_c
     assert alive(neighbour.pid)
 
 
-async def test_an_agent_whose_folder_is_removed_says_so_starts_nothing_and_stops_its_jobs(world: World):
+async def test_an_agent_reports_a_removed_data_directory_and_rejects_starts_but_not_stops(world: World):
     agent = await world.agent()
     job = world.job(command=["sleep", "1000"])
     await world.send(job)
-    runs = await world.state(job, "ready")
+    running = await world.state(job, "ready")
     shutil.rmtree(agent.data)
     await world.until(lambda tx: "is gone" in nodes.facts(tx, "node-a").inventory.problem)
     await anyio.to_thread.run_sync(until, lambda: world.connections.connected("node-a"))  # the Hello is stored first
-    refused = await world.send(world.job(command=["sleep", "1000"]))
-    assert isinstance(refused, Rejected)
-    assert refused.code == "JOB_REJECTED_NO_FOLDER"
+    response = await world.send(world.job(command=["sleep", "1000"]))
+    assert isinstance(response, Rejected)
+    assert response.code == "JOB_REJECTED_NO_FOLDER"
     await world.stop(job)
     await world.state(job, "exited")
-    assert not alive(runs.pid)
+    assert not alive(running.pid)
 
 
-async def test_a_job_that_ends_while_its_agent_is_down_is_told_with_its_own_time(world: World):
+async def test_an_exit_while_the_agent_is_down_is_reported_with_its_actual_time(world: World):
     agent = await world.agent()
     job = world.job(command=["sh", "-c", "while [ ! -e go ]; do sleep 0.05; done; date +%s.%N > end; exit 5"])
     await world.send(job)
@@ -153,7 +151,7 @@ async def test_a_job_that_ends_while_its_agent_is_down_is_told_with_its_own_time
     assert ended.at == pytest.approx(float((world.work(job) / "end").read_text()), abs=60)
 
 
-async def test_an_agent_that_is_told_to_end_leaves_its_jobs_alone(world: World):
+async def test_sigterm_stops_the_agent_but_not_its_jobs(world: World):
     agent = await world.agent()
     job = world.job(command=["sleep", "1000"])
     await world.send(job)
@@ -162,8 +160,8 @@ async def test_an_agent_that_is_told_to_end_leaves_its_jobs_alone(world: World):
     assert (await agent.ended(), alive(running.pid)) == (0, True)
 
 
-async def test_a_stop_ends_the_job_and_all_that_it_left_behind(world: World):
-    """A grandchild in a session of its own, with an empty environment."""
+async def test_a_stop_terminates_the_job_and_all_its_descendants(world: World):
+    """This includes a grandchild in its own session with an empty environment."""
     await world.agent()
     script = "(setsid env -i sleep 1000 & echo $! > new; mv new stray); sleep 1000"
     job = world.job(command=["sh", "-c", script], readiness=once_there("stray"))
@@ -176,7 +174,7 @@ async def test_a_stop_ends_the_job_and_all_that_it_left_behind(world: World):
     assert (ended.signal, ended.reason, alive(ended.pid), alive(stray)) == (15, "stopped as asked", False, False)
 
 
-async def test_a_program_that_goes_to_the_background_is_stopped_with_a_reason(world: World):
+async def test_a_program_that_daemonizes_is_stopped_with_a_reason(world: World):
     await world.agent()
     job = world.job(command=["sh", "-c", "setsid sh -c 'touch up; exec sleep 1000' & until [ -e up ]; do :; done"])
     await world.send(job)
@@ -184,7 +182,7 @@ async def test_a_program_that_goes_to_the_background_is_stopped_with_a_reason(wo
     assert (ended.code, ended.reason) == (0, "it left 1 process in the background, which rmctl stopped")
 
 
-async def test_a_job_that_ignores_the_stop_is_killed_when_its_grace_is_over(world: World):
+async def test_a_job_that_ignores_sigterm_is_killed_after_the_grace_period(world: World):
     await world.agent()
     script = "trap '' TERM; touch deaf; while :; do sleep 0.1; done"
     job = world.job(command=["sh", "-c", script], stopGraceSeconds=0.5, readiness=once_there("deaf"))
@@ -194,7 +192,7 @@ async def test_a_job_that_ignores_the_stop_is_killed_when_its_grace_is_over(worl
     assert (await world.state(job, "exited")).signal == 9
 
 
-async def test_children_that_outlive_the_main_process_are_ended_with_it(world: World):
+async def test_children_are_terminated_when_the_main_process_exits(world: World):
     await world.agent()
     job = world.job(command=["sh", "-c", "sleep 1000 & echo $! > child; exit 0"])
     await world.send(job)
@@ -202,7 +200,7 @@ async def test_children_that_outlive_the_main_process_are_ended_with_it(world: W
     assert not alive(int((world.work(job) / "child").read_text()))
 
 
-async def test_a_job_without_its_shim_is_ended_and_told(world: World):
+async def test_a_job_whose_shim_dies_is_killed_and_reported(world: World):
     await world.agent()
     script = "sleep 1000 & echo $! > new; mv new child; wait"
     job = world.job(command=["sh", "-c", script], readiness=once_there("child"))
@@ -214,8 +212,8 @@ async def test_a_job_without_its_shim_is_ended_and_told(world: World):
     assert (ended.signal, ended.reason, alive(running.pid), alive(child)) == (9, "its shim was killed", False, False)
 
 
-async def test_a_command_that_comes_twice_is_carried_out_once(world: World):
-    """Also after the agent was killed; with another content it is refused."""
+async def test_a_duplicate_command_is_executed_once(world: World):
+    """This holds across an agent restart. A duplicate with different content is rejected."""
     agent = await world.agent()
     job = world.job(command=["sh", "-c", "echo start >> starts; sleep 1000"], readiness=once_there("starts"))
     first = await world.send(job)
@@ -224,31 +222,31 @@ async def test_a_command_that_comes_twice_is_carried_out_once(world: World):
     await agent.kill()
     await world.agent()
     assert await world.send(job) == first
-    refused = await world.send(replace(job, fingerprint="another"))
-    assert isinstance(refused, Rejected)
-    assert refused.code == "EFFECT_FINGERPRINT_DIFFERS"
+    rejected = await world.send(replace(job, fingerprint="another"))
+    assert isinstance(rejected, Rejected)
+    assert rejected.code == "EFFECT_FINGERPRINT_DIFFERS"
     assert (world.work(job) / "starts").read_text() == "start\n"
 
 
-async def test_a_start_that_comes_after_its_stop_starts_nothing(world: World):
+async def test_a_start_that_arrives_after_its_stop_is_rejected(world: World):
     await world.agent()
     job = world.job(command=["touch", "ran"])
     await world.stop(job)
-    answer = await world.send(job)
-    assert isinstance(answer, Rejected)
-    assert answer.code == "JOB_REJECTED_CANCELLED"
+    response = await world.send(job)
+    assert isinstance(response, Rejected)
+    assert response.code == "JOB_REJECTED_CANCELLED"
     assert not world.work(job).exists()
 
 
 @pytest.mark.req("F213")
-async def test_a_declared_port_that_is_taken_refuses_the_start(world: World):
+async def test_a_start_is_rejected_if_a_declared_port_is_in_use(world: World):
     await world.agent(address="127.0.0.11")
     with socket.socket() as other:
         other.bind(("127.0.0.11", 0))
         other.listen()
         port = f"{other.getsockname()[1]}/tcp"
-        answer = await world.send(world.job(requirements={"requiredHostPorts": [port]}, command=["true"]))
-    assert answer == Rejected(f"{port} at 127.0.0.11: Address already in use", "JOB_REJECTED_PORT_TAKEN")
+        response = await world.send(world.job(requirements={"requiredHostPorts": [port]}, command=["true"]))
+    assert response == Rejected(f"{port} at 127.0.0.11: Address already in use", "JOB_REJECTED_PORT_TAKEN")
 
 
 @pytest.mark.req("F213")
@@ -258,18 +256,18 @@ async def test_the_same_port_at_another_nodes_address_is_free(world: World):
         other.bind(("127.0.0.11", 0))
         other.listen()
         port = f"{other.getsockname()[1]}/tcp"
-        answer = await world.send(world.job(requirements={"requiredHostPorts": [port]}, command=["true"]))
-    assert isinstance(answer, Applied)
+        response = await world.send(world.job(requirements={"requiredHostPorts": [port]}, command=["true"]))
+    assert isinstance(response, Applied)
 
 
 @pytest.mark.req("F406")
-async def test_a_start_above_the_nodes_capacity_is_refused(world: World):
+async def test_a_start_that_exceeds_the_nodes_capacity_is_rejected(world: World):
     await world.agent()
     assert isinstance(
         await world.send(world.job(requirements={"requiredCapacity": 3}, command=["sleep", "100"])), Applied
     )
-    answer = await world.send(world.job(requirements={"requiredCapacity": 1.5}, command=["true"]))
-    assert answer == Rejected("1 of 1.5 vcpu free", "JOB_REJECTED_NO_CAPACITY")
+    response = await world.send(world.job(requirements={"requiredCapacity": 1.5}, command=["true"]))
+    assert response == Rejected("1 of 1.5 vcpu free", "JOB_REJECTED_NO_CAPACITY")
 
 
 @pytest.mark.parametrize(
@@ -294,32 +292,32 @@ async def test_a_start_above_the_nodes_capacity_is_refused(world: World):
         ),
     ],
 )
-async def test_what_can_never_run_here_is_refused_and_leaves_nothing(world: World, fields: Any, answer: Rejected):
+async def test_an_unrunnable_job_is_rejected_and_leaves_no_files(world: World, fields: Any, answer: Rejected):
     agent = await world.agent()
     assert await world.send(world.job(**fields)) == answer
     assert list((agent.data / "instances").iterdir()) == []
 
 
 @pytest.mark.req("B53")
-async def test_a_job_finds_its_environment_and_nothing_of_the_agents(world: World):
-    """Arguments reach it literally, references filled in."""
+async def test_a_job_gets_its_own_environment_and_not_the_agents(world: World):
+    """Arguments are passed literally, apart from the expansion of references."""
     os.environ["SECRET_OF_THE_AGENT"] = "x"
     try:
         await world.agent(address="127.0.0.11")
     finally:
         del os.environ["SECRET_OF_THE_AGENT"]
-    words = ["$(id)", ";id", "`id`", "${param.bit-rate}k at ${node.address}", "$${kept}"]
+    args = ["$(id)", ";id", "`id`", "${param.bit-rate}k at ${node.address}", "$${kept}"]
     script = 'env > env.tmp; printf "%s\\n" "$@" > words; mv env.tmp env'
     job = world.job(
-        command=["sh", "-c", script, "sh", *words],
+        command=["sh", "-c", script, "sh", *args],
         parameters={"bit-rate": 4500, "live": True, "share": 0.5},
         env={"WHERE": "http://${node.address}/", "PATH": os.environ["PATH"]},
     )
     await world.send(job)
     await world.state(job, "exited")
-    found = dict(line.split("=", 1) for line in (world.work(job) / "env").read_text().splitlines())
+    actual_env = dict(line.split("=", 1) for line in (world.work(job) / "env").read_text().splitlines())
     inherited = {name for name in os.environ if name in ("HOME", "USER", "LANG", "TZ") or name.startswith("LC_")}
-    told = {
+    expected_env = {
         "RM_JOB": job.job.replace(".", "/"),
         "RM_INSTANCE": job.instance,
         "RM_ATTEMPT": "1",
@@ -333,8 +331,8 @@ async def test_a_job_finds_its_environment_and_nothing_of_the_agents(world: Worl
         "RM_PARAM_SHARE": "0.5",
         "WHERE": "http://127.0.0.11/",
     }
-    assert {name: found.get(name) for name in told} == told
-    assert set(found) - set(told) - inherited <= {"PATH", "PWD", "OLDPWD", "SHLVL", "_"}
+    assert {name: actual_env.get(name) for name in expected_env} == expected_env
+    assert set(actual_env) - set(expected_env) - inherited <= {"PATH", "PWD", "OLDPWD", "SHLVL", "_"}
     expected = ["$(id)", ";id", "`id`", "4500k at 127.0.0.11", "${kept}"]
     assert (world.work(job) / "words").read_text().splitlines() == expected
 
@@ -351,7 +349,7 @@ sys.stdout.buffer.write(b"first\n" + b"x" * 200_000 + b"\xff\xfe\x00last")
     assert (len(tail.text), tail.text[-8:], tail.truncated) == (65536, b"x\xff\xfe\x00last", True)
 
 
-async def test_the_log_tail_of_a_living_job_follows_it_and_the_attempt_before_is_kept(world: World):
+async def test_the_log_tail_follows_a_running_job_and_retains_the_previous_attempt(world: World):
     await world.agent()
     job = world.job(command=["sh", "-c", "echo attempt $RM_ATTEMPT; [ $RM_ATTEMPT = 2 ] && sleep 1000"])
     await world.send(job)
@@ -360,11 +358,11 @@ async def test_the_log_tail_of_a_living_job_follows_it_and_the_attempt_before_is
     await world.send(second)
     await world.tail(second, lambda text: text == b"attempt 2\n")
     with world.store.read() as tx:
-        kept = [(tail.attempt, tail.text) for tail in nodes.list_log_tails(tx, job.job_uid)]
-    assert kept == [(2, b"attempt 2\n"), (1, b"attempt 1\n")]
+        retained = [(tail.attempt, tail.text) for tail in nodes.list_log_tails(tx, job.job_uid)]
+    assert retained == [(2, b"attempt 2\n"), (1, b"attempt 1\n")]
 
 
-async def test_a_server_that_was_away_hears_all_that_happened(world: World):
+async def test_a_restarted_server_receives_the_reports_that_it_missed(world: World):
     await world.agent()
     job = world.job(command=["sh", "-c", "while [ ! -e go ]; do sleep 0.05; done; echo over; exit 6"])
     await world.send(job)
@@ -378,7 +376,7 @@ async def test_a_server_that_was_away_hears_all_that_happened(world: World):
     await world.tail(job, lambda text: text == b"over\n")
 
 
-async def test_a_second_agent_on_the_same_folder_is_refused(world: World):
+async def test_a_second_agent_cannot_use_the_same_data_directory(world: World):
     first = await world.agent()
     second = await world.agent(wait=False)
     assert await second.ended() == 5
@@ -386,8 +384,8 @@ async def test_a_second_agent_on_the_same_folder_is_refused(world: World):
     assert second.said.splitlines()[-1] == f"rmctl: error: {owner}: stop it, or use another folder"
 
 
-async def test_an_instance_that_has_been_replaced_is_ended_when_its_node_returns(world: World):
-    """The job has another instance by then, on another node."""
+async def test_a_replaced_instance_is_stopped_when_its_node_reconnects(world: World):
+    """By then the job has a newer instance on another node."""
     agent = await world.agent()
     job = world.job(command=["sleep", "1000"])
     await world.send(job)
@@ -399,26 +397,26 @@ async def test_an_instance_that_has_been_replaced_is_ended_when_its_node_returns
     assert (ended.reason, alive(running.pid)) == ("a newer instance took over", False)
 
 
-async def test_a_job_that_is_gone_leaves_nothing_on_its_node(tmp_path: Path):
-    """Whether the node hears of it at once or when it connects again; another job's folder stays."""
+async def test_a_deleted_job_leaves_nothing_on_its_node(tmp_path: Path):
+    """This holds whether the node is notified immediately or on reconnect. Another job's directory is unaffected."""
     async with a_world(tmp_path, heartbeat_seconds=0.2) as world:
         agent = await world.agent()
         jobs = [world.job(command=["touch", "made"]) for _ in range(3)]
         for job in jobs:
             await world.send(job)
             await world.state(job, "exited")
-        heard, missed, kept = (world.work(job) for job in jobs)
+        notified, missed, retained = (world.work(job) for job in jobs)
         world.delete(jobs[0])
-        await world.until(lambda _tx: not heard.exists())
+        await world.until(lambda _tx: not notified.exists())
         await agent.kill()
         world.delete(jobs[1])
         await world.agent()
         instances = agent.data / "instances"  # they are removed last
         await world.until(lambda _tx: {path.name for path in instances.iterdir()} == {jobs[2].instance})
-        assert (missed.exists(), (kept / "made").exists()) == (False, True)
+        assert (missed.exists(), (retained / "made").exists()) == (False, True)
 
 
-async def test_the_work_folder_is_kept_over_the_attempts_of_its_job(world: World):
+async def test_the_working_directory_persists_across_attempts(world: World):
     await world.agent()
     job = world.job(command=["sh", "-c", "echo $RM_ATTEMPT >> attempts"])
     for number in (1, 2, 3, 4):
