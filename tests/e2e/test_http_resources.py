@@ -16,31 +16,31 @@ pytestmark = pytest.mark.quick
 
 @pytest.fixture
 def served() -> Iterator[Served]:
-    with serving() as found:
-        found.put_pool()
-        yield found
+    with serving() as server:
+        server.put_pool()
+        yield server
 
 
-def outcomes(answer):
-    """(kind, name, outcome) of a batch's answer."""
-    assert answer.status_code == 200, answer.text
-    return [(item["kind"], item["name"], item["outcome"]) for item in answer.json()["items"]]
+def outcomes(response):
+    """Returns (kind, name, outcome) for each item of a batch response."""
+    assert response.status_code == 200, response.text
+    return [(item["kind"], item["name"], item["outcome"]) for item in response.json()["items"]]
 
 
-def refusal(answer, code):
-    """The Status of a refused request."""
-    assert answer.status_code == code, answer.text
-    status = answer.json()
+def refusal(response, code):
+    """Returns the Status object of a rejected request."""
+    assert response.status_code == code, response.text
+    status = response.json()
     assert (status["kind"], status["status"], status["code"]) == ("Status", "Failure", code)
     return status
 
 
-def causes(answer, code=422):
-    return [(c.get("document"), c["field"], c["message"]) for c in refusal(answer, code)["details"]["causes"]]
+def causes(response, code=422):
+    return [(c.get("document"), c["field"], c["message"]) for c in refusal(response, code)["details"]["causes"]]
 
 
 def snapshot(served):
-    """The newest revision: nothing stored means it has not moved."""
+    """Returns the latest revision, which only advances when something is written."""
     return served.get("server")["revision"]
 
 
@@ -50,13 +50,13 @@ def test_a_bundle_is_created_configured_and_unchanged(served):
     assert outcomes(served.apply(a_document())) == [("bundle", "ch-1", "unchanged")]
     before = snapshot(served)
     assert outcomes(served.apply(a_document(spec=a_bundle(priority=5)))) == [("bundle", "ch-1", "configured")]
-    assert snapshot(served) == before + 3  # the write, its event, and its row in the audit
-    found = served.get("namespaces/default/bundles/ch-1")
-    assert (found["metadata"]["generation"], found["spec"]["priority"]) == (2, 5)
+    assert snapshot(served) == before + 3  # the write, its event, and its audit entry
+    bundle = served.get("namespaces/default/bundles/ch-1")
+    assert (bundle["metadata"]["generation"], bundle["spec"]["priority"]) == (2, 5)
 
 
 @pytest.mark.req("T3")
-def test_an_exported_manifest_that_is_outdated_is_refused_with_the_way_to_apply_it(served):
+def test_a_stale_exported_manifest_is_rejected_with_a_hint(served):
     served.apply(a_document())
     exported = served.get("namespaces/default/bundles/ch-1")
     served.apply(a_document(spec=a_bundle(priority=3)))
@@ -69,23 +69,23 @@ def test_an_exported_manifest_that_is_outdated_is_refused_with_the_way_to_apply_
     assert outcomes(served.apply(exported)) == [("bundle", "ch-1", "created")]
 
 
-def test_an_equal_apply_writes_nothing(served):
+def test_an_identical_apply_writes_nothing(served):
     served.apply(a_document(labels={"a": "b"}))
     before = snapshot(served)
     served.apply(a_document(labels={"a": "b"}))
     assert snapshot(served) == before
 
 
-def test_a_field_that_is_no_longer_applied_goes(served):
+def test_a_field_that_is_no_longer_applied_is_removed(served):
     served.apply(a_document(spec=a_bundle(priority=5), labels={"a": "b"}))
     served.patch("namespaces/default/bundles/ch-1", {"metadata": {"labels": {"mine": "yes"}}}, fieldManager="me")
     served.apply(a_document())
-    found = served.get("namespaces/default/bundles/ch-1")
-    assert ("priority" in found["spec"], found["metadata"]["labels"]) == (False, {"mine": "yes"})
+    bundle = served.get("namespaces/default/bundles/ch-1")
+    assert ("priority" in bundle["spec"], bundle["metadata"]["labels"]) == (False, {"mine": "yes"})
 
 
 @pytest.mark.req("S6")
-def test_an_apply_leaves_alone_what_another_manager_changed_until_it_says_something_new(served):
+def test_apply_preserves_another_managers_change_until_the_applied_value_changes(served):
     served.apply(a_document(spec=a_bundle(priority=5)))
     served.patch("namespaces/default/bundles/ch-1", {"spec": {"priority": 7}}, fieldManager="ana")
     before = snapshot(served)
@@ -94,14 +94,14 @@ def test_an_apply_leaves_alone_what_another_manager_changed_until_it_says_someth
     assert same["kept"] == [{"field": "spec.priority", "asked": 5, "standing": 7, "manager": "ana"}]
     (other,) = served.apply(a_document(spec=a_bundle(priority=5, onLaunch="allowSpare"))).json()["items"]
     assert (other["outcome"], other["object"]["spec"]["priority"]) == ("configured", 7)
-    (tried,) = served.apply(a_document(spec=a_bundle(priority=6)), dryRun=True).json()["items"]
-    assert tried["object"]["spec"]["priority"] == 6
+    (dry_run,) = served.apply(a_document(spec=a_bundle(priority=6)), dryRun=True).json()["items"]
+    assert dry_run["object"]["spec"]["priority"] == 6
     (new,) = served.apply(a_document(spec=a_bundle(priority=6))).json()["items"]
     assert (new["outcome"], new["object"]["spec"]["priority"], "kept" in new) == ("configured", 6, False)
     assert outcomes(served.apply(a_document(spec=a_bundle(priority=6)))) == [("bundle", "ch-1", "unchanged")]
 
 
-def test_a_stored_tier_keeps_values_that_a_new_one_must_not_have(served):
+def test_a_stored_tier_keeps_values_that_are_invalid_in_a_new_tier(served):
     shape = {"instanceType": "m5", "totalCapacity": 2, "totalCores": 2}
     tier = {"name": "Spot Tier", "kind": "aws", "scaleOut": "elastic", "region": "", "candidateInstanceTypes": [shape]}
     served.store.write(lambda tx: resources.create(tx, Ref("pool", "old"), {"tiers": [tier]}))
@@ -117,13 +117,13 @@ def test_a_stored_tier_keeps_values_that_a_new_one_must_not_have(served):
 
 
 @pytest.mark.req("S6")
-def test_a_pool_that_a_machine_scales_stays_scaled(served):
-    """A list is one value: who changed an item of it holds the whole list."""
+def test_apply_does_not_revert_an_autoscalers_change(served):
+    """Lists are atomic: the manager that changes one item owns the whole list."""
     tier = {"name": "t", "kind": "aws", "scaleOut": "elastic", "candidateInstanceTypes": []}
     shape = {"instanceType": "m5", "totalCapacity": 2, "totalCores": 2}
 
-    def pool(most: int, **more):
-        tiers = [{**tier, "candidateInstanceTypes": [shape], "maxNodes": most, "machine": {"image": "ami-1"}}]
+    def pool(max_nodes: int, **more):
+        tiers = [{**tier, "candidateInstanceTypes": [shape], "maxNodes": max_nodes, "machine": {"image": "ami-1"}}]
         return a_document("pool", "scaled", {"tiers": tiers, **more})
 
     assert served.apply(pool(2)).status_code == 200
@@ -136,11 +136,11 @@ def test_a_pool_that_a_machine_scales_stays_scaled(served):
     assert item["object"]["spec"]["tiers"][0]["maxNodes"] == 3
 
 
-def test_what_another_manager_set_first_is_a_conflict_unless_forced(served):
+def test_a_field_owned_by_another_manager_conflicts_unless_forced(served):
     served.apply(a_document(), fieldManager="first")
     served.patch("namespaces/default/bundles/ch-1", {"spec": {"priority": 7}}, fieldManager="ana")
-    answer = served.apply(a_document(spec=a_bundle(priority=5)))
-    status = refusal(answer, 409)
+    response = served.apply(a_document(spec=a_bundle(priority=5)))
+    status = refusal(response, 409)
     assert status["reason"] == "Conflict"
     assert status["message"] == 'bundle "ch-1": spec.priority was set by ana'
     assert outcomes(served.apply(a_document(spec=a_bundle(priority=5)), force=True)) == [
@@ -152,17 +152,17 @@ def test_what_another_manager_set_first_is_a_conflict_unless_forced(served):
 @pytest.mark.req("B71")
 def test_all_documents_are_checked_before_the_first_is_stored(served):
     broken = a_document(name="ch-2", spec=a_bundle(replica=3))
-    lost = a_document(name="ch-3", spec=a_bundle(pool="nowhere"))
+    unknown_pool = a_document(name="ch-3", spec=a_bundle(pool="nowhere"))
     before = snapshot(served)
-    answer = served.apply(a_document(), broken, lost)
-    assert causes(answer) == [
+    response = served.apply(a_document(), broken, unknown_pool)
+    assert causes(response) == [
         (1, "spec.replica", "unknown field spec.replica"),
         (2, "spec.pool", 'no pool "nowhere"'),
     ]
     assert snapshot(served) == before
 
 
-def test_references_are_resolved_in_the_same_set(served):
+def test_references_are_resolved_within_a_batch(served):
     bundle = a_document(spec={"pool": "fresh", "jobs": [{"jobName": "encode"}]})
     entry = a_job_entry()
     template = a_document("template", "encode", {"command": entry["command"], "requirements": entry["requirements"]})
@@ -174,19 +174,19 @@ def test_references_are_resolved_in_the_same_set(served):
 
 
 @pytest.mark.req("B72")
-def test_a_document_named_twice_is_refused(served):
-    answer = served.apply(a_document(), a_document(name="ch-2"), a_document())
-    assert causes(answer) == [(2, "", "bundle/ch-1: defined twice (documents 1 and 3)")]
+def test_a_duplicate_document_is_rejected(served):
+    response = served.apply(a_document(), a_document(name="ch-2"), a_document())
+    assert causes(response) == [(2, "", "bundle/ch-1: defined twice (documents 1 and 3)")]
 
 
-def test_what_templates_do_not_complete_is_refused(served):
-    answer = served.apply(a_document(spec={"pool": "local", "jobs": [{"jobName": "encode", "requirements": {}}]}))
-    assert set(causes(answer)) == {
+def test_a_required_field_that_no_template_supplies_is_rejected(served):
+    response = served.apply(a_document(spec={"pool": "local", "jobs": [{"jobName": "encode", "requirements": {}}]}))
+    assert set(causes(response)) == {
         (0, "spec.jobs[0].command", 'required (no template "encode" gives one)'),
     }
 
 
-def test_a_dry_run_takes_the_same_way_and_stores_nothing(served):
+def test_a_dry_run_returns_the_real_result_and_stores_nothing(served):
     before = snapshot(served)
     assert outcomes(served.apply(a_document(), dryRun=True)) == [("bundle", "ch-1", "created")]
     created = served.client.post(f"{API}/namespaces/default/bundles", json=a_document(), params={"dryRun": "All"})
@@ -194,22 +194,24 @@ def test_a_dry_run_takes_the_same_way_and_stores_nothing(served):
     assert snapshot(served) == before
     served.apply(a_document())
     before = snapshot(served)
-    gone = served.client.delete(f"{API}/namespaces/default/bundles/ch-1", params={"dryRun": "All"})
-    assert (gone.status_code, snapshot(served)) == (200, before)
+    deleted = served.client.delete(f"{API}/namespaces/default/bundles/ch-1", params={"dryRun": "All"})
+    assert (deleted.status_code, snapshot(served)) == (200, before)
 
 
 @pytest.mark.req("B92")
 def test_create_update_and_preconditions(served):
     path = f"{API}/namespaces/default/bundles"
-    made = served.client.post(path, json=a_document()).json()
+    created = served.client.post(path, json=a_document()).json()
     assert refusal(served.client.post(path, json=a_document()), 409)["reason"] == "AlreadyExists"
-    changed = {**made, "spec": a_bundle(priority=1)}
-    now = served.client.put(f"{path}/ch-1", json=changed).json()
-    assert now["metadata"]["generation"] == 2
+    changed = {**created, "spec": a_bundle(priority=1)}
+    updated = served.client.put(f"{path}/ch-1", json=changed).json()
+    assert updated["metadata"]["generation"] == 2
     status = refusal(served.client.put(f"{path}/ch-1", json={**changed, "spec": a_bundle(priority=2)}), 409)
-    have, found = made["metadata"]["resourceVersion"], now["metadata"]["resourceVersion"]
-    assert status["message"] == f'bundle "ch-1": changed since you read it (have {have}, now {found})'
-    other = {**now, "metadata": {**now["metadata"], "uid": "another"}}
+    stale_version, current_version = created["metadata"]["resourceVersion"], updated["metadata"]["resourceVersion"]
+    assert (
+        status["message"] == f'bundle "ch-1": changed since you read it (have {stale_version}, now {current_version})'
+    )
+    other = {**updated, "metadata": {**updated["metadata"], "uid": "another"}}
     assert (
         "has been deleted and created again (have uid another"
         in refusal(served.client.put(f"{path}/ch-1", json=other), 409)["message"]
@@ -220,18 +222,18 @@ def test_create_update_and_preconditions(served):
 
 
 @pytest.mark.req("B51")
-def test_what_the_server_keeps_is_ignored_with_a_warning(served):
+def test_server_managed_fields_are_ignored_with_a_warning(served):
     document = a_document(uid="mine", generation=7, creationTimestamp=None)
-    answer = served.client.post(f"{API}/namespaces/default/bundles", json={**document, "status": {"state": "broken"}})
-    assert answer.status_code == 201
-    assert answer.headers.get_list("warning") == [
+    response = served.client.post(f"{API}/namespaces/default/bundles", json={**document, "status": {"state": "broken"}})
+    assert response.status_code == 201
+    assert response.headers.get_list("warning") == [
         '299 - "metadata.generation is set by the server; the value that was sent is ignored"',
         '299 - "status is set by the server; the value that was sent is ignored"',
         '299 - "metadata.uid is ignored when a resource is created"',
     ]
-    made = answer.json()
-    assert (made["metadata"]["generation"], made["status"]["state"]) == (1, "live")
-    again = served.client.put(f"{API}/namespaces/default/bundles/ch-1", json=made)
+    created = response.json()
+    assert (created["metadata"]["generation"], created["status"]["state"]) == (1, "live")
+    again = served.client.put(f"{API}/namespaces/default/bundles/ch-1", json=created)
     assert (again.headers.get_list("warning"), again.headers["rmctl-outcome"]) == ([], "unchanged")
 
 
@@ -243,13 +245,13 @@ def test_what_the_server_keeps_is_ignored_with_a_warning(served):
         ("json-patch+json", [{"op": "add", "path": "/spec/priority", "value": 9}]),
     ],
 )
-def test_patches(served, media, body):
+def test_every_patch_type_updates_the_spec(served, media, body):
     served.apply(a_document())
-    answer = served.patch("namespaces/default/bundles/ch-1", body, media)
-    assert (answer.status_code, answer.json()["spec"]["priority"]) == (200, 9)
+    response = served.patch("namespaces/default/bundles/ch-1", body, media)
+    assert (response.status_code, response.json()["spec"]["priority"]) == (200, 9)
 
 
-def test_an_apply_patch_creates_and_needs_a_manager(served):
+def test_an_apply_patch_creates_the_resource_and_requires_a_field_manager(served):
     path = f"{API}/namespaces/default/bundles/ch-1"
     text = (
         "apiVersion: rmctl/v1\nkind: bundle\nmetadata: {name: ch-1}\nspec:\n  pool: local\n  jobs:\n"
@@ -259,38 +261,38 @@ def test_an_apply_patch_creates_and_needs_a_manager(served):
     assert refusal(served.client.patch(path, content=text, headers=headers), 400)["message"] == (
         "fieldManager: required to apply"
     )
-    made = served.client.patch(path, content=text, headers=headers, params={"fieldManager": "flux"})
-    assert (made.status_code, made.json()["spec"]["jobs"][0]["command"]) == (201, ["sleep", "9"])
+    created = served.client.patch(path, content=text, headers=headers, params={"fieldManager": "flux"})
+    assert (created.status_code, created.json()["spec"]["jobs"][0]["command"]) == (201, ["sleep", "9"])
     again = served.client.patch(path, content=text, headers=headers, params={"fieldManager": "flux"})
     assert (again.status_code, again.headers["rmctl-outcome"]) == (200, "unchanged")
 
 
-def test_lenient_validation_leaves_unknown_fields_out(served):
+def test_lenient_validation_drops_unknown_fields(served):
     document = a_document(spec=a_bundle(a_job_entry(colour="red"), replica=3))
     path = f"{API}/namespaces/default/bundles"
     refusal(served.client.post(path, json=document), 422)
-    made = served.client.post(path, json=document, params={"fieldValidation": "Warn"})
-    assert (made.status_code, made.json()["spec"]) == (201, a_bundle())
-    assert made.headers.get_list("warning") == [
+    created = served.client.post(path, json=document, params={"fieldValidation": "Warn"})
+    assert (created.status_code, created.json()["spec"]) == (201, a_bundle())
+    assert created.headers.get_list("warning") == [
         '299 - "unknown field spec.jobs[0].colour"',
         '299 - "unknown field spec.replica"',
     ]
 
 
 @pytest.mark.req("B91")
-def test_deleting(served):
+def test_delete_honours_preconditions_and_dry_run(served):
     path = f"{API}/namespaces/default/bundles/ch-1"
-    made = served.client.post(f"{API}/namespaces/default/bundles", json=a_document()).json()
+    created = served.client.post(f"{API}/namespaces/default/bundles", json=a_document()).json()
     wrong = {"preconditions": {"uid": "another"}}
     status = refusal(served.client.request("DELETE", path, json=wrong), 409)
     assert (
         status["message"]
-        == f'bundle "ch-1": has been deleted and created again (have uid another, now {made["metadata"]["uid"]})'
+        == f'bundle "ch-1": has been deleted and created again (have uid another, now {created["metadata"]["uid"]})'
     )
-    gone = served.client.request("DELETE", path, json={"kind": "DeleteOptions", "dryRun": ["All"]})
-    assert gone.status_code == 200
-    gone = served.client.delete(path).json()
-    assert (gone["status"], gone["details"]["uid"]) == ("Success", made["metadata"]["uid"])
+    deleted = served.client.request("DELETE", path, json={"kind": "DeleteOptions", "dryRun": ["All"]})
+    assert deleted.status_code == 200
+    deleted = served.client.delete(path).json()
+    assert (deleted["status"], deleted["details"]["uid"]) == ("Success", created["metadata"]["uid"])
     assert refusal(served.client.delete(path), 404)["reason"] == "NotFound"
 
 
@@ -300,31 +302,33 @@ def test_a_pool_in_use_is_not_deleted(served):
     assert status["message"] == 'pool "local": is in use by bundle/ch-1'
 
 
-def test_labels_of_the_system_are_not_set_by_people(served):
-    answer = served.apply(a_document(labels={"rmctl/bundle": "x"}))
-    assert causes(answer) == [(0, "metadata.labels.rmctl/bundle", "labels that start with rmctl/ are the system's")]
+def test_users_cannot_set_system_labels(served):
+    response = served.apply(a_document(labels={"rmctl/bundle": "x"}))
+    assert causes(response) == [(0, "metadata.labels.rmctl/bundle", "labels that start with rmctl/ are the system's")]
 
 
-def test_labels_of_the_system_are_not_taken_off_by_people(served):
-    own, kept = {"rmctl/driver.process": "1"}, {"a": "b"}
-    served.store.write(lambda tx: resources.create(tx, Ref("node", "n"), {"pool": "local"}, labels={**own, **kept}))
+def test_users_cannot_remove_system_labels(served):
+    system_labels, user_labels = {"rmctl/driver.process": "1"}, {"a": "b"}
+    served.store.write(
+        lambda tx: resources.create(tx, Ref("node", "n"), {"pool": "local"}, labels={**system_labels, **user_labels})
+    )
     for labels in ({"rmctl/driver.process": None}, None):
         status = refusal(served.patch("nodes/n", {"metadata": {"labels": labels}}), 422)
         assert (
             "metadata.labels.rmctl/driver.process: labels that start with rmctl/ are the system's" in status["message"]
         )
     assert served.patch("nodes/n", {"metadata": {"labels": {"a": None}}}).status_code == 200
-    assert served.get("nodes/n")["metadata"]["labels"] == own
+    assert served.get("nodes/n")["metadata"]["labels"] == system_labels
 
 
-def test_a_job_is_made_by_its_bundle_only(served):
+def test_a_job_can_only_be_created_by_its_bundle(served):
     document = a_document("job", "ch-1/primary/web", {})
     status = refusal(served.apply(document), 403)
     assert status["message"] == 'job "ch-1/primary/web": jobs are created by bundle/ch-1 only'
 
 
 @pytest.mark.req("B17")
-def test_a_spec_has_a_limit_and_a_body_too(served):
+def test_specs_and_request_bodies_have_size_limits(served):
     padding = "x" * (1024 * 1024)
     status = refusal(served.apply(a_document(spec=a_bundle(a_job_entry(parameters={"p": padding})))), 422)
     assert "bytes, limit is 1048576 (1 MiB)" in status["message"]
@@ -335,8 +339,8 @@ def test_a_spec_has_a_limit_and_a_body_too(served):
 
 
 @pytest.mark.req("T14", "CX7")
-def test_two_projects_that_use_one_name_do_not_see_each_other(served):
-    """What one writes, selects, reads of its past and deletes is its own; a project that nobody uses has nothing."""
+def test_resources_with_the_same_name_are_isolated_by_project(served):
+    """Writes, lists, events and deletions are scoped to their project, and an unused project is empty."""
     served.apply(a_document(namespace="red"), a_document(namespace="blue", spec=a_bundle(priority=5)))
     red, blue = (served.get(f"namespaces/{project}/bundles/ch-1") for project in ("red", "blue"))
     assert red["metadata"]["uid"] != blue["metadata"]["uid"]
@@ -348,8 +352,8 @@ def test_two_projects_that_use_one_name_do_not_see_each_other(served):
     seen = {
         project: [
             (record["kind"], record["project"])
-            for what in ("events", "queue")
-            for record in served.get(what, project=project)["items"]
+            for path in ("events", "queue")
+            for record in served.get(path, project=project)["items"]
             if record["name"] == "ch-1"
         ]
         for project in ("red", "blue", "films")
@@ -366,7 +370,7 @@ def test_two_projects_that_use_one_name_do_not_see_each_other(served):
 
 
 @pytest.mark.req("T14")
-def test_lists_are_selected_and_paged(served):
+def test_lists_support_selectors_and_pagination(served):
     names = [f"ch-{number}" for number in range(5)]
     served.apply(*(a_document(name=name, labels={"parity": str(int(name[-1]) % 2)}) for name in names))
     page = served.get("bundles", limit=2)
@@ -379,8 +383,8 @@ def test_lists_are_selected_and_paged(served):
     assert rest["metadata"] == {"resourceVersion": page["metadata"]["resourceVersion"]}
     odd = served.get("namespaces/default/bundles", labelSelector="parity=1")
     assert [item["metadata"]["name"] for item in odd["items"]] == ["ch-1", "ch-3"]
-    one = served.get("bundles", fieldSelector="metadata.name=ch-4")
-    assert [item["metadata"]["name"] for item in one["items"]] == ["ch-4"]
+    by_name = served.get("bundles", fieldSelector="metadata.name=ch-4")
+    assert [item["metadata"]["name"] for item in by_name["items"]] == ["ch-4"]
     assert served.get("namespaces/films/bundles")["items"] == []
 
 
@@ -398,25 +402,25 @@ def test_lists_are_selected_and_paged(served):
     ],
 )
 @pytest.mark.req("B42", "B47", "B48")
-def test_bad_queries_are_refused(served, query, message):
+def test_invalid_queries_are_rejected(served, query, message):
     if "dryRun" in query:
-        answer = served.client.post(f"{API}/bundles", json=a_document(), params=query)
+        response = served.client.post(f"{API}/bundles", json=a_document(), params=query)
     else:
-        answer = served.client.get(f"{API}/bundles", params=query)
-    found = refusal(answer, 400)["message"]
-    assert message in (None, found)
+        response = served.client.get(f"{API}/bundles", params=query)
+    actual = refusal(response, 400)["message"]
+    assert message in (None, actual)
 
 
 @pytest.mark.req("B47")
-def test_a_token_of_another_list_is_refused(served):
+def test_a_continue_token_from_another_list_is_rejected(served):
     served.apply(*(a_document(name=f"ch-{number}") for number in range(3)))
     token = served.get("bundles", limit=1)["metadata"]["continue"]
-    answer = served.client.get(f"{API}/jobs", params={"continue": token})
-    assert refusal(answer, 400)["message"] == "continue: the token does not belong to this list"
+    response = served.client.get(f"{API}/jobs", params={"continue": token})
+    assert refusal(response, 400)["message"] == "continue: the token does not belong to this list"
 
 
 @pytest.mark.req("B34")
-def test_paths_are_taken_as_they_are_sent(served):
+def test_paths_are_not_decoded_or_normalized(served):
     served.apply(a_document())
     for path in ("bundles/ch%2d1", "bundles/a%2fb", "bundles/..%2f..%2fetc", "nothing/x"):
         refusal(served.client.get(f"{API}/namespaces/default/{path}"), 404)
@@ -424,7 +428,7 @@ def test_paths_are_taken_as_they_are_sent(served):
     assert refusal(served.client.get("/nowhere"), 404)["message"] == "there is nothing at this path: /nowhere"
 
 
-def test_tables_explain_bundles_that_wait_in_a_large_apply() -> None:
+def test_tables_warn_about_bundles_queued_in_a_large_apply() -> None:
     table = {"Accept": "application/json;as=Table;v=v1;g=meta.k8s.io"}
     with serving() as served:
         served.put_pool()

@@ -1,4 +1,4 @@
-"""Roles and the audit: every route and every RPC with every role, and who is written down for what."""
+"""Authorization and auditing: every route and RPC with every role, and the caller that each audit entry records."""
 
 from __future__ import annotations
 
@@ -36,18 +36,18 @@ MEANINGS = {
 }
 CALLERS = (*roles.ROLES, "agent")
 CLIENT = httpx.Client(timeout=30)
-"""One for all: each of its own would read the machine's certificates first."""
+"""Shared, because every new client loads the system's CA certificates."""
 
 
 @pytest.fixture
 def served() -> Iterator[Served]:
-    with serving() as found:
-        found.put_pool()
-        yield found
+    with serving() as server:
+        server.put_pool()
+        yield server
 
 
 def give(store: Store, role: str) -> str:
-    """A secret of somebody with that role."""
+    """Issues a token for this role and returns its secret."""
     secret = f"{role}-secret-of-forty-characters-and-a-little-more"
     if role == "agent":
         store.write(lambda tx: node_credentials.issue_node(tx, secret, "node-a"))
@@ -57,29 +57,29 @@ def give(store: Store, role: str) -> str:
 
 
 def call(served: Served, secret: str, method: str, path: str, **more) -> httpx.Response:
-    origin = f"http://127.0.0.1:{served.port}"  # the pages take actions from their own site only
+    origin = f"http://127.0.0.1:{served.port}"  # the web UI only accepts same-origin actions
     headers = {"Authorization": f"Bearer {secret}", "Origin": origin}
     return CLIENT.request(method, f"{origin}{path}", headers=headers, **more)
 
 
 def refusals(served: Served) -> list[str]:
-    found = served.get("events", limit=500)["items"]
-    return [one["message"] for one in found if one["type"] == "AuditAppended" and one["severity"] == "Warning"]
+    events = served.get("events", limit=500)["items"]
+    return [event["message"] for event in events if event["type"] == "AuditAppended" and event["severity"] == "Warning"]
 
 
 @pytest.mark.req("B102")
 @pytest.mark.parametrize("role", CALLERS)
-def test_every_route_answers_a_role_as_the_table_says(served, role):
+def test_every_route_enforces_the_role_table(served, role):
     secret = give(served.store, role)
     wrong = []
     for route in served.app.routes:
         for method in sorted(route.methods or ("GET", "DELETE")):
-            wanted = roles.need(route.path, method)
-            listed = route.path in roles.OPEN or wanted is not roles.UNLISTED
-            assert listed, f"{method} {route.path} is in no row of the table of roles"
+            required = roles.need(route.path, method)
+            listed = route.path in roles.OPEN or required is not roles.UNLISTED
+            assert listed, f"{method} {route.path} is missing from the role table"
             code = call(served, secret, method, route.path.format(**MEANINGS)).status_code
             allowed = route.path in roles.OPEN or (
-                role != "agent" and CALLERS.index(role) >= CALLERS.index(wanted.role)
+                role != "agent" and CALLERS.index(role) >= CALLERS.index(required.role)
             )
             if (code == 403) == allowed or code == 401:
                 wrong.append((method, route.path, code))
@@ -87,7 +87,7 @@ def test_every_route_answers_a_role_as_the_table_says(served, role):
 
 
 @pytest.mark.req("P138")
-def test_whoever_may_read_may_ask_where_a_reservation_would_go(served):
+def test_a_viewer_can_plan_a_reservation_but_not_create_it(served):
     secret = give(served.store, "viewer")
     document = a_document("reservation", "r", {"pool": "local", "devices": [{"class": "gpu", "count": 1}]})
     planned = call(served, secret, "POST", f"{API}/plan", json={"documents": [document]})
@@ -96,7 +96,7 @@ def test_whoever_may_read_may_ask_where_a_reservation_would_go(served):
     assert created.status_code == 403
 
 
-def test_a_route_that_nobody_listed_is_an_admins(served):
+def test_an_unlisted_route_requires_admin(served):
     assert [roles.allows(roles.Caller("x", role), roles.need("/new", "GET")) for role in (*CALLERS, "")] == [
         False,
         False,
@@ -108,40 +108,40 @@ def test_a_route_that_nobody_listed_is_an_admins(served):
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("role", CALLERS)
-async def test_every_rpc_knows_nodes_and_nobody_else(role, tmp_path):
-    """A person's secret is neither a credential nor a join token, and a node's is for its own name alone."""
+async def test_rpcs_accept_only_node_credentials(role, tmp_path):
+    """A user token is neither a node credential nor a join token, and a node credential is bound to its node."""
     with serving() as served:
         secret = give(served.store, role)
-        door = build(served.store, Connections())
-        await door.start(["127.0.0.1:0"])
-        found = {}
+        grpc_server = build(served.store, Connections())
+        await grpc_server.start(["127.0.0.1:0"])
+        codes = {}
         try:
             for method in agent_pb2.DESCRIPTOR.services_by_name["Agents"].methods:
                 for field in ("credential", "join_token"):
                     inventory = agent_pb2.Inventory(capacity_milli=1000)
                     hello = agent_pb2.Hello(node="node-b", boot_id="b", inventory=inventory, **{field: secret})
-                    async with aio.insecure_channel(f"127.0.0.1:{door.ports[0]}") as channel:
+                    async with aio.insecure_channel(f"127.0.0.1:{grpc_server.ports[0]}") as channel:
                         stream = getattr(AgentsStub(channel), method.name)()
                         await stream.write(agent_pb2.Up(hello=hello))
                         with anyio.fail_after(30):
                             with suppress(aio.AioRpcError):
                                 await stream.read()
-                            found[method.name, field] = await stream.code()
+                            codes[method.name, field] = await stream.code()
         finally:
-            await door.stop(grace=0)
-        known = grpc.StatusCode.PERMISSION_DENIED if role == "agent" else grpc.StatusCode.UNAUTHENTICATED
-        assert found == {
-            ("Session", "credential"): known,
+            await grpc_server.stop(grace=0)
+        expected_code = grpc.StatusCode.PERMISSION_DENIED if role == "agent" else grpc.StatusCode.UNAUTHENTICATED
+        assert codes == {
+            ("Session", "credential"): expected_code,
             ("Session", "join_token"): grpc.StatusCode.UNAUTHENTICATED,
         }
 
 
-def test_a_refusal_names_the_verb_and_the_role_and_is_written_down(served):
+def test_a_denial_names_the_verb_and_the_role_and_is_audited(served):
     viewer = give(served.store, "viewer")
     served.apply(a_document())
     path = f"{API}/namespaces/default/bundles/ch-1"
-    answer = call(served, viewer, "DELETE", path)
-    assert (answer.status_code, answer.json()["reason"], answer.json()["message"]) == (
+    response = call(served, viewer, "DELETE", path)
+    assert (response.status_code, response.json()["reason"], response.json()["message"]) == (
         403,
         "Forbidden",
         'viewer "a-viewer" may not delete bundles: this requires the role operator',
@@ -160,26 +160,26 @@ def test_a_refusal_names_the_verb_and_the_role_and_is_written_down(served):
         ("bundles/ch-1/removal", "force the removal of bundles"),
     ],
 )
-def test_a_refusal_reads_as_a_sentence(served, path, words):
-    answer = call(served, give(served.store, "viewer"), "POST", f"{API}/namespaces/default/{path}", json={})
-    assert answer.json()["message"] == f'viewer "a-viewer" may not {words}: this requires the role admin'
+def test_a_denial_describes_the_subresource_action(served, path, words):
+    response = call(served, give(served.store, "viewer"), "POST", f"{API}/namespaces/default/{path}", json={})
+    assert response.json()["message"] == f'viewer "a-viewer" may not {words}: this requires the role admin'
 
 
-def test_an_operator_does_not_hand_out_roles(served):
+def test_an_operator_cannot_issue_tokens(served):
     operator = give(served.store, "operator")
-    answer = call(served, operator, "POST", f"{API}/tokens/users", json={"name": "me", "role": "admin"})
-    assert (answer.status_code, answer.json()["message"]) == (
+    response = call(served, operator, "POST", f"{API}/tokens/users", json={"name": "me", "role": "admin"})
+    assert (response.status_code, response.json()["message"]) == (
         403,
         'operator "a-operator" may not issue tokens: this requires the role admin',
     )
 
 
-def test_strangers_are_counted_together(served):
+def test_unauthenticated_requests_are_aggregated_in_the_audit_log(served):
     path = f"http://127.0.0.1:{served.port}{API}/bundles"
     with served.watch("events") as lines:
         for _ in range(3):
             assert CLIENT.get(path).status_code == 401
-        event = next(one["object"] for one in lines if one["object"]["severity"] == "Warning")
+        event = next(line["object"] for line in lines if line["object"]["severity"] == "Warning")
     assert (event["type"], event["message"], event["payload"]) == (
         "AuditAppended",
         "refused: no valid token",
@@ -187,7 +187,7 @@ def test_strangers_are_counted_together(served):
     )
 
 
-def test_every_write_is_written_down_with_its_caller(served):
+def test_every_write_is_audited_with_its_caller(served):
     operator = give(served.store, "operator")
     call(served, operator, "POST", f"{API}/batch", json={"documents": [a_document()], "fieldManager": "x"})
     call(served, operator, "POST", f"{API}/batch", json={"documents": [a_document()], "fieldManager": "x"})
@@ -198,21 +198,21 @@ def test_every_write_is_written_down_with_its_caller(served):
     httpx.patch(f"http://127.0.0.1:{served.port}{path}?dryRun=All", json={"spec": {"priority": 7}}, headers=headers)
     call(served, operator, "DELETE", path)
     events = served.get("events", **{"for": "bundle/ch-1"})["items"]
-    assert [(one["message"], one["payload"]["by"]) for one in events if one["type"] == "AuditAppended"] == [
-        (f"a-operator {did}", "a-operator")
-        for did in ("requested the deletion", "changed labels or annotations", "created generation 1")
+    assert [(event["message"], event["payload"]["by"]) for event in events if event["type"] == "AuditAppended"] == [
+        (f"a-operator {action}", "a-operator")
+        for action in ("requested the deletion", "changed labels or annotations", "created generation 1")
     ]
 
 
-def test_the_sockets_caller_is_the_user_that_the_kernel_names(served):
+def test_a_unix_socket_caller_is_identified_by_peer_credentials(served):
     served.client.post(f"{API}/tokens", json={"node": "mybox"})
-    told = served.get("events")["items"]
+    events = served.get("events")["items"]
     me = pwd.getpwuid(os.getuid()).pw_name
-    audited = [one["message"] for one in told if one["type"] == "AuditAppended"]
+    audited = [event["message"] for event in events if event["type"] == "AuditAppended"]
     assert audited == [f"{me} issued a join token for node mybox"]
 
 
-def test_a_token_lives_from_its_issue_to_its_revocation(served):
+def test_a_token_is_valid_until_it_is_replaced_or_revoked(served):
     issued = served.client.post(f"{API}/tokens/users", json={"name": "ana", "role": "viewer", "ttlSeconds": 3600})
     token = issued.json()["token"]
     assert (issued.status_code, issued.json()["role"], issued.json()["replaced"]) == (201, "viewer", False)
@@ -220,18 +220,18 @@ def test_a_token_lives_from_its_issue_to_its_revocation(served):
         assert api_tokens.find(tx, token, "user").name == "ana"
     assert call(served, token, "GET", f"{API}/bundles").status_code == 200
     listed = served.get("tokens/users")["items"]
-    assert [(one["name"], one["role"], "token" in one) for one in listed] == [("ana", "viewer", False)]
+    assert [(item["name"], item["role"], "token" in item) for item in listed] == [("ana", "viewer", False)]
     again = served.client.post(f"{API}/tokens/users", json={"name": "ana", "role": "operator"}).json()
     assert again["replaced"]
     again = again["token"]
-    assert [call(served, one, "GET", f"{API}/bundles").status_code for one in (token, again)] == [401, 200]
+    assert [call(served, secret, "GET", f"{API}/bundles").status_code for secret in (token, again)] == [401, 200]
     assert served.client.delete(f"{API}/tokens/users/ana").status_code == 200
     assert served.client.delete(f"{API}/tokens/users/ana").status_code == 404
     assert call(served, again, "GET", f"{API}/bundles").status_code == 401
 
 
 def test_a_watch_ends_when_its_token_is_revoked():
-    """Nothing that happens after the revocation is told."""
+    """Changes made after the revocation are not delivered."""
     with serving(recheck_seconds=0.0) as served:
         token = give(served.store, "viewer")
         address = f"http://127.0.0.1:{served.port}{API}/pools?watch=1"
@@ -270,6 +270,6 @@ def test_an_idle_watch_ends_too_when_its_token_is_revoked():
         ({"name": "ana", "role": "viewer", "x": 1}, "unknown field x"),
     ],
 )
-def test_bad_requests_for_tokens_are_refused(served, body, message):
-    answer = served.client.post(f"{API}/tokens/users", json=body)
-    assert (answer.status_code, answer.json()["message"]) == (422, message)
+def test_invalid_user_token_requests_are_rejected(served, body, message):
+    response = served.client.post(f"{API}/tokens/users", json=body)
+    assert (response.status_code, response.json()["message"]) == (422, message)

@@ -1,4 +1,4 @@
-"""What HTTP has beside the resources: health, discovery, tokens, metrics, tables, core nodes, the door."""
+"""The HTTP API apart from resources: health, discovery, tokens, metrics, tables, core nodes and authentication."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ TABLE = (
 
 @pytest.fixture
 def served() -> Iterator[Served]:
-    with serving() as found:
-        found.put_pool()
-        yield found
+    with serving() as server:
+        server.put_pool()
+        yield server
 
 
 def put_node(served, name="node-a", **spec):
-    """A node whose agent has connected."""
+    """Creates a node with a connected agent."""
 
     def write(tx):
         resources.create(tx, Ref("node", name), {"pool": "local", **spec}, labels={"rmctl/cap.nvenc": "*"})
@@ -56,13 +56,13 @@ def test_health_and_readiness():
         assert served.client.get("/readyz").text == "ok"
 
 
-def test_every_answer_names_the_version(served):
+def test_every_response_has_the_version_header(served):
     assert served.client.get("/healthz").headers["rmctl-version"] == "0.1.0"
     assert served.client.get("/nowhere").headers["rmctl-version"] == "0.1.0"
     assert served.client.get("/version").json()["rmctl"] == "0.1.0"
 
 
-def test_an_unexpected_error_is_counted_logged_once_and_names_the_version():
+def test_an_unexpected_error_is_counted_logged_once_and_has_the_version_header():
     failures = [KeyError("a fault of the server")]
 
     def ready() -> bool:
@@ -71,18 +71,20 @@ def test_an_unexpected_error_is_counted_logged_once_and_names_the_version():
         return True
 
     with serving(ready=ready) as served, capture_logs() as logged:
-        answer = served.client.get("/readyz")
-        assert (answer.status_code, answer.json()["reason"], answer.headers["rmctl-version"]) == (
+        response = served.client.get("/readyz")
+        assert (response.status_code, response.json()["reason"], response.headers["rmctl-version"]) == (
             500,
             "InternalError",
             "0.1.0",
         )
         assert served.client.get("/readyz").status_code == 200
         assert 'rm_http_requests_total{code="500",method="GET"} 1.0' in served.client.get("/metrics").text
-    assert [(one["event"], one["path"], one["exc_info"]) for one in logged] == [("request failed", "/readyz", True)]
+    assert [(entry["event"], entry["path"], entry["exc_info"]) for entry in logged] == [
+        ("request failed", "/readyz", True)
+    ]
 
 
-def test_a_client_that_hangs_up_in_its_request_is_no_error(served):
+def test_a_client_disconnect_mid_request_is_not_an_error(served):
     sent = []
 
     async def receive():
@@ -105,7 +107,7 @@ def test_a_client_that_hangs_up_in_its_request_is_no_error(served):
     assert (sent, logged) == ([], [])
 
 
-def test_a_listener_asks_for_a_token():
+def test_a_tcp_listener_requires_a_token():
     with serving(tokens={TOKEN: Caller("ana")}) as served:
         base = f"http://127.0.0.1:{served.port}"
         path = f"{base}{API}/bundles"
@@ -119,27 +121,31 @@ def test_a_listener_asks_for_a_token():
             httpx.get(f"{base}/healthz").status_code,
         ]
         assert codes == [401, 401, 401, 200, 200, 200]
-        told = httpx.get(path).json()
-        assert (told["reason"], told["message"]) == ("Unauthorized", "a valid token is required")
+        status = httpx.get(path).json()
+        assert (status["reason"], status["message"]) == ("Unauthorized", "a valid token is required")
 
 
 def test_clients_discover_the_kinds(served):
     groups = served.client.get("/apis").json()["groups"]
     assert [(group["name"], group["preferredVersion"]["groupVersion"]) for group in groups] == [("rmctl", "rmctl/v1")]
     listed = served.client.get(API).json()["resources"]
-    assert {(one["name"], one["kind"], one["namespaced"]) for one in listed} >= {
+    assert {(resource["name"], resource["kind"], resource["namespaced"]) for resource in listed} >= {
         ("bundles", "bundle", True),
         ("pools", "pool", False),
     }
-    assert [one["name"] for one in served.client.get("/api/v1").json()["resources"]] == ["events", "nodes", "services"]
+    assert [resource["name"] for resource in served.client.get("/api/v1").json()["resources"]] == [
+        "events",
+        "nodes",
+        "services",
+    ]
 
 
-def test_openapi_has_what_kubectl_looks_for(served):
+def test_openapi_has_the_fields_that_kubectl_requires(served):
     index = served.client.get("/openapi/v3").json()["paths"]
     document = served.client.get(index["apis/rmctl/v1"]["serverRelativeURL"]).json()
     patch = document["paths"]["/apis/rmctl/v1/namespaces/{namespace}/bundles/{name}"]["patch"]
     assert patch["x-kubernetes-group-version-kind"] == {"group": "rmctl", "version": "v1", "kind": "bundle"}
-    assert {"fieldValidation", "dryRun", "fieldManager"} <= {one["name"] for one in patch["parameters"]}
+    assert {"fieldValidation", "dryRun", "fieldManager"} <= {parameter["name"] for parameter in patch["parameters"]}
     spec = document["components"]["schemas"]["rmctl.v1.bundle.spec"]
     assert (spec["required"], spec["properties"]["priority"]["maximum"]) == (["jobs"], 1000)
 
@@ -166,7 +172,7 @@ def test_kubectl_gets_tables(served):
     assert whole["rows"][0]["object"]["kind"] == "bundle"
 
 
-def test_nodes_show_what_their_agents_told(served):
+def test_node_status_includes_agent_reported_facts(served):
     put_node(served)
     status = served.get("nodes/node-a")["status"]
     assert (status["agentVersion"], status["lastHeartbeat"].endswith("Z")) == ("0.1.0", True)
@@ -178,32 +184,36 @@ def test_kubectl_cordons_core_nodes(served):
     node = served.client.get("/api/v1/nodes/node-a").json()
     assert (node["kind"], node["spec"], node["status"]["nodeInfo"]["kubeletVersion"]) == ("Node", {}, "0.1.0")
     headers = {"Content-Type": "application/strategic-merge-patch+json", "User-Agent": "kubectl/v1.32"}
-    on = served.client.patch("/api/v1/nodes/node-a", json={"spec": {"unschedulable": True}}, headers=headers).json()
-    assert (on["spec"], served.get("nodes/node-a")["spec"]) == (
+    cordoned = served.client.patch(
+        "/api/v1/nodes/node-a", json={"spec": {"unschedulable": True}}, headers=headers
+    ).json()
+    assert (cordoned["spec"], served.get("nodes/node-a")["spec"]) == (
         {"unschedulable": True},
         {"pool": "local", "cordoned": True},
     )
     table = served.client.get("/api/v1/nodes", headers={"Accept": TABLE}).json()
     assert table["rows"][0]["cells"][1] == "Unknown,SchedulingDisabled"
-    off = served.client.patch("/api/v1/nodes/node-a", json={"spec": {"unschedulable": None}}, headers=headers).json()
-    assert (off["spec"], served.get("nodes/node-a")["spec"]) == ({}, {"pool": "local"})
-    refused = served.client.patch("/api/v1/nodes/node-a", json={"spec": {"taints": []}}, headers=headers)
-    assert refused.status_code == 422
+    uncordoned = served.client.patch(
+        "/api/v1/nodes/node-a", json={"spec": {"unschedulable": None}}, headers=headers
+    ).json()
+    assert (uncordoned["spec"], served.get("nodes/node-a")["spec"]) == ({}, {"pool": "local"})
+    rejected = served.client.patch("/api/v1/nodes/node-a", json={"spec": {"taints": []}}, headers=headers)
+    assert rejected.status_code == 422
 
 
-def test_a_node_has_the_same_cells_alone_in_a_list_and_in_a_watch(served):
+def test_a_node_has_the_same_cells_in_get_list_and_watch(served):
     served.put_pool("gpus")
     put_node(served, pool="gpus")
     headers = {"Accept": TABLE}
-    found = [served.client.get(f"{API}/{path}", headers=headers).json() for path in ("nodes", "nodes/node-a")]
+    tables = [served.client.get(f"{API}/{path}", headers=headers).json() for path in ("nodes", "nodes/node-a")]
     query = {"watch": "1", "timeoutSeconds": "1"}
     watched = served.client.get(f"{API}/nodes", headers=headers, params=query).text.splitlines()[0]
-    places = [table["rows"][0]["cells"][4] for table in (*found, json.loads(watched)["object"])]
-    assert places == ["local"] * 3  # the tier, not the pool
+    locations = [table["rows"][0]["cells"][4] for table in (*tables, json.loads(watched)["object"])]
+    assert locations == ["local"] * 3  # the tier, not the pool
 
 
 def test_a_core_node_has_the_facts_that_client_libraries_require(served):
-    """Those that Kubernetes' OpenAPI document calls required in NodeSystemInfo."""
+    """These are the required fields of NodeSystemInfo in the Kubernetes OpenAPI document."""
     put_node(served)
     facts = served.client.get("/api/v1/nodes/node-a").json()["status"]["nodeInfo"]
     required = """machineID systemUUID bootID kernelVersion osImage containerRuntimeVersion kubeletVersion
@@ -215,8 +225,8 @@ def test_a_core_node_has_the_facts_that_client_libraries_require(served):
 def test_core_nodes_are_watched(served, accept, kind):
     put_node(served)
     query = {"watch": "1", "sendInitialEvents": "true", "allowWatchBookmarks": "true"}
-    with served.client.stream("GET", "/api/v1/nodes", params=query, headers={"Accept": accept}) as answer:
-        lines = (json.loads(line) for line in answer.iter_lines())
+    with served.client.stream("GET", "/api/v1/nodes", params=query, headers={"Accept": accept}) as response:
+        lines = (json.loads(line) for line in response.iter_lines())
         events = [next(lines), next(lines)]
         served.patch("nodes/node-a", {"spec": {"cordoned": True}})
         events.append(next(lines))
@@ -231,55 +241,58 @@ def test_core_nodes_are_watched(served, accept, kind):
 
 
 def test_services_cannot_be_watched(served):
-    answer = served.client.get("/api/v1/services", params={"watch": "1"})
-    assert (answer.status_code, answer.json()["message"]) == (405, "services cannot be watched: there are none")
+    response = served.client.get("/api/v1/services", params={"watch": "1"})
+    assert (response.status_code, response.json()["message"]) == (405, "services cannot be watched: there are none")
 
 
-def test_pods_are_refused_so_that_a_drain_does_not_pretend(served):
-    answer = served.client.get("/api/v1/pods", params={"fieldSelector": "spec.nodeName=node-a"})
-    assert answer.status_code == 405
-    assert answer.json()["message"].startswith("use rmctl ")
-    assert "kubectl describe nodes.rmctl NODE" in answer.json()["message"]  # `kubectl describe node` asks for pods too
+def test_listing_pods_fails_so_that_kubectl_drain_cannot_report_success(served):
+    response = served.client.get("/api/v1/pods", params={"fieldSelector": "spec.nodeName=node-a"})
+    assert response.status_code == 405
+    assert response.json()["message"].startswith("use rmctl ")
+    assert "kubectl describe nodes.rmctl NODE" in response.json()["message"]  # `kubectl describe node` lists pods too
 
 
 @pytest.mark.req("B50")
-def test_the_pool_of_a_node_is_immutable_and_an_apply_keeps_the_systems_labels(served):
+def test_a_nodes_pool_is_immutable_and_an_update_keeps_system_labels(served):
     put_node(served)
     served.put_pool("other")
-    refused = served.apply(a_document("node", "node-a", {"pool": "other"}))
-    assert refused.json()["details"]["causes"][0]["message"] == "field is immutable"
+    rejected = served.apply(a_document("node", "node-a", {"pool": "other"}))
+    assert rejected.json()["details"]["causes"][0]["message"] == "field is immutable"
     served.client.put(f"{API}/nodes/node-a", json=a_document("node", "node-a", {"pool": "local"}, labels={"a": "b"}))
     assert served.get("nodes/node-a")["metadata"]["labels"] == {"rmctl/cap.nvenc": "*", "a": "b"}
 
 
-def test_a_node_that_holds_room_is_not_deleted(served):
+def test_a_node_with_allocations_cannot_be_deleted(served):
     from rmctl.resources.records.allocation import Allocation
 
     put_node(served)
     owner = Ref("job", "ch-1.primary.web", "default")
 
-    def hold(tx):
+    def allocate(tx):
         ledger.set_room(tx, "node-a", "local", {"vcpu": (4000, 4000)})
         ledger.reserve(tx, Allocation("a", "u", owner, "i", "local", "node-a", 1000))
 
-    served.store.write(hold)
-    answer = served.client.delete(f"{API}/nodes/node-a")
-    assert (answer.status_code, answer.json()["message"]) == (409, 'node "node-a": is in use by job/ch-1/primary/web')
-    assert answer.json()["details"]["hint"] == "rmctl drain node-a"
+    served.store.write(allocate)
+    response = served.client.delete(f"{API}/nodes/node-a")
+    assert (response.status_code, response.json()["message"]) == (
+        409,
+        'node "node-a": is in use by job/ch-1/primary/web',
+    )
+    assert response.json()["details"]["hint"] == "rmctl drain node-a"
 
 
-def test_join_tokens_are_told_once(served):
-    answer = served.client.post(f"{API}/tokens", json={"node": "mybox", "pool": "local", "labels": {"rack": "7"}})
-    raw = answer.json()["token"]
+def test_a_join_token_is_returned_on_creation(served):
+    response = served.client.post(f"{API}/tokens", json={"node": "mybox", "pool": "local", "labels": {"rack": "7"}})
+    raw = response.json()["token"]
     with served.store.read() as tx:
         token = node_credentials.join_token(tx, raw)
-    assert (answer.status_code, token) == (201, node_credentials.JoinToken("mybox", "local", {"rack": "7"}))
+    assert (response.status_code, token) == (201, node_credentials.JoinToken("mybox", "local", {"rack": "7"}))
 
 
-def test_a_join_token_says_whether_its_node_exists(served):
+def test_a_join_token_response_reports_whether_the_node_exists(served):
     served.store.write(lambda tx: resources.create(tx, Ref("node", "standing"), {"pool": "local"}))
-    answers = [served.client.post(f"{API}/tokens", json={"node": name}).json() for name in ("standing", "new")]
-    assert [answer["nodeExists"] for answer in answers] == [True, False]
+    responses = [served.client.post(f"{API}/tokens", json={"node": name}).json() for name in ("standing", "new")]
+    assert [response["nodeExists"] for response in responses] == [True, False]
 
 
 @pytest.mark.parametrize(
@@ -296,13 +309,13 @@ def test_a_join_token_says_whether_its_node_exists(served):
         ({"node": "a", "labels": {"rmctl/x": "y"}}, "labels.rmctl/x", "labels that start with rmctl/ are the system's"),
     ],
 )
-def test_bad_token_requests_are_refused(served, body, field, message):
-    answer = served.client.post(f"{API}/tokens", json=body)
-    assert answer.status_code == 422
-    assert [(c["field"], c["message"]) for c in answer.json()["details"]["causes"]] == [(field, message)]
+def test_invalid_join_token_requests_are_rejected(served, body, field, message):
+    response = served.client.post(f"{API}/tokens", json=body)
+    assert response.status_code == 422
+    assert [(c["field"], c["message"]) for c in response.json()["details"]["causes"]] == [(field, message)]
 
 
-def test_the_server_tells_about_itself_and_stops_when_asked(served):
+def test_the_server_reports_its_status_and_stops_on_request(served):
     about = served.get("server")
     assert (about["version"], about["ready"], about["pid"] > 0) == ("0.1.0", True, True)
     assert served.client.post(f"{API}/server/stop").status_code == 202
@@ -312,21 +325,21 @@ def test_the_server_tells_about_itself_and_stops_when_asked(served):
 def test_effects_and_queue_are_shown(served):
     served.apply(a_document())
 
-    def want(tx):
+    def record_effect(tx):
         bundle = resources.get(tx, Ref("bundle", "ch-1", "default"))
         effects.record(tx, bundle, Effect("StartJob", "start/1/1", "agents", {"secret": "s3cret"}, "node-a"))
         return bundle.uid
 
-    uid = served.store.write(want)
-    answer = served.client.get(f"{API}/effects", params={"uid": uid})
-    effect = answer.json()["items"][0]
+    uid = served.store.write(record_effect)
+    response = served.client.get(f"{API}/effects", params={"uid": uid})
+    effect = response.json()["items"][0]
     assert (effect["owner"]["name"], effect["key"], effect["state"], effect["attempts"]) == (
         "ch-1",
         "start/1/1",
         "pending",
         0,
     )
-    assert "s3cret" not in answer.text
+    assert "s3cret" not in response.text
     keys = {(row["kind"], row["name"], row["claimed"]) for row in served.get("queue")["items"]}
     assert keys == {("pool", "local", False), ("bundle", "ch-1", False)}
 
@@ -343,48 +356,48 @@ def test_metrics_are_labelled_by_kind_never_by_name(served):
 
 
 @pytest.mark.req("T27")
-def test_how_long_the_key_waits_that_is_due_longest_is_a_metric(served):
-    """Also once a worker has it; a key that is due later waits for nothing yet."""
+def test_the_age_of_the_oldest_ready_key_is_a_metric(served):
+    """A claimed key still counts. A key whose delay has not expired does not."""
 
-    def wait(tx):
+    def fill_queue(tx):
         for row in queue.list_all(tx):
             queue.remove(tx, Ref(row.kind, row.name, row.project))
         queue.enqueue(tx, Ref("pool", "later"), tx.now + 3600.0)
         queue.enqueue(tx, Ref("pool", "late"), tx.now - 3600.0)
 
-    def told():
-        (line,) = [one for one in served.client.get("/metrics").text.splitlines() if one.startswith(METRIC)]
+    def oldest_age():
+        (line,) = [sample for sample in served.client.get("/metrics").text.splitlines() if sample.startswith(METRIC)]
         return float(line.split()[1])
 
-    served.store.write(wait)
-    assert told() >= 3600.0
+    served.store.write(fill_queue)
+    assert oldest_age() >= 3600.0
     served.store.write(lease_due)
-    assert told() >= 3600.0
+    assert oldest_age() >= 3600.0
     served.store.write(lambda tx: queue.remove(tx, Ref("pool", "late")))
-    assert told() == 0.0
+    assert oldest_age() == 0.0
 
 
 @pytest.mark.req("F342", "F345")
-def test_broken_bundles_are_counted_since_the_start_beside_those_that_are_broken_now(served):
+def test_broken_bundles_have_a_counter_and_a_gauge(served):
     served.apply(a_document())
 
-    def judge(tx, reason):
+    def set_ready(tx, reason):
         bundle = resources.get(tx, Ref("bundle", "ch-1", "default"))
         ready = condition("Ready", reason != "Broken", reason)
         resources.replace_status(tx, bundle, bundle.status.model_copy(update={"conditions": (ready,)}))
         if reason == "Broken":
             events.add(tx, bundle.ref, bundle.uid, Event("BundleBroken", "web: exit 1", "Warning"))
 
-    def counted():
+    def samples():
         lines = served.client.get("/metrics").text.splitlines()
         return [line.rpartition(" ")[2] for line in lines if line.startswith("rm_bundles_broken") or "Broken" in line]
 
-    assert counted() == ["0.0"]
+    assert samples() == ["0.0"]
     with pytest.raises(ZeroDivisionError):
-        served.store.write(lambda tx: (judge(tx, "Broken"), 1 / 0))
-    for reason, now in (("Broken", ["1.0", "1.0"]), ("AllRunning", ["1.0"]), ("Broken", ["1.0", "2.0"])):
-        served.store.write(lambda tx, reason=reason: judge(tx, reason))
-        assert counted() == now
+        served.store.write(lambda tx: (set_ready(tx, "Broken"), 1 / 0))
+    for reason, expected in (("Broken", ["1.0", "1.0"]), ("AllRunning", ["1.0"]), ("Broken", ["1.0", "2.0"])):
+        served.store.write(lambda tx, reason=reason: set_ready(tx, reason))
+        assert samples() == expected
 
 
 def test_a_plan_stores_nothing(served):
@@ -393,8 +406,8 @@ def test_a_plan_stores_nothing(served):
     plan = served.client.post(f"{API}/plan", json=body).json()
     assert [(item["name"], item["outcome"], item["placements"]) for item in plan["items"]] == [("ch-1", "created", [])]
     assert served.get("server")["revision"] == before
-    stores = served.client.post(f"{API}/batch?admission=true", json=body)
-    assert (stores.status_code, stores.json()["message"].partition(";")[0]) == (400, "admission: requires dryRun")
+    response = served.client.post(f"{API}/batch?admission=true", json=body)
+    assert (response.status_code, response.json()["message"].partition(";")[0]) == (400, "admission: requires dryRun")
 
 
 @pytest.mark.parametrize(
@@ -414,11 +427,11 @@ def test_a_plan_stores_nothing(served):
         ),
     ],
 )
-def test_bodies_are_read_strictly(served, content, code, message):
-    answer = served.client.post(f"{API}/batch", content=content, headers={"Content-Type": "application/json"})
-    assert (answer.status_code, answer.json()["message"]) == (code, message)
+def test_request_bodies_are_parsed_strictly(served, content, code, message):
+    response = served.client.post(f"{API}/batch", content=content, headers={"Content-Type": "application/json"})
+    assert (response.status_code, response.json()["message"]) == (code, message)
 
 
-def test_other_media_types_are_refused(served):
-    answer = served.client.post(f"{API}/batch", content=b"x", headers={"Content-Type": "text/plain"})
-    assert (answer.status_code, answer.json()["reason"]) == (415, "UnsupportedMediaType")
+def test_unsupported_media_types_are_rejected(served):
+    response = served.client.post(f"{API}/batch", content=b"x", headers={"Content-Type": "text/plain"})
+    assert (response.status_code, response.json()["reason"]) == (415, "UnsupportedMediaType")

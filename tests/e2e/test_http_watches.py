@@ -1,4 +1,4 @@
-"""Watches: from a snapshot, from a revision, selected, as tables, compacted; nobody waits for a slow reader."""
+"""Watches: initial snapshots, resuming from a revision, selectors, compaction and slow readers."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ pytestmark = pytest.mark.quick
 
 @pytest.fixture
 def served() -> Iterator[Served]:
-    with serving() as found:
-        found.put_pool()
-        yield found
+    with serving() as server:
+        server.put_pool()
+        yield server
 
 
 def seen(event):
@@ -31,7 +31,7 @@ def take(lines, count):
 
 
 @pytest.mark.req("F366", "F378", "F418")
-def test_a_watch_without_a_revision_begins_with_what_there_is(served):
+def test_a_watch_without_a_revision_starts_with_a_snapshot(served):
     served.apply(a_document(), a_document(name="ch-2"))
     with served.watch("bundles") as lines:
         assert take(lines, 2) == [("ADDED", "ch-1"), ("ADDED", "ch-2")]
@@ -51,7 +51,7 @@ def test_a_watch_from_a_list_misses_nothing(served):
 
 
 @pytest.mark.req("F385")
-def test_the_end_of_the_snapshot_is_marked_for_who_asks(served):
+def test_a_bookmark_marks_the_end_of_the_snapshot_on_request(served):
     served.apply(a_document())
     query = {"sendInitialEvents": "true", "allowWatchBookmarks": "true", "resourceVersionMatch": "NotOlderThan"}
     with served.watch("bundles", **query) as lines:
@@ -61,7 +61,7 @@ def test_the_end_of_the_snapshot_is_marked_for_who_asks(served):
     assert bookmark["object"]["metadata"]["annotations"] == {"k8s.io/initial-events-end": "true"}
 
 
-def test_what_stops_matching_is_deleted_for_the_watcher_and_what_begins_to_is_added(served):
+def test_entering_and_leaving_a_selector_sends_added_and_deleted(served):
     served.apply(a_document(labels={"tier": "web"}), a_document(name="ch-2", labels={"tier": "db"}))
     with served.watch("bundles", labelSelector="tier=web") as lines:
         assert take(lines, 1) == [("ADDED", "ch-1")]
@@ -72,7 +72,7 @@ def test_what_stops_matching_is_deleted_for_the_watcher_and_what_begins_to_is_ad
         assert take(lines, 3) == [("ADDED", "ch-2"), ("DELETED", "ch-1"), ("ADDED", "ch-1")]
 
 
-def test_one_name_is_watched_by_field(served):
+def test_a_field_selector_watches_a_single_resource(served):
     served.apply(a_document(), a_document(name="ch-2"))
     with served.watch("bundles", fieldSelector="metadata.name=ch-2") as lines:
         served.apply(a_document(spec=a_bundle(priority=1)))
@@ -85,8 +85,8 @@ def test_a_compacted_revision_is_too_old(served):
     for priority in range(5):
         served.apply(a_document(spec=a_bundle(priority=priority)))
     served.store.write(lambda tx: changes.compact(tx, 2))
-    answer = served.client.get(f"{API}/bundles", params={"watch": "1", "resourceVersion": "1"})
-    assert (answer.status_code, answer.json()["message"]) == (410, "the resource version is too old; list again")
+    response = served.client.get(f"{API}/bundles", params={"watch": "1", "resourceVersion": "1"})
+    assert (response.status_code, response.json()["message"]) == (410, "the resource version is too old; list again")
     exact = served.client.get(f"{API}/bundles", params={"resourceVersionMatch": "Exact", "resourceVersion": "1"})
     assert (exact.status_code, exact.json()["reason"]) == (410, "Expired")
 
@@ -94,21 +94,21 @@ def test_a_compacted_revision_is_too_old(served):
 @pytest.mark.req("B48")
 @pytest.mark.parametrize("path", [f"{API}/bundles", "/api/v1/nodes"])
 @pytest.mark.parametrize("query", [{}, {"watch": "1"}, {"watch": "1", "sendInitialEvents": "true"}])
-def test_a_future_revision_means_list_again(served, path, query):
-    """Informers list again after a 410, and only then. They meet one after an older database was put in place."""
-    answer = served.client.get(path, params={**query, "resourceVersion": "999999"})
-    assert (answer.status_code, answer.json()["reason"]) == (410, "Expired")
-    assert answer.json()["message"].startswith("the resource version 999999 is newer than the newest one, ")
+def test_a_future_revision_forces_a_relist(served, path, query):
+    """Informers relist only after a 410. They send a future revision after an older database has been restored."""
+    response = served.client.get(path, params={**query, "resourceVersion": "999999"})
+    assert (response.status_code, response.json()["reason"]) == (410, "Expired")
+    assert response.json()["message"].startswith("the resource version 999999 is newer than the newest one, ")
 
 
 @pytest.mark.parametrize("path", [f"{API}/events", "/api/v1/events"])
 def test_events_after_a_future_revision_end_with_the_same_error(served, path):
-    answer = served.client.get(path, params={"watch": "1", "resourceVersion": "999999", "timeoutSeconds": "1"})
-    (event,) = [json.loads(line) for line in answer.text.splitlines()]
+    response = served.client.get(path, params={"watch": "1", "resourceVersion": "999999", "timeoutSeconds": "1"})
+    (event,) = [json.loads(line) for line in response.text.splitlines()]
     assert (event["type"], event["object"]["code"]) == ("ERROR", 410)
 
 
-def test_a_watch_ends_when_its_time_is_up(served):
+def test_a_watch_ends_at_its_timeout(served):
     with served.watch("bundles", timeoutSeconds="1", allowWatchBookmarks="true") as lines:
         assert [line["type"] for line in lines] == ["BOOKMARK"]
 
@@ -123,8 +123,8 @@ def test_a_stopping_server_ends_its_watches_with_a_bookmark(served):
 
 
 @pytest.mark.req("B110")
-def test_readers_that_do_not_read_keep_nobody_waiting(served):
-    """A hundred open watches that take no line, while writes and reads are answered and a reader sees everything."""
+def test_stalled_watchers_do_not_block_other_clients(served):
+    """With 90 stalled watches open, reads and writes still succeed and an active watcher receives every event."""
     padded = {"note": "x" * 20_000}
     revision = served.get("bundles")["metadata"]["resourceVersion"]
     idle = [served.client.stream("GET", f"{API}/bundles", params={"watch": "1"}) for _ in range(90)]
@@ -148,17 +148,17 @@ def test_events_are_watched_like_resources(served):
 
     served.apply(a_document(), a_document(name="ch-2"))
 
-    def happen(name, message):
+    def add_event(name, message):
         ref = Ref("bundle", name, "default")
         served.store.write(lambda tx: events.add(tx, ref, resources.get(tx, ref).uid, Event("BundleUpdated", message)))
 
-    happen("ch-1", "before")
+    add_event("ch-1", "before")
     with served.watch("events", **{"for": "bundle/ch-1"}) as lines:
         seen = ["created", f"{getuser()} created generation 1", "before"]
         assert [next(lines)["object"]["message"] for _ in seen] == seen
-        happen("ch-2", "elsewhere")
-        happen("ch-1", "after")
+        add_event("ch-2", "elsewhere")
+        add_event("ch-1", "after")
         event = next(lines)["object"]
     assert (event["message"], event["for"], event["project"], event["count"]) == ("after", "bundle/ch-1", "default", 1)
     listed = served.get("events", **{"for": "bundle/ch-1"})["items"]
-    assert [one["message"] for one in listed] == ["after", *reversed(seen)]
+    assert [item["message"] for item in listed] == ["after", *reversed(seen)]

@@ -1,4 +1,4 @@
-"""Plugins of a real server: a rule that hangs costs nodes of one pool a reason, and the server nothing."""
+"""Placement plugins in a real server: a hung filter rejects one pool's nodes and does not affect the server."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ REASON = "sleeps: did not answer within 1s, and is not called for 1m"
 
 @pytest.fixture
 def fleet() -> Iterator[Fleet]:
-    with a_fleet() as made:
-        os.mkfifo(door(made))
-        (made.folder / "ours.py").write_text(PLUGIN.replace("DOOR", repr(str(door(made)))))
-        yield made
+    with a_fleet() as fleet:
+        os.mkfifo(door(fleet))
+        (fleet.folder / "ours.py").write_text(PLUGIN.replace("DOOR", repr(str(door(fleet)))))
+        yield fleet
 
 
 def door(fleet: Fleet) -> Path:
@@ -52,7 +52,7 @@ def door(fleet: Fleet) -> Path:
 
 
 def served(fleet: Fleet) -> tuple[subprocess.Popen[str], int]:
-    """The server, and its child as a descriptor that can be waited for."""
+    """Starts the server, and returns it with a pidfd for its plugin worker."""
     config = fleet.folder / "server.toml"
     config.write_text(f'[placement]\nplugins = ["{fleet.folder}/ours.py"]\n')
     server = fleet.server("--config", str(config)).popen
@@ -67,17 +67,17 @@ def served(fleet: Fleet) -> tuple[subprocess.Popen[str], int]:
 
 def applied(fleet: Fleet, name: str, pool: str = "default") -> None:
     bundle = SLEEPER.replace("NAME", name).replace("pool: default", f"pool: {pool}")
-    done = fleet.rmctl("apply", "-f", "-", stdin=bundle)
-    assert done.code == 0, done.err
+    result = fleet.rmctl("apply", "-f", "-", stdin=bundle)
+    assert result.code == 0, result.err
 
 
 def ended(descriptor: int) -> None:
-    """Waits for it."""
+    """Waits for the process to exit, then closes its pidfd."""
     select.select([descriptor], [], [])
     os.close(descriptor)
 
 
-def test_a_filter_that_sleeps_refuses_its_nodes_while_others_are_placed(fleet: Fleet) -> None:
+def test_a_hung_filter_rejects_its_nodes_while_other_jobs_are_placed(fleet: Fleet) -> None:
     _, child = served(fleet)
     assert fleet.rmctl("apply", "-f", "-", stdin=POOL).code == 0
     fleet.agent("box")
@@ -87,16 +87,16 @@ def test_a_filter_that_sleeps_refuses_its_nodes_while_others_are_placed(fleet: F
     applied(fleet, "news")
     placed = fleet.rmctl("wait", "bundle/news")
     assert placed.code == 0, placed.err
-    said = ""
-    while REASON not in said:
-        said = fleet.rmctl("get", "bundle/stuck", "job/stuck.primary.main", "-o", "json").out
-    assert f"no node fits: 1 node is refused by {REASON}" in said
+    output = ""
+    while REASON not in output:
+        output = fleet.rmctl("get", "bundle/stuck", "job/stuck.primary.main", "-o", "json").out
+    assert f"no node fits: 1 node is refused by {REASON}" in output
     assert f"1 node is refused by {REASON}" in fleet.rmctl("why", "job/stuck.primary.main").out
-    ended(child)  # it was at the sleep: another has its place
+    ended(child)  # the hung worker has been replaced
     assert fleet.rmctl("delete", "bundle/news").code == 0
 
 
-def test_a_server_stops_though_a_rule_hangs_and_leaves_no_child(fleet: Fleet) -> None:
+def test_a_server_with_a_hung_plugin_stops_and_leaves_no_child(fleet: Fleet) -> None:
     server, child = served(fleet)
     fleet.agent("box")
     assert fleet.rmctl("wait", "node/box").code == 0
@@ -117,11 +117,11 @@ def test_a_server_that_is_killed_leaves_no_child(fleet: Fleet) -> None:
     ended(child)
 
 
-def test_a_server_whose_plugin_cannot_be_loaded_says_which_and_does_not_start(fleet: Fleet) -> None:
+def test_a_plugin_that_fails_to_load_is_named_and_prevents_startup(fleet: Fleet) -> None:
     path = fleet.folder / "ours.py"
     path.write_text("raise SystemExit(3)")
     config = fleet.folder / "server.toml"
     config.write_text(f'[placement]\nplugins = ["{path}"]\n')
-    ran = fleet.rmctl("server", "--config", str(config))
-    said = f'rmctl: error: settings.placement.plugins[0]: "{path}": SystemExit: 3\n'
-    assert (ran.code, ran.err) == (2, said)
+    result = fleet.rmctl("server", "--config", str(config))
+    expected = f'rmctl: error: settings.placement.plugins[0]: "{path}": SystemExit: 3\n'
+    assert (result.code, result.err) == (2, expected)

@@ -1,4 +1,4 @@
-"""A real agent, a real container engine and real registries: which images a node has, and how it gets others."""
+"""Image reporting and pulls, with a real agent, container engine and registries."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 @pytest.fixture
 async def world(tmp_path: Path) -> AsyncIterator[World]:
-    async with a_world(tmp_path, heartbeat_seconds=1.0) as made:
-        yield made
+    async with a_world(tmp_path, heartbeat_seconds=1.0) as world:
+        yield world
 
 
 async def pull(world: World, image: str) -> Answer:
-    """Ask for an image with every heartbeat until the pull has ended."""
+    """Resends the pull command on every heartbeat until the pull finishes."""
     while True:
-        answer = await world.send(PullImage("e1", "f1", image))
-        if not isinstance(answer, Deferred) or answer.code:
-            return answer
+        response = await world.send(PullImage("e1", "f1", image))
+        if not isinstance(response, Deferred) or response.code:
+            return response
         await world.heartbeats(1)
 
 
 async def reported(world: World, *images: str) -> tuple[str, ...]:
-    """The images of the node, once these are among them."""
+    """Waits until the node reports these images, and returns all of its images."""
 
     def find(tx):
         facts = nodes.facts(tx, "node-a")
@@ -65,17 +65,17 @@ async def test_a_node_reports_its_images_when_it_connects_and_when_they_change(w
     assert await reported(world, first, second) == tuple(sorted((*images, second)))
 
 
-async def test_an_image_that_is_there_is_not_pulled_again(world: World, site: Site):
+async def test_a_cached_image_is_not_pulled_again(world: World, site: Site):
     image = f"{site.registry}/twice/app:1"
     site.push(image, WORDS)
     await world.agent(engine=f"unix:{site.socket}")
     first = await pull(world, image)
-    asked = site.requests("twice/app")
+    request_count = site.requests("twice/app")
     assert (first, await pull(world, image)) == (Applied("e1"), Applied("e1"))
-    assert (site.requests("twice/app"), asked > 0) == (asked, True)
+    assert (site.requests("twice/app"), request_count > 0) == (request_count, True)
 
 
-async def test_images_that_nothing_needs_are_removed_from_a_full_disk(world: World, site: Site):
+async def test_unused_images_are_removed_from_a_full_disk(world: World, site: Site):
     old, named, by_hand = (f"{site.registry}/room/{name}:1" for name in ("old", "named", "by-hand"))
     for image in (old, named, by_hand):
         site.push(image, image.encode())
@@ -93,7 +93,7 @@ async def test_images_that_nothing_needs_are_removed_from_a_full_disk(world: Wor
     await world.until(lambda tx: images(tx) == {named, by_hand})
 
 
-async def test_an_image_is_known_by_the_digest_by_which_it_was_asked_for(world: World, site: Site):
+async def test_an_image_pulled_by_digest_is_reported_by_digest(world: World, site: Site):
     image = f"{site.registry}/digest/app:1"
     site.push(image, WORDS)
     site.podman("pull", image)
@@ -105,11 +105,11 @@ async def test_an_image_is_known_by_the_digest_by_which_it_was_asked_for(world: 
     await reported(world, image, by_digest)
 
 
-async def test_a_pull_that_fails_says_why_in_one_sentence(world: World, site: Site):
+async def test_a_failed_pull_reports_a_concise_reason(world: World, site: Site):
     site.push(f"{site.private}/team/app:1", WORDS)
     await world.agent(engine=f"unix:{site.socket}")
     host, unknown, private = site.registry, f"{site.registry}/team/none:7", f"{site.private}/team/app:1"
-    for image, code, most, words in (
+    for image, code, max_retry_after, prefix in (
         (unknown, "PULL_REFUSED", 300, f"{unknown}: its registry has no such image"),
         (
             private,
@@ -119,16 +119,16 @@ async def test_a_pull_that_fails_says_why_in_one_sentence(world: World, site: Si
         ),
         (f"{host}/UPPER:1", "PULL_FAILED", 5, f"{host}/UPPER:1: normalizing image: "),
     ):
-        answer = await pull(world, image)
-        assert isinstance(answer, Deferred)
-        assert (answer.code, answer.reason[: len(words)]) == (code, words)
-        assert 0 < answer.retry_after <= most
+        response = await pull(world, image)
+        assert isinstance(response, Deferred)
+        assert (response.code, response.reason[: len(prefix)]) == (code, prefix)
+        assert 0 < response.retry_after <= max_retry_after
         again = await world.send(PullImage("e1", "f1", image))
         assert isinstance(again, Deferred)
-        assert (again.reason, again.retry_after < answer.retry_after) == (answer.reason, True)
+        assert (again.reason, again.retry_after < response.retry_after) == (response.reason, True)
 
 
-async def test_the_login_of_the_agents_user_opens_a_private_registry(world: World, site: Site):
+async def test_the_agent_users_login_authenticates_to_a_private_registry(world: World, site: Site):
     image = f"{site.private}/login/app:1"
     site.push(image, WORDS)
     site.log_in()
@@ -138,7 +138,7 @@ async def test_the_login_of_the_agents_user_opens_a_private_registry(world: Worl
     assert await pull(world, image) == Applied("e1")
 
 
-async def test_a_credential_helper_opens_a_private_registry(world: World, site: Site, tmp_path: Path):
+async def test_a_credential_helper_authenticates_to_a_private_registry(world: World, site: Site, tmp_path: Path):
     private, public = f"{site.private}/helper/app:1", f"{site.registry}/helper/app:1"
     site.push(private, WORDS)
     site.push(public, WORDS)
@@ -157,47 +157,49 @@ async def test_a_credential_helper_opens_a_private_registry(world: World, site: 
     assert await pull(world, private) == Applied("e1")
 
 
-async def test_a_node_without_an_engine_works_as_before_and_says_what_it_lacks(world: World):
+async def test_a_node_without_an_engine_runs_processes_and_explains_failed_pulls(world: World):
     await world.agent()
     job = world.job(command=["sleep", "1000"])
     assert isinstance(await world.send(job), Applied)
     await world.state(job, "ready")
-    answer = await pull(world, "nginx:1.27")
-    words = "nginx:1.27: this node has no container engine: install Docker or Podman, and enable its socket"
-    assert isinstance(answer, Deferred)
+    response = await pull(world, "nginx:1.27")
+    expected = "nginx:1.27: this node has no container engine: install Docker or Podman, and enable its socket"
+    assert isinstance(response, Deferred)
     with world.store.read() as tx:
         facts = nodes.facts(tx, "node-a")
     assert facts is not None
-    assert (answer.reason, facts.inventory.images) == (words, ())
+    assert (response.reason, facts.inventory.images) == (expected, ())
 
 
-async def test_a_full_disk_is_told(world: World, tmp_path: Path, site: Site):
+async def test_a_full_disk_is_reported(world: World, tmp_path: Path, site: Site):
     image = f"{site.registry}/large/app:1"
     site.push(image, bytes(range(256)) * 80_000)
     with site.on_small_disk(tmp_path / "small") as socket:
         await world.agent(engine=f"unix:{socket}")
-        answer = await pull(world, image)
-    assert isinstance(answer, Deferred)
-    assert answer.reason == f"{image}: the disk of the container engine is full"
+        response = await pull(world, image)
+    assert isinstance(response, Deferred)
+    assert response.reason == f"{image}: the disk of the container engine is full"
 
 
-async def test_a_job_starts_while_a_pull_hangs_and_a_new_agent_goes_on_with_the_pull(world: World, site: Site):
+async def test_a_job_starts_during_a_hung_pull_and_a_restarted_agent_resumes_the_pull(world: World, site: Site):
     image = f"{site.registry}/slow/app:1"
     site.push(image, WORDS)
     agent = await world.agent(engine=f"unix:{site.socket}")
     with site.paused_registry():
-        begun = await world.send(PullImage("e1", "f1", image))
+        first_response = await world.send(PullImage("e1", "f1", image))
         job = world.job(command=["sleep", "1000"])
         assert isinstance(await world.send(job), Applied)
         await world.state(job, "ready")
-        assert (begun, await world.send(PullImage("e1", "f1", image))) == (Deferred(f"pulling {image}", 1.0),) * 2
+        assert (first_response, await world.send(PullImage("e1", "f1", image))) == (
+            Deferred(f"pulling {image}", 1.0),
+        ) * 2
         agent.process.send_signal(signal.SIGTERM)
         assert await agent.ended() == 0
     await world.agent(engine=f"unix:{site.socket}")
     assert await pull(world, image) == Applied("e1")
 
 
-async def test_an_engine_that_ends_during_a_pull_is_told(world: World, tmp_path: Path, site: Site):
+async def test_an_engine_crash_during_a_pull_is_reported(world: World, tmp_path: Path, site: Site):
     image = f"{site.registry}/dies/app:1"
     site.push(image, WORDS)
     socket = tmp_path / "engine.sock"
@@ -206,7 +208,9 @@ async def test_an_engine_that_ends_during_a_pull_is_told(world: World, tmp_path:
         with site.paused_registry():
             await world.send(PullImage("e1", "f1", image))
             engine.kill()
-            answer = await pull(world, image)
-    assert isinstance(answer, Deferred)
-    ends = ("the container engine has ended the pull", f"cannot reach the container engine at {socket}")
-    assert answer.reason.startswith(tuple(f"{image}: {end}" for end in ends)), "by how far the pull was"
+            response = await pull(world, image)
+    assert isinstance(response, Deferred)
+    reasons = ("the container engine has ended the pull", f"cannot reach the container engine at {socket}")
+    assert response.reason.startswith(tuple(f"{image}: {reason}" for reason in reasons)), (
+        "depends on the pull's progress"
+    )

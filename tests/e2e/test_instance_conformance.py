@@ -46,7 +46,7 @@ class Provider(NamedTuple):
         assert applied.code == 0, applied
 
     def apply_tier(self, *, zoned: bool = True, **machine: Any) -> None:
-        """On AWS the zones follow from the subnets."""
+        """On AWS, the zones are derived from the subnets."""
         if self.kind == "aws":
             subnets = [self.site.subnet_in(zone) for zone in ZONES["aws"]] if zoned else []
             tier = {"machine": {"image": AMI, "subnets": subnets, **machine}}
@@ -69,12 +69,12 @@ class Provider(NamedTuple):
         self.apply("bundle", name, {"pool": "cloud", "jobs": [entry], **(spec or {})})
 
     def launched(self, count: int) -> list[Made]:
-        return until(lambda: list(self.site.world.made.values()), lambda made: len(made) >= count)
+        return until(lambda: list(self.site.world.made.values()), lambda instances: len(instances) >= count)
 
-    def boot(self, made: Made, *flags: str) -> None:
-        sent = json.loads(made.request.user_data)
+    def boot(self, launched: Made, *flags: str) -> None:
+        sent = json.loads(launched.request.user_data)
         encoded = sent["UserData"] if self.kind == "aws" else sent["metadata"]["user_data"]
-        name = made.tags[NODE_TAG]
+        name = launched.tags[NODE_TAG]
         instance = Instance(self.fleet.folder / name)
         assert instance.boot(base64.b64decode(encoded).decode())[0] == 0
         own_flags, environment = instance.agent()
@@ -84,9 +84,9 @@ class Provider(NamedTuple):
         hardware = ("--capacity", "2", "--no-gpus", "--devices", str(devices))
         self.fleet.joined(name, environment["RM_JOIN_TOKEN"], *own_flags, *hardware, *flags)
 
-    def node(self, made: Made, phase: str) -> dict[str, Any]:
-        """What the scheduler decides on, once the node is in this phase."""
-        name = f"node/{made.tags[NODE_TAG]}"
+    def node(self, instance: Made, phase: str) -> dict[str, Any]:
+        """Waits for this phase, and returns the node attributes that the scheduler uses."""
+        name = f"node/{instance.tags[NODE_TAG]}"
         node = until(lambda: get(self.fleet, name), lambda node: node["status"].get("phase") == phase)
         labels, status = node["metadata"]["labels"], node["status"]
         return {
@@ -120,21 +120,21 @@ def test_the_booted_node_equals_the_planned_node(provider: Provider) -> None:
     provider.await_catalog()
     provider.apply_bundle("first", SAME_AZ, requirements={"requiredCapabilities": ["fast"], **HALF_A_T4})
     instances = provider.launched(2)
-    assert sorted(made.request.zone for made in instances) == ZONES[provider.kind]
+    assert sorted(instance.request.zone for instance in instances) == ZONES[provider.kind]
 
     engine = provider.fleet.folder / "docker.sock"
     with fake_engine.served(fake_engine.FakeDocker(), engine):
-        for made in instances:
-            planned = provider.node(made, "booting")
+        for instance in instances:
+            planned = provider.node(instance, "booting")
             assert planned == {
-                "zone": made.request.zone,
+                "zone": instance.request.zone,
                 "fast": True,
                 "drivers": ["rmctl/driver.container", "rmctl/driver.process"],
                 "labels": {"team": "video"},
                 "vcpu": 2,
             }
-            provider.boot(made, "--engine", f"unix:{engine}")
-            assert provider.node(made, "running") == planned
+            provider.boot(instance, "--engine", f"unix:{engine}")
+            assert provider.node(instance, "running") == planned
 
         provider.condition("bundle/first", "Ready", "AllRunning")
         provider.apply_bundle("second", requirements={"requiredCapabilities": ["fast"], **HALF_A_T4})
@@ -150,8 +150,8 @@ def test_the_booted_node_equals_the_planned_node(provider: Provider) -> None:
 def test_replicas_in_a_zone_that_the_provider_chose_are_reported(provider: Provider) -> None:
     provider.apply_tier(zoned=False)
     provider.apply_bundle("web", {"resiliencePolicy": {"sameAz": "forbid", "sameNode": "forbid"}})
-    for made in provider.launched(2):
-        provider.boot(made, "--engine", "none")
+    for instance in provider.launched(2):
+        provider.boot(instance, "--engine", "none")
     provider.fleet.rmctl("audit", "capacity")
     message = provider.condition("bundle/web", "ResilienceDegraded", "SameAz")
     assert "both copies are in zone eu-central-1a" in message

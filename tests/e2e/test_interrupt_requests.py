@@ -1,4 +1,4 @@
-"""Interruptions over HTTP: what is stored, and the one line for each refused request."""
+"""The interrupt endpoint: stored fields, and the error message for each invalid request."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ PATH = f"{API}/nodes/interrupt"
 
 @pytest.fixture(scope="module")
 def served() -> Iterator[Served]:
-    with serving() as found:
-        found.put_pool()
-        assert found.apply(a_document("node", "node-a", {"pool": "local"})).status_code == 200
-        yield found
+    with serving() as server:
+        server.put_pool()
+        assert server.apply(a_document("node", "node-a", {"pool": "local"})).status_code == 200
+        yield server
 
 
 @pytest.mark.parametrize(
@@ -38,29 +38,29 @@ def served() -> Iterator[Served]:
         ),
     ],
 )
-def test_a_refused_request_names_its_field_and_stores_nothing(
+def test_a_rejected_request_names_the_field_and_stores_nothing(
     served: Served, body: dict[str, Any], code: int, message: str
 ) -> None:
-    answer = served.client.post(PATH, json=body)
-    assert answer.status_code == code
-    assert message in answer.json()["message"]
+    response = served.client.post(PATH, json=body)
+    assert response.status_code == code
+    assert message in response.json()["message"]
     assert served.get("interruptions")["items"] == []
 
 
 def test_a_manifest_must_have_the_name_of_its_node(served: Served) -> None:
-    answer = served.apply(a_document("interruption", "node-b", {"node": "node-a"}))
-    assert answer.status_code == 422
-    assert 'spec.node: must be "node-b", the name of the interruption' in answer.json()["message"]
+    response = served.apply(a_document("interruption", "node-b", {"node": "node-a"}))
+    assert response.status_code == 422
+    assert 'spec.node: must be "node-b", the name of the interruption' in response.json()["message"]
 
 
-def test_an_interruption_of_a_person_has_their_reason_in_the_audit_log() -> None:
+def test_a_manual_interruption_records_its_reason_in_the_audit_log() -> None:
     with serving() as served:
         served.put_pool()
         assert served.apply(a_document("node", "node-a", {"pool": "local"})).status_code == 200
-        answer = served.client.post(PATH, json={"nodes": ["node-a"], "deadlineSeconds": 90, "reason": "rehearsal"})
-        (item,) = answer.json()["items"]
-        assert (answer.status_code, item["outcome"]) == (202, "created")
+        response = served.client.post(PATH, json={"nodes": ["node-a"], "deadlineSeconds": 90, "reason": "rehearsal"})
+        (item,) = response.json()["items"]
+        assert (response.status_code, item["outcome"]) == (202, "created")
         spec = item["interruption"]["spec"]
         assert (spec["source"], spec["reason"], "deadline" in spec) == ("person", "rehearsal", True)
         events = served.get("events", limit=100)["items"]
-        assert any(one["message"].endswith("interrupted the node: rehearsal") for one in events)
+        assert any(event["message"].endswith("interrupted the node: rehearsal") for event in events)

@@ -1,4 +1,4 @@
-"""Every way to write a bundle or template names the running jobs that the write restarts or ends."""
+"""Every way of writing a bundle or template warns about the running jobs that the write restarts or stops."""
 
 from __future__ import annotations
 
@@ -25,32 +25,32 @@ DATABASE = a_job_entry("db", image="postgres:16", container={"volumes": {"/data"
 
 @pytest.fixture
 def served():
-    with serving() as found:
-        found.put_pool()
-        found.apply(a_document(spec=a_bundle(a_job_entry("web"), DATABASE)))
-        found.store.write(run_jobs)
-        yield found
+    with serving() as server:
+        server.put_pool()
+        server.apply(a_document(spec=a_bundle(a_job_entry("web"), DATABASE)))
+        server.store.write(run_jobs)
+        yield server
 
 
 def run_jobs(tx):
     bundle = resources.get(tx, Ref("bundle", "ch-1", "default"))
-    for made in expected(bundle.ref, bundle.spec, References(tx)):
-        spec = made.spec.model_dump(mode="json", by_alias=True, exclude_unset=True)
-        job = resources.create(tx, Ref("job", made.key.wire, "default"), spec, owner=bundle.uid)
+    for desired in expected(bundle.ref, bundle.spec, References(tx)):
+        spec = desired.spec.model_dump(mode="json", by_alias=True, exclude_unset=True)
+        job = resources.create(tx, Ref("job", desired.key.wire, "default"), spec, owner=bundle.uid)
         resources.replace_status(tx, job, JobStatus(phase="running", node="a"))
 
 
-def warned(answer):
-    assert answer.status_code == 200, answer.text
-    return [text.split('"')[1] for text in answer.headers.get_list("warning")]
+def warned(response):
+    assert response.status_code == 200, response.text
+    return [text.split('"')[1] for text in response.headers.get_list("warning")]
 
 
 @pytest.mark.parametrize("dry", [{"dryRun": "All"}, {}])
-def test_a_patch_names_the_jobs_that_it_ends(served, dry):
+def test_a_patch_warns_about_the_jobs_that_it_stops(served, dry):
     assert warned(served.patch(BUNDLE, LESS, **dry)) == ENDS
 
 
-def test_an_apply_on_the_server_and_a_replacement_do_too(served):
+def test_server_side_apply_and_replace_warn_about_stopped_jobs(served):
     query = {"fieldManager": "kubectl", "force": "true", "dryRun": "All"}
     applied = served.client.patch(
         f"{API}/{BUNDLE}",
@@ -62,12 +62,12 @@ def test_an_apply_on_the_server_and_a_replacement_do_too(served):
     assert warned(served.client.put(f"{API}/{BUNDLE}", json=WHOLE)) == ENDS
 
 
-def test_restarts_are_named_unless_the_caller_asks_for_them(served):
+def test_restarts_cause_a_warning_unless_explicitly_requested(served):
     changed = {"spec": {"jobs": [a_job_entry("web", command=["sleep", "1"]), DATABASE]}}
     assert warned(served.patch(BUNDLE, changed)) == ["restarts: ch-1/primary/web"]
     assert warned(served.patch(BUNDLE, {"spec": {"restartedAt": "2026-01-02T03:04:05Z"}})) == []
 
 
-def test_a_plan_names_the_data_that_a_job_takes_with_it(served):
+def test_a_plan_lists_the_volumes_that_are_deleted_with_a_job(served):
     (item,) = served.apply(WHOLE, dryRun=True).json()["items"]
     assert item["ends"] == [{"job": "ch-1/primary/db", "node": "a", "volumes": ["rows"]}]

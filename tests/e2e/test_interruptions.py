@@ -1,4 +1,4 @@
-"""Machines that their provider takes away, or does not: with real servers, agents, processes and a metadata service."""
+"""Interruption notices and reclaimed instances, with real servers, agents, processes and a metadata service."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ FAR = "2100-01-01T00:00:00Z"
 
 @pytest.fixture
 def fleet() -> Iterator[Fleet]:
-    with a_fleet() as made:
-        made.server()
-        yield made
+    with a_fleet() as fleet:
+        fleet.server()
+        yield fleet
 
 
 @pytest.fixture
@@ -42,36 +42,36 @@ def applied(fleet: Fleet, **sizes: float) -> None:
     ok(fleet, "apply", "-f", "-", "--wait", stdin=text)
 
 
-def ok(fleet: Fleet, *words: str, stdin: str = "") -> str:
-    ran = fleet.rmctl(*words, stdin=stdin)
-    assert ran.code == 0, ran.out + ran.err
-    return ran.out
+def ok(fleet: Fleet, *args: str, stdin: str = "") -> str:
+    result = fleet.rmctl(*args, stdin=stdin)
+    assert result.code == 0, result.out + result.err
+    return result.out
 
 
-def read(fleet: Fleet, what: str) -> Any:
-    return json.loads(ok(fleet, "get", what, "-o", "json"))
+def read(fleet: Fleet, resource: str) -> Any:
+    return json.loads(ok(fleet, "get", resource, "-o", "json"))
 
 
-def status(fleet: Fleet, what: str) -> Any:
-    return read(fleet, what)["status"]
+def status(fleet: Fleet, resource: str) -> Any:
+    return read(fleet, resource)["status"]
 
 
-def reaches(fleet: Fleet, what: str, path: str, value: object) -> None:
-    ok(fleet, "wait", what, f"--for=jsonpath={{{path}}}={value}", "--timeout", "5m")
+def reaches(fleet: Fleet, resource: str, path: str, value: object) -> None:
+    ok(fleet, "wait", resource, f"--for=jsonpath={{{path}}}={value}", "--timeout", "5m")
 
 
-def reasons(fleet: Fleet, what: str) -> dict[str, str]:
-    return {one["type"]: one["reason"] for one in status(fleet, what)["conditions"]}
+def reasons(fleet: Fleet, resource: str) -> dict[str, str]:
+    return {condition["type"]: condition["reason"] for condition in status(fleet, resource)["conditions"]}
 
 
 def restarts(fleet: Fleet, job: str) -> tuple[int, int]:
-    """(those that count, reclaims)"""
-    found = status(fleet, f"job/ch/primary/{job}")["restarts"]
-    return found["lastHour"], found["reclaimed"]
+    """Returns (restarts that count against the limit, reclaims)."""
+    counts = status(fleet, f"job/ch/primary/{job}")["restarts"]
+    return counts["lastHour"], counts["reclaimed"]
 
 
 @pytest.mark.req("F282", "F288", "F289", "F290", "F292", "F297", "F298", "F299", "F410")
-def test_jobs_leave_a_machine_before_it_is_taken_away(fleet: Fleet, service: MetadataServer) -> None:
+def test_jobs_move_off_a_node_before_it_is_reclaimed(fleet: Fleet, service: MetadataServer) -> None:
     service.faults[TOKEN] = "lost"
     fleet.agent("a", "--capacity", "9", "--metadata", service.url)
     applied(fleet, big=5, j1=1, j2=1, j3=1, j4=1)
@@ -85,8 +85,8 @@ def test_jobs_leave_a_machine_before_it_is_taken_away(fleet: Fleet, service: Met
     assert (notice["spec"]["source"], notice["spec"]["deadline"]) == ("agent", FAR)
     assert [job["name"] for job in notice["status"]["jobs"]] == ["ch.primary.big"]
     assert read(fleet, "node/a")["metadata"]["labels"]["interruption"] == "spot-interruption"
-    found = reasons(fleet, "node/a")
-    assert (found["Interrupted"], found["Schedulable"]) == ("SpotInterruption", "Draining")
+    node_reasons = reasons(fleet, "node/a")
+    assert (node_reasons["Interrupted"], node_reasons["Schedulable"]) == ("SpotInterruption", "Draining")
     started = status(fleet, "drain/a")["started"]
 
     sooner = ok(fleet, "interrupt", "a", "--deadline", "31s", "--reason", "a second notice")
@@ -109,7 +109,7 @@ def test_scheduled_maintenance_drains_the_node(fleet: Fleet, service: MetadataSe
 
 
 @pytest.mark.req("F294")
-def test_a_notice_that_does_not_come_true_lapses(fleet: Fleet) -> None:
+def test_a_notice_lapses_if_the_node_is_not_reclaimed(fleet: Fleet) -> None:
     fleet.agent("a", "--capacity", "1")
     ok(fleet, "interrupt", "a", "--deadline", FAR)
     reaches(fleet, "interruption/a", ".status.drain.phase", "done")
@@ -117,13 +117,13 @@ def test_a_notice_that_does_not_come_true_lapses(fleet: Fleet) -> None:
     reaches(fleet, "interruption/a", ".status.outcome", "lapsed")
     assert reasons(fleet, "interruption/a") == {"Ready": "Lapsed"}
     applied(fleet, j=1)
-    found = reasons(fleet, "node/a")
-    assert (found["Interrupted"], found["Schedulable"]) == ("Lapsed", "Open")
+    node_reasons = reasons(fleet, "node/a")
+    assert (node_reasons["Interrupted"], node_reasons["Schedulable"]) == ("Lapsed", "Open")
     assert "interruption" not in read(fleet, "node/a")["metadata"].get("labels", {})
 
 
 @pytest.mark.req("F291", "F294")
-def test_more_reclaims_than_the_restart_limit_break_nothing(fleet: Fleet) -> None:
+def test_reclaims_do_not_count_against_the_restart_limit(fleet: Fleet) -> None:
     fleet.agent("a", "--capacity", "1")
     fleet.agent("b", "--capacity", "1")
     applied(fleet, j=1)
@@ -137,12 +137,12 @@ def test_more_reclaims_than_the_restart_limit_break_nothing(fleet: Fleet) -> Non
     assert reasons(fleet, "bundle/ch")["Ready"] == "AllRunning"
     os.kill(status(fleet, "job/ch/primary/j")["pid"], signal.SIGKILL)
     reaches(fleet, "job/ch/primary/j", ".status.restarts.lastHour", 1)
-    found = status(fleet, "job/ch/primary/j")
-    assert (found["consecutiveFailures"], restarts(fleet, "j")) == (1, (1, 8)), "the reclaims count as failures"
+    job_status = status(fleet, "job/ch/primary/j")
+    assert (job_status["consecutiveFailures"], restarts(fleet, "j")) == (1, (1, 8)), "the reclaims count as failures"
 
 
 @pytest.mark.req("FA27")
-def test_a_machine_that_dies_before_its_drain_has_ended_costs_no_restart(fleet: Fleet) -> None:
+def test_a_node_lost_before_its_drain_finishes_counts_as_a_reclaim(fleet: Fleet) -> None:
     ok(fleet, "patch", "pool/default", "-p", '{"spec": {"disconnect": {"silentSeconds": 1, "lostSeconds": 3}}}')
     agent = fleet.agent("a", "--capacity", "1")
     applied(fleet, j=1)
@@ -153,12 +153,14 @@ def test_a_machine_that_dies_before_its_drain_has_ended_costs_no_restart(fleet: 
     reaches(fleet, "job/ch/primary/j", ".status.node", "b")
     assert restarts(fleet, "j") == (0, 1)
     assert reasons(fleet, "pool/default")["Churn"] == "Reclaims"
-    ready = next(one for one in status(fleet, "interruption/a")["conditions"] if one["type"] == "Ready")
+    ready = next(
+        condition for condition in status(fleet, "interruption/a")["conditions"] if condition["type"] == "Ready"
+    )
     assert (ready["reason"], ready["message"]) == ("NodeGone", "a has gone: 1 job lost")
 
 
 @pytest.mark.req("F410")
-def test_a_notice_that_comes_while_the_server_is_away_is_stored_by_the_next(service: MetadataServer) -> None:
+def test_a_notice_received_while_the_server_is_down_is_stored_after_restart(service: MetadataServer) -> None:
     with a_fleet() as fleet:
         server = fleet.server()
         fleet.agent("a", "--capacity", "1", "--metadata", service.url)

@@ -1,4 +1,4 @@
-"""The server kills itself at each of its named points, and the next one has everything done once."""
+"""The server crashes at each named kill point, and the restarted server completes the work exactly once."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ BUNDLE = {
 
 @pytest.fixture
 def fleet() -> Iterator[Fleet]:
-    with a_fleet() as found:
-        yield found
+    with a_fleet() as fleet:
+        yield fleet
 
 
 @pytest.mark.parametrize("point", POINTS)
-def test_what_was_begun_at_the_point_is_done_once(fleet: Fleet, point: str) -> None:
+def test_a_job_starts_exactly_once_after_a_crash_at_the_kill_point(fleet: Fleet, point: str) -> None:
     first = fleet.server()
     fleet.agent("node-k", "--capacity", "2")
     first.popen.terminate()
@@ -53,7 +53,7 @@ def test_what_was_begun_at_the_point_is_done_once(fleet: Fleet, point: str) -> N
     assert (job["status"]["attempt"], job["status"]["restarts"]["failed"]) == (1, 0)
 
 
-def test_a_schema_that_was_not_finished_is_begun_again(fleet: Fleet) -> None:
+def test_an_interrupted_schema_migration_is_retried(fleet: Fleet) -> None:
     fleet.environment["RM_SERVER_KILLAT"] = "in-schema-migration"
     doomed = fleet.server()
     assert (doomed.line, doomed.popen.wait()) == ("", -signal.SIGKILL)

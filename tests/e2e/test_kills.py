@@ -1,4 +1,4 @@
-"""kill -9 of everything there is, in turn and all at once: what was asked for is back, and nothing is there twice."""
+"""SIGKILL of jobs, agents and the server, singly and together: the desired state returns, with no duplicates."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Stage:
         self.agents = {name: fleet.agent(name, "--capacity", "4") for name in ("left", "right")}
 
     def jobs(self) -> dict[str, Any]:
-        """Status by name."""
+        """Returns each job's status, by job name."""
         items = json.loads(self.fleet.rmctl("get", "jobs", "-o", "json").out)["items"]
         return {item["metadata"]["name"]: item["status"] for item in items}
 
@@ -48,8 +48,8 @@ class Stage:
         return {name: status["pid"] for name, status in self.jobs().items()}
 
     def ready(self) -> None:
-        ran = self.fleet.rmctl("wait", "bundle/pair", "--for=Ready", "--timeout=60s")
-        assert ran.code == 0, ran.err
+        result = self.fleet.rmctl("wait", "bundle/pair", "--for=Ready", "--timeout=60s")
+        assert result.code == 0, result.err
 
     def restart_server(self) -> None:
         self.server = self.fleet.server()
@@ -61,10 +61,10 @@ class Stage:
 @pytest.fixture
 def stage() -> Iterator[Stage]:
     with a_fleet() as fleet:
-        made = Stage(fleet)
+        stage = Stage(fleet)
         assert fleet.rmctl("apply", "-f", "-", stdin=TWO_NODES).code == 0
-        made.ready()
-        yield made
+        stage.ready()
+        yield stage
 
 
 def kill(process: Process) -> None:
@@ -73,8 +73,8 @@ def kill(process: Process) -> None:
 
 
 def living(instance: str) -> list[int]:
-    """Processes of this machine that carry the instance's marker, shims and their helpers apart."""
-    found = []
+    """Returns the local PIDs that carry the instance's marker, which excludes shims and their helpers."""
+    pids = []
     for folder in Path("/proc").iterdir():
         if folder.name.isdigit():
             try:
@@ -82,12 +82,12 @@ def living(instance: str) -> list[int]:
             except OSError:
                 continue
             if f"RM_INSTANCE={instance}".encode() in environment:
-                found.append(int(folder.name))
-    return found
+                pids.append(int(folder.name))
+    return pids
 
 
 def one_each(stage: Stage) -> dict[str, int]:
-    """Every job has exactly the process that its status names."""
+    """Asserts that each job has exactly the process in its status, and returns the PIDs."""
     statuses = stage.jobs()
     pids = {name: status["pid"] for name, status in statuses.items()}
     assert {name: living(status["instanceId"]) for name, status in statuses.items()} == {
@@ -98,11 +98,11 @@ def one_each(stage: Stage) -> dict[str, int]:
 
 @pytest.mark.req("F124", "F125")
 @pytest.mark.quick
-def test_a_killed_job_comes_back_once_and_is_counted(stage: Stage) -> None:
+def test_a_killed_job_restarts_once_and_the_restart_is_counted(stage: Stage) -> None:
     before = one_each(stage)
     os.kill(before["pair.primary.hold"], signal.SIGKILL)
-    ran = stage.fleet.rmctl("wait", "job/pair/primary/hold", "--for=jsonpath={.status.attempt}=2", "--timeout=60s")
-    assert ran.code == 0, ran.err
+    result = stage.fleet.rmctl("wait", "job/pair/primary/hold", "--for=jsonpath={.status.attempt}=2", "--timeout=60s")
+    assert result.code == 0, result.err
     stage.ready()
     after = one_each(stage)
     status = stage.jobs()["pair.primary.hold"]
@@ -111,7 +111,7 @@ def test_a_killed_job_comes_back_once_and_is_counted(stage: Stage) -> None:
 
 
 @pytest.mark.quick
-def test_a_killed_server_leaves_every_pid_and_counts_nothing(stage: Stage) -> None:
+def test_killing_the_server_restarts_no_jobs(stage: Stage) -> None:
     before = one_each(stage)
     kill(stage.server)
     stage.restart_server()
@@ -121,7 +121,7 @@ def test_a_killed_server_leaves_every_pid_and_counts_nothing(stage: Stage) -> No
 
 
 @pytest.mark.quick
-def test_a_killed_agent_adopts_what_it_had(stage: Stage) -> None:
+def test_a_restarted_agent_adopts_its_jobs(stage: Stage) -> None:
     before = one_each(stage)
     for name, process in list(stage.agents.items()):
         kill(process)
@@ -131,7 +131,7 @@ def test_a_killed_agent_adopts_what_it_had(stage: Stage) -> None:
     assert {status["restarts"].get("failed", 0) for status in stage.jobs().values()} == {0}
 
 
-def test_everything_killed_at_once_comes_back_once(stage: Stage) -> None:
+def test_killing_server_agents_and_a_job_together_restarts_only_that_job(stage: Stage) -> None:
     before = one_each(stage)
     victim = "pair.backup.side"
     kill(stage.server)
@@ -141,8 +141,8 @@ def test_everything_killed_at_once_comes_back_once(stage: Stage) -> None:
     stage.restart_server()
     for name in list(stage.agents):
         stage.restart_agent(name)
-    ran = stage.fleet.rmctl("wait", "job/pair/backup/side", "--for=jsonpath={.status.attempt}=2", "--timeout=60s")
-    assert ran.code == 0, ran.err
+    result = stage.fleet.rmctl("wait", "job/pair/backup/side", "--for=jsonpath={.status.attempt}=2", "--timeout=60s")
+    assert result.code == 0, result.err
     stage.ready()
     after = one_each(stage)
     assert {name for name in after if after[name] != before[name]} == {victim}
@@ -151,15 +151,15 @@ def test_everything_killed_at_once_comes_back_once(stage: Stage) -> None:
     } == dict.fromkeys(set(before) - {victim}, 0)
 
 
-def test_what_ends_while_the_server_is_down_is_told_with_its_own_time(stage: Stage) -> None:
+def test_an_exit_while_the_server_is_down_is_reported_with_its_real_time(stage: Stage) -> None:
     before = one_each(stage)
     kill(stage.server)
     os.kill(before["pair.primary.side"], signal.SIGKILL)
     until(lambda: not living_pid(before["pair.primary.side"]))
     stage.restart_server()
     started = json.loads(stage.fleet.rmctl("server", "status", "-o", "json").out)["startedAt"]
-    ran = stage.fleet.rmctl("wait", "job/pair/primary/side", "--for=jsonpath={.status.attempt}=2", "--timeout=60s")
-    assert ran.code == 0, ran.err
+    result = stage.fleet.rmctl("wait", "job/pair/primary/side", "--for=jsonpath={.status.attempt}=2", "--timeout=60s")
+    assert result.code == 0, result.err
     assert stage.jobs()["pair.primary.side"]["lastExit"]["at"] < started
 
 
@@ -177,7 +177,7 @@ spec:
 """
 
 
-def test_a_job_that_completes_while_the_server_is_down_is_completed_at_its_own_time(stage: Stage) -> None:
+def test_a_completion_while_the_server_is_down_is_reported_with_its_real_time(stage: Stage) -> None:
     assert stage.fleet.rmctl("apply", "-f", "-", stdin=ONCE).code == 0
     assert stage.fleet.rmctl("wait", "bundle/once", "--for=Ready", "--timeout=60s").code == 0
     job = stage.jobs()["once.primary.work"]
@@ -187,26 +187,26 @@ def test_a_job_that_completes_while_the_server_is_down_is_completed_at_its_own_t
     until(lambda: not living_pid(job["pid"]))
     stage.restart_server()
     started = json.loads(stage.fleet.rmctl("server", "status", "-o", "json").out)["startedAt"]
-    ran = stage.fleet.rmctl(
+    result = stage.fleet.rmctl(
         "wait", "job/once/primary/work", "--for=jsonpath={.status.phase}=completed", "--timeout=60s"
     )
-    assert ran.code == 0, ran.err
+    assert result.code == 0, result.err
     ended = stage.jobs()["once.primary.work"]
     assert (ended["lastExit"]["code"], ended["restarts"].get("failed", 0), ended["attempt"]) == (0, 0, 1)
     assert ended["lastExit"]["at"] < started
 
 
-def test_every_start_was_recorded_before_it_was_made(stage: Stage) -> None:
+def test_every_start_is_recorded_before_it_is_applied(stage: Stage) -> None:
     effects = json.loads(stage.fleet.rmctl("get", "effects", "-o", "json").out)["items"]
     starts = [effect for effect in effects if effect["kind"] == "StartJob"]
-    began = {status["startedAt"] for status in stage.jobs().values()}
+    start_times = {status["startedAt"] for status in stage.jobs().values()}
     assert (len(starts), {effect["state"] for effect in starts}) == (4, {"applied"})
-    assert max(effect["createdAt"] for effect in starts) <= max(began)
+    assert max(effect["createdAt"] for effect in starts) <= max(start_times)
     assert all(effect["createdAt"] <= effect["startedAt"] <= effect["completedAt"] for effect in starts)
 
 
 def living_pid(pid: int) -> bool:
-    """Not gone, and not waiting for its parent either."""
+    """Whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
     except OSError:

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.needs("kubectl")
 
 
 class Kubectl:
-    """kubectl as installed: without it these tests fail, they are not left out."""
+    """Runs the installed kubectl against a real server with one node."""
 
     def __init__(self, fleet: Fleet) -> None:
         self.folder = fleet.folder
@@ -34,16 +34,16 @@ class Kubectl:
         version = json.loads(self.ok("version", "--client", "-o", "json"))["clientVersion"]
         self.minor = int(version["minor"].rstrip("+"))
 
-    def __call__(self, *words: str, stdin: str = "") -> Ran:
-        ran = subprocess.run(
-            ["kubectl", *words], env=self.environment, input=stdin, capture_output=True, text=True, check=False
+    def __call__(self, *args: str, stdin: str = "") -> Ran:
+        result = subprocess.run(
+            ["kubectl", *args], env=self.environment, input=stdin, capture_output=True, text=True, check=False
         )
-        return Ran(ran.returncode, ran.stdout, ran.stderr)
+        return Ran(result.returncode, result.stdout, result.stderr)
 
-    def ok(self, *words: str, stdin: str = "") -> str:
-        ran = self(*words, stdin=stdin)
-        assert ran.code == 0, ran.err
-        return ran.out
+    def ok(self, *args: str, stdin: str = "") -> str:
+        result = self(*args, stdin=stdin)
+        assert result.code == 0, result.err
+        return result.out
 
     def apply(self, document: dict[str, Any], *flags: str) -> str:
         return self.ok("apply", *flags, "-f", "-", stdin=json.dumps(document))
@@ -87,10 +87,10 @@ def test_get_prints_the_servers_table_and_plain_values(kubectl):
     assert {"pool.rmctl/default", "node.rmctl/node-k", "bundle.rmctl/got"} <= set(everything)
 
 
-def test_watch_goes_on_until_it_is_told_to_stop(kubectl):
+def test_watch_streams_changes_until_it_is_terminated(kubectl):
     kubectl.apply(a_bundle("watched"))
-    line = ["kubectl", "get", "bundle", "watched", "-w", "-o", 'jsonpath={.spec.priority}{"\\n"}']
-    with subprocess.Popen(line, env=kubectl.environment, stdout=subprocess.PIPE, text=True) as watching:
+    command = ["kubectl", "get", "bundle", "watched", "-w", "-o", 'jsonpath={.spec.priority}{"\\n"}']
+    with subprocess.Popen(command, env=kubectl.environment, stdout=subprocess.PIPE, text=True) as watching:
         assert watching.stdout is not None
         seen = {watching.stdout.readline().strip()}
         kubectl.apply(a_bundle("watched", priority=7))
@@ -102,7 +102,7 @@ def test_watch_goes_on_until_it_is_told_to_stop(kubectl):
     assert seen == {"0", "7"}
 
 
-def test_apply_creates_leaves_alone_and_configures(kubectl):
+def test_apply_reports_created_unchanged_and_configured(kubectl):
     assert kubectl.apply(a_bundle("applied")) == "bundle.rmctl/applied created\n"
     before = kubectl.ok("get", "bundle", "applied", "-o", "jsonpath={.metadata.generation}")
     assert kubectl.apply(a_bundle("applied")) == "bundle.rmctl/applied unchanged\n"
@@ -142,14 +142,14 @@ def test_server_side_apply_owns_fields(kubectl):
     assert kubectl.apply(document, "--server-side") == "bundle.rmctl/owned serverside-applied\n"
     assert version() == first
     other = {**document, "spec": {**document["spec"], "priority": 9}}
-    refused = kubectl("apply", "--server-side", "--field-manager=other", "-f", "-", stdin=json.dumps(other))
-    assert (refused.code, "spec.priority was set by kubectl" in refused.err) == (1, True)
+    rejected = kubectl("apply", "--server-side", "--field-manager=other", "-f", "-", stdin=json.dumps(other))
+    assert (rejected.code, "spec.priority was set by kubectl" in rejected.err) == (1, True)
     kubectl.apply(other, "--server-side", "--field-manager=other", "--force-conflicts")
     assert kubectl.ok("get", "bundle", "owned", "-o", "jsonpath={.spec.priority}") == "9"
 
 
-def test_a_server_side_apply_takes_over_what_a_client_side_apply_set(kubectl):
-    """As on a cluster: the same person's kubectl is no conflict with itself, and what is named no more goes."""
+def test_server_side_apply_takes_over_fields_from_client_side_apply(kubectl):
+    """As in Kubernetes, kubectl does not conflict with itself, and fields that are no longer applied are removed."""
     kubectl.apply(a_bundle("handed", priority=1, app="a", tier="b"))
     assert kubectl.apply(a_bundle("handed", priority=2, app="a"), "--server-side") == (
         "bundle.rmctl/handed serverside-applied\n"
@@ -159,70 +159,70 @@ def test_a_server_side_apply_takes_over_what_a_client_side_apply_set(kubectl):
     )
     assert kubectl.apply(a_bundle("handed", priority=2, app="a")) == "bundle.rmctl/handed unchanged\n"
     kubectl.ok("patch", "bundle", "handed", "--field-manager=other", "--type=merge", "-p", '{"spec": {"priority": 7}}')
-    refused = kubectl("apply", "--server-side", "-f", "-", stdin=json.dumps(a_bundle("handed", priority=3, app="a")))
-    assert (refused.code, "spec.priority was set by other" in refused.err) == (1, True)
+    rejected = kubectl("apply", "--server-side", "-f", "-", stdin=json.dumps(a_bundle("handed", priority=3, app="a")))
+    assert (rejected.code, "spec.priority was set by other" in rejected.err) == (1, True)
 
 
 def test_can_i_is_answered_from_the_roles(kubectl):
-    def may(*words: str) -> tuple[int, str]:
-        ran = kubectl("auth", "can-i", *words)
-        return ran.code, ran.out.splitlines()[-1]
+    def can_i(*args: str) -> tuple[int, str]:
+        result = kubectl("auth", "can-i", *args)
+        return result.code, result.out.splitlines()[-1]
 
     viewer = kubectl.folder / "viewer"
     viewer.write_text(kubectl.rmctl("config", "kubeconfig", "--name", "looks", "--role", "viewer").out)
-    assert may("create", "bundles") == (0, "yes")
-    assert may("create", "jobs.rmctl") == (1, "no - jobs do not support create")
-    assert may("get", "/metrics") == (0, "yes")
-    assert may("get", "bundles", f"--kubeconfig={viewer}") == (0, "yes")
-    assert may("patch", "nodes", f"--kubeconfig={viewer}") == (
+    assert can_i("create", "bundles") == (0, "yes")
+    assert can_i("create", "jobs.rmctl") == (1, "no - jobs do not support create")
+    assert can_i("get", "/metrics") == (0, "yes")
+    assert can_i("get", "bundles", f"--kubeconfig={viewer}") == (0, "yes")
+    assert can_i("patch", "nodes", f"--kubeconfig={viewer}") == (
         1,
         'no - viewer "looks" may not cordon nodes: this requires the role operator',
     )
 
 
-def test_can_i_lists_what_a_role_may(kubectl):
-    def rows(*words: str) -> dict[str, str]:
-        lines = kubectl.ok("auth", "can-i", "--list", "--no-headers", *words).splitlines()
+def test_can_i_lists_a_roles_permissions(kubectl):
+    def rows(*args: str) -> dict[str, str]:
+        lines = kubectl.ok("auth", "can-i", "--list", "--no-headers", *args).splitlines()
         return {line.split()[0]: line.rpartition("[")[2].rstrip("]") for line in lines}
 
     viewer = kubectl.folder / "lists"
     viewer.write_text(kubectl.rmctl("config", "kubeconfig", "--name", "lists", "--role", "viewer").out)
-    all_of_it, looked = rows(), rows(f"--kubeconfig={viewer}")
-    assert (all_of_it["bundles.rmctl"], looked["bundles.rmctl"]) == (
+    admin_rows, viewer_rows = rows(), rows(f"--kubeconfig={viewer}")
+    assert (admin_rows["bundles.rmctl"], viewer_rows["bundles.rmctl"]) == (
         "get list watch create update patch delete",
         "get list watch",
     )
-    assert (all_of_it["jobs.rmctl/exec"], "jobs.rmctl/exec" in looked) == ("create", False)
-    assert (all_of_it["nodes"], looked["nodes"], looked["events"]) == (
+    assert (admin_rows["jobs.rmctl/exec"], "jobs.rmctl/exec" in viewer_rows) == ("create", False)
+    assert (admin_rows["nodes"], viewer_rows["nodes"], viewer_rows["events"]) == (
         "get list watch patch",
         "get list watch",
         "list watch",
     )
-    path = "/apis/authentication.k8s.io/v1/selfsubjectreviews"  # what `kubectl auth whoami` asks, from 1.28 on
+    path = "/apis/authentication.k8s.io/v1/selfsubjectreviews"  # used by `kubectl auth whoami` since 1.28
     review = '{"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"}'
-    found = json.loads(kubectl.ok("create", "--raw", path, "-f", "-", f"--kubeconfig={viewer}", stdin=review))
-    assert found["status"]["userInfo"] == {"groups": ["viewer"], "username": "lists"}
+    response = json.loads(kubectl.ok("create", "--raw", path, "-f", "-", f"--kubeconfig={viewer}", stdin=review))
+    assert response["status"]["userInfo"] == {"groups": ["viewer"], "username": "lists"}
 
 
-def test_events_are_told_as_core_events(kubectl):
+def test_events_are_served_as_core_events(kubectl):
     kubectl.apply(a_bundle("told"))
     listed = kubectl.ok("get", "events", "--no-headers", "--field-selector", "involvedObject.name=told").splitlines()
     assert ["Normal", "ResourceCreated", "bundle/told", "created"] in [line.split()[1:5] for line in listed]
     selected = "involvedObject.kind=bundle,involvedObject.name=told,involvedObject.apiVersion=rmctl/v1"
     by_field = ("get", "events", "--field-selector", selected)
-    of_it = kubectl.ok(
+    bundle_events = kubectl.ok(
         *(("events", "--for", "bundle/told") if kubectl.minor >= 26 else by_field), "--no-headers"
     ).splitlines()
-    assert {line.split()[3] for line in of_it} == {"bundle/told"}
+    assert {line.split()[3] for line in bundle_events} == {"bundle/told"}
     assert "kubectl created generation 1" in kubectl.ok("describe", "bundle", "told").partition("Events:")[2]
     assert "NodeStarted" in kubectl.ok("describe", "nodes.rmctl", "node-k").partition("Events:")[2]
-    refused = kubectl("get", "events", "--field-selector", "spec.x=y")
-    assert (refused.code, "cannot be selected by" in refused.err) == (1, True)
+    rejected = kubectl("get", "events", "--field-selector", "spec.x=y")
+    assert (rejected.code, "cannot be selected by" in rejected.err) == (1, True)
 
 
 def test_events_are_watched(kubectl):
-    line = ["kubectl", "get", "events", "-w", "--no-headers"]
-    with subprocess.Popen(line, env=kubectl.environment, stdout=subprocess.PIPE, text=True) as watching:
+    command = ["kubectl", "get", "events", "-w", "--no-headers"]
+    with subprocess.Popen(command, env=kubectl.environment, stdout=subprocess.PIPE, text=True) as watching:
         assert watching.stdout is not None
         assert watching.stdout.readline()
         kubectl.apply(a_bundle("seen-later"))
@@ -231,21 +231,21 @@ def test_events_are_watched(kubectl):
         watching.terminate()
 
 
-def test_what_a_cluster_has_and_this_has_not_is_told_in_a_line(kubectl):
+def test_unsupported_kubernetes_features_fail_with_a_one_line_error(kubectl):
     assert "is running at" in kubectl.ok("cluster-info")
     assert kubectl.ok("get", "services") == ""
     assert "unschedulable" in kubectl.ok("get", "--raw", "/openapi/v3/api/v1")  # for `kubectl explain node.spec`
-    for words, text in (
+    for args, text in (
         (("get", "pods"), "doesn't have a resource type"),
         (("create", "namespace", "x"), "namespaces are projects" if kubectl.minor >= 26 else 'kind "Namespace"'),
         (("delete", "node", "node-k"), "kubectl delete nodes.rmctl NODE"),
         (("taint", "node", "node-k", "a=b:NoSchedule"), "patch nodes.rmctl for the rest"),
     ):
-        refused = kubectl(*words)
-        assert (refused.code, text in refused.err, len(refused.err.splitlines())) == (1, True, 1), refused.err
+        rejected = kubectl(*args)
+        assert (rejected.code, text in rejected.err, len(rejected.err.splitlines())) == (1, True, 1), rejected.err
 
 
-def test_labels_and_annotations_of_core_nodes_are_those_of_the_node(kubectl):
+def test_core_nodes_share_labels_and_annotations_with_rmctl_nodes(kubectl):
     assert kubectl.ok("label", "node", "node-k", "rack=7") == "node/node-k labeled\n"
     kubectl.ok("annotate", "node", "node-k", "note=hello")
     shown = ("get", "nodes.rmctl", "node-k", "-o", "jsonpath={.metadata.labels.rack} {.metadata.annotations.note}")
@@ -253,19 +253,19 @@ def test_labels_and_annotations_of_core_nodes_are_those_of_the_node(kubectl):
     assert kubectl.ok("get", "nodes", "-l", "rack=7", "-o", "name") == "node/node-k\n"
     kubectl.ok("label", "node", "node-k", "rack-")
     assert kubectl.ok(*shown) == " hello"
-    refused = kubectl("label", "node", "node-k", "rmctl/driver.process=9", "--overwrite")
-    assert (refused.code, "rmctl/" in refused.err) == (1, True)
+    rejected = kubectl("label", "node", "node-k", "rmctl/driver.process=9", "--overwrite")
+    assert (rejected.code, "rmctl/" in rejected.err) == (1, True)
 
 
-def test_what_a_bundle_owns_is_not_left_behind(kubectl):
+def test_a_bundles_jobs_cannot_be_orphaned(kubectl):
     kubectl.apply(a_bundle("owner"))
     until(lambda: kubectl("get", "job", "owner.primary.web").code == 0)
-    refused = kubectl("delete", "bundle", "owner", "--cascade=orphan")
-    assert (refused.code, "such as job/owner/primary/web" in refused.err) == (1, True)
+    rejected = kubectl("delete", "bundle", "owner", "--cascade=orphan")
+    assert (rejected.code, "such as job/owner/primary/web" in rejected.err) == (1, True)
     assert kubectl.ok("delete", "bundle", "owner", "--cascade=foreground") == 'bundle.rmctl "owner" deleted\n'
 
 
-def test_prune_and_replace_by_force(kubectl):
+def test_prune_and_force_replace(kubectl):
     names = ("kept", "pruned")
     folder = kubectl.folder / "pruning"
     folder.mkdir()
@@ -284,13 +284,13 @@ def test_prune_and_replace_by_force(kubectl):
     assert kubectl.ok(*uid) not in ("", before)
 
 
-def test_scale_is_refused_with_a_sentence(kubectl):
+def test_scale_is_rejected_with_an_explanation(kubectl):
     kubectl.apply(a_bundle("scaled"))
-    refused = kubectl("scale", "bundle", "scaled", "--replicas=2")
-    assert (refused.code, "bundles cannot be scaled: they have no replicas" in refused.err) == (1, True)
+    rejected = kubectl("scale", "bundle", "scaled", "--replicas=2")
+    assert (rejected.code, "bundles cannot be scaled: they have no replicas" in rejected.err) == (1, True)
 
 
-def test_diff_says_what_apply_would_change(kubectl):
+def test_diff_shows_what_apply_would_change(kubectl):
     kubectl.apply(a_bundle("different"))
     same = kubectl("diff", "-f", "-", stdin=json.dumps(a_bundle("different")))
     assert (same.code, same.out) == (0, "")
@@ -301,11 +301,11 @@ def test_diff_says_what_apply_would_change(kubectl):
 def test_describe_shows_the_conditions(kubectl):
     kubectl.apply(a_bundle("described"))
     kubectl.ok("wait", "--for=condition=Available", "bundle/described", "--timeout=60s")
-    told = kubectl.ok("describe", "bundle", "described")
+    output = kubectl.ok("describe", "bundle", "described")
     assert [
         text
         for text in ("Name:         described", "Type:                  Ready", "PrimaryRunning")
-        if text not in told
+        if text not in output
     ] == []
     assert "Kind:         job" in kubectl.ok("describe", "job", "described.primary.web")
 
@@ -330,18 +330,18 @@ def test_label_annotate_patch_and_explain(kubectl):
     assert {"bundles", "jobs", "nodes", "pools", "templates"} <= listed
 
 
-def test_what_is_wrong_in_a_manifest_is_told_by_field(kubectl):
-    wrong = a_bundle("wrong")
-    wrong["spec"]["jobs"][0]["requirements"]["onRuntimeFailure"] = "restrat"
-    wrong["spec"]["prioritty"] = 1
-    ran = kubectl("apply", "-f", "-", stdin=json.dumps(wrong))
-    assert (ran.code, "prioritty" in ran.err) == (1, True)  # an old kubectl finds it by itself
-    told = kubectl("apply", "--validate=false", "-f", "-", stdin=json.dumps(wrong))
-    assert (told.code, "onRuntimeFailure" in told.err) == (1, True)
+def test_manifest_errors_name_the_field(kubectl):
+    invalid = a_bundle("wrong")
+    invalid["spec"]["jobs"][0]["requirements"]["onRuntimeFailure"] = "restrat"
+    invalid["spec"]["prioritty"] = 1
+    result = kubectl("apply", "-f", "-", stdin=json.dumps(invalid))
+    assert (result.code, "prioritty" in result.err) == (1, True)  # older kubectl versions catch this client-side
+    unvalidated = kubectl("apply", "--validate=false", "-f", "-", stdin=json.dumps(invalid))
+    assert (unvalidated.code, "onRuntimeFailure" in unvalidated.err) == (1, True)
     assert kubectl("get", "bundle", "wrong").code == 1
 
 
-def test_delete_waits_until_it_is_gone(kubectl):
+def test_delete_waits_until_the_resource_is_gone(kubectl):
     kubectl.apply(a_bundle("deleted"))
     kubectl.ok("wait", "--for=condition=Ready", "bundle/deleted", "--timeout=60s")
     assert kubectl.ok("delete", "bundle", "deleted", "--timeout=60s") == 'bundle.rmctl "deleted" deleted\n'
@@ -352,13 +352,13 @@ def test_delete_waits_until_it_is_gone(kubectl):
     )
 
 
-def test_cordon_and_uncordon_speak_of_core_nodes_and_drain_is_refused_with_a_sentence(kubectl):
+def test_cordon_and_uncordon_work_on_core_nodes_and_drain_is_rejected(kubectl):
     assert kubectl.ok("cordon", "node-k") == "node/node-k cordoned\n"
     try:
         assert kubectl.ok("get", "node", "node-k", "--no-headers").split()[1] == "Ready,SchedulingDisabled"
         assert kubectl.ok("get", "nodes.rmctl", "node-k", "-o", "jsonpath={.spec.cordoned}") == "true"
-        refused = kubectl("drain", "node-k")
-        assert (refused.code, "use rmctl " in refused.err, "drained" in refused.out) == (1, True, False)
+        rejected = kubectl("drain", "node-k")
+        assert (rejected.code, "use rmctl " in rejected.err, "drained" in rejected.out) == (1, True, False)
     finally:
         assert kubectl.ok("uncordon", "node-k") == "node/node-k uncordoned\n"
     assert kubectl.ok("get", "node", "node-k", "--no-headers").split()[1] == "Ready"
@@ -376,19 +376,18 @@ def test_uncordon_cancels_a_drain(kubectl):
     assert kubectl.ok("get", "node", "node-k", "--no-headers").split()[1] == "Ready"
 
 
-def test_the_audit_names_kubectls_token(kubectl):
+def test_the_audit_log_names_kubectls_token(kubectl):
     kubectl.apply(a_bundle("signed"))
-    found = kubectl.ok("get", "--raw", "/apis/rmctl/v1/events?for=bundle/signed")
-    assert "kubectl created generation 1" in [one["message"] for one in json.loads(found)["items"]]
+    output = kubectl.ok("get", "--raw", "/apis/rmctl/v1/events?for=bundle/signed")
+    assert "kubectl created generation 1" in [event["message"] for event in json.loads(output)["items"]]
 
 
-def test_the_kubeconfig_is_private_to_its_server(kubectl, tmp_path):
-    """Another token, or none, opens nothing; over plain HTTP the address carries the token."""
+def test_a_kubeconfig_with_the_wrong_token_is_rejected(kubectl, tmp_path):
     text = Path(kubectl.environment["KUBECONFIG"]).read_text()
     token = next(line.split('"')[1] for line in text.splitlines() if "token:" in line)
     (tmp_path / "kubeconfig").write_text(text.replace(token, "x" * len(token)))
-    ran = kubectl("--kubeconfig", str(tmp_path / "kubeconfig"), "get", "bundles")
-    assert (ran.code, "provide credentials" in ran.err or "logged in" in ran.err) == (1, True)
+    result = kubectl("--kubeconfig", str(tmp_path / "kubeconfig"), "get", "bundles")
+    assert (result.code, "provide credentials" in result.err or "logged in" in result.err) == (1, True)
 
 
 def test_a_short_manifest_passes_validation_and_its_fields_are_described(kubectl: Kubectl) -> None:

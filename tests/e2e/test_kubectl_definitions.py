@@ -1,4 +1,4 @@
-"""Stock kubectl and the kinds that files define: explained, checked and applied like any other."""
+"""Stock kubectl explains, validates and applies custom kinds just like built-in kinds."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ FILES = {"note": NOTE, "odd": ODD, "broken": "def (", "gone": "import os; os._ex
 
 
 class Kubectl:
-    """kubectl as installed, at a server whose folder has these files."""
+    """Runs the installed kubectl against a server that has loaded these definition files."""
 
     def __init__(self, fleet: Fleet) -> None:
         config = fleet.rmctl("config", "kubeconfig")
@@ -71,10 +71,12 @@ class Kubectl:
         path.write_text(config.out)
         self._environment = {**os.environ, "KUBECONFIG": str(path), "HOME": str(fleet.folder)}
 
-    def __call__(self, *words: str, stdin: str = "") -> Ran:
-        line = ["kubectl", *words]
-        ran = subprocess.run(line, env=self._environment, input=stdin, capture_output=True, text=True, check=False)
-        return Ran(ran.returncode, ran.stdout, ran.stderr)
+    def __call__(self, *args: str, stdin: str = "") -> Ran:
+        command = ["kubectl", *args]
+        result = subprocess.run(
+            command, env=self._environment, input=stdin, capture_output=True, text=True, check=False
+        )
+        return Ran(result.returncode, result.stdout, result.stderr)
 
 
 @pytest.fixture(scope="module")
@@ -104,31 +106,31 @@ def a_note(name: str, **spec: Any) -> str:
 
 
 def test_explain_shows_the_fields_that_the_file_declares(kubectl: Kubectl) -> None:
-    told = kubectl("explain", "notes.spec")
-    assert told.code == 0, told.err
-    fields = {line.split()[0]: line.split()[1:] for line in told.out.splitlines() if "\t<" in line}
+    result = kubectl("explain", "notes.spec")
+    assert result.code == 0, result.err
+    fields = {line.split()[0]: line.split()[1:] for line in result.out.splitlines() if "\t<" in line}
     assert fields["title"] == ["<string>", "-required-"]
     assert fields["size"] == ["<integer>"]
-    assert "What a note says." in told.out
+    assert "What a note says." in result.out
     pages = kubectl("explain", "note.spec.pages.left")
     assert ("What lies below it." in pages.out, "text" in pages.out) == (True, True)
     status = kubectl("explain", "note.status").out
     assert [name for name in ("length", "conditions", "workflowRun", "observedGeneration") if name not in status] == []
 
 
-def test_apply_is_judged_by_the_files_own_model(kubectl: Kubectl) -> None:
+def test_apply_is_validated_against_the_definitions_model(kubectl: Kubectl) -> None:
     assert kubectl("apply", "-f", "-", stdin=a_note("one", title="hello")).out == "note.rmctl/one created\n"
     assert kubectl("apply", "-f", "-", stdin=a_note("one", title="hello")).out == "note.rmctl/one unchanged\n"
     assert kubectl("wait", "--for=condition=Ready", "note/one", "--timeout=300s").code == 0
     assert kubectl("get", "note", "one", "-o", "jsonpath={.status.length}").out == "5"
-    for spec, told in (({"title": "x", "colr": "red"}, "colr"), ({"size": 3}, "title"), ({"title": 5}, "title")):
-        refused = kubectl("apply", "-f", "-", stdin=a_note("two", **spec))
-        assert (refused.code, told in refused.err) == (1, True), refused.err
+    for spec, field in (({"title": "x", "colr": "red"}, "colr"), ({"size": 3}, "title"), ({"title": 5}, "title")):
+        rejected = kubectl("apply", "-f", "-", stdin=a_note("two", **spec))
+        assert (rejected.code, field in rejected.err) == (1, True), rejected.err
     assert kubectl("apply", "--dry-run=server", "-f", "-", stdin=a_note("two", title="x", size=10)).code == 1
     assert kubectl("get", "note", "two").code == 1
 
 
-def test_a_file_with_an_odd_schema_or_none_spoils_no_other_kind(kubectl: Kubectl) -> None:
+def test_a_malformed_or_missing_schema_does_not_affect_other_kinds(kubectl: Kubectl) -> None:
     assert "requiredCapacity" in kubectl("explain", "bundle.spec.jobs.requirements").out
     assert "size" in kubectl("explain", "odd.spec").out
     broken = kubectl("explain", "broken")
@@ -136,17 +138,17 @@ def test_a_file_with_an_odd_schema_or_none_spoils_no_other_kind(kubectl: Kubectl
     assert kubectl("explain", "gone.spec").code == 0
 
 
-def test_every_reference_in_what_is_served_resolves(fleet: Fleet, kubectl: Kubectl) -> None:
+def test_every_reference_in_the_openapi_document_resolves(fleet: Fleet, kubectl: Kubectl) -> None:
     index = json.loads(kubectl("get", "--raw", "/openapi/v3").out)["paths"]
-    told = kubectl("get", "--raw", index["apis/rmctl/v1"]["serverRelativeURL"]).out
-    schemas = json.loads(told)["components"]["schemas"]
-    referred = {part.partition('"')[0] for part in told.split('"#/components/schemas/')[1:]}
-    assert referred <= set(schemas)
+    document = kubectl("get", "--raw", index["apis/rmctl/v1"]["serverRelativeURL"]).out
+    schemas = json.loads(document)["components"]["schemas"]
+    referenced = {part.partition('"')[0] for part in document.split('"#/components/schemas/')[1:]}
+    assert referenced <= set(schemas)
     assert "rmctl.v1.note.spec.Page" in schemas
     assert schemas["rmctl.v1.broken.spec"]["x-kubernetes-preserve-unknown-fields"] is True
 
 
-def test_a_file_that_changes_is_explained_anew(fleet: Fleet, kubectl: Kubectl) -> None:
+def test_explain_reflects_a_changed_definition_file(fleet: Fleet, kubectl: Kubectl) -> None:
     path = fleet.folder / ".rm" / "resource-managers" / "note.resource_manager.py"
     path.write_text(NOTE.replace("colour: str", "paint: str"))
     try:

@@ -1,4 +1,4 @@
-"""What the EC2 and OCI clients send for launch templates, reservations, volumes and sizes."""
+"""The requests that the EC2 and OCI clients send for launch templates, reservations, volumes and sizes."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ RELEASED_LAUNCHES = json.loads((Path(__file__).parents[1] / "data" / "launches-2
 
 @pytest.fixture(scope="module")
 def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as made:
-        yield made
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as clouds:
+        yield clouds
 
 
 @pytest.fixture
 def aws(tmp_path: Path, clouds: Clouds) -> Iterator[Stage]:
-    with staged("aws", tmp_path, clouds) as made:
-        yield made
+    with staged("aws", tmp_path, clouds) as stage:
+        yield stage
 
 
 @pytest.fixture
 def oci(tmp_path: Path, clouds: Clouds) -> Iterator[Stage]:
-    with staged("oci", tmp_path, clouds) as made:
-        yield made
+    with staged("oci", tmp_path, clouds) as stage:
+        yield stage
 
 
 @pytest.fixture(params=["aws", "oci"])
@@ -51,7 +51,7 @@ def either(request: pytest.FixtureRequest) -> Stage:
 
 @pytest.fixture
 def ec2(aws: Stage, clouds: Clouds) -> Any:
-    """A boto3 client of the local EC2, to set up what an account would have."""
+    """A boto3 client for the local EC2, used to set up account resources."""
     return clouds.client("aws")._client(aws.region)
 
 
@@ -62,7 +62,7 @@ def template(ec2: Any, **data: Any) -> LaunchTemplate:
 
 
 def outcome(stage: Stage, **fields: Any) -> tuple[str, str]:
-    """The refusal code or state of a new launch after one attempt, and its error."""
+    """Attempts a new launch once, and returns its state (or rejection code) and its error."""
     number = len(stage.site.requests) + 1
     stage.launch(number, **fields)
     stage.attempt()
@@ -71,7 +71,7 @@ def outcome(stage: Stage, **fields: Any) -> tuple[str, str]:
 
 
 def launched(stage: Stage, **fields: Any) -> dict[str, Any]:
-    """The settings of the instance that a new launch creates."""
+    """Launches an instance and returns its settings."""
     assert outcome(stage, **fields) == ("applied", "")
     return stage.site.launches[-1] if stage.kind == "aws" else json.loads(stage.world.standing[-1].request.user_data)
 
@@ -80,7 +80,7 @@ def launch_bodies(stage: Stage) -> list[bytes]:
     return [body for call, body in stage.site.requests if call in ("RunInstances", "POST instances")]
 
 
-def test_an_effect_of_an_earlier_release_keeps_its_token_and_its_bytes(either: Stage, clouds: Clouds) -> None:
+def test_an_effect_from_an_earlier_release_keeps_its_token_and_request_body(either: Stage, clouds: Clouds) -> None:
     released = [launch for launch in RELEASED_LAUNCHES if launch["provider"] == either.kind]
     for launch in released:
         request, token = parse(MachineRequest, launch["request"]), client_token("uid:run/1", launch["request"])
@@ -125,11 +125,16 @@ def test_the_tier_overrides_the_template_and_defaults_fill_the_gaps(aws: Stage, 
         "SpotInstanceType": "one-time",
         "InstanceInterruptionBehavior": "terminate",
     }
-    (made,) = aws.world.standing
-    assert {key: made.tags[key] for key in tags} == {"Name": "worker", "team": "video", "site": "a", "rmctl:node": "m1"}
+    (instance,) = aws.world.standing
+    assert {key: instance.tags[key] for key in tags} == {
+        "Name": "worker",
+        "team": "video",
+        "site": "a",
+        "rmctl:node": "m1",
+    }
 
 
-def test_a_root_volume_keeps_the_encryption_and_the_other_volumes_of_the_template(aws: Stage, ec2: Any) -> None:
+def test_a_root_volume_keeps_the_templates_encryption_and_other_volumes(aws: Stage, ec2: Any) -> None:
     encrypted = {"Encrypted": True, "KmsKeyId": "alias/disks", "VolumeSize": 8}
     data = {"DeviceName": "/dev/sdf", "Ebs": {"VolumeSize": 500}}
     reference = template(ec2, ImageId=IMAGE, BlockDeviceMappings=[data, {"DeviceName": ROOT_DEVICE, "Ebs": encrypted}])
@@ -138,7 +143,7 @@ def test_a_root_volume_keeps_the_encryption_and_the_other_volumes_of_the_templat
     assert launch["BlockDeviceMappings"] == [{"DeviceName": ROOT_DEVICE, "Ebs": root}, data]
 
 
-def test_the_subnet_and_groups_of_the_tier_go_into_the_interfaces_of_the_template(aws: Stage, ec2: Any) -> None:
+def test_the_tiers_subnet_and_groups_are_merged_into_the_templates_interfaces(aws: Stage, ec2: Any) -> None:
     first, second = (subnet["SubnetId"] for subnet in ec2.describe_subnets()["Subnets"][:2])
     group = ec2.create_security_group(GroupName="workers", Description="workers")["GroupId"]
     public = {"DeviceIndex": 0, "AssociatePublicIpAddress": True, "SubnetId": first}
