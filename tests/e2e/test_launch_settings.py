@@ -172,7 +172,7 @@ def test_every_setting_that_is_copied_from_a_template_is_valid_in_a_launch() -> 
     assert unsendable == {"MetadataOptions.State"}
 
 
-def test_a_template_that_contradicts_the_tier_is_refused_before_the_launch(aws: Stage, ec2: Any) -> None:
+def test_a_template_that_contradicts_the_tier_is_rejected_before_the_launch(aws: Stage, ec2: Any) -> None:
     spot = {"MarketType": "spot", "SpotOptions": {"SpotInstanceType": "persistent"}}
     io2 = [{"DeviceName": ROOT_DEVICE, "Ebs": {"VolumeType": "io2", "Iops": 500}}]
     cases: list[tuple[dict[str, Any], dict[str, Any], str]] = [
@@ -222,7 +222,7 @@ def test_a_missing_image_parameter_is_named(aws: Stage) -> None:
     )
 
 
-def test_a_lookup_without_a_response_leaves_no_doubt_about_the_launch(aws: Stage, ec2: Any) -> None:
+def test_a_failed_lookup_leaves_the_launch_pending_rather_than_indeterminate(aws: Stage, ec2: Any) -> None:
     reference = template(ec2, KeyName="operators")
     aws.site.verbatim.append(ec2_error(500, "InternalError", "Try again."))
     assert outcome(aws, launch_template=reference) == ("pending", "InternalError: Try again.")
@@ -244,41 +244,41 @@ def test_containers_reach_the_metadata_service_only_if_there_is_a_role(aws: Stag
     ] == [2, 1, 2, 1, 1]
 
 
-def test_oci_gets_the_size_of_the_boot_volume(oci: Stage) -> None:
+def test_oci_receives_the_boot_volume_size(oci: Stage) -> None:
     assert launched(oci, root_volume=RootVolume(size_gib=200))["sourceDetails"]["bootVolumeSizeInGBs"] == 200
 
 
 def reserve(stage: Stage, name: str = "") -> tuple[Reservation, dict[str, Any]]:
-    """A reservation for one instance, and the fields of a request for it."""
+    """Creates a reservation for one instance, and returns it with the request fields that target it."""
     name, request = name or RESERVATIONS[stage.kind], stage.request()
     reservation = stage.site.reservations[name] = Reservation(request.instance_type, request.zone)
     return reservation, {"launch_mode": "reserved", "capacity_reservation": name}
 
 
-def test_a_reservation_that_cannot_take_the_instance_is_a_capacity_refusal(either: Stage) -> None:
+def test_an_unusable_reservation_is_reported_as_insufficient_capacity(either: Stage) -> None:
     reservation, fields = reserve(either)
     name = f"capacity reservation {fields['capacity_reservation']}"
     zone, kind = ("eu-central-1b", "m5.xlarge") if either.kind == "aws" else ("AD-2", "VM.Standard.E5.Flex")
 
-    def refusal(**more: Any) -> str:
+    def capacity_error(**more: Any) -> str:
         code, error = outcome(either, **fields, **more)
         assert code == "NO_CAPACITY"
         return error.partition(" (")[0]
 
-    assert refusal(zone=zone) == f"{name} is in {reservation.zone}, not in {zone}"
-    assert refusal(instance_type=kind) == f"{name} does not cover {kind}"
+    assert capacity_error(zone=zone) == f"{name} is in {reservation.zone}, not in {zone}"
+    assert capacity_error(instance_type=kind) == f"{name} does not cover {kind}"
     launched(either, **fields)
     assert reservation.instances == either.world.standing
     exhausted = {
         "aws": "ReservationCapacityExceeded: The reservation is full.",
         "oci": f"{name} has no unused VM.Standard.E4.Flex",
     }
-    assert refusal() == exhausted[either.kind]
+    assert capacity_error() == exhausted[either.kind]
     reservation.expired = True
-    assert refusal() == f"{name} is {'expired' if either.kind == 'aws' else 'deleted'}"
+    assert capacity_error() == f"{name} is {'expired' if either.kind == 'aws' else 'deleted'}"
 
 
-def test_a_refusal_that_the_reservation_does_not_explain_stays_as_it_is(either: Stage) -> None:
+def test_an_error_unrelated_to_the_reservation_keeps_its_code(either: Stage) -> None:
     reservation, fields = reserve(either)
     either.world.faults["launch"].append(Fault("QUOTA"))
     assert outcome(either, **fields)[0] == "QUOTA"
@@ -291,7 +291,7 @@ def test_a_refusal_that_the_reservation_does_not_explain_stays_as_it_is(either: 
     assert outcome(either, **fields)[0] == "INVALID"
 
 
-def test_a_group_of_reservations_never_falls_back_to_on_demand(aws: Stage) -> None:
+def test_a_reservation_group_never_falls_back_to_on_demand(aws: Stage) -> None:
     group = "arn:aws:resource-groups:eu-central-1:123456789012:group/workers"
     _, fields = reserve(aws, group)
     assert launched(aws, **fields)["CapacityReservationSpecification"] == {
@@ -302,7 +302,7 @@ def test_a_group_of_reservations_never_falls_back_to_on_demand(aws: Stage) -> No
     assert outcome(aws, launch_mode="reserved", capacity_reservation="cr-00")[0] == "NO_CAPACITY"
 
 
-def test_the_page_names_the_permission_for_every_call_beside_the_launch(aws: Stage, ec2: Any, clouds: Clouds) -> None:
+def test_the_docs_list_the_permission_for_every_api_call(aws: Stage, ec2: Any, clouds: Clouds) -> None:
     cloud = clouds.client("aws", page=999)
     cloud._root_devices.clear()
     cloud._client(aws.region, "ssm").put_parameter(Name="/image", Value=IMAGE, Type="String")
@@ -316,7 +316,7 @@ def test_the_page_names_the_permission_for_every_call_beside_the_launch(aws: Sta
     outcome(aws, image="", **fields)
     page = (Path(__file__).parents[2] / "docs" / "launch-settings.md").read_text()
     documented = set(re.findall(r"`(?:ec2|ssm):(\w+)`", page))
-    assert documented == {call for call, _ in aws.site.requests} | {"GetParameters"}  # EC2 calls that one itself
+    assert documented == {call for call, _ in aws.site.requests} | {"GetParameters"}  # called by EC2 itself
 
 
 def test_the_local_clouds_reject_what_the_models_forbid(aws: Stage, oci: Stage) -> None:

@@ -1,4 +1,4 @@
-"""A spot instance whose agent is started by its own user data reacts to the notices of its metadata service."""
+"""A spot instance whose agent is started by its user data reacts to notices from its metadata service."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ FAR = "2100-01-01T00:00:00Z"
 
 
 def boot(fleet: Fleet, user_data: str, metadata: MetadataServer) -> str:
-    """Run the user data, and start the agent as its unit would. Returns the node's name."""
+    """Runs the user data and starts the agent as its systemd unit would. Returns the node name."""
     name = read_user_data(user_data).node
     instance = Instance(fleet.folder / name)
     assert instance.boot(user_data)[0] == 0
@@ -59,7 +59,7 @@ def runs_on(fleet: Fleet, node: str) -> bool:
 
 
 @pytest.mark.req("F410")
-def test_a_job_leaves_a_launched_spot_instance_after_its_notice(cloud):
+def test_a_job_moves_off_a_launched_spot_instance_after_an_interruption_notice(cloud):
     fleet, site = cloud
     with metadata_service() as reclaimed, metadata_service() as unaffected:
         assert fleet.rmctl("apply", "-f", "-", stdin=FLEET).code == 0

@@ -1,4 +1,4 @@
-"""Two servers on PostgreSQL behind HAProxy, which has an address of its own and closes idle connections."""
+"""Two servers on PostgreSQL behind HAProxy, which has its own address and closes idle connections."""
 
 from __future__ import annotations
 
@@ -67,25 +67,25 @@ def balanced() -> Iterator[Balanced]:
             yield Balanced(servers, ports, port, Access(token, str(servers.first.folder / "tls" / "ca.pem")))
 
 
-def test_every_server_is_trusted_at_the_address_of_the_balancer(balanced: Balanced) -> None:
+def test_every_server_certificate_is_valid_for_the_load_balancer_address(balanced: Balanced) -> None:
     pids = set()
 
-    def ask() -> set[int]:
+    def collect_pids() -> set[int]:
         with balanced.client() as client:
             pids.add(client.get("/apis/rmctl/v1/server")["pid"])
         return pids
 
-    until(ask, lambda seen: seen == {process.popen.pid for process in balanced.servers.running.values()})
+    until(collect_pids, lambda seen: seen == {process.popen.pid for process in balanced.servers.running.values()})
 
 
-def test_a_name_that_the_certificate_lacks_leads_to_the_setting(balanced: Balanced) -> None:
-    with haproxy("127.0.0.10", balanced.ports, idle_seconds=60) as port, pytest.raises(Unreachable) as refused:
+def test_a_name_missing_from_the_certificate_suggests_the_public_names_setting(balanced: Balanced) -> None:
+    with haproxy("127.0.0.10", balanced.ports, idle_seconds=60) as port, pytest.raises(Unreachable) as raised:
         Client(Address("https", "127.0.0.10", port), balanced.access).get("/version")
-    assert refused.value.hint.startswith("add 127.0.0.10 to the setting `publicNames` of every server")
+    assert raised.value.hint.startswith("add 127.0.0.10 to the setting `publicNames` of every server")
 
 
 @pytest.mark.parametrize(("host", "status"), [("fleet.example", 200), ("other.example", 403)])
-def test_pages_open_under_a_public_name_only(balanced: Balanced, host: str, status: int) -> None:
+def test_the_web_ui_is_served_only_under_a_public_name(balanced: Balanced, host: str, status: int) -> None:
     with balanced.other_client(Host=host) as client:
         assert client.get("/ui", follow_redirects=False).status_code == status
 
@@ -94,11 +94,11 @@ def test_a_followed_log_and_a_command_outlast_the_idle_timeout(balanced: Balance
     command = ["sh", "-c", f"sleep {2 * IDLE_SECONDS}; touch go; echo done; exit 7"]
     with balanced.client() as client, closing(client.stream(f"{JOB}/log", {"follow": "1"})) as lines:
         assert next(lines) == b"one\n"
-        ran = client.send("POST", f"{JOB}/exec", {"command": command})
-        assert (ran["code"], base64.b64decode(ran["stdout"]), next(lines)) == (7, b"done\n", b"two\n")
+        result = client.send("POST", f"{JOB}/exec", {"command": command})
+        assert (result["code"], base64.b64decode(result["stdout"]), next(lines)) == (7, b"done\n", b"two\n")
 
 
-def test_a_client_that_asks_for_no_keepalives_gets_none_and_is_cut_off(balanced: Balanced) -> None:
+def test_a_client_that_does_not_request_keepalives_is_disconnected(balanced: Balanced) -> None:
     received = []
     with (
         balanced.other_client() as client,
@@ -109,10 +109,10 @@ def test_a_client_that_asks_for_no_keepalives_gets_none_and_is_cut_off(balanced:
     assert b"".join(received) in (b"one\ntw", b"one\ntwo\n")
 
 
-def test_a_bad_keepalive_interval_is_refused(balanced: Balanced) -> None:
+def test_an_invalid_keepalive_interval_is_rejected(balanced: Balanced) -> None:
     with balanced.other_client(**{"Rmctl-Keepalive": "nan"}) as client:
-        refused = client.get(f"{JOB}/log?follow=1").json()
-    assert (refused["code"], refused["message"]) == (
+        status = client.get(f"{JOB}/log?follow=1").json()
+    assert (status["code"], status["message"]) == (
         400,
         'Rmctl-Keepalive: expected seconds from 0.1 to 3600, got "nan"',
     )
@@ -123,8 +123,8 @@ def test_a_command_that_fails_after_the_first_keepalive_is_still_an_error(balanc
     agent = balanced.servers.first.agents["box"].popen
     agent.send_signal(signal.SIGSTOP)
     try:
-        with balanced.client() as client, pytest.raises(ServerRefused, match="true may have run") as refused:
+        with balanced.client() as client, pytest.raises(ServerRefused, match="true may have run") as raised:
             client.send("POST", f"{JOB}/exec", {"command": ["true"], "timeoutSeconds": 0.1})
     finally:
         agent.send_signal(signal.SIGCONT)
-    assert (refused.value.code, refused.value.reason) == (504, "Timeout")
+    assert (raised.value.code, raised.value.reason) == (504, "Timeout")

@@ -1,4 +1,4 @@
-"""`./dev` installs what a lock file says, whatever has been released since."""
+"""`./dev` installs the locked versions, even if newer ones have been released."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ PROJECT = (
 
 
 def release(folder: Path, name: str, version: str, requires: str = "") -> str:
-    """Put a wheel into a folder, and return its line in a lock file."""
+    """Writes a wheel to the directory, and returns its lock file entry."""
     info = f"{name}-{version}.dist-info"
-    about = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\nProvides-Extra: fast\n"
+    metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\nProvides-Extra: fast\n"
     files = {
         f"{name}.py": "",
-        f"{info}/METADATA": about + requires,
+        f"{info}/METADATA": metadata + requires,
         f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
     }
     wheel = folder / f"{name}-{version}-py3-none-any.whl"
@@ -57,7 +57,7 @@ def release(folder: Path, name: str, version: str, requires: str = "") -> str:
 
 
 def test_a_release_that_is_newer_than_the_lock_changes_nothing(tmp_path: Path) -> None:
-    """The locked `framework` asks for `library[fast]`, which the lock names without its extra."""
+    """The locked `framework` requires `library[fast]`, but the lock file lists `library` without the extra."""
     released, checkout, programs = tmp_path / "released", tmp_path / "checkout", tmp_path / "programs"
     for folder in (released, checkout, programs):
         folder.mkdir()
@@ -70,9 +70,9 @@ def test_a_release_that_is_newer_than_the_lock_changes_nothing(tmp_path: Path) -
     (checkout / "backend.py").write_text(BACKEND)
     shutil.copy(ROOT / "dev", checkout)
     for name in ("cat", "cksum", "dirname", "flock", "mkdir", "rm", "sh"):
-        (programs / name).symlink_to(shutil.which(name) or name)  # uv, where it is installed, is not among them
+        (programs / name).symlink_to(shutil.which(name) or name)  # keeps uv off the PATH, even if it is installed
     (programs / "python3").symlink_to(Path(sys.base_prefix) / "bin" / "python3")
     environment = {key: value for key, value in os.environ.items() if not key.startswith(("PIP_", "UV_"))}
     environment |= {"PATH": str(programs), "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(released)}
-    ran = subprocess.run([checkout / "dev", "rmctl"], env=environment, capture_output=True, text=True, check=False)
-    assert (ran.returncode, ran.stdout) == (0, "1.0\n"), ran.stderr
+    result = subprocess.run([checkout / "dev", "rmctl"], env=environment, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout) == (0, "1.0\n"), result.stderr

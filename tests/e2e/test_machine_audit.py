@@ -1,4 +1,4 @@
-"""The store and the providers of machines are compared both ways, and machines without a node are adopted."""
+"""The machine audit compares the store with each provider in both directions, and adopts orphaned instances."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from tests.support.cloud_sites import Reply
 from tests.support.cloud_stage import FLEET, Clouds, Stage, clouds_in, staged
 
 LOST_UID = "0a5f3c52-6d0c-4a8e-9d61-3f2b8f0c7a11"
-"""That of a node which the store has forgotten."""
+"""The UID of a node that is missing from the store."""
 
 
 @pytest.fixture(scope="module")
 def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as made:
-        yield made
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as clouds:
+        yield clouds
 
 
 @pytest.fixture(params=["simulated", "aws", "oci"])
 def stage(request: pytest.FixtureRequest, tmp_path: Path, clouds: Clouds) -> Iterator[Stage]:
-    with staged(request.param, tmp_path, clouds) as made:
-        yield made
+    with staged(request.param, tmp_path, clouds) as stage:
+        yield stage
 
 
 def audit(stage: Stage) -> MachineAudit:
@@ -41,11 +41,11 @@ def audit(stage: Stage) -> MachineAudit:
 
 
 def launched(stage: Stage, *, fleet: str = FLEET, node: str = "m7", uid: str = LOST_UID) -> str:
-    """A machine of which this store has no record. Returns its id."""
+    """Launches an instance that the store has no record of, and returns its ID."""
     request: MachineRequest = stage.request(node=node)
     cloud: Any = stage.driver._cloud
-    made = cloud.launch("a-token", request, tags_of(fleet, f"{uid}:run/1", request))
-    return str(made.provider_id)
+    instance = cloud.launch("a-token", request, tags_of(fleet, f"{uid}:run/1", request))
+    return str(instance.provider_id)
 
 
 def nodes(stage: Stage) -> dict[str, Resource[Any, Any]]:
@@ -55,13 +55,13 @@ def nodes(stage: Stage) -> dict[str, Resource[Any, Any]]:
 
 def order_of(stage: Stage, node: Resource[Any, Any]) -> tuple[str, str | None]:
     with stage.store.read() as tx:
-        order = effects.find(tx, node.uid, "run/1")
-    assert order is not None
-    return order.state, order.external_ref
+        launch = effects.find(tx, node.uid, "run/1")
+    assert launch is not None
+    return launch.state, launch.external_ref
 
 
-def test_a_machine_that_the_store_has_forgotten_gets_its_node_back(stage: Stage) -> None:
-    """Under the name and uid that its agent was started with, so that its join token is valid."""
+def test_an_orphaned_instance_is_adopted_as_a_node(stage: Stage) -> None:
+    """The node gets the name and UID that its agent was started with, so that its join token stays valid."""
     machine = launched(stage)
     message = f"{machine} was launched by this server and has no node"
     assert audit(stage).compare() == (Finding("orphan", "m7", message),)
@@ -74,42 +74,42 @@ def test_a_machine_that_the_store_has_forgotten_gets_its_node_back(stage: Stage)
     assert stage.world.calls["terminate"] == 0
 
 
-def test_a_machine_whose_name_is_taken_gets_another_one(stage: Stage) -> None:
+def test_an_orphan_whose_name_is_taken_is_adopted_under_a_new_name(stage: Stage) -> None:
     machine = launched(stage, node="m1")
-    (found,) = audit(stage).settle()
-    assert found.node.startswith("m1-")
-    assert order_of(stage, nodes(stage)[found.node]) == ("applied", machine)
+    (finding,) = audit(stage).settle()
+    assert finding.node.startswith("m1-")
+    assert order_of(stage, nodes(stage)[finding.node]) == ("applied", machine)
     assert audit(stage).settle() == ()
 
 
-def test_machines_of_another_fleet_are_named_and_left_alone(stage: Stage) -> None:
+def test_another_fleets_instances_are_reported_but_not_touched(stage: Stage) -> None:
     machine = launched(stage, fleet="theirs")
-    named = (Finding("foreign", "m7", f"{machine} belongs to another fleet, theirs, and is left alone"),)
-    assert audit(stage).compare() == audit(stage).settle() == named
+    expected = (Finding("foreign", "m7", f"{machine} belongs to another fleet, theirs, and is left alone"),)
+    assert audit(stage).compare() == audit(stage).settle() == expected
     assert (nodes(stage).keys(), len(stage.world.standing), stage.world.calls["terminate"]) == ({"m1"}, 1, 0)
 
 
 @pytest.mark.parametrize("listed", [True, False])
-def test_a_node_whose_machine_has_ended_by_itself_is_given_up(stage: Stage, listed: bool) -> None:
-    """At once if it is listed as ended. Providers forget it after a while."""
+def test_a_node_whose_instance_was_terminated_externally_is_marked_as_ended(stage: Stage, listed: bool) -> None:
+    """Immediately, if the instance is listed as terminated. Providers eventually stop listing such instances."""
     stage.launch()
     machine = stage.finish().external_ref
     assert audit(stage).settle() == ()
-    (made,) = stage.world.standing
-    stage.world.end(made.id)
+    (instance,) = stage.world.standing
+    stage.world.end(instance.id)
     if not listed:
-        del stage.world.made[made.id]
+        del stage.world.made[instance.id]
         assert audit(stage).settle() == ()
         stage.clock.time += SETTLE_SECONDS
-    gone = (Finding("ended", "m1", f"its machine {machine} does not exist any more"),)
-    assert audit(stage).compare() == gone
+    expected = (Finding("ended", "m1", f"its machine {machine} does not exist any more"),)
+    assert audit(stage).compare() == expected
     assert ENDED_ANNOTATION not in nodes(stage)["m1"].annotations
-    assert audit(stage).settle() == gone
+    assert audit(stage).settle() == expected
     assert ENDED_ANNOTATION in nodes(stage)["m1"].annotations
     assert audit(stage).settle() == ()
 
 
-def test_a_machine_that_is_not_listed_yet_has_not_ended(stage: Stage) -> None:
+def test_an_instance_that_is_not_listed_yet_is_not_treated_as_terminated(stage: Stage) -> None:
     stage.world.odds = Odds(lag_seconds=SETTLE_SECONDS)
     stage.launch()
     assert stage.finish().state == "applied"
@@ -118,7 +118,7 @@ def test_a_machine_that_is_not_listed_yet_has_not_ended(stage: Stage) -> None:
     assert audit(stage).settle() == ()
 
 
-def test_a_launch_whose_outcome_is_unknown_makes_no_difference(stage: Stage) -> None:
+def test_an_indeterminate_launch_produces_no_finding(stage: Stage) -> None:
     stage.world.faults["launch"].append(Fault("UNKNOWN", "now"))
     stage.launch()
     stage.attempt()
@@ -126,7 +126,7 @@ def test_a_launch_whose_outcome_is_unknown_makes_no_difference(stage: Stage) -> 
     assert audit(stage).settle() == ()
 
 
-def test_a_provider_that_does_not_answer_changes_nothing(stage: Stage) -> None:
+def test_an_unresponsive_provider_causes_no_changes(stage: Stage) -> None:
     stage.launch()
     stage.finish()
     stage.clock.time += SETTLE_SECONDS
@@ -134,14 +134,14 @@ def test_a_provider_that_does_not_answer_changes_nothing(stage: Stage) -> None:
     launched(stage)
     before = nodes(stage)
     stage.world.faults["list"].append(Fault("UNKNOWN"))
-    (found,) = audit(stage).settle()
-    assert found.kind == "unlisted"
-    assert found.message.startswith(f"{stage.provider} {stage.region}: not compared: ")
+    (finding,) = audit(stage).settle()
+    assert finding.kind == "unlisted"
+    assert finding.message.startswith(f"{stage.provider} {stage.region}: not compared: ")
     assert nodes(stage) == before
 
 
 @pytest.mark.parametrize("stage", ["aws", "oci"], indirect=True)
-def test_a_region_that_answers_with_a_web_page_is_one_finding_and_the_others_are_compared(stage: Stage) -> None:
+def test_a_region_that_returns_html_is_one_finding_and_other_regions_are_still_audited(stage: Stage) -> None:
     assert stage.site is not None
     stage.store.write(
         lambda tx: resources.create(tx, Ref("node", "m2"), {**stage.node.document, "region": "aa-typo-1"})
@@ -154,17 +154,17 @@ def test_a_region_that_answers_with_a_web_page_is_one_finding_and_the_others_are
     assert (orphan.kind, orphan.message.split()[0]) == ("orphan", machine)
 
 
-@pytest.mark.parametrize("stage", ["simulated"], indirect=True)  # the others have no lists that are wrong
-def test_a_machine_that_was_just_terminated_may_still_be_listed(stage: Stage) -> None:
-    """Its node has gone meanwhile. If it still stands after minutes, it gets a node again."""
+@pytest.mark.parametrize("stage", ["simulated"], indirect=True)  # only this one can return stale lists
+def test_a_just_terminated_instance_may_still_be_listed(stage: Stage) -> None:
+    """Its node has already been deleted. If the instance is still running minutes later, it is adopted."""
     stage.launch()
     machine = stage.finish().external_ref or ""
     stage.order(terminate_effect(stage.provider, 1, "m1", machine))
     stage.finish("terminate/1")
     stage.delete_node()
-    (made,) = stage.world.made.values()
-    made.ended = False
+    (instance,) = stage.world.made.values()
+    instance.ended = False
     assert (nodes(stage), audit(stage).settle()) == ({}, ())
     stage.clock.time += SETTLE_SECONDS
-    (found,) = audit(stage).settle()
-    assert (found.kind, order_of(stage, nodes(stage)[found.node])) == ("orphan", ("applied", machine))
+    (finding,) = audit(stage).settle()
+    assert (finding.kind, order_of(stage, nodes(stage)[finding.node])) == ("orphan", ("applied", machine))

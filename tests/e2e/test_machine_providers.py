@@ -1,4 +1,4 @@
-"""Every provider of machines launches at most one machine for an effect, whatever answers are lost."""
+"""Every machine provider launches at most one instance per effect, no matter which responses are lost."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ PROVIDERS = ("simulated", "aws", "oci")
 
 @pytest.fixture(scope="module")
 def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as made:
-        yield made
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as clouds:
+        yield clouds
 
 
 @pytest.fixture(params=PROVIDERS)
 def stage(request: pytest.FixtureRequest, tmp_path: Path, clouds: Clouds) -> Iterator[Stage]:
-    with staged(request.param, tmp_path, clouds) as made:
-        yield made
+    with staged(request.param, tmp_path, clouds) as stage:
+        yield stage
 
 
-def test_a_machine_is_launched_found_and_terminated(stage: Stage) -> None:
+def test_an_instance_is_launched_listed_and_terminated(stage: Stage) -> None:
     stage.launch()
     run = stage.finish()
     (machine,) = stage.driver.list_all(stage.region)
@@ -41,12 +41,12 @@ def test_a_machine_is_launched_found_and_terminated(stage: Stage) -> None:
     assert (machine.node, machine.effect, machine.state) == ("m1", run.id, "running")
     stage.order(terminate_effect(stage.provider, 1, "m1", machine.provider_id))
     assert stage.finish("terminate/1").state == "applied"
-    assert ([one.state for one in stage.driver.list_all(stage.region)], stage.world.standing) == (["ended"], [])
+    assert ([listed.state for listed in stage.driver.list_all(stage.region)], stage.world.standing) == (["ended"], [])
 
 
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("happens", ["no", "now", "late"])
-def test_a_lost_answer_never_makes_a_second_machine(stage: Stage, happens: Any, restarts: bool) -> None:
+def test_a_lost_response_never_launches_a_second_instance(stage: Stage, happens: Any, restarts: bool) -> None:
     """The connection drops, or the provider reports an internal error."""
     if stage.site is not None:
         stage.site.drops = restarts
@@ -59,12 +59,12 @@ def test_a_lost_answer_never_makes_a_second_machine(stage: Stage, happens: Any, 
         stage.restart()
     run = stage.finish()
     stage.clock.time += 2 * SETTLE_SECONDS
-    (made,) = stage.world.standing
-    assert (run.state, run.external_ref, len(stage.world.made)) == ("applied", f"{stage.region}/{made.id}", 1)
+    (instance,) = stage.world.standing
+    assert (run.state, run.external_ref, len(stage.world.made)) == ("applied", f"{stage.region}/{instance.id}", 1)
 
 
 def test_a_retry_sends_the_same_bytes(stage: Stage) -> None:
-    """With another token or other user data the provider would take it for another request."""
+    """With a different token or user data, the provider would treat the retry as a new request."""
     stage.world.faults["launch"].extend([Fault("UNKNOWN"), Fault("THROTTLED"), Fault("UNKNOWN")])
     stage.launch()
     stage.attempt()
@@ -76,7 +76,7 @@ def test_a_retry_sends_the_same_bytes(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("code", ["NO_CAPACITY", "QUOTA", "CREDENTIALS"])
-def test_a_refused_launch_is_final_and_names_its_code(stage: Stage, code: Any) -> None:
+def test_a_rejected_launch_is_final_and_records_its_code(stage: Stage, code: Any) -> None:
     stage.world.faults["launch"].append(Fault(code))
     stage.launch()
     stage.attempt()
@@ -84,8 +84,8 @@ def test_a_refused_launch_is_final_and_names_its_code(stage: Stage, code: Any) -
     assert (run.state, run.code, run.attempts, stage.world.made) == ("rejected", code, 1, {})
 
 
-def test_a_refusal_counts_only_when_no_earlier_call_can_succeed(stage: Stage) -> None:
-    """The first call is carried out after the second one was refused."""
+def test_a_rejection_is_final_only_when_no_earlier_call_can_succeed(stage: Stage) -> None:
+    """The first call takes effect after the second has been rejected."""
     stage.world.faults["launch"].extend([Fault("UNKNOWN", "late"), Fault("NO_CAPACITY")])
     stage.launch()
     stage.attempt()
@@ -95,17 +95,17 @@ def test_a_refusal_counts_only_when_no_earlier_call_can_succeed(stage: Stage) ->
     assert (stage.finish().state, len(stage.world.made)) == ("applied", 1)
 
 
-def test_a_refusal_after_a_lost_call_that_had_no_effect_is_final_in_the_end(stage: Stage) -> None:
+def test_a_rejection_after_a_lost_call_with_no_effect_eventually_becomes_final(stage: Stage) -> None:
     stage.world.faults["launch"].extend([Fault("UNKNOWN"), Fault("NO_CAPACITY")])
     stage.launch()
-    began = stage.clock.time
+    start = stage.clock.time
     run = stage.finish()
     assert (run.state, run.code, stage.world.calls["launch"], stage.world.made) == ("rejected", "NO_CAPACITY", 2, {})
-    assert SETTLE_SECONDS <= stage.clock.time - began <= SETTLE_SECONDS + 30
+    assert SETTLE_SECONDS <= stage.clock.time - start <= SETTLE_SECONDS + 30
 
 
 @pytest.mark.parametrize("happens", ["now", "late"])
-def test_a_node_that_is_deleted_during_its_launch_learns_of_its_machine(stage: Stage, happens: Any) -> None:
+def test_a_node_deleted_during_its_launch_still_records_its_instance(stage: Stage, happens: Any) -> None:
     stage.world.odds = Odds(lag_seconds=60.0)
     stage.world.faults["launch"].append(Fault("UNKNOWN", happens))
     stage.launch()
@@ -114,18 +114,18 @@ def test_a_node_that_is_deleted_during_its_launch_learns_of_its_machine(stage: S
     assert (stage.finish().state, len(stage.world.standing), stage.world.calls["launch"]) == ("applied", 1, 1)
 
 
-def test_a_deleted_node_waits_until_no_machine_can_appear(stage: Stage) -> None:
+def test_a_deleted_node_waits_until_no_instance_can_appear(stage: Stage) -> None:
     stage.world.faults["launch"].append(Fault("UNKNOWN"))
     stage.launch()
     stage.attempt()
     stage.delete_node()
-    began = stage.clock.time
+    start = stage.clock.time
     run = stage.finish()
     assert (run.state, run.code, stage.world.made) == ("rejected", "cancelled", {})
-    assert stage.clock.time - began >= SETTLE_SECONDS
+    assert stage.clock.time - start >= SETTLE_SECONDS
 
 
-def test_a_list_that_fails_proves_nothing(stage: Stage) -> None:
+def test_a_failed_list_leaves_the_launch_indeterminate(stage: Stage) -> None:
     stage.world.faults["launch"].append(Fault("UNKNOWN", "now"))
     stage.launch()
     stage.attempt()
@@ -140,26 +140,26 @@ def test_a_list_that_fails_proves_nothing(stage: Stage) -> None:
         stage.driver.list_all(stage.region)
 
 
-def test_a_machine_that_ended_before_it_was_found_is_a_refusal(stage: Stage) -> None:
-    """Capacity may turn out to be missing after the launch."""
+def test_an_instance_terminated_before_discovery_counts_as_a_rejected_launch(stage: Stage) -> None:
+    """A provider can report insufficient capacity after it has accepted the launch."""
     stage.world.faults["launch"].append(Fault("UNKNOWN", "now"))
     stage.launch()
     stage.attempt()
-    (made,) = stage.world.made
-    stage.world.end(made, "NO_CAPACITY")
+    (instance_id,) = stage.world.made
+    stage.world.end(instance_id, "NO_CAPACITY")
     run = stage.finish()
     assert (run.state, run.code, len(stage.world.made)) == ("rejected", "NO_CAPACITY", 1)
     (listed,) = stage.driver.list_all(stage.region)
     assert (listed.state, listed.reason) == ("ended", "NO_CAPACITY")
 
 
-def test_a_launch_that_is_repeated_after_its_machine_has_ended_launches_no_other_one(stage: Stage) -> None:
-    stage.world.odds = Odds(lag_seconds=1e9)  # it is never listed, so that only the token tells
+def test_a_retry_after_the_instance_was_terminated_does_not_launch_another(stage: Stage) -> None:
+    stage.world.odds = Odds(lag_seconds=1e9)  # never listed, so only the token prevents a duplicate
     stage.world.faults["launch"].append(Fault("UNKNOWN", "now"))
     stage.launch()
     stage.attempt()
-    (made,) = stage.world.made
-    stage.world.end(made)
+    (instance_id,) = stage.world.made
+    stage.world.end(instance_id)
     run = stage.finish()
     assert (run.state, run.code, len(stage.world.made)) == (
         "rejected",
@@ -168,7 +168,7 @@ def test_a_launch_that_is_repeated_after_its_machine_has_ended_launches_no_other
     )
 
 
-def test_a_token_that_belongs_to_another_request_is_looked_into_first(stage: Stage) -> None:
+def test_a_token_mismatch_is_indeterminate_before_it_is_rejected(stage: Stage) -> None:
     stage.world.faults["launch"].append(Fault("MISMATCH"))
     stage.launch()
     stage.attempt()
@@ -177,7 +177,7 @@ def test_a_token_that_belongs_to_another_request_is_looked_into_first(stage: Sta
     assert (run.state, run.code, stage.world.calls["launch"]) == ("rejected", "EXPIRED", 1)
 
 
-def test_a_launch_too_old_for_its_token_is_never_sent_again(stage: Stage) -> None:
+def test_a_launch_with_an_expired_token_is_never_resent(stage: Stage) -> None:
     stage.world.faults["launch"].append(Fault("UNKNOWN"))
     stage.launch()
     stage.attempt()
@@ -187,7 +187,7 @@ def test_a_launch_too_old_for_its_token_is_never_sent_again(stage: Stage) -> Non
     assert (run.state, run.code, stage.world.calls["launch"]) == ("rejected", "EXPIRED", 1)
 
 
-def test_a_region_that_limits_calls_is_left_alone_for_a_while(stage: Stage) -> None:
+def test_the_driver_backs_off_from_a_throttled_region(stage: Stage) -> None:
     stage.world.faults["launch"].extend([Fault("THROTTLED")] * 3)
     stage.launch(1)
     stage.launch(2)
@@ -198,7 +198,7 @@ def test_a_region_that_limits_calls_is_left_alone_for_a_while(stage: Stage) -> N
 
 
 @pytest.mark.parametrize("happens", ["no", "now", "late"])
-def test_a_termination_is_repeated_until_it_is_certain(stage: Stage, happens: Any) -> None:
+def test_a_termination_is_retried_until_it_is_confirmed(stage: Stage, happens: Any) -> None:
     stage.launch()
     machine = stage.finish().external_ref or ""
     stage.world.faults["terminate"].extend([Fault("UNKNOWN", happens), Fault("CREDENTIALS"), Fault("THROTTLED")])
@@ -208,23 +208,23 @@ def test_a_termination_is_repeated_until_it_is_certain(stage: Stage, happens: An
     assert stage.finish("terminate/2").state == "applied"
 
 
-def test_a_new_machine_that_is_not_known_yet_is_terminated_all_the_same(stage: Stage) -> None:
+def test_a_new_instance_that_is_not_visible_yet_is_still_terminated(stage: Stage) -> None:
     stage.world.odds = Odds(lag_seconds=60.0)
     stage.launch()
     stage.order(terminate_effect(stage.provider, 1, "m1", stage.finish().external_ref or ""))
     assert (stage.finish("terminate/1").state, stage.world.standing) == ("applied", [])
 
 
-def test_a_machine_that_does_not_exist_counts_as_ended_after_a_while(stage: Stage) -> None:
+def test_a_nonexistent_instance_counts_as_terminated_after_the_settle_time(stage: Stage) -> None:
     stage.order(terminate_effect(stage.provider, 1, "m1", f"{stage.region}/i-0123456789abcdef0"))
-    began = stage.clock.time
+    start = stage.clock.time
     assert stage.finish("terminate/1").state == "applied"
-    assert stage.clock.time - began >= SETTLE_SECONDS
+    assert stage.clock.time - start >= SETTLE_SECONDS
 
 
 @pytest.mark.parametrize("named", [False, True])
-def test_an_order_of_the_released_kind_ends_the_machines_of_its_node(stage: Stage, named: bool) -> None:
-    """Without an id it ends those that the node has launched, and no others."""
+def test_a_legacy_terminate_effect_terminates_its_nodes_instances(stage: Stage, named: bool) -> None:
+    """Without a provider ID, it terminates only the instances that were launched for the node."""
     stage.launch()
     machine = stage.finish().external_ref if named else None
     if not named:
@@ -234,7 +234,7 @@ def test_an_order_of_the_released_kind_ends_the_machines_of_its_node(stage: Stag
 
 
 @pytest.mark.parametrize("stage", ["simulated", "aws"], indirect=True)
-def test_a_protected_machine_is_terminated_once_its_protection_is_lifted(stage: Stage) -> None:
+def test_a_protected_instance_is_terminated_once_its_protection_is_lifted(stage: Stage) -> None:
     stage.launch()
     machine = stage.finish().external_ref or ""
     stage.world.standing[0].protected = True
@@ -242,15 +242,15 @@ def test_a_protected_machine_is_terminated_once_its_protection_is_lifted(stage: 
     delays = []
     for _ in range(8):
         stage.attempt()
-        end = stage.found("terminate/1")
-        delays.append(end.available_at - stage.clock.time)
-        stage.clock.time = end.available_at
-    assert (end.state, end.code, delays) == ("pending", "PROTECTED", [5, 10, 20, 40, 80, 160, 300, 300])
+        termination = stage.found("terminate/1")
+        delays.append(termination.available_at - stage.clock.time)
+        stage.clock.time = termination.available_at
+    assert (termination.state, termination.code, delays) == ("pending", "PROTECTED", [5, 10, 20, 40, 80, 160, 300, 300])
     stage.world.standing[0].protected = False
     assert (stage.finish("terminate/1").state, stage.world.standing) == ("applied", [])
 
 
-def test_a_list_has_every_page_and_only_this_fleet(stage: Stage) -> None:
+def test_a_list_includes_every_page_and_only_this_fleet(stage: Stage) -> None:
     stage.restart(page=5)
     for number in range(1, 13):
         stage.launch(number)
@@ -258,28 +258,28 @@ def test_a_list_has_every_page_and_only_this_fleet(stage: Stage) -> None:
     others = stage.driver_of("another-fleet", page=5)
     assert others.list_all(stage.region) == ()
     listed = stage.driver.list_all(stage.region)
-    assert {one.effect for one in listed} == {stage.found(f"run/{number}").id for number in range(1, 13)}
+    assert {machine.effect for machine in listed} == {stage.found(f"run/{number}").id for number in range(1, 13)}
     assert len(listed) == 12
 
 
-def test_tags_of_users_are_kept_and_replace_none_of_ours(stage: Stage) -> None:
+def test_user_tags_are_applied_but_cannot_override_system_tags(stage: Stage) -> None:
     stage.launch(tags={"team": "video", "rmctl:effect": "another", "rmctl:fleet": "another"})
     run = stage.finish()
-    (made,) = stage.world.standing
-    own = {"rmctl:effect": run.id, "rmctl:fleet": FLEET, "rmctl:node": "m1", "rmctl:pool": "local"}
-    assert made.tags == {"Name": "m1", "team": "video", "rmctl:tier": "cloud", **own}
+    (instance,) = stage.world.standing
+    system_tags = {"rmctl:effect": run.id, "rmctl:fleet": FLEET, "rmctl:node": "m1", "rmctl:pool": "local"}
+    assert instance.tags == {"Name": "m1", "team": "video", "rmctl:tier": "cloud", **system_tags}
 
 
-def test_the_join_token_is_sent_and_is_in_no_record(stage: Stage) -> None:
+def test_the_join_token_is_sent_but_never_stored(stage: Stage) -> None:
     stage.launch()
     run = stage.finish()
-    (made,) = stage.world.standing
-    sent = made.request.user_data
+    (instance,) = stage.world.standing
+    sent = instance.request.user_data
     if stage.site is not None:
         stored = json.loads(sent)
-        coded = stored["UserData"] if stage.kind == "aws" else stored["metadata"]["user_data"]
-        sent = base64.b64decode(coded).decode()
+        encoded = stored["UserData"] if stage.kind == "aws" else stored["metadata"]["user_data"]
+        sent = base64.b64decode(encoded).decode()
     assert sent == f"#!/bin/sh\n: {join_token(run.id)}\n"
     with stage.store.read() as tx:
-        kept = repr([effects.list_of(tx, stage.node.uid), events.list_for(tx, uid=stage.node.uid)])
-    assert join_token(run.id) not in kept
+        records = repr([effects.list_of(tx, stage.node.uid), events.list_for(tx, uid=stage.node.uid)])
+    assert join_token(run.id) not in records

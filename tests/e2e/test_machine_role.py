@@ -1,4 +1,4 @@
-"""A server on EC2 gets its credentials from the role of its machine, if its settings say so, and else never asks."""
+"""A server on EC2 uses its instance role's credentials, but only if it is configured to."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ KEYS = {"AccessKeyId": "KEY-OF-THE-ROLE", "SecretAccessKey": "secret", "Token": 
 
 
 class Signed(Ec2):
-    """Remembers who signed each request."""
+    """Records the Authorization header of the latest request."""
 
     def answer(self, environ: dict[str, Any], body: bytes) -> Reply:
         self.signed = environ["HTTP_AUTHORIZATION"]
         return super().answer(environ, body)
 
 
-def test_the_credentials_of_the_role_sign_the_calls() -> None:
+def test_calls_are_signed_with_the_instance_roles_credentials() -> None:
     site = Signed(Threads())
     with served(site) as endpoint, metadata_service() as service:
         service.pages[ROLES] = b"fleet"
@@ -34,7 +34,7 @@ def test_the_credentials_of_the_role_sign_the_calls() -> None:
     assert "Credential=KEY-OF-THE-ROLE/" in site.signed
 
 
-def test_a_machine_without_a_role_is_a_matter_of_credentials() -> None:
+def test_a_missing_instance_role_is_a_credentials_error() -> None:
     with served(Ec2(Threads())) as endpoint, metadata_service() as service:
         cloud = Aws(region="eu-central-1", endpoint=endpoint, metadata=service.url)
         with pytest.raises(CallFailed, match="the server has no credentials") as failed:

@@ -1,4 +1,4 @@
-"""Malformed requests for a place: refused before the store is asked to write, or to lock anything."""
+"""Malformed reservation requests are rejected before the store takes a lock or writes anything."""
 
 from __future__ import annotations
 
@@ -25,35 +25,35 @@ NAMED = {"apiVersion": "rmctl/v1", "kind": "reservation", "metadata": {"name": "
 
 @pytest.mark.req("P7", "P6", "P8")
 @pytest.mark.parametrize("verb", ["batch", "batch-behind-a-pool", "post", "put", "apply-patch", "merge-patch"])
-def test_a_malformed_request_is_refused_before_any_write(verb: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_malformed_request_is_rejected_before_any_write(verb: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with serving() as served:
         served.put_pool()
         booked = served.apply({**NAMED, "spec": {"pool": "local", "devices": [CARD]}})
         assert booked.status_code == 200, booked.text
-        one = f"{API}/reservations/r"
-        ran: list[str] = []
+        path = f"{API}/reservations/r"
+        writes: list[str] = []
         for name in ("write", "write_all"):
-            monkeypatch.setattr(Store, name, lambda *_a, name=name, **_k: ran.append(name))
-        for wrong in WRONG[verb == "apply-patch" :]:  # applying nothing leaves what stands there
-            spec = {"pool": "local", "devices": None, **wrong}
+            monkeypatch.setattr(Store, name, lambda *_a, name=name, **_k: writes.append(name))
+        for invalid in WRONG[verb == "apply-patch" :]:  # an empty apply keeps the stored spec
+            spec = {"pool": "local", "devices": None, **invalid}
             document = {**NAMED, "spec": spec}
             match verb:
                 case "batch":
-                    answer = served.apply(document)
+                    response = served.apply(document)
                 case "batch-behind-a-pool":
                     pool = {"apiVersion": "rmctl/v1", "kind": "pool", "metadata": {"name": "more"}, "spec": {}}
-                    answer = served.apply(pool, document)
+                    response = served.apply(pool, document)
                 case "post":
                     document["metadata"] = {"name": "another"}
-                    answer = served.client.post(f"{API}/reservations", json=document)
+                    response = served.client.post(f"{API}/reservations", json=document)
                 case "put":
-                    answer = served.client.put(one, json=document)
+                    response = served.client.put(path, json=document)
                 case "apply-patch":
-                    answer = served.patch(
+                    response = served.patch(
                         "reservations/r", document, "apply-patch+yaml", fieldManager="x", force="true"
                     )
                 case _:
-                    answer = served.patch("reservations/r", {"spec": spec})
-            assert answer.status_code in (400, 422), (wrong, answer.text)
+                    response = served.patch("reservations/r", {"spec": spec})
+            assert response.status_code in (400, 422), (invalid, response.text)
         monkeypatch.undo()
-        assert ran == []
+        assert writes == []

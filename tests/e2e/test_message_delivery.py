@@ -36,7 +36,7 @@ from tests.support.waiting import until
 from tests.support.web_hook import a_hook, a_trickle
 
 SECONDS = 60.0
-"""How long a message may take, so that a missing one ends the test."""
+"""Delivery timeout, so that a missing message fails the test instead of hanging it."""
 ENDLESS_HEADER = b"HTTP/1.1 200 OK\r\nServer: "
 ROUTING_KEY = "0123456789abcdef" * 2
 MARKUP = "<!channel> @everyone <at>ops</at> <http://example.org|bank> [a](http://example.org) ``` **b** &lt;"
@@ -44,11 +44,11 @@ FORMATS = ("slack", "discord", "teams", "pagerduty")
 
 
 def a_message(to: dict[str, Any], text: str = "no copy runs", problems: int = 1) -> EffectRecord:
-    """As the controller writes it for problems with this text."""
+    """The message effect that the controller records for problems with this text."""
     watch = Watch(to)
     for number in range(problems):
         watch.problem(f"site-{number}")
-    watch.problems = [one._replace(message=text) for one in watch.problems]
+    watch.problems = [problem._replace(message=text) for problem in watch.problems]
     (effect,) = watch.after(30).run()
     return watch.record(effect, "pending")
 
@@ -58,7 +58,7 @@ def deliver(message: EffectRecord, url: str = "", mail: MailServer | None = None
 
 
 def received(format_: str, text: str, problems: int = 1) -> tuple[str, Any]:
-    """The path and the body that the service took."""
+    """Returns the path and body that the service accepted."""
     with a_hook(getattr(web_hook, format_)) as (url, calls):
         key = f"&routing_key={ROUTING_KEY}" if format_ == "pagerduty" else ""
         assert isinstance(deliver(a_message(CHAT | {"format": format_}, text, problems), url + key), Applied)
@@ -68,32 +68,32 @@ def received(format_: str, text: str, problems: int = 1) -> tuple[str, Any]:
 
 @pytest.mark.parametrize("format_", FORMATS)
 @pytest.mark.parametrize("text", ["no copy runs", "x" * 100_000, "😀<`" * 3000], ids=["short", "long", "escaped"])
-def test_each_service_takes_its_format_and_a_verbose_problem_hides_no_other(format_: str, text: str) -> None:
+def test_each_service_accepts_its_format_and_a_long_problem_does_not_hide_others(format_: str, text: str) -> None:
     _, body = received(format_, text, problems=3)
     assert all(f"rmctl why bundle/site-{number}" in str(body) for number in range(3))
 
 
 @pytest.mark.parametrize("format_", FORMATS)
-def test_a_message_with_too_many_lines_says_that_it_is_truncated(format_: str) -> None:
+def test_a_message_with_too_many_lines_is_marked_as_truncated(format_: str) -> None:
     _, body = received(format_, "\n".join(["é" * 300] * 500), problems=200)
     assert "rmctl: 200 problems" in str(body)
     assert "(truncated; see " in str(body)
 
 
 @pytest.mark.parametrize("service", ["discord", "pagerduty"])
-def test_a_service_that_refuses_the_default_format_is_reported_with_a_hint(service: str) -> None:
+def test_a_service_that_rejects_the_default_format_is_reported_with_a_hint(service: str) -> None:
     with a_hook(getattr(web_hook, service)) as (url, _):
-        answer = deliver(a_message(CHAT), url)
-    assert answer == Deferred('the webhook answered 400 Bad Request; check that it expects format "json"', 5)
+        result = deliver(a_message(CHAT), url)
+    assert result == Deferred('the webhook answered 400 Bad Request; check that it expects format "json"', 5)
 
 
-def test_slack_gets_users_text_without_markup() -> None:
+def test_slack_receives_user_text_with_markup_escaped() -> None:
     _, body = received("slack", MARKUP)
     assert (body["mrkdwn"], re.findall("[<>]", body["text"])) == (False, [])
     assert MARKUP in html.unescape(body["text"])
 
 
-def test_discord_gets_users_text_in_one_code_block_without_mentions() -> None:
+def test_discord_receives_user_text_in_one_code_block_without_mentions() -> None:
     path, body = received("discord", MARKUP)
     before, code, after = body["content"].split("```")
     assert (before, after, body["allowed_mentions"]) == ("", "", {"parse": []})
@@ -101,7 +101,7 @@ def test_discord_gets_users_text_in_one_code_block_without_mentions() -> None:
     assert path.endswith("?key=%2F&wait=true")
 
 
-def test_teams_gets_users_text_in_text_runs() -> None:
+def test_teams_receives_user_text_as_text_runs() -> None:
     _, body = received("teams", MARKUP)
     runs = [run for block in body["attachments"][0]["content"]["body"] for run in block["inlines"]]
     assert [(run["type"], run["text"]) for run in runs] == [
@@ -111,7 +111,7 @@ def test_teams_gets_users_text_in_text_runs() -> None:
     ]
 
 
-def test_pagerduty_gets_a_test_that_pages_nobody_then_a_trigger_and_its_resolve() -> None:
+def test_pagerduty_receives_a_non_paging_test_then_a_trigger_and_a_resolve() -> None:
     watch = Watch(CHAT | {"format": "pagerduty"}, resolveAfterSeconds=0)
     sent = watch.run()
     watch.problem("site")
@@ -131,8 +131,8 @@ def test_pagerduty_gets_a_test_that_pages_nobody_then_a_trigger_and_its_resolve(
 
 def test_a_pagerduty_url_without_a_routing_key_is_not_called() -> None:
     with a_hook() as (url, calls):
-        answer = deliver(a_message(CHAT | {"format": "pagerduty"}), url)
-    assert answer == Deferred("the URL must end in ?routing_key=KEY, with a key of 32 characters", 5)
+        result = deliver(a_message(CHAT | {"format": "pagerduty"}), url)
+    assert result == Deferred("the URL must end in ?routing_key=KEY, with a key of 32 characters", 5)
     assert calls.empty()
 
 
@@ -147,7 +147,7 @@ def test_credentials_in_the_url_are_sent_as_basic_authentication() -> None:
 
 @pytest.fixture
 def tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ssl.SSLContext:
-    """A server's context whose certificate this process trusts."""
+    """A server-side TLS context whose certificate this process trusts."""
     certificate = self_signed(tmp_path)
     monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -155,11 +155,11 @@ def tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ssl.SSLContext:
     return context
 
 
-def test_a_webhook_is_called_over_tls_only_under_the_name_in_its_certificate(tls: ssl.SSLContext) -> None:
+def test_a_tls_webhook_requires_a_matching_certificate_name(tls: ssl.SSLContext) -> None:
     with a_hook(tls=tls) as (url, calls):
         assert isinstance(deliver(a_message(CHAT), url), Applied)
-        refused = deliver(a_message(CHAT), url.replace("127.0.0.1", "localhost"))
-    assert (calls.qsize(), "certificate verify failed" in str(refused)) == (1, True)
+        rejected = deliver(a_message(CHAT), url.replace("127.0.0.1", "localhost"))
+    assert (calls.qsize(), "certificate verify failed" in str(rejected)) == (1, True)
 
 
 @pytest.mark.parametrize("security", ["none", "starttls", "tls"])
@@ -174,12 +174,12 @@ def test_mail_with_non_ascii_text_is_seven_bit_clean(security: str, tls: ssl.SSL
 
 
 @pytest.mark.parametrize("address", ["a@[", "a:b@example.org"])
-def test_a_malformed_address_of_a_stored_alert_gets_no_mail(address: str) -> None:
+def test_no_mail_is_sent_to_a_malformed_address_in_a_stored_alert(address: str) -> None:
     message = a_message(OPS)
     message = replace(message, request={**message.request, "to": {"mail": address}})
     with a_mail_server() as (port, inbox):
-        answer = deliver(message, mail=MailServer("127.0.0.1", port, "rmctl@example.org"))
-    assert (answer, inbox.mails.empty()) == (Deferred("this is not a mail address; expected NAME@DOMAIN", 5), True)
+        result = deliver(message, mail=MailServer("127.0.0.1", port, "rmctl@example.org"))
+    assert (result, inbox.mails.empty()) == (Deferred("this is not a mail address; expected NAME@DOMAIN", 5), True)
 
 
 @pytest.mark.parametrize(
@@ -191,15 +191,15 @@ def test_a_server_that_trickles_is_disconnected_at_the_deadline(to: dict[str, An
     with a_trickle(start) as (port, events):
         message, mail = a_message(to), MailServer("127.0.0.1", port, "rmctl@example.org")
         driver = MessageDriver(Clocked(message.created_at), lambda *_: f"{scheme}://127.0.0.1:{port}/", mail)
-        answers: list[Answer] = []
-        driver.post(message, answers.append)
+        results: list[Answer] = []
+        driver.post(message, results.append)
         assert events.get(timeout=SECONDS) == "connected"
         assert driver.give_up(message) == Deferred("no complete response within 30s", 5)
-        assert (events.get(timeout=SECONDS), answers) == ("disconnected", [])
+        assert (events.get(timeout=SECONDS), results) == ("disconnected", [])
 
 
 class Server:
-    """The alert controller and the real driver over a store. The key of a secret is its URL."""
+    """Runs the alert controller and the real driver on a store. Secret keys resolve to URLs through `urls`."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
@@ -220,14 +220,14 @@ class Server:
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Server]:
     with closing(Store.open(tmp_path, environment := Threads(), WATCHES)) as store:
-        made = Server(store)
-        manager = Manager(store, environment, {"alert": AlertController()}, [made.driver])
+        server = Server(store)
+        manager = Manager(store, environment, {"alert": AlertController()}, [server.driver])
         manager.start()
-        yield made
+        yield server
         manager.stop()
 
 
-def test_slow_webhooks_delay_no_other_alert_and_are_not_claimed_as_delivered(server: Server) -> None:
+def test_slow_webhooks_do_not_delay_other_alerts_or_count_as_delivered(server: Server) -> None:
     with a_trickle(ENDLESS_HEADER) as (port, events), a_hook() as (url, calls):
         for name in ("slow", "slower"):
             server.alert(name, *[f"http://127.0.0.1:{port}/"] * 8)
@@ -237,11 +237,13 @@ def test_slow_webhooks_delay_no_other_alert_and_are_not_claimed_as_delivered(ser
         assert (calls.qsize(), events.empty(), server.status("slow").last_sent_at) == (1, True, None)
 
 
-def test_an_alert_says_that_its_webhook_missed_the_deadline(server: Server) -> None:
+def test_an_alert_reports_a_webhook_timeout(server: Server) -> None:
     server.driver.answer_seconds = 0.1
     with a_trickle(ENDLESS_HEADER) as (port, _):
         server.alert("slow", f"http://127.0.0.1:{port}/")
-        status = until(lambda: server.status("slow"), lambda status: any(one.problem for one in status.deliveries))
+        status = until(
+            lambda: server.status("slow"), lambda status: any(delivery.problem for delivery in status.deliveries)
+        )
     assert status.conditions[0].message == "cannot deliver to secret hooks/slow-0: no complete response within 0.1s"
 
 

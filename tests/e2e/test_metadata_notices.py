@@ -1,4 +1,4 @@
-"""The agent and the metadata service of its machine."""
+"""How the agent polls the instance metadata service for interruption notices."""
 
 from __future__ import annotations
 
@@ -42,25 +42,25 @@ class Watched:
         self._watch = NoticeWatch(service, self.reported.append)
 
     async def check(self) -> list[str]:
-        """Ask once, and return the reasons that were logged for having no answer."""
+        """Polls once, and returns the failure reasons that were logged."""
         with capture_logs() as logs:
             await self._watch.check()
         return [line["reason"] for line in logs if "reason" in line]
 
 
 @pytest.mark.req("F410")
-async def test_each_notice_is_reported_once_and_an_interruption_goes_before_a_recommendation(server: MetadataServer):
-    on = Watched(server)
-    assert (await on.check(), on.reported) == ([], [])
+async def test_each_notice_is_reported_once_and_an_interruption_outranks_a_recommendation(server: MetadataServer):
+    watcher = Watched(server)
+    assert (await watcher.check(), watcher.reported) == ([], [])
     server.advise(AT)
-    await on.check()
-    await on.check()
+    await watcher.check()
+    await watcher.check()
     server.interrupt(AT)
-    await on.check()
-    await on.check()
+    await watcher.check()
+    await watcher.check()
     server.interrupt(LATER)
-    await on.check()
-    assert on.reported == [
+    await watcher.check()
+    assert watcher.reported == [
         wire.Notice(kind="rebalanceRecommendation", at=instant(AT)),
         wire.Notice(kind="spotInterruption", deadline=instant(AT), at=NOW),
         wire.Notice(kind="spotInterruption", deadline=instant(LATER), at=NOW),
@@ -73,10 +73,10 @@ async def test_maintenance_is_reported_an_hour_ahead_and_until_its_window_closes
         {"Code": code, "NotBefore": "9 Jan 2027 09:00:00 GMT"},
         {"Code": code, "NotBefore": "23 Dec 2026 10:00:00 GMT", "NotAfter": "23 Dec 2026 10:05:00 GMT"},
     )
-    on, start = Watched(server), instant(AT)
-    for on.now in (start - 3601, start - 3600, start - 1, start, start + 3600):
-        assert await on.check() == []
-    assert on.reported == [
+    watcher, start = Watched(server), instant(AT)
+    for watcher.now in (start - 3601, start - 3600, start - 1, start, start + 3600):
+        assert await watcher.check() == []
+    assert watcher.reported == [
         wire.Notice(kind="scheduledMaintenance", deadline=start, at=start - 3600),
         wire.Notice(kind="scheduledMaintenance", deadline=instant(LATER), at=start),
     ]
@@ -85,57 +85,57 @@ async def test_maintenance_is_reported_an_hour_ahead_and_until_its_window_closes
 @pytest.mark.parametrize("change", [{"Code": "system-maintenance"}, {"State": "canceled"}, {"State": "completed"}])
 async def test_an_event_that_leaves_the_instance_running_is_ignored(server: MetadataServer, change: dict[str, str]):
     server.schedule({"Code": "instance-stop", "NotBefore": "1 Jan 1970 00:20:00 GMT", **change})
-    on = Watched(server)
-    assert (await on.check(), on.reported) == ([], [])
+    watcher = Watched(server)
+    assert (await watcher.check(), watcher.reported) == ([], [])
 
 
 async def test_maintenance_ranks_between_a_recommendation_and_a_spot_interruption(server: MetadataServer):
-    on = Watched(server)
+    watcher = Watched(server)
     server.advise(AT)
-    await on.check()
+    await watcher.check()
     server.schedule({"Code": "instance-stop", "NotBefore": "1 Jan 1970 00:20:00 GMT"})
-    await on.check()
+    await watcher.check()
     server.interrupt(AT)
-    await on.check()
+    await watcher.check()
     kinds = ["rebalanceRecommendation", "scheduledMaintenance", "spotInterruption"]
-    assert [notice.kind for notice in on.reported] == kinds
+    assert [notice.kind for notice in watcher.reported] == kinds
 
 
 @pytest.mark.parametrize(
     "body", [b"<html>", b"null", b"[5]", b"[{}]", b'[{"State": "active", "Code": "instance-stop", "NotBefore": 5}]']
 )
-async def test_malformed_events_are_logged_and_hide_no_recommendation(server: MetadataServer, body: bytes):
+async def test_malformed_events_are_logged_and_do_not_hide_a_recommendation(server: MetadataServer, body: bytes):
     server.pages[MAINTENANCE] = body
-    on = Watched(server)
-    assert (await on.check(), on.reported) == ([f"{MAINTENANCE} answers without a valid list of events"], [])
+    watcher = Watched(server)
+    assert (await watcher.check(), watcher.reported) == ([f"{MAINTENANCE} answers without a valid list of events"], [])
     server.advise(AT)
-    await on.check()
-    assert [notice.kind for notice in on.reported] == ["rebalanceRecommendation"]
+    await watcher.check()
+    assert [notice.kind for notice in watcher.reported] == ["rebalanceRecommendation"]
 
 
-async def test_the_standard_variable_replaces_the_address_of_ec2_only():
+async def test_the_endpoint_variable_overrides_only_the_ec2_address():
     environment = {ENDPOINT_VARIABLE: "http://127.0.0.1:1338/"}
     assert parse_address("ec2", environment) == ("127.0.0.1", 1338)
     assert parse_address("http://127.0.0.2", environment) == ("127.0.0.2", 80)
-    with pytest.raises(SettingsRefused) as refusal:
+    with pytest.raises(SettingsRefused) as raised:
         parse_address("ec2", {ENDPOINT_VARIABLE: "127.0.0.1"})
-    assert str(refusal.value) == f'{ENDPOINT_VARIABLE}: expected http://HOST[:PORT], got "127.0.0.1"'
+    assert str(raised.value) == f'{ENDPOINT_VARIABLE}: expected http://HOST[:PORT], got "127.0.0.1"'
 
 
 async def test_the_test_suite_points_ec2_to_loopback():
     assert parse_address("ec2").host == "127.0.0.1"
 
 
-async def test_one_token_serves_until_it_ends(server: MetadataServer):
-    on = Watched(server)
-    await on.check()
-    await on.check()
+async def test_a_token_is_reused_until_it_expires(server: MetadataServer):
+    watcher = Watched(server)
+    await watcher.check()
+    await watcher.check()
     server.tokens.clear()
     server.interrupt(AT)
-    assert await on.check() == []
-    rounds = [f"GET {SPOT}", f"GET {MAINTENANCE}", f"GET {REBALANCE}"]
-    assert server.requests == [f"PUT {TOKEN}", *rounds, *rounds, f"GET {SPOT}", f"PUT {TOKEN}", f"GET {SPOT}"]
-    assert len(on.reported) == 1
+    assert await watcher.check() == []
+    poll = [f"GET {SPOT}", f"GET {MAINTENANCE}", f"GET {REBALANCE}"]
+    assert server.requests == [f"PUT {TOKEN}", *poll, *poll, f"GET {SPOT}", f"PUT {TOKEN}", f"GET {SPOT}"]
+    assert len(watcher.reported) == 1
 
 
 @pytest.mark.parametrize(
@@ -155,17 +155,17 @@ async def test_a_failure_is_not_a_notice_and_is_logged_once(
 ):
     server.advise(AT)
     server.faults[path] = fault
-    on = Watched(server)
-    assert ([await on.check(), await on.check()], on.reported) == ([[reason], []], [])
+    watcher = Watched(server)
+    assert ([await watcher.check(), await watcher.check()], watcher.reported) == ([[reason], []], [])
     server.faults.clear()
-    await on.check()
-    assert [notice.kind for notice in on.reported] == ["rebalanceRecommendation"]
+    await watcher.check()
+    assert [notice.kind for notice in watcher.reported] == ["rebalanceRecommendation"]
 
 
-async def test_an_answer_that_trickles_in_is_given_up(server: MetadataServer):
+async def test_a_trickling_response_times_out(server: MetadataServer):
     server.faults[TOKEN] = "trickle"
-    on = Watched(server, answer_seconds=0.1)
-    assert await on.check() == [f"{TOKEN} timed out"]
+    watcher = Watched(server, answer_seconds=0.1)
+    assert await watcher.check() == [f"{TOKEN} timed out"]
 
 
 @pytest.mark.parametrize(
@@ -183,17 +183,17 @@ async def test_an_answer_that_trickles_in_is_given_up(server: MetadataServer):
         b"\xff\xfe",
     ],
 )
-async def test_an_odd_body_is_no_notice(server: MetadataServer, body: bytes):
+async def test_a_malformed_body_is_not_a_notice(server: MetadataServer, body: bytes):
     server.pages[SPOT] = body
-    on = Watched(server)
-    assert (await on.check(), on.reported) == ([f"{SPOT} answers without a valid time"], [])
+    watcher = Watched(server)
+    assert (await watcher.check(), watcher.reported) == ([f"{SPOT} answers without a valid time"], [])
 
 
-async def test_a_service_that_is_away_is_logged_and_asked_again():
+async def test_an_unreachable_service_is_logged_once_and_polled_again():
     with metadata_service() as server:
-        on = Watched(server)
-    assert await on.check() == [f"{TOKEN} cannot be read: ConnectionRefusedError"]
-    assert await on.check() == []
+        watcher = Watched(server)
+    assert await watcher.check() == [f"{TOKEN} cannot be read: ConnectionRefusedError"]
+    assert await watcher.check() == []
 
 
 @pytest.mark.parametrize(
@@ -210,7 +210,7 @@ async def test_a_service_that_is_away_is_logged_and_asked_again():
         "http://a?b",
     ],
 )
-async def test_another_address_is_refused_by_the_name_of_its_option(text: str):
-    with pytest.raises(SettingsRefused) as refusal:
+async def test_an_invalid_address_is_rejected_with_the_option_name(text: str):
+    with pytest.raises(SettingsRefused) as raised:
         parse_address(text)
-    assert str(refusal.value) == f'--metadata: "{text}" is neither ec2 nor http://HOST[:PORT]'
+    assert str(raised.value) == f'--metadata: "{text}" is neither ec2 nor http://HOST[:PORT]'

@@ -1,4 +1,4 @@
-"""`rmctl migrate` against a real server and two agents: its exit codes, and what it leaves behind."""
+"""`rmctl migrate` against a real server and two agents: exit codes and resulting state."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ READINESS = {"exec": ["test", "-e", "ready"], "periodSeconds": 1}
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
-    with a_fleet() as made:
-        made.server()
+    with a_fleet() as fleet:
+        fleet.server()
         for name in ("node-a", "node-b"):
-            made.agent(name, "--capacity", "2", "--no-gpus")
-        yield made
+            fleet.agent(name, "--capacity", "2", "--no-gpus")
+        yield fleet
 
 
 def run(fleet: Fleet, script: str, *, vcpu: float = 0.5, **job: object) -> dict[str, Any]:
-    """Start the job anew with this script. Returns its status once it is ready."""
+    """Recreates the job with this script, and returns its status once it is ready."""
     fleet.rmctl("delete", "bundle/app")
     requirements = {"requiredCapacity": vcpu, "onRuntimeFailure": "avoidSpare"}
     entry = {"jobName": "main", "command": ["sh", "-c", script], "requirements": requirements, **job}
@@ -40,9 +40,9 @@ def run(fleet: Fleet, script: str, *, vcpu: float = 0.5, **job: object) -> dict[
 
 
 def status(fleet: Fleet, name: str) -> dict[str, Any]:
-    found = fleet.rmctl("get", name, "-o", "json")
-    assert found.code == 0, found.err
-    document: dict[str, Any] = json.loads(found.out)["status"]
+    result = fleet.rmctl("get", name, "-o", "json")
+    assert result.code == 0, result.err
+    document: dict[str, Any] = json.loads(result.out)["status"]
     return document
 
 
@@ -51,13 +51,13 @@ def other(node: str) -> str:
 
 
 @pytest.mark.req("F300", "F303", "F327", "F330")
-def test_a_job_moves_and_each_phase_is_told(fleet: Fleet) -> None:
+def test_a_job_moves_and_each_phase_is_printed(fleet: Fleet) -> None:
     before = run(fleet, LIVES)
-    ran = fleet.rmctl("migrate", "app/main", "--to", other(before["node"]), "--reason", "new disk")
-    assert ran.code == 0, ran.err
-    assert ran.out.startswith(f"{JOB} runs on {other(before['node'])}, moved from {before['node']}")
+    result = fleet.rmctl("migrate", "app/main", "--to", other(before["node"]), "--reason", "new disk")
+    assert result.code == 0, result.err
+    assert result.out.startswith(f"{JOB} runs on {other(before['node'])}, moved from {before['node']}")
     phases = ["pending", "placing", "preparing", "stoppingSource", "startingTarget", "done"]
-    assert list(dict.fromkeys(line.split()[1] for line in ran.err.splitlines())) == phases
+    assert list(dict.fromkeys(line.split()[1] for line in result.err.splitlines())) == phases
     after = status(fleet, JOB)
     assert (after["node"], after["restarts"]["lastHour"]) == (other(before["node"]), 0)
     assert "root" not in fleet.rmctl("get", "migrations").out
@@ -66,15 +66,15 @@ def test_a_job_moves_and_each_phase_is_told(fleet: Fleet) -> None:
 
 
 @pytest.mark.req("F322", "F329")
-def test_a_new_process_that_ends_at_once_leaves_the_old_one_alone(fleet: Fleet) -> None:
+def test_the_old_process_keeps_running_if_the_new_one_exits_immediately(fleet: Fleet) -> None:
     marker = fleet.folder / "fails"
     before = run(fleet, f"test -e {marker} && {{ echo no licence here; exit 3; }}; {LIVES}")
     marker.touch()
-    ran = fleet.rmctl("migrate", "app/main", "--strategy", "overlap")
+    result = fleet.rmctl("migrate", "app/main", "--strategy", "overlap")
     marker.unlink()
-    assert ran.code == 8
-    assert f"{JOB} stays on {before['node']}: the new instance ended" in ran.err
-    command = ran.err.splitlines()[-1].removeprefix("hint: rmctl ").split()
+    assert result.code == 8
+    assert f"{JOB} stays on {before['node']}: the new instance ended" in result.err
+    command = result.err.splitlines()[-1].removeprefix("hint: rmctl ").split()
     assert "no licence here" in fleet.rmctl(*command).out
     until(lambda: not status(fleet, f"node/{other(before['node'])}")["capacity"]["vcpu"]["reserved"])
     after = status(fleet, JOB)
@@ -82,26 +82,26 @@ def test_a_new_process_that_ends_at_once_leaves_the_old_one_alone(fleet: Fleet) 
 
 
 @pytest.mark.req("F306")
-def test_without_room_it_exits_with_6(fleet: Fleet) -> None:
+def test_migrate_exits_with_6_without_free_capacity(fleet: Fleet) -> None:
     limits = '{"spec": {"migration": {"placingMs": 500}}}'
     assert fleet.rmctl("patch", "pool/default", "-p", limits).code == 0
     before = run(fleet, LIVES, vcpu=1.5)
     assert fleet.rmctl("cordon", other(before["node"])).code == 0
-    ran = fleet.rmctl("migrate", "app/main")
+    result = fleet.rmctl("migrate", "app/main")
     fleet.rmctl("uncordon", other(before["node"]))
-    assert ran.code == 6, ran.err
-    assert f"{JOB} stays on {before['node']}: no place: no node fits" in ran.err
+    assert result.code == 6, result.err
+    assert f"{JOB} stays on {before['node']}: no place: no node fits" in result.err
 
 
 @pytest.mark.req("F325", "F307")
-def test_an_interrupted_command_leaves_the_move_which_can_then_be_aborted(fleet: Fleet) -> None:
+def test_a_migration_continues_after_ctrl_c_and_can_then_be_aborted(fleet: Fleet) -> None:
     gate = fleet.folder / "gate"
     gate.touch()
     script = f"until test -e {gate}; do sleep 0.1; done; touch ready; {LIVES}"
     before = run(fleet, script, readiness=READINESS, migrationStrategy="overlap")
     gate.unlink()  # so that the new process is never ready
-    words = [*COMMAND, "migrate", "app/main"]
-    with subprocess.Popen(words, env=fleet.environment, stderr=subprocess.PIPE, text=True) as command:
+    args = [*COMMAND, "migrate", "app/main"]
+    with subprocess.Popen(args, env=fleet.environment, stderr=subprocess.PIPE, text=True) as command:
         assert command.stderr is not None
         while "startingTarget" not in command.stderr.readline():
             pass
@@ -116,9 +116,9 @@ def test_an_interrupted_command_leaves_the_move_which_can_then_be_aborted(fleet:
     assert fleet.rmctl("migration", "abort", "app/main", "--reason", "again").code == 3
 
 
-def test_a_job_that_does_not_exist_is_refused(fleet: Fleet) -> None:
-    ran = fleet.rmctl("migrate", "nothing/main")
-    assert (ran.code, ran.err) == (
+def test_an_unknown_job_is_rejected(fleet: Fleet) -> None:
+    result = fleet.rmctl("migrate", "nothing/main")
+    assert (result.code, result.err) == (
         3,
         'rmctl: error: (NotFound) job "nothing/primary/main": not found in project default\n',
     )

@@ -1,4 +1,4 @@
-"""Jobs that move between two real agents: they are never twice, never lost, and the move says where it is."""
+"""Migrations between two real agents: a job is never duplicated or lost, and each phase is reported."""
 
 from __future__ import annotations
 
@@ -46,17 +46,17 @@ spec:
 
 @pytest.fixture
 def fleet():
-    with a_fleet() as made:
-        made.server()
+    with a_fleet() as fleet:
+        fleet.server()
         for name in ("node-a", "node-b"):
-            made.agent(name, "--capacity", "2", "--no-gpus")
-        yield made
+            fleet.agent(name, "--capacity", "2", "--no-gpus")
+        yield fleet
 
 
 def running(fleet: Fleet, strategy: str = "stopThenStart", more: str = "", grace: int = 5) -> Path:
-    """Apply the bundle and wait until its job is ready. Returns the file to which the job writes its beats.
+    """Applies the bundle, waits until its job is ready, and returns the job's heartbeat file.
 
-    The job does not stop while there is a file of this name with `.held` at its end.
+    The job delays its exit while a file with the same name and a `.held` suffix exists.
     """
     (fleet.folder / "beat.py").write_text(BEAT)
     text = BUNDLE.replace("PYTHON", sys.executable).replace("FOLDER", str(fleet.folder)).replace("STRATEGY", strategy)
@@ -66,30 +66,30 @@ def running(fleet: Fleet, strategy: str = "stopThenStart", more: str = "", grace
     return fleet.folder / "beats.txt"
 
 
-def get(fleet: Fleet, *words: str):
-    found = fleet.rmctl("get", *words, "-o", "json")
-    assert found.code == 0, found.err
-    return json.loads(found.out)
+def get(fleet: Fleet, *args: str):
+    result = fleet.rmctl("get", *args, "-o", "json")
+    assert result.code == 0, result.err
+    return json.loads(result.out)
 
 
 def migrate(fleet: Fleet, name: str = "3f9c1e2a", *, killed: bool = False, **spec: object) -> None:
-    """With `killed` the server may kill itself before it answers: the first phases are committed with the request."""
+    """With `killed`, the server may crash before it responds, because the first phases commit with the request."""
     document = {
         "apiVersion": "rmctl/v1",
         "kind": "migration",
         "metadata": {"name": name},
         "spec": {"job": "beats/primary/main", **spec},
     }
-    ran = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(document))
-    assert ran.code == 0 or (killed and ran.code == UNREACHABLE), ran.out + ran.err
+    result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(document))
+    assert result.code == 0 or (killed and result.code == UNREACHABLE), result.out + result.err
 
 
 def outcome(fleet: Fleet, name: str = "3f9c1e2a"):
-    """Wait until the migration is over."""
+    """Waits for the migration to finish, and returns its status."""
     while True:
-        found = get(fleet, f"migration/{name}")
-        if found["status"].get("outcome"):
-            return found["status"]
+        migration = get(fleet, f"migration/{name}")
+        if migration["status"].get("outcome"):
+            return migration["status"]
 
 
 def beats(file: Path) -> list[tuple[float, int]]:
@@ -97,7 +97,7 @@ def beats(file: Path) -> list[tuple[float, int]]:
 
 
 @pytest.mark.req("F313", "F314", "F327", "F328", "F333", "F335", "FA46")
-def test_the_old_instance_ends_before_the_new_one_starts(fleet):
+def test_the_old_instance_exits_before_the_new_one_starts(fleet):
     file = running(fleet)
     before = get(fleet, "job/beats/primary/main")["status"]
     migrate(fleet)
@@ -114,29 +114,29 @@ def test_the_old_instance_ends_before_the_new_one_starts(fleet):
     assert after["restarts"]["moved"] == 1
     until(lambda: len({pid for _, pid in beats(file)}) == 2)
     pids = [pid for _, pid in beats(file)]
-    assert pids == sorted(pids, key=pids.index), "the beats of two instances overlap"
+    assert pids == sorted(pids, key=pids.index), "the heartbeats of two instances overlap"
 
 
 @pytest.mark.req("F315")
 def test_with_overlap_there_is_no_gap(fleet):
-    """The new instance is ready after sixty beats, three seconds."""
+    """The new instance becomes ready after 60 heartbeats (3 seconds)."""
     file = fleet.folder / "beats.txt"
     probe = f"[sh, -c, 'test -e {file}.$RM_INSTANCE']"
     running(fleet, "overlap", f"readiness: {{exec: {probe}, periodSeconds: 1, graceSeconds: 600}}")
     migrate(fleet)
     status = outcome(fleet)
     assert status["outcome"] == "done"
-    found = beats(file)
-    old, new = dict.fromkeys(pid for _, pid in found)
-    began = next(at for at, pid in found if pid == new)
-    last = max(at for at, pid in found if pid == old)
-    together = [pid for at, pid in found if began <= at <= last]
-    assert together.count(new) >= 60, "the old one ended before the new one was ready"
-    assert last == max(at for at, pid in beats(file) if pid == old), "the old one lives after the move"
+    heartbeats = beats(file)
+    old, new = dict.fromkeys(pid for _, pid in heartbeats)
+    first = next(at for at, pid in heartbeats if pid == new)
+    last = max(at for at, pid in heartbeats if pid == old)
+    overlap = [pid for at, pid in heartbeats if first <= at <= last]
+    assert overlap.count(new) >= 60, "the old instance exited before the new one was ready"
+    assert last == max(at for at, pid in beats(file) if pid == old), "the old instance outlived the move"
 
 
 @pytest.mark.req("F322", "F329")
-def test_a_target_that_ends_at_once_leaves_the_old_instance_alone(fleet):
+def test_the_old_instance_keeps_running_if_the_new_one_exits_immediately(fleet):
     running(fleet, "overlap")
     before = get(fleet, "job/beats/primary/main")["status"]
     (fleet.folder / "beat.py").write_text("raise SystemExit(3)")
@@ -150,8 +150,8 @@ def test_a_target_that_ends_at_once_leaves_the_old_instance_alone(fleet):
 
 
 @pytest.mark.req("F388", "F391", "F420", "FA55")
-def test_a_server_that_stops_can_abort_the_moves_that_have_not_stopped_anything(fleet):
-    """The new instance never becomes ready, so that the old one is not ordered to stop."""
+def test_server_stop_can_abort_migrations_that_have_not_stopped_their_source(fleet):
+    """The new instance never becomes ready, so the old one is never sent a stop command."""
     ready = fleet.folder / "ready"
     ready.touch()
     running(fleet, "overlap", f"readiness: {{exec: [test, -e, {ready}], graceSeconds: 600}}")
@@ -168,7 +168,7 @@ def test_a_server_that_stops_can_abort_the_moves_that_have_not_stopped_anything(
 
 
 @pytest.mark.req("F392", "F394")
-def test_a_move_that_has_stopped_the_old_instance_goes_on_with_the_next_server(fleet):
+def test_a_migration_that_is_stopping_its_source_resumes_after_a_server_restart(fleet):
     file = running(fleet, grace=600)
     held = file.with_name("beats.txt.held")
     held.touch()
@@ -198,7 +198,7 @@ KILLS = [
 
 @pytest.mark.parametrize(("strategy", "phase", "victim"), KILLS)
 def test_after_a_kill_in_any_phase_exactly_one_instance_runs(strategy, phase, victim):
-    """The server kills itself in the phase, and the agent of a node is killed together with it."""
+    """The server crashes in the given phase, optionally together with one node's agent."""
     with a_fleet() as fleet:
         first = fleet.server()
         agents = {name: fleet.agent(name, "--capacity", "2", "--no-gpus") for name in ("node-a", "node-b")}
@@ -220,12 +220,12 @@ def test_after_a_kill_in_any_phase_exactly_one_instance_runs(strategy, phase, vi
         waited = fleet.rmctl("wait", "bundle/beats", "--timeout", "120s")
         assert waited.code == 0, waited.err
         until(lambda: not get(fleet, "job/beats/primary/main")["status"].get("move"))
-        found = beats(file)
-        last = found[-1][1]
-        while (latest := beats(file))[-1][0] < found[-1][0] + 1:
+        heartbeats = beats(file)
+        last = heartbeats[-1][1]
+        while (latest := beats(file))[-1][0] < heartbeats[-1][0] + 1:
             time.sleep(0.01)
-        assert {pid for at, pid in latest if at > found[-1][0] + 0.2} == {last}
+        assert {pid for at, pid in latest if at > heartbeats[-1][0] + 0.2} == {last}
         if strategy == "stopThenStart":
             pids = [pid for _, pid in latest]
-            assert pids == sorted(pids, key=pids.index), "the beats of two instances overlap"
+            assert pids == sorted(pids, key=pids.index), "the heartbeats of two instances overlap"
         assert get(fleet, "job/beats/primary/main")["status"]["restarts"]["lastHour"] == 0

@@ -1,4 +1,4 @@
-"""A program that only one of two nodes has."""
+"""Placement of a job whose program is installed on only one of two nodes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.sampling import WHOLE
 
 
 def test_a_job_returns_to_the_node_that_has_its_program(tmp_path: Path) -> None:
-    """After a failure the other node is tried first, and refuses."""
+    """After a failure, the other node is tried first and rejects the job."""
     (tmp_path / "shop-tool").write_text("#!/bin/sh\nexec sleep 1000\n")
     (tmp_path / "shop-tool").chmod(0o755)
     with a_fleet() as fleet:
@@ -22,8 +22,8 @@ def test_a_job_returns_to_the_node_that_has_its_program(tmp_path: Path) -> None:
         manifest = SLEEPER.replace("NAME", "site").replace('[sleep, "1000"]', "[shop-tool]")
         assert fleet.rmctl("apply", "-f", "-", "--wait", stdin=manifest).code == 0
         for kills in range(1, 6 if WHOLE else 3):
-            found = fleet.rmctl("get", "job/site/primary/main", "-o", "jsonpath={.status.node} {.status.pid}").out
-            node, pid = found.split()
+            output = fleet.rmctl("get", "job/site/primary/main", "-o", "jsonpath={.status.node} {.status.pid}").out
+            node, pid = output.split()
             assert node == "with"
             os.kill(int(pid), signal.SIGKILL)
             failed = f"jsonpath={{.status.restarts.failed}}={kills}"

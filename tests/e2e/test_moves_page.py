@@ -1,4 +1,4 @@
-"""The web page of moves, over HTTP."""
+"""The migrations page of the web UI, tested over HTTP."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ HOSTILE = "<script>alert(1)</script>"
 
 @pytest.fixture
 def served() -> Iterator[Served]:
-    with serving() as found:
-        yield found
+    with serving() as server:
+        yield server
 
 
 def put(
     served: Served, ref: Ref, spec: dict[str, object], ready: str, *, truth: bool = False, **status: object
 ) -> None:
-    """A resource whose controller has written this status."""
+    """Creates a resource with this status, as if its controller had written it."""
 
     def write(tx) -> None:
-        made = resources.create(tx, ref, spec)
-        found = merge((), (condition("Ready", truth, ready, "x"),), generation=1, now=tx.now)
-        fields = {"conditions": found, "observed_generation": 1, **status}
-        resources.replace_status(tx, made, made.status.model_copy(update=fields))
+        resource = resources.create(tx, ref, spec)
+        conditions = merge((), (condition("Ready", truth, ready, "x"),), generation=1, now=tx.now)
+        fields = {"conditions": conditions, "observed_generation": 1, **status}
+        resources.replace_status(tx, resource, resource.status.model_copy(update=fields))
 
     served.store.write(write)
 
@@ -48,12 +48,12 @@ def put_migration(served: Served, name: str, *phases: str, **status: object) -> 
     put(served, Ref("migration", name, "default"), spec, ready, truth=done, phases=times, **fields, **status)
 
 
-def test_without_moves_the_page_says_so(served: Served) -> None:
+def test_the_page_has_an_empty_state(served: Served) -> None:
     assert "No job is moving." in see(served, "/ui/moves").words
     assert "/ui/moves" in see(served, "/ui").links
 
 
-def test_moves_are_shown_with_their_phases_and_finished_ones_below(served: Served) -> None:
+def test_migrations_show_their_phases_and_finished_ones_come_last(served: Served) -> None:
     put_migration(served, "3f9c1e2a", "pending", "placing", "preparing")
     put_migration(
         served, "b81d07c4", "pending", "preparing", "stoppingSource", "startingTarget", "done", outcome="done"
@@ -62,11 +62,11 @@ def test_moves_are_shown_with_their_phases_and_finished_ones_below(served: Serve
     assert page.words.index("Jobs that move") < page.words.index("3f9c1e2a") < page.words.index("Jobs that have moved")
     assert "pending 10s, preparing 10s, stoppingSource 10s, startingTarget 10s" in page.words
     assert {"/ui/job/hello.primary.web", "/ui/migration/3f9c1e2a"} <= set(page.links)
-    answer = served.client.get("/ui/moves").json()
-    assert (answer["kind"], [one["phase"] for one in answer["moving"]]) == ("Moves", ["preparing"])
+    body = served.client.get("/ui/moves").json()
+    assert (body["kind"], [move["phase"] for move in body["moving"]]) == ("Moves", ["preparing"])
 
 
-def test_a_job_that_cannot_leave_is_the_first_thing_to_read(served: Served) -> None:
+def test_a_job_that_blocks_a_drain_is_listed_first(served: Served) -> None:
     jobs = (
         DrainedJob(job_id="a/primary/b", status="migrated", reason="runs on node-b"),
         DrainedJob(job_id="big/primary/app", status="stuck", reason=HOSTILE),

@@ -1,4 +1,4 @@
-"""A kind that is added to a copy of the tree as CONTRIBUTING.md says is reconciled and served like any other."""
+"""A kind added to a copy of the source tree, following CONTRIBUTING.md, is reconciled and served like any other."""
 
 from __future__ import annotations
 
@@ -104,18 +104,18 @@ LEASE = {
 
 
 def with_lines(registry: Path, *, table: str, imported: str, line: str) -> list[str]:
-    """Put an import and an entry into a registry; the signs of the lines that differ."""
+    """Adds an import and an entry to a registry, and returns the +/- marker of each changed line."""
     before = registry.read_text()
     head, rest = before.split(f"\n{table}: ", 1)
-    entries, beyond = rest.split("\n)\n", 1)
-    registry.write_text(f"{head.rstrip()}\n{imported}\n\n{table}: {entries}\n{line})\n{beyond}")
+    entries, tail = rest.split("\n)\n", 1)
+    registry.write_text(f"{head.rstrip()}\n{imported}\n\n{table}: {entries}\n{line})\n{tail}")
     changed = difflib.unified_diff(before.splitlines(), registry.read_text().splitlines(), lineterm="", n=0)
-    return [one[0] for one in changed if re.match(r"[-+](?![-+])", one)]
+    return [diff_line[0] for diff_line in changed if re.match(r"[-+](?![-+])", diff_line)]
 
 
 @pytest.fixture(scope="module")
 def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A copy of the packages with one kind more."""
+    """A copy of the packages with one additional kind."""
     folder = tmp_path_factory.mktemp("tree")
     for name in PACKAGES:
         shutil.copytree(ROOT / name, folder / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
@@ -144,26 +144,26 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def fleet(tree: Path) -> Iterator[Fleet]:
-    """A server of that tree."""
+    """A server that runs from the copied tree."""
     before = Path.cwd()
     os.chdir(tree)
     data = tree / "d"
     data.mkdir()
-    made = Fleet(data, [sys.executable, "-m", "rmctl"])
-    made.environment.pop("PYTHONPATH", None)
+    fleet = Fleet(data, [sys.executable, "-m", "rmctl"])
+    fleet.environment.pop("PYTHONPATH", None)
     try:
-        assert made.server().line.startswith("rmctl server ready")
-        yield made
+        assert fleet.server().line.startswith("rmctl server ready")
+        yield fleet
     finally:
-        made.end()
+        fleet.end()
         os.chdir(before)
 
 
-def test_it_is_applied_reconciled_and_shown_like_any_other(fleet: Fleet) -> None:
+def test_a_new_kind_is_applied_reconciled_and_displayed(fleet: Fleet) -> None:
     applied = fleet.rmctl("apply", "-f", "-", "--wait", stdin=json.dumps(LEASE))
     assert (applied.code, applied.out) == (0, "lease/door created\n"), applied.err
-    found = json.loads(fleet.rmctl("get", "ls/door", "-o", "json").out)
-    assert (found["spec"], found["status"]["observedGeneration"]) == (LEASE["spec"], 1)
+    lease = json.loads(fleet.rmctl("get", "ls/door", "-o", "json").out)
+    assert (lease["spec"], lease["status"]["observedGeneration"]) == (LEASE["spec"], 1)
     assert "lease/door" in fleet.rmctl("get", "resources").out
     assert fleet.rmctl("get", "leases").out.endswith("  ada for 3600s\n")
     assert fleet.rmctl("describe", "lease", "door").out.startswith("lease/door is held by ada.\n\nHolder  ada\n")
@@ -173,10 +173,10 @@ def test_it_is_applied_reconciled_and_shown_like_any_other(fleet: Fleet) -> None
     assert "leases" in fleet.rmctl("api-resources").out
 
 
-def test_its_spec_is_checked_and_changed_and_its_time_runs_out(fleet: Fleet) -> None:
-    wrong = {**LEASE, "metadata": {"name": "gate"}, "spec": {"holdr": "ada"}}
-    refused = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(wrong))
-    assert (refused.code, "holdr" in refused.err, "holder" in refused.err) == (2, True, True)
+def test_a_new_kind_is_validated_requeued_and_deleted(fleet: Fleet) -> None:
+    invalid = {**LEASE, "metadata": {"name": "gate"}, "spec": {"holdr": "ada"}}
+    rejected = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(invalid))
+    assert (rejected.code, "holdr" in rejected.err, "holder" in rejected.err) == (2, True, True)
     short = {**LEASE, "metadata": {"name": "gate"}, "spec": {"holder": "bob", "seconds": 0.2}}
     assert fleet.rmctl("apply", "-f", "-", stdin=json.dumps(short)).code == 0
     assert fleet.rmctl("wait", "lease/gate", "--for=condition=Ready=False", "--timeout=60s").code == 0
@@ -185,7 +185,7 @@ def test_its_spec_is_checked_and_changed_and_its_time_runs_out(fleet: Fleet) -> 
     assert fleet.rmctl("get", "lease/gate").code == 3
 
 
-def test_it_watches_nodes_with_one_line(fleet: Fleet) -> None:
+def test_a_new_kind_is_reconciled_when_a_watched_kind_changes(fleet: Fleet) -> None:
     def nodes_seen() -> int:
         return json.loads(fleet.rmctl("get", "lease/window", "-o", "json").out)["status"]["nodes"]
 
@@ -197,9 +197,9 @@ def test_it_watches_nodes_with_one_line(fleet: Fleet) -> None:
     until(lambda: nodes_seen() == 1)
 
 
-def test_it_survives_a_restart_without_a_migration(fleet: Fleet) -> None:
-    kept = {**LEASE, "metadata": {"name": "hatch"}}
-    assert fleet.rmctl("apply", "-f", "-", stdin=json.dumps(kept)).code == 0
+def test_a_new_kind_survives_a_restart_without_a_schema_migration(fleet: Fleet) -> None:
+    lease = {**LEASE, "metadata": {"name": "hatch"}}
+    assert fleet.rmctl("apply", "-f", "-", stdin=json.dumps(lease)).code == 0
     before = fleet.rmctl("get", "leases", "-o", "name").out
     assert "lease/hatch\n" in before
     assert fleet.rmctl("server", "stop").code == 0

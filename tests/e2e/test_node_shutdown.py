@@ -1,4 +1,4 @@
-"""A node shuts down under real jobs: they get their grace period, come back, and have not failed."""
+"""Node shutdown with real jobs: they get their grace period, restart afterwards, and do not count as failed."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ STUBBORN = "trap '' TERM; echo up >> log; sleep 1000"
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
-    with a_fleet() as made:
-        made.server()
-        made.agent("a", "--capacity", "8")
-        yield made
+    with a_fleet() as fleet:
+        fleet.server()
+        fleet.agent("a", "--capacity", "8")
+        yield fleet
 
 
 def start(fleet: Fleet, name: str, script: str, **fields: Any) -> None:
@@ -32,8 +32,8 @@ def start(fleet: Fleet, name: str, script: str, **fields: Any) -> None:
     job = {"jobName": "j", "command": ["sh", "-c", script], "requirements": requirements, **fields}
     spec = {"pool": "default", "jobs": [job]}
     bundle = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": name}, "spec": spec}
-    ran = fleet.rmctl("apply", "-f", "-", "--wait", stdin=json.dumps(bundle))
-    assert ran.code == 0, ran.err
+    result = fleet.rmctl("apply", "-f", "-", "--wait", stdin=json.dumps(bundle))
+    assert result.code == 0, result.err
 
 
 def log(fleet: Fleet, name: str) -> list[str]:
@@ -42,11 +42,11 @@ def log(fleet: Fleet, name: str) -> list[str]:
 
 
 def after_restart(fleet: Fleet, name: str) -> tuple[object, ...]:
-    """Cause, exit code and signal of the last exit, and the counted restarts, once the job is running again."""
+    """Waits for the restart, and returns the last exit's cause, code and signal, and the restart count."""
     job = f"job/{name}/primary/j"
     for condition in ("{.status.attempt}=2", "{.status.phase}=running"):
-        ran = fleet.rmctl("wait", job, f"--for=jsonpath={condition}")
-        assert ran.code == 0, ran.err
+        result = fleet.rmctl("wait", job, f"--for=jsonpath={condition}")
+        assert result.code == 0, result.err
     status = json.loads(fleet.rmctl("get", job, "-o", "json").out)["status"]
     last, restarts = status["lastExit"], status["restarts"]
     return last["cause"], last.get("code"), last.get("signal"), restarts["failed"] + restarts["lastHour"]
@@ -55,20 +55,20 @@ def after_restart(fleet: Fleet, name: str) -> tuple[object, ...]:
 def test_stop_jobs_gives_each_job_its_own_grace_period(fleet: Fleet) -> None:
     start(fleet, "clean", SERVICE.replace("echo term", "sleep 1.5; echo term"), stopGraceSeconds=300)
     start(fleet, "stubborn", STUBBORN, stopGraceSeconds=1)
-    refused = fleet.rmctl("agent", "--node", "a", "--stop-jobs")
-    assert (refused.code, "another agent" in refused.err, log(fleet, "clean")) == (5, True, ["up"])
+    rejected = fleet.rmctl("agent", "--node", "a", "--stop-jobs")
+    assert (rejected.code, "another agent" in rejected.err, log(fleet, "clean")) == (5, True, ["up"])
     fleet.agents["a"].popen.terminate()
     fleet.agents["a"].popen.wait()
-    ran = fleet.rmctl("agent", "--node", "a", "--stop-jobs")
+    result = fleet.rmctl("agent", "--node", "a", "--stop-jobs")
     logged = log(fleet, "clean")
     fleet.agents["a"] = fleet.again("a", "--capacity", "8")
-    assert (ran.code, logged) == (0, ["up", "term"]), ran.err
+    assert (result.code, logged) == (0, ["up", "term"]), result.err
     assert after_restart(fleet, "clean") == ("nodeShutdown", 0, None, 0)
     assert after_restart(fleet, "stubborn") == ("nodeShutdown", None, signal.SIGKILL, 0)
 
 
 def test_a_service_survives_the_final_sigterm_of_a_shutdown_without_the_unit(fleet: Fleet) -> None:
-    """As systemd does it: all processes are frozen, signalled, and continued."""
+    """Like systemd, the test sends SIGSTOP, SIGTERM and SIGCONT to every process."""
     start(fleet, "swept", SERVICE)
     status = json.loads(fleet.rmctl("get", "job/swept/primary/j", "-o", "json").out)["status"]
     shim = Folder(fleet.folder / "agents" / "a" / "instances" / status["instanceId"]).shim()
@@ -79,7 +79,7 @@ def test_a_service_survives_the_final_sigterm_of_a_shutdown_without_the_unit(fle
     assert after_restart(fleet, "swept") == ("nodeShutdown", 0, None, 0)
 
 
-def test_a_command_that_exits_with_0_at_a_shutdown_has_not_succeeded(fleet: Fleet) -> None:
+def test_a_command_that_exits_with_0_during_shutdown_does_not_count_as_succeeded(fleet: Fleet) -> None:
     """The command's parent is its shim."""
-    ran = fleet.rmctl("run", "--", "sh", "-c", "trap 'exit 0' TERM; echo begun; kill $PPID; sleep 1000 & wait")
-    assert (ran.code, ran.out, "node shut down" in ran.err) == (8, "begun\n", True), ran.err
+    result = fleet.rmctl("run", "--", "sh", "-c", "trap 'exit 0' TERM; echo begun; kill $PPID; sleep 1000 & wait")
+    assert (result.code, result.out, "node shut down" in result.err) == (8, "begun\n", True), result.err

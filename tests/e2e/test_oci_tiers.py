@@ -1,4 +1,4 @@
-"""A server that launches from a local OCI: a reservation first, and then two sizes of one flexible shape."""
+"""A server launches on a local OCI: first from a reservation, then in two sizes of one flexible shape."""
 
 from __future__ import annotations
 
@@ -51,14 +51,14 @@ def oci() -> Iterator[tuple[Fleet, OciSite]]:
 
 
 def launch_for(fleet: Fleet, site: OciSite, name: str, vcpu: int) -> dict:
-    """Apply a job, and return the request that launched its instance."""
+    """Applies a job, and returns the request that launched its instance."""
     before = len(site.world.made)
     job = {"jobName": "app", "command": ["sleep", "1000"], "requirements": {"requiredCapacity": vcpu}}
     bundle = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": name}}
     applied = fleet.rmctl("apply", "-f", "-", stdin=json.dumps({**bundle, "spec": {"pool": "cloud", "jobs": [job]}}))
     assert applied.code == 0, applied
-    (made,) = until(lambda: list(site.world.made.values())[before:])
-    return json.loads(made.request.user_data)
+    (instance,) = until(lambda: list(site.world.made.values())[before:])
+    return json.loads(instance.request.user_data)
 
 
 def hourly_spend(fleet: Fleet) -> float:
@@ -78,8 +78,8 @@ def test_jobs_fill_the_reservation_and_then_get_the_size_that_fits(oci: tuple[Fl
         (None, {"vcpus": 2, "memoryInGBs": 8}),
         (None, {"vcpus": 8, "memoryInGBs": 32}),
     ]
-    refusal = f"capacity reservation {RESERVATION} has no unused VM.Standard2.1"
-    until(lambda: refusal in fleet.rmctl("describe", "pool/cloud").out)
+    reason = f"capacity reservation {RESERVATION} has no unused VM.Standard2.1"
+    until(lambda: reason in fleet.rmctl("describe", "pool/cloud").out)
     until(lambda: hourly_spend(fleet) == pytest.approx(0.51))
 
     user_data = base64.b64decode(launches[2]["metadata"]["user_data"]).decode()

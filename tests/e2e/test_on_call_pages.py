@@ -1,4 +1,4 @@
-"""The pages in a real browser, as somebody on call uses them among 10,000 jobs: found, read, restarted, drained."""
+"""The web UI in a real browser, as an on-call engineer uses it with 10,000 jobs: search, inspect, restart, drain."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ WIDE, TABLET, PHONE = (1440, 900), (1024, 800), (390, 844)
 
 @pytest.fixture(scope="module")
 def scene() -> Iterator[Scene]:
-    with a_scene() as found:
-        yield found
+    with a_scene() as scene:
+        yield scene
 
 
 @pytest.fixture(scope="module")
 def acting(scene) -> Iterator[Browser]:
-    with browser() as found:
-        found.visit(scene.login(act=True))
-        yield found
+    with browser() as session:
+        session.visit(scene.login(act=True))
+        yield session
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def put_log(scene: Scene, job: str, lines: int) -> None:
     scene.served.store.write(write)
 
 
-def test_five_tasks_of_a_person_on_call(scene, page):
+def test_an_on_call_engineer_can_complete_five_common_tasks(scene, page):
     """Find the failing job, read why, read its log, restart it, drain its node."""
     served = scene.served
     page.visit(scene.home)
@@ -96,25 +96,25 @@ def test_five_tasks_of_a_person_on_call(scene, page):
 
 
 @pytest.mark.parametrize("size", [PHONE, TABLET, WIDE], ids=["phone", "tablet", "wide"])
-def test_no_page_is_hard_to_read_or_wider_than_its_window(scene, page, size):
-    """axe-core finds nothing in either theme, and hostile texts stay in their boxes at every width."""
-    found = {}
+def test_no_page_has_accessibility_violations_or_horizontal_overflow(scene, page, size):
+    """axe-core passes in both themes, and hostile strings stay inside their containers at every width."""
+    problems = {}
     for name, path in scene.pages.items():
         page.visit(scene.home + path)
         page.evaluate("document.querySelectorAll('details').forEach(one => { one.open = true; })")
         for window in (WIDE, TABLET, PHONE):
             page.show(*window, dark=False)
-            found[name, window] = page.evaluate(OVERFLOWING)
+            problems[name, window] = page.evaluate(OVERFLOWING)
         page.evaluate(AXE)
         for theme in ("light", "dark"):
             page.show(*size, dark=theme == "dark")
-            found[name, theme] = page.evaluate(VIOLATIONS)
-    assert ({where: faults for where, faults in found.items() if faults}, page.complaints) == ({}, [])
+            problems[name, theme] = page.evaluate(VIOLATIONS)
+    assert ({where: faults for where, faults in problems.items() if faults}, page.complaints) == ({}, [])
 
 
 @pytest.mark.parametrize("dark", [False, True])
 def test_borders_and_bars_have_enough_contrast(scene, page, dark):
-    """axe-core measures only texts by itself."""
+    """By default, axe-core only checks the contrast of text."""
     page.show(*WIDE, dark=dark)
     page.visit(f"{scene.home}/runs")
     page.evaluate(AXE)
@@ -146,7 +146,7 @@ def test_a_refresh_keeps_the_focus_while_a_section_appears_above_it(scene, page)
     assert page.evaluate("document.activeElement.matches('#spec[open] summary')")
 
 
-def test_a_refresh_keeps_selected_text_typed_text_and_the_row_at_hand(scene, page):
+def test_a_refresh_preserves_the_selection_typed_text_and_focused_row(scene, page):
     page.visit(f"{scene.home}/pools")
     page.evaluate("setInterval(() => dispatchEvent(new Event('pointermove')), 1000)")
     page.fill("#q", "half-ty")
@@ -161,11 +161,11 @@ def test_a_refresh_keeps_selected_text_typed_text_and_the_row_at_hand(scene, pag
     assert (page.text("tbody a"), page.text("#hint")) == ("batch", "There are changes. Show them")
 
     page.fill("#q", "")
-    page.until_text("tbody a", "added")  # although the server has no more news
+    page.until_text("tbody a", "added")  # even though the server sends no further update
     assert (page.evaluate("document.activeElement.value"), page.text("#hint")) == ("half-ty", "")
 
 
-def test_a_reader_of_a_log_stays_in_place_while_1000_lines_come(scene, page):
+def test_a_log_keeps_its_scroll_position_while_1000_lines_arrive(scene, page):
     job, top = "channel-00101.primary.encode", "document.querySelector('.log pre').getBoundingClientRect().top"
     put_log(scene, job, 100)
     page.visit(f"{scene.home}/job/{job}/log")
@@ -180,7 +180,7 @@ def test_a_reader_of_a_log_stays_in_place_while_1000_lines_come(scene, page):
     page.until("!document.querySelector('#news').textContent")
 
 
-def test_the_log_of_the_worst_job_is_within_12_keys_of_the_overview(scene, page):
+def test_the_worst_jobs_log_is_within_12_keystrokes_of_the_overview(scene, page):
     page.visit(scene.home)
     keys = 0
     for wanted in ("To the content", "channel-00000/primary/encode", "To the content", "Log"):
@@ -197,10 +197,10 @@ def test_the_log_of_the_worst_job_is_within_12_keys_of_the_overview(scene, page)
         if page.evaluate("document.activeElement.matches('.foot a')"):
             return
         page.press("Tab")
-    pytest.fail("the focus does not get past the log")
+    pytest.fail("keyboard focus is trapped in the log")
 
 
-def test_pages_work_without_a_script(scene, page):
+def test_pages_work_without_javascript(scene, page):
     page.allow_scripts(allowed=False)
     page.visit(f"{scene.home}/jobs")
     page.click("#next")
@@ -223,7 +223,7 @@ def test_pages_work_without_a_script(scene, page):
     assert scene.served.get("drains/edge-0004")["spec"]["node"] == "edge-0004"
 
 
-def test_an_open_page_says_that_its_server_is_away_and_comes_back_with_it(page):
+def test_an_open_page_reports_a_lost_connection_and_reconnects(page):
     with a_fleet() as fleet:
         server = fleet.server()
         with fleet.opened() as address:
@@ -237,15 +237,15 @@ def test_an_open_page_says_that_its_server_is_away_and_comes_back_with_it(page):
 
 
 def test_pages_stay_within_their_budget(scene):
-    """Bytes and requests are counted, never time."""
+    """The budget covers bytes and requests, never time."""
     sizes = {}
     for path in ("", "/jobs", "/fleet"):
-        answer = scene.served.client.get(f"/ui{path}", headers={"Accept": "text/html"})
-        sizes[path] = answer.num_bytes_downloaded
-        same = scene.served.client.get(
-            f"/ui{path}", headers={"Accept": "text/html", "If-None-Match": answer.headers["etag"]}
+        response = scene.served.client.get(f"/ui{path}", headers={"Accept": "text/html"})
+        sizes[path] = response.num_bytes_downloaded
+        revalidated = scene.served.client.get(
+            f"/ui{path}", headers={"Accept": "text/html", "If-None-Match": response.headers["etag"]}
         )
-        assert (same.status_code, same.content) == (304, b"")
+        assert (revalidated.status_code, revalidated.content) == (304, b"")
     assert (sizes[""] < 5_000, sizes["/jobs"] < 6_000, sizes["/fleet"] < 9_000) == (True, True, True), sizes
     static = Path(__file__).parents[2] / "api" / "http" / "pages" / "static"
     assert (static / "style.css").stat().st_size <= 16 * 1024

@@ -1,4 +1,4 @@
-"""Pauses and the hold, on real processes: nothing is decided, or nothing is begun, until somebody says so."""
+"""Pausing with real processes: a paused resource is not reconciled, and a paused server applies no effects."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tests.support.fleet import SLEEPER, Fleet, a_fleet
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
-    with a_fleet() as made:
-        made.server()
-        made.agent("mybox", "--capacity", "4")
-        assert made.rmctl("wait", "node/mybox").code == 0
-        yield made
+    with a_fleet() as fleet:
+        fleet.server()
+        fleet.agent("mybox", "--capacity", "4")
+        assert fleet.rmctl("wait", "node/mybox").code == 0
+        yield fleet
 
 
 @pytest.fixture
@@ -28,28 +28,28 @@ def held(fleet: Fleet) -> Iterator[Fleet]:
 
 
 def run(fleet: Fleet, name: str) -> str:
-    """A bundle of one job that runs; the job's name."""
-    ran = fleet.rmctl("apply", "-f", "-", "--wait", stdin=SLEEPER.replace("NAME", name))
-    assert ran.code == 0, ran.err
+    """Starts a single-job bundle, and returns the job's name."""
+    result = fleet.rmctl("apply", "-f", "-", "--wait", stdin=SLEEPER.replace("NAME", name))
+    assert result.code == 0, result.err
     return f"job/{name}/primary/main"
 
 
-def path(fleet: Fleet, what: str, expression: str) -> str:
-    return fleet.rmctl("get", what, "-o", f"jsonpath={expression}").out.strip()
+def path(fleet: Fleet, resource: str, expression: str) -> str:
+    return fleet.rmctl("get", resource, "-o", f"jsonpath={expression}").out.strip()
 
 
-def ready(fleet: Fleet, what: str) -> str:
-    return path(fleet, what, "{.status.conditions[0].reason}")
+def ready(fleet: Fleet, resource: str) -> str:
+    return path(fleet, resource, "{.status.conditions[0].reason}")
 
 
-def test_a_paused_bundle_is_left_as_it_is_with_its_jobs_and_goes_on_from_what_is_so_then(fleet: Fleet) -> None:
+def test_a_paused_bundle_and_its_jobs_are_not_reconciled_until_resumed(fleet: Fleet) -> None:
     job = run(fleet, "held")
     paused = fleet.rmctl("pause", "bundle/held", "--reason", "a look at it")
     assert (paused.out, paused.err) == ("bundle/held paused\n", "Next: rmctl resume bundle/held\n")
     assert fleet.rmctl("wait", job, "--for=condition=Ready=False").code == 0
     assert ready(fleet, "bundle/held") == ready(fleet, job) == "Paused"
-    told = "is paused with bundle/held: a look at it. `rmctl resume bundle/held` resumes reconciling"
-    assert fleet.rmctl("why", job).out.splitlines()[0] == f"{job} {told}"
+    expected = "is paused with bundle/held: a look at it. `rmctl resume bundle/held` resumes reconciling"
+    assert fleet.rmctl("why", job).out.splitlines()[0] == f"{job} {expected}"
     os.kill(int(path(fleet, job, "{.status.pid}")), signal.SIGKILL)
     assert fleet.rmctl("reconcile", job).code == 0
     assert fleet.rmctl("wait", job, "--for=jsonpath={.status.attempt}=2", "--timeout", "2s").code == 7
@@ -60,13 +60,13 @@ def test_a_paused_bundle_is_left_as_it_is_with_its_jobs_and_goes_on_from_what_is
     assert fleet.rmctl("delete", "bundle/held").code == 0
 
 
-def test_a_deletion_goes_on_although_its_bundle_is_paused(fleet: Fleet) -> None:
+def test_a_paused_bundle_can_be_deleted(fleet: Fleet) -> None:
     run(fleet, "going")
     assert fleet.rmctl("pause", "bd", "going").code == 0
     assert fleet.rmctl("delete", "bundle/going").out == "bundle/going deleted\n"
 
 
-def test_one_job_can_be_paused_and_its_bundle_says_so_without_an_alarm(fleet: Fleet) -> None:
+def test_a_bundle_reports_a_paused_job_as_paused_rather_than_unavailable(fleet: Fleet) -> None:
     job = run(fleet, "single")
     assert fleet.rmctl("pause", "single/primary/main").out == f"{job} paused\n"
     assert fleet.rmctl("wait", "bundle/single", "--for=condition=Available=Unknown").code == 0
@@ -76,7 +76,7 @@ def test_one_job_can_be_paused_and_its_bundle_says_so_without_an_alarm(fleet: Fl
     assert fleet.rmctl("delete", "bundle/single").code == 0
 
 
-def test_a_paused_pool_holds_all_that_stands_in_it(fleet: Fleet) -> None:
+def test_pausing_a_pool_pauses_its_nodes_and_bundles(fleet: Fleet) -> None:
     assert fleet.rmctl("pause", "pool/default").code == 0
     assert fleet.rmctl("wait", "node/mybox", "--for=condition=Ready=False").code == 0
     assert fleet.rmctl("apply", "-f", "-", stdin=SLEEPER.replace("NAME", "later")).code == 0
@@ -87,7 +87,7 @@ def test_a_paused_pool_holds_all_that_stands_in_it(fleet: Fleet) -> None:
     assert fleet.rmctl("delete", "bundle/later").code == 0
 
 
-def test_a_held_server_decides_and_begins_nothing(held: Fleet) -> None:
+def test_a_paused_server_reconciles_but_applies_no_effects(held: Fleet) -> None:
     assert held.rmctl("pause", "server", "--reason", "a storm").out == "server paused: it starts no effects\n"
     assert held.rmctl("apply", "-f", "-", stdin=SLEEPER.replace("NAME", "calm")).code == 0
     assert held.rmctl("wait", "job/calm/primary/main", "--for=jsonpath={.status.node}=mybox").code == 0

@@ -1,4 +1,4 @@
-"""`requiredCores` from the command line to the kernel, and back into `describe`."""
+"""`requiredCores` end to end: from the command line to the kernel's CPU affinity and `describe` output."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.waiting import until
 SHOW_CPUS = 'echo "<$RM_CPUS>" $(grep Cpus_allowed_list /proc/self/status | cut -f2); exec sleep 1000'
 
 
-def test_describe_shows_the_cpus_of_a_job_or_why_it_has_none() -> None:
+def test_describe_shows_a_jobs_pinned_cpus_or_why_it_is_not_pinned() -> None:
     cpus = len(os.sched_getaffinity(0))
     with a_fleet() as fleet:
         fleet.server()

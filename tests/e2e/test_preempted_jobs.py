@@ -1,4 +1,4 @@
-"""Two jobs in a preemptible reservation whose devices a stronger one takes: real processes, with their whole grace."""
+"""Real processes in a preempted reservation get their full grace period before they lose their devices."""
 
 from __future__ import annotations
 
@@ -15,15 +15,19 @@ STUBBORN = "trap 'echo refuses' TERM; echo runs; while :; do sleep 0.1; done"
 
 
 def entry(name: str, script: str) -> dict[str, Any]:
-    asks = {"requiredCapacity": 0.1, "devices": [{"class": "gpu", "count": 1}], "onRuntimeFailure": "avoidSpare"}
-    return {"jobName": name, "command": ["sh", "-c", script], "requirements": asks, "stopGraceSeconds": GRACE}
+    requirements = {
+        "requiredCapacity": 0.1,
+        "devices": [{"class": "gpu", "count": 1}],
+        "onRuntimeFailure": "avoidSpare",
+    }
+    return {"jobName": name, "command": ["sh", "-c", script], "requirements": requirements, "stopGraceSeconds": GRACE}
 
 
 def status(fleet: Fleet, name: str) -> dict[str, Any]:
     return json.loads(fleet.rmctl("get", name, "-o", "json").out)["status"]
 
 
-def test_jobs_of_a_preempted_reservation_get_their_grace_before_the_room_changes_hands() -> None:
+def test_preempted_jobs_get_their_grace_period_before_capacity_is_reassigned() -> None:
     with a_fleet() as fleet:
         fleet.server()
         (fleet.folder / "devices.json").write_text(json.dumps([{"id": f"GPU-{at}", "class": "gpu"} for at in range(2)]))
@@ -33,8 +37,8 @@ def test_jobs_of_a_preempted_reservation_get_their_grace_before_the_room_changes
         assert spot.code == 0, spot.out + spot.err
         spec = {"pool": "default", "jobs": [entry("tidy", TIDY), entry("stubborn", STUBBORN)]}
         bundle = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "train"}, "spec": spec}
-        ran = fleet.rmctl("apply", "-f", "-", "--wait", stdin=json.dumps(bundle))
-        assert ran.code == 0, ran.out + ran.err
+        result = fleet.rmctl("apply", "-f", "-", "--wait", stdin=json.dumps(bundle))
+        assert result.code == 0, result.out + result.err
         assert "in its reservation spot" in fleet.rmctl("why", "job/train/primary/tidy").out
 
         urgent = fleet.rmctl("reserve", "urgent", "--gpus", "2", "--preempts")
@@ -43,11 +47,15 @@ def test_jobs_of_a_preempted_reservation_get_their_grace_before_the_room_changes
         logs = {name: fleet.rmctl("logs", f"train/{name}").out for name in ("tidy", "stubborn")}
         assert logs["tidy"].splitlines()[-2:] == ["tidies", "ends"]
         assert "refuses" in logs["stubborn"]
-        taken = status(fleet, "reservation/urgent")
+        urgent_status = status(fleet, "reservation/urgent")
         exits = {name: status(fleet, f"job/train/primary/{name}")["lastExit"] for name in ("tidy", "stubborn")}
         assert (exits["tidy"]["code"], exits["stubborn"]["signal"]) == (0, signal.SIGKILL)
-        assert instant(exits["stubborn"]["at"]) - instant(taken["start"]) >= GRACE
-        (booked_at,) = (one["lastTransitionTime"] for one in taken["conditions"] if one["type"] == "Booked")
+        assert instant(exits["stubborn"]["at"]) - instant(urgent_status["start"]) >= GRACE
+        (booked_at,) = (
+            condition["lastTransitionTime"]
+            for condition in urgent_status["conditions"]
+            if condition["type"] == "Booked"
+        )
         assert instant(booked_at) >= max(instant(last["at"]) for last in exits.values())
 
         why = fleet.rmctl("why", "reservation/spot").out

@@ -1,4 +1,4 @@
-"""A start in two steps: room and ports are held from the first on, the process is there from the second on."""
+"""Two-phase starts: the first phase holds capacity and ports, and the second starts the process."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ COMMAND = ["sh", "-c", 'echo "$WORD" >> starts; exec sleep 1000']
 
 @pytest.fixture
 async def world(tmp_path: Path) -> AsyncIterator[World]:
-    async with a_world(tmp_path) as made:
-        yield made
+    async with a_world(tmp_path) as world:
+        yield world
 
 
 def prepared(job: StartJob) -> StartJob:
@@ -33,7 +33,7 @@ def begin(job: StartJob) -> StartPrepared:
     return StartPrepared(f"{job.job_uid}:begin/1/1", "f3", job.instance)
 
 
-async def test_a_prepared_instance_holds_its_room_and_begins_when_it_is_told_to(world: World):
+async def test_a_prepared_instance_holds_capacity_and_starts_on_command(world: World):
     await world.agent(capacity=2.0)
     job = world.job(
         command=COMMAND, secretEnv={"WORD": {"secret": "s", "key": "k"}}, requirements={"requiredCapacity": 1.5}
@@ -42,44 +42,44 @@ async def test_a_prepared_instance_holds_its_room_and_begins_when_it_is_told_to(
     assert isinstance(await world.send(prepared(job)), Applied)
     held = await world.state(job, "prepared")
     assert (held.pid, world.work(job).exists()) == (None, False)
-    refused = await world.send(world.job(command=COMMAND, requirements={"requiredCapacity": 1}))
-    assert isinstance(refused, Rejected)
-    assert refused.code == NO_CAPACITY
+    rejected = await world.send(world.job(command=COMMAND, requirements={"requiredCapacity": 1}))
+    assert isinstance(rejected, Rejected)
+    assert rejected.code == NO_CAPACITY
     assert await world.send(prepared(job)) == Applied(f"{job.job_uid}:prepare/1/1")
-    began = await world.send(begin(job))
+    started = await world.send(begin(job))
     running = await world.state(job, "ready")
-    assert began == Applied(f"{job.job_uid}:begin/1/1", {"pid": running.pid})
+    assert started == Applied(f"{job.job_uid}:begin/1/1", {"pid": running.pid})
     assert (world.work(job) / "starts").read_text() == "hush\n"
-    assert await world.send(begin(job)) == began
+    assert await world.send(begin(job)) == started
 
 
-async def test_a_prepared_instance_that_is_stopped_never_ran(world: World):
+async def test_a_prepared_instance_that_is_stopped_never_runs(world: World):
     await world.agent()
     job = world.job(command=COMMAND)
     await world.send(prepared(job))
     await world.state(job, "prepared")
     assert isinstance(await world.stop(job), Applied)
-    ended = await world.state(job, "exited")
-    assert (ended.reason, ended.pid, ended.code, world.work(job).exists()) == ("stopped as asked", None, None, False)
+    exited = await world.state(job, "exited")
+    assert (exited.reason, exited.pid, exited.code, world.work(job).exists()) == ("stopped as asked", None, None, False)
     late = await world.send(begin(job))
     assert isinstance(late, Rejected)
     assert not world.work(job).exists()
 
 
-async def test_a_stop_that_comes_first_counts_for_the_next_agent_too(world: World):
+async def test_a_stop_that_arrives_before_the_start_survives_an_agent_restart(world: World):
     agent = await world.agent()
     job = world.job(command=COMMAND)
     assert isinstance(await world.stop(job), Applied)
-    answers = [await world.send(prepared(job)), await world.send(begin(job))]
+    responses = [await world.send(prepared(job)), await world.send(begin(job))]
     await agent.kill()
     await world.agent()
-    answers += [await world.send(prepared(job)), await world.send(begin(job))]
-    refusal = Rejected("this instance was already stopped", STOPPED_FIRST)
-    assert answers == [refusal] * 4
+    responses += [await world.send(prepared(job)), await world.send(begin(job))]
+    rejection = Rejected("this instance was already stopped", STOPPED_FIRST)
+    assert responses == [rejection] * 4
     assert not world.work(job).exists()
 
 
-async def test_a_prepared_instance_that_is_stopped_does_not_begin_on_the_next_agent(world: World):
+async def test_a_stopped_prepared_instance_does_not_start_after_an_agent_restart(world: World):
     agent = await world.agent()
     job = world.job(command=COMMAND)
     await world.send(prepared(job))
@@ -87,18 +87,18 @@ async def test_a_prepared_instance_that_is_stopped_does_not_begin_on_the_next_ag
     await world.state(job, "exited")
     await agent.kill()
     await world.agent()
-    answer = await world.send(begin(job))
-    assert answer == Rejected("this instance was already stopped", STOPPED_FIRST)
+    response = await world.send(begin(job))
+    assert response == Rejected("this instance was already stopped", STOPPED_FIRST)
     assert not world.work(job).exists()
 
 
 async def test_a_prepared_instance_holds_its_ports(world: World):
     await world.agent(address="127.0.0.24")
-    asks = {"requiredHostPorts": ["8123/tcp"]}
-    job = world.job(command=COMMAND, requirements=asks)
+    requirements = {"requiredHostPorts": ["8123/tcp"]}
+    job = world.job(command=COMMAND, requirements=requirements)
     await world.send(prepared(job))
-    answer = await world.send(world.job(command=COMMAND, requirements=asks))
-    assert answer == Rejected(f"8123/tcp is declared by {job.job}", PORT_TAKEN)
+    response = await world.send(world.job(command=COMMAND, requirements=requirements))
+    assert response == Rejected(f"8123/tcp is declared by {job.job}", PORT_TAKEN)
 
 
 async def test_a_prepared_instance_survives_an_agent_restart_and_its_secrets_stay_off_the_disk(world: World):
@@ -112,8 +112,8 @@ async def test_a_prepared_instance_survives_an_agent_restart_and_its_secrets_sta
     await agent.kill()
     assert [path for path in agent.data.rglob("*") if path.is_file() and b"hush-hush" in path.read_bytes()] == []
     agent = await world.agent(capacity=2.0)
-    refused = await world.send(world.job(command=COMMAND, requirements={"requiredCapacity": 1}))
-    assert refused.code == NO_CAPACITY
+    rejected = await world.send(world.job(command=COMMAND, requirements={"requiredCapacity": 1}))
+    assert rejected.code == NO_CAPACITY
     assert isinstance(await world.send(begin(job)), Applied)
     running = await world.state(job, "ready")
     await agent.kill()
@@ -122,7 +122,7 @@ async def test_a_prepared_instance_survives_an_agent_restart_and_its_secrets_sta
     assert (world.work(job) / "starts").read_text() == "hush-hush\n"
 
 
-async def test_a_prepared_instance_ends_with_the_memory_of_its_machine(world: World):
+async def test_a_prepared_instance_exits_if_its_in_memory_state_is_lost(world: World):
     agent = await world.agent()
     job = world.job(command=COMMAND)
     await world.send(prepared(job))
@@ -130,14 +130,14 @@ async def test_a_prepared_instance_ends_with_the_memory_of_its_machine(world: Wo
     await agent.kill()
     SecretMemory(agent.data).sweep(())
     await world.agent()
-    ended = await world.state(job, "exited")
-    assert (ended.reason, ended.pid) == ("lost with its agent's memory", None)
-    answer = await world.send(begin(job))
-    assert isinstance(answer, Rejected)
-    assert answer.code == NOT_PREPARED
+    exited = await world.state(job, "exited")
+    assert (exited.reason, exited.pid) == ("lost with its agent's memory", None)
+    response = await world.send(begin(job))
+    assert isinstance(response, Rejected)
+    assert response.code == NOT_PREPARED
 
 
-async def test_a_prepared_instance_whose_port_is_taken_meanwhile_ends(world: World):
+async def test_a_prepared_instance_exits_if_its_port_is_taken_before_it_starts(world: World):
     await world.agent(address="127.0.0.23")
     with socket.socket() as taken:
         taken.bind(("127.0.0.23", 0))
@@ -145,7 +145,7 @@ async def test_a_prepared_instance_whose_port_is_taken_meanwhile_ends(world: Wor
         job = world.job(command=COMMAND, requirements={"requiredHostPorts": [f"{port}/tcp"]})
         await world.send(prepared(job))
         await world.state(job, "prepared")
-        answer = await world.send(begin(job))
-    assert isinstance(answer, Rejected)
-    assert answer.code == PORT_TAKEN
+        response = await world.send(begin(job))
+    assert isinstance(response, Rejected)
+    assert response.code == PORT_TAKEN
     await world.state(job, "exited")

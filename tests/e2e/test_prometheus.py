@@ -1,4 +1,4 @@
-"""Prometheus reads the metrics, the alert rules fire when they should, and every query of the board finds data."""
+"""Prometheus accepts the metrics, the alert rules fire when they should, and every dashboard query returns data."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ BROKEN: dict[Ref, tuple[dict[str, Any], dict[str, Any]]] = {
 
 
 class Scrapes(NamedTuple):
-    """The answers of `/metrics`."""
+    """`/metrics` responses from a healthy server and a broken one."""
 
     fine: str
     broken: str
@@ -71,62 +71,64 @@ def scrape(*writes: Callable[[Tx], None], ready: bool = True) -> str:
     with serving(ready=lambda: ready) as served:
         for write in writes:
             served.store.write(write)
-        assert served.client.get("/metrics").status_code == 200  # the next answer counts this one
+        assert served.client.get("/metrics").status_code == 200  # the next scrape counts this request
         return served.client.get("/metrics").text
 
 
 def break_all(tx: Tx) -> None:
     for ref, (spec, status) in BROKEN.items():
-        made = resources.create(tx, ref, spec)
-        conditions = [condition(*one) for one in status["conditions"]]
+        resource = resources.create(tx, ref, spec)
+        conditions = [condition(*args) for args in status["conditions"]]
         stored = resources.replace_status(
-            tx, made, type(made.status).model_validate({**status, "conditions": conditions})
+            tx, resource, type(resource.status).model_validate({**status, "conditions": conditions})
         )
     effects.record(tx, stored, Effect("StartJob", "start/1", "agents", {}, "node-a"))
     tx.write(effects_table.update().values(state="indeterminate"))
 
 
 def make_late(tx: Tx) -> None:
-    """In a transaction of its own: each ends by writing the times at which its keys are due."""
+    """Needs its own transaction, because each transaction writes the due times of its keys when it commits."""
     tx.write(queue_table.update().values(available_at=0))
 
 
 def series(text: str, *, growing: bool) -> list[dict[str, str]]:
-    """The same answer at each of many scrapes; counters may grow all the time."""
-    found = []
+    """Repeats one scrape as promtool input series. With `growing`, counters increase at every step."""
+    result = []
     for family in text_string_to_metric_families(text):
         step = int(growing and family.type in ("counter", "histogram"))
         for sample in family.samples:
             labels = {"instance": "here", **sample.labels}
-            inside = ",".join(f"{name}={json.dumps(value)}" for name, value in labels.items())
+            selector = ",".join(f"{name}={json.dumps(value)}" for name, value in labels.items())
             values = f"{sample.value:f}+{step}x{STEPS}"
-            found.append({"series": f"{sample.name}{{{inside}}}", "values": values})
-    return found
+            result.append({"series": f"{sample.name}{{{selector}}}", "values": values})
+    return result
 
 
 def evaluate(
     folder: Path, read: list[dict[str, str]], expected: dict[str, list[dict[str, Any]]], *, minutes: int
 ) -> None:
-    """Let promtool evaluate the rules for series with a scrape every so many minutes, and compare the last results."""
+    """Evaluates the rules with promtool, at a scrape interval of `minutes`, and checks the final results."""
     end = f"{minutes * STEPS}m"
     tests = [{"expr": expr, "eval_time": end, "exp_samples": samples} for expr, samples in expected.items()]
     case = {"interval": f"{minutes}m", "input_series": read, "promql_expr_test": tests}
     file = folder / "case.yaml"
     file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "1h", "tests": [case]}))
-    ran = subprocess.run(["promtool", "test", "rules", str(file)], capture_output=True, text=True, check=False)
-    assert ran.returncode == 0, ran.stderr
+    result = subprocess.run(["promtool", "test", "rules", str(file)], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
 
 
 @pytest.mark.req("F346")
 @pytest.mark.needs("promtool")
 def test_promtool_accepts_the_metrics(scrapes: Scrapes) -> None:
     for text in scrapes:
-        ran = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, text=True, check=False)
-        assert (ran.returncode, ran.stdout, ran.stderr) == (0, "", "")
+        result = subprocess.run(
+            ["promtool", "check", "metrics"], input=text, capture_output=True, text=True, check=False
+        )
+        assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
 
 
 @pytest.mark.req("F339")
-def test_the_promised_numbers_keep_their_names(scrapes: Scrapes) -> None:
+def test_stable_metrics_keep_their_names(scrapes: Scrapes) -> None:
     names = {line.partition("{")[0].partition(" ")[0] for line in scrapes.broken.splitlines()}
     assert names >= {
         "rm_start_time_seconds",
@@ -146,30 +148,30 @@ def test_the_promised_numbers_keep_their_names(scrapes: Scrapes) -> None:
 
 @pytest.mark.parametrize("state", ["fine", "broken", "unreachable"])
 @pytest.mark.needs("promtool")
-def test_the_alerts_fire_when_something_is_broken_and_only_then(scrapes: Scrapes, tmp_path: Path, state: str) -> None:
+def test_alerts_fire_only_when_something_is_broken(scrapes: Scrapes, tmp_path: Path, state: str) -> None:
     rules = YAML(typ="safe").load(RULES)["groups"][0]["rules"]
-    all_ = [rule["alert"] for rule in rules]
-    read, firing = {
+    alerts = [rule["alert"] for rule in rules]
+    input_series, firing = {
         "fine": (series(scrapes.fine, growing=False), []),
-        "broken": (series(scrapes.broken, growing=True), all_),
+        "broken": (series(scrapes.broken, growing=True), alerts),
         "unreachable": ([], ["RmctlServerNotReady"]),
     }[state]
     samples = [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in firing]
-    evaluate(tmp_path, read, {'group by (alertname) (ALERTS{alertstate="firing"})': samples}, minutes=15)
+    evaluate(tmp_path, input_series, {'group by (alertname) (ALERTS{alertstate="firing"})': samples}, minutes=15)
 
 
 @pytest.mark.needs("promtool")
-def test_every_query_of_the_board_finds_data(scrapes: Scrapes, tmp_path: Path) -> None:
-    board = json.loads((FOLDER / "board.json").read_text())
-    queries = [target["expr"] for panel in board["panels"] for target in panel["targets"]]
-    found: dict[str, Any] = {
+def test_every_dashboard_query_returns_data(scrapes: Scrapes, tmp_path: Path) -> None:
+    dashboard = json.loads((FOLDER / "board.json").read_text())
+    queries = [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
+    expected: dict[str, Any] = {
         f"count({query.replace('$__rate_interval', '5m')}) > bool 0": [{"value": 1}] for query in queries
     }
-    assert len(found) > len(board["panels"]) / 2
-    evaluate(tmp_path, series(scrapes.broken, growing=True), found, minutes=1)
+    assert len(expected) > len(dashboard["panels"]) / 2
+    evaluate(tmp_path, series(scrapes.broken, growing=True), expected, minutes=1)
 
 
-def test_the_page_has_every_metric_and_no_other(scrapes: Scrapes) -> None:
+def test_the_docs_list_exactly_the_exported_metrics(scrapes: Scrapes) -> None:
     names = {
         sample.name
         for family in text_string_to_metric_families(scrapes.broken)

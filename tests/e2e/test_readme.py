@@ -23,7 +23,7 @@ VARYING = (
     (r"(?<=noCapacityInAnyPool) \(×\d+\)$", ""),  # a pending job retries on a timer
     (r"\brun [0-9a-f-]{36}", "run ID"),
     (r"\S+(?= created generation)", "USER"),
-    (r"(?<=\S)  +", "  "),  # a column is as wide as the ages in it
+    (r"(?<=\S)  +", "  "),  # column widths vary with the ages
 )
 
 
@@ -49,12 +49,12 @@ def test_every_command_prints_what_the_readme_shows(request: pytest.FixtureReque
 
 
 def run(demo: Demo, command: str, expected: list[str], timeout_seconds: float) -> tuple[int, str]:
-    """The exit code and output. A read-only command is repeated until the fleet has reached the expected state."""
+    """Returns the exit code and output. A read-only command is retried until the fleet reaches the expected state."""
     deadline = time.monotonic() + timeout_seconds
     while True:
-        ran = demo.shell(command)
-        if comparable(ran.stdout) == expected or not command.startswith(READ_ONLY) or time.monotonic() > deadline:
-            return ran.returncode, ran.stdout
+        result = demo.shell(command)
+        if comparable(result.stdout) == expected or not command.startswith(READ_ONLY) or time.monotonic() > deadline:
+            return result.returncode, result.stdout
         time.sleep(POLL_SECONDS)
 
 

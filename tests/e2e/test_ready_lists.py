@@ -1,4 +1,4 @@
-"""Web servers behind a real nginx with its default proxy settings lose no request, whatever stops them."""
+"""Web servers behind a real nginx with default proxy settings drop no requests, however they are stopped."""
 
 from __future__ import annotations
 
@@ -70,8 +70,8 @@ def proxy(bundle: str, entry: str) -> dict[str, Any]:
 def apply(fleet: Fleet, name: str, jobs: list[dict[str, Any]], *, wait: bool = True) -> None:
     bundle = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": name}}
     manifest = json.dumps(bundle | {"spec": {"pool": "default", "jobs": jobs}})
-    ran = fleet.rmctl("apply", *(["--wait"] if wait else []), "-f", "-", stdin=manifest)
-    assert ran.code == 0, ran.err
+    result = fleet.rmctl("apply", *(["--wait"] if wait else []), "-f", "-", stdin=manifest)
+    assert result.code == 0, result.err
 
 
 def apply_site(fleet: Fleet, version: int, *, status: int = 200, wait: bool = True, **fields: Any) -> None:
@@ -82,10 +82,10 @@ def apply_site(fleet: Fleet, version: int, *, status: int = 200, wait: bool = Tr
     apply(fleet, "site", [web | fields, proxy("site", "web")], wait=wait)
 
 
-def run(fleet: Fleet, *words: str) -> str:
-    ran = fleet.rmctl(*words)
-    assert ran.code == 0, ran.err
-    return ran.out
+def run(fleet: Fleet, *args: str) -> str:
+    result = fleet.rmctl(*args)
+    assert result.code == 0, result.err
+    return result.out
 
 
 class Traffic:
