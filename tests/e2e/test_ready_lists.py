@@ -156,7 +156,7 @@ def wait_for_jobs(fleet: Fleet, bundle: str, reached: Callable[[dict[str, dict[s
 
 @pytest.mark.needs("nginx")
 def test_no_request_fails_behind_nginx(cluster: tuple[Fleet, Process]) -> None:
-    """One proxy is in the bundle of the web servers, and one in a bundle of its own."""
+    """One proxy shares a bundle with the web servers, and the other has its own bundle."""
     fleet, server = cluster
     apply_site(fleet, 1)
     apply(fleet, "edge", [proxy("edge", "site/web")])

@@ -1,4 +1,4 @@
-"""What is on record, shown: every resource with its readiness, one with all there is about it, and no credential."""
+"""Displaying stored state: readiness in lists, full details in `describe`, and no credentials anywhere."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ class Site(NamedTuple):
     fleet: Fleet
     token: str
 
-    def shown(self, *words: str) -> str:
-        ran = self.fleet.rmctl(*words)
-        assert ran.code == 0, ran.err
-        return ran.out
+    def shown(self, *args: str) -> str:
+        result = self.fleet.rmctl(*args)
+        assert result.code == 0, result.err
+        return result.out
 
 
 @pytest.fixture(scope="module")
@@ -47,8 +47,8 @@ def site() -> Iterator[Site]:
         fleet.server()
         token = fleet.rmctl("node", "token", "unused").out.strip()
         fleet.agent("mybox", "--capacity", "4")
-        ran = fleet.rmctl("apply", "-f", "-", "--wait", stdin=json.dumps(BUNDLE))
-        assert ran.code == 0, ran.err
+        result = fleet.rmctl("apply", "-f", "-", "--wait", stdin=json.dumps(BUNDLE))
+        assert result.code == 0, result.err
         yield Site(fleet, token)
 
 
@@ -64,27 +64,27 @@ def test_every_resource_is_listed_with_its_readiness(site: Site) -> None:
 
 
 @pytest.mark.req("T56", "F384")
-def test_one_resource_is_described_with_all_that_is_known_of_it(site: Site) -> None:
-    """Conditions, effects and events of the job, its owner, and from the other side the bundle's child."""
+def test_describe_shows_everything_recorded_about_a_resource(site: Site) -> None:
+    """The job shows its conditions, effects, events and owner, and the bundle lists the job as its child."""
     job = site.shown("describe", *JOB.split("/", 1))
     for word in ("Ready", "Running", "StartJob", "applied", "bundle/ch-1", "Events"):
         assert word in job, f"{word} is missing in:\n{job}"
     children = site.shown("describe", "bundle", "ch-1").partition("Children\n")[2].splitlines()
     assert children[0].split()[:3] == [JOB, "True", "Running"]
-    told = json.loads(site.shown("describe", "bundle", "ch-1", "-o", "json"))
-    assert ([event["type"] for event in told["events"]][-2:], told["children"]) == (
+    described = json.loads(site.shown("describe", "bundle", "ch-1", "-o", "json"))
+    assert ([event["type"] for event in described["events"]][-2:], described["children"]) == (
         ["AuditAppended", "ResourceCreated"],
         [JOB],
     )
-    lived = [event["type"] for event in json.loads(site.shown("describe", JOB, "-o", "json"))["events"]]
-    assert {"ResourceCreated", "EffectPending", "EffectApplied", "PlacementDecision"} <= set(lived)
+    event_types = [event["type"] for event in json.loads(site.shown("describe", JOB, "-o", "json"))["events"]]
+    assert {"ResourceCreated", "EffectPending", "EffectApplied", "PlacementDecision"} <= set(event_types)
 
 
 @pytest.mark.req("T56")
-def test_nothing_that_is_shown_steers_the_terminal(site: Site) -> None:
+def test_output_contains_no_terminal_control_characters(site: Site) -> None:
     shown = [
-        site.shown(*words)
-        for words in (
+        site.shown(*args)
+        for args in (
             ("get", "resources", "-o", "wide"),
             ("describe", "bundle/ch-1"),
             ("describe", JOB),
@@ -93,33 +93,33 @@ def test_nothing_that_is_shown_steers_the_terminal(site: Site) -> None:
             ("logs", JOB),
         )
     ]
-    steering = {
+    control_characters = {
         char for text in shown for char in text if (ord(char) < 32 and char not in "\n\t") or 127 <= ord(char) < 160
     }
-    assert steering == set()
+    assert control_characters == set()
 
 
 @pytest.mark.req("T56")
-def test_json_is_complete_and_says_what_the_table_made_harmless(site: Site) -> None:
-    found = json.loads(site.shown("get", "bundle/ch-1", "-o", "json"))
-    assert found["metadata"]["annotations"]["note"] == HOSTILE
-    assert (found["spec"]["jobs"][0]["command"], found["status"]["state"]) == (
+def test_json_output_is_complete_and_not_sanitized(site: Site) -> None:
+    bundle = json.loads(site.shown("get", "bundle/ch-1", "-o", "json"))
+    assert bundle["metadata"]["annotations"]["note"] == HOSTILE
+    assert (bundle["spec"]["jobs"][0]["command"], bundle["status"]["state"]) == (
         BUNDLE["spec"]["jobs"][0]["command"],  # type: ignore[index]
         "live",
     )
-    assert {"uid", "generation", "resourceVersion", "creationTimestamp"} <= set(found["metadata"])
+    assert {"uid", "generation", "resourceVersion", "creationTimestamp"} <= set(bundle["metadata"])
 
 
 @pytest.mark.req("T57")
-def test_tokens_and_credentials_are_stored_as_hashes_and_shown_nowhere(site: Site) -> None:
-    """The token that was printed once, and the credential that the agent keeps in a file of its own."""
+def test_tokens_and_credentials_are_stored_as_hashes_and_never_shown(site: Site) -> None:
+    """Covers the join token, which is printed once, and the credential that the agent stores in a file."""
     folder = site.fleet.folder
     credential = (folder / "agents" / "mybox" / "credential").read_text().strip()
     with closing(sqlite3.connect(f"file:{folder / 'state.db'}?mode=ro", uri=True)) as file:
         dump = "\n".join(file.iterdump())
-    told = [
-        site.shown(*words)
-        for words in (
+    outputs = [
+        site.shown(*args)
+        for args in (
             ("get", "resources", "-o", "json"),
             ("describe", "node/mybox", "-o", "json"),
             ("events", "-o", "json"),
@@ -128,5 +128,7 @@ def test_tokens_and_credentials_are_stored_as_hashes_and_shown_nowhere(site: Sit
         )
     ]
     logs = [path.read_text() for path in folder.glob("*.log")]
-    assert [secret for secret in (site.token, credential) if any(secret in text for text in (dump, *told, *logs))] == []
+    assert [
+        secret for secret in (site.token, credential) if any(secret in text for text in (dump, *outputs, *logs))
+    ] == []
     assert "join" in dump

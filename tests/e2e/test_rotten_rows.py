@@ -1,4 +1,4 @@
-"""A row that is not as it was written, under a server that runs: lists go round it, and force removes it."""
+"""A corrupt row in a running server: lists skip it, and a forced deletion removes it."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ POOL = f"{API}/pools/spoilt"
 
 @pytest.fixture
 def served() -> Iterator[Served]:
-    """Two pools and a bundle with a job, that of the second pool rotten."""
-    with serving() as found:
-        found.put_pool()
-        found.put_pool("spoilt")
-        assert found.apply(a_document()).status_code == 200
-        yield found
+    """A server with two pools and a bundle."""
+    with serving() as server:
+        server.put_pool()
+        server.put_pool("spoilt")
+        assert server.apply(a_document()).status_code == 200
+        yield server
 
 
 def rot(served: Served, kind: str, name: str, **columns: str) -> None:
@@ -31,28 +31,28 @@ def rot(served: Served, kind: str, name: str, **columns: str) -> None:
 
 
 @pytest.mark.parametrize("query", ["", "?limit=1", "?limit=10"])
-def test_a_list_shows_the_rest_and_names_the_row(served, query):
+def test_a_list_skips_a_corrupt_row_with_a_warning(served, query):
     rot(served, "pool", "spoilt", spec="{}")
-    answer = served.client.get(f"{API}/pools{query}")
-    assert (answer.status_code, [one["metadata"]["name"] for one in answer.json()["items"]]) == (200, ["local"])
-    assert "pool/spoilt is left out: its row in the database is corrupt" in answer.headers["Warning"]
+    response = served.client.get(f"{API}/pools{query}")
+    assert (response.status_code, [pool["metadata"]["name"] for pool in response.json()["items"]]) == (200, ["local"])
+    assert "pool/spoilt is left out: its row in the database is corrupt" in response.headers["Warning"]
 
 
-def test_the_row_itself_is_refused_with_what_to_do(served):
+def test_getting_a_corrupt_row_fails_with_a_hint(served):
     rot(served, "pool", "spoilt", spec="{}")
-    answer = served.client.get(POOL)
-    assert (answer.status_code, answer.json()["reason"], answer.json()["message"]) == (
+    response = served.client.get(POOL)
+    assert (response.status_code, response.json()["reason"], response.json()["message"]) == (
         503,
         "CorruptRow",
         'pool "spoilt": its row in the database is corrupt',
     )
-    assert "rmctl delete pool/spoilt --force --reason WHY" in answer.json()["details"]["hint"]
+    assert "rmctl delete pool/spoilt --force --reason WHY" in response.json()["details"]["hint"]
 
 
 @pytest.mark.parametrize(
     "words", ["get pool spoilt", "describe pool/spoilt", "why pool/spoilt", "label pool spoilt a=b"]
 )
-def test_rmctl_names_the_row_and_the_way_out(served, words, capsys, monkeypatch):
+def test_the_cli_names_the_corrupt_row_and_suggests_a_fix(served, words, capsys, monkeypatch):
     rot(served, "pool", "spoilt", spec="{}")
     monkeypatch.setenv("RMCTL_TOKEN", TOKEN)
     server = f"--server=http://127.0.0.1:{served.port}"
@@ -69,7 +69,7 @@ def test_rmctl_names_the_row_and_the_way_out(served, words, capsys, monkeypatch)
     assert main([server, "get", "pool", "spoilt"]) == 3
 
 
-def test_the_page_begins_with_the_row(served):
+def test_the_overview_page_reports_a_corrupt_row(served):
     rot(served, "pool", "spoilt", spec="{}")
     assert "1 row is not as written: pool/spoilt." in served.client.get("/ui", headers={"Accept": "text/html"}).text
 
@@ -77,16 +77,16 @@ def test_the_page_begins_with_the_row(served):
 @pytest.mark.parametrize(
     "columns", [{"spec": "{}"}, {"spec": "no"}, {"status": "[1]"}, {"labels": "1"}, {"finalizers": "{"}]
 )
-def test_force_removes_it_whatever_rotted(served, columns):
+def test_force_removes_the_row_whichever_column_is_corrupt(served, columns):
     rot(served, "pool", "spoilt", **columns)
-    answer = served.client.post(f"{POOL}/removal", json={"reason": "rotten"})
-    assert answer.status_code == 200, answer.text
+    response = served.client.post(f"{POOL}/removal", json={"reason": "rotten"})
+    assert response.status_code == 200, response.text
     assert served.client.get(POOL).status_code == 404
-    assert [one["metadata"]["name"] for one in served.get("pools")["items"]] == ["local"]
+    assert [pool["metadata"]["name"] for pool in served.get("pools")["items"]] == ["local"]
 
 
-def test_a_refused_removal_leaves_the_row_as_it_was(served):
-    """The pool of a bundle is in use, rotten or not."""
+def test_a_rejected_removal_leaves_the_row_unchanged(served):
+    """A pool that a bundle references is in use, even if its row is corrupt."""
     rot(served, "pool", "local", labels="1")
     assert served.client.post(f"{API}/pools/local/removal", json={"reason": "x"}).status_code == 409
     assert served.client.get(f"{API}/pools/local").status_code == 503

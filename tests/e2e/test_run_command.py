@@ -1,4 +1,4 @@
-"""`rmctl run` with real processes: exit codes, Ctrl-C, and a server that is killed meanwhile."""
+"""`rmctl run` with real processes: exit codes, Ctrl-C, and a server crash mid-run."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from tests.support.fleet import COMMAND, Fleet, a_fleet
 
 @pytest.fixture
 def fleet() -> Iterator[Fleet]:
-    with a_fleet() as made:
-        yield made
+    with a_fleet() as fleet:
+        yield fleet
 
 
-def begin(fleet: Fleet, *words: str) -> subprocess.Popen[str]:
-    command = ["env", "--default-signal=INT", *COMMAND, "run", *words]  # a shell's background jobs ignore it
+def begin(fleet: Fleet, *args: str) -> subprocess.Popen[str]:
+    command = ["env", "--default-signal=INT", *COMMAND, "run", *args]  # background jobs ignore SIGINT
     return subprocess.Popen(
         command,
         env=fleet.environment,
@@ -30,7 +30,7 @@ def begin(fleet: Fleet, *words: str) -> subprocess.Popen[str]:
     )
 
 
-def test_a_command_is_run_to_its_end(fleet: Fleet, tmp_path: Path) -> None:
+def test_a_command_runs_to_completion(fleet: Fleet, tmp_path: Path) -> None:
     server = fleet.server()
     fleet.agent("box", "--capacity", "4")
     failed = fleet.rmctl("run", "--env", "WORD=hi", "--", "sh", "-c", "echo $WORD; exit 3")

@@ -25,9 +25,9 @@ FORCE = ("--force", "--reason", "smoke")
 
 @pytest.fixture
 def fleet() -> Iterator[Fleet]:
-    with a_fleet() as made:
-        made.server()
-        yield made
+    with a_fleet() as fleet:
+        fleet.server()
+        yield fleet
 
 
 def add_nodes(fleet: Fleet, names: str) -> None:
@@ -36,10 +36,10 @@ def add_nodes(fleet: Fleet, names: str) -> None:
         fleet.agent(name, "--capacity", "1")
 
 
-def succeed(fleet: Fleet, *words: str, stdin: str = "") -> str:
-    ran = fleet.rmctl(*words, stdin=stdin)
-    assert ran.code == 0, ran
-    return ran.out
+def succeed(fleet: Fleet, *args: str, stdin: str = "") -> str:
+    result = fleet.rmctl(*args, stdin=stdin)
+    assert result.code == 0, result
+    return result.out
 
 
 def status(fleet: Fleet, name: str) -> Any:
@@ -47,7 +47,7 @@ def status(fleet: Fleet, name: str) -> Any:
 
 
 def a_web(directory: Path, *, bundle: Any = None, **entry: Any) -> str:
-    """A server that takes a moment to start. Its probe fails while a file `down.JOB` exists."""
+    """A web bundle that takes a moment to start. Its probe fails while a `down.JOB` file exists."""
     probe = f"test -e {directory}/up.$RM_INSTANCE -a ! -e {directory}/down.${{RM_JOB##*/}}".replace("${", "$${")
     web = a_job_entry(
         command=["sh", "-c", f"sleep 0.3; touch {directory}/up.$RM_INSTANCE; exec sleep 999"],
@@ -58,7 +58,7 @@ def a_web(directory: Path, *, bundle: Any = None, **entry: Any) -> str:
 
 
 class History:
-    """Replays every revision of the jobs since its creation, so that no gap between two polls is missed."""
+    """Replays every job revision since construction, so that no outage can hide between two polls."""
 
     def __init__(self, fleet: Fleet) -> None:
         self._socket = str(fleet.folder / "rmctl.sock")
@@ -108,29 +108,33 @@ def test_a_drain_lets_a_command_finish_and_a_forced_one_never_repeats_it(fleet: 
         succeed(fleet, "wait", f"job/{name}/primary/run", "--for=jsonpath={.status.phase}=running")
         return command, status(fleet, f"job/{name}/primary/run")["node"]
 
-    begun = "BEGIN\n" + "".join(f"{row}\n" for row in range(1, 21))
+    initial_output = "BEGIN\n" + "".join(f"{row}\n" for row in range(1, 21))
     with ThreadPoolExecutor() as threads:
         try:
             command, node = dump("whole")
-            for refused in (fleet.rmctl("restart", "job/whole/primary/run"), fleet.rmctl("migrate", "whole/run")):
-                assert (refused.code, "`rmctl stop whole/primary/run --now`" in refused.err) == (3, True), refused
+            for rejected in (fleet.rmctl("restart", "job/whole/primary/run"), fleet.rmctl("migrate", "whole/run")):
+                assert (rejected.code, "`rmctl stop whole/primary/run --now`" in rejected.err) == (3, True), rejected
             drain = threads.submit(fleet.rmctl, "drain", node)
             until(lambda: "RunningToCompletion" in fleet.rmctl("get", f"drain/{node}", "-o", "json").out)
             (tmp_path / "whole.go").touch()
-            assert (command.result().code, command.result().out, drain.result().code) == (0, f"{begun}END\n", 0)
+            assert (command.result().code, command.result().out, drain.result().code) == (
+                0,
+                f"{initial_output}END\n",
+                0,
+            )
             succeed(fleet, "uncordon", node)
 
             command, node = dump("cut")
             forced = fleet.rmctl("drain", node, "--timeout", "1s", *FORCE)
             assert (forced.code, "cut/primary/run is running to completion: it is evicted" in forced.err) == (0, True)
             error = f"the command was evicted before it finished, and is not run again: ended with the drain of {node}"
-            assert tuple(command.result()) == (8, begun, f"rmctl: error: {error}\n")
+            assert tuple(command.result()) == (8, initial_output, f"rmctl: error: {error}\n")
             assert status(fleet, "job/cut/primary/run")["phase"] == "dropped"
             succeed(fleet, "uncordon", node)
 
             command, node = dump("moved")
             assert succeed(fleet, "migrate", "moved/run", *FORCE) == f"job/moved/primary/run was evicted from {node}\n"
-            assert (command.result().code, command.result().out) == (8, begun)
+            assert (command.result().code, command.result().out) == (8, initial_output)
             assert [(tmp_path / name).read_text() for name in ("whole", "cut", "moved")] == ["\n"] * 3
         finally:
             for name in ("whole", "cut", "moved"):
@@ -170,7 +174,7 @@ def test_drains_through_two_servers_leave_one_job_ready(tmp_path: Path) -> None:
         assert (nodes_of_jobs(fleet), history.fewest_ready(), servers.errors()) == (["c", "d"], 1, [])
 
 
-def test_notices_for_both_replicas_move_one_after_the_other(fleet: Fleet, tmp_path: Path) -> None:
+def test_replicas_that_are_interrupted_together_move_one_at_a_time(fleet: Fleet, tmp_path: Path) -> None:
     add_nodes(fleet, "ab")
     pair = a_web(tmp_path, bundle={"resiliencePolicy": {"sameNode": "forbid"}})
     succeed(fleet, "apply", "-f", "-", "--wait", stdin=pair)
@@ -221,8 +225,8 @@ def test_co_located_jobs_leave_a_drained_node_while_one_of_them_is_being_updated
     assert nodes_of_jobs(fleet) == ["b", "b"]
 
 
-def test_a_job_of_an_evicted_machine_restarts_without_waiting_for_its_loss(cloud: tuple[Fleet, Ec2]) -> None:
-    """Its node is never lost, since the agent outlives the machine here. Only the eviction can move the job."""
+def test_a_job_on_an_evicted_node_restarts_without_waiting_for_node_loss(cloud: tuple[Fleet, Ec2]) -> None:
+    """The agent outlives its instance here, so the node is never lost. Only the eviction can move the job."""
     fleet, site = cloud
     pool = FLEET.partition("---")[0].replace("idleSeconds: 2", "idleSeconds: 600")
     own = "  tiers:\n    - {name: own, kind: local-servers, scaleOut: fixed}\n"
@@ -241,7 +245,7 @@ def test_a_job_of_an_evicted_machine_restarts_without_waiting_for_its_loss(cloud
 
 
 def test_a_job_with_drop_is_not_restarted_after_a_lost_move(fleet: Fleet, tmp_path: Path) -> None:
-    """The first instance runs. The one that replaces it exits before it is ready."""
+    """The first instance runs, but its replacement exits before it becomes ready."""
     add_nodes(fleet, "ab")
     starts = tmp_path / "starts"
     entry = a_job_entry(

@@ -1,4 +1,4 @@
-"""Rollouts with real processes: a bad version stops at its first job, and a fix or a promotion lets it go on."""
+"""Rollouts with real processes: a bad version halts at its first job, and a fix or a promotion resumes it."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def commands(fleet: Fleet, owner: str) -> list[list[str]]:
 
 
 def is_ready_in_history(fleet: Fleet, ref: str) -> list[bool]:
-    """Newest first."""
+    """Returns whether each generation became ready, newest first."""
     return ["readyTime" in item for item in json.loads(fleet.rmctl("history", ref, "-o", "json").out)["items"]]
 
 
@@ -67,7 +67,7 @@ def test_a_fix_reaches_all_crashing_jobs_in_one_step(fleet: Fleet) -> None:
     assert fleet.rmctl("wait", "bundle/crashing").code == 0
 
 
-def test_failed_fixes_of_a_node_service_take_down_no_further_node(fleet: Fleet) -> None:
+def test_repeated_bad_node_service_updates_affect_only_one_node(fleet: Fleet) -> None:
     def change(command: list[str]) -> Ran:
         job = {"command": command, "requirements": {"requiredCapacity": 0.1}}
         return apply(fleet, "node-service", "ship", {"job": job}, "--wait")

@@ -1,4 +1,4 @@
-"""A paused server says so wherever people ask about resources or change them."""
+"""A paused server warns every client that reads or changes resources."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ BUNDLE = "namespaces/default/bundles/ch-1"
 
 @pytest.fixture
 def served() -> Iterator[Served]:
-    with serving() as found:
-        found.put_pool()
-        found.apply(a_document())
-        yield found
+    with serving() as server:
+        server.put_pool()
+        server.apply(a_document())
+        yield server
 
 
 @pytest.fixture
@@ -31,33 +31,33 @@ def paused(served: Served) -> Served:
 
 
 def warnings(served: Served) -> dict[str, str]:
-    """The Warning header of each kind of request."""
+    """Returns the Warning header for each type of request."""
     change = {"spec": {"restartedAt": "2026-01-01T00:00:00Z"}}
     batch = {"documents": [a_document()], "fieldManager": "rmctl"}
-    answers = {
+    responses = {
         "list": served.client.get(f"{API}/bundles", headers=TABLE),
         "get": served.client.get(f"{API}/{BUNDLE}", headers=TABLE),
         "apply": served.client.post(f"{API}/batch", json=batch),
         "plan": served.client.post(f"{API}/plan", json=batch),
         "restart": served.patch(BUNDLE, change),
     }
-    assert {answer.status_code for answer in answers.values()} == {200}
-    return {name: answer.headers.get("Warning", "") for name, answer in answers.items()}
+    assert {response.status_code for response in responses.values()} == {200}
+    return {name: response.headers.get("Warning", "") for name, response in responses.items()}
 
 
-def test_a_paused_server_warns_whoever_lists_or_changes_resources(paused: Served) -> None:
+def test_a_paused_server_warns_on_reads_and_writes(paused: Served) -> None:
     assert set(warnings(paused).values()) == {f'299 - "the {PAUSED} (a storm)."'}
 
 
-def test_a_paused_server_warns_whoever_waits(paused: Served) -> None:
-    with paused.client.stream("GET", f"{API}/bundles", params={"watch": "1"}) as answer:
-        assert answer.headers["Warning"] == f'299 - "the {PAUSED} (a storm)."'
+def test_a_paused_server_warns_on_watches(paused: Served) -> None:
+    with paused.client.stream("GET", f"{API}/bundles", params={"watch": "1"}) as response:
+        assert response.headers["Warning"] == f'299 - "the {PAUSED} (a storm)."'
 
 
 @pytest.mark.parametrize(("by", "source"), [(BUNDLE, ""), ("pools/local", " with pool/local")])
-def test_who_writes_a_paused_resource_is_told_so(served: Served, by: str, source: str) -> None:
-    note = {"metadata": {"annotations": {"rmctl/paused": "a look"}}}
-    assert "Warning" not in served.patch(by, note).headers
+def test_writing_to_a_paused_resource_returns_a_warning(served: Served, by: str, source: str) -> None:
+    pause = {"metadata": {"annotations": {"rmctl/paused": "a look"}}}
+    assert "Warning" not in served.patch(by, pause).headers
     paused = "bundle/ch-1" if not source else "pool/local"
     text = f'299 - "bundle/ch-1 is paused{source}: a look. `rmctl resume {paused}` resumes reconciling"'
     assert served.apply(a_document()).headers.get_list("Warning") == [text]
@@ -68,10 +68,12 @@ def test_a_server_that_is_not_paused_gives_no_warning(served: Served) -> None:
     assert set(warnings(served).values()) == {""}
 
 
-def test_why_ends_its_first_line_with_the_pause_and_names_the_way_out_first(paused: Served) -> None:
-    found = paused.get(f"{BUNDLE}/why")
-    assert found["sentence"] == f"bundle/ch-1 has not been reconciled since its last change. The {PAUSED} (a storm)."
-    assert found["next"][0] == "rmctl resume server"
+def test_why_mentions_the_pause_and_suggests_resume_first(paused: Served) -> None:
+    explanation = paused.get(f"{BUNDLE}/why")
+    assert (
+        explanation["sentence"] == f"bundle/ch-1 has not been reconciled since its last change. The {PAUSED} (a storm)."
+    )
+    assert explanation["next"][0] == "rmctl resume server"
 
 
 @pytest.mark.parametrize("path", ["/ui", "/ui/bundle/ch-1"])

@@ -1,4 +1,4 @@
-"""A server that stops: not ready from the first moment on, answers until its work has ended, then every door shut."""
+"""Graceful shutdown: readiness fails immediately, requests are served until work finishes, then listeners close."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.fleet import a_fleet
 
 
 class Asked(Server):
-    """Asks itself how it is while its work comes to its end."""
+    """Probes its own endpoints during shutdown."""
 
     told: list[Any]
 
@@ -40,7 +40,7 @@ def folder() -> Iterator[Path]:
 
 @pytest.mark.req("F387", "F389", "F396")
 @pytest.mark.anyio
-async def test_a_stopping_server_is_not_ready_and_answers_until_its_work_has_ended(folder):
+async def test_a_stopping_server_is_not_ready_but_responds_until_its_work_finishes(folder):
     server = Asked(ServerSettings(data=str(folder)))
     server.told = []
     serving = asyncio.create_task(server.serve())
@@ -62,8 +62,8 @@ async def test_a_stopping_server_is_not_ready_and_answers_until_its_work_has_end
 
 
 @pytest.mark.req("F390")
-def test_a_watch_that_a_restart_has_cut_goes_on_from_its_bookmark():
-    """Nothing between the two connections is missed, and nothing is told twice."""
+def test_a_watch_interrupted_by_a_restart_resumes_from_its_bookmark():
+    """No event between the two connections is missed or duplicated."""
     with a_fleet() as fleet:
         first = fleet.server()
         client = httpx.Client(
@@ -90,10 +90,10 @@ def test_a_watch_that_a_restart_has_cut_goes_on_from_its_bookmark():
         again = {**query, "resourceVersion": seen[-1]["object"]["metadata"]["resourceVersion"]}
         with client.stream("GET", "/apis/rmctl/v1/templates", params=again) as watch:
             rest = watch.iter_lines()
-            while not any(one["object"]["metadata"].get("name") == "after" for one in seen):
+            while not any(event["object"]["metadata"].get("name") == "after" for event in seen):
                 seen.append(json.loads(next(rest)))
         client.close()
-    added = [one["object"]["metadata"]["name"] for one in seen if one["type"] == "ADDED"]
-    versions = [int(one["object"]["metadata"]["resourceVersion"]) for one in seen]
+    added = [event["object"]["metadata"]["name"] for event in seen if event["type"] == "ADDED"]
+    versions = [int(event["object"]["metadata"]["resourceVersion"]) for event in seen]
     assert added == ["before", "during", "after"]
     assert versions == sorted(versions)

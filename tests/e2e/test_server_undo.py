@@ -1,4 +1,4 @@
-"""The server undoes a failed change, and an undo restores the image that worked: with real processes."""
+"""With real processes, the server undoes a failed change, and an undo restores the last working image."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_a_bad_reload_reaches_one_job_and_is_undone(site: Site) -> None:
     assert [job for job in JOBS if after[job] == before[job]] == ["web-2", "web-3"]
 
 
-def test_a_late_crash_is_undone_once_although_client_and_server_were_killed(site: Site, tmp_path: Path) -> None:
+def test_a_late_crash_is_undone_once_even_if_client_and_server_are_killed(site: Site, tmp_path: Path) -> None:
     fleet, trigger, changed = site.fleet, tmp_path / "crash", tmp_path / "late.json"
     assert apply(fleet, manifest("late", command=["sleep", "1000"]), "--wait").code == 0
     before = statuses(fleet, "late", "pid")

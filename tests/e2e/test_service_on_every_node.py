@@ -1,4 +1,4 @@
-"""A node service from the settings is first on each node that joins, and stops before its node is deleted."""
+"""A configured node service is placed first on each new node, and stops before its node is deleted."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ job = {command = ["sleep", "1000"], requirements = {requiredCapacity = 1}}
 
 
 def jobs(fleet: Fleet) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = json.loads(fleet.rmctl("get", "jobs", "-o", "json").out)["items"]
-    return found
+    items: list[dict[str, Any]] = json.loads(fleet.rmctl("get", "jobs", "-o", "json").out)["items"]
+    return items
 
 
 def on(fleet: Fleet, node: str) -> Counter[str]:
-    """How many jobs of each bundle and service are on the node."""
+    """Counts the node's jobs by bundle or service."""
     return Counter(job["spec"]["bundle"] for job in jobs(fleet) if job["status"].get("node") == node)
 
 

@@ -1,4 +1,4 @@
-"""Server processes on one PostgreSQL: any of them answers for every node, and the fleet outlives each."""
+"""Multiple servers on one PostgreSQL database: each can serve every node, and the fleet survives losing any one."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ JOB = "job/shop/primary/main"
 
 @pytest.fixture
 def servers() -> Iterator[Servers]:
-    with some_servers(postgres.shared().create(), "ab") as made:
-        yield made
+    with some_servers(postgres.shared().create(), "ab") as servers:
+        yield servers
 
 
-def test_the_fleet_outlives_a_killed_server_a_hung_one_and_a_crash_of_the_database() -> None:
+def test_the_fleet_survives_a_killed_server_a_hung_server_and_a_database_crash() -> None:
     with closing(postgres.Postgres()) as database, some_servers(database.create(), "abc") as servers:
 
         def run(bundle: str, server: str) -> None:
@@ -68,10 +68,12 @@ def test_the_fleet_outlives_a_killed_server_a_hung_one_and_a_crash_of_the_databa
         run("after-crash", "b")
         watch.finish()
         assert servers.starts() == Counter(["first", "after-kill", "during-hang", "after-hang", "after-crash"])
-        assert [json.loads(line).get("verb") for line in servers.errors()] == ["stop"], "only the audit of that failed"
+        assert [json.loads(line).get("verb") for line in servers.errors()] == ["stop"], (
+            "only auditing the stop may fail"
+        )
 
 
-def test_secrets_logs_and_exec_reach_a_node_of_another_server(servers: Servers) -> None:
+def test_secrets_logs_and_exec_reach_a_node_connected_to_another_server(servers: Servers) -> None:
     a, b = servers.fleets.values()
     servers.start("a", "--agents", "tls://127.0.0.1:0")
     without_key = b.rmctl("server", "--store", servers.url)
@@ -86,15 +88,15 @@ def test_secrets_logs_and_exec_reach_a_node_of_another_server(servers: Servers) 
             with postgres.refusing_connections(servers.url):
                 assert b.rmctl("get", "jobs").code != 0
             until(lambda: servers.nodes() == {"box": "a"} and b.rmctl("exec", JOB, "--", "true").code == 0)
-            ran = b.rmctl("exec", JOB, "--", "sh", "-c", "touch go; echo done; exit 7")
-            assert (ran.code, ran.out) == (7, "done\n")
+            result = b.rmctl("exec", JOB, "--", "sh", "-c", "touch go; echo done; exit 7")
+            assert (result.code, result.out) == (7, "done\n")
             assert logs.stdout.readline() == "more\n"
         finally:
             logs.kill()
     assert SECRET not in subprocess.check_output([postgres.programs() / "pg_dump", servers.url], text=True)
-    with grpc.insecure_channel(f"unix:{a.folder}/agents.sock") as channel, pytest.raises(grpc.RpcError) as refused:
+    with grpc.insecure_channel(f"unix:{a.folder}/agents.sock") as channel, pytest.raises(grpc.RpcError) as raised:
         channel.unary_unary(f"/{relay.SERVICE}/Send")(b"{}")
-    assert refused.value.code() == grpc.StatusCode.UNAUTHENTICATED
+    assert raised.value.code() == grpc.StatusCode.UNAUTHENTICATED
     assert servers.errors() == []
 
 
@@ -102,10 +104,10 @@ def test_a_fleet_moves_to_postgresql_and_back_while_its_job_runs(servers: Server
     fleet, store = servers.first, ("--store", servers.url)
     backup = str(fleet.folder / "moved.db")
 
-    def run(*words: str, stdin: str = "") -> str:
-        ran = fleet.rmctl(*words, stdin=stdin)
-        assert ran.code == 0, ran
-        return ran.out
+    def run(*args: str, stdin: str = "") -> str:
+        result = fleet.rmctl(*args, stdin=stdin)
+        assert result.code == 0, result
+        return result.out
 
     def resume() -> str:
         until(lambda: fleet.rmctl("audit", "capacity").code == 0)
@@ -135,7 +137,7 @@ def test_a_fleet_moves_to_postgresql_and_back_while_its_job_runs(servers: Server
 
 
 @pytest.mark.needs("postgres")
-def test_a_server_whose_database_is_silent_says_so_recovers_and_stops_on_sigterm() -> None:
+def test_a_server_reports_an_unresponsive_database_recovers_and_stops_on_sigterm() -> None:
     url = postgres.shared().create()
     with closing(Relay(url)) as proxy, some_servers(proxy.url, "a") as servers, servers.client("a") as client:
         fleet = servers.first

@@ -30,12 +30,12 @@ Rmctl = Callable[..., Ran]
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
-    with a_fleet() as found:
-        settings = found.folder / "server.toml"
+    with a_fleet() as fleet:
+        settings = fleet.folder / "server.toml"
         settings.write_text("experimental.nodeServices = true\n")
-        found.server("--config", str(settings))
-        found.agent("node-s", "--capacity", "4")
-        yield found
+        fleet.server("--config", str(settings))
+        fleet.agent("node-s", "--capacity", "4")
+        yield fleet
 
 
 @pytest.fixture
@@ -44,12 +44,12 @@ def rmctl(fleet: Fleet, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.
     monkeypatch.setenv("RMCTL_CONFIG", str(tmp_path / "no-contexts.toml"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
-    def run(*words: str, manifest: str = "", code: int = 0) -> Ran:
+    def run(*args: str, manifest: str = "", code: int = 0) -> Ran:
         (tmp_path / "manifest.yaml").write_text(manifest)
         file = ("-f", str(tmp_path / "manifest.yaml")) if manifest else ()
-        ran = Ran(main(["--server", f"unix://{fleet.folder}/rmctl.sock", *words, *file]), *capsys.readouterr())
-        assert ran.code == code, ran
-        return ran
+        result = Ran(main(["--server", f"unix://{fleet.folder}/rmctl.sock", *args, *file]), *capsys.readouterr())
+        assert result.code == code, result
+        return result
 
     return run
 
@@ -67,7 +67,7 @@ def read(rmctl: Rmctl, target: str) -> dict[str, Any]:
 
 
 def effective(rmctl: Rmctl, target: str, *fields: str) -> list[list[str]]:
-    """The value and source of each field."""
+    """Returns the value and source of each field."""
     rows = [re.split(r"  +", line.strip()) for line in rmctl("describe", "--effective", target).out.splitlines()]
     return [next(row[1:] for row in rows if row[0].startswith("spec.") and row[0].endswith(field)) for field in fields]
 
@@ -93,7 +93,10 @@ def test_the_short_manifest_runs_and_is_stored_as_written(rmctl: Rmctl) -> None:
 def test_stating_a_default_and_omitting_it_again_restarts_nothing(rmctl: Rmctl) -> None:
     def instance() -> str:
         until(
-            lambda: (one := read(rmctl, "bundle/same"))["status"]["observedGeneration"] == one["metadata"]["generation"]
+            lambda: (
+                (bundle := read(rmctl, "bundle/same"))["status"]["observedGeneration"]
+                == bundle["metadata"]["generation"]
+            )
         )
         return str(read(rmctl, "job/same/primary/web")["status"]["instanceId"])
 
@@ -118,7 +121,7 @@ def test_a_template_wins_over_a_default_even_if_the_entry_has_requirements(rmctl
     assert effective(rmctl, "job/merged/primary/big", *fields) == [*inherited, ["8", "bundle/merged"]]
 
 
-def test_selectors_find_the_logs_of_labelled_bundles_and_say_when_nothing_matches(rmctl: Rmctl) -> None:
+def test_selectors_find_logs_by_bundle_label_and_report_no_matches(rmctl: Rmctl) -> None:
     manifest = short("tagged").replace("name: tagged", "name: tagged, labels: {team: x}")
     rmctl("apply", "--wait", manifest=manifest.replace('[sleep, "1000"]', '[sh, -c, "echo up; exec sleep 1000"]'))
     assert until(lambda: rmctl("logs", "-l", "team=x").out) == "[tagged/primary/web] up\n"
@@ -139,7 +142,7 @@ def test_a_node_service_gets_the_same_defaults(rmctl: Rmctl) -> None:
         ]
 
 
-def test_effective_values_include_the_implicit_template_and_the_restart_limit_of_the_pool(rmctl: Rmctl) -> None:
+def test_effective_values_include_the_implicit_template_and_the_pools_restart_limit(rmctl: Rmctl) -> None:
     pool = read(rmctl, "pool/default")["spec"] | {"maxRestartsPerHour": 9}
     rmctl(
         "apply",

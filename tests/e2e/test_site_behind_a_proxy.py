@@ -1,4 +1,4 @@
-"""Three web servers behind a proxy, with a database: a node is lost, the servers change, and the database moves."""
+"""Three web servers and a database behind a proxy, through a rollout, a lost node and a database move."""
 
 from __future__ import annotations
 
@@ -54,16 +54,16 @@ def site(look: str) -> dict[str, Any]:
 
 @pytest.fixture
 def fleet() -> Iterator[Fleet]:
-    with a_fleet() as made:
-        made.server()
+    with a_fleet() as fleet:
+        fleet.server()
         for name, address in ADDRESSES.items():
-            made.agent(name, "--address", address, "--capacity", "8", "--engine", "none")
-            assert made.rmctl("wait", f"node/{name}").code == 0
-        apply(made, "plain")
-        yield made
+            fleet.agent(name, "--address", address, "--capacity", "8", "--engine", "none")
+            assert fleet.rmctl("wait", f"node/{name}").code == 0
+        apply(fleet, "plain")
+        yield fleet
 
 
-def test_a_site_lives_through_a_lost_node_a_change_and_a_database_that_moves(fleet: Fleet) -> None:
+def test_a_site_survives_a_rollout_a_lost_node_and_a_database_move(fleet: Fleet) -> None:
     the_servers_spread_and_know_themselves_and_the_database(fleet)
     a_plan_names_the_users_of_a_changed_port_and_warns_of_an_unknown_bundle(fleet)
     a_change_leaves_two_of_three_ready_at_every_moment(fleet)
@@ -72,76 +72,80 @@ def test_a_site_lives_through_a_lost_node_a_change_and_a_database_that_moves(fle
 
 
 def apply(fleet: Fleet, look: str) -> None:
-    ran = fleet.rmctl("apply", "--wait", "-f", "-", stdin=json.dumps(site(look)))
-    assert ran.code == 0, ran.err
+    result = fleet.rmctl("apply", "--wait", "-f", "-", stdin=json.dumps(site(look)))
+    assert result.code == 0, result.err
 
 
 def job(fleet: Fleet, name: str) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(fleet.rmctl("get", f"job/site/primary/{name}", "-o", "json").out)
-    return found
+    document: dict[str, Any] = json.loads(fleet.rmctl("get", f"job/site/primary/{name}", "-o", "json").out)
+    return document
 
 
 def places(fleet: Fleet) -> dict[str, str]:
-    """The address of each web server."""
-    found = [job(fleet, name)["status"] for name in ("web", "web-2", "web-3")]
-    return {status["node"]: f"{status['address']}:{status['ports'][0].partition('/')[0]}" for status in found}
+    """Returns each web server's address, by node."""
+    statuses = [job(fleet, name)["status"] for name in ("web", "web-2", "web-3")]
+    return {status["node"]: f"{status['address']}:{status['ports'][0].partition('/')[0]}" for status in statuses}
 
 
 @contextmanager
-def printed(fleet: Fleet, *words: str) -> Iterator[Iterator[str]]:
-    """The lines of a command that goes on until the block ends."""
-    line = [*COMMAND, *words]
-    with subprocess.Popen(line, env=fleet.environment, stdout=subprocess.PIPE, text=True) as running:
-        assert running.stdout is not None
+def printed(fleet: Fleet, *args: str) -> Iterator[Iterator[str]]:
+    """Runs a command for the duration of the block, and yields its output lines."""
+    command = [*COMMAND, *args]
+    with subprocess.Popen(command, env=fleet.environment, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
         try:
-            yield iter(running.stdout)
+            yield iter(process.stdout)
         finally:
-            running.terminate()
+            process.terminate()
 
 
 def the_servers_spread_and_know_themselves_and_the_database(fleet: Fleet) -> None:
-    found = places(fleet)
-    assert found.keys() == ADDRESSES.keys()
+    addresses = places(fleet)
+    assert addresses.keys() == ADDRESSES.keys()
     db = job(fleet, "db")["status"]["address"]
-    pages = {urllib.request.urlopen(f"http://{one}/").read().decode() for one in found.values()}
+    pages = {urllib.request.urlopen(f"http://{address}/").read().decode() for address in addresses.values()}
     assert pages == {f"{number} {PORT + number - 1} {db}:15432 plain" for number in (1, 2, 3)}
     described = fleet.rmctl("describe", "job/site/primary/db").out
     assert "Its address is used by\n  job/site/primary/web\n  job/site/primary/web-2\n" in described
 
 
 def a_plan_names_the_users_of_a_changed_port_and_warns_of_an_unknown_bundle(fleet: Fleet) -> None:
-    present = json.dumps(site("plain"))
-    ran = fleet.rmctl("plan", "-o", "json", "-f", "-", stdin=present.replace("15432", "15433"))
-    (item,) = json.loads(ran.out)["items"]
+    current = json.dumps(site("plain"))
+    result = fleet.rmctl("plan", "-o", "json", "-f", "-", stdin=current.replace("15432", "15433"))
+    (item,) = json.loads(result.out)["items"]
     assert item["restarts"] == [f"site/primary/{name}" for name in ("db", "web", "web-2", "web-3")]
-    assert [one["job"] for one in item["placements"] if one["answer"] == "restarts"] == item["restarts"]
-    ran = fleet.rmctl("plan", "-f", "-", stdin=present.replace("job.db.address", "job.shop/db.address"))
-    assert 'there is no bundle "shop" yet' in ran.err
+    assert [placement["job"] for placement in item["placements"] if placement["answer"] == "restarts"] == item[
+        "restarts"
+    ]
+    result = fleet.rmctl("plan", "-f", "-", stdin=current.replace("job.db.address", "job.shop/db.address"))
+    assert 'there is no bundle "shop" yet' in result.err
 
 
 def a_change_leaves_two_of_three_ready_at_every_moment(fleet: Fleet) -> None:
     """A watch prints every state of every job, in order."""
     ready: dict[str, bool] = {}
-    least = 3
+    min_ready = 3
     with printed(fleet, "get", "jobs", "-l", "rmctl/template=web", "-w", "-o", "json") as changes:
         while len(ready) < 3:
-            _note(ready, next(changes))
+            _record_readiness(ready, next(changes))
         apply(fleet, "new")
         generations = {name: job(fleet, name)["metadata"]["resourceVersion"] for name in ("web", "web-2", "web-3")}
         last = max(map(int, generations.values()))
         seen = 0
         while seen < last:
-            seen = _note(ready, next(changes))
-            least = min(least, sum(ready.values()))
-    assert least == 2
+            seen = _record_readiness(ready, next(changes))
+            min_ready = min(min_ready, sum(ready.values()))
+    assert min_ready == 2
 
 
-def _note(ready: dict[str, bool], line: str) -> int:
-    found = json.loads(line)
-    found = found.get("object", found)
-    conditions = {one["type"]: one["status"] for one in found.get("status", {}).get("conditions", ())}
-    ready[found["metadata"]["name"]] = conditions.get("Ready") == "True"
-    return int(found["metadata"]["resourceVersion"])
+def _record_readiness(ready: dict[str, bool], line: str) -> int:
+    document = json.loads(line)
+    document = document.get("object", document)
+    conditions = {
+        condition["type"]: condition["status"] for condition in document.get("status", {}).get("conditions", ())
+    }
+    ready[document["metadata"]["name"]] = conditions.get("Ready") == "True"
+    return int(document["metadata"]["resourceVersion"])
 
 
 def the_proxy_follows_a_server_from_a_lost_node_and_keeps_its_process(fleet: Fleet) -> None:
@@ -153,13 +157,13 @@ def the_proxy_follows_a_server_from_a_lost_node_and_keeps_its_process(fleet: Fle
         assert fleet.rmctl("wait", f"node/{lost}", "--for=condition=Ready=Unknown").code == 0
         assert fleet.rmctl("node", "lost", lost).code == 0
         last = next(line for line in lines if ADDRESSES[lost] not in line)
-    assert last.split() == [pid, *_in_order(fleet)]
+    assert last.split() == [pid, *_expected_upstreams(fleet)]
     assert str(job(fleet, "proxy")["status"]["pid"]) == pid
 
 
-def _in_order(fleet: Fleet) -> list[str]:
-    found = [job(fleet, name)["status"] for name in ("web", "web-2", "web-3")]
-    return [f"{ADDRESSES[status['node']]}:{PORT + at}" for at, status in enumerate(found)]
+def _expected_upstreams(fleet: Fleet) -> list[str]:
+    statuses = [job(fleet, name)["status"] for name in ("web", "web-2", "web-3")]
+    return [f"{ADDRESSES[status['node']]}:{PORT + index}" for index, status in enumerate(statuses)]
 
 
 def the_servers_restart_for_a_database_that_has_moved(fleet: Fleet) -> None:

@@ -1,4 +1,4 @@
-"""A slow start is no failure: not while it has its grace, and not because somebody was restarted meanwhile."""
+"""A slow start is not a failure within its grace period, even if the server restarts in the meantime."""
 
 from __future__ import annotations
 
@@ -37,18 +37,18 @@ spec:
 
 
 def status(fleet: Fleet, job: str) -> dict[str, Any]:
-    told: dict[str, Any] = json.loads(fleet.rmctl("get", "job", job, "-o", "json").out)["status"]
-    return told
+    job_status: dict[str, Any] = json.loads(fleet.rmctl("get", "job", job, "-o", "json").out)["status"]
+    return job_status
 
 
-def wait(fleet: Fleet, what: str, condition: str) -> None:
-    ran = fleet.rmctl("wait", what, f"--for={condition}", "--timeout=120s")
-    assert ran.code == 0, ran.err
+def wait(fleet: Fleet, resource: str, condition: str) -> None:
+    result = fleet.rmctl("wait", resource, f"--for={condition}", "--timeout=120s")
+    assert result.code == 0, result.err
 
 
 @pytest.mark.req("S15")
 def test_a_job_that_becomes_ready_late_is_neither_restarted_nor_counted() -> None:
-    """The server dies while it is waited for; one that is not ready in its grace is counted once."""
+    """The server is killed while the job is starting. A job that misses its grace period is counted once."""
     with a_fleet() as fleet:
         server = fleet.server()
         fleet.agent("mybox", "--capacity", "4")
@@ -66,6 +66,6 @@ def test_a_job_that_becomes_ready_late_is_neither_restarted_nor_counted() -> Non
         assert after["restarts"].get("failed", 0) == 0
         assert fleet.rmctl("apply", "-f", "-", stdin=LATE).code == 0
         wait(fleet, "bundle/late", "Ready")
-        told = status(fleet, "late/primary/web")
-        assert (told["attempt"], told["restarts"]["failed"]) == (2, 1)
-        assert told["lastExit"]["reason"].startswith("not ready within 1 s")
+        late = status(fleet, "late/primary/web")
+        assert (late["attempt"], late["restarts"]["failed"]) == (2, 1)
+        assert late["lastExit"]["reason"].startswith("not ready within 1 s")

@@ -1,6 +1,6 @@
-"""A pool keeps idle machines ready: it buys the next one when a job takes one, and ends the coldest above its target.
+"""A spare pool replaces each spare that takes a job, and terminates the coldest spares above its target.
 
-EC2 is a server of this test, which also starts an agent for each machine that is launched there.
+The test runs a local EC2 server, and starts an agent for each instance that is launched there.
 """
 
 from __future__ import annotations
@@ -63,9 +63,9 @@ spec:
 
 
 def apply(fleet: Fleet, text: str) -> str:
-    ran = fleet.rmctl("apply", "-f", "-", stdin=text)
-    assert ran.code == 0, ran.err
-    return ran.out
+    result = fleet.rmctl("apply", "-f", "-", stdin=text)
+    assert result.code == 0, result.err
+    return result.out
 
 
 def spares(fleet: Fleet):
@@ -73,11 +73,11 @@ def spares(fleet: Fleet):
 
 
 def a_condition(status, type_: str):
-    found = next((one for one in status["conditions"] if one["type"] == type_), {})
-    return found.get("status"), found.get("message")
+    condition = next((entry for entry in status["conditions"] if entry["type"] == type_), {})
+    return condition.get("status"), condition.get("message")
 
 
-def test_a_plan_tells_the_machines_of_a_spare_pool_their_price_and_why_some_are_missing(cloud):
+def test_a_plan_shows_a_spare_pools_instances_price_and_shortfall(cloud):
     fleet, _ = cloud
     full = "tier spot is at its cap (2 of 2 nodes): raise its maxNodes, or lower targetCount"
     few = POOL.replace("idleSeconds: 1\n", "idleSeconds: 1\n      maxNodes: 2\n", 1)
@@ -95,16 +95,16 @@ def test_a_plan_tells_the_machines_of_a_spare_pool_their_price_and_why_some_are_
 
 
 @pytest.mark.req("F226", "F234", "F235", "F238", "F243")
-def test_a_spare_that_takes_a_job_is_replaced_and_a_deleted_spare_pool_ends_only_the_others(cloud):
+def test_a_consumed_spare_is_replaced_and_deleting_the_spare_pool_terminates_only_idle_spares(cloud):
     fleet, site = cloud
-    wrong = SPARES.replace("COUNT", "2").replace("m5.large", "m5.huge")
-    refused = fleet.rmctl("apply", "-f", "-", stdin=f"{POOL}---\n{wrong}")
-    assert refused.code == 2
-    assert '"m5.huge" is not one of tier spot, the first elastic one of pool cloud: m5.large' in refused.err
+    invalid = SPARES.replace("COUNT", "2").replace("m5.large", "m5.huge")
+    rejected = fleet.rmctl("apply", "-f", "-", stdin=f"{POOL}---\n{invalid}")
+    assert rejected.code == 2
+    assert '"m5.huge" is not one of tier spot, the first elastic one of pool cloud: m5.large' in rejected.err
     assert fleet.rmctl("get", "pool/cloud").code == 3
 
     apply(fleet, f"{POOL}---\n{SPARES.replace('COUNT', '2')}")
-    first = [boot(fleet, one) for one in until(lambda: len(launches(site)) == 2 and launches(site))]
+    first = [boot(fleet, user_data) for user_data in until(lambda: len(launches(site)) == 2 and launches(site))]
     assert fleet.rmctl("wait", "spare-pool/cloud", "--timeout", "60s").code == 0, (
         fleet.rmctl("why", "sp/cloud").out + fleet.rmctl("get", "nodes").out + fleet.rmctl("queue").out
     )
@@ -128,11 +128,11 @@ def test_a_spare_that_takes_a_job_is_replaced_and_a_deleted_spare_pool_ends_only
     until(lambda: len(get(fleet, "nodes")["items"]) == 1)
     assert get(fleet, "job/app/primary/main")["status"]["node"] == taken
     assert len(launches(site)) == 3
-    assert sorted(made.ended for made in site.world.listed("eu-central-1")) == [False, True, True]
+    assert sorted(instance.ended for instance in site.world.listed("eu-central-1")) == [False, True, True]
 
 
 @pytest.mark.req("F225", "F227", "F231", "F233", "F241")
-def test_a_lowered_target_ends_the_coldest_spares_and_touches_no_move(cloud):
+def test_lowering_the_target_terminates_the_coldest_spares_without_affecting_a_migration(cloud):
     fleet, site = cloud
     apply(fleet, POOL)
     gate = fleet.folder / "gate"
@@ -162,23 +162,23 @@ def test_a_lowered_target_ends_the_coldest_spares_and_touches_no_move(cloud):
         assert fleet.rmctl("wait", "spare-pool/cloud", "--timeout", "60s").code == 0, (
             fleet.rmctl("why", "sp/cloud").out + fleet.rmctl("get", "nodes").out + fleet.rmctl("queue").out
         )
-        gate.unlink()  # so that the move cannot end
-        home = get(fleet, "job/app/primary/main")["status"]["node"]
-        away = {"own-a": "own-b", "own-b": "own-a"}[home]
-        asked = fleet.rmctl("migrate", "app/main", "--to", away, "--no-wait")
-        assert asked.code == 0, asked.err
+        gate.unlink()  # so that the move cannot finish
+        source = get(fleet, "job/app/primary/main")["status"]["node"]
+        target = {"own-a": "own-b", "own-b": "own-a"}[source]
+        requested = fleet.rmctl("migrate", "app/main", "--to", target, "--no-wait")
+        assert requested.code == 0, requested.err
         printed = apply(fleet, SPARES.replace("COUNT", "1"))
         assert printed.splitlines() == [
             "spare-pool/cloud configured",
             "  targetCount: 3 → 1, spares above that end, the coldest first",
         ]
-        until(lambda: sum(made.ended for made in site.world.listed("eu-central-1")) == 2)
+        until(lambda: sum(instance.ended for instance in site.world.listed("eu-central-1")) == 2)
         until(lambda: fleet.rmctl("get", f"node/{warm}").code == 0 and len(get(fleet, "nodes")["items"]) == 3)
         status = spares(fleet)
-        assert [(one["name"], one["warmth"]) for one in status["nodes"]] == [(warm, 1)]
+        assert [(spare["name"], spare["warmth"]) for spare in status["nodes"]] == [(warm, 1)]
         assert status["lastDiff"] == [{"field": "targetCount", "before": 3, "after": 1}]
         gate.touch()
-        until(lambda: get(fleet, "job/app/primary/main")["status"]["node"] == away)
+        until(lambda: get(fleet, "job/app/primary/main")["status"]["node"] == target)
         (move,) = get(fleet, "migrations", "--all")["items"]
         name = f"migration/{move['metadata']['name']}"
         assert until(lambda: get(fleet, name)["status"].get("outcome")) == "done"

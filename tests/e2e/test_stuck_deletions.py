@@ -1,4 +1,4 @@
-"""Deletions that cannot finish: they say what they wait for, and a person may end them by force, with a reason."""
+"""Stuck deletions report what they are waiting for, and can be forced with a reason."""
 
 from __future__ import annotations
 
@@ -27,32 +27,32 @@ JOB = "job/stuck/primary/main"
 
 
 class Silenced:
-    """A fleet whose only agent has been stopped in the middle of everything, a job running under it."""
+    """A fleet whose only agent has been frozen with SIGSTOP while running a job."""
 
     def __init__(self, fleet: Fleet, agent: Process) -> None:
         self.fleet = fleet
         self.agent = agent
         self.rmctl = fleet.rmctl
 
-    def get(self, what: str, expression: str) -> str:
-        return self.rmctl("get", what, "-o", f"jsonpath={expression}").out.strip()
+    def get(self, resource: str, expression: str) -> str:
+        return self.rmctl("get", resource, "-o", f"jsonpath={expression}").out.strip()
 
 
 @pytest.fixture
 def silenced() -> Iterator[Silenced]:
-    with a_fleet() as made:
-        made.server()
-        agent = made.agent("mybox", "--capacity", "4")
-        assert made.rmctl("wait", "node/mybox").code == 0
-        ran = made.rmctl("apply", "-f", "-", "--wait", stdin=BUNDLE)
-        assert ran.code == 0, ran.err
+    with a_fleet() as fleet:
+        fleet.server()
+        agent = fleet.agent("mybox", "--capacity", "4")
+        assert fleet.rmctl("wait", "node/mybox").code == 0
+        result = fleet.rmctl("apply", "-f", "-", "--wait", stdin=BUNDLE)
+        assert result.code == 0, result.err
         agent.popen.send_signal(signal.SIGSTOP)
-        yield Silenced(made, agent)
+        yield Silenced(fleet, agent)
         agent.popen.send_signal(signal.SIGCONT)
 
 
 @pytest.mark.req("S3")
-def test_a_deletion_that_cannot_finish_explains_itself_and_goes_by_force_with_a_reason(silenced: Silenced) -> None:
+def test_a_stuck_deletion_is_explained_and_can_be_forced_with_a_reason(silenced: Silenced) -> None:
     uid, pid = silenced.get(JOB, "{.metadata.uid}"), silenced.get(JOB, "{.status.pid}")
     assert silenced.rmctl("delete", "bundle/stuck", "--wait=false").out == "bundle/stuck is being deleted\n"
     assert silenced.rmctl("wait", JOB, "--for=jsonpath={.status.phase}=stopping").code == 0
@@ -67,8 +67,8 @@ def test_a_deletion_that_cannot_finish_explains_itself_and_goes_by_force_with_a_
     assert "rmctl/jobs  kept by the bundle" in described
     assert described.rstrip().endswith("rmctl delete --force --reason TEXT bundle/stuck")
 
-    refused = silenced.rmctl("delete", "bundle/stuck", "--force")
-    assert (refused.code, refused.err.splitlines()[0]) == (
+    rejected = silenced.rmctl("delete", "bundle/stuck", "--force")
+    assert (rejected.code, rejected.err.splitlines()[0]) == (
         2,
         "rmctl: error: --force requires --reason, which is recorded in the audit log",
     )
@@ -78,15 +78,15 @@ def test_a_deletion_that_cannot_finish_explains_itself_and_goes_by_force_with_a_
     assert silenced.rmctl("get", "bundle/stuck").code == silenced.rmctl("get", JOB).code == 3
 
     audited = json.loads(silenced.rmctl("events", "--for", JOB, "-o", "json").out)["items"]
-    (kept,) = [event for event in audited if event["type"] == "AuditAppended"]
-    assert (kept["payload"]["by"], kept["payload"]["reason"]) == (getpass.getuser(), "the machine is gone")
-    assert kept["payload"]["finalizers"] == ["rmctl/instance"]
-    assert [one.get("kind") for one in kept["payload"]["left"]] == ["StopJob", None]
-    found = silenced.rmctl("audit", "capacity").out
-    assert f"job/stuck/primary/main runs as {uid}.1.1, pid {pid}, but its job does not exist (uid {uid})" in found
+    (entry,) = [event for event in audited if event["type"] == "AuditAppended"]
+    assert (entry["payload"]["by"], entry["payload"]["reason"]) == (getpass.getuser(), "the machine is gone")
+    assert entry["payload"]["finalizers"] == ["rmctl/instance"]
+    assert [leftover.get("kind") for leftover in entry["payload"]["left"]] == ["StopJob", None]
+    output = silenced.rmctl("audit", "capacity").out
+    assert f"job/stuck/primary/main runs as {uid}.1.1, pid {pid}, but its job does not exist (uid {uid})" in output
 
 
-def test_what_was_removed_by_force_is_ended_when_its_node_is_heard_again(silenced: Silenced) -> None:
+def test_a_force_deleted_job_is_stopped_when_its_node_reconnects(silenced: Silenced) -> None:
     assert silenced.rmctl("delete", "bundle/stuck", "--force", "--reason", "in a hurry").code == 0
     assert "unowned" in silenced.rmctl("audit", "capacity").out
     silenced.agent.popen.kill()
@@ -94,10 +94,10 @@ def test_what_was_removed_by_force_is_ended_when_its_node_is_heard_again(silence
     silenced.fleet.again("mybox")
     assert silenced.rmctl("wait", "node/mybox", "--for=jsonpath={.status.jobs}=[]").code == 0
     audits = (silenced.rmctl("audit", "capacity").out for _ in range(200))
-    assert any(told == "no differences\n" for told in audits)
+    assert any(output == "no differences\n" for output in audits)
 
 
-def test_a_deletion_ends_when_its_node_is_given_up_though_a_stop_was_on_its_way_there(silenced: Silenced) -> None:
+def test_a_deletion_with_a_stop_in_flight_finishes_when_the_node_is_declared_lost(silenced: Silenced) -> None:
     assert silenced.rmctl("delete", "bundle/stuck", "--wait=false").code == 0
     assert silenced.rmctl("wait", JOB, "--for=jsonpath={.status.phase}=stopping").code == 0
     assert silenced.rmctl("wait", "node/mybox", "--for=condition=Ready=Unknown").code == 0
@@ -106,16 +106,16 @@ def test_a_deletion_ends_when_its_node_is_given_up_though_a_stop_was_on_its_way_
 
 
 @pytest.mark.req("B91")
-def test_force_spares_what_is_in_use_and_what_is_another_one_now(silenced: Silenced) -> None:
+def test_force_does_not_delete_a_resource_that_is_in_use_or_has_another_uid(silenced: Silenced) -> None:
     assert silenced.rmctl("delete", "pool/default", "--force", "--reason", "x").code == 3
     assert silenced.rmctl("delete", "bundle/stuck", "--force", "--reason", "x", "--uid", "not-this").code == 3
     assert silenced.rmctl("delete", JOB, "--force", "--reason", "x").code == 3
     assert silenced.get("bundle/stuck", "{.metadata.name}") == "stuck"
 
 
-def test_a_node_that_is_heard_of_cannot_be_given_up_and_a_silent_one_can(silenced: Silenced) -> None:
-    refused = silenced.rmctl("node", "lost", "mybox")
-    assert (refused.code, "is not silent" in refused.err) == (3, True)
+def test_only_an_unresponsive_node_can_be_declared_lost(silenced: Silenced) -> None:
+    rejected = silenced.rmctl("node", "lost", "mybox")
+    assert (rejected.code, "is not silent" in rejected.err) == (3, True)
     assert silenced.rmctl("wait", "node/mybox", "--for=condition=Ready=Unknown").code == 0
     assert silenced.rmctl("node", "lost", "mybox", "--reason", "burnt").out == "node/mybox declared lost\n"
     assert silenced.rmctl("wait", "node/mybox", "--for=condition=Ready=False").code == 0

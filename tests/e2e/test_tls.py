@@ -1,4 +1,4 @@
-"""TLS with the server's own CA, for people and for agents, and everything that must not pass for it."""
+"""TLS with the server's own CA, for users and agents, and the certificates that must be rejected."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Doors:
         self.fleet = fleet
         fleet.server("--http", "https://127.0.0.1:0", "--http", "127.0.0.1:0", "--agents", "tls://127.0.0.1:0")
         listeners = fleet.rmctl("server", "status", "-o", "jsonpath={.listeners[1]} {.listeners[2]} {.agents[1]}").out
-        self.secure, self.plain, self.agents = (int(one.rpartition(":")[2]) for one in listeners.split())
+        self.secure, self.plain, self.agents = (int(listener.rpartition(":")[2]) for listener in listeners.split())
         self.tls = fleet.folder / "tls"
 
     def context(self, certificate: Path | None = None) -> ssl.SSLContext:
@@ -46,7 +46,7 @@ class Doors:
         return context
 
     def get(self, certificate: Path | None = None, **headers: str) -> int:
-        """The code of an answer. Raises OSError when the handshake is refused."""
+        """Returns the response's status code. Raises OSError if the handshake fails."""
         connection = http.client.HTTPSConnection(
             "127.0.0.1", self.secure, timeout=30, context=self.context(certificate)
         )
@@ -56,12 +56,12 @@ class Doors:
         finally:
             connection.close()
 
-    def rmctl(self, server: str, *words: str, **more: str) -> Ran:
+    def rmctl(self, server: str, *args: str, **more: str) -> Ran:
         environment = {**self.fleet.environment, "RMCTL_AUTHORITY": str(self.tls / "ca.pem"), **more}
-        ran = subprocess.run(
-            [*COMMAND, "--server", server, *words], env=environment, capture_output=True, text=True, check=False
+        result = subprocess.run(
+            [*COMMAND, "--server", server, *args], env=environment, capture_output=True, text=True, check=False
         )
-        return Ran(ran.returncode, ran.stdout, ran.stderr)
+        return Ran(result.returncode, result.stdout, result.stderr)
 
 
 @pytest.fixture(scope="module")
@@ -71,7 +71,7 @@ def doors() -> Iterator[Doors]:
 
 
 class Signer:
-    """Makes the certificates that nobody should take."""
+    """Signs certificates that the server must reject."""
 
     def __init__(self, pem: bytes) -> None:
         self.key: Any = serialization.load_pem_private_key(pem, None)
@@ -85,7 +85,7 @@ class Signer:
         ends: float = 1,
         use: x509.ObjectIdentifier = ExtendedKeyUsageOID.CLIENT_AUTH,
     ) -> Path:
-        """A certificate for `ben`, with its key; days from now."""
+        """Writes a certificate and key for `ben`. `begins` and `ends` are in days from now."""
         key = ec.generate_private_key(ec.SECP256R1())
         now = dt.datetime.now(dt.UTC)
         built = (
@@ -112,14 +112,14 @@ class Signer:
 
 def issued(doors: Doors, folder: Path, name: str, role: str) -> Path:
     path = folder / f"{name}.pem"
-    made = doors.fleet.rmctl("config", "certificate", name, "--role", role, "--to", str(path))
-    assert made.code == 0, made.err
+    result = doors.fleet.rmctl("config", "certificate", name, "--role", role, "--to", str(path))
+    assert result.code == 0, result.err
     return path
 
 
-def a_wrong_certificate(what: str, doors: Doors, folder: Path) -> Path:
+def a_wrong_certificate(case: str, doors: Doors, folder: Path) -> Path:
     own = Signer((doors.tls / "authority.pem").read_bytes())
-    match what:
+    match case:
         case "another CA, same name":
             other = Authority(folder / "other", ())
             return Signer((folder / "other" / "authority.pem").read_bytes()).sign(folder) if other.pem else folder
@@ -141,23 +141,23 @@ def a_wrong_certificate(what: str, doors: Doors, folder: Path) -> Path:
     "what",
     ["another CA, same name", "expired", "not yet valid", "for servers", "the server's own", "signed by a client's"],
 )
-def test_certificates_that_are_none_of_ours_are_refused_in_the_handshake(doors, tmp_path, what):
+def test_invalid_client_certificates_are_rejected_in_the_handshake(doors, tmp_path, what):
     certificate = a_wrong_certificate(what, doors, tmp_path)
     with pytest.raises(OSError, match=r"alert|reset|closed|EOF|Broken"):
         doors.get(certificate)
-    assert doors.get() == 401  # it lives, and lets nobody in without anything to show
+    assert doors.get() == 401  # the server is still up, and still requires credentials
 
 
 def test_a_certificate_is_looked_up_for_every_call(doors, tmp_path):
-    """One that this CA has signed and that nobody was given says nothing; a revoked one too."""
+    """A certificate signed by this CA is still rejected if it was never issued, or has been revoked."""
     own = Signer((doors.tls / "authority.pem").read_bytes())
     assert doors.get(own.sign(tmp_path)) == 401
     certificate = issued(doors, tmp_path, "ben", "viewer")
     assert doors.get(certificate) == 200
-    refused = doors.rmctl(
+    rejected = doors.rmctl(
         f"https://127.0.0.1:{doors.secure}", "delete", "pool/default", RMCTL_CERTIFICATE=str(certificate)
     )
-    assert (refused.code, refused.err) == (
+    assert (rejected.code, rejected.err) == (
         3,
         'rmctl: error: (Forbidden) viewer "ben" may not delete pools: this requires the role operator\n',
     )
@@ -165,7 +165,7 @@ def test_a_certificate_is_looked_up_for_every_call(doors, tmp_path):
     assert doors.get(certificate) == 401
 
 
-def test_a_token_opens_the_listener_with_tls(doors):
+def test_a_token_authenticates_on_the_tls_listener(doors):
     token = doors.fleet.rmctl("config", "token", "ana", "--role", "viewer").out.strip()
     assert doors.get(Authorization=f"Bearer {token}") == 200
     seen = doors.rmctl(f"https://127.0.0.1:{doors.secure}", "get", "pools", RMCTL_TOKEN=token)
@@ -177,20 +177,20 @@ def test_a_token_opens_the_listener_with_tls(doors):
 
 
 @pytest.mark.req("B103")
-def test_plain_clients_and_tls_clients_at_each_others_doors(doors):
-    def told(server: str) -> tuple[int, str]:
-        ran = doors.rmctl(server, "get", "pools")
-        return ran.code, ran.err
+def test_a_tls_mismatch_between_client_and_listener_is_explained(doors):
+    def get_pools(server: str) -> tuple[int, str]:
+        result = doors.rmctl(server, "get", "pools")
+        return result.code, result.err
 
     for port in (doors.secure, doors.agents):
         address = f"http://127.0.0.1:{port}"
-        assert told(address) == (4, f"rmctl: error: {address}: the server requires TLS\n")
+        assert get_pools(address) == (4, f"rmctl: error: {address}: the server requires TLS\n")
     address = f"https://127.0.0.1:{doors.plain}"
-    assert told(address) == (4, f"rmctl: error: {address}: the server does not use TLS\n")
+    assert get_pools(address) == (4, f"rmctl: error: {address}: the server does not use TLS\n")
     assert (doors.get(), doors.fleet.rmctl("get", "pools").code) == (401, 0)
 
 
-def test_an_agent_joins_over_tls_and_keeps_what_it_trusts(doors):
+def test_an_agent_joins_over_tls_and_pins_the_ca(doors):
     fleet = doors.fleet
     agent = fleet.agent("node-t", "--capacity", "2", "--server", f"tls://127.0.0.1:{doors.agents}")
     assert agent.line.startswith("rmctl agent ready   node-t")
@@ -198,16 +198,16 @@ def test_an_agent_joins_over_tls_and_keeps_what_it_trusts(doors):
     assert fleet.rmctl("wait", "node/node-t", "--for=Ready", "--timeout", "60s").code == 0
     agent.popen.terminate()
     agent.popen.wait()
-    line = [*COMMAND, "agent", "--node", "node-t", "--server", f"tls://127.0.0.1:{doors.agents}"]
-    with subprocess.Popen(line, env=fleet.environment, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as again:
+    command = [*COMMAND, "agent", "--node", "node-t", "--server", f"tls://127.0.0.1:{doors.agents}"]
+    with subprocess.Popen(command, env=fleet.environment, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as again:
         assert again.stdout is not None
-        assert again.stdout.readline().startswith(b"rmctl agent ready   node-t")  # without a token, by what it kept
+        assert again.stdout.readline().startswith(b"rmctl agent ready   node-t")  # no token: uses its stored CA
         again.terminate()
 
 
-def test_an_agent_turns_away_from_a_server_that_its_token_does_not_name(doors, tmp_path):
+def test_an_agent_rejects_a_server_whose_ca_does_not_match_its_token(doors, tmp_path):
     secret = doors.fleet.rmctl("node", "token", "node-u").out.strip().partition(".")[0]
-    line = [
+    command = [
         *COMMAND,
         "agent",
         "--node",
@@ -218,22 +218,22 @@ def test_an_agent_turns_away_from_a_server_that_its_token_does_not_name(doors, t
         f"tls://127.0.0.1:{doors.agents}",
     ]
     environment = {**doors.fleet.environment, "RM_JOIN_TOKEN": f"{secret}.{'0' * 64}"}
-    ran = subprocess.run(line, env=environment, capture_output=True, text=True, check=False)
-    assert ran.returncode == 3
-    assert ran.stderr.splitlines()[-1] == (
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert result.returncode == 3
+    assert result.stderr.splitlines()[-1] == (
         f"rmctl: error: 127.0.0.1:{doors.agents} is not the server that issued the join token: its CA differs"
     )
 
 
 @pytest.mark.anyio
-async def test_an_impostor_hears_nothing_from_an_agent(tmp_path):
-    """Another CA, the same name in the certificate: the agent's stream never begins."""
+async def test_an_agent_sends_nothing_to_an_impostor(tmp_path):
+    """The certificate has the right name but a different CA, so the agent never opens its stream."""
     ours, theirs = Authority(tmp_path / "ours", ()), Authority(tmp_path / "theirs", ())
-    heard: list[object] = []
+    received: list[object] = []
 
     class Listening(grpc.GenericRpcHandler):
         def service(self, handler_call_details: object) -> None:
-            heard.append(handler_call_details)
+            received.append(handler_call_details)
 
     server = aio.server()
     server.add_generic_rpc_handlers((Listening(),))
@@ -244,9 +244,9 @@ async def test_an_impostor_hears_nothing_from_an_agent(tmp_path):
         credentials = Trust(tmp_path / "ca.pem", ours.digest).credentials("127.0.0.1", port)
         options = (("grpc.ssl_target_name_override", SERVER_NAME),)
         async with aio.secure_channel(f"127.0.0.1:{port}", credentials, options=options) as channel:
-            with pytest.raises(aio.AioRpcError) as refused:
+            with pytest.raises(aio.AioRpcError) as raised:
                 await channel.unary_unary("/rmctl.agent.v1.Agents/Session")(b"secret")
-        assert (refused.value.code(), heard) == (grpc.StatusCode.UNAVAILABLE, [])
+        assert (raised.value.code(), received) == (grpc.StatusCode.UNAVAILABLE, [])
         with pytest.raises(JoinRefused):
             await anyio.to_thread.run_sync(Trust(tmp_path / "new.pem", ours.digest).credentials, "127.0.0.1", port)
         assert len(await anyio.to_thread.run_sync(shown_by, "127.0.0.1", port)) == 2
@@ -254,7 +254,7 @@ async def test_an_impostor_hears_nothing_from_an_agent(tmp_path):
         await server.stop(None)
 
 
-def test_without_a_digest_another_machine_is_not_trusted(tmp_path):
+def test_a_remote_server_is_not_trusted_without_a_ca_digest(tmp_path):
     with pytest.raises(SettingsRefused, match="the first connection needs a join token that names its CA"):
         Trust(tmp_path / "ca.pem", "").credentials("198.51.100.7", 7443)
 
@@ -270,11 +270,11 @@ def test_without_a_digest_another_machine_is_not_trusted(tmp_path):
         ("manager.example:7443", ("manager.example:7443", "manager.example", 7443)),
     ],
 )
-def test_agents_speak_tls_wherever_it_leaves_the_machine(address, dialled):
+def test_agents_use_tls_for_every_remote_address(address, dialled):
     assert tuple(target(address)) == dialled
 
 
-def test_a_certificate_that_ends_soon_or_lacks_a_name_is_made_again(tmp_path):
+def test_a_certificate_that_expires_soon_or_lacks_a_name_is_reissued(tmp_path):
     first = Authority(tmp_path, ("127.0.0.1",))
     before = (tmp_path / "server.pem").read_bytes()
     assert (first.renew(), (tmp_path / "server.pem").read_bytes()) == (False, before)
@@ -286,11 +286,11 @@ def test_a_certificate_that_ends_soon_or_lacks_a_name_is_made_again(tmp_path):
     assert all(path.stat().st_mode & 0o077 == 0 for path in tmp_path.iterdir())
 
 
-def test_an_agent_that_is_told_a_plain_address_of_a_tls_server_says_so(doors: Doors) -> None:
+def test_an_agent_given_a_plain_address_for_a_tls_server_suggests_the_fix(doors: Doors) -> None:
     token = doors.fleet.rmctl("node", "token", "plain").out.strip()
     address = f"127.0.0.1:{doors.agents}"
-    ran = doors.fleet.rmctl("agent", "--node", "plain", "--server", address, "--token", token)
-    assert (ran.code, ran.err.splitlines()[-1]) == (
+    result = doors.fleet.rmctl("agent", "--node", "plain", "--server", address, "--token", token)
+    assert (result.code, result.err.splitlines()[-1]) == (
         2,
         f"rmctl: error: --server: {address} speaks TLS: use --server tls://{address}",
     )

@@ -1,4 +1,4 @@
-"""Two processes that book atoms of one store at once: no atom is ever booked twice for the same time."""
+"""Two processes book devices in one store concurrently, and no device is ever double-booked."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ from tests.support.two_bookers import prepare
 
 @pytest.mark.req("P13", "P2", "P17")
 @pytest.mark.parametrize("placers", [("inline", "inline"), ("inline", "pool-lease")])
-def test_two_times_two_hundred_requests_never_book_an_atom_twice(tmp_path: Path, placers: tuple[str, str]) -> None:
+def test_concurrent_requests_never_double_book_a_device(tmp_path: Path, placers: tuple[str, str]) -> None:
     data = tmp_path / "data"
     prepare(data)
-    counts = _both(data / "state.db", placers)
+    counts = _run_workers(data / "state.db", placers)
     store = Store.open(data, Threads(), WATCHES, synchronous="OFF")
     with store.read() as tx:
-        claimed = ledger.list_allocations(tx)
-        wrong = [one for one in capacity_audit.audit(tx) if one.kind == "ledger"]
+        allocations = ledger.list_allocations(tx)
+        ledger_errors = [finding for finding in capacity_audit.audit(tx) if finding.kind == "ledger"]
     store.close()
-    assert len(claimed) == sum(placed for placed, _ in counts)
-    assert min(Counter(one.uid.partition("-")[0] for one in claimed).values()) > 0
-    assert sum(lost for _, lost in counts) > 0, "nobody met anybody"
-    assert (overbooked(claimed), wrong) == ([], [])
+    assert len(allocations) == sum(placed for placed, _ in counts)
+    assert min(Counter(allocation.uid.partition("-")[0] for allocation in allocations).values()) > 0
+    assert sum(lost for _, lost in counts) > 0, "the workers never conflicted"
+    assert (overbooked(allocations), ledger_errors) == ([], [])
 
 
-def _both(database: Path, placers: tuple[str, str]) -> list[tuple[int, int]]:
-    """Both are ready before either begins."""
+def _run_workers(database: Path, placers: tuple[str, str]) -> list[tuple[int, int]]:
+    """Runs both workers, releasing them only once both are ready."""
     workers = [
         subprocess.Popen(
             [sys.executable, "-m", "tests.support.two_bookers", str(database), placer, name],
@@ -54,5 +54,5 @@ def _both(database: Path, placers: tuple[str, str]) -> list[tuple[int, int]]:
         assert worker.stdin is not None
         worker.stdin.write("go\n")
         worker.stdin.flush()
-    answers = [worker.communicate()[0].split() for worker in workers]
-    return [(int(placed), int(lost)) for placed, lost in answers]
+    outputs = [worker.communicate()[0].split() for worker in workers]
+    return [(int(placed), int(lost)) for placed, lost in outputs]

@@ -1,4 +1,4 @@
-"""Two processes on one queue: every wake of every key is worked on once, by one of them."""
+"""Two processes share one work queue, and each enqueued key is processed exactly once."""
 
 from __future__ import annotations
 
@@ -23,27 +23,27 @@ WAKES = 2
 
 
 @pytest.mark.req("T29")
-def test_two_processes_complete_each_of_a_thousand_keys_once_per_wake(tmp_path: Path) -> None:
+def test_two_processes_complete_each_key_once_per_enqueue(tmp_path: Path) -> None:
     logs = [tmp_path / "first.log", tmp_path / "second.log"]
     for _ in range(WAKES):
-        _wake_all(tmp_path / "data")
+        _enqueue_all(tmp_path / "data")
         _work(tmp_path / "data" / "state.db", logs)
     done = Counter(name for log in logs for name in log.read_text().split())
     assert done == {f"k-{number}": WAKES for number in range(KEYS)}
 
 
-def test_the_library_of_that_test_has_the_fix_of_the_race() -> None:
+def test_the_sqlite_version_includes_the_race_fix() -> None:
     assert driver().sqlite_version_info >= (3, 44, 6)
 
 
-def _wake_all(data: Path) -> None:
+def _enqueue_all(data: Path) -> None:
     store = Store.open(data, Threads(), WATCHES, synchronous="OFF")
     store.write_all([partial(queue.enqueue, ref=Ref("pool", f"k-{number}")) for number in range(KEYS)])
     store.close()
 
 
 def _work(database: Path, logs: list[Path]) -> None:
-    """Both are ready before either begins."""
+    """Runs both workers, releasing them only once both are ready."""
     workers = [
         subprocess.Popen(
             [sys.executable, "-m", "tests.support.two_writers", str(database), str(log)],

@@ -1,4 +1,4 @@
-"""History and undo with real processes: after a failed apply, a crash of the server, and a deletion."""
+"""History and undo with real processes: after a failed apply, a server crash, and a deletion."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ SITE = SLEEPER.replace("NAME", "site")
 
 
 def results(fleet: Fleet) -> list[tuple[str, str]]:
-    """Generation and result, without durations and users, newest first."""
+    """Returns (generation, result) pairs, newest first, without durations or users."""
     items = json.loads(fleet.rmctl("history", "bundle/site", "-o", "json").out)["items"]
     return [(item["generation"], "ready" if "readyTime" in item else item["problem"].split(". ")[0]) for item in items]
 
 
-def test_a_failed_apply_is_undone_and_a_deleted_bundle_comes_back() -> None:
+def test_a_failed_apply_is_undone_and_a_deleted_bundle_is_restored() -> None:
     with a_fleet() as fleet:
         server = fleet.server()
         fleet.agent("box", "--capacity", "4")

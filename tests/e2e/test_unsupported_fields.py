@@ -1,4 +1,4 @@
-"""Fields of jobs that do not work, over HTTP: new manifests are refused, stored resources stay usable."""
+"""Unsupported fields over HTTP: new manifests are rejected, but stored resources stay usable."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ FIELDS: dict[str, Any] = {"runAs": "nobody"}
 
 @pytest.fixture
 def served() -> Iterator[Served]:
-    with serving() as found:
-        found.put_pool()
-        yield found
+    with serving() as server:
+        server.put_pool()
+        yield server
 
 
-def refused_fields(answer: Any) -> list[str]:
-    assert answer.status_code == 422, answer.text
-    return [cause["field"] for cause in answer.json()["details"]["causes"]]
+def refused_fields(response: Any) -> list[str]:
+    assert response.status_code == 422, response.text
+    return [cause["field"] for cause in response.json()["details"]["causes"]]
 
 
 @pytest.mark.parametrize("field", FIELDS)
-def test_apply_plan_and_create_refuse_a_new_manifest(served: Served, field: str) -> None:
+def test_apply_plan_and_create_reject_a_new_manifest(served: Served, field: str) -> None:
     document = a_document(spec=a_bundle(a_job_entry(**{field: FIELDS[field]})))
     for path, body in (("batch", {"documents": [document]}), ("plan", {"documents": [document]}), (BUNDLES, document)):
         assert refused_fields(served.client.post(f"{API}/{path}", json=body)) == [f"spec.jobs[0].{field}"]
@@ -45,7 +45,7 @@ def test_apply_plan_and_create_refuse_a_new_manifest(served: Served, field: str)
         ("node-service", {"job": {"command": ["true"]}, "provides": ["metrics"]}, "spec.provides"),
     ],
 )
-def test_features_that_do_not_exist_are_refused(served: Served, kind: str, spec: dict[str, Any], field: str) -> None:
+def test_unimplemented_features_are_rejected(served: Served, kind: str, spec: dict[str, Any], field: str) -> None:
     assert field in refused_fields(served.apply(a_document(kind, "other", spec=spec)))
 
 
@@ -60,7 +60,7 @@ def test_a_stored_bundle_is_shown_restarted_applied_and_deleted(served: Served) 
     assert served.client.delete(f"{API}/{BUNDLES}/ch-1").status_code == 200
 
 
-def test_a_schedule_that_wakes_a_job_says_that_it_starts_nothing(served: Served) -> None:
+def test_a_schedule_that_targets_a_job_suggests_a_cron_job_instead(served: Served) -> None:
     spec = {"cron": "0 3 * * *", "wakes": [{"kind": "job", "key": "shop/primary/dump"}]}
     (item,) = served.apply(a_document("schedule", "nightly", spec=spec)).json()["items"]
     assert item["hint"].endswith("put `schedule` into the entry of shop/primary/dump in its bundle")

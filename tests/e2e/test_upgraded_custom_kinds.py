@@ -1,4 +1,4 @@
-"""Custom kinds of the first release keep working, although `alert`, `migration` and `spare-pool` are built in now."""
+"""Custom kinds from the first release keep working now that `alert`, `migration` and `spare-pool` are built in."""
 
 from __future__ import annotations
 
@@ -64,16 +64,16 @@ def test_the_old_commands_and_manifests_reach_the_custom_kind(rmctl: Rmctl, appl
     assert apply(kind, "one", {"text": "hi"}, "--wait").out.startswith(f"custom-{kind}/one configured\n")
     assert rmctl("get", f"{kind}/one", "-o", "jsonpath={.status.length}").out == "2\n"
     effects = json.loads(rmctl("effects", "-o", "json").out)["items"]
-    assert sorted(one["key"] for one in effects if one["key"].startswith(kind)).count(f"{kind}:2") == 1
+    assert sorted(effect["key"] for effect in effects if effect["key"].startswith(kind)).count(f"{kind}:2") == 1
     assert rmctl("delete", f"{kind}/one").out == f"custom-{kind}/one deleted\n"
 
 
 def test_the_old_paths_reach_the_custom_kind(http: httpx.Client) -> None:
-    """The built-in kind of this name has no projects."""
-    listed = {one["name"]: one["namespaced"] for one in http.get("/apis/rmctl/v1").json()["resources"]}
+    """The built-in kind with this name is not scoped to a project."""
+    listed = {resource["name"]: resource["namespaced"] for resource in http.get("/apis/rmctl/v1").json()["resources"]}
     assert (listed["spare-pools"], listed["custom-spare-pools"], listed["builtin-spare-pools"]) == (True, True, False)
     assert http.post(f"{API}/spare-pools", json=a_manifest("spare-pool", "two", {"text": "a"})).status_code == 201
-    assert [one["metadata"]["name"] for one in http.get(f"{API}/spare-pools").json()["items"]] == ["one", "two"]
+    assert [item["metadata"]["name"] for item in http.get(f"{API}/spare-pools").json()["items"]] == ["one", "two"]
     assert http.get("/apis/rmctl/v1/events", params={"for": "spare-pool/two"}).json()["items"]
     assert http.get("/apis/rmctl/v1/builtin-spare-pools").json()["items"] == []
 
@@ -86,9 +86,9 @@ def test_the_built_in_kind_has_a_prefix(rmctl: Rmctl, apply: Apply) -> None:
 
 
 def test_commands_that_use_a_built_in_kind_still_reach_it(rmctl: Rmctl) -> None:
-    refused = rmctl("migrate", "shop/web")
-    assert refused.code == 3
-    assert "shop/primary/web" in refused.err
+    rejected = rmctl("migrate", "shop/web")
+    assert rejected.code == 3
+    assert "shop/primary/web" in rejected.err
 
 
 def test_a_custom_kind_may_have_the_short_name_of_a_newer_kind(rmctl: Rmctl, apply: Apply) -> None:
@@ -96,12 +96,12 @@ def test_a_custom_kind_may_have_the_short_name_of_a_newer_kind(rmctl: Rmctl, app
     assert rmctl("get", "mig", "-o", "name").out == "mig/one\n"
 
 
-def test_a_schedule_wakes_the_custom_kind(rmctl: Rmctl, apply: Apply) -> None:
+def test_a_schedule_enqueues_the_custom_kind(rmctl: Rmctl, apply: Apply) -> None:
     apply("schedule", "noon", {"cron": "0 12 * * *", "wakes": [{"kind": "spare-pool", "key": "one"}]}, "--wait")
     assert rmctl("get", "schedule/noon").out.endswith("reconciles 1 resource\n")
 
 
-def test_a_file_shadows_a_kind_only_while_it_has_its_name(fleet: Fleet, http: httpx.Client) -> None:
+def test_a_definition_file_shadows_a_built_in_kind_only_while_it_exists(fleet: Fleet, http: httpx.Client) -> None:
     def kind_of_list() -> str:
         return str(http.get(f"{API}/drains").json()["kind"])
 
@@ -112,8 +112,8 @@ def test_a_file_shadows_a_kind_only_while_it_has_its_name(fleet: Fleet, http: ht
     until(kind_of_list, lambda kind: kind == built_in)
 
 
-def test_the_tests_of_a_definition_still_pass(fleet: Fleet) -> None:
+def test_a_definitions_own_tests_still_pass(fleet: Fleet) -> None:
     with forgetting_kinds(), Trial(write_definition(fleet.folder / "tests", "alert")) as trial:
         trial.apply("one", {"text": "hello"})
         trial.run()
-        assert (trial.get("one").ready, [one.key for one in trial.effects("one")]) == (True, ["alert:1"])
+        assert (trial.get("one").ready, [effect.key for effect in trial.effects("one")]) == (True, ["alert:1"])

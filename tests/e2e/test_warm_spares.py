@@ -1,4 +1,4 @@
-"""A spare of a real server gets the images of its templates from a real registry."""
+"""A spare node of a real server prefetches its templates' images from a real registry."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 @pytest.fixture
 def fleet() -> Iterator[Fleet]:
-    with a_fleet() as made:
-        yield made
+    with a_fleet() as fleet:
+        yield fleet
 
 
 def wait(fleet: Fleet, reason: str) -> str:
-    """Wait until the spare has this reason for the state of its images, and return the message."""
-    found = '.status.conditions[?(@.type=="ImagesPrefetched")]'
-    waited = fleet.rmctl("wait", "node/spare-1", f"--for=jsonpath={{{found}.reason}}={reason}", "--timeout", "60s")
+    """Waits until the spare's ImagesPrefetched condition has this reason, and returns its message."""
+    condition = '.status.conditions[?(@.type=="ImagesPrefetched")]'
+    waited = fleet.rmctl("wait", "node/spare-1", f"--for=jsonpath={{{condition}.reason}}={reason}", "--timeout", "60s")
     assert waited.code == 0, waited.err
-    return fleet.rmctl("get", "node/spare-1", "-o", f"jsonpath={{{found}.message}}").out.strip()
+    return fleet.rmctl("get", "node/spare-1", "-o", f"jsonpath={{{condition}.message}}").out.strip()
 
 
 @pytest.mark.req("F218", "F219", "F220", "F382")

@@ -1,4 +1,4 @@
-"""The web pages over HTTP: what they show, in which words, to whom, and under which headers."""
+"""The web UI over HTTP: content, wording, access control and response headers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ HTML = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
 
 
 class Page(HTMLParser):
-    """The texts of a page, and what is wrong with its tags."""
+    """Collects a page's text and its markup errors."""
 
     def __init__(self, text: str) -> None:
         super().__init__()
@@ -64,15 +64,15 @@ class Page(HTMLParser):
 
 @pytest.fixture
 def served() -> Iterator[Served]:
-    with serving() as found:
-        found.put_pool()
-        yield found
+    with serving() as server:
+        server.put_pool()
+        yield server
 
 
 def see(served: Served, path: str, code: int = 200) -> Page:
-    answer = served.client.get(path, headers=HTML)
-    assert (answer.status_code, answer.headers["content-type"]) == (code, "text/html; charset=utf-8"), answer.text
-    page = Page(answer.text)
+    response = served.client.get(path, headers=HTML)
+    assert (response.status_code, response.headers["content-type"]) == (code, "text/html; charset=utf-8"), response.text
+    page = Page(response.text)
     assert page.wrong == []
     return page
 
@@ -87,11 +87,11 @@ def put_node(served: Served) -> None:
 
 
 def address_of_a_page(served: Served, path: str = "/ui") -> str:
-    told = served.client.post(f"{API}/tokens/pages", json={}).json()
-    return f"http://127.0.0.1:{served.port}{path}?token={told['token']}"
+    issued = served.client.post(f"{API}/tokens/pages", json={}).json()
+    return f"http://127.0.0.1:{served.port}{path}?token={issued['token']}"
 
 
-def test_the_overview_begins_with_the_answer_and_leads_to_every_kind(served):
+def test_the_overview_shows_a_summary_and_links_to_every_kind(served):
     assert "There are no resources yet." not in see(served, "/ui").words
     put_node(served)
     served.apply(a_document(), a_document(name="a-first"))
@@ -99,10 +99,10 @@ def test_the_overview_begins_with_the_answer_and_leads_to_every_kind(served):
     assert "All is well: no job runs." in page.words
     assert "4 resources are being changed." in page.words
     assert {"/ui/pools", "/ui/nodes", "/ui/bundles", "/ui/pool/local"} <= set(page.links)
-    assert all(link.startswith(("/", "#")) or not link for link in page.links), "nothing comes from elsewhere"
+    assert all(link.startswith(("/", "#")) or not link for link in page.links), "the page has an external link"
 
 
-def test_the_page_of_a_resource_has_all_that_is_on_record(served):
+def test_a_resource_page_shows_everything_recorded_about_it(served):
     served.apply(a_document(labels={"app": "tv"}))
     page = see(served, "/ui/bundle/ch-1")
     assert "bundle/ch-1 has not been reconciled since its last change." in page.words
@@ -112,7 +112,7 @@ def test_the_page_of_a_resource_has_all_that_is_on_record(served):
     assert ["AuditAppended", f"{USER} created generation 1"] in [row[1:] for row in page.cells]
 
 
-def test_the_page_of_a_job_shows_where_it_ran_and_leads_to_each_log(served):
+def test_a_job_page_shows_where_it_ran_and_links_to_each_log(served):
     def write(tx: Any) -> None:
         job = resources.create(tx, Ref("job", "ch-1.primary.web", "default"), a_job_spec(bundle="ch-1"))
         ended = Instance(
