@@ -1,7 +1,7 @@
-"""Breaks three servers and their PostgreSQL under a fleet: `python -m tests.failover [SECONDS [AGENTS [SEED]]]`.
+"""Fault injection for three servers and their PostgreSQL: `python -m tests.failover [SECONDS [AGENTS [SEED]]]`.
 
-First one server is killed and another hangs for a minute. Then faults follow each other while bundles are applied.
-At the end every bundle must have started exactly once, and a watch on each server must have seen every revision.
+First, one server is killed and another hangs for a minute. Then faults are injected in turn while bundles are applied.
+At the end, every bundle must have started exactly once, and a watch on each server must have seen every revision.
 """
 
 from __future__ import annotations
@@ -36,22 +36,22 @@ def apply(servers: Servers, bundle: str, random: Random) -> str:
 def lose_two_servers(servers: Servers, random: Random) -> str:
     def seconds_until(done: Callable[[], bool]) -> float:
         until(done)
-        return time.monotonic() - began
+        return time.monotonic() - start
 
     before = servers.nodes()
     print(f"nodes by server: {dict(Counter(before.values()))}", flush=True)
-    began = time.monotonic()
+    start = time.monotonic()
     servers.kill("a")
     servers.hang("b")
     with ThreadPoolExecutor() as pool:
         back = pool.submit(seconds_until, lambda: set(servers.nodes().values()) == {"c"})
         bundle = apply(servers, "meanwhile", random)
         runs = seconds_until(lambda: bundle in servers.running_bundles())
-    print(f"a killed, b hung: agents back after {back.result():.1f} s, a new job runs after {runs:.1f} s", flush=True)
+    print(f"a killed, b hung: agents back in {back.result():.1f} s, new job running after {runs:.1f} s", flush=True)
     ((node,),) = query(servers.url, NODE_OF_NEW_JOB)
     held_lock = ENDED_STALLED in (servers.fleets["c"].folder / "server.log").read_text()
     print(f"b held the write lock: {held_lock}; the new job's node was on server {before[node]}", flush=True)
-    time.sleep(max(began + HUNG_SECONDS - time.monotonic(), 0))
+    time.sleep(max(start + HUNG_SECONDS - time.monotonic(), 0))
     servers.wake("b")
     servers.start("a")
     return bundle
@@ -75,13 +75,13 @@ def strike(fault: str, servers: Servers, database: Postgres, random: Random) -> 
             database.start()
 
 
-def keep_applying(servers: Servers, over: threading.Event, random: Random) -> list[str]:
-    numbers = itertools.takewhile(lambda _: not over.wait(random.uniform(0, 2)), itertools.count())
+def keep_applying(servers: Servers, done: threading.Event, random: Random) -> list[str]:
+    numbers = itertools.takewhile(lambda _: not done.wait(random.uniform(0, 2)), itertools.count())
     return [apply(servers, f"later-{number}", random) for number in numbers]
 
 
 def main(seconds: int = 600, agents: int = 30, seed: int = 1) -> int:
-    random, faults, over = Random(seed), Counter[str](), threading.Event()
+    random, faults, done = Random(seed), Counter[str](), threading.Event()
     with closing(Postgres()) as database, some_servers(database.create(), "abc") as servers:
         for name in servers.fleets:
             servers.start(name)
@@ -92,7 +92,7 @@ def main(seconds: int = 600, agents: int = 30, seed: int = 1) -> int:
         until(lambda: servers.running_bundles() == bundles)
         bundles.add(lose_two_servers(servers, random))
         with ThreadPoolExecutor() as pool:
-            later = pool.submit(partial(keep_applying, servers, over, Random(seed + 1)))
+            later = pool.submit(partial(keep_applying, servers, done, Random(seed + 1)))
             end = time.monotonic() + seconds
             try:
                 for fault in itertools.takewhile(lambda _: time.monotonic() < end, itertools.cycle(FAULTS)):
@@ -100,13 +100,15 @@ def main(seconds: int = 600, agents: int = 30, seed: int = 1) -> int:
                     faults[fault] += 1
                     time.sleep(random.uniform(0, 8))
             finally:
-                over.set()
+                done.set()
         bundles.update(later.result())
         print(f"faults: {dict(faults)}; waiting for {len(bundles)} bundles", flush=True)
         until(lambda: servers.running_bundles() == set(servers.starts()) == bundles)
         revisions = [watch.finish() for watch in watches]
         problems = [f"{name} started {times} times" for name, times in servers.starts().items() if times > 1]
-        problems += [ran.out for what in ("capacity", "verify") if (ran := servers.first.rmctl("audit", what)).code]
+        problems += [
+            result.out for check in ("capacity", "verify") if (result := servers.first.rmctl("audit", check)).code
+        ]
         problems += servers.errors()
     print(*problems, f"{len(bundles)} bundles, watches with {revisions} revisions, {len(problems)} problems", sep="\n")
     return 1 if problems else 0

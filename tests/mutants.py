@@ -20,7 +20,7 @@ PASSED, FAILED = 0, 1
 
 @dataclass(frozen=True)
 class Mutant:
-    """One edit of the product, the text `before` becoming `after`, and the tests that must notice."""
+    """A source edit that replaces `before` with `after`, and the tests that must catch it."""
 
     name: str
     file: str
@@ -35,17 +35,17 @@ def listed() -> list[Mutant]:
 
 
 def edited(source: str, mutant: Mutant) -> str:
-    """The source with the defect in it. Raises ValueError unless the text to change stands there exactly once."""
+    """Returns the mutated source. Raises ValueError unless `before` occurs exactly once."""
     if source.count(mutant.before) != 1:
-        raise ValueError(f"{mutant.name}: {mutant.file} holds its text {source.count(mutant.before)} times, not once")
+        raise ValueError(f"{mutant.name}: {mutant.file} has {source.count(mutant.before)} matches, expected 1")
     return source.replace(mutant.before, mutant.after)
 
 
 def tested(tree: Path, suite: Iterable[str]) -> int:
-    """Exit code of these tests, run against the copy of the tree."""
+    """Runs these tests against the copied tree, and returns pytest's exit code."""
     command = [sys.executable, "-B", "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", *suite]
-    every_case = {**os.environ, "RMCTL_WHOLE": "1"}
-    return subprocess.run(command, cwd=tree, env=every_case, capture_output=True, check=False).returncode
+    environment = {**os.environ, "RMCTL_WHOLE": "1"}
+    return subprocess.run(command, cwd=tree, env=environment, capture_output=True, check=False).returncode
 
 
 def verdict(tree: Path, mutant: Mutant) -> str:
@@ -56,7 +56,7 @@ def verdict(tree: Path, mutant: Mutant) -> str:
         code = tested(tree, mutant.suite)
     finally:
         path.write_text(source, encoding="utf-8")
-    return {PASSED: "survived", FAILED: "caught"}.get(code, f"pytest ended with {code}")
+    return {PASSED: "survived", FAILED: "caught"}.get(code, f"pytest exited with {code}")
 
 
 def main(names: list[str]) -> int:
@@ -66,13 +66,13 @@ def main(names: list[str]) -> int:
         shutil.copytree(ROOT, tree, symlinks=True, ignore=LEFT_BEHIND)
         suites = sorted({path for mutant in mutants for path in mutant.suite})
         if mutants and tested(tree, suites) != PASSED:
-            print("mutants: the tests fail before anything is changed", file=sys.stderr)
+            print("mutants: the tests fail without any mutation", file=sys.stderr)
             return 1
         caught = 0
         for mutant in mutants:
-            told = verdict(tree, mutant)
-            caught += told == "caught"
-            print(f"{told:10} {mutant.name}  {mutant.file}", flush=True)
+            outcome = verdict(tree, mutant)
+            caught += outcome == "caught"
+            print(f"{outcome:10} {mutant.name}  {mutant.file}", flush=True)
     print(f"{caught} of {len(mutants)} caught")
     return int(caught < len(mutants))
 

@@ -1,7 +1,7 @@
 """`./dev overload`: oversized requests against a real server under a 2 GB memory cap.
 
-Each request must be answered or refused as expected, while a concurrent write never waits for 2 seconds and a job that
-stops on disconnect keeps its process. Prints a table, and exits 1 on a miss. Arguments select cases by substring.
+Each request must return its expected status, no concurrent write may wait for 2 seconds, and a job that stops on
+disconnect must keep its process. Prints a table, and exits with 1 on a miss. Arguments select cases by substring.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Case(NamedTuple):
 
 
 def bundles(name: str, number: int, **entry: Any) -> Callable[[], list[dict[str, Any]]]:
-    """The jobs fit no node, so that the machine is not flooded with processes."""
+    """The jobs do not fit on any node, so that the machine is not flooded with processes."""
     job = a_job_entry("main", command=["true"], requirements={"requiredCapacity": 1000}, **entry)
     return lambda: [a_document(name=f"{name}-{at}", spec=a_bundle(job, pool="default")) for at in range(number)]
 
@@ -67,11 +67,11 @@ CASES = (
     Case("apply, 5,000 changed templates", "batch", templates(5000, "false"), 200),
     Case("apply, 160 bundles of 64 jobs", "batch", bundles("c", 160, count=64), 200),
 )
-"""Applies that succeed come last: the server reconciles their jobs from then on."""
+"""Successful applies come last, because the server keeps reconciling their jobs afterwards."""
 
 
 def main(words: list[str]) -> int:
-    print(ROW.format("request", "KB", "status", "took", "write wait", "of it CPU", "peak RSS", "result"))
+    print(ROW.format("request", "KB", "status", "took", "write wait", "CPU in wait", "peak RSS", "result"))
     results = list(run([case for case in CASES if not words or any(word in case.name for word in words)]))
     return 0 if results and all(results) else 1
 
@@ -88,9 +88,9 @@ def run(cases: list[Case]) -> Iterator[bool]:
             for case in cases:
                 body = json.dumps({"documents": case.documents()}, separators=(",", ":")).encode()
                 with WriteProbe(fleet, server.pid) as probe:
-                    began = time.monotonic()
+                    start = time.monotonic()
                     status = post(client, case.route, body)
-                    took = time.monotonic() - began
+                    elapsed = time.monotonic() - start
                 misses = [
                     *([f"expected {case.status}"] if status != case.status else []),
                     *(["a write was blocked"] if probe.longest >= MAX_WAIT_SECONDS else []),
@@ -100,7 +100,7 @@ def run(cases: list[Case]) -> Iterator[bool]:
                 cells = (
                     f"{len(body) // 1000:,}",
                     status,
-                    f"{took:.2f} s",
+                    f"{elapsed:.2f} s",
                     f"{probe.longest:.2f} s",
                     f"{probe.cpu:.2f} s",
                     peak(server.pid),
@@ -115,7 +115,7 @@ def connect(fleet: Fleet) -> httpx.Client:
 
 
 def start_witness(client: httpx.Client) -> object:
-    """Start a job that its agent stops if heartbeats go unanswered."""
+    """Starts a job that its agent will stop if heartbeats go unanswered."""
     job = a_job_entry("main", command=["sleep", "10000"], onDisconnect="stop", requirements={"requiredCapacity": 0.1})
     document = a_document(name="witness", spec=a_bundle(job, pool="default"))
     client.post(f"{API}/bundles", json=document).raise_for_status()
@@ -129,7 +129,7 @@ def attempt_of(client: httpx.Client) -> object:
 
 
 def post(client: httpx.Client, route: str, body: bytes) -> int:
-    """The status of the response; 0 if the server sent none."""
+    """Returns the response's status code, or 0 if there was no response."""
     try:
         return client.post(f"{API}/{route}", content=body, headers={"Content-Type": "application/json"}).status_code
     except httpx.TransportError:
@@ -147,9 +147,9 @@ def cpu_seconds(pid: int) -> float:
 
 
 class WriteProbe:
-    """Keeps changing a label, and records the longest time that a change took.
+    """Keeps changing a label, and records the latency of the slowest write.
 
-    `cpu` is the CPU time that the server used meanwhile. A much smaller value than `longest` means a busy machine.
+    `cpu` is the server's CPU time during that write. A value far below `longest` indicates a busy machine.
     """
 
     def __init__(self, fleet: Fleet, pid: int) -> None:
@@ -173,13 +173,13 @@ class WriteProbe:
         headers = {"Content-Type": "application/merge-patch+json"}
         with connect(self._fleet) as client:
             while True:
-                is_last, began, cpu = self._done.is_set(), time.monotonic(), cpu_seconds(self._pid)
+                is_last, start, cpu = self._done.is_set(), time.monotonic(), cpu_seconds(self._pid)
                 patch = {"metadata": {"labels": {"probe": str(time.monotonic_ns())}}}
                 try:
                     client.patch(f"{API}/bundles/witness", json=patch, headers=headers).raise_for_status()
                 except httpx.HTTPError:
                     self.failed = True
-                waited = time.monotonic() - began
+                waited = time.monotonic() - start
                 if waited > self.longest:
                     self.longest, self.cpu = waited, cpu_seconds(self._pid) - cpu
                 if is_last:

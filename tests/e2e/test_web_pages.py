@@ -123,40 +123,40 @@ def test_a_job_page_shows_where_it_ran_and_links_to_each_log(served):
 
     served.store.write(write)
     page = see(served, "/ui/job/ch-1.primary.web")
-    ran = [(row[0], row[1], row[3], row[5]) for row in page.cells if row[0].startswith("Attempt ")]
-    assert ran == [("Attempt 2", "node-b", "20s", "ready"), ("Attempt 1", "node-a", "1m", "exit 2")]
+    attempts = [(row[0], row[1], row[3], row[5]) for row in page.cells if row[0].startswith("Attempt ")]
+    assert attempts == [("Attempt 2", "node-b", "20s", "ready"), ("Attempt 1", "node-a", "1m", "exit 2")]
     assert "/ui/job/ch-1.primary.web/log?attempt=1" in page.links
 
 
-def test_what_is_not_there_is_told_on_a_page(served):
+def test_an_unknown_resource_or_kind_gets_a_404_page(served):
     assert 'bundle "nowhere": not found' in see(served, "/ui/bundle/nowhere", 404).words
     assert 'there is no kind "bundel"' in see(served, "/ui/bundel/x", 404).words
 
 
-def test_every_page_is_json_for_who_asks(served):
+def test_every_page_is_also_available_as_json(served):
     served.apply(a_document())
     overview = served.client.get("/ui").json()
-    assert (overview["kind"], [one["name"] for one in overview["entries"]]) == (
+    assert (overview["kind"], [entry["name"] for entry in overview["entries"]]) == (
         "Overview",
         ["pool/local", "bundle/ch-1"],
     )
     detail = served.client.get("/ui/bundle/ch-1", headers={"Accept": "application/json"}).json()
     assert (detail["kind"], detail["document"]["metadata"]["name"]) == ("Detail", "ch-1")
-    refused = served.client.get("/ui/bundle/nowhere")
-    assert (refused.status_code, refused.json()["reason"]) == (404, "NotFound")
+    missing = served.client.get("/ui/bundle/nowhere")
+    assert (missing.status_code, missing.json()["reason"]) == (404, "NotFound")
 
 
-def test_hostile_texts_stay_texts(served):
+def test_hostile_strings_are_escaped(served):
     text = "<script>alert(1)</script> \u202egnp \x1b[31m"
     served.apply(a_document(annotations={"note": text}, spec={**a_document()["spec"]}))
-    answer = served.client.get("/ui/bundle/ch-1", headers=HTML)
-    assert "<script>alert" not in answer.text
-    assert Page(answer.text).wrong == []
-    assert not {"\x1b", "\u202e"} & set(answer.text)
-    assert "\\u202egnp" in answer.text
+    response = served.client.get("/ui/bundle/ch-1", headers=HTML)
+    assert "<script>alert" not in response.text
+    assert Page(response.text).wrong == []
+    assert not {"\x1b", "\u202e"} & set(response.text)
+    assert "\\u202egnp" in response.text
 
 
-def test_the_headers_allow_nothing_but_the_page(served):
+def test_pages_have_strict_security_headers(served):
     for path in ("/ui", "/ui/static/style.css", "/ui/static/live.js", "/ui/bundle/nowhere"):
         headers = served.client.get(path, headers=HTML).headers
         policy = headers["content-security-policy"]
@@ -169,7 +169,7 @@ def test_the_headers_allow_nothing_but_the_page(served):
     assert served.client.get("/ui/static/layout.html").status_code == 404
 
 
-def test_an_address_is_good_once_and_leaves_a_cookie_that_reads(served):
+def test_a_login_url_works_once_and_sets_a_read_only_cookie(served):
     address = address_of_a_page(served, "/ui/pool/local")
     base = f"http://127.0.0.1:{served.port}"
     with httpx.Client(headers=HTML) as browser:
@@ -178,20 +178,20 @@ def test_an_address_is_good_once_and_leaves_a_cookie_that_reads(served):
         cookie = first.headers["set-cookie"]
         assert {"HttpOnly", "Path=/ui", "SameSite=strict"} <= set(cookie.split("; "))
         assert browser.get(f"{base}/ui/pool/local").status_code == 200
-        assert browser.get(address).status_code == 303  # it has a cookie already
+        assert browser.get(address).status_code == 303  # the browser already has a cookie
         assert browser.post(f"{base}/ui").status_code == 403
         secret = cookie.partition("=")[2].partition(";")[0]
         for path in (f"{API}/pools", f"{API}/server/stop", "/metrics"):
             sent = {"Cookie": f"rmctl-page-{served.port}={secret}", "Authorization": f"Bearer {secret}"}
             assert httpx.get(f"{base}{path}", headers=sent).status_code == 401
-    stranger = httpx.get(address, headers=HTML)
-    assert (stranger.status_code, "has been used" in stranger.text) == (401, True)
-    assert Page(stranger.text).wrong == []
+    reused = httpx.get(address, headers=HTML)
+    assert (reused.status_code, "has been used" in reused.text) == (401, True)
+    assert Page(reused.text).wrong == []
 
 
-def test_without_a_token_there_is_a_page_that_says_how(served):
-    answer = httpx.get(f"http://127.0.0.1:{served.port}/ui", headers=HTML)
-    assert (answer.status_code, "rmctl open" in answer.text) == (401, True)
+def test_an_unauthenticated_request_gets_login_instructions(served):
+    response = httpx.get(f"http://127.0.0.1:{served.port}/ui", headers=HTML)
+    assert (response.status_code, "rmctl open" in response.text) == (401, True)
     assert httpx.get(f"http://127.0.0.1:{served.port}/ui/static/style.css").status_code == 200
     assert httpx.get(f"http://127.0.0.1:{served.port}/ui", headers={"Authorization": f"Bearer {TOKEN}"}).is_success
 
@@ -210,20 +210,20 @@ def test_without_a_token_there_is_a_page_that_says_how(served):
         ({"Host": "localhost", "Origin": "null"}, 403),
     ],
 )
-def test_pages_are_given_under_the_servers_own_names_alone(headers, code):
+def test_pages_reject_foreign_host_and_origin_headers(headers, code):
     with serving(hosts=("manager.example",)) as served:
         sent = {**headers, "Authorization": f"Bearer {TOKEN}"}
-        answer = httpx.get(f"http://127.0.0.1:{served.port}/ui", headers=sent)
-        assert answer.status_code == code
+        response = httpx.get(f"http://127.0.0.1:{served.port}/ui", headers=sent)
+        assert response.status_code == code
         again = httpx.get(f"http://127.0.0.1:{served.port}/ui?token=x", headers=headers)
         assert again.status_code == (403 if code == 403 else 401)
 
 
-def test_a_proxy_to_the_socket_has_callers_of_its_own(served):
-    """What comes through it is nobody before it has shown something, whoever runs the proxy."""
-    through = {"Rmctl-Door": "listener", "Host": "127.0.0.1:5"}
-    assert served.client.get("/ui", headers=through).status_code == 401
-    assert served.client.get(f"{API}/bundles", headers=through).status_code == 401
+def test_requests_proxied_to_the_socket_must_authenticate(served):
+    """A proxied request does not inherit the identity of the user who runs the proxy."""
+    proxied = {"Rmctl-Door": "listener", "Host": "127.0.0.1:5"}
+    assert served.client.get("/ui", headers=proxied).status_code == 401
+    assert served.client.get(f"{API}/bundles", headers=proxied).status_code == 401
     assert served.client.get(f"{API}/bundles").status_code == 200
 
 
@@ -238,19 +238,19 @@ def test_a_proxy_to_the_socket_has_callers_of_its_own(served):
         ((0, 0, 0), (Part("kept", 0.0, 240.0),)),
     ],
 )
-def test_a_bar_is_as_long_as_the_node(amounts, parts):
+def test_a_capacity_bars_parts_fill_its_width(amounts, parts):
     drawn = bar(*amounts, "x")
     assert drawn.parts == parts
     assert sum(part.width for part in drawn.parts) == drawn.width
 
 
-def test_a_list_can_be_of_one_project(served):
+def test_a_list_can_be_filtered_by_project(served):
     served.apply(a_document(), a_document(name="elsewhere", project="blue"))
     blue = see(served, "/ui/bundles?project=blue")
     assert (len(blue.cells), "/ui/bundle/elsewhere?project=blue" in blue.links) == (2, True)
     assert len(see(served, "/ui/bundles").cells) == 3
     assert "bundle/elsewhere" in see(served, "/ui/bundle/elsewhere?project=blue").words
-    assert [one["name"] for one in served.client.get("/ui?project=blue").json()["entries"]] == [
+    assert [entry["name"] for entry in served.client.get("/ui?project=blue").json()["entries"]] == [
         "pool/local",
         "bundle/elsewhere",
     ]
@@ -258,5 +258,5 @@ def test_a_list_can_be_of_one_project(served):
 
 
 @pytest.mark.parametrize("body", [[], {"x": 1}, {"ttlSeconds": 0}, {"ttlSeconds": "1"}, {"ttlSeconds": 10**9}])
-def test_bad_requests_for_an_address_are_refused(served, body):
+def test_invalid_page_token_requests_are_rejected(served, body):
     assert served.client.post(f"{API}/tokens/pages", json=body).status_code == 400

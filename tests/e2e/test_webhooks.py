@@ -1,4 +1,4 @@
-"""Deliveries over real HTTP: signed ones wake, all others are told nothing, and a storm makes few writes."""
+"""Webhooks over real HTTP: signed deliveries enqueue keys, others get a uniform 404, and bursts are coalesced."""
 
 from __future__ import annotations
 
@@ -31,22 +31,22 @@ PAYLOAD = {"action": "opened", "name": "site"}
 
 @pytest.fixture
 def served(tmp_path: Path) -> Iterator[Served]:
-    """Two webhooks, of either signature, and a template for them to wake."""
+    """A server with one webhook per signature scheme, and a template for them to enqueue."""
     secrets = SecretFiles(tmp_path / "secrets", lambda: "salt")
     secrets.put("default", "hooks", "key", SECRET)
-    with serving(secrets=secrets) as found:
+    with serving(secrets=secrets) as server:
         for name in ("standard", "github"):
             spec = {
                 "secret": {"secret": "hooks", "key": "key"},
                 "signature": name,
                 "wakes": [{"kind": "template", "key": "${name}"}],
             }
-            found.store.write(
+            server.store.write(
                 lambda tx, name=name, spec=spec: resources.create(tx, Ref("webhook", name, "default"), spec)
             )
-        found.store.write(lambda tx: resources.create(tx, TARGET, {}))
-        found.store.write(lambda tx: queue.remove(tx, TARGET))
-        yield found
+        server.store.write(lambda tx: resources.create(tx, TARGET, {}))
+        server.store.write(lambda tx: queue.remove(tx, TARGET))
+        yield server
 
 
 def wakes(served: Served, ref: Ref = TARGET) -> int:
@@ -62,7 +62,7 @@ def standard(body: bytes, *, id_: str = "1", at: float | None = None, secret: st
 
 
 def at(body: bytes, instant: str) -> dict[str, str | bytes]:
-    """Well signed, at what is no instant."""
+    """Headers with a valid signature over a malformed timestamp."""
     digest = hmac.new(SECRET.encode(), f"1.{instant}.".encode() + body, hashlib.sha256).digest()
     signature = f"v1,{base64.b64encode(digest).decode()}"
     return {"webhook-id": "1", "webhook-timestamp": instant.encode("latin-1"), "webhook-signature": signature}
@@ -73,37 +73,37 @@ def github(body: bytes, secret: str = SECRET) -> dict[str, str]:
 
 
 def post(served: Served, name: str, body: bytes, headers: Mapping[str, str | bytes]) -> httpx.Response:
-    """As a stranger on the listener, without a token."""
+    """Posts to the TCP listener anonymously, without a token."""
     url = f"http://127.0.0.1:{served.port}/webhooks/default/{name}"
     return httpx.post(url, content=body, headers=headers, timeout=120)
 
 
 @pytest.mark.req("T53")
 @pytest.mark.parametrize(("name", "sign"), [("standard", standard), ("github", github)])
-def test_a_signed_delivery_wakes_its_key_and_a_second_one_of_its_kind_does_not(
-    served: Served, name: str, sign: Any
-) -> None:
+def test_a_signed_delivery_enqueues_its_key_and_duplicates_are_ignored(served: Served, name: str, sign: Any) -> None:
     body = json.dumps(PAYLOAD).encode()
     headers = sign(body)
     before = generation(served)
     assert [post(served, name, body, headers).status_code for _ in range(3)] == [202] * 3
     assert (wakes(served), generation(served)) == (1, before)
     with served.store.read() as tx:
-        found = events.list_for(tx, Ref("webhook", name, "default"))
-    assert [(one.type, one.count) for one in found if one.type == "WebhookReceived"] == [("WebhookReceived", 1)]
+        recorded = events.list_for(tx, Ref("webhook", name, "default"))
+    assert [(event.type, event.count) for event in recorded if event.type == "WebhookReceived"] == [
+        ("WebhookReceived", 1)
+    ]
 
 
 def generation(served: Served) -> int:
-    """What a source may never move: it carries no transition."""
+    """The target's resource version. A delivery must never change it, because it carries no state transition."""
     with served.store.read() as tx:
         return resources.get(tx, TARGET).resource_version
 
 
 @pytest.mark.req("T53")
-def test_what_is_not_signed_well_is_told_nothing_and_wakes_nobody(served: Served) -> None:
+def test_a_badly_signed_delivery_gets_a_uniform_404_and_enqueues_nothing(served: Served) -> None:
     body = json.dumps(PAYLOAD).encode()
     old, early = time.time() - 600, time.time() + 600
-    refused = [
+    rejected = [
         post(served, "standard", body, {}),
         post(served, "standard", body, standard(body, secret="wrong")),
         post(served, "standard", body, standard(body, at=old)),
@@ -116,8 +116,8 @@ def test_what_is_not_signed_well_is_told_nothing_and_wakes_nobody(served: Served
         post(served, "github", body, {"x-hub-signature-256": ""}),
         post(served, "nowhere", body, standard(body)),
     ]
-    assert {one.status_code for one in refused} == {404}
-    assert len({one.json()["message"] for one in refused}) == 1
+    assert {response.status_code for response in rejected} == {404}
+    assert len({response.json()["message"] for response in rejected}) == 1
     assert wakes(served) == 0
 
 
@@ -132,15 +132,15 @@ def test_what_is_not_signed_well_is_told_nothing_and_wakes_nobody(served: Served
         (json.dumps(PAYLOAD).encode(), 1),
     ],
 )
-def test_the_payload_of_a_form_wakes_its_key(served: Served, body: bytes, woken: int) -> None:
-    """GitHub sends a form by default, and signs it as a whole."""
+def test_a_form_encoded_payload_enqueues_its_key(served: Served, body: bytes, woken: int) -> None:
+    """GitHub sends form-encoded payloads by default, and signs the whole body."""
     headers = {**github(body), "Content-Type": "application/x-www-form-urlencoded"}
     assert post(served, "github", body, headers).status_code == 202
     assert wakes(served) == woken
 
 
 @pytest.mark.req("T53")
-def test_1_mib_passes_and_one_byte_more_does_not(served: Served) -> None:
+def test_the_body_limit_is_exactly_1_mib(served: Served) -> None:
     body = json.dumps({**PAYLOAD, "filling": ""}).encode()
     body = body[:-2] + b"x" * (MAX_BODY_BYTES - len(body)) + body[-2:]
     assert len(body) == MAX_BODY_BYTES == 1_048_576
@@ -150,32 +150,32 @@ def test_1_mib_passes_and_one_byte_more_does_not(served: Served) -> None:
 
 
 @pytest.mark.req("T53")
-def test_a_delivery_that_stays_half_sent_is_hung_up_on(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stalled_delivery_times_out_and_is_disconnected(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(webhooks, "BODY_SECONDS", 0.1)
-    with socket.create_connection(("127.0.0.1", served.port)) as half:
-        half.sendall(b"POST /webhooks/default/standard HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{")
-        assert half.recv(12) == b"HTTP/1.1 408"
-        while half.recv(4096):
+    with socket.create_connection(("127.0.0.1", served.port)) as connection:
+        connection.sendall(b"POST /webhooks/default/standard HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{")
+        assert connection.recv(12) == b"HTTP/1.1 408"
+        while connection.recv(4096):
             pass
 
 
 @pytest.mark.req("T53")
 @pytest.mark.parametrize("body", [b"", b"[]", b"not json", b'{"name": {"x": 1}}', b"[" * 10_000, b'{"name": "other"}'])
-def test_a_signed_body_that_names_nothing_there_wakes_nobody(served: Served, body: bytes) -> None:
+def test_a_signed_body_that_matches_no_resource_enqueues_nothing(served: Served, body: bytes) -> None:
     assert post(served, "standard", body, standard(body)).status_code == 202
     assert wakes(served) == 0
 
 
-def test_a_delivery_without_the_fields_of_wakes_says_so(served: Served) -> None:
+def test_the_response_reports_missing_payload_fields(served: Served) -> None:
     body = b'{"check_run": {}}'
     assert "lacks the fields that spec.wakes needs" in post(served, "github", body, github(body)).text
 
 
 @pytest.mark.req("T53")
-def test_a_storm_is_one_row_and_far_fewer_writes_than_deliveries(
+def test_a_burst_is_coalesced_into_one_queue_row_and_few_writes(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Sixteen senders at a time, each waiting for its answer; on a slow machine too they come together."""
+    """Uses 16 concurrent senders, and a batching window long enough to coalesce them on a slow machine."""
     monkeypatch.setattr(webhooks, "TOGETHER_SECONDS", 1.0)
     bodies = [json.dumps({**PAYLOAD, "number": number}).encode() for number in range(128)]
     url = f"http://127.0.0.1:{served.port}/webhooks/default/standard"
@@ -190,7 +190,7 @@ def test_a_storm_is_one_row_and_far_fewer_writes_than_deliveries(
         assert len([row for row in queue.list_all(tx) if row.name == "site"]) == 1
 
 
-def test_a_header_may_say_which_deliveries_are_of_interest(served: Served) -> None:
+def test_deliveries_can_be_filtered_by_header(served: Served) -> None:
     webhook = Ref("webhook", "github", "default")
 
     def narrow(tx: Any) -> None:
@@ -211,11 +211,11 @@ def test_deliveries_are_counted_in_the_status_with_few_writes(served: Served, mo
     monkeypatch.setattr(webhooks, "TELL_SECONDS", 0.2)
     webhook = Ref("webhook", "standard", "default")
 
-    def looked_at(tx: Any) -> None:
+    def mark_reconciled(tx: Any) -> None:
         live = resources.get(tx, webhook)
         resources.replace_status(tx, live, live.status)
 
-    served.store.write(looked_at)
+    served.store.write(mark_reconciled)
     body = json.dumps(PAYLOAD).encode()
     for number in range(5):
         post(served, "standard", body, standard(body, id_=str(number)))

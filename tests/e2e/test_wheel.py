@@ -30,8 +30,8 @@ QUIET = ("-q", "--no-deps", "--no-index", "--no-build-isolation", "--disable-pip
 def build(form: str, folder: Path) -> Path:
     command = [sys.executable, "-m", "hatchling", "build", "-t", form, "-d", str(folder)]
     subprocess.run(command, cwd=ROOT, check=True, capture_output=True)
-    (made,) = folder.iterdir()
-    return made
+    (artifact,) = folder.iterdir()
+    return artifact
 
 
 @pytest.fixture(scope="module")
@@ -40,21 +40,23 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def install(source: str, folder: Path) -> Path:
-    """The bin directory of a new environment that has this package, and borrows the tests' dependencies."""
+    """Installs the package in a new virtualenv that borrows the tests' dependencies. Returns its bin directory."""
     venv.create(folder, with_pip=True)
     python = folder / "bin" / "python"
     query = [python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))"]
     packages = Path(subprocess.run(query, check=True, capture_output=True, text=True).stdout.strip())
     libraries = {sysconfig.get_path("purelib"), sysconfig.get_path("platlib")}
     (packages / "libraries.pth").write_text("".join(f"{path}\n" for path in sorted(libraries)))
-    ran = subprocess.run([python, "-m", "pip", "install", *QUIET, source], capture_output=True, text=True, check=False)
-    assert ran.returncode == 0, ran.stderr
+    result = subprocess.run(
+        [python, "-m", "pip", "install", *QUIET, source], capture_output=True, text=True, check=False
+    )
+    assert result.returncode == 0, result.stderr
     return folder / "bin"
 
 
 @pytest.fixture
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A project with packages of its own that are called as ours are, first on the path and the working folder."""
+    """A project whose packages have the same names as ours. It is the working directory, and first on the path."""
     for name in NAMES:
         (tmp_path / name).mkdir()
         (tmp_path / name / "__init__.py").write_text(f'OWNER = "the project\'s {name}"\n')
@@ -63,22 +65,22 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_the_wheel_carries_all_that_a_server_reads(wheel: Path) -> None:
-    """Every file of the packages, the migrations and the examples, and nothing of the tests."""
+def test_the_wheel_contains_every_file_that_a_server_needs(wheel: Path) -> None:
+    """It contains all packages, migrations and examples, and no tests."""
     names = set(zipfile.ZipFile(wheel).namelist())
     roots = ("resources", "placement", "store", "controllers", "api", "agent", "cli", "rmctl")
-    here = [path for root in (*roots, "migrations", "examples") for path in (ROOT / root).rglob("*") if path.is_file()]
-    tree = {str(path.relative_to(ROOT)) for path in here if "__pycache__" not in path.parts}
-    wanted = {name if name.startswith("rmctl/") else f"rmctl/{name}" for name in tree}
-    extra = {name for name in names if not name.startswith("rmctl_fleet-")} - wanted
-    assert (wanted - names, {name for name in extra if not name.startswith("rmctl/")}) == (set(), set())
+    paths = [path for root in (*roots, "migrations", "examples") for path in (ROOT / root).rglob("*") if path.is_file()]
+    tree = {str(path.relative_to(ROOT)) for path in paths if "__pycache__" not in path.parts}
+    expected = {name if name.startswith("rmctl/") else f"rmctl/{name}" for name in tree}
+    extra = {name for name in names if not name.startswith("rmctl_fleet-")} - expected
+    assert (expected - names, {name for name in extra if not name.startswith("rmctl/")}) == (set(), set())
 
 
 def test_the_wheel_records_its_commit(wheel: Path) -> None:
     assert zipfile.ZipFile(wheel).read(f"rmctl/{COMMIT_FILE}").decode() == f"{find_commit()}\n"
 
 
-def test_the_wheel_carries_its_lock_where_the_boot_script_looks(wheel: Path) -> None:
+def test_the_wheel_contains_the_lock_file_where_the_boot_script_expects_it(wheel: Path) -> None:
     lock = zipfile.ZipFile(wheel).read(f"rmctl_fleet-{VERSION}.data/data/share/rmctl/requirements.lock")
     assert (wheel.name, lock) == (f"rmctl_fleet-{VERSION}-py3-none-any.whl", (ROOT / "requirements.lock").read_bytes())
 
@@ -103,7 +105,7 @@ def test_the_sdist_installs_the_same_files_as_the_wheel(wheel: Path, tmp_path: P
 
 
 def run_examples(programs: Path) -> str:
-    """The output of an installation's demo, which exits with 0 only if every example has reached its expected state."""
+    """Returns the output of the installed demo, which exits with 0 only if every example reaches its expected state."""
     paths = output_of(programs / "python", "-c", WHERE).split()
     assert [Path(path).is_relative_to(programs.parent) for path in paths] == [True, True, True]
     shadowed = output_of(programs / "python", "-c", "import rmctl.testing, store; print(store.OWNER)")

@@ -1,4 +1,4 @@
-"""The whole output of a job, from the node that has it: by lines, time and attempt, also over restarts."""
+"""Reading a job's full logs from its node: by line count, time and attempt, and across restarts."""
 
 from __future__ import annotations
 
@@ -25,33 +25,33 @@ JOB = "chatty/primary/main"
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
-    """A job that has crashed once, and runs again."""
-    with a_fleet() as made:
-        made.server()
-        made.first_agent = made.agent("mybox", "--capacity", "8")
-        assert made.rmctl("wait", "node/mybox").code == 0
-        assert made.rmctl("secret", "set", "door", "password", stdin="open sesame").code == 0
+    """A fleet with a job that has crashed once and is running again."""
+    with a_fleet() as fleet:
+        fleet.server()
+        fleet.first_agent = fleet.agent("mybox", "--capacity", "8")
+        assert fleet.rmctl("wait", "node/mybox").code == 0
+        assert fleet.rmctl("secret", "set", "door", "password", stdin="open sesame").code == 0
         password = {"PASSWORD": {"secret": "door", "key": "password"}}
         written = {"exec": ["test", "-f", "written"]}
-        apply(made, "chatty", CRASHES_ONCE.format(lines=LINES), secretEnv=password, readiness=written)
-        assert made.rmctl("wait", f"job/{JOB}", "--for=jsonpath={.status.attempt}=2").code == 0
-        assert made.rmctl("wait", f"job/{JOB}").code == 0
-        yield made
+        apply(fleet, "chatty", CRASHES_ONCE.format(lines=LINES), secretEnv=password, readiness=written)
+        assert fleet.rmctl("wait", f"job/{JOB}", "--for=jsonpath={.status.attempt}=2").code == 0
+        assert fleet.rmctl("wait", f"job/{JOB}").code == 0
+        yield fleet
 
 
 def apply(fleet: Fleet, name: str, program: str, **fields: Any) -> None:
-    needs = {"requiredCapacity": 0.5, "onRuntimeFailure": "avoidSpare"}
-    job = {"jobName": "main", "command": ["python3", "-c", program], "requirements": needs, **fields}
+    requirements = {"requiredCapacity": 0.5, "onRuntimeFailure": "avoidSpare"}
+    job = {"jobName": "main", "command": ["python3", "-c", program], "requirements": requirements, **fields}
     document = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": name}}
-    ran = fleet.rmctl("apply", "-f", "-", stdin=json.dumps({**document, "spec": {"pool": "default", "jobs": [job]}}))
-    assert ran.code == 0, ran.err
+    result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps({**document, "spec": {"pool": "default", "jobs": [job]}}))
+    assert result.code == 0, result.err
 
 
-def test_without_options_the_end_is_printed_and_how_much_more_there_is(fleet: Fleet) -> None:
-    ran = fleet.rmctl("logs", JOB)
-    assert ran.out.endswith("\nthe password is ***\n")
-    assert len(ran.out) <= 64 * 1024
-    assert ran.err.endswith(" MiB more: --since 1h, --all\n")
+def test_logs_prints_the_tail_and_the_remaining_size_by_default(fleet: Fleet) -> None:
+    result = fleet.rmctl("logs", JOB)
+    assert result.out.endswith("\nthe password is ***\n")
+    assert len(result.out) <= 64 * 1024
+    assert result.err.endswith(" MiB more: --since 1h, --all\n")
 
 
 def test_every_line_of_an_attempt_can_be_printed(fleet: Fleet) -> None:
@@ -61,36 +61,38 @@ def test_every_line_of_an_attempt_can_be_printed(fleet: Fleet) -> None:
     assert (len(lines), lines[0]) == (150_000, f"line {LINES - 149_999} of attempt 2")
 
 
-def test_all_attempts_follow_each_other(fleet: Fleet) -> None:
+def test_all_attempts_are_printed_in_order(fleet: Fleet) -> None:
     lines = fleet.rmctl("logs", JOB, "--all").out.splitlines()
     titles = [line for line in lines if line.startswith("[rmctl: attempt ")]
     assert [title.split(",")[0] for title in titles] == ["[rmctl: attempt 1 on mybox", "[rmctl: attempt 2 on mybox"]
     assert len(lines) == 2 * (LINES + 1) + 2
-    ends = fleet.rmctl("logs", JOB, "--all", "--tail", "1").out.splitlines()
-    assert ends == [titles[0], "the password is ***", titles[1], "the password is ***"]
+    tails = fleet.rmctl("logs", JOB, "--all", "--tail", "1").out.splitlines()
+    assert tails == [titles[0], "the password is ***", titles[1], "the password is ***"]
 
 
-def test_the_output_says_how_much_of_it_was_removed(fleet: Fleet) -> None:
-    """The job writes 8 MB, and its node keeps 1 MiB."""
+def test_logs_warns_how_much_output_was_discarded(fleet: Fleet) -> None:
+    """The job writes 8 MB, and its node retains 1 MiB."""
     program = (
         "import time\nfor n in range(10**6): print(f'{n:07}', flush=n > 999_998)\n"
         "open('written', 'w').close(); time.sleep(3600)"
     )
     apply(fleet, "big", program, log={"keepMiB": 1}, readiness={"exec": ["test", "-f", "written"]})
     assert fleet.rmctl("wait", "job/big/primary/main").code == 0
-    ran = fleet.rmctl("logs", "big", "--all")
-    lines = ran.out.splitlines()
+    result = fleet.rmctl("logs", "big", "--all")
+    lines = result.out.splitlines()
     assert lines == [f"{number:07}" for number in range(10**6 - len(lines), 10**6)]
-    assert ran.err.startswith(f"rmctl: warning: {(10**6 - len(lines)) * 8 / 2**20:.1f} MiB of output is missing here")
-    assert len(ran.err.splitlines()) == 1
+    assert result.err.startswith(
+        f"rmctl: warning: {(10**6 - len(lines)) * 8 / 2**20:.1f} MiB of output is missing here"
+    )
+    assert len(result.err.splitlines()) == 1
 
 
-def test_output_can_be_chosen_by_time(fleet: Fleet) -> None:
-    ran = fleet.rmctl("logs", JOB, "--since", "1h")
-    assert len(ran.out.splitlines()) == LINES + 1
-    assert ran.err == "this is attempt 2 only; with the attempts before it: --all\n"
-    ran = fleet.rmctl("logs", JOB, "--since", "2099-01-01T00:00:00Z")
-    assert (ran.code, ran.out, ran.err) == (0, "", f"job/{JOB} has no output since then\n")
+def test_output_can_be_filtered_by_time(fleet: Fleet) -> None:
+    result = fleet.rmctl("logs", JOB, "--since", "1h")
+    assert len(result.out.splitlines()) == LINES + 1
+    assert result.err == "this is attempt 2 only; with the attempts before it: --all\n"
+    result = fleet.rmctl("logs", JOB, "--since", "2099-01-01T00:00:00Z")
+    assert (result.code, result.out, result.err) == (0, "", f"job/{JOB} has no output since then\n")
 
 
 @pytest.mark.parametrize(
@@ -102,22 +104,22 @@ def test_output_can_be_chosen_by_time(fleet: Fleet) -> None:
         (["-f", "--attempt", "1"], "-f and --attempt cannot be combined"),
     ],
 )
-def test_options_that_make_no_sense_are_refused(fleet: Fleet, words: list[str], message: str) -> None:
-    ran = fleet.rmctl("logs", JOB, *words)
-    assert (ran.code, message in ran.err) == (2, True), ran.err
+def test_invalid_options_are_rejected(fleet: Fleet, words: list[str], message: str) -> None:
+    result = fleet.rmctl("logs", JOB, *words)
+    assert (result.code, message in result.err) == (2, True), result.err
 
 
-def test_an_attempt_without_output_is_named(fleet: Fleet) -> None:
-    ran = fleet.rmctl("logs", JOB, "--attempt", "7")
-    assert (ran.code, "no output of attempt 7; there is that of 1, 2" in ran.err) == (3, True), ran.err
+def test_an_unknown_attempt_lists_the_available_ones(fleet: Fleet) -> None:
+    result = fleet.rmctl("logs", JOB, "--attempt", "7")
+    assert (result.code, "no output of attempt 7; there is that of 1, 2" in result.err) == (3, True), result.err
 
 
-def test_a_follower_misses_nothing_while_the_agent_is_away(fleet: Fleet) -> None:
-    """The agent is killed, and started again. The job writes on."""
+def test_following_logs_misses_nothing_across_an_agent_restart(fleet: Fleet) -> None:
+    """The job keeps writing while the agent is killed and restarted."""
     apply(fleet, "steady", "import time\nfor n in range(10**9): print(n, flush=True); time.sleep(0.02)")
     assert fleet.rmctl("wait", "job/steady/primary/main").code == 0
-    line = [*COMMAND, "logs", "-f", "steady"]
-    with subprocess.Popen(line, env=fleet.environment, stdout=subprocess.PIPE, text=True) as follower:
+    command = [*COMMAND, "logs", "-f", "steady"]
+    with subprocess.Popen(command, env=fleet.environment, stdout=subprocess.PIPE, text=True) as follower:
         seen = follow_over_restart(fleet, follower.stdout)
         follower.terminate()
     assert seen == list(range(seen[0], seen[0] + len(seen)))
@@ -127,8 +129,8 @@ def follow_over_restart(fleet: Fleet, output: TextIO) -> list[int]:
     seen = [int(output.readline())]
     fleet.first_agent.popen.kill()
     fleet.first_agent.popen.wait()
-    ran = fleet.rmctl("logs", "steady", "--all")
-    assert ran.err.startswith("rmctl: warning: mybox did not return any output")
+    result = fleet.rmctl("logs", "steady", "--all")
+    assert result.err.startswith("rmctl: warning: mybox did not return any output")
     fleet.again("mybox", "--capacity", "8")
     at_restart = int(fleet.rmctl("logs", "steady", "--tail", "1").out)
     while seen[-1] <= at_restart + 50:
@@ -136,7 +138,7 @@ def follow_over_restart(fleet: Fleet, output: TextIO) -> list[int]:
     return seen
 
 
-def test_a_follower_goes_on_with_the_next_attempt(fleet: Fleet) -> None:
+def test_following_logs_continues_with_the_next_attempt(fleet: Fleet) -> None:
     program = (
         "import os, sys, time\n"
         "number = os.environ['RM_ATTEMPT']; print('attempt', number, flush=True)\n"
@@ -144,14 +146,14 @@ def test_a_follower_goes_on_with_the_next_attempt(fleet: Fleet) -> None:
     )
     apply(fleet, "phoenix", program)
     assert fleet.rmctl("wait", "job/phoenix/primary/main").code == 0
-    line = [*COMMAND, "logs", "-f", "phoenix"]
-    with subprocess.Popen(line, env=fleet.environment, stdout=subprocess.PIPE, text=True) as follower:
+    command = [*COMMAND, "logs", "-f", "phoenix"]
+    with subprocess.Popen(command, env=fleet.environment, stdout=subprocess.PIPE, text=True) as follower:
         assert follower.stdout is not None
         assert [follower.stdout.readline() for _ in range(2)] == ["attempt 1\n", "attempt 2\n"]
         follower.terminate()
 
 
-def test_the_output_of_two_nodes_is_joined(fleet: Fleet) -> None:
+def test_output_from_two_nodes_is_concatenated(fleet: Fleet) -> None:
     fleet.agent("other", "--capacity", "1")
     for node in ("other", "mybox"):
         apply(fleet, "mover", f"print('on {node}')", node=node)

@@ -1,4 +1,4 @@
-"""Specs that nobody should be able to store, sent as they are to the server: named, and nothing is kept of them."""
+"""Invalid specs sent directly to the server: the error names the field, and nothing is stored."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ MIB = 1024 * 1024
 
 @pytest.fixture(scope="module")
 def served() -> Iterator[Served]:
-    with serving() as found:
-        found.put_pool()
-        yield found
+    with serving() as server:
+        server.put_pool()
+        yield server
 
 
 def a_job(name: str = "web", *, requirements: Any = None, **more: Any) -> dict[str, Any]:
-    needs = {"requiredCapacity": 1, "onRuntimeFailure": "avoidSpare", **(requirements or {})}
-    return {"jobName": name, "command": ["x"], "requirements": needs, **more}
+    merged = {"requiredCapacity": 1, "onRuntimeFailure": "avoidSpare", **(requirements or {})}
+    return {"jobName": name, "command": ["x"], "requirements": merged, **more}
 
 
 def rows(served: Served) -> dict[str, int]:
-    """Of every table."""
+    """Returns the row count of every table."""
     with served.store.read() as tx:
         return {
             name: tx.execute(select(func.count()).select_from(table)).scalar_one()
@@ -39,8 +39,8 @@ def rows(served: Served) -> dict[str, int]:
         }
 
 
-def with_needs(**needs: Any) -> list[dict[str, Any]]:
-    return [a_job(requirements=needs)]
+def with_needs(**requirements: Any) -> list[dict[str, Any]]:
+    return [a_job(requirements=requirements)]
 
 
 CASES = [
@@ -94,11 +94,11 @@ CASES = [
 
 @pytest.mark.req("B55", "B59", "B61", "B62", "B65", "B69", "B70", "B73", "B75", "B77")
 @pytest.mark.parametrize(("jobs", "field", "message"), CASES)
-def test_a_bad_spec_is_named_and_nothing_of_it_is_stored(served, jobs, field, message):
+def test_an_invalid_spec_is_rejected_by_field_and_not_stored(served, jobs, field, message):
     before = rows(served)
-    answer = served.apply(a_document(spec={"pool": "local", "jobs": jobs}))
-    assert answer.status_code == 422, answer.text
-    cause = answer.json()["details"]["causes"][0]
+    response = served.apply(a_document(spec={"pool": "local", "jobs": jobs}))
+    assert response.status_code == 422, response.text
+    cause = response.json()["details"]["causes"][0]
     assert (cause["field"], message in cause["message"]) == (field, True), cause
     assert rows(served) == before
 
@@ -111,35 +111,35 @@ def test_a_bad_spec_is_named_and_nothing_of_it_is_stored(served, jobs, field, me
         ("* * * * *", "Mars/X", "spec.timeZone", '"Mars/X" is not a time zone'),
     ],
 )
-def test_a_schedule_that_never_comes_round_is_refused(served, cron, zone, field, message):
+def test_a_schedule_that_can_never_fire_is_rejected(served, cron, zone, field, message):
     wakes = [{"kind": "bundle", "key": "b"}]
-    answer = served.apply(a_document("schedule", spec={"cron": cron, "timeZone": zone, "wakes": wakes}))
-    assert answer.status_code == 422, answer.text
-    cause = answer.json()["details"]["causes"][0]
+    response = served.apply(a_document("schedule", spec={"cron": cron, "timeZone": zone, "wakes": wakes}))
+    assert response.status_code == 422, response.text
+    cause = response.json()["details"]["causes"][0]
     assert (cause["field"], message in cause["message"]) == (field, True), cause
 
 
 @pytest.mark.parametrize(
     ("cron", "zone"), [("0 4 * * 1", "UTC"), ("*/5 * * * *", "Europe/Madrid"), ("0 0 29 2 *", "UTC")]
 )
-def test_schedules_that_come_round_are_taken(served, cron, zone):
+def test_valid_schedules_are_accepted(served, cron, zone):
     wakes = [{"kind": "bundle", "key": "nightly"}]
     document = a_document("schedule", spec={"cron": cron, "timeZone": zone, "wakes": wakes})
     assert served.apply(document, dryRun="All").status_code == 200
 
 
 @pytest.mark.req("B20")
-def test_a_body_over_the_limit_speaks_of_the_limit_of_a_spec(served):
+def test_the_error_for_an_oversized_body_states_the_spec_limit(served):
     before = rows(served)
-    answer = served.client.post(
+    response = served.client.post(
         f"{API}/batch", content=b" " * (5 * MIB + 1), headers={"Content-Type": "application/json"}
     )
-    assert (answer.status_code, "1048576 bytes (1 MiB)" in answer.json()["message"]) == (413, True)
+    assert (response.status_code, "1048576 bytes (1 MiB)" in response.json()["message"]) == (413, True)
     assert rows(served) == before
 
 
 @pytest.mark.req("B108")
-def test_an_event_has_a_limit_too(served):
+def test_an_event_payload_has_a_size_limit(served):
     payload = {"x": "y" * (64 * 1024)}
     with pytest.raises(TooLarge, match="event payload is 65544 bytes, limit is 65536"):
         served.store.write(lambda tx: events.add(tx, Ref("pool", "local"), "u", Event("X", "x", payload=payload)))

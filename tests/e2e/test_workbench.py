@@ -1,4 +1,4 @@
-"""Definitions that are worked on in somebody's terminal: whose passes run there, and what they see."""
+"""Developing a definition in a terminal: which reconciles run there, and which environment they see."""
 
 from __future__ import annotations
 
@@ -25,41 +25,43 @@ from tests.support.definition_host import House, a_house
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """A socket's name has 107 bytes."""
+    """A short path, because Unix socket paths are limited to 107 bytes."""
     with tempfile.TemporaryDirectory(prefix="rm") as name:
         yield Path(name)
 
 
 class Bench:
-    """The author's end, in a thread of the test: `ran` are the (project, key) of its passes, `seen` what they saw."""
+    """The developer's terminal, run in a thread. Records each reconcile's (project, key) and its environment."""
 
     def __init__(self, folder: Path, file: Path) -> None:
         self.file = file
         self.socket = folder / "bench.sock"
         self.ran: list[tuple[str, str]] = []
         self.seen: Mapping[str, str] = {}
-        self._door = socket.socket(socket.AF_UNIX)
-        self._door.bind(str(self.socket))
-        self._door.listen()
+        self._listener = socket.socket(socket.AF_UNIX)
+        self._listener.bind(str(self.socket))
+        self._listener.listen()
         self._thread = threading.Thread(target=self._serve)
         self._thread.start()
 
     def end(self) -> None:
         with suppress(OSError):
-            self._door.shutdown(socket.SHUT_RDWR)
+            self._listener.shutdown(socket.SHUT_RDWR)
         self._thread.join()
-        self._door.close()
+        self._listener.close()
         self.socket.unlink(missing_ok=True)
 
     def _serve(self) -> None:
         with suppress(OSError):
             while True:
-                serve(self._door.accept()[0], self.file, Threads(), self._told, self._see)
+                serve(
+                    self._listener.accept()[0], self.file, Threads(), self._record_reconcile, self._record_environment
+                )
 
-    def _see(self, environment: Mapping[str, str]) -> None:
+    def _record_environment(self, environment: Mapping[str, str]) -> None:
         self.seen = environment
 
-    def _told(self, message: Document, _answer: Document) -> None:
+    def _record_reconcile(self, message: Document, _response: Document) -> None:
         if message["do"] == "reconcile":
             metadata = message["resource"]["metadata"]
             self.ran.append((metadata["project"], metadata["key"]))
@@ -75,14 +77,14 @@ def a_bench(folder: Path, file: Path) -> Iterator[Bench]:
 
 
 def own_file(house: House, project: Path) -> Path:
-    """The user's definition of `gadget`, copied into a project."""
+    """Copies the user's `gadget` definition into a project."""
     copy = project / ".rm" / "resource-managers" / "gadget.resource_manager.py"
     copy.parent.mkdir(parents=True)
     return Path(shutil.copy(house.put("gadget"), copy))
 
 
 @pytest.mark.req("T54", "T14")
-def test_a_kind_is_lent_for_one_project_and_from_the_file_behind_it(folder: Path) -> None:
+def test_a_terminal_takes_over_a_kind_for_one_project_and_only_with_its_file(folder: Path) -> None:
     acme = folder / "acme"
     with a_house(folder, projects={"acme": acme}) as house, a_bench(folder, own_file(house, acme)) as bench:
         house.host.lend(Ref("gadget", "", "acme"), bench.file, bench.socket)
@@ -95,19 +97,19 @@ def test_a_kind_is_lent_for_one_project_and_from_the_file_behind_it(folder: Path
 
 
 @pytest.mark.req("T54")
-def test_a_second_terminal_is_told_of_the_first_until_that_has_ended(folder: Path) -> None:
+def test_a_second_terminal_is_rejected_until_the_first_exits(folder: Path) -> None:
     with a_house(folder) as house:
         ref, file = Ref("gadget", "", "default"), house.put("gadget")
         with a_bench(folder, file) as bench:
             house.host.lend(ref, file, bench.socket)
-            told = f'{file} is already run by pid {os.getpid()}, for project "default"'
-            with pytest.raises(NotLent, match=re.escape(told)):
+            expected = f'{file} is already run by pid {os.getpid()}, for project "default"'
+            with pytest.raises(NotLent, match=re.escape(expected)):
                 house.host.lend(ref, file, folder / "other.sock")
         house.host.lend(ref, file, folder / "other.sock")
 
 
 @pytest.mark.req("T57", "S19")
-def test_a_terminal_is_shown_what_the_servers_processes_see_and_says_no_more(
+def test_a_terminal_gets_the_runner_environment_and_its_secrets_are_redacted(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("THE_TOKEN", "sentinel-credential")
@@ -121,7 +123,7 @@ def test_a_terminal_is_shown_what_the_servers_processes_see_and_says_no_more(
             house.host.lend(Ref("gadget", "", "default"), file, bench.socket)
             ref = house.create("gadget", "g")
             house.run()
-            assert [one.message for one in house.get(ref).status.conditions] == ["***"]
+            assert [condition.message for condition in house.get(ref).status.conditions] == ["***"]
             assert (bench.seen["THE_TOKEN"], "PATH" in bench.seen, "ANOTHER" in bench.seen) == (
                 "sentinel-credential", True, False,
             )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Workflows in real processes: every step once on record, killed anywhere, gone on with, judged by a person."""
+"""Workflows in real processes: each step is recorded once, runs resume after a kill, and operators resolve doubt."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def put(house: House, text: str) -> None:
 
 
 def asked(house: House, **more: Any) -> str:
-    """A run of `build` for a site of its own; its id."""
+    """Creates a site, requests a `build` run for it, and returns the run ID."""
     ref = house.create("site", "s")
     owner: Resource[Any, Any] = house.get(ref)
     house.store.write(lambda tx: queue.remove(tx, ref))
@@ -76,14 +76,14 @@ def asked(house: House, **more: Any) -> str:
 
 def run(house: House, run_id: str) -> RunRecord:
     with house.store.read() as tx:
-        found = workflow_runs.by_id(tx, run_id)
-    assert found is not None
-    return found
+        record = workflow_runs.by_id(tx, run_id)
+    assert record is not None
+    return record
 
 
 def steps(house: House, run_id: str) -> list[tuple[str, str]]:
     with house.store.read() as tx:
-        return [(one.name, one.state) for one in workflow_steps.list_of(tx, run_id)]
+        return [(step.name, step.state) for step in workflow_steps.list_of(tx, run_id)]
 
 
 def seen(house: House) -> list[str]:
@@ -101,12 +101,12 @@ def woken(house: House) -> int:
 
 
 @pytest.mark.req("T42", "T44")
-def test_a_workflow_runs_to_its_result_and_wakes_the_parent(house: House) -> None:
+def test_a_workflow_runs_to_completion_and_enqueues_its_parent(house: House) -> None:
     put(house, STEPS.format(body='note(folder, "b")'))
     run_id = asked(house)
     house.host.engine.run(run_id)
-    found = run(house, run_id)
-    assert (found.state, found.result, found.epoch) == ("succeeded", {"made": ["A", "B", "C"]}, 1)
+    record = run(house, run_id)
+    assert (record.state, record.result, record.epoch) == ("succeeded", {"made": ["A", "B", "C"]}, 1)
     assert steps(house, run_id) == [("a", "done"), ("b", "done"), ("c", "done")]
     assert woken(house) == 1
     house.host.engine.run(run_id)
@@ -114,7 +114,7 @@ def test_a_workflow_runs_to_its_result_and_wakes_the_parent(house: House) -> Non
 
 
 @pytest.mark.req("T45")
-def test_an_async_workflow_does_the_same(house: House) -> None:
+def test_an_async_workflow_runs_to_completion(house: House) -> None:
     put(
         house,
         """
@@ -153,24 +153,22 @@ def build(ctx, given):
 @pytest.mark.parametrize(
     ("house", "victim"), [("store", "getpid"), ("dbos", "getpid"), ("dbos", "getppid")], indirect=["house"]
 )
-def test_a_process_killed_at_every_step_is_followed_by_one_that_goes_on_behind_the_last_step(
-    house: House, victim: str
-) -> None:
-    """Before the deed, and after it but before the record; of the second engine the runner, and the worker."""
+def test_a_run_killed_at_every_step_resumes_after_the_last_recorded_step(house: House, victim: str) -> None:
+    """Kills before each step's work, and again before it is recorded. DBOS is tested with both runner and worker."""
     put(house, KILLED + f"victim = os.{victim}\n")
     run_id = asked(house)
     for _ in range(6):
         house.host.engine.run(run_id)
         assert run(house, run_id).state == "running"
     house.host.engine.run(run_id)
-    found = run(house, run_id)
-    assert (found.state, found.result, found.epoch, found.attempt) == ("succeeded", "abc", 7, 1)
+    record = run(house, run_id)
+    assert (record.state, record.result, record.epoch, record.attempt) == ("succeeded", "abc", 7, 1)
     assert seen(house) == list("aabbcc")
     assert steps(house, run_id) == [("a", "done"), ("b", "done"), ("c", "done")]
 
 
 @pytest.mark.req("T45")
-def test_a_manual_step_that_may_have_happened_waits_for_a_person(house: House) -> None:
+def test_a_manual_step_with_an_unknown_outcome_waits_for_an_operator(house: House) -> None:
     put(
         house,
         """
@@ -187,8 +185,8 @@ def build(ctx, given):
     run_id = asked(house)
     house.host.engine.run(run_id)
     house.host.engine.run(run_id)
-    found = run(house, run_id)
-    assert (found.state, found.waits_for, seen(house)) == ("waiting", "push", ["first", "pushed"])
+    record = run(house, run_id)
+    assert (record.state, record.waits_for, seen(house)) == ("waiting", "push", ["first", "pushed"])
     house.host.engine.run(run_id)
     assert seen(house) == ["first", "pushed"]
     house.store.write(lambda tx: workflow_steps.resolve(tx, run(house, run_id), happened=True, result="by hand"))
@@ -197,7 +195,7 @@ def build(ctx, given):
 
 
 @pytest.mark.req("T46")
-def test_what_is_uncertain_is_listed_before_the_parent_goes(house: House) -> None:
+def test_steps_with_unknown_outcomes_are_reported_before_the_parent_is_deleted(house: House) -> None:
     certain = 'ctx.step("b", lambda: os._exit(3))'
     put(house, STEPS.format(body="os._exit(3)").replace(certain, certain.replace("(3))", "(3), manual=True)")))
     run_id = asked(house)
@@ -206,8 +204,8 @@ def test_what_is_uncertain_is_listed_before_the_parent_goes(house: House) -> Non
 
     house.store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, owner)))
     house.run()
-    told = house.events(owner)
-    assert any("unknown whether these steps have happened: b" in one for one in told)
+    messages = house.events(owner)
+    assert any("unknown whether these steps have happened: b" in message for message in messages)
     with house.store.read() as tx:
         assert resources.find(tx, owner) is None
 
@@ -226,14 +224,14 @@ def test_a_step_that_raises_fails_the_run(house: House, body: str, why: str) -> 
     put(house, STEPS.format(body=body))
     run_id = asked(house)
     house.host.engine.run(run_id)
-    found = run(house, run_id)
-    assert found.state == "failed"
-    assert why in str(found.error)
+    record = run(house, run_id)
+    assert record.state == "failed"
+    assert why in str(record.error)
     assert seen(house) == ["a"]
 
 
 @pytest.mark.req("T43", "T45")
-def test_a_run_that_kills_every_process_is_given_up_as_interrupted(
+def test_a_run_that_keeps_crashing_its_process_is_marked_as_interrupted(
     house: House, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rmctl.controllers.definitions.workflows.scheduler.MOST_EPOCHS", 2)
@@ -245,16 +243,16 @@ def test_a_run_that_kills_every_process_is_given_up_as_interrupted(
 
 
 @pytest.mark.req("T43", "T45")
-def test_after_an_interruption_nothing_is_done_again_that_is_on_record(house: House) -> None:
-    """A file that is missing for a while, or broken: steps, a manual one and a person's answer stay as they are."""
+def test_recorded_steps_are_not_repeated_after_an_interruption(house: House) -> None:
+    """Steps, manual steps and checkpoint responses all survive a temporarily missing or broken workflow file."""
     body = 'note(folder, "b"), manual=True)\n    ctx.checkpoint("asked"'
     put(house, STEPS.format(body=body))
     run_id = asked(house)
     house.host.engine.run(run_id)
     house.store.write(lambda tx: workflow_steps.resolve(tx, run(house, run_id), happened=True, result="yes"))
     file = house.workflows / "build.workflow.py"
-    for spoil in (file.unlink, file.unlink, lambda: file.write_text("def broken(")):
-        spoil()
+    for break_file in (file.unlink, file.unlink, lambda: file.write_text("def broken(")):
+        break_file()
         house.host.engine.run(run_id)
         assert (run(house, run_id).state, steps(house, run_id)[-1]) == ("interrupted", ("asked", "done"))
         put(house, STEPS.format(body=body))
@@ -273,8 +271,8 @@ def asked_again(house: House, *, key: str = "k", **more: Any) -> str:
 
 
 @pytest.mark.req("T49", "T50")
-def test_threads_that_outlive_their_run_speak_in_nobody_elses(house: House) -> None:
-    """Nor does their process serve another run."""
+def test_threads_that_outlive_their_run_cannot_record_steps_in_another(house: House) -> None:
+    """Their process is not reused for another run either."""
     put(
         house,
         """
@@ -296,16 +294,16 @@ def build(ctx, given):
     house.host.engine.run(first)
     second = asked_again(house, key="other", last=True)
     house.host.engine.run(second)
-    found = run(house, second)
-    assert found.state == "succeeded"
-    assert found.result == [found.result[0], "MINE"]
-    assert found.result[0] != run(house, first).result
+    record = run(house, second)
+    assert record.state == "succeeded"
+    assert record.result == [record.result[0], "MINE"]
+    assert record.result[0] != run(house, first).result
     assert gone(run(house, first).result)
     assert (steps(house, second), seen(house)) == ([("mine", "done")], ["mine"])
 
 
 @pytest.mark.req("T42", "T45")
-def test_runs_that_were_asked_for_while_nobody_was_there_are_found_at_the_start(house: House) -> None:
+def test_runs_requested_while_the_engine_was_down_are_picked_up_at_startup(house: House) -> None:
     put(house, STEPS.format(body='note(folder, "b")'))
     run_id = asked(house)
     house.host.engine._due.clear()
@@ -316,7 +314,7 @@ def test_runs_that_were_asked_for_while_nobody_was_there_are_found_at_the_start(
 
 
 @pytest.mark.req("T46")
-def test_a_run_that_is_cancelled_under_way_ends_with_its_process(house: House) -> None:
+def test_cancelling_a_running_workflow_kills_its_process(house: House) -> None:
     put(house, SLOW)
     run_id = asked(house)
     thread, pid = at_work(house, run_id)
@@ -342,7 +340,7 @@ def build(ctx, given):
 
 @pytest.mark.req("T46", "T49")
 @pytest.mark.parametrize("body", ["sum(range(10**12))", "os.kill(os.getpid(), signal.SIGSTOP)"], ids=["C", "stopped"])
-def test_a_run_that_is_cancelled_ends_though_its_process_does_not_listen(house: House, body: str) -> None:
+def test_cancelling_a_run_kills_an_unresponsive_process(house: House, body: str) -> None:
     put(house, STUBBORN.format(body=body))
     run_id = asked(house)
     thread, pid = at_work(house, run_id)
@@ -352,7 +350,7 @@ def test_a_run_that_is_cancelled_ends_though_its_process_does_not_listen(house: 
 
 
 @pytest.mark.req("T45")
-def test_a_server_that_stops_in_mid_step_fails_nothing(house: House) -> None:
+def test_stopping_the_server_mid_step_does_not_fail_the_run(house: House) -> None:
     put(house, SLOW)
     run_id = asked(house)
     thread, _pid = at_work(house, run_id)
@@ -361,15 +359,15 @@ def test_a_server_that_stops_in_mid_step_fails_nothing(house: House) -> None:
     assert (run(house, run_id).state, run(house, run_id).engine) == ("running", house.host.engine._carrier.name)
     house.store.close()
     (house.folder / "go").touch()
-    with a_house(house.folder, engine=house.host.engine._carrier.name) as next_one:
-        next_one.host.engine.run(run_id)
-        found = run(next_one, run_id)
-        assert (found.state, found.waits_for, found.epoch) == ("waiting", "approval", 2)
-        assert seen(next_one) == ["a", "b"]
+    with a_house(house.folder, engine=house.host.engine._carrier.name) as restarted:
+        restarted.host.engine.run(run_id)
+        record = run(restarted, run_id)
+        assert (record.state, record.waits_for, record.epoch) == ("waiting", "approval", 2)
+        assert seen(restarted) == ["a", "b"]
 
 
 @pytest.mark.req("T45")
-def test_a_server_that_stops_while_a_workflow_is_loaded_ends_no_attempt(tmp_path: Path) -> None:
+def test_stopping_the_server_while_a_workflow_is_loading_does_not_end_the_attempt(tmp_path: Path) -> None:
     with a_house(tmp_path) as house:
         house.put("site")
         begun = tmp_path / "begun"
@@ -385,7 +383,7 @@ def test_a_server_that_stops_while_a_workflow_is_loaded_ends_no_attempt(tmp_path
 
 
 @pytest.mark.req("T45")
-def test_a_step_whose_end_finds_no_room_is_told_once_there_is_some(
+def test_a_step_result_is_recorded_once_a_full_store_has_space_again(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with a_house(tmp_path) as house:
@@ -403,9 +401,7 @@ def test_a_step_whose_end_finds_no_room_is_told_once_there_is_some(
 
 
 @pytest.mark.req("T45")
-def test_a_run_that_no_process_can_be_started_for_is_tried_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_run_whose_process_fails_to_start_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with a_house(tmp_path) as house:
         house.put("site")
         put(house, STEPS.format(body='note(folder, "b")'))
@@ -421,24 +417,24 @@ def test_a_run_that_no_process_can_be_started_for_is_tried_again(
 
 
 @pytest.mark.req("T43", "T45")
-def test_a_fork_begins_behind_what_is_done_and_tries_again_what_failed(house: House) -> None:
+def test_a_fork_skips_completed_steps_and_retries_the_failed_one(house: House) -> None:
     body = 'note(folder, "b") if Path(folder, "mended").exists() else 1 / 0'
     put(house, STEPS.format(body=body))
     run_id = asked(house)
     house.host.engine.run(run_id)
     assert run(house, run_id).state == "failed"
     (house.folder / "mended").touch()
-    made = house.store.write(lambda tx: fork(tx, run(house, run_id), run_id))
-    house.host.engine.run(made.run_id)
-    found = run(house, made.run_id)
-    assert (found.state, found.result, found.attempt) == ("succeeded", {"made": ["A", "B", "C"]}, 2)
-    assert (found.forked_from, found.engine) == (run_id, run(house, run_id).engine)
+    forked = house.store.write(lambda tx: fork(tx, run(house, run_id), run_id))
+    house.host.engine.run(forked.run_id)
+    record = run(house, forked.run_id)
+    assert (record.state, record.result, record.attempt) == ("succeeded", {"made": ["A", "B", "C"]}, 2)
+    assert (record.forked_from, record.engine) == (run_id, run(house, run_id).engine)
     assert seen(house) == ["a", "b", "c"]
 
 
 @pytest.mark.req("T42", "T45")
-def test_each_engine_goes_on_with_what_it_has_begun(tmp_path: Path) -> None:
-    """Whatever the setting says by now: the steps are where they were put."""
+def test_a_run_resumes_on_the_engine_that_started_it(tmp_path: Path) -> None:
+    """This holds even if the setting has changed, because that engine stores the run's steps."""
     body = """
 @workflow("build")
 def build(ctx, given):
@@ -463,8 +459,8 @@ def build(ctx, given):
 
 
 @pytest.mark.req("T45")
-def test_no_run_is_begun_under_a_hold(house: House) -> None:
-    """As after a restore: a person looks first."""
+def test_no_run_starts_while_the_server_is_paused(house: House) -> None:
+    """A restore pauses the server like this, so that an operator can check the state first."""
     put(house, STEPS.format(body='note(folder, "b")'))
     house.store.write(lambda tx: pauses.hold_effects(tx, "restored", "me"))
     run_id = asked(house)

@@ -1,4 +1,4 @@
-"""Child runs under a real server, on both engines: server, worker and runner are killed, a person is asked."""
+"""Child runs under a real server, on both engines, with killed servers, workers and runners, and manual approval."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def fleet(request: pytest.FixtureRequest) -> Iterator[Fleet]:
 
 
 @pytest.mark.req("T41", "T45", "CW9")
-def test_server_and_runner_are_killed_and_a_person_lets_the_run_end(fleet: Fleet) -> None:
+def test_a_run_survives_server_and_runner_kills_and_finishes_after_approval(fleet: Fleet) -> None:
     server = fleet.server("--config", str(fleet.folder / "server.toml"))
     document = {"apiVersion": "rmctl/v1", "kind": "report", "metadata": {"name": "r"}}
     applied = fleet.rmctl("apply", "-f", "-", stdin=json.dumps({**document, "spec": {"folder": str(fleet.folder)}}))
@@ -110,8 +110,8 @@ def build(ctx, given):
 @pytest.mark.parametrize(
     ("fleet", "victim"), [("store", "server"), ("dbos", "server"), ("dbos", "worker")], indirect=["fleet"]
 )
-def test_server_or_worker_is_killed_at_every_step(fleet: Fleet, victim: str) -> None:
-    """The parent of a step's process is the worker, where there is one."""
+def test_a_run_survives_a_server_or_worker_kill_at_every_step(fleet: Fleet, victim: str) -> None:
+    """With DBOS, the parent of a step's process is the worker."""
     (fleet.folder / ".rm" / "workflows" / "build.workflow.py").write_text(HEAD + HELD)
     server = fleet.server("--config", str(fleet.folder / "server.toml"))
     document = {"apiVersion": "rmctl/v1", "kind": "report", "metadata": {"name": "r"}}
@@ -130,5 +130,5 @@ def test_server_or_worker_is_killed_at_every_step(fleet: Fleet, victim: str) -> 
     assert fleet.rmctl("wait", "report/r", "--for=Ready", "--timeout", "300s").code == 0
     (listed,) = json.loads(fleet.rmctl("get", "runs", "-o", "json").out)["items"]
     assert (listed["state"], listed["attempt"], listed["processes"]) == ("succeeded", 1, 7)
-    assert [one["state"] for one in listed["steps"]] == ["done"] * 3
+    assert [step["state"] for step in listed["steps"]] == ["done"] * 3
     assert seen_in(fleet.folder) == list("aabbcc")

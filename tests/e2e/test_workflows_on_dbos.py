@@ -1,4 +1,4 @@
-"""What one has to know of DBOS to build on it: each of its surprises met by a real worker, and taken care of."""
+"""The DBOS engine: each DBOS pitfall is reproduced with a real worker, to check that it is handled."""
 
 from __future__ import annotations
 
@@ -69,25 +69,25 @@ def house(tmp_path: Path) -> Iterator[House]:
 
 
 def carrier(house: House) -> DbosEngine:
-    found = house.host.engine._carrier
-    assert isinstance(found, DbosEngine)
-    return found
+    engine = house.host.engine._carrier
+    assert isinstance(engine, DbosEngine)
+    return engine
 
 
 def worker(house: House) -> dbos_engine.Worker:
-    found = carrier(house)._worker
-    assert found is not None
-    return found
+    current = carrier(house)._worker
+    assert current is not None
+    return current
 
 
 def end_worker(house: House) -> None:
     worker(house).process.end()
 
 
-def held(house: House, asked_for: str) -> list[tuple[Any, ...]]:
-    """Rows of the file of DBOS."""
+def held(house: House, statement: str) -> list[tuple[Any, ...]]:
+    """Runs a statement against the DBOS database, and returns the rows."""
     with closing(sqlite3.connect(house.folder / "data" / "workflows.db")) as file, file:
-        return file.execute(asked_for).fetchall()
+        return file.execute(statement).fetchall()
 
 
 def statuses(house: House) -> dict[str, str]:
@@ -95,28 +95,28 @@ def statuses(house: House) -> dict[str, str]:
 
 
 def set_back(house: House, run_id: str, **values: Any) -> None:
-    """As a store that has not heard how the run ended."""
-    put_back = {"state": "pending", "result": None, "completed_at": None, **values}
-    house.store.write(lambda tx: tx.write(update(table).where(table.c.run_id == run_id).values(**put_back)))
+    """Rewinds the run, as if the store had never recorded its outcome."""
+    columns = {"state": "pending", "result": None, "completed_at": None, **values}
+    house.store.write(lambda tx: tx.write(update(table).where(table.c.run_id == run_id).values(**columns)))
 
 
 @pytest.mark.req("T41")
-def test_another_input_under_the_same_id_is_not_attached_to(house: House) -> None:
+def test_a_run_does_not_attach_to_a_dbos_workflow_with_a_different_input(house: House) -> None:
     put(house, STEPS)
     run_id = asked(house)
     house.host.engine.run(run_id)
     set_back(house, run_id, input=json.dumps({"folder": "/elsewhere"}))
     house.host.engine.run(run_id)
-    found = run(house, run_id)
-    assert (found.state, found.error) == ("interrupted", "DBOS holds another input under this id")
-    next_one = asked_again(house, key="k")
-    house.host.engine.run(next_one)
-    assert (run(house, next_one).state, run(house, next_one).waits_for) == ("waiting", LOST)
+    record = run(house, run_id)
+    assert (record.state, record.error) == ("interrupted", "DBOS holds another input under this id")
+    next_run = asked_again(house, key="k")
+    house.host.engine.run(next_run)
+    assert (run(house, next_run).state, run(house, next_run).waits_for) == ("waiting", LOST)
     assert seen(house) == ["a"]
 
 
 @pytest.mark.req("T43", "T45")
-def test_a_run_that_dbos_holds_for_failed_is_followed_by_an_attempt_behind_its_steps(house: House) -> None:
+def test_a_run_that_dbos_marks_as_failed_is_retried_without_repeating_steps(house: House) -> None:
     put(house, ASKS)
     run_id = asked(house)
     house.host.engine.run(run_id)
@@ -125,13 +125,13 @@ def test_a_run_that_dbos_holds_for_failed_is_followed_by_an_attempt_behind_its_s
     house.store.write(lambda tx: workflow_steps.resolve(tx, run(house, run_id), happened=True, result="yes"))
     house.host.engine.run(run_id)
     assert (run(house, run_id).state, str(run(house, run_id).error)[:19]) == ("interrupted", "DBOS holds an error")
-    next_one = asked_again(house, key="k")
-    house.host.engine.run(next_one)
-    assert (run(house, next_one).result, seen(house)) == (["A", "yes"], ["a"])
+    next_run = asked_again(house, key="k")
+    house.host.engine.run(next_run)
+    assert (run(house, next_run).result, seen(house)) == (["A", "yes"], ["a"])
 
 
 @pytest.mark.req("T44")
-def test_an_end_that_the_store_never_heard_of_is_told_again(house: House) -> None:
+def test_a_result_that_the_store_missed_is_reported_again(house: House) -> None:
     put(house, STEPS)
     run_id = asked(house)
     house.host.engine.run(run_id)
@@ -142,28 +142,32 @@ def test_an_end_that_the_store_never_heard_of_is_told_again(house: House) -> Non
     assert (run(house, run_id).state, run(house, run_id).result, seen(house)) == ("succeeded", result, ["a"])
 
 
-def test_everything_in_the_file_is_json(house: House) -> None:
+def test_the_dbos_database_stores_only_json(house: House) -> None:
     put(house, STEPS)
     run_id = asked(house)
     house.host.engine.run(run_id)
     until(lambda: statuses(house)[run_id] == "SUCCESS")
-    for column, place in (("output", "operation_outputs"), ("output", "workflow_output"), ("inputs", "workflow_input")):
-        rows = held(house, f"SELECT {column} FROM {place}")
+    for column, table_name in (
+        ("output", "operation_outputs"),
+        ("output", "workflow_output"),
+        ("inputs", "workflow_input"),
+    ):
+        rows = held(house, f"SELECT {column} FROM {table_name}")
         assert rows
         assert all(json.loads(text) is not None for (text,) in rows)
     assert held(house, "SELECT DISTINCT serialization FROM workflow_status") == [("portable_json",)]
 
 
-def test_the_file_writes_ahead_and_is_its_owners_alone(house: House) -> None:
+def test_the_dbos_database_uses_wal_and_is_private_to_its_owner(house: House) -> None:
     put(house, STEPS)
     house.host.engine.run(asked(house))
     assert held(house, "PRAGMA journal_mode") == [("wal",)]
-    found = sorted((house.folder / "data").glob("workflows.db*"))
-    assert len(found) == 3
-    assert {stat.S_IMODE(path.stat().st_mode) for path in found} == {0o600}
+    paths = sorted((house.folder / "data").glob("workflows.db*"))
+    assert len(paths) == 3
+    assert {stat.S_IMODE(path.stat().st_mode) for path in paths} == {0o600}
 
 
-def test_the_file_lies_in_the_data_folder_whatever_its_name_is(tmp_path: Path) -> None:
+def test_the_data_directory_path_may_contain_url_metacharacters(tmp_path: Path) -> None:
     folder = tmp_path / "w?d%2F#"
     folder.mkdir()
     with a_house(folder, engine="dbos") as house:
@@ -177,7 +181,7 @@ def test_the_file_lies_in_the_data_folder_whatever_its_name_is(tmp_path: Path) -
 
 
 @pytest.mark.req("T45")
-def test_a_worker_that_is_told_to_end_in_mid_run_records_no_failure(house: House) -> None:
+def test_a_worker_stopped_mid_run_records_no_failure(house: House) -> None:
     put(house, WAITS)
     run_id = asked(house)
     thread, _ = at_work(house, run_id)
@@ -191,7 +195,7 @@ def test_a_worker_that_is_told_to_end_in_mid_run_records_no_failure(house: House
 
 
 @pytest.mark.req("T45")
-def test_a_dead_workers_runner_is_gone_before_the_next_one_works(house: House) -> None:
+def test_a_dead_workers_runner_exits_before_the_next_one_starts(house: House) -> None:
     put(house, WAITS)
     run_id = asked(house)
     thread, runner = at_work(house, run_id)
@@ -205,7 +209,7 @@ def test_a_dead_workers_runner_is_gone_before_the_next_one_works(house: House) -
 
 
 @pytest.mark.req("T45")
-def test_a_worker_that_hangs_is_ended_and_followed_by_another(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hung_worker_is_killed_and_replaced(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
     put(house, WAITS)
     run_id = asked(house)
     thread, runner = at_work(house, run_id)
@@ -222,8 +226,8 @@ def test_a_worker_that_hangs_is_ended_and_followed_by_another(house: House, monk
 
 
 @pytest.mark.req("T45")
-def test_a_run_goes_on_after_its_file_has_changed(house: House) -> None:
-    """Its version is ours: DBOS would leave a run alone that another source has begun."""
+def test_a_run_resumes_after_its_file_has_changed(house: House) -> None:
+    """We pin the application version, because DBOS would not resume a run that different source code started."""
     put(house, ASKS)
     run_id = asked(house)
     house.host.engine.run(run_id)
@@ -243,7 +247,7 @@ def test_a_waiting_run_holds_neither_a_thread_nor_a_process(house: House) -> Non
     assert statuses(house) == {run_id: "CANCELLED"}
 
 
-def test_all_runs_share_one_worker_that_speaks_to_nobody(house: House) -> None:
+def test_all_runs_share_one_worker_with_no_network_connections(house: House) -> None:
     put(house, STEPS)
     first, second = asked(house), None
     house.host.engine.run(first)
@@ -263,15 +267,15 @@ def asked_again(house: House, key: str = "again") -> str:
 
 def test_the_server_never_loads_dbos() -> None:
     code = "import sys; from rmctl.cli.server import composition, main; sys.exit('dbos' in sys.modules)"
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", code], cwd=ROOT, env={**os.environ, "PYTHONPATH": str(ROOT)}, check=False
     )
-    assert done.returncode == 0
+    assert result.returncode == 0
 
 
 @pytest.mark.req("T45")
-def test_a_run_whose_steps_are_lost_with_the_file_waits_for_a_person(house: House) -> None:
-    """As after a restore into an empty folder, since a backup holds the store alone."""
+def test_a_run_whose_dbos_database_is_lost_waits_for_an_operator(house: House) -> None:
+    """This happens after a restore into an empty directory, because a backup contains only the store."""
     put(house, ASKS)
     run_id = asked(house)
     house.host.engine.run(run_id)
@@ -288,8 +292,8 @@ def test_a_run_whose_steps_are_lost_with_the_file_waits_for_a_person(house: Hous
 
 
 @pytest.mark.req("T44", "T45")
-def test_after_a_restore_in_place_nothing_is_done_again_that_is_in_the_file(house: House, tmp_path: Path) -> None:
-    """The file is left where it is, and knows more than the store does then."""
+def test_an_in_place_restore_does_not_repeat_steps_that_dbos_recorded(house: House, tmp_path: Path) -> None:
+    """The restore leaves the DBOS database in place, so it is ahead of the store."""
     put(
         house,
         ASKS.replace(
@@ -314,7 +318,7 @@ def test_after_a_restore_in_place_nothing_is_done_again_that_is_in_the_file(hous
         assert (run(restored, run_id).result, seen(restored)) == (["A", "yes", "C"], ["a", "c"])
 
 
-def test_what_the_store_has_forgotten_is_dropped_by_the_next_worker(house: House) -> None:
+def test_the_next_worker_prunes_runs_that_were_deleted_from_the_store(house: House) -> None:
     put(house, STEPS)
     old = asked(house)
     house.host.engine.run(old)
@@ -326,7 +330,7 @@ def test_what_the_store_has_forgotten_is_dropped_by_the_next_worker(house: House
     assert new in statuses(house)
 
 
-def test_a_run_says_why_its_worker_does_not_come_up(house: House) -> None:
+def test_a_run_reports_why_its_worker_fails_to_start(house: House) -> None:
     put(house, STEPS)
     run_id = asked(house)
     file = house.folder / "data" / "workflows.db"
@@ -341,7 +345,7 @@ def test_a_run_says_why_its_worker_does_not_come_up(house: House) -> None:
     assert (run(house, run_id).state, run(house, run_id).error) == ("succeeded", None)
 
 
-def test_a_server_is_refused_the_engine_that_is_not_installed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_settings_reject_an_engine_that_is_not_installed(monkeypatch: pytest.MonkeyPatch) -> None:
     flags = {"data": "/x", "workflows": {"engine": "dbos", "workers": 3}}
     assert settings.read(flags, environment={}).workflows.workers == 3
     monkeypatch.setattr(settings, "find_spec", lambda _name: None)
@@ -349,7 +353,7 @@ def test_a_server_is_refused_the_engine_that_is_not_installed(monkeypatch: pytes
         settings.read(flags, environment={})
 
 
-def test_without_dbos_a_run_is_told_what_is_missing(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_worker_without_dbos_names_the_missing_extra(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dbos_engine, "find_spec", lambda _name: None)
     data = house.folder / "data"
     with pytest.raises(Unusable, match=r"rmctl-fleet\[workflows\]"):

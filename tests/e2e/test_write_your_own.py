@@ -1,4 +1,4 @@
-"""The way of a newcomer: a kind is written, run, changed, broken, mended and tested."""
+"""A newcomer's first custom kind: write it, run it, change it, break it, fix it and test it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.waiting import until
 
 @pytest.fixture
 def fleet() -> Iterator[Fleet]:
-    """In a folder of its own, where its processes are started too."""
+    """A fleet whose processes use its temporary directory as their working directory."""
     with tempfile.TemporaryDirectory(prefix="rm") as name:
         started = Fleet(Path(name))
         started.cwd = Path(name)
@@ -32,7 +32,7 @@ def definition(fleet: Fleet) -> Path:
 
 
 @pytest.mark.req("T47", "T54")
-def test_a_kind_is_written_run_changed_broken_and_mended(fleet: Fleet) -> None:
+def test_a_kind_is_written_run_changed_broken_and_fixed(fleet: Fleet) -> None:
     written = fleet.rmctl("init", "resource-manager", "note")
     assert (written.code, written.out.split()) == (
         0, [".rm/resource-managers/note.resource_manager.py", "tests/test_note.py", "note.yaml"],
@@ -51,29 +51,33 @@ def test_a_kind_is_written_run_changed_broken_and_mended(fleet: Fleet) -> None:
     (fleet.folder / "one.txt").unlink()
     until(lambda: (fleet.folder / "one.txt").exists() and (fleet.folder / "one.txt").read_text())
     assert (fleet.folder / "one.txt").read_text() == "goodbye"
-    sound = definition(fleet).read_text()
-    definition(fleet).write_text(sound.replace("len(text)", "len(txt)"))
+    original = definition(fleet).read_text()
+    definition(fleet).write_text(original.replace("len(text)", "len(txt)"))
     problem = "NameError: name 'txt' is not defined (note.resource_manager.py:"
     until(lambda: problem in fleet.rmctl("why", "note/one").out)
-    definition(fleet).write_text(sound)
+    definition(fleet).write_text(original)
     assert fleet.rmctl("wait", "note/one", "--for=Ready", "--timeout", "300s").code == 0
-    gone = fleet.rmctl("delete", "note/one", "--timeout", "300s")
-    assert (gone.code, (fleet.folder / "one.txt").exists()) == (0, False)
+    deleted = fleet.rmctl("delete", "note/one", "--timeout", "300s")
+    assert (deleted.code, (fleet.folder / "one.txt").exists()) == (0, False)
 
 
-def test_the_test_that_comes_with_it_passes_and_finds_a_fault(fleet: Fleet) -> None:
+def test_the_generated_test_passes_and_catches_a_bug(fleet: Fleet) -> None:
     fleet.rmctl("init", "resource-manager", "note")
-    line = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "tests"]
-    sound = subprocess.run(line, cwd=fleet.folder, env=fleet.environment, capture_output=True, text=True, check=False)
-    assert sound.returncode == 0, sound.stdout
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "tests"]
+    passing = subprocess.run(
+        command, cwd=fleet.folder, env=fleet.environment, capture_output=True, text=True, check=False
+    )
+    assert passing.returncode == 0, passing.stdout
     path = definition(fleet)
     path.write_text(path.read_text().replace("observe=as_asked", "observe=lambda: None"))
-    faulty = subprocess.run(line, cwd=fleet.folder, env=fleet.environment, capture_output=True, text=True, check=False)
-    assert "test_a_crash_after_a_write_does_not_repeat_it" in faulty.stdout
-    assert faulty.returncode == 1
+    failing = subprocess.run(
+        command, cwd=fleet.folder, env=fleet.environment, capture_output=True, text=True, check=False
+    )
+    assert "test_a_crash_after_a_write_does_not_repeat_it" in failing.stdout
+    assert failing.returncode == 1
 
 
-def test_a_kind_may_run_before_its_authors_eyes_and_is_given_back(fleet: Fleet) -> None:
+def test_a_kind_runs_in_the_dev_terminal_and_then_returns_to_the_server(fleet: Fleet) -> None:
     fleet.rmctl("init", "resource-manager", "note")
     path = definition(fleet)
     seen = "    print('seen by', __import__('os').getpid(), 'HERE' in __import__('os').environ)\n    file, text ="
@@ -118,8 +122,8 @@ def test_a_kind_may_run_before_its_authors_eyes_and_is_given_back(fleet: Fleet) 
         (("init", "resource-manager", "No"), "must match [a-z][a-z0-9-]{0,62}"),
     ],
 )
-def test_what_cannot_be_worked_on_is_refused(fleet: Fleet, words: tuple[str, ...], told: str) -> None:
-    refused = fleet.rmctl(*words)
-    assert refused.code == 2
-    assert told in refused.err
+def test_an_unknown_reserved_or_invalid_kind_name_is_rejected(fleet: Fleet, words: tuple[str, ...], told: str) -> None:
+    rejected = fleet.rmctl(*words)
+    assert rejected.code == 2
+    assert told in rejected.err
     assert list(fleet.folder.iterdir()) == []

@@ -2,8 +2,8 @@
 
     ./dev fuzz [TARGET] [SECONDS]
 
-Without a target, all of them run one after the other, for ten minutes each by default. The corpus is kept in
-.fuzz/TARGET, and a failing input is saved beside it: add that to tests/fuzz/test_targets.py. Exits 1 if a target fails.
+Without a target, all targets run in turn, for ten minutes each by default. The corpus is stored in .fuzz/TARGET, and
+a failing input is saved next to it: add that input to tests/fuzz/test_targets.py. Exits with 1 if a target fails.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ WORK = Path(".fuzz")
 DEFAULT_SECONDS = 600
 MAX_INPUT_BYTES = 4096
 HANG_CPU_SECONDS = 2.0
-"""Per input. CPU time, so that a busy machine does not look like a hang."""
+"""Per-input limit. It is CPU time, so that a busy machine does not look like a hang."""
 BLOCKED_SECONDS = 300
 
 

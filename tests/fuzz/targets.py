@@ -29,11 +29,11 @@ from rmctl.resources.substitution import reference_names, with_values
 REFUSED = object()
 VALUES = {"a": "1", "port": "${a}", "param.x": "$", "": "}"}
 MAX_READ_BYTES = 16 * 1024 * 1024
-"""A buffered read allocates what it asks for, however little arrives."""
+"""A buffered read allocates the full requested size, however few bytes arrive."""
 
 
 class Target(NamedTuple):
-    """`seeds` are the first inputs, and `tokens` the words that the fuzzer inserts."""
+    """`seeds` is the initial corpus, and `tokens` is the fuzzer's dictionary."""
 
     check: Callable[[bytes], None]
     seeds: tuple[bytes, ...]
@@ -79,14 +79,14 @@ def _strict_json(text: str) -> Any:
 
     try:
         value = json.loads(text, object_pairs_hook=unique, parse_int=integer, parse_float=real)
-        canonical(value).encode()  # refuses NaN, infinities and lone surrogates
+        canonical(value).encode()  # rejects NaN, infinities and lone surrogates
     except (ValueError, RecursionError):
         return REFUSED
     return REFUSED if depth(value) > MAX_DEPTH else value
 
 
 def check_substitution(data: bytes) -> None:
-    """The server and the agent find the references that a character-by-character reading finds."""
+    """The server and the agent find the same references as a character-by-character reference parser."""
     text = data.decode(errors="replace")
     parts = list(_split_references(text))
     names = [name for _, name in parts if name is not None]
@@ -104,7 +104,7 @@ def check_substitution(data: bytes) -> None:
 
 
 def _split_references(text: str) -> Iterator[tuple[str, str | None]]:
-    """Each piece of the text, with its name if it is a reference."""
+    """Yields each piece of the string, with its name if it is a reference."""
     at = 0
     while at < len(text):
         if text.startswith("$${", at):
@@ -118,7 +118,7 @@ def _split_references(text: str) -> Iterator[tuple[str, str | None]]:
 
 
 def check_selector(data: bytes) -> None:
-    """A selector is refused with a column, or can be evaluated and stored. A device selector also round-trips."""
+    """A selector is rejected with a column, or can be evaluated and stored. A device selector also round-trips."""
     text = data.decode(errors="replace")
     for parse in (selectors.parse, selectors.parse_devices):
         try:
@@ -137,7 +137,7 @@ def check_selector(data: bytes) -> None:
 
 
 def check_handover(data: bytes) -> None:
-    """Chunking does not change a job's lines, and each line yields a storable text or an error that can be sent.
+    """Chunking does not change a job's lines, and each line yields a storable string or a sendable error.
 
     The first four bytes are chunk sizes. <LINE> and <TEXT> stand for long runs, to reach the size limits.
     """
@@ -173,7 +173,7 @@ def _handover_lines(chunks: Iterator[bytes]) -> list[bytes | None]:
 
 
 def check_frames(data: bytes) -> None:
-    """An engine's output is the same on a raw stream and in any HTTP chunks, and no header makes us allocate much.
+    """An engine's output is the same raw or with any HTTP chunking, and no header causes a large allocation.
 
     The first four bytes are chunk sizes.
     """

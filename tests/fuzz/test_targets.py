@@ -24,6 +24,6 @@ def test_an_input_that_broke_a_parser_passes(name: str, data: bytes) -> None:
     TARGETS[name].check(data)
 
 
-def test_a_selector_bound_that_overflows_is_refused() -> None:
+def test_a_selector_bound_that_overflows_is_rejected() -> None:
     with pytest.raises(SelectorError, match='column 8: "1e999" is out of range'):
         parse_devices("vram >= 1e999")

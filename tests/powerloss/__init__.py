@@ -1,1 +1,1 @@
-"""Power loss tests: possible states of the disk, rebuilt from the traced writes and syncs of a real run."""
+"""Power loss tests: possible disk states, rebuilt from the traced writes and syncs of a real run."""

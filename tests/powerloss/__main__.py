@@ -12,7 +12,7 @@ from tests.powerloss.explore import explore, trace
 
 def main(states: int, seed: int) -> int:
     """Returns 0 if synchronous=FULL loses nothing and synchronous=NORMAL loses something, else 1."""
-    began = time.perf_counter()
+    start = time.perf_counter()
     surveys = {}
     with tempfile.TemporaryDirectory(prefix="rmctl-powerloss-") as folder:
         for synchronous in ("FULL", "NORMAL"):
@@ -20,7 +20,7 @@ def main(states: int, seed: int) -> int:
             syncs = sum(event.type == "S" for event in traced)
             survey = surveys[synchronous] = explore(traced, states, seed, Path(folder) / "state")
             print(f"synchronous={synchronous}: {len(traced)} events, {syncs} syncs, {survey}", flush=True)
-    print(f"seed {seed}, {time.perf_counter() - began:.0f} s")
+    print(f"seed {seed}, {time.perf_counter() - start:.0f} s")
     return int(set(surveys["FULL"].outcomes) != {"whole"} or not surveys["NORMAL"].outcomes["lost"])
 
 

@@ -38,12 +38,12 @@ def events(trace: bytes) -> Iterator[Event]:
 
 @dataclass
 class File:
-    """`durable` has reached the disk, `pending` has not been synced since."""
+    """`durable` has reached the disk. `pending` holds the writes since the last sync."""
 
     durable: bytearray = field(default_factory=bytearray)
     pending: list[Event] = field(default_factory=list)
     named: bool = False
-    """Whether its folder was synced after the file was created."""
+    """Whether the parent directory was synced after the file was created."""
 
     def sync(self) -> None:
         for event in self.pending:
@@ -51,7 +51,7 @@ class File:
         self.pending = []
 
     def after_loss(self, fate: Fate, random: Random) -> bytes:
-        """The content after a power loss: each pending sector is written or lost, in the order of the writes."""
+        """Returns the content after a power loss. Each pending sector is either written or lost, in write order."""
         content = bytearray(self.durable)
         for event in self.pending:
             if fate == "all" or (fate == "some" and event.type == "T" and random.random() < 0.5):
@@ -65,7 +65,7 @@ class File:
 
 
 class Disk:
-    """The state of the disk during a trace. A created or removed name is durable once its folder is synced."""
+    """The disk state during a trace. Creating or removing a file is durable once its directory is synced."""
 
     def __init__(self) -> None:
         self._files: dict[PurePath, File] = {}
@@ -88,21 +88,26 @@ class Disk:
                 pass
 
     def lose(self, fate: Fate, random: Random, into: Path) -> None:
-        """Write the files that survive a power loss into a folder."""
-        surviving = {**self._kept(self._removed, fate, random, undone=True), **self._kept(self._files, fate, random)}
+        """Writes the files that survive a power loss to a directory."""
+        surviving = {
+            **self._surviving_files(self._removed, fate, random, undone=True),
+            **self._surviving_files(self._files, fate, random),
+        }
         for path, file in surviving.items():
             if not path.name.endswith("-shm"):
                 (into / path.name).write_bytes(file.after_loss(fate, random))
 
     @staticmethod
-    def _kept(files: dict[PurePath, File], fate: Fate, random: Random, *, undone: bool = False) -> dict[PurePath, File]:
-        """The files whose names survive: always if the folder was synced, else depending on `fate`."""
-        kept = {}
+    def _surviving_files(
+        files: dict[PurePath, File], fate: Fate, random: Random, *, undone: bool = False
+    ) -> dict[PurePath, File]:
+        """Returns the files whose names survive. Unless the directory was synced, that depends on `fate`."""
+        surviving = {}
         for path, file in files.items():
             happens = fate == "all" or (fate == "some" and random.random() < 0.5)
             if (file.named and not undone) or (undone and file.named and not happens) or (not undone and happens):
-                kept[path] = file
-        return kept
+                surviving[path] = file
+        return surviving
 
 
 def _write(content: bytearray, event: Event) -> None:

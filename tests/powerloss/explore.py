@@ -27,7 +27,7 @@ FATES: tuple[Fate, ...] = ("none", "all", "some", "some", "some", "some", "some"
 
 @dataclass
 class Survey:
-    """The checked states by outcome. `most_lost` is the largest number of acknowledged names missing in one state."""
+    """Checked states by outcome, and the largest number of acknowledged commits lost in any one state."""
 
     states: int = 0
     outcomes: Counter[str] = field(default_factory=Counter)
@@ -39,7 +39,7 @@ class Survey:
 
 
 def trace(folder: Path, synchronous: str) -> list[Event]:
-    """Run the store under the tracer. Raises RuntimeError without a C compiler."""
+    """Runs the store under the tracer. Raises RuntimeError if there is no C compiler."""
     if shutil.which("cc") is None:
         raise RuntimeError("no C compiler for the tracer: install gcc and libc6-dev")
     library = folder / "trace.so"
@@ -55,7 +55,7 @@ def trace(folder: Path, synchronous: str) -> list[Event]:
 
 
 def explore(traced: list[Event], states: int, seed: int, folder: Path) -> Survey:
-    """Simulate power losses at random points of the run."""
+    """Simulates power losses at random points in the trace."""
     random = Random(seed)
     at = Counter(random.randrange(len(traced)) for _ in range(states))
     disk, acknowledged, survey = Disk(), set[str](), Survey()
@@ -75,20 +75,20 @@ def explore(traced: list[Event], states: int, seed: int, folder: Path) -> Survey
 def _check(path: Path, acknowledged: set[str], survey: Survey) -> None:
     survey.states += 1
     try:
-        found = _stored_names(path) if survey.states % OPENED_EVERY else _names_by_store(path.parent)
+        stored = _stored_names(path) if survey.states % OPENED_EVERY else _names_by_store(path.parent)
     except sqlite3.DatabaseError as error:
         survey.outcomes[f"damaged ({error})"] += 1
         return
     except Refused as refused:
         survey.outcomes["lost" if "has lost its newest changes" in str(refused) else str(refused)] += 1
         return
-    lost = acknowledged - found
+    lost = acknowledged - stored
     survey.most_lost = max(survey.most_lost, len(lost))
     survey.outcomes["lost" if lost else "whole"] += 1
 
 
 def _names_by_store(folder: Path) -> set[str]:
-    """The names of the stored resources, read by the store, which also verifies checksums and completes the schema."""
+    """Reads resource names through the store, which also verifies checksums and finishes schema migrations."""
     store = Store.open(folder, Threads(), WATCHES)
     try:
         with store.read() as tx:
@@ -98,7 +98,7 @@ def _names_by_store(folder: Path) -> set[str]:
 
 
 def _stored_names(path: Path) -> set[str]:
-    """The names of the stored resources. Raises DatabaseError if the file is damaged."""
+    """Reads resource names directly from SQLite. Raises DatabaseError if the file is corrupt."""
     if not path.exists():
         return set()
     file = sqlite3.connect(path)
