@@ -1,4 +1,4 @@
-"""What the EC2 and OCI clients send for launch templates, reservations, volumes and sizes."""
+"""The requests that the EC2 and OCI clients send for launch templates, reservations, volumes and sizes."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ RELEASED_LAUNCHES = json.loads((Path(__file__).parents[1] / "data" / "launches-2
 
 @pytest.fixture(scope="module")
 def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
-    with clouds_in(tmp_path_factory.mktemp("clouds")) as made:
-        yield made
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as clouds:
+        yield clouds
 
 
 @pytest.fixture
 def aws(tmp_path: Path, clouds: Clouds) -> Iterator[Stage]:
-    with staged("aws", tmp_path, clouds) as made:
-        yield made
+    with staged("aws", tmp_path, clouds) as stage:
+        yield stage
 
 
 @pytest.fixture
 def oci(tmp_path: Path, clouds: Clouds) -> Iterator[Stage]:
-    with staged("oci", tmp_path, clouds) as made:
-        yield made
+    with staged("oci", tmp_path, clouds) as stage:
+        yield stage
 
 
 @pytest.fixture(params=["aws", "oci"])
@@ -51,7 +51,7 @@ def either(request: pytest.FixtureRequest) -> Stage:
 
 @pytest.fixture
 def ec2(aws: Stage, clouds: Clouds) -> Any:
-    """A boto3 client of the local EC2, to set up what an account would have."""
+    """A boto3 client for the local EC2, used to set up account resources."""
     return clouds.client("aws")._client(aws.region)
 
 
@@ -62,7 +62,7 @@ def template(ec2: Any, **data: Any) -> LaunchTemplate:
 
 
 def outcome(stage: Stage, **fields: Any) -> tuple[str, str]:
-    """The refusal code or state of a new launch after one attempt, and its error."""
+    """Attempts a new launch once, and returns its state (or rejection code) and its error."""
     number = len(stage.site.requests) + 1
     stage.launch(number, **fields)
     stage.attempt()
@@ -71,7 +71,7 @@ def outcome(stage: Stage, **fields: Any) -> tuple[str, str]:
 
 
 def launched(stage: Stage, **fields: Any) -> dict[str, Any]:
-    """The settings of the instance that a new launch creates."""
+    """Launches an instance and returns its settings."""
     assert outcome(stage, **fields) == ("applied", "")
     return stage.site.launches[-1] if stage.kind == "aws" else json.loads(stage.world.standing[-1].request.user_data)
 
@@ -80,7 +80,7 @@ def launch_bodies(stage: Stage) -> list[bytes]:
     return [body for call, body in stage.site.requests if call in ("RunInstances", "POST instances")]
 
 
-def test_an_effect_of_an_earlier_release_keeps_its_token_and_its_bytes(either: Stage, clouds: Clouds) -> None:
+def test_an_effect_from_an_earlier_release_keeps_its_token_and_request_body(either: Stage, clouds: Clouds) -> None:
     released = [launch for launch in RELEASED_LAUNCHES if launch["provider"] == either.kind]
     for launch in released:
         request, token = parse(MachineRequest, launch["request"]), client_token("uid:run/1", launch["request"])
@@ -125,11 +125,16 @@ def test_the_tier_overrides_the_template_and_defaults_fill_the_gaps(aws: Stage, 
         "SpotInstanceType": "one-time",
         "InstanceInterruptionBehavior": "terminate",
     }
-    (made,) = aws.world.standing
-    assert {key: made.tags[key] for key in tags} == {"Name": "worker", "team": "video", "site": "a", "rmctl:node": "m1"}
+    (instance,) = aws.world.standing
+    assert {key: instance.tags[key] for key in tags} == {
+        "Name": "worker",
+        "team": "video",
+        "site": "a",
+        "rmctl:node": "m1",
+    }
 
 
-def test_a_root_volume_keeps_the_encryption_and_the_other_volumes_of_the_template(aws: Stage, ec2: Any) -> None:
+def test_a_root_volume_keeps_the_templates_encryption_and_other_volumes(aws: Stage, ec2: Any) -> None:
     encrypted = {"Encrypted": True, "KmsKeyId": "alias/disks", "VolumeSize": 8}
     data = {"DeviceName": "/dev/sdf", "Ebs": {"VolumeSize": 500}}
     reference = template(ec2, ImageId=IMAGE, BlockDeviceMappings=[data, {"DeviceName": ROOT_DEVICE, "Ebs": encrypted}])
@@ -138,7 +143,7 @@ def test_a_root_volume_keeps_the_encryption_and_the_other_volumes_of_the_templat
     assert launch["BlockDeviceMappings"] == [{"DeviceName": ROOT_DEVICE, "Ebs": root}, data]
 
 
-def test_the_subnet_and_groups_of_the_tier_go_into_the_interfaces_of_the_template(aws: Stage, ec2: Any) -> None:
+def test_the_tiers_subnet_and_groups_are_merged_into_the_templates_interfaces(aws: Stage, ec2: Any) -> None:
     first, second = (subnet["SubnetId"] for subnet in ec2.describe_subnets()["Subnets"][:2])
     group = ec2.create_security_group(GroupName="workers", Description="workers")["GroupId"]
     public = {"DeviceIndex": 0, "AssociatePublicIpAddress": True, "SubnetId": first}
@@ -167,7 +172,7 @@ def test_every_setting_that_is_copied_from_a_template_is_valid_in_a_launch() -> 
     assert unsendable == {"MetadataOptions.State"}
 
 
-def test_a_template_that_contradicts_the_tier_is_refused_before_the_launch(aws: Stage, ec2: Any) -> None:
+def test_a_template_that_contradicts_the_tier_is_rejected_before_the_launch(aws: Stage, ec2: Any) -> None:
     spot = {"MarketType": "spot", "SpotOptions": {"SpotInstanceType": "persistent"}}
     io2 = [{"DeviceName": ROOT_DEVICE, "Ebs": {"VolumeType": "io2", "Iops": 500}}]
     cases: list[tuple[dict[str, Any], dict[str, Any], str]] = [
@@ -217,7 +222,7 @@ def test_a_missing_image_parameter_is_named(aws: Stage) -> None:
     )
 
 
-def test_a_lookup_without_a_response_leaves_no_doubt_about_the_launch(aws: Stage, ec2: Any) -> None:
+def test_a_failed_lookup_leaves_the_launch_pending_rather_than_indeterminate(aws: Stage, ec2: Any) -> None:
     reference = template(ec2, KeyName="operators")
     aws.site.verbatim.append(ec2_error(500, "InternalError", "Try again."))
     assert outcome(aws, launch_template=reference) == ("pending", "InternalError: Try again.")
@@ -239,41 +244,41 @@ def test_containers_reach_the_metadata_service_only_if_there_is_a_role(aws: Stag
     ] == [2, 1, 2, 1, 1]
 
 
-def test_oci_gets_the_size_of_the_boot_volume(oci: Stage) -> None:
+def test_oci_receives_the_boot_volume_size(oci: Stage) -> None:
     assert launched(oci, root_volume=RootVolume(size_gib=200))["sourceDetails"]["bootVolumeSizeInGBs"] == 200
 
 
 def reserve(stage: Stage, name: str = "") -> tuple[Reservation, dict[str, Any]]:
-    """A reservation for one instance, and the fields of a request for it."""
+    """Creates a reservation for one instance, and returns it with the request fields that target it."""
     name, request = name or RESERVATIONS[stage.kind], stage.request()
     reservation = stage.site.reservations[name] = Reservation(request.instance_type, request.zone)
     return reservation, {"launch_mode": "reserved", "capacity_reservation": name}
 
 
-def test_a_reservation_that_cannot_take_the_instance_is_a_capacity_refusal(either: Stage) -> None:
+def test_an_unusable_reservation_is_reported_as_insufficient_capacity(either: Stage) -> None:
     reservation, fields = reserve(either)
     name = f"capacity reservation {fields['capacity_reservation']}"
     zone, kind = ("eu-central-1b", "m5.xlarge") if either.kind == "aws" else ("AD-2", "VM.Standard.E5.Flex")
 
-    def refusal(**more: Any) -> str:
+    def capacity_error(**more: Any) -> str:
         code, error = outcome(either, **fields, **more)
         assert code == "NO_CAPACITY"
         return error.partition(" (")[0]
 
-    assert refusal(zone=zone) == f"{name} is in {reservation.zone}, not in {zone}"
-    assert refusal(instance_type=kind) == f"{name} does not cover {kind}"
+    assert capacity_error(zone=zone) == f"{name} is in {reservation.zone}, not in {zone}"
+    assert capacity_error(instance_type=kind) == f"{name} does not cover {kind}"
     launched(either, **fields)
     assert reservation.instances == either.world.standing
     exhausted = {
         "aws": "ReservationCapacityExceeded: The reservation is full.",
         "oci": f"{name} has no unused VM.Standard.E4.Flex",
     }
-    assert refusal() == exhausted[either.kind]
+    assert capacity_error() == exhausted[either.kind]
     reservation.expired = True
-    assert refusal() == f"{name} is {'expired' if either.kind == 'aws' else 'deleted'}"
+    assert capacity_error() == f"{name} is {'expired' if either.kind == 'aws' else 'deleted'}"
 
 
-def test_a_refusal_that_the_reservation_does_not_explain_stays_as_it_is(either: Stage) -> None:
+def test_an_error_unrelated_to_the_reservation_keeps_its_code(either: Stage) -> None:
     reservation, fields = reserve(either)
     either.world.faults["launch"].append(Fault("QUOTA"))
     assert outcome(either, **fields)[0] == "QUOTA"
@@ -286,7 +291,7 @@ def test_a_refusal_that_the_reservation_does_not_explain_stays_as_it_is(either: 
     assert outcome(either, **fields)[0] == "INVALID"
 
 
-def test_a_group_of_reservations_never_falls_back_to_on_demand(aws: Stage) -> None:
+def test_a_reservation_group_never_falls_back_to_on_demand(aws: Stage) -> None:
     group = "arn:aws:resource-groups:eu-central-1:123456789012:group/workers"
     _, fields = reserve(aws, group)
     assert launched(aws, **fields)["CapacityReservationSpecification"] == {
@@ -297,7 +302,7 @@ def test_a_group_of_reservations_never_falls_back_to_on_demand(aws: Stage) -> No
     assert outcome(aws, launch_mode="reserved", capacity_reservation="cr-00")[0] == "NO_CAPACITY"
 
 
-def test_the_page_names_the_permission_for_every_call_beside_the_launch(aws: Stage, ec2: Any, clouds: Clouds) -> None:
+def test_the_docs_list_the_permission_for_every_api_call(aws: Stage, ec2: Any, clouds: Clouds) -> None:
     cloud = clouds.client("aws", page=999)
     cloud._root_devices.clear()
     cloud._client(aws.region, "ssm").put_parameter(Name="/image", Value=IMAGE, Type="String")
@@ -311,7 +316,7 @@ def test_the_page_names_the_permission_for_every_call_beside_the_launch(aws: Sta
     outcome(aws, image="", **fields)
     page = (Path(__file__).parents[2] / "docs" / "launch-settings.md").read_text()
     documented = set(re.findall(r"`(?:ec2|ssm):(\w+)`", page))
-    assert documented == {call for call, _ in aws.site.requests} | {"GetParameters"}  # EC2 calls that one itself
+    assert documented == {call for call, _ in aws.site.requests} | {"GetParameters"}  # called by EC2 itself
 
 
 def test_the_local_clouds_reject_what_the_models_forbid(aws: Stage, oci: Stage) -> None:

@@ -1,4 +1,4 @@
-"""Web servers behind a real nginx with its default proxy settings lose no request, whatever stops them."""
+"""Web servers behind a real nginx with default proxy settings drop no requests, however they are stopped."""
 
 from __future__ import annotations
 
@@ -70,8 +70,8 @@ def proxy(bundle: str, entry: str) -> dict[str, Any]:
 def apply(fleet: Fleet, name: str, jobs: list[dict[str, Any]], *, wait: bool = True) -> None:
     bundle = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": name}}
     manifest = json.dumps(bundle | {"spec": {"pool": "default", "jobs": jobs}})
-    ran = fleet.rmctl("apply", *(["--wait"] if wait else []), "-f", "-", stdin=manifest)
-    assert ran.code == 0, ran.err
+    result = fleet.rmctl("apply", *(["--wait"] if wait else []), "-f", "-", stdin=manifest)
+    assert result.code == 0, result.err
 
 
 def apply_site(fleet: Fleet, version: int, *, status: int = 200, wait: bool = True, **fields: Any) -> None:
@@ -82,10 +82,10 @@ def apply_site(fleet: Fleet, version: int, *, status: int = 200, wait: bool = Tr
     apply(fleet, "site", [web | fields, proxy("site", "web")], wait=wait)
 
 
-def run(fleet: Fleet, *words: str) -> str:
-    ran = fleet.rmctl(*words)
-    assert ran.code == 0, ran.err
-    return ran.out
+def run(fleet: Fleet, *args: str) -> str:
+    result = fleet.rmctl(*args)
+    assert result.code == 0, result.err
+    return result.out
 
 
 class Traffic:
@@ -156,7 +156,7 @@ def wait_for_jobs(fleet: Fleet, bundle: str, reached: Callable[[dict[str, dict[s
 
 @pytest.mark.needs("nginx")
 def test_no_request_fails_behind_nginx(cluster: tuple[Fleet, Process]) -> None:
-    """One proxy is in the bundle of the web servers, and one in a bundle of its own."""
+    """One proxy shares a bundle with the web servers, and the other has its own bundle."""
     fleet, server = cluster
     apply_site(fleet, 1)
     apply(fleet, "edge", [proxy("edge", "site/web")])
