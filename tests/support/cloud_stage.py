@@ -1,4 +1,4 @@
-"""A store with one node, and the real effect workers with the driver of one cloud, all on one clock."""
+"""Runs the real effect workers and one cloud driver against a single-node store, on a fake clock."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ REGIONS = {"simulated": "eu-central-1", "aws": "eu-central-1", "oci": "eu-frankf
 
 
 class Ticking(Clocked):
-    """Both clocks stand still until the test moves them, and draws can be repeated."""
+    """A fake wall clock and monotonic clock, with a seeded random number generator."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -57,7 +57,7 @@ def join_token(effect: str) -> str:
 
 
 class Stage:
-    """`launch` and `terminate` store an effect; `attempt` carries the due ones out as the server does."""
+    """`launch` and `terminate` record an effect; `attempt` applies the due effects as the server would."""
 
     def __init__(
         self, kind: str, folder: Path, clock: Ticking, world: CloudWorld, site: Site | None, cloud: Any
@@ -78,7 +78,7 @@ class Stage:
         self.restart()
 
     def restart(self, **options: Any) -> None:
-        """A new server, which remembers nothing."""
+        """Simulate a server restart, which discards all in-memory state."""
         self.driver = self.driver_of(FLEET, **options)
         self._workers = EffectWorkers(
             self.store, FleetDomain(self._fleet, self.clock), self.clock, self.driver, started_at=self.clock.time
@@ -89,13 +89,13 @@ class Stage:
         return MachineDriver(cloud, self.clock, fleet=fleet, join_token=join_token)
 
     def request(self, **fields: Any) -> MachineRequest:
-        own = {
+        provider_fields = {
             "simulated": {"zone": "zone-a", "instance_type": "m5.large", "image": "ami-1"},
             "aws": {"zone": "eu-central-1a", "instance_type": "m5.large", "image": "ami-12c6146b"},
             "oci": {"zone": "AD-1", "subnet": "subnet-1", "instance_type": "VM.Standard.E4.Flex", "image": "image-1"},
         }[self.kind]
-        named = {"node": "m1", "pool": "local", "tier": "cloud", "region": self.region}
-        return MachineRequest(**{**named, **own, "user_data": f"#!/bin/sh\n: {JOIN_TOKEN}\n", **fields})
+        common = {"node": "m1", "pool": "local", "tier": "cloud", "region": self.region}
+        return MachineRequest(**{**common, **provider_fields, "user_data": f"#!/bin/sh\n: {JOIN_TOKEN}\n", **fields})
 
     def launch(self, number: int = 1, **fields: Any) -> None:
         self.order(launch_effect(self.provider, number, self.request(**fields)))
@@ -104,9 +104,9 @@ class Stage:
         self.store.write(lambda tx: effects.record(tx, self.node, effect))
 
     def attempt(self) -> None:
-        """One attempt at every effect that is due."""
-        take = lambda tx: effects.claim(tx, self.provider, limit=100, token=self.clock.token)
-        for claim in self.store.write(take):
+        """Attempt every due effect once."""
+        claim_due = lambda tx: effects.claim(tx, self.provider, limit=100, token=self.clock.token)
+        for claim in self.store.write(claim_due):
             try_effect(self._workers, claim)
 
     def found(self, key: str = "run/1") -> EffectRecord:
@@ -116,7 +116,7 @@ class Stage:
         return record
 
     def finish(self, key: str = "run/1") -> EffectRecord:
-        """Attempt until the effect is final, each time when it is due."""
+        """Retry the effect until it is final, advancing the clock to each retry."""
         for _ in range(1000):
             self.attempt()
             record = self.found(key)
@@ -126,12 +126,12 @@ class Stage:
         raise AssertionError(f"not final after 1000 attempts: {record}")
 
     def delete_node(self) -> None:
-        """The node is being deleted, and stays while it has an open effect."""
+        """Request the node's deletion. The node remains while it has an unfinished effect."""
         self.store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, NODE)))
 
 
 class Door:
-    """An HTTP server whose site changes with every test."""
+    """A WSGI application that delegates to the current test's site."""
 
     def __init__(self) -> None:
         self.site: Site | None = None
@@ -142,7 +142,7 @@ class Door:
 
 
 class Clouds:
-    """Servers on loopback, and the clients of the SDKs, which take long to build, for many tests."""
+    """Loopback servers and SDK clients, shared between tests because clients are slow to build."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self._credentials = folder / "credentials"
@@ -160,8 +160,8 @@ class Clouds:
         return self._clients[key]
 
     def _aws(self, **options: Any) -> Cloud:
-        named = {"region": REGIONS["aws"], "profile": "tests", "credentials": self._credentials}
-        return Aws(**{**named, **options})
+        defaults = {"region": REGIONS["aws"], "profile": "tests", "credentials": self._credentials}
+        return Aws(**{**defaults, **options})
 
     def _oci(self, **options: Any) -> Cloud:
         config = {
@@ -198,5 +198,5 @@ def staged(kind: str, folder: Path, clouds: Clouds | None = None) -> Iterator[St
 @cache
 def private_key() -> str:
     key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
-    form = (serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    return key.private_bytes(*form).decode()
+    encoding = (serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    return key.private_bytes(*encoding).decode()

@@ -1,4 +1,4 @@
-"""Podman and registries on loopback, with all their files in one folder, and images that the test makes."""
+"""Runs Podman and loopback registries in a temporary directory, and builds test images."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ INSECURE = '[[registry]]\nlocation = "{registry}"\ninsecure = true\n'
 
 
 class Site:
-    """`socket` is that of the engine. `registry` is open to everybody, and `private` wants a login."""
+    """`socket` is the engine's socket. `registry` allows anonymous access; `private` requires a login."""
 
     def __init__(self, folder: Path, registry: Registry, private: Registry) -> None:
         self.folder = folder
@@ -59,30 +59,31 @@ class Site:
         self.private = private.address
         self.socket = folder / "engine.sock"
         self.login = folder / "logins"
-        """A folder for DOCKER_CONFIG."""
+        """The directory to use as DOCKER_CONFIG."""
         self.environment = {
             **os.environ,
             "CONTAINERS_CONF": self._file("containers.conf", ENGINE.format(folder=folder)),
             "CONTAINERS_STORAGE_CONF": self._file("storage.conf", STORAGE.format(folder=folder)),
             "CONTAINERS_REGISTRIES_CONF": self._file(
-                "registries.conf", "".join(INSECURE.format(registry=one) for one in (self.registry, self.private))
+                "registries.conf",
+                "".join(INSECURE.format(registry=address) for address in (self.registry, self.private)),
             ),
             "REGISTRY_AUTH_FILE": self._file("auth.json", "{}"),
             "TMPDIR": str(folder),
         }
 
     def push(self, reference: str, content: bytes = b"") -> None:
-        """Make an image with one file, and push it into a registry; the engine does not keep it."""
+        """Build a single-file image and push it to a registry, leaving no local copy."""
         self._push(reference, {"content": content})
 
     def push_shell(self, reference: str, version: str = "", env: Sequence[str] = ()) -> None:
-        """Make an image that has a shell, the file `/version`, and the variables `env`, each as NAME=VALUE."""
+        """Push an image with a shell, the file `/version`, and the NAME=VALUE variables in `env`."""
         busybox = Path("/bin/busybox").read_bytes()
         files = {"bin/busybox": busybox, "bin/sh": busybox, "version": version.encode()}
         self._push(reference, files, *(f"--change=ENV {variable}" for variable in env))
 
     def push_scripts(self, reference: str, scripts: Mapping[str, str]) -> None:
-        """Make an image that has these shell scripts as programs. Its command is `main`."""
+        """Push an image with these shell scripts in /bin. Its default command is `main`."""
         files = {f"bin/{name}": f"#!/bin/sh\n{text}\n".encode() for name, text in scripts.items()}
         files |= dict.fromkeys(("bin/busybox", "bin/sh"), Path("/bin/busybox").read_bytes())
         self._push(reference, files, "--change", 'CMD ["main"]')
@@ -107,10 +108,10 @@ class Site:
         self.podman("push", "--creds", f"{USER}:{PASSWORD}", reference)
         self.podman("rmi", reference)
 
-    def podman(self, *words: str, stdin: bytes = b"") -> str:
-        ran = subprocess.run(["podman", *words], env=self.environment, input=stdin, capture_output=True, check=False)
-        assert ran.returncode == 0, ran.stderr.decode()
-        return ran.stdout.decode()
+    def podman(self, *args: str, stdin: bytes = b"") -> str:
+        result = subprocess.run(["podman", *args], env=self.environment, input=stdin, capture_output=True, check=False)
+        assert result.returncode == 0, result.stderr.decode()
+        return result.stdout.decode()
 
     def log_in(self, password: str = PASSWORD) -> None:
         """Store a login for the private registry, as `docker login` does."""
@@ -119,12 +120,12 @@ class Site:
         (self.login / "config.json").write_text(json.dumps({"auths": {self.private: login}}))
 
     def requests(self, repository: str) -> int:
-        """How often the open registry was asked for something of a repository."""
+        """The number of requests that the public registry has received for a repository."""
         return self._registry.log.read_text().count(f"/v2/{repository}/")
 
     @contextmanager
     def paused_registry(self) -> Iterator[None]:
-        """The open registry accepts requests and does not answer."""
+        """Suspend the public registry, so that requests to it hang."""
         self._registry.process.send_signal(signal.SIGSTOP)
         try:
             yield
@@ -133,15 +134,15 @@ class Site:
 
     @contextmanager
     def on_small_disk(self, folder: Path) -> Iterator[Path]:
-        """Another engine, which has 10 MB for its images. Yields its socket."""
+        """Start a second engine with 10 MB of image storage, and yield its socket."""
         folder.mkdir()
-        found = folder.with_suffix(".sock")
+        socket_path = folder.with_suffix(".sock")
         storage = self._file("small.conf", STORAGE.format(folder=folder))
         environment = {**self.environment, "CONTAINERS_STORAGE_CONF": storage, "TMPDIR": str(folder)}
-        mount = f"mount -t tmpfs -o size=10m tmpfs {folder} && exec podman system service --time 0 unix://{found}"
+        mount = f"mount -t tmpfs -o size=10m tmpfs {folder} && exec podman system service --time 0 unix://{socket_path}"
         with _running(["unshare", "-m", "sh", "-c", mount], environment, self.folder / "small.log") as process:
-            _wait_for(process, lambda: _list_images(found), Unreachable)
-            yield found
+            _wait_for(process, lambda: _list_images(socket_path), Unreachable)
+            yield socket_path
 
     def _file(self, name: str, text: str) -> str:
         (self.folder / name).write_text(text)
@@ -166,17 +167,17 @@ def an_engine(folder: Path) -> Iterator[Site]:
 def running_engine(
     site: Site, path: Path, *, apart: bool = False, devices: Path | None = None
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """An engine with the images of the site. Yields its process. `apart` gives it network interfaces of its own.
+    """Start an engine with the site's images, and yield its process. `apart` gives it its own network namespace.
 
-    `devices` is a file of the Container Device Interface, which no other engine sees.
+    `devices` is a Container Device Interface (CDI) spec file, visible only to this engine.
     """
-    line = ["podman", "system", "service", "--time", "0", f"unix://{path}"]
+    command = ["podman", "system", "service", "--time", "0", f"unix://{path}"]
     if devices is not None:
         mount = f"mount -t tmpfs tmpfs /run && mkdir /run/cdi /run/lock && cp {devices} /run/cdi"
-        line = ["unshare", "--mount", "sh", "-c", f"{mount} && exec {shlex.join(line)}"]
+        command = ["unshare", "--mount", "sh", "-c", f"{mount} && exec {shlex.join(command)}"]
     if apart:
-        line = ["unshare", "--net", "sh", "-c", f"busybox ip link set lo up && exec {shlex.join(line)}"]
-    with _running(line, site.environment, site.folder / "engine.log") as process:
+        command = ["unshare", "--net", "sh", "-c", f"busybox ip link set lo up && exec {shlex.join(command)}"]
+    with _running(command, site.environment, site.folder / "engine.log") as process:
         _wait_for(process, lambda: _list_images(path), Unreachable)
         yield process
 
@@ -196,17 +197,17 @@ def _registry(folder: Path, *, login: bool = False) -> Iterator[Registry]:
         (folder / "users").write_text(HASHED)
         settings["auth"] = {"htpasswd": {"realm": "test", "path": str(folder / "users")}}
     (folder / "settings.yml").write_text(json.dumps(settings))
-    line, log = ["docker-registry", "serve", str(folder / "settings.yml")], folder / "log"
-    with _running(line, dict(os.environ), log) as process:
+    command, log = ["docker-registry", "serve", str(folder / "settings.yml")], folder / "log"
+    with _running(command, dict(os.environ), log) as process:
         _wait_for(process, lambda: socket.create_connection((host, port)).close(), OSError)
         yield Registry(f"{host}:{port}", process, log)
 
 
 @contextmanager
-def _running(line: Sequence[str], environment: dict[str, str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
+def _running(command: Sequence[str], environment: dict[str, str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
     with (
         log.open("ab") as output,
-        subprocess.Popen(line, env=environment, stdout=output, stderr=output, cwd=log.parent) as process,
+        subprocess.Popen(command, env=environment, stdout=output, stderr=output, cwd=log.parent) as process,
     ):
         try:
             yield process
@@ -219,26 +220,26 @@ def _list_images(path: Path) -> None:
         engine.list_images()
 
 
-def _wait_for(process: subprocess.Popen[bytes], ask: Callable[[], None], refusal: type[Exception]) -> None:
-    """Ask until there is an answer, or the process has ended."""
+def _wait_for(process: subprocess.Popen[bytes], probe: Callable[[], None], retry_on: type[Exception]) -> None:
+    """Poll until the call succeeds. Fail if the process exits first."""
     while True:
         try:
-            return ask()
-        except refusal:
-            assert process.poll() is None, f"{process.args!r} has ended"
+            return probe()
+        except retry_on:
+            assert process.poll() is None, f"{process.args!r} has exited"
 
 
 @pytest.fixture
 async def world(tmp_path: Path) -> AsyncIterator[World]:
-    """Test modules name it as their own."""
-    async with a_world(tmp_path, heartbeat_seconds=1.0) as made:
-        yield made
+    """Imported by the test modules that use it."""
+    async with a_world(tmp_path, heartbeat_seconds=1.0) as world:
+        yield world
 
 
 async def start(world: World, job: StartJob) -> Answer:
-    """Order the start with every heartbeat until the image is there."""
+    """Resend the start command after each heartbeat until the image has been pulled."""
     while True:
-        answer = await world.send(job)
-        if not isinstance(answer, Deferred) or answer.code:
-            return answer
+        response = await world.send(job)
+        if not isinstance(response, Deferred) or response.code:
+            return response
         await world.heartbeats(1)

@@ -1,4 +1,4 @@
-"""Runs the bundle controller over one bundle and its jobs, without a store."""
+"""Runs the bundle controller against one bundle and its jobs, without a store."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CEILING = "RestartCeiling: exit 1; all 6 restarts of the last hour are used (13:
 
 @dataclass
 class BundleStage:
-    """One bundle and its jobs. `run` makes one pass and applies its decision; the test sets the state of the jobs."""
+    """One bundle and its jobs. `run` reconciles once and applies the decision; the test sets the job statuses."""
 
     bundle: Bundle
     jobs: dict[str, Job] = field(default_factory=dict)
@@ -78,8 +78,8 @@ class BundleStage:
                 child.ref, f"u-{name}", 1, 1, spec, JobStatus(), child.spec, dict(child.labels), {}, child.finalizers
             )
             return
-        kept = {key: value for key, value in old.document.items() if key in ("active", "restartedAt")}
-        document = {**kept, **child.spec}
+        preserved = {key: value for key, value in old.document.items() if key in ("active", "restartedAt")}
+        document = {**preserved, **child.spec}
         spec = JobSpec.model_validate(document)
         self.jobs[name] = replace(old, document=document, spec=spec, generation=old.generation + 1)
 
@@ -93,14 +93,14 @@ class BundleStage:
         unfit: str = "",
         **status: Any,
     ) -> BundleStage:
-        """Set the status of a job, as if its controller had reconciled the present spec."""
+        """Set a job's status as if the job controller had reconciled its current spec."""
         job = self.jobs[name]
-        told = [condition("Ready", *ready, message)]
+        job_conditions = [condition("Ready", *ready, message)]
         if unfit:
-            told.append(condition("Unschedulable", True, "NoFit", unfit))
+            job_conditions.append(condition("Unschedulable", True, "NoFit", unfit))
         fields = {
             "phase": phase,
-            "conditions": tuple(c.model_copy(update={"observed_generation": job.generation}) for c in told),
+            "conditions": tuple(c.model_copy(update={"observed_generation": job.generation}) for c in job_conditions),
             "observed_generation": job.generation,
             "run_fingerprint": run_fingerprint(job.spec),
             "history_generation": job.spec.history_generation,
@@ -117,7 +117,7 @@ class BundleStage:
         return self
 
     def seen(self) -> BundleStage:
-        """Mark the present spec of every job as observed, without any other change."""
+        """Mark every job's current spec as observed, and change nothing else."""
         for name, job in self.jobs.items():
             status = job.status.model_copy(
                 update={"observed_generation": job.generation, "history_generation": job.spec.history_generation}
@@ -129,8 +129,8 @@ class BundleStage:
         return self.job(name, "dropped", (False, "Dropped"), terminal=terminal)
 
     def said(self, type_: str = "Ready") -> tuple[str, str, str] | None:
-        found = conditions.find(self.bundle.status.conditions, type_)
-        return None if found is None else (found.status, found.reason, found.message)
+        match = conditions.find(self.bundle.status.conditions, type_)
+        return None if match is None else (match.status, match.reason, match.message)
 
     def written(self, decision: Decision) -> list[str]:
         return [child.ref.name for child in decision.children]

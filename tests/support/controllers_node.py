@@ -1,4 +1,4 @@
-"""Runs the node controller over one node, without a store."""
+"""Runs the node controller against one node, without a store."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def a_node(**spec: Any) -> Node:
 
 
 def facts(heard: float = NOW, *, connected: bool = True, **inventory: Any) -> NodeFacts:
-    has = {"capacity_milli": 4000, "cores": 4, "memory_mib": 8192, "address": "10.0.0.1", "zone": "z", **inventory}
-    return NodeFacts("node-a", "boot-1", Inventory(**has), heard, connected=connected)
+    fields = {"capacity_milli": 4000, "cores": 4, "memory_mib": 8192, "address": "10.0.0.1", "zone": "z", **inventory}
+    return NodeFacts("node-a", "boot-1", Inventory(**fields), heard, connected=connected)
 
 
 def a_claim(milli: int = 1500) -> Allocation:
@@ -43,7 +43,7 @@ def a_claim(milli: int = 1500) -> Allocation:
 
 @dataclass
 class NodeStage:
-    """One node and the data that its controller reads. `run` makes one pass and applies its decision."""
+    """One node and its controller's inputs. `run` reconciles once and applies the decision."""
 
     node: Node = field(default_factory=a_node)
     facts: NodeFacts | None = field(default_factory=facts)
@@ -57,11 +57,11 @@ class NodeStage:
     single_use: tuple[str, ...] = ()
     interruption: Interruption | None = None
     devices: tuple[Device, ...] = ()
-    """The devices as placement has them after the last pass."""
+    """The devices that the placer sees after the last reconcile."""
     provider_id: str | None = None
-    """Of the machine, if its provider has started it."""
+    """The cloud instance id, once the provider has launched the instance."""
     images: tuple[str, ...] = ()
-    """Of the templates in `warmFor`."""
+    """The images of the templates in `warmFor`."""
     effects: dict[str, EffectRecord] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -90,17 +90,17 @@ class NodeStage:
                 self.rows.append(NoSchedule(reason=change.reason, by=change.cause, since=self.now))
             else:
                 self.rows = [row for row in self.rows if (row.reason, row.by) != (change.reason, change.cause)]
-        self.devices = next((room.devices for room in rooms_of(decision)), ())
+        self.devices = next((capacity.devices for capacity in rooms_of(decision)), ())
         status = decision.status
         assert isinstance(status, NodeStatus)
         self.node = replace(self.node, status=status)
         return decision
 
     def at(self, seconds: float) -> Decision:
-        """Run a pass so many seconds after the first heartbeat."""
+        """Reconcile at `seconds` after the first heartbeat."""
         self.now = NOW + seconds
         return self.run()
 
     def said(self, type_: str = "Ready") -> tuple[str, str, str] | None:
-        found = conditions.find(self.node.status.conditions, type_)
-        return None if found is None else (found.status, found.reason, found.message)
+        match = conditions.find(self.node.status.conditions, type_)
+        return None if match is None else (match.status, match.reason, match.message)

@@ -1,4 +1,4 @@
-"""The changes of a decision, by type."""
+"""Filters a decision's changes by type."""
 
 from rmctl.controllers.fleet.changes import AddNode, Avoid, Block, CancelDrain, RequestDrain, Room, TagSpare, Unblock
 from rmctl.controllers.runtime.decision import Label

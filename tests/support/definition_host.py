@@ -1,4 +1,4 @@
-"""A store, the host of definitions and their real runner processes, for one test."""
+"""A per-test store and definition host, with real runner processes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def reconcile(ctx, resource):
 
 
 class House:
-    """Definitions stand in `files`; nothing runs until a test lets it."""
+    """Definition files go in `files`. Nothing is reconciled until the test calls `run`."""
 
     def __init__(
         self,
@@ -83,7 +83,7 @@ class House:
         return ref
 
     def run(self, *, most: int = 1) -> int:
-        """At most so many passes over what is due; how many there were."""
+        """Reconcile ready keys up to the given limit, and return how many were reconciled."""
         for number in range(most):
             claims = self.store.write(lambda tx: self.host.passes.take(tx, 1))
             if not claims:
@@ -99,25 +99,28 @@ class House:
             return resources.get(tx, ref)
 
     def pid(self, ref: Ref) -> int:
-        """Of the runner that the last good pass ran in."""
+        """The pid of the runner that ran the last successful reconcile."""
         return int(self.get(ref).status.own["pid"])
 
     def ready(self, ref: Ref) -> str:
-        found = conditions.find(self.get(ref).status.conditions, "Ready")
-        return f"{found.status}/{found.reason}" if found else ""
+        ready = conditions.find(self.get(ref).status.conditions, "Ready")
+        return f"{ready.status}/{ready.reason}" if ready else ""
 
     def events(self, ref: Ref) -> list[str]:
-        """Newest first, without that of its creation."""
+        """The resource's events, newest first, excluding ResourceCreated."""
         with self.store.read() as tx:
-            found = events.list_for(tx, ref)
-            return [f"{one.type}: {one.message}" for one in found if one.type != "ResourceCreated"]
+            recorded = events.list_for(tx, ref)
+            return [f"{event.type}: {event.message}" for event in recorded if event.type != "ResourceCreated"]
 
     def effects(self, ref: Ref) -> list[tuple[str, str, int]]:
         with self.store.read() as tx:
-            return [(one.key, one.state, one.attempts) for one in effects.list_of(tx, resources.get(tx, ref).uid)]
+            return [
+                (effect.key, effect.state, effect.attempts)
+                for effect in effects.list_of(tx, resources.get(tx, ref).uid)
+            ]
 
     def errors(self, ref: Ref) -> int:
-        """In a row, of a key that waits."""
+        """The number of consecutive errors of a queued key."""
         with self.store.read() as tx:
             return next((row.errors for row in queue.list_all(tx) if row.name == ref.name), 0)
 
@@ -134,14 +137,14 @@ def a_house(
     try:
         yield house
     finally:
-        for one in house.host.engines.values():
-            one.stop()
+        for workflow_engine in house.host.engines.values():
+            workflow_engine.stop()
         house.host.passes.stop()
         house.store.close()
 
 
 def gone(pid: int) -> bool:
-    """Ended, or waiting only for its parent to notice."""
+    """Whether the process has exited. Zombies count as exited."""
     try:
         return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
@@ -149,7 +152,7 @@ def gone(pid: int) -> bool:
 
 
 def at_work(house: House, run_id: str) -> tuple[threading.Thread, int]:
-    """A run that is in the middle of its second step; the pid of its runner."""
+    """Start a run and wait until it is in its second step. Returns its thread and the runner's pid."""
     thread = threading.Thread(target=house.host.engine.run, args=(run_id,))
     thread.start()
     pid = house.folder / "pid"

@@ -1,4 +1,4 @@
-"""A running `rmctl demo`, and its output without the parts that vary between runs."""
+"""Runs `rmctl demo` and normalizes the parts of its output that vary between runs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ AGE = re.compile(r"(?<=  )\d+[smh] *(?=  \S)")
 
 
 class Demo(NamedTuple):
-    """`banner` is what the demo printed before it began to follow events."""
+    """`banner` is the demo's output before it starts following events."""
 
     data: Path
     banner: str
@@ -65,12 +65,12 @@ def a_demo() -> Iterator[Demo]:
 
 
 def run_once(*flags: str, command: Sequence[str] = COMMAND) -> tuple[int, str, str]:
-    """The exit code, normalized output and errors of `rmctl demo --once`."""
+    """Run `rmctl demo --once`, and return its exit code, normalized stdout and stderr."""
     with tempfile.TemporaryDirectory(prefix="rmctl-") as directory:
         data = f"{directory}/demo"
-        line = [*command, "demo", "--once", *flags, "--data", data]
-        ran = subprocess.run(line, capture_output=True, text=True, check=False)
-    return ran.returncode, normalized(ran.stdout.replace(data, "FOLDER")), ran.stderr
+        argv = [*command, "demo", "--once", *flags, "--data", data]
+        result = subprocess.run(argv, capture_output=True, text=True, check=False)
+    return result.returncode, normalized(result.stdout.replace(data, "FOLDER")), result.stderr
 
 
 def normalized(text: str) -> str:

@@ -1,4 +1,4 @@
-"""Drives effect workers without their tasks."""
+"""Drives effect workers synchronously, without their background tasks."""
 
 
 def try_effect(workers, claim):

@@ -1,6 +1,6 @@
-"""All controllers on a real store, the AWS SDK against the local EC2 server, and scripted agents, on one clock.
+"""Runs all controllers on a real store, with the AWS SDK, a local EC2 server and scripted agents.
 
-Nothing runs in the background. `advance` moves the clock, and does all the work that becomes due.
+Nothing runs in the background. `advance` moves the fake clock and runs all work that becomes due.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ def ref_of(name: str) -> Ref:
 
 @dataclass
 class Agent:
-    """Carries out every command immediately."""
+    """A fake agent that executes every command immediately."""
 
     fleet: ElasticFleet
     name: str
@@ -121,7 +121,7 @@ class Agent:
 
 
 class InlineAgentDriver:
-    """The real driver without `post`, so that an effect has its answer when its attempt returns."""
+    """The real driver without `post`, so that each attempt returns its result synchronously."""
 
     def __init__(self, driver: AgentDriver) -> None:
         self.provider, self.creates, self.safe = driver.provider, driver.creates, driver.safe
@@ -133,8 +133,8 @@ class InlinePromise:
     def __init__(self, work: Callable[[], None]) -> None:
         self._work = work
 
-    def set_result(self, answer: Answer, /) -> None:
-        self._answer = answer
+    def set_result(self, result: Answer, /) -> None:
+        self._answer = result
 
     def result(self, timeout: float | None = None, /) -> Answer:
         self._work()
@@ -151,7 +151,7 @@ class ElasticFleet:
         self.refusal: Callable[[Agent, StartJob], Rejected | None] = lambda _agent, _start: None
         self.becomes_ready = True
         self.devices: Mapping[str, tuple[Device, ...]] = {}
-        """What instances report, by instance type."""
+        """The devices that instances report, by instance type."""
         self._directory, self._client = directory, clouds.client("aws")
         self._booted: set[str] = set()
         self._start_server()
@@ -164,7 +164,7 @@ class ElasticFleet:
 
     def _start_server(self) -> None:
         self.store = Store.open(self._directory, self.clock, WATCHES, synchronous="OFF")
-        self._connections = Connections(partial(InlinePromise, self._obey))
+        self._connections = Connections(partial(InlinePromise, self._execute_commands))
         machines = MachineDriver(self._client, self.clock, fleet=FLEET, join_token=join_token)
         drivers = [InlineAgentDriver(AgentDriver(self._connections)), machines]
         self.audit = MachineAudit(self.store, self.clock, [machines])
@@ -214,17 +214,17 @@ class ElasticFleet:
         while self.clock.time < end:
             self.clock.time = min(self.clock.time + step, end)
             self.facts.heartbeats(list(self.agents))
-            self._boot_and_end_instances()
+            self._sync_agents_with_instances()
             self._settle()
 
     def wait(self, condition: Callable[[], object], seconds: float) -> None:
-        """Advance until the condition holds, which has to be within this time."""
+        """Advance the clock until the condition holds. Fail after `seconds`."""
         end = self.clock.time + seconds
         while not condition():
             assert self.clock.time < end, {job.name: job.status.conditions for job in self.list("job")}
             self.advance(1)
 
-    def _boot_and_end_instances(self) -> None:
+    def _sync_agents_with_instances(self) -> None:
         for agent in list(self.agents.values()):
             if agent.machine is not None and agent.machine.ended:
                 self.disconnect(agent.name)
@@ -254,7 +254,7 @@ class ElasticFleet:
         self._connections.register(agent.name, agent)
         hurry(self.facts, agent.name)
 
-    def _obey(self) -> None:
+    def _execute_commands(self) -> None:
         while self.commands:
             agent, command = self.commands.pop(0)
             self._connections.settle(agent.name, command.effect, agent.obey(command))
@@ -270,7 +270,7 @@ class ElasticFleet:
                     attempts += 1
             if not attempts and reconciles == self.manager.passes.ran:
                 return
-        raise AssertionError("the controllers do not settle")
+        raise AssertionError("the controllers did not converge")
 
     def get(self, name: str) -> Any:
         with self.store.read() as tx:
@@ -281,12 +281,12 @@ class ElasticFleet:
             return resources.list_all(tx, kind)
 
     def condition(self, name: str, type_: str = "Ready") -> tuple[str, str] | None:
-        """The reason and the message."""
+        """The condition's reason and message."""
         condition = conditions.find(self.get(name).status.conditions, type_)
         return None if condition is None else (condition.reason, condition.message)
 
     def is_running(self) -> bool:
-        """Whether there are jobs, and all are running their current spec without moving."""
+        """Whether at least one job exists, and every job is running its current spec and is not migrating."""
         jobs = self.list("job")
         reasons = (conditions.find(job.status.conditions, "Ready") for job in jobs)
         return bool(jobs) and all(ready is not None and ready.reason == "Running" for ready in reasons)

@@ -1,4 +1,4 @@
-"""Many agents without jobs in one process, which send a Hello and heartbeats, and reconnect as real agents do."""
+"""Many idle agents in one process, which send a Hello and heartbeats and reconnect like real agents."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def credential_of(name: str) -> str:
 
 
 def prepare(store: Store, names: list[str], pool: str = "default") -> None:
-    """Create nodes that have joined already, so that their agents connect with a credential."""
+    """Create already joined nodes, so that their agents can connect with a credential."""
 
     def write(tx):
         if resources.find(tx, Ref("pool", pool)) is None:
@@ -44,7 +44,7 @@ def prepare(store: Store, names: list[str], pool: str = "default") -> None:
 
 
 def prepare_folder(folder, names: list[str]) -> None:
-    """As `prepare`, for the data folder of a server that is not running."""
+    """Like `prepare`, for the data directory of a stopped server."""
     store = Store.open(folder, Threads(), WATCHES, synchronous="OFF")
     try:
         prepare(store, names)
@@ -53,7 +53,7 @@ def prepare_folder(folder, names: list[str]) -> None:
 
 
 class Fakes:
-    """`address` has the same form as for real agents. `arrivals` are the monotonic times of every Welcome."""
+    """`address` has the same format as for real agents. `arrivals` holds the monotonic time of each Welcome."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class Fakes:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        tasks = [asyncio.create_task(self._live(name)) for name in self.names]
+        tasks = [asyncio.create_task(self._run_agent(name)) for name in self.names]
         try:
             yield
         finally:
@@ -89,21 +89,21 @@ class Fakes:
 
     @asynccontextmanager
     async def in_a_hurry(self) -> AsyncIterator[None]:
-        """Send each heartbeat as soon as the last one is acknowledged."""
+        """Send each heartbeat as soon as the previous one is acknowledged."""
         self._busy.set()
         try:
             yield
         finally:
             self._busy.clear()
 
-    async def _live(self, name: str) -> None:
-        waits = pauses(random.uniform)
+    async def _run_agent(self, name: str) -> None:
+        backoff = pauses(random.uniform)
         while True:
-            if await self._once(name):
-                waits = pauses(random.uniform)
-            await asyncio.sleep(next(waits))
+            if await self._run_session(name):
+                backoff = pauses(random.uniform)
+            await asyncio.sleep(next(backoff))
 
-    async def _once(self, name: str) -> bool:
+    async def _run_session(self, name: str) -> bool:
         """Connect once, and return whether the server sent a Welcome."""
         welcomed = False
         try:
@@ -114,7 +114,7 @@ class Fakes:
                     welcomed = True
                     self.arrivals.append(time.monotonic())
                     await self._count(1)
-                    await self._beat(stream)
+                    await self._send_heartbeats(stream)
         except (grpc.RpcError, asyncio.InvalidStateError):
             pass
         finally:
@@ -122,16 +122,16 @@ class Fakes:
                 await asyncio.shield(self._count(-1))
         return welcomed
 
-    async def _beat(self, stream) -> None:
+    async def _send_heartbeats(self, stream) -> None:
         """Send heartbeats until the stream ends."""
         seq = 0
         reading = asyncio.ensure_future(stream.read())
         wait = random.uniform(0, self._heartbeat)
         while True:
             if not self._busy.is_set():
-                hurry = asyncio.ensure_future(self._busy.wait())
-                done, _ = await asyncio.wait({hurry, reading}, timeout=wait, return_when=asyncio.FIRST_COMPLETED)
-                hurry.cancel()
+                flooding = asyncio.ensure_future(self._busy.wait())
+                done, _ = await asyncio.wait({flooding, reading}, timeout=wait, return_when=asyncio.FIRST_COMPLETED)
+                flooding.cancel()
                 if reading in done:
                     if reading.result() is aio.EOF:
                         return

@@ -1,4 +1,4 @@
-"""An API server for tests of the client: real HTTP over a unix socket, answers from a table, every request kept."""
+"""A fake API server for client tests, which serves canned responses on a Unix socket and records requests."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Request(NamedTuple):
 
 @dataclass(frozen=True)
 class Answer:
-    """`body` is JSON, or text as it stands; `lines` are sent one by one and then the answer ends."""
+    """`body` is sent as JSON, or verbatim if it is a string. `lines` are sent as JSON lines, followed by EOF."""
 
     body: Any = None
     code: int = 200
@@ -53,18 +53,18 @@ Reply = Answer | Callable[[Request], Answer]
 
 
 def status(code: int, reason: str, message: str, **details: Any) -> Answer:
-    """A refusal, as the API writes it."""
+    """An error response in the API's Status format."""
     body = {"kind": "Status", "apiVersion": "v1", "status": "Failure", "reason": reason, "message": message}
     return Answer({**body, "details": details, "code": code}, code)
 
 
 class FakeApi:
-    """`answers` maps "METHOD PATH" to replies; the last of several is repeated. Whatever is not there is a 404."""
+    """Maps "METHOD PATH" to a sequence of replies, the last of which repeats. Unknown routes return 404."""
 
     def __init__(self, socket: Path) -> None:
         self.socket = socket
         self.requests: list[Request] = []
-        self._answers: dict[str, list[Reply]] = {}
+        self._replies: dict[str, list[Reply]] = {}
         self._listed: dict[str, tuple[dict[str, Any], ...]] = {}
         self._lock = threading.Lock()
 
@@ -72,13 +72,13 @@ class FakeApi:
     def address(self) -> str:
         return f"unix:{self.socket}"
 
-    def on(self, what: str, *replies: Reply) -> None:
-        """`GET jobs` is short for the path below the API's root; what lives in projects is in default."""
-        method, _, path = what.partition(" ")
-        self._answers[f"{method} {_whole(path)}"] = list(replies)
+    def on(self, route: str, *replies: Reply) -> None:
+        """Register replies. A relative path, as in `GET jobs`, resolves to the API root and the default project."""
+        method, _, path = route.partition(" ")
+        self._replies[f"{method} {_absolute_path(path)}"] = list(replies)
 
     def lists(self, plural: str, *items: dict[str, Any], revision: int = 7) -> None:
-        """A list, a watch on it that ends at once, and each item with its report."""
+        """Serve a list, a watch that closes immediately, and each item with its `why` report."""
         self._listed[plural] = items
         document = {"kind": "List", "metadata": {"resourceVersion": str(revision)}, "items": list(items)}
         self.on(f"GET {plural}", lambda request: Answer(presented(request, document)))
@@ -87,7 +87,7 @@ class FakeApi:
             self.on(f"GET {plural}/{item['metadata']['name']}/why", partial(self._report, item))
 
     def _report(self, item: dict[str, Any], _request: Request) -> Answer:
-        """The real report, from a database that holds everything listed."""
+        """Build the real report from a database that contains all listed items."""
         with (
             tempfile.TemporaryDirectory() as directory,
             closing(Store.open(Path(directory), Clocked(time.time()), WATCHES)) as store,
@@ -99,20 +99,22 @@ class FakeApi:
                 return Answer(report_document(build_report(tx, replace(resource, uid=stored.uid))))
 
     def sent(self, method: str, path: str) -> list[Request]:
-        return [one for one in self.requests if (one.method, one.path) == (method, _whole(path))]
+        return [
+            request for request in self.requests if (request.method, request.path) == (method, _absolute_path(path))
+        ]
 
     def reply(self, request: Request) -> Answer:
         self.requests.append(request)
-        replies = self._answers.get(f"{request.method} {request.path}")
+        replies = self._replies.get(f"{request.method} {request.path}")
         if replies is None:
             return status(404, "NotFound", f"{request.path}: not found")
         with self._lock:
-            found = replies.pop(0) if len(replies) > 1 else replies[0]
-        return found if isinstance(found, Answer) else found(request)
+            reply = replies.pop(0) if len(replies) > 1 else replies[0]
+        return reply if isinstance(reply, Answer) else reply(request)
 
 
 def _insert(documents: list[dict[str, Any]], tx: Tx) -> None:
-    """Skips those that are too sketchy for their kind's models."""
+    """Insert the documents, skipping any that are too incomplete for their kind's model."""
     typed = [resource for document in documents if type(resource := presenter_of(document, 0).resource) is not Resource]
     uids: dict[str | None, str] = {}
     for resource in sorted(typed, key=lambda resource: resource.owner is not None):
@@ -126,7 +128,7 @@ def _answer(item: dict[str, Any], request: Request) -> Answer:
 
 
 def presented(request: Request, document: dict[str, Any]) -> dict[str, Any]:
-    """A list or an object as the server sends it: as a table if the request asks for one."""
+    """Render a list or an object as the server would: as a table if the request accepts one."""
     if not tables.accepts_table(request.accept):
         return document
     include: Any = request.query.get("includeObject", "Metadata")
@@ -136,7 +138,7 @@ def presented(request: Request, document: dict[str, Any]) -> dict[str, Any]:
     return tables.table(document["items"], now=time.time(), include=include, metadata=metadata)
 
 
-def _whole(path: str) -> str:
+def _absolute_path(path: str) -> str:
     if path.startswith("/"):
         return path
     head = path.partition("/")[0]
@@ -145,13 +147,13 @@ def _whole(path: str) -> str:
 
 @contextmanager
 def serving(folder: Path) -> Iterator[FakeApi]:
-    """A fake server on a socket in `folder`, until the block is left."""
+    """Run a fake server on a socket in `folder`."""
     api = FakeApi(folder / "api.sock")
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
-        def answer(self) -> None:
+        def handle_request(self) -> None:
             parts = urlsplit(self.path)
             size = int(self.headers.get("Content-Length") or 0)
             data = self.rfile.read(size)
@@ -161,34 +163,40 @@ def serving(folder: Path) -> Iterator[FakeApi]:
             query = dict(parse_qsl(parts.query))
             self._send(api.reply(Request(self.command, parts.path, query, body, kind, accept)))
 
-        do_GET = do_POST = do_PUT = do_PATCH = do_DELETE = answer  # noqa: N815 - the names that http.server looks for
+        do_GET = do_POST = do_PUT = do_PATCH = do_DELETE = handle_request  # noqa: N815 - required by http.server
 
-        def _send(self, found: Answer) -> None:
-            text = found.body if isinstance(found.body, str) else "" if found.body is None else json.dumps(found.body)
-            data = b"".join(json.dumps(line).encode() + b"\n" for line in found.lines) or text.encode()
-            self.send_response(found.code)
-            for name, value in found.headers.items():
+        def _send(self, response: Answer) -> None:
+            text = (
+                response.body
+                if isinstance(response.body, str)
+                else ""
+                if response.body is None
+                else json.dumps(response.body)
+            )
+            data = b"".join(json.dumps(line).encode() + b"\n" for line in response.lines) or text.encode()
+            self.send_response(response.code)
+            for name, value in response.headers.items():
                 self.send_header(name, value)
-            if found.lines:
+            if response.lines:
                 self.send_header("Connection", "close")
             else:
                 self.send_header("Content-Length", str(len(data)))
             self.end_headers()
             self.wfile.write(data)
-            self.close_connection = self.close_connection or bool(found.lines)
+            self.close_connection = self.close_connection or bool(response.lines)
 
         def address_string(self) -> str:
             return "local"
 
-        def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - as http.server calls it
-            """Nothing: what is asked is kept in `requests`."""
+        def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - named by the base class
+            """Suppress logging: requests are recorded in `requests`."""
 
     class Server(socketserver.ThreadingMixIn, socketserver.UnixStreamServer):
         daemon_threads = True
         request_queue_size = 16
 
         def handle_error(self, request: Any, client_address: Any) -> None:
-            """Nothing: whoever has seen enough goes away in the middle, and a test reads what stands on stderr."""
+            """Ignore errors: clients may disconnect mid-response, and tests assert on stderr."""
 
     with Server(str(api.socket), Handler) as server:
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True)

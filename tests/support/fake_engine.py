@@ -1,4 +1,4 @@
-"""A container engine that answers as Docker does, over a unix socket, and runs nothing."""
+"""A fake Docker API on a Unix socket, which runs no containers."""
 
 from __future__ import annotations
 
@@ -18,30 +18,30 @@ UPGRADED = 101
 
 
 class FakeDocker:
-    """`containers` has the state of each container by its name. The output of one ends when `ended` is set."""
+    """`containers` maps names to container states. Setting `ended` closes a container's output stream."""
 
     def __init__(self, *, live_restore: bool = False) -> None:
         self.containers: dict[str, dict[str, Any]] = {}
         self.live_restore = live_restore
         self.ended = threading.Event()
         self.followed = threading.Event()
-        """Set once somebody follows the output of a container."""
+        """Set once a client is following a container's output."""
         self._started = threading.Event()
         self.has_cpusets = True
         self.calls: list[str] = []
         self.user = ""
-        """That of every container. Its volumes are empty and belong to root."""
+        """The user of every container. Volumes are empty and owned by root."""
         self.dies_with = {"Running": False, "ExitCode": 0}
 
     def run(self, name: str) -> None:
-        """Return once an attached container has started and ended."""
+        """Block until an attached container has started and exited."""
         self._started.wait()
         self.followed.set()
         self.ended.wait()
         self.containers.get(name, {}).update(self.dies_with)
 
     def answer(self, call: str, path: str) -> tuple[int, Any]:
-        """`call` is the method and the last part of the path."""
+        """`call` is the HTTP method and the last path segment."""
         self.calls.append(call)
         name = path.split("/")[2] if path.startswith("/containers/") else ""
         match call:
@@ -87,7 +87,7 @@ class _Server(ThreadingMixIn, UnixStreamServer):
 
 @contextmanager
 def served(docker: FakeDocker, path: Path) -> Iterator[None]:
-    """Serve it until the end of the context, when all connections are lost."""
+    """Serve the fake engine. Leaving the context drops all connections."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -115,7 +115,7 @@ def served(docker: FakeDocker, path: Path) -> Iterator[None]:
         do_GET = do_POST = do_PUT = do_DELETE = _answer  # noqa: N815
 
         def log_message(self, *_: object) -> None:
-            """Keep quiet."""
+            """Suppress request logging."""
 
     closed = threading.Event()
     path.unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""An environment for tests: real threads, a clock that the test sets, ids that count up."""
+"""A test environment with real threads, a manual clock and sequential ids."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from rmctl.controllers.runtime.environment import Threads
 
 
 class Clocked(Threads):
-    """`time` is unix seconds; nothing moves it but the test."""
+    """`time` is in Unix seconds, and advances only when the test sets it."""
 
     def __init__(self, time: float = 1_000.0) -> None:
         super().__init__()
@@ -26,7 +26,7 @@ class Clocked(Threads):
 
 
 class Standing(Clocked):
-    """Its monotonic clock stands still too: nothing takes long, however busy the machine is."""
+    """Also freezes the monotonic clock, so that measured durations do not depend on machine load."""
 
     def monotonic(self) -> float:
         return self.time

@@ -1,4 +1,4 @@
-"""A forge that is only remembered, and a trial of the kind `pull-request` against it."""
+"""An in-memory forge, and a trial of the `pull-request` kind that uses it."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ KEY = "acme/site#12"
 
 @dataclass
 class Remembered:
-    """A forge as the client shows it."""
+    """An in-memory implementation of the forge client."""
 
     pull: PullRequest = field(default_factory=lambda: PullRequest(OLD, False, "", False, True))
     made: Checks = field(default_factory=lambda: Checks(passed=("test",)))
     yes: int = 0
     merges: list[str] = field(default_factory=list)
     answers: list[Rejected | Unknown] = field(default_factory=list)
-    """Of the next merges; the last one stays."""
+    """The results of upcoming merges. The last one repeats."""
     limited: float = 0.0
 
     async def pull_request(self, repository: str, _number: int) -> PullRequest:
@@ -67,5 +67,5 @@ def a_trial(forge: Remembered) -> Iterator[Trial]:
         yield forge
 
     definition.reconcile.__globals__["connected"] = connected
-    with Trial(definition) as made:
-        yield made
+    with Trial(definition) as trial:
+        yield trial

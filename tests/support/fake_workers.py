@@ -1,4 +1,4 @@
-"""Agents that run nothing and do as they are told: starts and stops are answered and reported, or refused."""
+"""Fake agents that acknowledge or reject commands and report instance states, without running anything."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 from tests.support.fake_agents import credential_of
 
 Manner = Literal["obeys", "refuses", "ends"]
-"""`refuses` every start; `ends` whatever it starts at once, with exit 1."""
+"""`refuses` rejects every start. With `ends`, every instance exits immediately with code 1."""
 REFUSAL = "JOB_REJECTED_NO_CAPACITY"
 
 
 class Worker:
-    """One node. `starts` counts the starts that reached it."""
+    """A fake node. `starts` counts the start commands that it has received."""
 
     def __init__(self, name: str, manner: Manner, vcpu: float) -> None:
         self.name = name
@@ -38,8 +38,8 @@ class Worker:
         self._up: asyncio.Queue[wire.Up] = asyncio.Queue()
 
     def hello(self) -> wire.Hello:
-        room = {"capacity_milli": self._milli, "cores": self._milli // 1000, "memory_mib": 1 << 20}
-        inventory = wire.Inventory(**room, drivers=[wire.Driver(id="process")])
+        capacity = {"capacity_milli": self._milli, "cores": self._milli // 1000, "memory_mib": 1 << 20}
+        inventory = wire.Inventory(**capacity, drivers=[wire.Driver(id="process")])
         return wire.Hello(
             node=self.name,
             credential=credential_of(self.name),
@@ -52,7 +52,7 @@ class Worker:
         )
 
     def inherit(self, project: str, instance: wire.Instance) -> None:
-        """Run an instance that an earlier server has started."""
+        """Adopt an instance that was started by an earlier server."""
         self.starts += 1
         self.instances[instance.instance_id] = instance
         self._folders[instance.job] = wire.JobFolder(project=project, job=instance.job, job_uid=instance.job_uid)
@@ -60,7 +60,7 @@ class Worker:
     def say(self, up: wire.Up) -> None:
         self._up.put_nowait(up)
 
-    async def said(self) -> wire.Up:
+    async def next_message(self) -> wire.Up:
         return await self._up.get()
 
     def obey(self, command: wire.Command) -> None:
@@ -80,7 +80,7 @@ class Worker:
             return
         self._folders[start.job] = wire.JobFolder(project=start.project, job=start.job, job_uid=start.job_uid)
         now = time.time()
-        told = wire.Instance(
+        instance = wire.Instance(
             job_uid=start.job_uid,
             job=start.job,
             instance_id=start.instance_id,
@@ -91,37 +91,37 @@ class Worker:
             started_at=now,
             at=now,
         )
-        self._tell(told)
-        self._result(effect, told.pid)
+        self._report(instance)
+        self._result(effect, instance.pid)
         if self.manner == "ends":
             self._end(start.instance_id, code=1)
         else:
-            told.state, told.ready_at = wire.READY, time.time()
-            self._tell(told)
+            instance.state, instance.ready_at = wire.READY, time.time()
+            self._report(instance)
 
     def _end(self, instance: str, *, code: int | None = None, signal: int | None = None) -> None:
-        told = self.instances.get(instance)
-        if told is None:
+        reported = self.instances.get(instance)
+        if reported is None:
             return
-        told.state, told.at, told.ran_seconds = wire.EXITED, time.time(), 0.05
-        told.reason = "" if signal is None else "stopped as asked"
-        told.exit.CopyFrom(wire.Exit(code=code, signal=signal))
-        self._tell(told)
+        reported.state, reported.at, reported.ran_seconds = wire.EXITED, time.time(), 0.05
+        reported.reason = "" if signal is None else "stopped as asked"
+        reported.exit.CopyFrom(wire.Exit(code=code, signal=signal))
+        self._report(reported)
         del self.instances[instance]
 
-    def _tell(self, told: wire.Instance) -> None:
-        kept = wire.Instance()
-        kept.CopyFrom(told)
-        self.instances[told.instance_id] = kept
+    def _report(self, instance: wire.Instance) -> None:
+        snapshot = wire.Instance()
+        snapshot.CopyFrom(instance)
+        self.instances[instance.instance_id] = snapshot
         self._reports += 1
-        self.say(wire.Up(report=wire.Report(seq=self._reports, instance=kept)))
+        self.say(wire.Up(report=wire.Report(seq=self._reports, instance=snapshot)))
 
     def _result(self, effect: str, pid: int = 0) -> None:
         self.say(wire.Up(result=wire.Result(effect_id=effect, outcome=wire.Result.APPLIED, pid=pid)))
 
 
 class Workers:
-    """They reconnect as real agents do. `cut` ends a node's stream for good: it is not heard again."""
+    """Fake agents that reconnect like real ones. `cut` disconnects a node permanently."""
 
     def __init__(self, address: str, manners: dict[str, Manner], *, vcpu: float = 4, heartbeat: float = 1.0) -> None:
         self._address = address
@@ -132,7 +132,7 @@ class Workers:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        self._tasks = {name: asyncio.create_task(self._live(worker)) for name, worker in self.workers.items()}
+        self._tasks = {name: asyncio.create_task(self._run_agent(worker)) for name, worker in self.workers.items()}
         try:
             await self.welcomed()
             yield
@@ -142,35 +142,35 @@ class Workers:
             await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
     async def welcomed(self) -> None:
-        """Returns when a server has welcomed every agent."""
+        """Wait until every agent has received a Welcome."""
         for name in self.workers:
             await self._welcomed[name].wait()
 
     def expect_welcomes(self) -> None:
-        """Let `welcomed` wait for the next server."""
+        """Make `welcomed` wait for the next server."""
         self._welcomed.clear()
 
     async def cut(self, name: str) -> None:
         self._tasks[name].cancel()
         await asyncio.gather(self._tasks[name], return_exceptions=True)
 
-    async def _live(self, worker: Worker) -> None:
-        waits = pauses(random.uniform)
+    async def _run_agent(self, worker: Worker) -> None:
+        backoff = pauses(random.uniform)
         while True:
             with suppress(grpc.RpcError, asyncio.InvalidStateError):
                 await self._connect(worker)
-                waits = pauses(random.uniform)
-            await asyncio.sleep(next(waits))
+                backoff = pauses(random.uniform)
+            await asyncio.sleep(next(backoff))
 
     async def _connect(self, worker: Worker) -> None:
-        """Returns at the end of a stream that was welcomed."""
+        """Run one session, and return when its stream closes."""
         async with aio.insecure_channel(self._address, options=OPTIONS) as channel:
             stream = AgentsStub(channel).Session()
             await stream.write(wire.Up(hello=worker.hello()))
             assert (await stream.read()) is not aio.EOF
             self._welcomed[worker.name].set()
-            speaking = asyncio.create_task(self._speak(worker, stream))
-            beating = asyncio.create_task(self._beat(worker))
+            writer = asyncio.create_task(self._write_messages(worker, stream))
+            heartbeats = asyncio.create_task(self._send_heartbeats(worker))
             try:
                 while (down := await stream.read()) is not aio.EOF:
                     if down.WhichOneof("message") == "command":
@@ -178,10 +178,10 @@ class Workers:
             except grpc.RpcError:
                 return
             finally:
-                speaking.cancel()
-                beating.cancel()
+                writer.cancel()
+                heartbeats.cancel()
 
-    async def _beat(self, worker: Worker) -> None:
+    async def _send_heartbeats(self, worker: Worker) -> None:
         seq = 0
         await asyncio.sleep(random.uniform(0, self._heartbeat))
         while True:
@@ -189,6 +189,6 @@ class Workers:
             worker.say(wire.Up(heartbeat=wire.Heartbeat(seq=seq)))
             await asyncio.sleep(until_heartbeat(self._heartbeat, time.time()))
 
-    async def _speak(self, worker: Worker, stream: aio.StreamStreamCall[wire.Up, wire.Down]) -> None:
+    async def _write_messages(self, worker: Worker, stream: aio.StreamStreamCall[wire.Up, wire.Down]) -> None:
         while True:
-            await stream.write(await worker.said())
+            await stream.write(await worker.next_message())

@@ -1,6 +1,6 @@
 """Runs user data with a real shell, in a directory that stands in for the instance's file system.
 
-The programs that would change this machine only record their calls.
+Programs that would modify the host are replaced by stubs that record their calls.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ class Instance:
         return [line.replace(str(self.root), "") for line in lines if line.split()[0] in programs]
 
     def boot(self, user_data: str) -> tuple[int, list[str]]:
-        """The exit status, and the lines on the console."""
+        """Run the user data, and return its exit status and console output."""
         script = self.root / "user-data"
         script.write_text(SYSTEM_PATHS.sub(lambda match: f"{self.root}{match[0]}", user_data), encoding="utf-8")
         script.chmod(0o700)
-        ran = subprocess.run(
+        result = subprocess.run(
             [script], env=self.environment, cwd=self.root, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False
         )
-        return ran.returncode, ran.stdout.decode().splitlines()
+        return result.returncode, result.stdout.decode().splitlines()
 
     def agent(self) -> tuple[list[str], dict[str, str]]:
         """The flags and the environment that systemd would give the agent. Only unquoted values are supported."""

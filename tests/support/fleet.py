@@ -1,4 +1,4 @@
-"""A server process, agent processes and the rmctl command, for tests from end to end."""
+"""Runs a server, agents and the rmctl CLI as real processes, for end-to-end tests."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ Popen = subprocess.Popen[str] | Forked
 
 
 class Process(NamedTuple):
-    """`line` is the line that the process printed once it was ready."""
+    """`line` is the process's readiness message."""
 
     popen: Popen
     line: str
 
 
 class Fleet:
-    """Starts a server and agents with all their data in one folder. `a_fleet` stops them.
+    """Starts a server and agents that share one data directory. `a_fleet` stops them.
 
-    `command` calls rmctl; by default the one of this source tree, whose processes are forked where possible.
+    `command` invokes rmctl. By default it runs this source tree, and forks its processes where possible.
     """
 
     def __init__(self, folder: Path, command: Sequence[str] = COMMAND) -> None:
@@ -53,13 +53,13 @@ class Fleet:
         self.agents: dict[str, Process] = {}
         self._processes: list[Popen] = []
         self.cwd: Path | None = None
-        """The working directory of the processes; None for that of the tests."""
+        """The working directory for new processes. None inherits the test runner's."""
 
-    def rmctl(self, *words: str, stdin: str = "") -> Ran:
-        with tempfile.TemporaryFile("w+") as given, tempfile.TemporaryFile("w+") as errors:
-            given.write(stdin)
-            given.seek(0)
-            popen = self._spawn(words, given, errors)
+    def rmctl(self, *args: str, stdin: str = "") -> Ran:
+        with tempfile.TemporaryFile("w+") as input_file, tempfile.TemporaryFile("w+") as errors:
+            input_file.write(stdin)
+            input_file.seek(0)
+            popen = self._spawn(args, input_file, errors)
             try:
                 with popen.stdout:
                     out = popen.stdout.read()
@@ -69,12 +69,12 @@ class Fleet:
             errors.seek(0)
             return Ran(code, out, errors.read())
 
-    def _spawn(self, words: Sequence[str], stdin: IO[str], stderr: IO[str]) -> Popen:
-        """Soaks and benchmarks measure processes as users start them, so only pytest forks."""
+    def _spawn(self, args: Sequence[str], stdin: IO[str], stderr: IO[str]) -> Popen:
+        """Fork only under pytest: soak tests and benchmarks must measure processes as users start them."""
         options = {"env": self.environment, "cwd": self.cwd, "stdin": stdin, "stderr": stderr}
         if self._command is COMMAND and "PYTEST_VERSION" in os.environ and not WHOLE and can_fork(self.environment):
-            return Forked(words, **options)
-        return subprocess.Popen([*self._command, *words], stdout=subprocess.PIPE, text=True, **options)
+            return Forked(args, **options)
+        return subprocess.Popen([*self._command, *args], stdout=subprocess.PIPE, text=True, **options)
 
     def server(self, *flags: str) -> Process:
         return self._started("server", *flags)
@@ -86,32 +86,32 @@ class Fleet:
         return self.joined(name, token.out.strip(), *flags)
 
     def joined(self, name: str, token: str, *flags: str) -> Process:
-        """Start a new agent with a token that the caller has."""
+        """Start a new agent with the given join token."""
         self.nodes.append(name)
         self.agents[name] = self._started("agent", "--node", name, "--token", token, *flags)
         return self.agents[name]
 
     def again(self, name: str, *flags: str) -> Process:
-        """Start an agent that has joined before, with its stored credential."""
+        """Restart a previously joined agent with its stored credential."""
         return self._started("agent", "--node", name, *flags)
 
-    def background(self, *words: str) -> Popen:
+    def background(self, *args: str) -> Popen:
         """Start a client, and wait for the first line of its output."""
-        return self._started(*words).popen
+        return self._started(*args).popen
 
     @contextmanager
-    def opened(self, *words: str) -> Iterator[str]:
-        """The address that `rmctl open` prints, while its proxy runs."""
-        proxy = self._started("open", "--print", *words)
+    def opened(self, *args: str) -> Iterator[str]:
+        """Run the `rmctl open` proxy, and yield its URL."""
+        proxy = self._started("open", "--print", *args)
         try:
             yield proxy.line.strip()
         finally:
             proxy.popen.terminate()
 
-    def _started(self, *words: str) -> Process:
+    def _started(self, *args: str) -> Process:
         """Start a process, and wait until it prints that it is ready."""
-        with (self.folder / f"{words[0]}.log").open("a") as log, Path(os.devnull).open() as nothing:
-            popen = self._spawn(words, nothing, log)
+        with (self.folder / f"{args[0]}.log").open("a") as log, Path(os.devnull).open() as devnull:
+            popen = self._spawn(args, devnull, log)
         self._processes.append(popen)
         assert popen.stdout is not None
         return Process(popen, popen.stdout.readline())
@@ -128,7 +128,7 @@ class Fleet:
 
 @contextmanager
 def a_fleet(command: Sequence[str] = COMMAND) -> Iterator[Fleet]:
-    """The folder has a short path, since the path of a socket is limited to 107 bytes."""
+    """The directory has a short path, because socket paths are limited to 107 bytes."""
     with tempfile.TemporaryDirectory(prefix="rmctl-") as folder:
         fleet = Fleet(Path(folder), command)
         try:

@@ -25,11 +25,11 @@ READ_AT_EXEC = ("LD_", "PYTHON", "LANG", "LC_", "TZ", "GRPC_")
 
 _context = multiprocessing.get_context("forkserver")
 _polling = threading.Lock()
-"""An exit status can be read only once: a second thread would get 255. Starting a process polls all the others."""
+"""An exit status can be read only once: a second thread would get 255. Starting a process polls all others."""
 
 
 def can_fork(environment: Mapping[str, str]) -> bool:
-    """Whether a forked process would behave like one that is executed with this environment."""
+    """Whether a forked process would behave the same as a process executed with this environment."""
     return _read_at_exec(environment) == _fork_server()
 
 
@@ -48,11 +48,11 @@ class Forked:
     """A running rmctl command, with the part of `subprocess.Popen` that tests use. Its stdout is a text pipe."""
 
     def __init__(
-        self, words: Sequence[str], *, env: Mapping[str, str], cwd: Path | None, stdin: IO[str], stderr: IO[str]
+        self, args: Sequence[str], *, env: Mapping[str, str], cwd: Path | None, stdin: IO[str], stderr: IO[str]
     ) -> None:
         reader, writer = os.pipe()
         streams = [_Descriptor(fd) for fd in (stdin.fileno(), writer, stderr.fileno())]
-        self.args = ["rmctl", *words]
+        self.args = ["rmctl", *args]
         self._process = _context.Process(target=_run, args=(self.args, dict(env), cwd or Path.cwd(), streams))
         with _polling:
             self._process.start()

@@ -1,4 +1,4 @@
-"""A story on a small disk of its own, told as JSON: `unshare -rm python -m tests.support.full_disk FOLDER`."""
+"""Runs a full-disk scenario on a tmpfs and prints JSON: `unshare -rm python -m tests.support.full_disk DIR`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ BLOCK = b"x" * 4096
 
 
 class Disk:
-    """`fill` takes the last byte, `free` gives it all back."""
+    """A small tmpfs. `fill` uses up all free space, and `free` releases it."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir()
@@ -46,46 +46,46 @@ def main(folder: Path) -> dict[str, Any]:
     fleet = Fleet(folder)
     fleet.environment["RM_DATA"] = str(folder / "data")
     try:
-        return _story(fleet, disk)
+        return _run_scenario(fleet, disk)
     finally:
         fleet.end()
 
 
-def _story(fleet: Fleet, disk: Disk) -> dict[str, Any]:
-    told: dict[str, Any] = {}
+def _run_scenario(fleet: Fleet, disk: Disk) -> dict[str, Any]:
+    results: dict[str, Any] = {}
     server = fleet.server()
     fleet.agent("n1", "--data", str(fleet.folder / "agents" / "n1"))
-    told["before"] = _applied(fleet, "before")
+    results["before"] = _apply(fleet, "before")
     disk.fill()
-    refused = _until_refused(fleet)
-    told["while it is full"] = [refused.code, refused.err]
+    rejected = _apply_until_rejected(fleet)
+    results["while it is full"] = [rejected.code, rejected.err]
     listed = fleet.rmctl("get", "bundle", "before", "-o", "name")
-    told["reads go on"] = [listed.code, listed.out]
+    results["reads go on"] = [listed.code, listed.out]
     disk.free()
-    told["after"] = _applied(fleet, "after")
+    results["after"] = _apply(fleet, "after")
     disk.fill()
-    _until_refused(fleet)
+    _apply_until_rejected(fleet)
     stopped = fleet.rmctl("server", "stop")
-    told["it ends"] = [stopped.code, server.popen.wait()]
+    results["it ends"] = [stopped.code, server.popen.wait()]
     started = subprocess.run([*COMMAND, "server"], env=fleet.environment, capture_output=True, text=True, check=False)
-    told["it does not start"] = [started.returncode, started.stderr.splitlines()[-1]]
+    results["it does not start"] = [started.returncode, started.stderr.splitlines()[-1]]
     disk.free()
     fleet.server()
-    told["again"] = _applied(fleet, "again")
-    return told
+    results["again"] = _apply(fleet, "again")
+    return results
 
 
-def _applied(fleet: Fleet, name: str) -> int:
+def _apply(fleet: Fleet, name: str) -> int:
     return fleet.rmctl("apply", "-f", "-", "--wait", "--timeout", "120s", stdin=bundle(name)).code
 
 
-def _until_refused(fleet: Fleet) -> Any:
-    """What was free in the files of the database is used up first."""
+def _apply_until_rejected(fleet: Fleet) -> Any:
+    """Apply bundles until one fails. The free pages in the database files have to be used up first."""
     number = 0
     while True:
-        ran = fleet.rmctl("apply", "-f", "-", stdin=bundle(f"more-{number}"))
-        if ran.code:
-            return ran
+        result = fleet.rmctl("apply", "-f", "-", stdin=bundle(f"more-{number}"))
+        if result.code:
+            return result
         number += 1
 
 

@@ -1,4 +1,4 @@
-"""A job writes on while the disk for its output is full: `unshare -rm python -m tests.support.full_log_disk FOLDER`."""
+"""Runs a job whose log disk fills up: `unshare -rm python -m tests.support.full_log_disk DIR`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A real repository, as a forge would have it, with a clone of it."""
+"""A real Git repository laid out like a forge's, and a clone of it."""
 
 from __future__ import annotations
 
@@ -10,37 +10,37 @@ IDENTITY = ("-c", "user.name=Ada", "-c", "user.email=ada@example.com", "-c", "in
 PAGE = "page.txt"
 
 
-def git(folder: Path, *words: str) -> str:
-    """What it prints. Raises CalledProcessError."""
-    kept = {name: value for name, value in os.environ.items() if not name.startswith("GIT_")}
-    ran = subprocess.run(
-        ["git", "-C", str(folder), *IDENTITY, *words], env=kept, capture_output=True, text=True, check=True
+def git(folder: Path, *args: str) -> str:
+    """Run git and return its output. Raises CalledProcessError."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("GIT_")}
+    result = subprocess.run(
+        ["git", "-C", str(folder), *IDENTITY, *args], env=environment, capture_output=True, text=True, check=True
     )
-    return ran.stdout.strip()
+    return result.stdout.strip()
 
 
 class Site:
-    """`origin` is what everybody fetches from; `clone` has none of its pull requests yet."""
+    """`origin` is the upstream repository. `clone` has not fetched any of its pull requests."""
 
     def __init__(self, folder: Path) -> None:
-        self.origin, self.clone, self._desk = folder / "origin.git", folder / "site", folder / "desk"
-        self._desk.mkdir(parents=True)
+        self.origin, self.clone, self._scratch = folder / "origin.git", folder / "site", folder / "desk"
+        self._scratch.mkdir(parents=True)
         git(folder, "init", "--quiet", "--bare", str(self.origin))
-        git(self._desk, "init", "--quiet")
-        git(self._desk, "commit", "--quiet", "--allow-empty", "-m", "begin")
-        git(self._desk, "push", "--quiet", str(self.origin), "HEAD:refs/heads/main")
+        git(self._scratch, "init", "--quiet")
+        git(self._scratch, "commit", "--quiet", "--allow-empty", "-m", "begin")
+        git(self._scratch, "push", "--quiet", str(self.origin), "HEAD:refs/heads/main")
         git(folder, "clone", "--quiet", str(self.origin), str(self.clone))
 
     def push(self, number: int, text: str) -> str:
-        """Moves the head of a pull request, to a commit whose page says this; the commit."""
-        (self._desk / PAGE).write_text(text)
-        git(self._desk, "add", PAGE)
-        git(self._desk, "commit", "--quiet", "-m", text)
-        git(self._desk, "push", "--quiet", "--force", str(self.origin), f"HEAD:refs/pull/{number}/head")
-        return git(self._desk, "rev-parse", "HEAD")
+        """Push a commit that writes `text` to the page as a pull request's new head, and return its SHA."""
+        (self._scratch / PAGE).write_text(text)
+        git(self._scratch, "add", PAGE)
+        git(self._scratch, "commit", "--quiet", "-m", text)
+        git(self._scratch, "push", "--quiet", "--force", str(self.origin), f"HEAD:refs/pull/{number}/head")
+        return git(self._scratch, "rev-parse", "HEAD")
 
     @property
     def worktrees(self) -> list[Path]:
-        """Those that git knows of, the clone itself left out, be they there or not."""
+        """The registered worktrees, excluding the clone itself, even if their directories no longer exist."""
         lines = git(self.clone, "worktree", "list", "--porcelain").splitlines()
-        return [Path(one.removeprefix("worktree ")) for one in lines if one.startswith("worktree ")][1:]
+        return [Path(line.removeprefix("worktree ")) for line in lines if line.startswith("worktree ")][1:]

@@ -1,4 +1,4 @@
-"""The HTTP application with a real store, served by uvicorn on a unix socket and on loopback."""
+"""Serves the HTTP application with a real store, using uvicorn on a Unix socket and on loopback."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ from tests.support.stores import open_store
 API = "/apis/rmctl/v1"
 TOKEN = "a-token-of-the-tests"
 USER = pwd.getpwuid(os.getuid()).pw_name
-"""The caller on the unix socket."""
+"""The caller's identity on the Unix socket."""
 
 
 class Served:
-    """A running server: its client on the unix socket, its store, and its port on loopback."""
+    """A running server, with its store, a Unix socket client and its loopback port."""
 
     def __init__(self, store: Store, client: httpx.Client, app: Any, port: int) -> None:
         self.store = store
@@ -50,10 +50,10 @@ class Served:
         return self.client.post(f"{API}/batch", json={"documents": documents, "fieldManager": "rmctl", **options})
 
     def get(self, path: str, **query: Any) -> Any:
-        """The JSON at a path below the root of the API; asserts that the response is a 200."""
-        answer = self.client.get(f"{API}/{path}", params=query)
-        assert answer.status_code == 200, answer.text
-        return answer.json()
+        """Get the JSON at a path relative to the API root, and assert that the status is 200."""
+        response = self.client.get(f"{API}/{path}", params=query)
+        assert response.status_code == 200, response.text
+        return response.json()
 
     def patch(self, path: str, body: Any, media: str = "merge-patch+json", **query: Any) -> httpx.Response:
         headers = {"Content-Type": f"application/{media}"}
@@ -61,14 +61,14 @@ class Served:
 
     @contextmanager
     def watch(self, path: str, **query: Any) -> Iterator[Iterator[dict[str, Any]]]:
-        """The events of a watch, as they arrive."""
-        with self.client.stream("GET", f"{API}/{path}", params={"watch": "1", **query}) as answer:
-            assert answer.status_code == 200, answer.read()
-            yield (json.loads(line) for line in answer.iter_lines())
+        """Stream the events of a watch."""
+        with self.client.stream("GET", f"{API}/{path}", params={"watch": "1", **query}) as response:
+            assert response.status_code == 200, response.read()
+            yield (json.loads(line) for line in response.iter_lines())
 
 
-class _Quiet(uvicorn.Server):
-    """Leaves signals to the test runner."""
+class _ServerWithoutSignals(uvicorn.Server):
+    """Leaves signal handling to the test runner."""
 
     @contextmanager
     def capture_signals(self) -> Iterator[None]:
@@ -77,7 +77,7 @@ class _Quiet(uvicorn.Server):
 
 @contextmanager
 def serving(**services: Any) -> Iterator[Served]:
-    """Start a server for one test, and remove its data afterwards. `services` replace the defaults of Services."""
+    """Start a server for one test, and delete its data afterwards. `services` overrides fields of Services."""
     with tempfile.TemporaryDirectory(prefix="rm") as name:
         folder = Path(name)
         environment = Threads()
@@ -97,12 +97,12 @@ def serving(**services: Any) -> Iterator[Served]:
             )
         )
         sockets = [_listen_on_unix_socket(folder / "rmctl.sock"), _listen_on_loopback()]
-        server = _Quiet(
+        server = _ServerWithoutSignals(
             uvicorn.Config(app, log_config=None, lifespan="on", timeout_graceful_shutdown=5, http=PeerProtocol)
         )
         thread = threading.Thread(target=server.run, kwargs={"sockets": sockets}, daemon=True)
         thread.start()
-        transport = httpx.HTTPTransport(uds=str(folder / "rmctl.sock"), verify=False)  # reads no certificates
+        transport = httpx.HTTPTransport(uds=str(folder / "rmctl.sock"), verify=False)  # skip loading CA certs
         try:
             with httpx.Client(transport=transport, base_url="http://rmctl", timeout=30) as client:
                 served = Served(store, client, app, sockets[1].getsockname()[1])
@@ -116,18 +116,18 @@ def serving(**services: Any) -> Iterator[Served]:
 
 
 def a_document(kind: str = "bundle", name: str = "ch-1", spec: Any = None, **metadata: Any) -> dict[str, Any]:
-    """A manifest; by default, of a bundle with one job."""
+    """Build a manifest. The default is a bundle with one job."""
     spec = (a_bundle() if kind == "bundle" else a_pool()) if spec is None else spec
     return {"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": name, **metadata}, "spec": spec}
 
 
 def _listen_on_unix_socket(path: Path) -> socket.socket:
     listener = socket.socket(socket.AF_UNIX)
-    before = os.umask(0o177)
+    previous_umask = os.umask(0o177)
     try:
         listener.bind(str(path))
     finally:
-        os.umask(before)
+        os.umask(previous_umask)
     listener.listen(64)
     return listener
 

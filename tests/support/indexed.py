@@ -1,4 +1,4 @@
-"""What the status index derives from a resource or a store."""
+"""Computes the problems and metrics that the status index derives from resources."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the job controller over one job, with fleet, ledger and effects in dictionaries instead of a store."""
+"""Runs the job controller against one job, with an in-memory fleet, ledger and effects instead of a store."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from tests.support.decisions import machines_of
 
 START = 1_000_000.0
 FRACTION = 0.000_25
-"""Added to the clock, since a status keeps instants in milliseconds only."""
+"""A sub-millisecond clock offset, because a status stores timestamps only to the millisecond."""
 UID = "u-1"
 
 
@@ -66,7 +66,7 @@ def a_job(
 def a_peer(
     name: str, *, ready: bool = True, permit: str | None = None, spec: Document | None = None, **status: Any
 ) -> Job:
-    """A job of the bundle `ch` that is running its spec. `permit` is the cause of a permit that it holds."""
+    """A job in bundle `ch` that is running its current spec. `permit` is the cause of its disruption permit."""
     _, role, job_name = name.split(".")
     member = int(job_name.rpartition("-")[2]) if "-" in job_name else 1
     job = a_job(name=name, uid=name, role=role, jobName=job_name, member=member, **(spec or {}))
@@ -89,7 +89,7 @@ def a_pool_resource(**fields: Any) -> Pool:
 
 @dataclass
 class Stage:
-    """One job and everything its controller reads. `run` makes one pass; the test answers for agents and effects."""
+    """One job and its controller's inputs. `run` reconciles once; the test plays the agents and effect workers."""
 
     job: Job = field(default_factory=a_job)
     pool: Pool | None = field(default_factory=a_pool_resource)
@@ -133,16 +133,16 @@ class Stage:
         return self
 
     def state(self, name: str, **fields: Any) -> Stage:
-        """Change the state of a node. A silent or lost one takes no new jobs."""
+        """Change a node's state. A silent or lost node becomes unschedulable."""
         self.nodes[name] = replace(self.nodes[name], **fields)
         view = self.fleet.node(name)
         assert view is not None
-        closed = self.nodes[name].silent or self.nodes[name].lost
-        self.fleet.put_node(replace(view, no_schedule=("unreachable",) if closed else ()))
+        unschedulable = self.nodes[name].silent or self.nodes[name].lost
+        self.fleet.put_node(replace(view, no_schedule=("unreachable",) if unschedulable else ()))
         return self
 
     def fail_machine(self, name: str, problem: str = "its machine did not come in time") -> Stage:
-        """The machine of a node does not come, or not in time: its node takes no new jobs."""
+        """Mark a node's cloud instance as failed or timed out, which makes the node unschedulable."""
         view = self.fleet.node(name)
         assert view is not None
         self.nodes[name] = replace(self.nodes[name], failed_machine=problem)
@@ -150,7 +150,7 @@ class Stage:
         return self
 
     def arrive(self, name: str, *devices: Device) -> Stage:
-        """The machine of a node reports its devices."""
+        """Mark a node as booted, with the given devices."""
         view = self.fleet.node(name)
         assert view is not None
         self.nodes[name] = NodeState(name)
@@ -170,7 +170,7 @@ class Stage:
         return self
 
     def peer(self, name: str = "ch.backup.web", **status: Any) -> Stage:
-        """Add or replace a sibling, as `a_peer` makes it."""
+        """Add or replace a sibling built by `a_peer`."""
         job = a_peer(name, **status)
         self.sibling_jobs = [*(other for other in self.sibling_jobs if other.name != name), job]
         self.siblings = [_sibling(other, self.now, moves=False) for other in self.sibling_jobs]
@@ -205,7 +205,7 @@ class Stage:
         )
 
     def migrate(self, name: str = "3f9c1e2a", **spec: Any) -> Stage:
-        """Ask for a move."""
+        """Request a migration."""
         document = {"job": "ch/primary/web", **spec}
         ref = Ref("migration", name, "default")
         parsed = MigrationSpec.model_validate(document)
@@ -213,11 +213,11 @@ class Stage:
         return self
 
     def copied(self) -> Stage:
-        """Run a pass of each migration."""
-        for at, migration in enumerate(self.migrations):
+        """Reconcile each migration once."""
+        for index, migration in enumerate(self.migrations):
             decision = MigrationController().decide(migration, MigrationView(self.job), Facts(self.now))
             if isinstance(decision.status, MigrationStatus):
-                self.migrations[at] = replace(migration, status=decision.status)
+                self.migrations[index] = replace(migration, status=decision.status)
         return self
 
     def decide(self, **excluded: str) -> Decision:
@@ -226,20 +226,20 @@ class Stage:
         )
 
     def run(self) -> Decision:
-        """Run one pass and commit it. Deciding twice on the same data must give the same decision."""
+        """Reconcile once and commit. Also asserts that the decision is deterministic."""
         decision = self.decide()
         assert self.decide() == decision
         self.commit(decision)
         return decision
 
     def settle(self, most: int = 10) -> Decision:
-        """Run passes until one changes nothing."""
+        """Reconcile until nothing changes."""
         for _ in range(most):
             before = (self.job, dict(self.allocations), dict(self.effects))
             decision = self.run()
             if before == (self.job, self.allocations, self.effects):
                 return decision
-        raise AssertionError(f"still moving after {most} passes")
+        raise AssertionError(f"did not converge after {most} reconciles")
 
     def commit(self, decision: Decision) -> None:
         status = decision.status
@@ -284,11 +284,11 @@ class Stage:
         self.gone = self.job.deleting and not finalizers
 
     def withdraw(self, key: str) -> None:
-        """Cancel a start that was never tried."""
+        """Cancel a start that has not been attempted."""
         self.answer(key, "rejected", code="cancelled")
 
     def spec(self, **fields: Any) -> Stage:
-        """Change the spec, which starts another generation."""
+        """Update the spec and increment the generation."""
         document = {**self.job.document, **fields}
         spec = JobSpec.model_validate(document)
         self.job = replace(self.job, document=document, spec=spec, generation=self.job.generation + 1)
@@ -317,16 +317,16 @@ class Stage:
 
     @property
     def instance_id(self) -> str:
-        """The id of the wanted instance."""
+        """The id of the desired instance."""
         return f"{self.job.uid}.{self.job.status.run_generation}.{self.job.status.attempt}"
 
     def told(self, state: str, instance: str | None = None, **fields: Any) -> Stage:
-        """Report the state of the wanted instance, or of another one."""
+        """Report an instance's state. Defaults to the desired instance."""
         name = instance or self.instance_id
         attempt = int(name.rsplit(".", 1)[1])
         node = self.allocations[name].node if name in self.allocations else self.instances[name].node
-        orders = (effect.request for effect in self.effects.values() if effect.request.get("instance") == name)
-        key = next((order["instanceKey"] for order in orders if "instanceKey" in order), "primary")
+        requests = (effect.request for effect in self.effects.values() if effect.request.get("instance") == name)
+        key = next((request["instanceKey"] for request in requests if "instanceKey" in request), "primary")
         known = self.instances.get(name) or Instance(self.job.uid, name, key, node, attempt, "starting")
         at = self.now + FRACTION
         times = {"ready": {"ready_at": at}, "running": {"started_at": at}}.get(state, {})
@@ -334,7 +334,7 @@ class Stage:
         return self
 
     def up(self) -> Stage:
-        """Place and start the job, and make it ready."""
+        """Place and start the job, and report it ready."""
         self.run()
         self.answer(f"start/{self.job.status.run_generation}/{self.job.status.attempt}", "applied")
         self.told("running", pid=77).told("ready").run()
@@ -348,30 +348,30 @@ class Stage:
         return conditions.find(self.job.status.conditions, type_)
 
     def said(self, type_: str = "Ready") -> tuple[str, str, str] | None:
-        found = self.condition(type_)
-        return None if found is None else (found.status, found.reason, found.message)
+        condition = self.condition(type_)
+        return None if condition is None else (condition.status, condition.reason, condition.message)
 
 
 def stage(*nodes: str, **spec: object) -> Stage:
-    on = Stage(a_job(**spec))
+    job_stage = Stage(a_job(**spec))
     for name in nodes or ("node-a", "node-b"):
-        on.node(name)
-    return on
+        job_stage.node(name)
+    return job_stage
 
 
-def begun(on: Stage) -> Stage:
-    """Carry out the start that was ordered, and make the instance ready."""
-    status = on.job.status
-    on.answer(f"start/{status.run_generation}/{status.attempt}", "applied").told("running").told("ready").run()
-    return on
+def begun(job_stage: Stage) -> Stage:
+    """Apply the pending start, and report the instance ready."""
+    status = job_stage.job.status
+    job_stage.answer(f"start/{status.run_generation}/{status.attempt}", "applied").told("running").told("ready").run()
+    return job_stage
 
 
-def crash(on: Stage, **fields: object) -> float:
-    """Let the job fail, wait for the restart, and return how long the wait was."""
-    on.ended(**fields)  # type: ignore[arg-type]
-    due = on.job.status.next_start_at
+def crash(job_stage: Stage, **fields: object) -> float:
+    """Crash the job, wait for its restart, and return the backoff in seconds."""
+    job_stage.ended(**fields)  # type: ignore[arg-type]
+    due = job_stage.job.status.next_start_at
     assert due is not None
-    waited = due - on.now
-    on.after(waited).run()
-    begun(on)
+    waited = due - job_stage.now
+    job_stage.after(waited).run()
+    begun(job_stage)
     return waited

@@ -1,4 +1,4 @@
-"""The totals of a pool, computed from its allocations instead of read from the rollup."""
+"""Computes a pool's totals from its allocations, independently of the rollup."""
 
 from __future__ import annotations
 

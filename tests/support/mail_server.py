@@ -1,4 +1,4 @@
-"""A mail server on loopback."""
+"""An SMTP server on loopback."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 SECONDS = 60.0
-"""How long a mail may take, so that a missing one ends the test."""
+"""How long to wait for an email before failing the test."""
 
 
 class Inbox:
-    """Gets the mails of the server. It refuses those to nobody@example.org."""
+    """Collects delivered emails. Rejects the recipient nobody@example.org."""
 
     def __init__(self) -> None:
         self.mails: queue.Queue[bytes] = queue.Queue()
@@ -51,7 +51,7 @@ class _OnFreePort(Controller):
 
 @contextmanager
 def a_mail_server(**options: Any) -> Iterator[tuple[int, Inbox]]:
-    """Its port and its inbox. `options` go to aiosmtpd."""
+    """Yield the server's port and inbox. `options` are passed to aiosmtpd."""
     inbox = Inbox()
     server = _OnFreePort(inbox, hostname="127.0.0.1", port=0, **options)
     server.start()
@@ -62,7 +62,7 @@ def a_mail_server(**options: Any) -> Iterator[tuple[int, Inbox]]:
 
 
 def self_signed(directory: Path) -> Path:
-    """A PEM file with a certificate for 127.0.0.1, and its key."""
+    """Write a PEM file with a certificate for 127.0.0.1 and its private key."""
     key, name, now = (
         ec.generate_private_key(ec.SECP256R1()),
         x509.Name.from_rfc4514_string("CN=test"),

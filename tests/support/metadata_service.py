@@ -1,4 +1,4 @@
-"""The demo's instance metadata service, with notices and faults."""
+"""The demo's instance metadata service, extended with interruption notices and fault injection."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rmctl.cli.demo import metadata
 
 
 class MetadataServer(metadata.MetadataServer):
-    """`faults` says what is wrong with a path: a status, `lost` or `trickle`."""
+    """`faults` maps a path to the fault to inject: an HTTP status, `lost` or `trickle`."""
 
     def __init__(self) -> None:
         super().__init__(_Handler)
@@ -35,14 +35,14 @@ class _Handler(metadata.MetadataHandler):
     server: MetadataServer
 
     def do_PUT(self) -> None:  # noqa: N802 (named by the base class)
-        if not self._spoiled():
+        if not self._inject_fault():
             super().do_PUT()
 
     def do_GET(self) -> None:  # noqa: N802 (named by the base class)
-        if not self._spoiled():
+        if not self._inject_fault():
             super().do_GET()
 
-    def _spoiled(self) -> bool:
+    def _inject_fault(self) -> bool:
         self.server.requests.append(f"{self.command} {self.path}")
         match self.server.faults.get(self.path):
             case None:

@@ -1,4 +1,4 @@
-"""A shared library that speaks as NVIDIA's does, built for the test, and a process that reads it."""
+"""Builds a fake NVML shared library, and queries it from a subprocess."""
 
 from __future__ import annotations
 
@@ -32,42 +32,42 @@ for _ in sys.stdin:
 
 
 def build(folder: Path) -> Path:
-    """The folder of libnvidia-ml.so.1."""
-    made = folder / "libnvidia-ml.so.1"
-    words = ["cc", "-shared", "-fPIC", "-O1", "-Wl,-soname,libnvidia-ml.so.1", "-o", str(made), str(SOURCE)]
-    subprocess.run(words, check=True)
+    """Compile libnvidia-ml.so.1, and return its directory."""
+    output = folder / "libnvidia-ml.so.1"
+    command = ["cc", "-shared", "-fPIC", "-O1", "-Wl,-soname,libnvidia-ml.so.1", "-o", str(output), str(SOURCE)]
+    subprocess.run(command, check=True)
     return folder
 
 
 class Machine:
-    """What the library tells of, and a process of its own that asks it: a library once loaded stays loaded."""
+    """Fake GPU state, and a subprocess that queries it, because a loaded library cannot be unloaded."""
 
-    def __init__(self, folder: Path, library: Path, **more: str) -> None:
+    def __init__(self, folder: Path, library: Path, **extra_env: str) -> None:
         self._file = folder / "nvml.txt"
         self.sysfs = folder / "sysfs"
         self.environment: Mapping[str, str] = {
             **os.environ,
             "LD_LIBRARY_PATH": str(library),
             "FAKE_NVML": str(self._file),
-            **more,
+            **extra_env,
         }
         self._process: subprocess.Popen[str] | None = None
 
     def has(self, *lines: str) -> None:
-        """From now on; the file is there as a whole or not at all."""
-        fresh = self._file.with_suffix(".new")
-        fresh.write_text("".join(f"{line}\n" for line in lines))
-        fresh.replace(self._file)
+        """Atomically replace the state that the library reports."""
+        temporary = self._file.with_suffix(".new")
+        temporary.write_text("".join(f"{line}\n" for line in lines))
+        temporary.replace(self._file)
 
     def numa(self, bus: str, node: int) -> None:
         (self.sysfs / bus).mkdir(parents=True)
         (self.sysfs / bus / "numa_node").write_text(f"{node}\n")
 
     def open(self) -> bool:
-        """Whether there is a driver that answers."""
-        words = [sys.executable, "-c", READER, str(self.sysfs)]
+        """Start the reader process, and return whether the driver initialized."""
+        command = [sys.executable, "-c", READER, str(self.sysfs)]
         self._process = subprocess.Popen(
-            words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=self.environment, cwd=ROOT
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=self.environment, cwd=ROOT
         )
         assert self._process.stdout is not None
         return bool(json.loads(self._process.stdout.readline()))
@@ -78,8 +78,8 @@ class Machine:
         assert self._process.stdout is not None
         self._process.stdin.write("\n")
         self._process.stdin.flush()
-        told: dict[str, Any] = json.loads(self._process.stdout.readline())
-        return told
+        result: dict[str, Any] = json.loads(self._process.stdout.readline())
+        return result
 
     def close(self) -> None:
         if self._process is not None:

@@ -1,4 +1,4 @@
-"""A large fleet in a store, as its controllers would have left it, for the web pages."""
+"""Populates a store with a large, already reconciled fleet for the web UI tests."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ EXIT = "exit 2 after 3s: manifest.yaml: no such file"
 
 
 def put(tx: Tx, ref: Ref, spec: dict[str, Any], *conditions: Condition, owner: str | None = None, **status: Any) -> Any:
-    """A resource whose controller has written this status."""
+    """Create a resource with the given status, as if its controller had written it."""
     labels = {f"{DRIVER_PREFIX}process": "true"} if ref.kind == "node" else {}
-    made = resources.create(tx, ref, spec, owner=owner, labels=labels)
-    found = merge((), conditions, generation=1, now=tx.now)
-    fields = {"conditions": found, "observed_generation": 1, **status}
-    return resources.replace_status(tx, made, made.status.model_copy(update=fields))
+    resource = resources.create(tx, ref, spec, owner=owner, labels=labels)
+    merged = merge((), conditions, generation=1, now=tx.now)
+    fields = {"conditions": merged, "observed_generation": 1, **status}
+    return resources.replace_status(tx, resource, resource.status.model_copy(update=fields))
 
 
 def fill(write: Callable[[Callable[[Tx], None]], Any], jobs: int = 10_000, count: int = 300) -> None:
-    """Jobs in bundles of one, most of which run, on nodes in three pools: 14 wait for one reason, and 2 fail.
+    """Create single-job bundles on nodes in three pools. 14 jobs are pending, 2 are failing and the rest are running.
 
-    Those that run are copies of one row, since it takes a minute to write each as a controller does.
+    The running jobs are cloned from one row, because writing each one as a controller would takes a minute.
     """
     write(lambda tx: _machines(tx, count))
 
@@ -51,16 +51,16 @@ def fill(write: Callable[[Callable[[Tx], None]], Any], jobs: int = 10_000, count
         rows = [_row(tx, Ref("bundle", _name(FIRST_RUNNING), "default"))]
         rows.append(_row(tx, Ref("job", f"{_name(FIRST_RUNNING)}.primary.encode", "default")))
         claim = dict(tx.execute(select(allocations)).one()._mapping)
-        for some in _batches(FIRST_RUNNING + 1, jobs, 1000):
-            tx.write(insert(table), [_copy(row, number, count) for number in some for row in rows])
-            tx.write(insert(allocations), [claim | _claim(number, count) for number in some])
+        for batch in _batches(FIRST_RUNNING + 1, jobs, 1000):
+            tx.write(insert(table), [_copy(row, number, count) for number in batch for row in rows])
+            tx.write(insert(allocations), [claim | _claim(number, count) for number in batch])
 
     write(fill)
 
 
-def _batches(start: int, end: int, most: int) -> Iterator[range]:
-    for first in range(start, end, most):
-        yield range(first, min(end, first + most))
+def _batches(start: int, end: int, size: int) -> Iterator[range]:
+    for first in range(start, end, size):
+        yield range(first, min(end, first + size))
 
 
 def _name(number: int) -> str:
@@ -77,7 +77,7 @@ def _row(tx: Tx, ref: Ref) -> dict[str, Any]:
 
 
 def _copy(row: dict[str, Any], number: int, count: int) -> dict[str, Any]:
-    """The same resource with the name of another, on another node."""
+    """Clone a resource row with a different name and node."""
     name, node = _name(number), _where(number, count)
     changed = {
         part: row[part].replace(_name(FIRST_RUNNING), name).replace(_where(FIRST_RUNNING, count), node)
