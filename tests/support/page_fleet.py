@@ -43,7 +43,7 @@ def fill(write: Callable[[Callable[[Tx], None]], Any], jobs: int = 10_000, count
 
     The running jobs are cloned from one row, because writing each one as a controller would takes a minute.
     """
-    write(lambda tx: _machines(tx, count))
+    write(lambda tx: _add_pools_and_nodes(tx, count))
 
     def fill(tx: Tx) -> None:
         for number in range(FIRST_RUNNING + 1):
@@ -83,11 +83,11 @@ def _copy(row: dict[str, Any], number: int, count: int) -> dict[str, Any]:
         part: row[part].replace(_name(FIRST_RUNNING), name).replace(_where(FIRST_RUNNING, count), node)
         for part in ("name", "spec", "status")
     }
-    pools = (f'"pool":"{where.partition("-")[0]}"' for where in (_where(FIRST_RUNNING, count), node))
+    pools = (f'"pool":"{name_of_node.partition("-")[0]}"' for name_of_node in (_where(FIRST_RUNNING, count), node))
     changed["spec"] = changed["spec"].replace(*pools)
     uids = {"uid": f"{row['kind']}-{number}", "owner": row["owner"] and f"bundle-{number}"}
-    found = {**row, **changed, **uids}
-    return {**found, "checksum": checksum(found)}
+    clone = {**row, **changed, **uids}
+    return {**clone, "checksum": checksum(clone)}
 
 
 def _claim(number: int, count: int) -> dict[str, Any]:
@@ -101,7 +101,7 @@ def _claim(number: int, count: int) -> dict[str, Any]:
     }
 
 
-def _machines(tx: Tx, count: int) -> None:
+def _add_pools_and_nodes(tx: Tx, count: int) -> None:
     for pool in POOLS:
         put(tx, Ref("pool", pool), a_pool(), condition("Ready", True, "HasCapacity", f"has {count // 3} nodes"))
     for number in range(count):
@@ -116,8 +116,8 @@ def _machines(tx: Tx, count: int) -> None:
 
 
 def _job(tx: Tx, number: int, count: int) -> None:
-    name, where = _name(number), _where(number, count)
-    pool = where.partition("-")[0]
+    name, node = _name(number), _where(number, count)
+    pool = node.partition("-")[0]
     ready = condition("Ready", True, "AllRunning", "1 of 1 jobs runs")
     bundle = put(tx, Ref("bundle", name, "default"), a_bundle(pool=pool), ready)
     spec, ref = a_job_spec("encode", bundle=name, pool=pool), Ref("job", f"{name}.primary.encode", "default")
@@ -130,9 +130,9 @@ def _job(tx: Tx, number: int, count: int) -> None:
     elif number < FIRST_RUNNING:
         failing = condition("Ready", False, "CrashLooping", f"keeps crashing: {EXIT}")
         blocker = Blocker(reason="CrashLooping", message=EXIT)
-        job = put(tx, ref, spec, failing, owner=bundle.uid, phase="backoff", node=where, blocker=blocker)
+        job = put(tx, ref, spec, failing, owner=bundle.uid, phase="backoff", node=node, blocker=blocker)
         nodes.put_log_tail(tx, LogTail(job.uid, "i-1", 1, b"reading manifest.yaml\nno such file\n", False, tx.now))
     else:
-        running = condition("Ready", True, "Running", f"runs on {where}")
-        job = put(tx, ref, spec, running, owner=bundle.uid, phase="running", node=where)
-        ledger.reserve(tx, Allocation(f"a-{number}", job.uid, ref, "i-1", pool, where, 500, 0, 64, ()))
+        running = condition("Ready", True, "Running", f"runs on {node}")
+        job = put(tx, ref, spec, running, owner=bundle.uid, phase="running", node=node)
+        ledger.reserve(tx, Allocation(f"a-{number}", job.uid, ref, "i-1", pool, node, 500, 0, 64, ()))

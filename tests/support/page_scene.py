@@ -1,6 +1,6 @@
-"""A served fleet that has something on every page: devices, machines, a month of usage, moves, runs, hostile texts.
+"""Serves a fleet with content on every page: devices, instances, usage, migrations, runs and hostile strings.
 
-The placer is real. No controller runs, so the store stays as it is.
+The placer is real, but no controllers run, so the store does not change.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from tests.support.page_fleet import fill, put
 
 HOSTILE = f'"><script>alert(1)</script><img src=x>\u202egnp{"x" * 460}'
 LONG = "w" * 63
-"""The longest name of a built-in kind."""
+"""A name of the maximum length for a built-in kind."""
 FAILING_JOB = "channel-00014.primary.encode"
 WAITING_JOB = "channel-00000.primary.encode"
 HOSTILE_JOB = Ref("job", f"{LONG}.primary.encode", "blue")
@@ -54,21 +54,21 @@ SPOT = {
 
 
 class Scene(NamedTuple):
-    """`pages` has a path below `home` for each sort of page."""
+    """`pages` maps each type of page to a path relative to `home`."""
 
     served: Served
     home: str
     pages: dict[str, str]
 
     def login(self, *, act: bool = False) -> str:
-        """An address that starts a session."""
+        """Return a login URL."""
         token = self.served.client.post(f"{API}/tokens/pages", json={"act": act}).json()["token"]
         return f"{self.home}?token={token}"
 
 
 @contextmanager
 def a_scene(jobs: int = 10_000, count: int = 300) -> Iterator[Scene]:
-    """Beside the `jobs` on `count` nodes, at least 45 of each, there are a job and five cloud machines."""
+    """Serve `jobs` jobs on `count` nodes (at least 45 of each), plus one extra job and five cloud instances."""
     define("note")
     with serving(
         explain=lambda tx, job: explain(tx, job, fleet, 0.0),
@@ -81,7 +81,7 @@ def a_scene(jobs: int = 10_000, count: int = 300) -> Iterator[Scene]:
         for word in ("first", HOSTILE):
             spec = a_bundle(a_job_entry(command=["echo", word]), pool="cloud")
             served.apply(a_document("bundle", LONG, spec, project="blue", labels={LONG: LONG})).raise_for_status()
-        for part in (_devices, _hostile_job, _history, _moves):
+        for part in (_devices, _hostile_job, _history, _migrations):
             write(part)
         run = write(_run)
         fleet = Fleet(served.store)
@@ -109,15 +109,18 @@ def _pages(run: str) -> dict[str, str]:
 
 
 def _devices(tx: Tx) -> None:
-    """No GPU of the pool `encode` is free."""
+    """Allocate every healthy GPU in the `encode` pool."""
     for number in (18, 21, 24):
         node, job = (
             f"encode-{number:04}",
             resources.get(tx, Ref("job", f"channel-{number:05}.primary.encode", "default")),
         )
-        cards = [Device(f"gpu-{at}", "gpu", {"gpuModel": "L40S"}, healthy=(number, at) != (18, 3)) for at in range(4)]
-        device_bookings.set_devices(tx, node, cards)
-        booked = tuple(Booking(card.id) for card in cards if card.healthy)
+        devices = [
+            Device(f"gpu-{index}", "gpu", {"gpuModel": "L40S"}, healthy=(number, index) != (18, 3))
+            for index in range(4)
+        ]
+        device_bookings.set_devices(tx, node, devices)
+        booked = tuple(Booking(device.id) for device in devices if device.healthy)
         ledger.reserve(tx, Allocation(f"g-{number}", job.uid, job.ref, "i-1", "encode", node, 0, devices=booked))
     device_bookings.set_devices(tx, "edge-0001", [Device("sdi-0", "capture", {"model": HOSTILE})])
     ledger.block(tx, "encode-0003", "cordoned")
@@ -131,8 +134,8 @@ def _cloud(tx: Tx) -> None:
         node = {**where, "provider": "aws"}
         put(tx, Ref("node", name), node, ready, phase="running", instance_type="g5.8xlarge", idle_since=tx.now - 300)
         ledger.set_room(tx, name, "cloud", {"vcpu": (32000, 32000)})
-        ordered = tx.now - (28 - 6 * number) * usage.DAY_SECONDS
-        tx.write(insert(machines).values(node=name, price=2.45, ordered_at=ordered, **where))
+        launched_at = tx.now - (28 - 6 * number) * usage.DAY_SECONDS
+        tx.write(insert(machines).values(node=name, price=2.45, ordered_at=launched_at, **where))
 
 
 def _hostile_job(tx: Tx) -> None:
@@ -151,11 +154,11 @@ def _hostile_job(tx: Tx) -> None:
 
 
 def _history(tx: Tx) -> None:
-    """Claims that rise and fall once a day."""
+    """Record usage that follows a daily cycle."""
     usage.record(tx)
     last = int(tx.now // usage.SAMPLE_SECONDS) * usage.SAMPLE_SECONDS
-    for pool, rooms in fleet_rooms.of_pools(tx).items():
-        capacity, claimed = rooms["vcpu"]
+    for pool, totals in fleet_rooms.of_pools(tx).items():
+        capacity, claimed = totals["vcpu"]
         rows = []
         for ago in range(usage.SAMPLE_SECONDS, 30 * usage.DAY_SECONDS, usage.SAMPLE_SECONDS):
             wave = 0.8 + 0.2 * math.cos(ago / usage.DAY_SECONDS * math.tau)
@@ -165,7 +168,7 @@ def _history(tx: Tx) -> None:
         tx.write(insert(pool_usage), rows)
 
 
-def _moves(tx: Tx) -> None:
+def _migrations(tx: Tx) -> None:
     moving = "channel-00020/primary/encode"
     jobs = (
         DrainedJob(job_id=moving, status="migrating"),
@@ -199,7 +202,7 @@ def _moves(tx: Tx) -> None:
 
 
 def _run(tx: Tx) -> str:
-    """It waits for an approval, after a step that has failed."""
+    """Create a workflow run that has a failed step and is waiting for approval."""
     note = resources.create(
         tx, Ref("note", wire_of(HOSTILE), "default"), {"text": HOSTILE}, annotations={"rmctl/key": HOSTILE}
     )

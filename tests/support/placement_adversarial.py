@@ -1,4 +1,4 @@
-"""Fleets that are made to mislead an index: decoys in front, no two nodes alike, calendars full of bookings."""
+"""Generates fleets that are designed to mislead the index: decoys, unique node sizes and dense calendars."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ASKED = Amounts(2000, 2, 2)
 
 
 class Adversary(Source):
-    """One kind of trap a fleet; the requests are those that it is laid for, and any others."""
+    """Generates a fleet with one type of trap, and a mix of targeted and random requests."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
@@ -37,21 +37,21 @@ class Adversary(Source):
         return World(tuple(self.nodes.values()), tuple(self.claims.values()), policy)
 
     def asks_for(self) -> Request:
-        """In the middle of what the trap is about, or anything."""
-        asked = self.request()
+        """A request that targets the trap, or a random one."""
+        request = self.request()
         window: dict[str, Any] = {"start": self.any(None, *INSTANTS[:-1]), "end": None}
         if self.random.random() < 0.7:
             later = [at for at in INSTANTS if window["start"] is None or at > window["start"]]
             window["end"] = self.any(*later)
         if self.trap == self.booked:
-            return replace(asked, devices=asked.devices or self.asks(), **window)
+            return replace(request, devices=request.devices or self.asks(), **window)
         if self.random.random() < 0.6:
             plain = {"amounts": ASKED, "room": None, "labels": {}, "excluded": {}, "devices": (), "group_devices": ()}
-            return replace(asked, **plain, ports=("80/tcp",) if self.trap == self.ports_taken else asked.ports)
-        return asked
+            return replace(request, **plain, ports=("80/tcp",) if self.trap == self.ports_taken else request.ports)
+        return request
 
     def disturb(self, fleet: FleetView) -> None:
-        """One more claim, one less, or a node that changes."""
+        """Add a claim, remove a claim, or change a node."""
         name = self.any(*self.names)
         change: Callable[[str], None] = self.any(self.trap, self.one_less, self.gone)
         before = dict(self.claims)
@@ -67,15 +67,15 @@ class Adversary(Source):
             fleet.remove_node(name)
 
     def one_less(self, name: str) -> None:
-        mine = [claim.allocation for claim in self.claims.values() if claim.node == name]
-        if mine:
-            del self.claims[self.any(*mine)]
+        allocations = [claim.allocation for claim in self.claims.values() if claim.node == name]
+        if allocations:
+            del self.claims[self.any(*allocations)]
 
     def gone(self, name: str) -> None:
         self.nodes.pop(name, None)
 
     def decoys(self, name: str) -> None:
-        """As full as can be, with plenty of two things and one too little of the third; few have room."""
+        """Nearly full nodes: most have enough of two resources but are one unit short of the third."""
         short = self.any(0, 1, 2)
         free = [amount + self.any(0, 0, 1) for amount in ASKED]
         if self.random.random() < 0.9:
@@ -83,25 +83,25 @@ class Adversary(Source):
         self.put(name, Amounts(6000, 6, 6), Amounts(6000 - free[0], 6 - free[1], 6 - free[2]))
 
     def unlike(self, name: str) -> None:
-        """No two of the same size."""
+        """Give every node a different size."""
         number = self.names.index(name)
-        has = Amounts(4000 + 7 * number, 4 + number, 4 + 3 * number % 11)
-        self.put(name, has, Amounts(self.random.randrange(3000), self.any(0, 1, 2), self.any(0, 1, 2)))
+        capacity = Amounts(4000 + 7 * number, 4 + number, 4 + 3 * number % 11)
+        self.put(name, capacity, Amounts(self.random.randrange(3000), self.any(0, 1, 2), self.any(0, 1, 2)))
 
     def booked(self, name: str) -> None:
-        """Cards, most of them with a calendar; now and then in parts, which no column can tell."""
+        """Mostly time-limited device bookings, including fractional ones that the index columns cannot represent."""
         self.put(name, Amounts(6000, 6, 6), Amounts(self.any(0, 500, 500, 4500)), board=self.board(name))
         for slot in range(self.any(0, 1, 2, 3, 6)):
             start = self.any(None, *INSTANTS[:-1])
             later = [at for at in INSTANTS if start is None or at > start]
             timed = self.random.random() < 0.8
-            atoms = self.some(*range(5), odd=0.3)
+            indexes = self.some(*range(5), odd=0.3)
             units = self.one(WHOLE, 300, odd=0.1)
             self.claim_on(
                 f"{name}/b{slot}",
                 name,
                 Amounts(),
-                devices=tuple((f"{name}-{at}", units) for at in sorted(atoms)),
+                devices=tuple((f"{name}-{at}", units) for at in sorted(indexes)),
                 start=start if timed else None,
                 end=self.any(None, *later) if timed else None,
             )
@@ -113,15 +113,15 @@ class Adversary(Source):
     def held(self, name: str) -> None:
         self.put(name, Amounts(6000, 6, 6), Amounts(500, 0, 0), exclusive=self.random.random() < 0.9)
 
-    def put(self, name: str, has: Amounts, used: Amounts, *, board: Any = None, **claim: Any) -> None:
+    def put(self, name: str, capacity: Amounts, used: Amounts, *, board: Any = None, **claim: Any) -> None:
         node = self.node(name)
-        self.nodes[name] = replace(node, pool="main", capacity=has, board=board)
+        self.nodes[name] = replace(node, pool="main", capacity=capacity, board=board)
         if any(used):
             self.claim_on(f"{name}/used", name, used, **claim)
 
-    def claim_on(self, allocation: str, name: str, amounts: Amounts, **more: Any) -> None:
+    def claim_on(self, allocation: str, name: str, amounts: Amounts, **fields: Any) -> None:
         owner = f"default/o{self.names.index(name)}.primary.x"
-        self.claims[allocation] = Claim(allocation, name, owner, amounts, **more)
+        self.claims[allocation] = Claim(allocation, name, owner, amounts, **fields)
 
 
 adversaries = st.integers(0, 2**48).map(Adversary)

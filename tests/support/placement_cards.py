@@ -1,4 +1,4 @@
-"""Boards for tests of devices: name only what the test is about."""
+"""Builders for the device inventories in placement tests."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ def cards(
     name: str = "gpu",
     **attributes: str,
 ) -> NodeDevices:
-    """GPUs gpu-00, gpu-01, …; `links` is one word for all pairs or one a pair, what is not named is not known."""
-    on, ill = list(numa) or [0] * count, set(sick)
-    atoms = [
+    """GPUs gpu-00, gpu-01, …. `links` is one link type for all pairs, or one per pair; unlisted pairs are unknown."""
+    numa_nodes, unhealthy = list(numa) or [0] * count, set(sick)
+    devices = [
         Atom(
-            f"{name}-{at:02}",
+            f"{name}-{index:02}",
             "gpu",
             tuple(sorted(attributes.items())),
-            on[at],
-            healthy=at not in ill,
-            parent=(parents or {}).get(at),
-            position=at,
+            numa_nodes[index],
+            healthy=index not in unhealthy,
+            parent=(parents or {}).get(index),
+            position=index,
         )
-        for at in range(count)
+        for index in range(count)
     ]
     pairs = [(a, b) for a in range(count) for b in range(a + 1, count)]
-    words = {pair: links if isinstance(links, str) else links.get(pair, "?") for pair in pairs}
-    return node_devices(atoms, {(f"{name}-{a:02}", f"{name}-{b:02}"): word for (a, b), word in words.items()})
+    link_types = {pair: links if isinstance(links, str) else links.get(pair, "?") for pair in pairs}
+    return node_devices(devices, {(f"{name}-{a:02}", f"{name}-{b:02}"): link for (a, b), link in link_types.items()})
 
 
 def gpus(count: int = 1, text: str = "", **fields: Any) -> Ask:
@@ -44,5 +44,5 @@ def gpus(count: int = 1, text: str = "", **fields: Any) -> Ask:
 
 
 def a_gpu_node(name: str = "a", count: int = 8, **fields: Any):
-    given = {key: fields.pop(key) for key in ("labels", "zone", "no_schedule") if key in fields}
-    return a_node(name, 64, board=cards(count, **fields), **given)
+    node_fields = {key: fields.pop(key) for key in ("labels", "zone", "no_schedule") if key in fields}
+    return a_node(name, 64, board=cards(count, **fields), **node_fields)

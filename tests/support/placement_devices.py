@@ -1,4 +1,4 @@
-"""The devices of a node again, in the plainest way: every assignment is looked at, and the best one taken."""
+"""A brute-force reference for device assignment, which enumerates all assignments and picks the best."""
 
 from __future__ import annotations
 
@@ -18,31 +18,31 @@ def asks_of(request):
     return [*request.devices, *request.group_devices]
 
 
-def free_of(world, request, node, look=ALL):
-    """By id, less what is booked at once in the window."""
-    claims = there(world, request, node, look)
+def free_of(world, request, node, scope=ALL):
+    """Free units by device id, after subtracting the peak booking in the window."""
+    claims = there(world, request, node, scope)
     free = {}
-    for atom in node.board.ids:
-        free[atom] = 1000 - most(claims, request, look, lambda claim, atom=atom: units_of(claim, atom))
-        if look.devices is not None:
-            free[atom] = min(free[atom], look.devices[atom])
+    for device in node.board.ids:
+        free[device] = 1000 - most(claims, request, scope, lambda claim, device=device: units_of(claim, device))
+        if scope.devices is not None:
+            free[device] = min(free[device], scope.devices[device])
     return free
 
 
-def units_of(claim, atom):
-    return sum(units for name, units in claim.devices if name == atom)
+def units_of(claim, device):
+    return sum(units for name, units in claim.devices if name == device)
 
 
-def able(world, request, node, ask, units, look=ALL):
-    """Ids of the atoms that would do."""
-    layout, found = node.board.layout, []
-    free = free_of(world, request, node, look)
-    for at, atom in enumerate(node.board.ids):
-        if layout.kinds[at] != ask.kind or not layout.usable[at] or free[atom] < units:
+def able(world, request, node, ask, units, scope=ALL):
+    """The ids of the devices that can satisfy the request."""
+    layout, device_ids = node.board.layout, []
+    free = free_of(world, request, node, scope)
+    for at, device in enumerate(node.board.ids):
+        if layout.kinds[at] != ask.kind or not layout.usable[at] or free[device] < units:
             continue
         if all(e.holds(layout.attributes[at].get(e.key) or node.label(e.key)) for e in ask.selector.expressions):
-            found.append(atom)
-    return found
+            device_ids.append(device)
+    return device_ids
 
 
 def link(node, a, b):
@@ -50,69 +50,69 @@ def link(node, a, b):
     return ORDER[node.board.layout.links[at][other]]
 
 
-def worst(node, atoms):
-    words = [link(node, a, b) for a, b in combinations(atoms, 2)]
-    return min(words, key=ORDER.index) if words else None
+def worst(node, devices):
+    link_types = [link(node, a, b) for a, b in combinations(devices, 2)]
+    return min(link_types, key=ORDER.index) if link_types else None
 
 
-def numa_nodes(node, atoms):
-    return len({node.board.layout.numa[node.board.ids.index(atom)] for atom in atoms})
+def numa_nodes(node, devices):
+    return len({node.board.layout.numa[node.board.ids.index(device)] for device in devices})
 
 
-def assignment(world, request, node, tier, look=ALL):
-    """Atoms by ask, or the reason that there are none."""
+def assignment(world, request, node, tier, scope=ALL):
+    """The devices assigned to each request, or the reason that no assignment exists."""
     asks = asks_of(request)
     if node.board is None:
         ask = asks[0]
         return f"has 0 {ask.kind} free, {ask.count if ask.units == 1000 else float(Fraction(ask.units, 1000))} needed"
-    free = free_of(world, request, node, look)
-    groups = [able(world, request, node, ask, ask.units, look) for ask in asks]
+    free = free_of(world, request, node, scope)
+    groups = [able(world, request, node, ask, ask.units, scope) for ask in asks]
     for ask, group in zip(asks, groups, strict=True):
         if len(group) < ask.count:
             any_kind = replace(ask, selector=ANYTHING)
             if ask.units == 1000:
-                every = len(able(world, request, node, any_kind, 1000, look))
+                every = len(able(world, request, node, any_kind, 1000, scope))
                 return short(len(group), every, ask.count, ask)
             best, every = (
-                max([0, *(free[atom] for atom in able(world, request, node, one, -(10**9), look))])
-                for one in (ask, any_kind)
+                max([0, *(free[device] for device in able(world, request, node, variant, -(10**9), scope))])
+                for variant in (ask, any_kind)
             )
             return short(best / 1000, every / 1000, ask.units / 1000, ask)
     for size in range(1, len(asks) + 1):
-        for some in combinations(range(len(asks)), size):
-            lacking = sum(asks[at].count for at in some) - len({atom for at in some for atom in groups[at]})
+        for subset in combinations(range(len(asks)), size):
+            lacking = sum(asks[at].count for at in subset) - len({device for at in subset for device in groups[at]})
             if lacking > 0:
-                last = asks[some[-1]]
+                last = asks[subset[-1]]
                 return f"has {last.count - min(lacking, last.count)} {last.kind} free, {last.count} needed"
     order = sorted(
         range(len(asks)), key=lambda at: (asks[at].count == 1, asks[at].topology == "any", -asks[at].count, at)
     )
     linked = [at for at, ask in enumerate(asks) if ask.topology == "nvlink-all" and ask.count > 1]
     joined = [
-        made for made in assignments(asks, groups, order, ()) if all(worst(node, made[at]) == "NV" for at in linked)
+        assigned
+        for assigned in assignments(asks, groups, order, ())
+        if all(worst(node, assigned[at]) == "NV" for at in linked)
     ]
     if joined:
         return min(
             joined,
-            key=lambda made: [
-                rank(node, tier, free, asks[at], made[at], left_for(at, groups, order, made)) for at in order
+            key=lambda assigned: [
+                rank(node, tier, free, asks[at], assigned[at], left_for(at, groups, order, assigned)) for at in order
             ],
         )
     for at in linked:
-        if all(worst(node, some) != "NV" for some in combinations(groups[at], asks[at].count)):
+        if all(worst(node, subset) != "NV" for subset in combinations(groups[at], asks[at].count)):
             unknown = all(link(node, a, b) == "?" for a, b in combinations(groups[at], 2))
-            told = ": it reports no links between them" if unknown else ""
-            return f"has no free set of {asks[at].count} {asks[at].kind} joined by NVLink{told}"
+            detail = ": it reports no links between them" if unknown else ""
+            return f"has no free set of {asks[at].count} {asks[at].kind} joined by NVLink{detail}"
     first = asks[linked[0]]
     return f"has no free set of {first.count} {first.kind} joined by NVLink beside the other requested devices"
 
 
-def short(some, every, wanted, ask):
-    if every > some:
-        return (
-            f"has {some:g} {ask.kind} free where {formatted(ask.selector)}, {wanted:g} needed ({every:g} free in all)"
-        )
-    return f"has {some:g} {ask.kind} free, {wanted:g} needed"
+def short(matching, total, wanted, ask):
+    if total > matching:
+        return f"has {matching:g} {ask.kind} free where {formatted(ask.selector)}, {wanted:g} needed ({total:g} free in all)"
+    return f"has {matching:g} {ask.kind} free, {wanted:g} needed"
 
 
 def assignments(asks, groups, order, taken):
@@ -120,58 +120,58 @@ def assignments(asks, groups, order, taken):
         yield {}
         return
     at = order[0]
-    for some in combinations([atom for atom in groups[at] if atom not in taken], asks[at].count):
-        for rest in assignments(asks, groups, order[1:], (*taken, *some)):
-            yield {at: some, **rest}
+    for subset in combinations([device for device in groups[at] if device not in taken], asks[at].count):
+        for rest in assignments(asks, groups, order[1:], (*taken, *subset)):
+            yield {at: subset, **rest}
 
 
-def left_for(at, groups, order, made):
-    """The candidates of an ask that no ask before it has taken."""
-    taken = {atom for earlier in order[: order.index(at)] for atom in made[earlier]}
-    return [atom for atom in groups[at] if atom not in taken]
+def left_for(at, groups, order, assigned):
+    """A request's candidates, excluding those assigned to earlier requests."""
+    taken = {device for earlier in order[: order.index(at)] for device in assigned[earlier]}
+    return [device for device in groups[at] if device not in taken]
 
 
-def rank(node, tier, free, ask, atoms, candidates):
+def rank(node, tier, free, ask, devices, candidates):
     if ask.units < 1000:
-        units = free[atoms[0]]
-        place = node.board.layout.positions[node.board.ids.index(atoms[0])]
-        unused = [atom for atom in candidates if free[atom] == 1000]
-        broken = lost_links(node, atoms[0], unused) if units == 1000 else []
+        units = free[devices[0]]
+        place = node.board.layout.positions[node.board.ids.index(devices[0])]
+        unused = [device for device in candidates if free[device] == 1000]
+        broken = lost_links(node, devices[0], unused) if units == 1000 else []
         return (units if tier is None or tier.packing == "binpack" else -units, broken, place)
     if ask.count == 1:
-        return (lost_links(node, atoms[0], candidates), atoms)
-    return (-ORDER.index(worst(node, atoms)), numa_nodes(node, atoms), atoms)
+        return (lost_links(node, devices[0], candidates), devices)
+    return (-ORDER.index(worst(node, devices)), numa_nodes(node, devices), devices)
 
 
-def lost_links(node, atom, candidates):
-    """The links from a device to the other candidates, by number: those of NV, then NV and PIX, and so on."""
-    words = [link(node, atom, other) for other in candidates if other != atom]
-    return [sum(ORDER.index(word) >= least for word in words) for least in reversed(range(len(ORDER)))]
+def lost_links(node, device, candidates):
+    """Cumulative counts of a device's links to the other candidates: NV, then NV and PIX, and so on."""
+    link_types = [link(node, device, other) for other in candidates if other != device]
+    return [sum(ORDER.index(link_type) >= least for link_type in link_types) for least in reversed(range(len(ORDER)))]
 
 
-def devices_of(world, request, node, tier, look=ALL):
-    return assignment(world, request, node, tier, look) if asks_of(request) else {}
+def devices_of(world, request, node, tier, scope=ALL):
+    return assignment(world, request, node, tier, scope) if asks_of(request) else {}
 
 
-def granted(world, request, node, tier, look=ALL):
-    found = devices_of(world, request, node, tier, look)
-    return tuple((atom, ask.units) for at, ask in enumerate(request.devices) for atom in found[at])
+def granted(world, request, node, tier, scope=ALL):
+    assigned = devices_of(world, request, node, tier, scope)
+    return tuple((device, ask.units) for at, ask in enumerate(request.devices) for device in assigned[at])
 
 
-def topology(world, request, node, tier, look=ALL):
-    found = devices_of(world, request, node, tier, look)
-    words = [worst(node, atoms) for atoms in found.values() if len(atoms) > 1]
-    if not words:
+def topology(world, request, node, tier, scope=ALL):
+    assigned = devices_of(world, request, node, tier, scope)
+    link_types = [worst(node, devices) for devices in assigned.values() if len(devices) > 1]
+    if not link_types:
         return SCALE // 2
-    return SCALE * WORTH[min(words, key=ORDER.index)] // 10
+    return SCALE * WORTH[min(link_types, key=ORDER.index)] // 10
 
 
-def device_shares(world, request, node, look=ALL):
+def device_shares(world, request, node, scope=ALL):
     shares = []
     for kind in dict.fromkeys(ask.kind for ask in asks_of(request)):
-        atoms = [atom for at, atom in enumerate(node.board.ids) if node.board.layout.kinds[at] == kind]
-        free = free_of(world, request, node, look)
-        busy = sum(1000 - max(free[atom], 0) for atom in atoms)
-        asked = sum(ask.count * ask.units for ask in asks_of(request) if ask.kind == kind)
-        shares.append(Fraction(busy + asked, 1000 * len(atoms)))
+        devices = [device for at, device in enumerate(node.board.ids) if node.board.layout.kinds[at] == kind]
+        free = free_of(world, request, node, scope)
+        busy = sum(1000 - max(free[device], 0) for device in devices)
+        requested = sum(ask.count * ask.units for ask in asks_of(request) if ask.kind == kind)
+        shares.append(Fraction(busy + requested, 1000 * len(devices)))
     return shares

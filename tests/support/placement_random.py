@@ -1,7 +1,7 @@
-"""Random fleets, policies and requests from small domains, so that ties and clashes occur.
+"""Generates random fleets, policies and requests from small domains, so that ties and conflicts are common.
 
-A hypothesis strategy draws the seed and a plain generator does the rest: values drawn one by one are lopsided, and the
-rare turns of a plan need fleets that are half full and mostly well.
+Hypothesis draws only the seed. Values that it draws individually are skewed, and the placer's rare branches need
+fleets that are half full and mostly healthy.
 """
 
 from __future__ import annotations
@@ -47,12 +47,12 @@ RANKINGS = (
     Ranking(((("topology", 1000), ("booted", 500)), (("packing", 700), ("topology", 100)), (("same_zone", 1000),))),
 )
 RESERVED = {"r1": "default/ch", "r2": "default/ch.primary.a", "r3": None}
-"""Reservations by uid, and whom they are for."""
+"""Maps each reservation's uid to its holder."""
 SELECTORS = tuple(map(parse_devices, ("", "model = a", "model != a", "vram >= 24", "disk = ssd", "!model, vram < 48")))
 
 
 class World(NamedTuple):
-    """What a fleet view is made from."""
+    """The inputs to a fleet view."""
 
     nodes: tuple[NodeView, ...]
     claims: tuple[Claim, ...]
@@ -68,13 +68,13 @@ class World(NamedTuple):
 
 
 class Source:
-    """Draws with a bias: the first value is the ordinary one."""
+    """A seeded generator that is biased toward the first, most typical value."""
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
 
     def one(self, *values: Any, odd: float = 0.25) -> Any:
-        """The first value, or with probability `odd` one of the others."""
+        """Return the first value, or one of the others with probability `odd`."""
         return self.random.choice(values[1:]) if self.random.random() < odd else values[0]
 
     def any(self, *values: Any) -> Any:
@@ -84,9 +84,9 @@ class Source:
         return frozenset(value for value in values if self.random.random() < odd)
 
     def board(self, node: str) -> NodeDevices:
-        """Up to five cards and a network card; what is drawn once for a type is alike on many nodes."""
+        """Up to four GPUs and a NIC. There are only four hardware layouts, so many nodes share one."""
         kind = Random(self.any(1, 2, 3, 4))
-        atoms = [
+        devices = [
             Atom(
                 f"{node}-{at}",
                 "nic" if at == 4 else "gpu",
@@ -101,9 +101,9 @@ class Source:
             )
             for at in range(kind.choice((2, 4, 5)))
         ]
-        pairs = [(a.id, b.id) for a in atoms for b in atoms if a.id < b.id]
+        pairs = [(a.id, b.id) for a in devices for b in devices if a.id < b.id]
         return node_devices(
-            atoms, {pair: kind.choice(("NV4", "NV4", "NV4", "PIX", "PHB", "SYS", "?")) for pair in pairs}
+            devices, {pair: kind.choice(("NV4", "NV4", "NV4", "PIX", "PHB", "SYS", "?")) for pair in pairs}
         )
 
     def asks(self) -> tuple[Ask, ...]:
@@ -146,7 +146,7 @@ class Source:
         node, timed = self.any(*NAMES), self.random.random() < 0.35
         reservation = self.any(None, "r1", *RESERVED) if timed else None
         inside = reservation is not None and self.random.random() < 0.3
-        atoms = self.some(*range(5), odd=0.3) if self.random.random() < 0.4 else ()
+        indexes = self.some(*range(5), odd=0.3) if self.random.random() < 0.4 else ()
         return Claim(
             allocation or self.any(*ALLOCATIONS),
             node,
@@ -155,7 +155,7 @@ class Source:
             self.one((), ("80/tcp",), ("81/tcp", "80/udp")),
             self.one(False, True, odd=0.1),
             self.one(None, "acme"),
-            tuple((f"{node}-{at}", self.one(WHOLE, 300, 500)) for at in sorted(atoms)),
+            tuple((f"{node}-{at}", self.one(WHOLE, 300, 500)) for at in sorted(indexes)),
             self.any(None, 0.0, 0.0, 0.0, 150.0, 155.0) if timed else None,
             self.any(None, 90.0, 160.0, 250.0, 250.0) if timed else None,
             reservation,
@@ -241,7 +241,7 @@ class Source:
         )
 
     def write(self) -> tuple[str, Any]:
-        """One write to a fleet view: its verb and what it is given."""
+        """A random write to a fleet view, as a method name and its argument."""
         verb = self.any("put_node", "put_claim", "put_claim", "drop_claim", "drop_claim", "remove_node")
         match verb:
             case "put_node":

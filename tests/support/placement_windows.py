@@ -1,4 +1,4 @@
-"""What is held over time again, in the plainest way: every instant at which something changes is looked at."""
+"""A brute-force reference for time-windowed claims, which checks every instant at which usage changes."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ NEVER, EVER = float("-inf"), float("inf")
 
 
 class Look(NamedTuple):
-    """How a node is looked at: as it is, or as what one reservation holds of it (`gone` are its own claims).
+    """The whole node, or the share of it that one reservation holds (`gone` lists that reservation's own claims).
 
-    `amounts` and `devices` are what is left of what it holds; None where it holds nothing of the kind.
+    `amounts` and `devices` are the reservation's unused share, or None if it holds none of that resource.
     """
 
     gone: frozenset[str] = frozenset()
@@ -18,14 +18,14 @@ class Look(NamedTuple):
     devices: dict[str, int] | None = None
     end: Any = "as asked"
     tolerated: frozenset[str] = frozenset()
-    """Reasons against new jobs that do not count within the reservation."""
+    """The no-schedule reasons that are ignored inside the reservation."""
 
 
 ALL = Look()
 
 
-def window(request, look):
-    end = request.end if look.end == "as asked" else look.end
+def window(request, scope):
+    end = request.end if scope.end == "as asked" else scope.end
     return NEVER if request.start is None else request.start, EVER if end is None else end
 
 
@@ -35,21 +35,21 @@ def span(claim, request):
     return begin, EVER if overdue else end
 
 
-def there(world, request, node, look=ALL):
-    """Claims on the node that have an instant in common with the window."""
-    first, last = window(request, look)
-    found = []
+def there(world, request, node, scope=ALL):
+    """The node's claims that overlap the request's window."""
+    first, last = window(request, scope)
+    overlapping = []
     for claim in world.claims:
         begin, end = span(claim, request)
         before = end <= first and first != NEVER
         after = begin >= last and last != EVER
-        if claim.node == node.name and claim.allocation not in look.gone and not before and not after:
-            found.append(claim)
-    return found
+        if claim.node == node.name and claim.allocation not in scope.gone and not before and not after:
+            overlapping.append(claim)
+    return overlapping
 
 
-def most(claims, request, look, measure):
-    first, last = window(request, look)
+def most(claims, request, scope, measure):
+    first, last = window(request, scope)
     instants = {first, *(span(c, request)[0] for c in claims)}
     return max(held(claims, request, at, measure) for at in instants if first <= at < last or at == first)
 
@@ -73,7 +73,7 @@ def near_by(capacity, used, left):
 
 
 def look_into(world, request, nodes):
-    """Parts of reservations that are meant for the request and have begun: (node, uid, end, look)."""
+    """Yield (node, uid, end, scope) for each active reservation on a node that the request may use."""
     now = request.start
     for node in nodes:
         for uid in sorted({claim.reservation for claim in world.claims if claim.reservation is not None}):
@@ -92,31 +92,31 @@ def active(claim, now):
 
 
 def uses(request, own):
-    asked = request.room or request.amounts
+    needed = request.room or request.amounts
     devices = (request.devices or request.group_devices) and any(claim.devices for claim in own)
-    return devices or any(asked[at] and sum(claim.amounts[at] for claim in own) for at in range(3))
+    return devices or any(needed[at] and sum(claim.amounts[at] for claim in own) for at in range(3))
 
 
 def part(world, request, node, uid, own, end):
     last = EVER if end is None else end
-    mates = [c for c in world.claims if c.node == node.name and c.reservation == uid and c.inside]
-    mates = [
+    inner = [c for c in world.claims if c.node == node.name and c.reservation == uid and c.inside]
+    inner = [
         c
-        for c in mates
+        for c in inner
         if not (c.end is not None and request.start is not None and c.end <= request.start)
         and not (c.start is not None and c.start >= last)
     ]
     amounts = []
     for at in range(3):
-        has = sum(claim.amounts[at] for claim in own)
-        amounts.append(has - sum(claim.amounts[at] for claim in mates) if has else None)
+        reserved = sum(claim.amounts[at] for claim in own)
+        amounts.append(reserved - sum(claim.amounts[at] for claim in inner) if reserved else None)
     devices = None
     if node.board is not None and any(claim.devices for claim in own):
         devices = dict.fromkeys(node.board.ids, 0)
-        for claims, sign in ((own, 1), (mates, -1)):
+        for claims, sign in ((own, 1), (inner, -1)):
             for claim in claims:
-                for atom, units in claim.devices:
-                    devices[atom] = devices.get(atom, 0) + sign * units
+                for device, units in claim.devices:
+                    devices[device] = devices.get(device, 0) + sign * units
     tolerated = {f"dedicated={min(own, key=lambda claim: claim.allocation).tenant}"}
     if any(claim.exclusive for claim in own):
         tolerated.add("cordoned")

@@ -1,4 +1,4 @@
-"""Small fleets for tests of the placer: name only what the test is about."""
+"""Builders for the nodes, claims and requests in placement tests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def vcpu(number: float, cores: int = 0, memory: int = 0) -> Amounts:
 
 
 def owner(name: str) -> str:
-    """`ch/primary/encode` as claims and requests spell it."""
+    """Convert a job name such as `ch/primary/encode` to the owner format of claims and requests."""
     return f"default/{name.replace('/', '.')}"
 
 
@@ -27,20 +27,20 @@ def a_request(name: str = "ch/primary/encode", ask: float | Amounts = 1, **field
     for key in ("together", "separate", "peers"):
         if key in fields:
             fields[key] = frozenset(owner(peer) for peer in fields[key])
-    given = {"owner": owner(name), "pool": POOL, "bundle": bundle, "role": role, "job": job, "amounts": amounts}
-    return Request(**{**given, **fields})
+    defaults = {"owner": owner(name), "pool": POOL, "bundle": bundle, "role": role, "job": job, "amounts": amounts}
+    return Request(**{**defaults, **fields})
 
 
 def a_node(name: str = "a", has: float | Amounts = 4, *, labels: Mapping[str, str] | None = None, **f: Any) -> NodeView:
-    """A booted node of tier local, zone z-NAME; plain labels are the system's."""
+    """A booted node in tier `local` and zone z-NAME. `labels` become system labels."""
     capacity = has if isinstance(has, Amounts) else vcpu(has, 64, 1 << 20)
-    told = {key: (value, "system") for key, value in (labels or {}).items()}
-    given = {"name": name, "pool": POOL, "tier": "local", "cloud": "local-servers", "zone": f"z-{name}"}
-    return NodeView(**{**given, "capacity": capacity, "labels": told, **f})
+    system_labels = {key: (value, "system") for key, value in (labels or {}).items()}
+    defaults = {"name": name, "pool": POOL, "tier": "local", "cloud": "local-servers", "zone": f"z-{name}"}
+    return NodeView(**{**defaults, "capacity": capacity, "labels": system_labels, **f})
 
 
 def a_claim(node: str, name: str = "other/primary/job", ask: float | Amounts = 1, **fields: Any) -> Claim:
-    """Its allocation is named after owner and node."""
+    """A claim whose allocation id is derived from its owner and node."""
     amounts = ask if isinstance(ask, Amounts) else vcpu(ask)
     return Claim(fields.pop("allocation", f"{name}@{node}"), node, owner(name), amounts, **fields)
 

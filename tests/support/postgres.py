@@ -1,4 +1,4 @@
-"""A PostgreSQL server of the tests, on a socket in a temporary folder."""
+"""Runs a PostgreSQL server for tests, on a socket in a temporary directory."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ DEFAULT_LIMITS = Limits()
 
 
 def programs() -> Path:
-    found = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None) or shutil.which("initdb")
-    assert found, "these tests need PostgreSQL: install it, or put the folder of initdb on PATH"
-    return Path(found).resolve().parent
+    initdb = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None) or shutil.which("initdb")
+    assert initdb, "these tests need PostgreSQL: install it, or add initdb's directory to PATH"
+    return Path(initdb).resolve().parent
 
 
 class Postgres:
-    """`settings` are lines of its configuration. Its locale orders texts differently from SQLite."""
+    """`settings` are postgresql.conf lines. The locale deliberately sorts strings differently from SQLite."""
 
     def __init__(self, *settings: str, replica_of: Postgres | None = None) -> None:
         self.folder = Path(tempfile.mkdtemp(prefix="rmctl-pg-"))
@@ -57,16 +57,16 @@ class Postgres:
             file.write("\n".join(lines))
         self.start()
 
-    def _run(self, program: str, *words: str) -> None:
-        line = [programs() / program, "-D", "data", *words]
-        ran = subprocess.run(line, user=USER, cwd=self.folder, capture_output=True, text=True, check=False)
-        assert ran.returncode == 0, ran.stderr
+    def _run(self, program: str, *args: str) -> None:
+        command = [programs() / program, "-D", "data", *args]
+        result = subprocess.run(command, user=USER, cwd=self.folder, capture_output=True, text=True, check=False)
+        assert result.returncode == 0, result.stderr
 
     def start(self) -> None:
         self._run("pg_ctl", "start", "-l", "log")
 
     def crash(self) -> None:
-        """Stop at once: commits that are not flushed are lost."""
+        """Stop immediately, losing any unflushed commits."""
         self._run("pg_ctl", "stop", "-m", "immediate")
 
     def promote(self) -> None:
@@ -86,7 +86,7 @@ class Postgres:
         return f"postgresql://rmctl@/{database}?host={self.folder}"
 
     def create(self) -> str:
-        """The URL of a new, empty database."""
+        """Create an empty database, and return its URL."""
         name = f"fleet{next(self._numbers)}"
         query(self.url(), f"CREATE DATABASE {name}")
         return self.url(name)
@@ -105,7 +105,7 @@ def end_connections(url: str) -> None:
 
 @contextmanager
 def refusing_connections(url: str) -> Iterator[None]:
-    """A database of the shared server is away."""
+    """Simulate an outage of one database on the shared server."""
     admin, [(name,)] = shared().url(), query(url, "SELECT current_database()")
     query(admin, f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
     query(admin, f"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE datname = '{name}'")
@@ -117,10 +117,10 @@ def refusing_connections(url: str) -> Iterator[None]:
 
 @cache
 def shared() -> Postgres:
-    """One for all tests of this process. None of them may stop it."""
-    made = Postgres("fsync = off")
-    atexit.register(made.close)
-    return made
+    """The server shared by all tests in this process. Tests must not stop it."""
+    server = Postgres("fsync = off")
+    atexit.register(server.close)
+    return server
 
 
 @cache
@@ -132,7 +132,7 @@ def _with_tables() -> str:
 
 
 def emptied() -> str:
-    """The URL of a database with empty tables: the same one each time, which is quicker than a new one."""
+    """The URL of a database with empty tables. Reusing one database is faster than creating a new one."""
     url = _with_tables()
     deletions = (f"DELETE FROM {table.name}" for table in reversed(schema.metadata.sorted_tables))
     query(url, "; ".join(deletions))
@@ -141,19 +141,19 @@ def emptied() -> str:
 
 @cache
 def url_of(folder: Path) -> str:
-    """A database of its own for each data folder."""
+    """A separate database for each data directory."""
     return shared().create()
 
 
 def open_store(
     url: str, folder: Path, environment: Environment, migrations: Path | None = None, limits: Limits = DEFAULT_LIMITS
 ) -> PostgresStore:
-    """The store goes by the clock of the environment, not by that of the database."""
+    """Open a store that uses the environment's clock instead of the database's."""
     return PostgresStore.connect(
         url, folder, environment, WATCHES, DatabaseClock(time.monotonic, 0.0), migrations, limits=limits
     )
 
 
-if __name__ == "__main__":  # for the pages: prints the URL of a database that lasts as long as the process PID
+if __name__ == "__main__":  # for the docs: prints the URL of a database that lives until process PID exits
     print(shared().create(), flush=True)
     psutil.Process(int(sys.argv[1])).wait()

@@ -1,4 +1,4 @@
-"""The imports of the fork server in `forks`."""
+"""Imports the modules that the fork server in `forks` preloads."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The row and the sentence that the server has for a resource in wire form."""
+"""Renders a wire-format resource's table row and status sentence as the server would."""
 
 from __future__ import annotations
 

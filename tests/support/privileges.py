@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 def drop_capabilities() -> None:
-    """Drop all capabilities of the calling thread, and so of the threads that it starts."""
+    """Drop all capabilities of the calling thread. Threads that it starts inherit this."""
     header, sets = (ctypes.c_uint32 * 2)(CAPABILITY_VERSION_3, 0), (ctypes.c_uint32 * 6)()
     assert ctypes.CDLL(None).capset(header, sets) == 0
 

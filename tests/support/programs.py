@@ -1,6 +1,6 @@
-"""The external programs that tests name in `@pytest.mark.needs`.
+"""The external programs that tests require with `@pytest.mark.needs`.
 
-As a script, prints the Debian packages of the missing ones. It runs before the virtual environment exists.
+As a script, prints the Debian packages for the missing programs. It runs before the virtual environment exists.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from typing import NamedTuple
 class Program(NamedTuple):
     packages: str
     elsewhere: str = ""
-    """A glob below /usr, for a program that its package does not put on PATH."""
+    """A glob relative to /usr, for programs that are installed outside PATH."""
     executable: str = ""
-    """By default, the name of the program."""
+    """Defaults to the program's name."""
 
 
 PROGRAMS = {
@@ -42,7 +42,7 @@ PROGRAMS = {
 
 @cache
 def is_available(name: str) -> bool:
-    """The names "root" and "user-namespaces" stand for privileges. Raises KeyError for an unknown name."""
+    """The names "root" and "user-namespaces" refer to privileges. Raises KeyError for an unknown name."""
     if name == "root":
         return os.geteuid() == 0
     if name == "user-namespaces":

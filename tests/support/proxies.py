@@ -1,4 +1,4 @@
-"""What stands between a server and its database or its clients: a TCP relay, PgBouncer and HAProxy."""
+"""Proxies between a server and its database or clients: a TCP relay, PgBouncer and HAProxy."""
 
 from __future__ import annotations
 
@@ -19,31 +19,31 @@ from tests.support.waiting import until
 
 
 class Relay:
-    """Forwards a port on loopback to the socket of a database. It can stop forwarding without closing anything."""
+    """Forwards a loopback port to a database socket, and can blackhole traffic without closing connections."""
 
     def __init__(self, url: str) -> None:
-        given = conninfo_to_dict(url)
-        self._target = f"{given['host']}/.s.PGSQL.5432"
+        conninfo = conninfo_to_dict(url)
+        self._target = f"{conninfo['host']}/.s.PGSQL.5432"
         self._listener = socket.create_server(("127.0.0.1", 0))
         port = self._listener.getsockname()[1]
-        self.url = f"postgresql://rmctl@127.0.0.1:{port}/{given['dbname']}?sslmode=disable&connect_timeout=2"
+        self.url = f"postgresql://rmctl@127.0.0.1:{port}/{conninfo['dbname']}?sslmode=disable&connect_timeout=2"
         self.silent = False
-        """New connections get no response."""
+        """If set, new connections get no response."""
         self.silence_after = b""
-        """Once the client has sent these bytes, they are forwarded and then everything falls silent."""
+        """Forward these bytes when the client sends them, and then blackhole all traffic."""
         self._sockets: list[socket.socket] = []
         self._frozen: set[socket.socket] = set()
         threading.Thread(target=self._accept, daemon=True).start()
 
     def freeze(self) -> None:
-        """The connections that are open now stay silent for good."""
+        """Permanently blackhole the currently open connections."""
         self._frozen.update(self._sockets)
 
     def close(self) -> None:
-        for each in (self._listener, *self._sockets):
+        for sock in (self._listener, *self._sockets):
             with suppress(OSError):
-                each.shutdown(socket.SHUT_RDWR)
-            each.close()
+                sock.shutdown(socket.SHUT_RDWR)
+            sock.close()
 
     def _accept(self) -> None:
         with suppress(OSError):
@@ -71,22 +71,22 @@ class Relay:
 
 @contextmanager
 def pgbouncer(url: str, *settings: str) -> Iterator[str]:
-    """The URL of the same database behind PgBouncer. `settings` are lines of its configuration."""
-    given = conninfo_to_dict(url)
+    """Run PgBouncer in front of the database, and yield its URL. `settings` are configuration lines."""
+    conninfo = conninfo_to_dict(url)
     with tempfile.TemporaryDirectory(prefix="rmctl-bouncer-") as name:
         folder = Path(name)
-        lines = ("[databases]", f"* = host={given['host']} user=rmctl", "[pgbouncer]", "auth_type = any")
+        lines = ("[databases]", f"* = host={conninfo['host']} user=rmctl", "[pgbouncer]", "auth_type = any")
         (folder / "ini").write_text("\n".join((*lines, f"unix_socket_dir = {folder}", *settings, "")))
         if USER:
             shutil.chown(folder, USER)
         with _running([_program("pgbouncer"), "--quiet", str(folder / "ini")], user=USER) as process:
             until(lambda: (folder / ".s.PGSQL.6432").exists() or process.poll() is not None)
-            yield f"postgresql://rmctl@/{given['dbname']}?host={folder}&port=6432"
+            yield f"postgresql://rmctl@/{conninfo['dbname']}?host={folder}&port=6432"
 
 
 @contextmanager
 def haproxy(host: str, ports: Sequence[int], *, idle_seconds: float) -> Iterator[int]:
-    """The port at `host` of a round-robin TCP balancer for HTTPS servers on 127.0.0.1. It checks their `/readyz`."""
+    """Run a round-robin TCP load balancer with `/readyz` checks for local HTTPS servers, and yield its port."""
     with socket.create_server((host, 0)) as listener, tempfile.NamedTemporaryFile("w") as config:
         idle = f"{round(1000 * idle_seconds)}ms"
         lines = [
@@ -101,14 +101,14 @@ def haproxy(host: str, ports: Sequence[int], *, idle_seconds: float) -> Iterator
 
 
 def _program(name: str) -> str:
-    found = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
-    assert found, f"this test needs {name}"
-    return found
+    path = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
+    assert path, f"this test needs {name}"
+    return path
 
 
 @contextmanager
-def _running(line: list[str], **options) -> Iterator[subprocess.Popen]:
-    with subprocess.Popen(line, **options) as process:
+def _running(command: list[str], **options) -> Iterator[subprocess.Popen]:
+    with subprocess.Popen(command, **options) as process:
         try:
             yield process
         finally:

@@ -25,7 +25,7 @@ def take_due(tx: Tx, limit: int = 100) -> list[Claim]:
 
 
 def lease_due(tx: Tx, limit: int = 100, lane: int = queue.MAIN) -> list[Claim]:
-    """Claim the next ready keys with a lease, so that a later transaction can end the claims."""
+    """Claim the next ready keys with a lease, so that a later transaction can complete them."""
     return list(queue.claim(tx, lane, limit, backoff, lease=Lease(lambda: f"token-{tx.new_uuid()}")))
 
 
@@ -40,5 +40,5 @@ def commit_decision(tx: Tx, resource: Resource[Any, Any], decision: Decision) ->
 
 
 def reconcile_next(store: Store, passes: Passes) -> bool:
-    """Reconcile the next ready key in a transaction of its own. False if no key is ready."""
+    """Reconcile the next ready key in its own transaction. Returns False if no key is ready."""
     return store.write(lambda tx: passes._run_batch(tx, queue.MAIN, limit=1) > 0)

@@ -1,4 +1,4 @@
-"""Data directories and definition files as released versions left them: see `tests/data/release.sh`."""
+"""Data directories and definition files written by released versions (see `tests/data/release.sh`)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def unpack(name: str, directory: Path) -> Path:
 
 
 def write_definition(project: Path, kind: str) -> Path:
-    """The file that defined the custom kinds of these directories."""
+    """Write the definition file for a custom kind that these directories use."""
     path = project / ".rm" / "resource-managers" / f"{kind}.resource_manager.py"
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text((DATA / "custom_kind.py.txt").read_text().replace("KIND", kind))

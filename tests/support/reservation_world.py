@@ -1,4 +1,4 @@
-"""Reservations over a real store and real passes; their jobs are claims that stop when the test says so."""
+"""Runs the reservation controller on a real store. Jobs are bare claims that the test starts and stops."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ MOST_PASSES = 300
 
 
 class Stops:
-    """Stands for the passes of jobs: the pool's pass releases the claims of jobs that have stopped."""
+    """Stands in for the job controller: reconciling the pool releases the claims of stopped jobs."""
 
     kind = "pool"
 
@@ -51,7 +51,7 @@ class Stops:
 
 class ReservationWorld:
     def __init__(self, folder: Path, scheduling: Scheduling = PLAIN, **nodes: int) -> None:
-        """`nodes` are names with their number of GPUs."""
+        """`nodes` maps node names to GPU counts."""
         self.clock = Clocked(START)
         self.store = open_store(folder, self.clock)
         self.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
@@ -67,22 +67,22 @@ class ReservationWorld:
         self.settle()
 
     def node(self, name: str, count: int) -> None:
-        cards = tuple(Device(f"{name}-{at}", "gpu") for at in range(count))
+        devices = tuple(Device(f"{name}-{index}", "gpu") for index in range(count))
         self.store.write(lambda tx: resources.create(tx, Ref("node", name), {"pool": POOL.name}, labels=LABELS))
         self.store.write(lambda tx: ledger.set_room(tx, name, POOL.name, {"vcpu": (4000, 4000)}))
-        self.store.write(lambda tx: device_bookings.set_devices(tx, name, cards))
+        self.store.write(lambda tx: device_bookings.set_devices(tx, name, devices))
 
     def reserve(self, name: str, gpus: int = 0, *, project: str = "default", **spec: Any) -> None:
-        """Create or replace a reservation, unless it is being deleted. No pass runs yet."""
+        """Create or replace a reservation, unless it is being deleted. Does not reconcile."""
         document = {"pool": POOL.name, **({"devices": [{"class": "gpu", "count": gpus}]} if gpus else {}), **spec}
         ref = Ref("reservation", name, project)
 
         def put(tx) -> None:
-            found = resources.find(tx, ref)
-            if found is None:
+            existing = resources.find(tx, ref)
+            if existing is None:
                 resources.create(tx, ref, document)
-            elif not found.deleting:
-                resources.replace(tx, found, document=document)
+            elif not existing.deleting:
+                resources.replace(tx, existing, document=document)
 
         self.store.write(put)
         self.clock.time += 0.001
@@ -91,12 +91,16 @@ class ReservationWorld:
         self.store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, self.ref(name))))
 
     def job(self, name: str, reservation: str, *devices: str) -> bool:
-        """Run a job with these devices in the reservation. False if the ledger refuses it."""
-        found = self.find(reservation)
-        assert found is not None
-        (booked, *_) = [one for one in self.claims(found.uid) if set(devices) <= {card.device for card in one.devices}]
+        """Run a job on these devices inside the reservation. Returns False if the ledger rejects it."""
+        stored = self.find(reservation)
+        assert stored is not None
+        (booked, *_) = [
+            allocation
+            for allocation in self.claims(stored.uid)
+            if set(devices) <= {booking.device for booking in allocation.devices}
+        ]
         claim = Allocation(
-            name, f"u-{name}", Ref("job", name, "default"), name, POOL.name, booked.node, 100, inside=found.uid,
+            name, f"u-{name}", Ref("job", name, "default"), name, POOL.name, booked.node, 100, inside=stored.uid,
             devices=tuple(map(Booking, devices)), starts_at=self.clock.time, ends_at=booked.ends_at,
         )  # fmt: skip
         try:
@@ -106,30 +110,32 @@ class ReservationWorld:
         return True
 
     def stop(self, *jobs: str) -> None:
-        """These jobs have stopped, and their passes release their claims."""
+        """Stop these jobs and release their claims."""
         self._jobs.stopped = jobs
         self.store.write(lambda tx: queue.enqueue(tx, POOL))
         self.run_due()
         self._jobs.stopped = ()
 
     def leaving(self) -> list[str]:
-        """Jobs that have been told to stop."""
-        return [one.id for one in self.claims() if one.inside and one.ends_at and one.ends_at <= self.clock.time]
+        """The jobs that have been asked to stop."""
+        return [
+            claim.id for claim in self.claims() if claim.inside and claim.ends_at and claim.ends_at <= self.clock.time
+        ]
 
     def run_due(self) -> int:
-        """Run the passes that are due, and those that a gain of capacity wakes, until none is. Returns their number."""
+        """Reconcile ready keys, including those enqueued by freed capacity, until none remain. Returns the count."""
         number = 0
-        while self.run_one() or self._wake():
+        while self.run_one() or self._offer_capacity():
             number += 1
-            assert number < MOST_PASSES, "the reservations do not come to rest"
+            assert number < MOST_PASSES, "the reservations did not converge"
         return number
 
     def run_one(self) -> bool:
-        """Run the pass that has been due for longest. False if none is due."""
+        """Reconcile the key that has been ready longest. Returns False if no key is ready."""
         return reconcile_next(self.store, self._passes)
 
-    def _wake(self) -> bool:
-        """Make the backlog's next offer, as the reconcile loop does. False if that has enqueued nothing."""
+    def _offer_capacity(self) -> bool:
+        """Make the backlog's next offer, as the reconcile loop would. Returns False if nothing was enqueued."""
 
         def offer(tx: Tx) -> bool:
             self.fleet.backlog(POOL.name).offer(tx)
@@ -139,10 +145,10 @@ class ReservationWorld:
         return self.store.write(offer)
 
     def settle(self, seconds: float = 0.0) -> int:
-        """Let time pass, wake every reservation, and run the passes that are due."""
+        """Advance the clock, enqueue every reservation, and reconcile all ready keys."""
         self.clock.time += seconds
         with self.store.read() as tx:
-            refs = [one.ref for one in resources.list_all(tx, "reservation")]
+            refs = [reservation.ref for reservation in resources.list_all(tx, "reservation")]
         for ref in refs:
             self.store.write(lambda tx, ref=ref: queue.enqueue(tx, ref))
         return self.run_due()
@@ -153,31 +159,33 @@ class ReservationWorld:
 
     def find(self, name: str) -> Reservation | None:
         with self.store.read() as tx:
-            found = resources.find(tx, self.ref(name))
-        assert found is None or isinstance(found, Reservation)
-        return found
+            reservation = resources.find(tx, self.ref(name))
+        assert reservation is None or isinstance(reservation, Reservation)
+        return reservation
 
     def claims(self, uid: str | None = None) -> tuple[Allocation, ...]:
         with self.store.read() as tx:
             return ledger.list_allocations(tx, uid=uid)
 
     def places(self, name: str) -> list[str]:
-        """The devices that a reservation has booked, or its nodes if it has none."""
-        found = self.find(name)
-        booked = self.claims(found.uid) if found else ()
-        return sorted(card.device for one in booked for card in one.devices) or [one.node for one in booked]
+        """The reservation's booked devices, or its nodes if it has no devices."""
+        reservation = self.find(name)
+        booked = self.claims(reservation.uid) if reservation else ()
+        return sorted(booking.device for allocation in booked for booking in allocation.devices) or [
+            allocation.node for allocation in booked
+        ]
 
     def says(self, name: str, type_: str = "Ready") -> tuple[str, str, str] | None:
-        found = self.find(name)
-        said = conditions.find(found.status.conditions, type_) if found else None
-        return None if said is None else (said.status, said.reason, said.message)
+        reservation = self.find(name)
+        condition = conditions.find(reservation.status.conditions, type_) if reservation else None
+        return None if condition is None else (condition.status, condition.reason, condition.message)
 
     def events(self, name: str) -> list[str]:
-        """`TYPE MESSAGE` of the reservation's events, the oldest first, without those of every resource."""
-        found = self.find(name)
+        """The reservation's events as `TYPE MESSAGE`, oldest first, excluding generic lifecycle events."""
+        reservation = self.find(name)
         with self.store.read() as tx:
-            listed = events.list_for(tx, uid=found.uid if found else "", limit=100, without=CHRONICLE)
-        return [f"{one.type} {one.message}" for one in reversed(listed)]
+            listed = events.list_for(tx, uid=reservation.uid if reservation else "", limit=100, without=CHRONICLE)
+        return [f"{event.type} {event.message}" for event in reversed(listed)]
 
     def close(self) -> None:
         self.store.close()

@@ -1,4 +1,4 @@
-"""Runs `next_batch` over members whose states a test sets."""
+"""Runs `next_batch` against rollout members whose states the test controls."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ class RolloutStage:
     members: dict[str, Member]
     policy: Policy
     revisions: dict[str, int]
-    """By group."""
+    """The current revision of each group."""
     now: float = 1000.0
     progress: RolloutProgress = field(default_factory=RolloutProgress)
     batch: Batch = field(default_factory=lambda: Batch(RolloutProgress()))
 
     @classmethod
     def of(cls, names: str, policy: Policy = DEFAULT_POLICY, state: State = "ready") -> RolloutStage:
-        """`names` are words of the form `[GROUP/]JOB`."""
+        """`names` is a space-separated list of `[GROUP/]JOB`."""
         parts = (word.rpartition("/") for word in names.split())
         members = {name: Member(name, name, group, state, serving=state == "ready") for group, _, name in parts}
         return cls(members, policy, dict.fromkeys(sorted(member.group for member in members.values()), 1))
@@ -33,7 +33,7 @@ class RolloutStage:
         return Version(str(self.revisions), {group: str(number) for group, number in self.revisions.items()})
 
     def change(self, *groups: str) -> RolloutStage:
-        """Give these groups, or all, a new version."""
+        """Bump the version of these groups, or of all groups by default."""
         for group in groups or self.revisions:
             self.revisions[group] += 1
         for member in self.members.values():
@@ -42,7 +42,7 @@ class RolloutStage:
         return self
 
     def run(self) -> tuple[str, ...]:
-        """Reconcile, and return the released jobs. They are unready afterwards."""
+        """Reconcile, mark the released jobs as unready, and return them."""
         self.batch = next_batch(list(self.members.values()), self.version, self.policy, self.progress, self.now)
         self.progress = RolloutProgress.model_validate_json(self.batch.progress.model_dump_json(by_alias=True))
         for name in self.batch.release:

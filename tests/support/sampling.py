@@ -1,4 +1,4 @@
-"""How many examples a property or an endurance test tries: a third by default, and all with `RMCTL_WHOLE=1`."""
+"""Scales the example counts of property and soak tests: a third by default, or all with `RMCTL_WHOLE=1`."""
 
 from __future__ import annotations
 

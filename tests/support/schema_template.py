@@ -1,4 +1,4 @@
-"""Creates the schema of an empty test database from a script, instead of running every migration again."""
+"""Creates an empty test database's schema from a cached dump, instead of rerunning every migration."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _create_if_empty(connection: Connection) -> bool:
 
 @cache
 def _statements() -> tuple[str, ...]:
-    """A dump of what the migrations create, without its BEGIN and COMMIT."""
+    """A dump of the migrated schema, without BEGIN and COMMIT."""
     engine = open_engine(None)
     with engine.connect() as connection:
         _migrate(Schema(), connection)

@@ -1,4 +1,4 @@
-"""The pytest plugin that chooses between the default set of tests, the remaining ones, and all of them."""
+"""A pytest plugin that selects the default tests, the remaining tests, or all of them."""
 
 from __future__ import annotations
 
@@ -14,27 +14,27 @@ LEFT_OUT = pytest.StashKey[dict[str, int]]()
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="also run slow tests and those that need other programs")
-    parser.addoption("--remaining", action="store_true", help="run only the tests that the default set leaves out")
+    parser.addoption("--remaining", action="store_true", help="run only the tests excluded from the default set")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """A file or test that the command line names always runs."""
+    """Files and tests named on the command line always run."""
     if config.getoption("--all"):
         return
     named = {Path(argument.partition("::")[0]).resolve() for argument in config.args}
     remaining = config.getoption("--remaining")
     selected, deselected = [], []
     for item in items:
-        runs = item.path in named or bool(_why_left_out(item)) == remaining
+        runs = item.path in named or bool(_exclusion_reason(item)) == remaining
         (selected if runs else deselected).append(item)
     items[:] = selected
     config.hook.pytest_deselected(items=deselected)
     if not remaining:
-        config.stash[LEFT_OUT] = dict(Counter(map(_why_left_out, deselected)))
+        config.stash[LEFT_OUT] = dict(Counter(map(_exclusion_reason, deselected)))
         getattr(config, "workeroutput", {})["left_out"] = config.stash[LEFT_OUT]
 
 
-def _why_left_out(item: pytest.Item) -> str | None:
+def _exclusion_reason(item: pytest.Item) -> str | None:
     if item.get_closest_marker("needs"):
         return "needs"
     end_to_end = item.path.parent.name == "e2e" and not item.get_closest_marker("quick")

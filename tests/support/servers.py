@@ -1,4 +1,4 @@
-"""Several server processes on one PostgreSQL, their agents, and clients that use whichever server answers."""
+"""Runs several servers on one PostgreSQL database, with agents and clients that use any available server."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PROJECT = f"{API}/namespaces/default"
 
 
 class Servers:
-    """Each server has a name and a folder. The agents have theirs in that of the first."""
+    """Each server has its own name and directory. Agents store their data in the first server's directory."""
 
     def __init__(self, url: str, fleets: dict[str, Fleet]) -> None:
         self.url = url
@@ -56,7 +56,7 @@ class Servers:
         self.running[name].popen.send_signal(signal.SIGCONT)
 
     def add_agent(self, node: str, *servers: str) -> None:
-        """With the addresses of these servers, by default of all."""
+        """Start an agent with the addresses of these servers, or of all servers by default."""
         addresses = ",".join(f"unix:{self.fleets[name].folder}/agents.sock" for name in servers or self.fleets)
         self.first.agent(node, "--server", addresses, "--capacity", "100")
 
@@ -65,18 +65,18 @@ class Servers:
         return httpx.Client(transport=transport, timeout=20)
 
     def apply(self, bundle: str, server: str) -> bool:
-        """Create a bundle whose job notes each of its starts. False if the server does not say that it is stored."""
+        """Create a bundle whose job records each start. Returns False if the server does not confirm the write."""
         command = ["sh", "-c", f"echo {bundle} >>{self._starts}; exec sleep 100000"]
         spec = a_bundle(a_job_entry(command=command, requirements={"requiredCapacity": 2}), pool="default")
         document = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": bundle}, "spec": spec}
         with suppress(httpx.TransportError), self.client(server) as client:
-            answer = client.post(f"{PROJECT}/bundles", json=document)
-            assert answer.status_code in (201, 409, 503), answer.text
-            return answer.status_code != 503
+            response = client.post(f"{PROJECT}/bundles", json=document)
+            assert response.status_code in (201, 409, 503), response.text
+            return response.status_code != 503
         return False
 
     def starts(self) -> Counter[str]:
-        """By bundle."""
+        """The number of starts per bundle."""
         return Counter(self._starts.read_text().split())
 
     def running_bundles(self) -> set[str]:
@@ -84,7 +84,7 @@ class Servers:
         return {name.partition(".")[0] for (name,) in rows}
 
     def nodes(self) -> dict[str, str | None]:
-        """The server of each node."""
+        """Map each node to the server that it is connected to."""
         return dict(query(self.url, "SELECT node, name FROM streams LEFT JOIN servers ON id = server"))
 
     def errors(self) -> list[str]:
@@ -94,17 +94,17 @@ class Servers:
 
 
 class Watch:
-    """Follows the jobs on one server, and continues from its last revision whenever the stream ends."""
+    """Watches jobs on one server, and resumes from the last revision whenever the stream closes."""
 
     def __init__(self, servers: Servers, name: str) -> None:
         self._servers = servers
         self._name = name
         self._seen: list[int] = []
-        self._over = threading.Event()
+        self._finished = threading.Event()
         threading.Thread(target=self._follow, daemon=True).start()
 
     def _follow(self) -> None:
-        while not self._over.wait(PAUSE):
+        while not self._finished.wait(PAUSE):
             options = {"watch": "true", "resourceVersion": self._seen[-1] if self._seen else 1}
             with (
                 suppress(httpx.TransportError),
@@ -116,18 +116,18 @@ class Watch:
                         self._seen.append(int(event["object"]["metadata"]["resourceVersion"]))
 
     def finish(self) -> int:
-        """Check that it has seen every revision of a job once and in order, and return their number."""
+        """Assert that every job revision was seen exactly once and in order, and return the count."""
         rows = query(self._servers.url, "SELECT revision FROM changes WHERE kind = 'job' ORDER BY revision")
         stored = [revision for (revision,) in rows]
         until(lambda: self._seen[-1:] >= stored[-1:])
-        self._over.set()
-        assert self._seen[: len(stored)] == stored, f"the watch on {self._name} differs from the log of changes"
+        self._finished.set()
+        assert self._seen[: len(stored)] == stored, f"the watch on {self._name} differs from the change log"
         return len(stored)
 
 
 @contextmanager
 def some_servers(url: str, names: str) -> Iterator[Servers]:
-    """One for each letter. None is started."""
+    """Create one server per letter of `names`, without starting any."""
     with ExitStack() as stack:
         servers = Servers(url, {name: stack.enter_context(a_fleet()) for name in names})
         try:

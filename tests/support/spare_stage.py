@@ -1,4 +1,4 @@
-"""Runs the controller of spare pools over nodes in memory, and carries out its decisions."""
+"""Runs the spare pool controller against in-memory nodes, and applies its decisions."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ TIER = {
 
 @dataclass
 class SpareStage:
-    """`run` makes one pass and applies its decision: ordered nodes appear, drained ones are closed."""
+    """`run` reconciles once and applies the decision: launched nodes are added, and drained nodes are cordoned."""
 
     spec: dict[str, Any] = field(default_factory=dict)
     tier: dict[str, Any] | None = field(default_factory=dict)
-    """More fields of the elastic tier; None for a pool without one."""
+    """Extra fields for the elastic tier, or None for a pool without an elastic tier."""
     limits: dict[str, Any] = field(default_factory=dict)
     images: frozenset[str] = frozenset()
-    """Those of the templates in `warmFor`."""
+    """The images of the templates in `warmFor`."""
     now: float = NOW
     status: SparePoolStatus = field(default_factory=SparePoolStatus)
     nodes: dict[str, Node] = field(default_factory=dict)
@@ -96,7 +96,7 @@ class SpareStage:
         return [node.name for node in self.nodes.values() if node.spec.provider != "agent"]
 
     def add(self, name: str, **document: Any) -> None:
-        """A node as it is created."""
+        """Add a newly created node."""
         phase = "prospective" if document.get("provider", "agent") != "agent" else "running"
         spec = NodeSpec.model_validate(document)
         ref = Ref("node", name)
@@ -111,7 +111,7 @@ class SpareStage:
                 self.boot(node.name)
 
     def take(self, name: str) -> None:
-        """A job is bound to the node."""
+        """Bind a job to the node."""
         self.claimed.add(name)
         self.change(name, spare=SpareStatus(consumed=True))
 
@@ -125,9 +125,9 @@ class SpareStage:
         self.nodes[name] = replace(node, status=node.status.model_copy(update=status))
 
     def said(self, type_: str = "Ready") -> tuple[str, str, str] | None:
-        """Status, reason and message of a condition."""
-        found = conditions.find(self.status.conditions, type_)
-        return None if found is None else (found.status, found.reason, found.message)
+        """A condition's status, reason and message."""
+        match = conditions.find(self.status.conditions, type_)
+        return None if match is None else (match.status, match.reason, match.message)
 
     def _pool(self) -> Pool:
         fixed = {"name": "own", "kind": "local-servers", "scaleOut": "fixed"}

@@ -1,4 +1,4 @@
-"""Everything that a server has stored, as one digest a table: what a refused input must leave as it was."""
+"""Computes a digest of each table in a server's store, to verify that rejected input changes nothing."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from pathlib import Path
 from rmctl.store.maintenance.retention import NAME as SWEPT
 
 PASSING = frozenset({"node_facts", "queue"})
-"""What heartbeats and passes that come and go write by themselves."""
+"""Tables that heartbeats and background reconciles write to."""
 
 
 def tables(folder: Path, *, but: frozenset[str] = frozenset()) -> dict[str, str]:
-    """Read with plain SQLite beside the running server, as anybody may."""
+    """Read the database with plain SQLite while the server is running."""
     with closing(sqlite3.connect(f"file:{folder}/state.db?mode=ro", uri=True)) as connection:
         names = [name for (name,) in connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")]
         return {name: _digest(connection, name) for name in sorted(names) if name not in but}
 
 
 def _digest(connection: sqlite3.Connection, table: str) -> str:
-    """Without the note that the daily sweep leaves a minute after the start, whoever is in the middle of what."""
-    found = connection.execute(f'SELECT * FROM "{table}"')
-    rows = sorted(repr(row) for row in found if table != "meta" or row[0] != SWEPT)
+    """Excludes the marker of the daily sweep, which is written a minute after startup regardless of the test."""
+    cursor = connection.execute(f'SELECT * FROM "{table}"')
+    rows = sorted(repr(row) for row in cursor if table != "meta" or row[0] != SWEPT)
     return f"{len(rows)} rows {hashlib.sha256(chr(0).join(rows).encode()).hexdigest()[:16]}"

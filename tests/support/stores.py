@@ -1,4 +1,4 @@
-"""Which database a test runs on."""
+"""Selects the database backend that a test runs on."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from rmctl.store.environment import Environment
 from rmctl.store.store import Store
 
 only_sqlite = pytest.mark.parametrize("store", ["sqlite"], indirect=True)
-"""For tests that trace the statements of SQLite, read its plans or set its pragmas."""
+"""For tests that trace SQLite statements, inspect query plans or set pragmas."""
 
 
 @contextmanager
 def bypass_writer(store: Store) -> Iterator[Tx]:
-    """A write transaction that the writer, its caches and its listeners know nothing about."""
+    """A write transaction that bypasses the writer, its caches and its listeners."""
     environment = store._environment
     with store.engine.connect() as connection, connection.begin():
         yield Tx(
@@ -33,7 +33,7 @@ def bypass_writer(store: Store) -> Iterator[Tx]:
 
 
 def open_store(folder: Path, environment: Environment) -> Store:
-    """The store of a folder for tests of the parts above it. With RMCTL_POSTGRES=1 it is on PostgreSQL."""
+    """Open a store for tests of the higher layers. Uses PostgreSQL if RMCTL_POSTGRES=1."""
     if os.environ.get("RMCTL_POSTGRES") != "1":
         return Store.open(folder, environment, WATCHES, synchronous="OFF")
     from tests.support import postgres

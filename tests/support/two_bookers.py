@@ -1,6 +1,6 @@
-"""One of several processes that book atoms of one store: `python -m tests.support.two_bookers DATABASE PLACER NAME`.
+"""A process that competes for devices in a shared store: `python -m tests.support.two_bookers DATABASE PLACER NAME`.
 
-Each plans on a view of its own that does not hear of the other's writes, so that the guards have to decide.
+Each process plans on its own view, which never sees the others' writes, so only the store's guards prevent conflicts.
 """
 
 from __future__ import annotations
@@ -32,49 +32,49 @@ LIMITS = {"rmctl/cap.devices.limits": "1"}
 
 
 def prepare(data: Path) -> None:
-    """A hundred atoms on ten nodes."""
+    """Create ten nodes with ten GPUs each."""
     store = Store.open(data, Threads(), WATCHES, synchronous="OFF")
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     for number in range(NODES):
         name = f"n{number}"
-        cards = tuple(Device(f"{name}-{at}", "gpu") for at in range(ATOMS))
+        devices = tuple(Device(f"{name}-{index}", "gpu") for index in range(ATOMS))
         store.write(lambda tx, n=name: resources.create(tx, Ref("node", n), {"pool": POOL.name}, labels=LIMITS))
         store.write(lambda tx, n=name: ledger.set_room(tx, n, POOL.name, {"vcpu": (1000, 1000)}))
-        store.write(lambda tx, n=name, c=cards: device_bookings.set_devices(tx, n, c))
+        store.write(lambda tx, n=name, c=devices: device_bookings.set_devices(tx, n, c))
     store.close()
 
 
-def a_reservation(name: str, draw: Random) -> Reservation:
-    start = float(draw.randrange(0, 40) * 10)
-    ask = draw.choice(({"class": "gpu", "count": draw.choice((1, 2, 4))}, {"class": "gpu", "units": 400}))
-    document = {"pool": POOL.name, "devices": [ask], "durationSeconds": draw.choice((10, 50, 100))}
+def a_reservation(name: str, rng: Random) -> Reservation:
+    start = float(rng.randrange(0, 40) * 10)
+    ask = rng.choice(({"class": "gpu", "count": rng.choice((1, 2, 4))}, {"class": "gpu", "units": 400}))
+    document = {"pool": POOL.name, "devices": [ask], "durationSeconds": rng.choice((10, 50, 100))}
     spec = ReservationSpec.model_validate(document).model_copy(update={"start": 1000.0 + start})
     return Reservation(Ref("reservation", name, "default"), name, 1, 1, spec, ReservationStatus(), document)
 
 
 def main(database: Path, placer: str, name: str) -> tuple[int, int]:
-    """How many it placed, and how many races it lost."""
+    """Return the number of reservations placed and the number of races lost."""
     store = Store(open_engine(database, synchronous="OFF", module=driver()), Threads(), WATCHES)
     store.start()
     fleet = Fleet(store, Scheduling(placer=placer))
     fleet.hydrate()
     print("ready", flush=True)
     sys.stdin.readline()
-    draw, placed, lost = Random(name), 0, 0
+    rng, placed, lost = Random(name), 0, 0
     policy = policy_of(PoolSpec.model_validate(a_pool()))
     for number in range(REQUESTS):
-        asked = a_reservation(f"{name}-{number}", draw)
+        reservation = a_reservation(f"{name}-{number}", rng)
         excluded: dict[str, str] = {}
         for _ in range(3):
             with fleet.planning():
-                context = PlacerContext(fleet.view, policy, 1000.0, number, dict(excluded), [asked])
-                answer = PLACERS[placer].place(asked, context)
-            if not isinstance(answer, Placed):
+                context = PlacerContext(fleet.view, policy, 1000.0, number, dict(excluded), [reservation])
+                result = PLACERS[placer].place(reservation, context)
+            if not isinstance(result, Placed):
                 break
             try:
-                store.write(lambda tx: [ledger.reserve(tx, c.allocation, c.labels) for c in answer.claims])  # noqa: B023
-            except InsufficientCapacity as short:
-                excluded[short.node] = short.reason
+                store.write(lambda tx: [ledger.reserve(tx, c.allocation, c.labels) for c in result.claims])  # noqa: B023
+            except InsufficientCapacity as shortage:
+                excluded[shortage.node] = shortage.reason
                 lost += 1
             else:
                 placed += 1

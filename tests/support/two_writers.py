@@ -1,6 +1,6 @@
-"""One of several processes that claim from one store: `python -m tests.support.two_writers DATABASE LOG`.
+"""A process that competes for keys in a shared store: `python -m tests.support.two_writers DATABASE LOG`.
 
-It says that it is ready, waits for a line, works until nothing is due, and notes every key that it completed.
+It prints "ready", waits for a line on stdin, drains the queue, and logs every key that it completes.
 """
 
 from __future__ import annotations
@@ -21,24 +21,24 @@ AT_ONCE = 5
 
 
 def driver() -> Any:
-    """One without the WAL-reset race: with it, two writers may corrupt the file."""
+    """A SQLite driver without the WAL-reset race, which lets two writers corrupt the file."""
     return sqlite3 if library_warning() is None else importlib.import_module("pysqlite3.dbapi2")
 
 
 def main(database: Path, log: Path) -> int:
-    """How many keys it completed."""
+    """Return the number of keys completed."""
     environment = Threads()
     store = Store(open_engine(database, synchronous="OFF", module=driver()), environment, WATCHES)
     store.start()
     print("ready", flush=True)
     sys.stdin.readline()
     completed = 0
-    with log.open("a") as notes:
+    with log.open("a") as log_file:
         while claims := store.write(
             lambda tx: list(queue.claim(tx, queue.MAIN, AT_ONCE, lambda _: 1.0, lease=queue.Lease(environment.token)))
         ):
             for claim in claims:
-                notes.write(f"{claim.ref.name}\n")
+                log_file.write(f"{claim.ref.name}\n")
                 store.write(lambda tx, claim=claim: queue.settle(tx, claim))  # type: ignore[misc]
                 completed += 1
     store.close()

@@ -1,4 +1,4 @@
-"""Waiting for a state that other processes bring about."""
+"""Polls for a state that another process produces."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import time
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-Answer = TypeVar("Answer")
+T = TypeVar("T")
 PAUSE = 0.05
 
 
-def until(read: Callable[[], Answer], fits: Callable[[Answer], Any] = bool) -> Answer:
-    """The first answer that fits. The time limit of the whole test ends a wait for something that never comes."""
-    while not fits(answer := read()):
+def until(read: Callable[[], T], fits: Callable[[T], Any] = bool) -> T:
+    """Poll `read`, and return the first value that satisfies the predicate. Only the test's timeout ends the wait."""
+    while not fits(value := read()):
         time.sleep(PAUSE)
-    return answer
+    return value

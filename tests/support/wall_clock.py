@@ -1,6 +1,6 @@
-"""A wall clock for processes under test, which the test sets while they run.
+"""A wall clock that a test can set for running processes.
 
-It needs a C compiler.
+Requires a C compiler.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ SOURCE = Path(__file__).with_suffix(".c")
 
 
 class WallClock:
-    """Processes with `environment` read this clock. It goes on at the usual pace, and their monotonic clocks too."""
+    """Processes started with `environment` use this clock. It keeps ticking, and monotonic clocks are unaffected."""
 
     def __init__(self, folder: Path) -> None:
         library = folder / "wall_clock.so"
@@ -27,6 +27,6 @@ class WallClock:
 
     def set(self, now: str) -> None:
         """`now` is an RFC 3339 time."""
-        ahead = datetime.fromisoformat(now).timestamp() - time.time()
+        offset = datetime.fromisoformat(now).timestamp() - time.time()
         with self._file.open("r+b") as file:
-            file.write(struct.pack("q", int(ahead * 1_000_000_000)))
+            file.write(struct.pack("q", int(offset * 1_000_000_000)))

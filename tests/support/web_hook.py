@@ -15,7 +15,7 @@ from threading import Thread
 from typing import Any
 
 Service = Callable[[Any, int], tuple[int, bool]]
-"""From a body and its size in bytes to the status code, and whether the message was really taken."""
+"""Maps a body and its size in bytes to the status code and whether the message was actually delivered."""
 POLL_SECONDS = 0.02
 
 
@@ -24,7 +24,7 @@ def anything(_body: Any, _size: int) -> tuple[int, bool]:
 
 
 def slack(body: Any, _size: int) -> tuple[int, bool]:
-    """Cuts text beyond 40,000 characters without an error."""
+    """Silently truncates text after 40,000 characters."""
     return (200, len(body["text"]) <= 40_000) if body.get("text") else (400, False)
 
 
@@ -33,7 +33,7 @@ def discord(body: Any, _size: int) -> tuple[int, bool]:
 
 
 def teams(body: Any, size: int) -> tuple[int, bool]:
-    """A workflow answers 202 before it looks at the message."""
+    """A Teams workflow returns 202 before it validates the message."""
     cards = body.get("attachments", ())
     valid = all(
         card["contentType"] == "application/vnd.microsoft.card.adaptive"
@@ -61,7 +61,7 @@ def pagerduty(body: Any, size: int) -> tuple[int, bool]:
 
 @contextmanager
 def a_hook(service: Service = anything, tls: ssl.SSLContext | None = None) -> Iterator[tuple[str, queue.Queue[Any]]]:
-    """The URL of a webhook, and the headers and body of each message that it took."""
+    """Yield a webhook URL, and a queue with the headers and body of each delivered message."""
     calls: queue.Queue[Any] = queue.Queue()
 
     class Hook(BaseHTTPRequestHandler):
@@ -69,8 +69,8 @@ def a_hook(service: Service = anything, tls: ssl.SSLContext | None = None) -> It
             data = self.rfile.read(int(self.headers["Content-Length"]))
             body = json.loads(data)
             is_json = self.headers["Content-Type"] == "application/json"
-            status, taken = service(body, len(data)) if is_json else (400, False)
-            if taken:
+            status, delivered = service(body, len(data)) if is_json else (400, False)
+            if delivered:
                 calls.put(({**self.headers, "path": self.path}, body))
             self.send_response(status)
             self.end_headers()
@@ -87,7 +87,7 @@ def a_hook(service: Service = anything, tls: ssl.SSLContext | None = None) -> It
 
 @contextmanager
 def a_trickle(start: bytes) -> Iterator[tuple[int, queue.Queue[str]]]:
-    """The port of a server that sends `start` and then one byte after another, without end.
+    """Yield the port of a server that sends `start` and then trickles bytes forever.
 
     The queue gets "connected" and "disconnected" for each client.
     """

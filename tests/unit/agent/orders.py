@@ -1,4 +1,4 @@
-"""Orders for tests: name only what the test is about."""
+"""A builder for the start requests in agent tests."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from rmctl.agent.order import Order
 
 
 def an_order(**fields: Any) -> Order:
-    known = {
+    defaults = {
         "job": "ch-1.primary.encode",
         "job_uid": "u1",
         "instance": "u1-1-1",
@@ -16,4 +16,4 @@ def an_order(**fields: Any) -> Order:
         "attempt": 1,
         "command": ("true",),
     }
-    return Order(**(known | fields))
+    return Order(**(defaults | fields))

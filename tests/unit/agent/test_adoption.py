@@ -1,4 +1,4 @@
-"""What the files of an instance say about it when its agent begins anew."""
+"""Recovering an instance's state from its files after an agent restart."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rmctl.resources.records.agent_report import Instance
 from tests.unit.agent.orders import an_order
 
 GONE = 2**22 - 3
-"""A pid that no process has: above what the kernel gives out by default."""
+"""An unused pid, above the kernel's default maximum."""
 
 
 def a_folder(path: Path, **files: Any) -> Folder:
@@ -28,8 +28,8 @@ def a_folder(path: Path, **files: Any) -> Folder:
 
 
 def seen(folder: Folder) -> Instance | None:
-    found = read_instance(folder, "node-a")
-    return None if found is None else found.facts
+    instance = read_instance(folder, "node-a")
+    return None if instance is None else instance.facts
 
 
 SHIM = {"pid": GONE, "start_time": 1, "boot_id": boot_id()}
@@ -37,21 +37,21 @@ JOB = {"pid": GONE, "start_time": 1, "at": 100.0, "started": 1.0}
 EXIT = {"code": 3, "signal": None, "at": 107.5, "ran_seconds": 7.5, "reason": ""}
 
 
-def test_a_folder_without_an_order_is_nothing(tmp_path: Path):
+def test_a_directory_without_a_start_request_is_ignored(tmp_path: Path):
     folder = Folder(tmp_path / "u1-1-1")
     folder.path.mkdir()
     assert seen(folder) is None
 
 
-def test_a_start_that_was_never_carried_out_is_nothing(tmp_path: Path):
+def test_a_start_that_was_never_executed_is_ignored(tmp_path: Path):
     assert seen(a_folder(tmp_path)) is None
 
 
-def test_a_shim_that_died_before_its_job_ran_is_nothing(tmp_path: Path):
+def test_a_shim_that_died_before_its_job_started_is_ignored(tmp_path: Path):
     assert seen(a_folder(tmp_path, shim=SHIM)) is None
 
 
-def test_an_end_that_was_written_is_told_with_its_own_time(tmp_path: Path):
+def test_a_recorded_exit_is_reported_with_its_original_timestamp(tmp_path: Path):
     facts = seen(a_folder(tmp_path, shim=SHIM, job=JOB, exit=EXIT, ready={"at": 101.0}))
     assert facts is not None
     assert (facts.state, facts.code, facts.at, facts.ran_seconds, facts.ready_at) == ("exited", 3, 107.5, 7.5, 101.0)
@@ -65,27 +65,27 @@ def test_an_end_that_was_written_is_told_with_its_own_time(tmp_path: Path):
     )
 
 
-def test_after_a_reboot_the_job_ended_with_the_machine(tmp_path: Path):
+def test_a_job_is_reported_as_exited_after_a_reboot(tmp_path: Path):
     facts = seen(a_folder(tmp_path, shim=SHIM | {"boot_id": "another"}, job=JOB))
     assert facts is not None
     assert (facts.state, facts.code, facts.signal, facts.reason) == ("exited", None, None, "node restarted")
 
 
-def test_a_pid_that_another_process_has_now_is_left_alone(tmp_path: Path):
-    """The pid of this very test, which began at another time than the job did."""
-    mine = {"pid": os.getpid(), "start_time": (start_time(os.getpid()) or 0) - 1, "at": 100.0, "started": 1.0}
-    facts = seen(a_folder(tmp_path, shim=SHIM, job=mine))
+def test_a_reused_pid_is_not_adopted(tmp_path: Path):
+    """Uses the test's own pid, with a start time that differs from the job's."""
+    reused_pid = {"pid": os.getpid(), "start_time": (start_time(os.getpid()) or 0) - 1, "at": 100.0, "started": 1.0}
+    facts = seen(a_folder(tmp_path, shim=SHIM, job=reused_pid))
     assert facts is not None
     assert (facts.state, facts.reason) == ("exited", "its shim was killed")
 
 
-def test_an_end_found_once_is_the_same_when_it_is_looked_for_again(tmp_path: Path):
+def test_an_inferred_exit_is_stable_across_reads(tmp_path: Path):
     folder = a_folder(tmp_path, shim=SHIM, job=JOB)
     assert seen(folder) == seen(folder)
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b"[]", b"\xff"])
-def test_a_file_that_cannot_be_read_counts_as_missing(tmp_path: Path, content: bytes):
+def test_a_corrupt_file_is_treated_as_missing(tmp_path: Path, content: bytes):
     folder = a_folder(tmp_path, shim=SHIM, job=JOB)
     (folder.path / "exit.json").write_bytes(content)
     facts = seen(folder)
@@ -118,7 +118,7 @@ def test_a_cause_recorded_before_the_signal_outlives_the_shim(tmp_path: Path, bo
     assert (read_json(folder.path / "exit.json") or {}).keys() == EXIT.keys(), "an older agent rejects other fields"
 
 
-def test_the_reason_of_an_older_shim_is_left_to_the_server(tmp_path: Path):
+def test_an_older_shims_exit_reason_is_passed_through_without_a_cause(tmp_path: Path):
     facts = seen(a_folder(tmp_path, shim=SHIM, job=JOB, exit=EXIT | {"reason": "cut off from the server"}))
     assert facts is not None
     assert (facts.cause, facts.reason) == (None, "cut off from the server")

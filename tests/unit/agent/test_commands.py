@@ -1,4 +1,4 @@
-"""Commands on an agent whose disk is full."""
+"""Command handling on an agent whose disk is full."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class FullJournal(Journal):
 
 
 class Stopping(Supervisor):
-    """Notes the instances that it is asked to stop."""
+    """Records the instances that it is asked to stop."""
 
     stopped: tuple[str, ...] = ()
 
@@ -35,7 +35,7 @@ class Stopping(Supervisor):
         return Applied()
 
 
-async def test_a_stop_that_cannot_be_recorded_is_carried_out_and_asked_for_again(tmp_path: Path) -> None:
+async def test_a_stop_that_cannot_be_journaled_is_executed_and_reported_as_deferred(tmp_path: Path) -> None:
     journal = FullJournal(tmp_path / "journal")
     outbox = Outbox(journal)
     images = Images("none")

@@ -1,4 +1,4 @@
-"""Where an agent may dial, and what it takes for a token."""
+"""Parsing of the agent's server address and join token."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ DIGEST = "0f" * 32
         ("tls://127.0.0.1:7071", Target("127.0.0.1:7071", "127.0.0.1", 7071)),
     ],
 )
-def test_off_this_machine_and_where_it_is_asked_for_a_server_is_dialled_over_tls(address: str, dialled: Target):
-    """A host in the target says so."""
+def test_remote_and_tls_scheme_addresses_are_dialed_over_tls(address: str, dialled: Target):
+    """A target has a host only if it uses TLS."""
     assert target(address) == dialled
 
 
@@ -39,12 +39,12 @@ def test_off_this_machine_and_where_it_is_asked_for_a_server_is_dialled_over_tls
         ("http://x", "neither unix:/path nor HOST:PORT"),
     ],
 )
-def test_other_addresses_are_refused(address: str, words: str):
+def test_invalid_addresses_are_rejected(address: str, words: str):
     with pytest.raises(SettingsRefused, match=words):
         target(address)
 
 
-def test_a_token_may_carry_the_digest_of_a_ca():
+def test_a_token_may_include_a_ca_digest():
     assert (parse_token("a" * 43), parse_token(f"{'a' * 43}.{DIGEST}\n")) == (
         Token("a" * 43, ""),
         Token("a" * 43, DIGEST),
@@ -52,13 +52,13 @@ def test_a_token_may_carry_the_digest_of_a_ca():
 
 
 @pytest.mark.parametrize("text", ["", "short", "with space" * 3, f"{'a' * 43}.abc", f"{'a' * 43}.{DIGEST}.x"])
-def test_what_is_no_token_is_refused_and_not_repeated(text: str):
+def test_a_malformed_token_is_rejected_without_being_echoed(text: str):
     with pytest.raises(SettingsRefused) as refusal:
         parse_token(text)
     assert str(refusal.value) == "the join token is malformed: create one with `rmctl node token NODE`"
 
 
-def test_the_credential_is_made_once_and_only_its_owner_reads_it(tmp_path):
+def test_the_credential_is_generated_once_and_readable_only_by_its_owner(tmp_path):
     path = tmp_path / "credential"
-    made = load_credential(path)
-    assert (load_credential(path), len(made) >= 43, path.stat().st_mode & 0o777) == (made, True, 0o600)
+    credential = load_credential(path)
+    assert (load_credential(path), len(credential) >= 43, path.stat().st_mode & 0o777) == (credential, True, 0o600)

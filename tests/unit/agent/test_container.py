@@ -1,4 +1,4 @@
-"""An agent as process 1, in a process namespace of its own."""
+"""The agent as PID 1 in its own PID namespace."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ sys.exit(run_below_init(run))
 
 
 @pytest.mark.needs("user-namespaces")
-def test_process_1_reaps_orphans_and_forwards_signals() -> None:
+def test_pid_1_reaps_orphans_and_forwards_signals() -> None:
     if subprocess.run([*APART, "true"], capture_output=True, check=False).returncode:
-        print("no process namespace may be made here")
+        print("cannot create a PID namespace on this host")
         return
-    ran = subprocess.run([*APART, sys.executable, "-c", STORY], capture_output=True, text=True, check=False)
-    assert (ran.returncode, ran.stderr) == (7, "")
+    result = subprocess.run([*APART, sys.executable, "-c", STORY], capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stderr) == (7, "")

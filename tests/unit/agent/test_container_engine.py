@@ -1,4 +1,4 @@
-"""Where the engine is looked for, the logins for its registries, and the words about a pull."""
+"""Container engine discovery, registry logins, and image pull progress and errors."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ NEEDS_LOGIN = (
         ("none", {"DOCKER_HOST": "unix:///srv/d.sock"}, []),
     ],
 )
-def test_the_setting_goes_before_docker_host_and_that_before_the_usual_places(
+def test_engine_precedence_is_setting_then_docker_host_then_default_sockets(
     setting: str, environment: dict[str, str], found: list[str]
 ):
     check_engine(setting)
@@ -45,12 +45,12 @@ def test_the_setting_goes_before_docker_host_and_that_before_the_usual_places(
 
 
 @pytest.mark.parametrize("setting", ["tcp://engine.invalid:2375", "unix:", "unix:relative", "/srv/e.sock"])
-def test_an_engine_on_another_machine_is_refused(setting: str):
+def test_an_engine_that_is_not_a_local_socket_is_rejected(setting: str):
     with pytest.raises(SettingsRefused, match=f'--engine: "{setting}" is neither unix:/PATH nor none'):
         check_engine(setting)
 
 
-def test_a_login_is_found_by_its_registry(tmp_path: Path):
+def test_a_login_is_looked_up_by_registry(tmp_path: Path):
     stored = {
         "https://index.docker.io/v1/": {"auth": base64.b64encode(b"ana:hub").decode()},
         "registry.example:5000": {"auth": base64.b64encode(b"ana:a:b").decode()},
@@ -59,8 +59,8 @@ def test_a_login_is_found_by_its_registry(tmp_path: Path):
     (tmp_path / "config.json").write_text(json.dumps({"auths": stored}))
 
     def login(image: str, folder: Path = tmp_path) -> Any:
-        found = find_login(image, {"DOCKER_CONFIG": str(folder)}).header
-        return found and json.loads(base64.urlsafe_b64decode(found))
+        header = find_login(image, {"DOCKER_CONFIG": str(folder)}).header
+        return header and json.loads(base64.urlsafe_b64decode(header))
 
     assert login("nginx") == {"username": "ana", "password": "hub", "serveraddress": "docker.io"}
     assert login("registry.example:5000/shop/api:1") == {
@@ -72,7 +72,7 @@ def test_a_login_is_found_by_its_registry(tmp_path: Path):
 
 
 def test_progress_adds_up_the_layers():
-    """As Docker reports them. Unpacking a layer counts its bytes from the start again."""
+    """Uses Docker's event format, in which extracting a layer restarts its byte count."""
     progress = Progress()
     for layer, status, current, total in (
         ("a", "Pulling fs layer", None, None),
@@ -97,12 +97,12 @@ def test_progress_adds_up_the_layers():
         ("open /var/lib/x: permission denied", None),
     ],
 )
-def test_common_failures_have_words_of_their_own(error: str, words: str | None):
+def test_common_pull_failures_have_specific_messages(error: str, words: str | None):
     assert explain("nginx:1.72", error) == f"nginx:1.72: {words or error}"
 
 
 @pytest.mark.parametrize("error", [DENIED, "unauthorized: incorrect username or password"])
-def test_a_refused_login_of_the_job_is_named_as_such(error: str):
+def test_a_rejected_job_login_is_identified_in_the_error(error: str):
     assert explain("shop.example/api:1", error, has_login=True) == (
         "shop.example/api:1: shop.example refuses the job's container.login: its password is wrong, or its user may "
         "not read this image"
@@ -119,12 +119,12 @@ def test_a_refused_login_of_the_job_is_named_as_such(error: str):
         'choosing image instance: no image found in image index for architecture "arm64", variant "v8", OS "linux"',
     ],
 )
-def test_an_image_for_another_architecture_is_a_lasting_failure(error: str):
+def test_an_image_for_another_architecture_is_a_permanent_failure(error: str):
     reason = "nginx:1: the image has no build for this node's CPU architecture"
     assert (is_lasting(error), explain("nginx:1", error)) == (True, reason)
 
 
-def test_an_expired_login_is_a_lasting_failure():
+def test_an_expired_login_is_a_permanent_failure():
     error = "reading manifest 1 in shop.example/api: denied: Your authorization token has expired."
     assert is_lasting(error)
     assert explain("shop.example/api:1", error, has_login=True) == (
@@ -143,5 +143,5 @@ def test_an_expired_login_is_a_lasting_failure():
         ("open /var/lib/x: permission denied: try again", False),
     ],
 )
-def test_only_a_denial_by_the_registry_is_a_lasting_failure(error: str, *, lasting: bool):
+def test_a_denial_is_permanent_only_if_it_comes_from_the_registry(error: str, *, lasting: bool):
     assert is_lasting(error) == lasting

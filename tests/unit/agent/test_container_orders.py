@@ -1,4 +1,4 @@
-"""The order for a container, as the engine's API describes it."""
+"""Translation of a start request into the container engine's API settings."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ GPU = "GPU-7c1e2f3a-1111-2222-3333-444455556666"
 
 
 def test_a_container_gets_its_gpus_volumes_and_ports():
-    chosen = Container(
+    container = Container(
         volumes={"/data": "db", "/log": "/var/log"}, inner_ports={"8101/tcp": 80}, network="bridge", user="7"
     )
-    order = an_order(image="nginx", ports=("8101/tcp", "53/udp"), container=chosen, devices=(GPU, "sdi-1"))
+    order = an_order(image="nginx", ports=("8101/tcp", "53/udp"), container=container, devices=(GPU, "sdi-1"))
     settings = settings_of(order, {"A": "b"}, ["/jobs/x:/rmctl", "/sockets/x:/run/rmctl:ro"], "10.0.0.7")
     host = settings["HostConfig"]
     assert (settings["Env"], settings["User"]) == (["A=b"], "7")
@@ -35,12 +35,12 @@ def test_a_container_gets_its_gpus_volumes_and_ports():
 
 
 @pytest.mark.parametrize(("given", "inside"), [("www", "/rmctl/www"), ("/srv", "/srv"), (".", None)])
-def test_the_working_folder_is_that_of_the_job_or_one_of_the_image(given: str, inside: str | None):
+def test_the_working_directory_is_in_the_job_directory_or_in_the_image(given: str, inside: str | None):
     settings = settings_of(an_order(image="nginx", working_dir=given), {}, [], "localhost")
     assert settings.get("WorkingDir") == inside
 
 
-def test_two_ports_of_the_node_lead_to_one_of_the_container():
+def test_two_host_ports_can_map_to_one_container_port():
     order = an_order(image="nginx", ports=("80/tcp", "8101/tcp"), container=Container(inner_ports={"8101/tcp": 80}))
     assert settings_of(order, {}, [], "localhost")["HostConfig"]["PortBindings"] == {
         "80/tcp": [{"HostIp": "", "HostPort": "80"}, {"HostIp": "", "HostPort": "8101"}]
@@ -54,7 +54,7 @@ def test_a_container_with_a_memory_limit_gets_no_swap():
     assert translate_settings("i1", settings)["resource_limits"] == {"memory": {"limit": limit, "swap": limit}}
 
 
-def test_both_apis_get_the_cpuset_beside_the_memory_limit():
+def test_both_apis_get_the_cpuset_and_the_memory_limit():
     settings = settings_of(an_order(image="nginx", memory_mib=1, devices=(GPU,)), {}, [], "localhost", "2-3")
     limits = {"memory": {"limit": 2**20, "swap": 2**20}, "cpu": {"cpus": "2-3"}}
     assert (settings["HostConfig"]["CpusetCpus"], translate_settings("i1", settings)["resource_limits"]) == (
@@ -91,6 +91,6 @@ def test_only_the_agents_own_paths_are_relabelled_for_selinux_in_podmans_api():
     }
 
 
-def test_the_engine_knows_the_grace_period_of_a_container():
+def test_the_grace_period_is_passed_to_the_engine():
     settings = settings_of(an_order(image="nginx", stop_grace_seconds=119.5, devices=(GPU,)), {}, [], "localhost")
     assert (settings["StopTimeout"], translate_settings("i1", settings)["stop_timeout"]) == (120, 120)

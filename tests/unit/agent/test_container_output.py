@@ -1,4 +1,4 @@
-"""The output of a container after the connection to its engine was lost."""
+"""Recovering a container's output after the engine connection drops."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def lines(begin: int, end: int) -> bytes:
         pytest.param(lines(0, 2000), b"", GAP, id="emptied"),
     ],
 )
-def test_the_log_of_the_engine_fills_the_gap_once(heard: bytes, log: bytes, missed: bytes) -> None:
+def test_missed_output_is_backfilled_from_the_engine_log_once(heard: bytes, log: bytes, missed: bytes) -> None:
     written = bytearray()
     relay = Relay(written.extend)
     relay.follow(iter([heard]))
@@ -31,7 +31,7 @@ def test_the_log_of_the_engine_fills_the_gap_once(heard: bytes, log: bytes, miss
     assert written == heard + missed
 
 
-def test_a_log_that_spells_the_output_differently_is_read_by_time() -> None:
+def test_backfill_falls_back_to_timestamps_if_the_log_is_encoded_differently() -> None:
     """Docker replaces bytes that are not UTF-8."""
     written = bytearray()
     relay = Relay(written.extend)

@@ -30,10 +30,10 @@ class Node:
         path.write_text(f"#!/bin/sh\n{body}\n")
         path.chmod(mode)
 
-    def login(self, config: Any, image: str = "r.example/app", given: str = "") -> tuple[Any, str]:
+    def login(self, config: Any, image: str = "r.example/app", job_login: str = "") -> tuple[Any, str]:
         (self.directory / "config.json").write_text(json.dumps(config))
         environment = {"DOCKER_CONFIG": str(self.directory), "PATH": f"{self.directory}:{os.defpath}"}
-        header, problem = find_login(image, environment, given)
+        header, problem = find_login(image, environment, job_login)
         return header and json.loads(base64.urlsafe_b64decode(header)), problem
 
 
@@ -42,13 +42,13 @@ def node(tmp_path: Path) -> Node:
     return Node(tmp_path)
 
 
-def test_the_job_goes_before_the_registrys_helper_then_the_store_then_auths(node: Node) -> None:
+def test_login_precedence_is_job_then_registry_helper_then_store_then_auths(node: Node) -> None:
     node.helper("own", ECHO)
     node.helper("store", ECHO)
     auths = {host: {"auth": base64.b64encode(b"file:pw").decode()} for host in ("r.example", "plain.example")}
     config = {"credHelpers": {"r.example": "own", "plain.example": ""}, "credsStore": "store", "auths": auths}
-    asked = [("r.example/a", "job:pw"), ("r.example/a", ""), ("nginx", ""), ("plain.example/a", "")]
-    assert [tuple(node.login(config, *ask)[0].values()) for ask in asked] == [
+    cases = [("r.example/a", "job:pw"), ("r.example/a", ""), ("nginx", ""), ("plain.example/a", "")]
+    assert [tuple(node.login(config, *case)[0].values()) for case in cases] == [
         ("job", "pw", "r.example"),
         ("own", "for r.example", "r.example"),
         ("store", "for https://index.docker.io/v1/", "docker.io"),
@@ -56,7 +56,7 @@ def test_the_job_goes_before_the_registrys_helper_then_the_store_then_auths(node
     ]
 
 
-def test_an_identity_token_is_passed_as_one(node: Node) -> None:
+def test_an_identity_token_is_passed_in_the_identitytoken_field(node: Node) -> None:
     node.helper("a", """echo '{"Username": "<token>", "Secret": "refresh"}'""")
     assert node.login({"credsStore": "a"}) == ({"identitytoken": "refresh", "serveraddress": "r.example"}, "")
 
@@ -84,7 +84,7 @@ def test_a_failure_is_explained_without_the_helpers_output(
     assert capfd.readouterr() == ("", "")
 
 
-def test_a_helper_that_cannot_run_is_named_and_auths_still_apply(node: Node) -> None:
+def test_a_helper_that_cannot_run_is_reported_and_auths_still_apply(node: Node) -> None:
     config = {"credsStore": "a", "auths": {"r.example": {"auth": base64.b64encode(b"file:pw").decode()}}}
     stored = {"username": "file", "password": "pw", "serveraddress": "r.example"}
     assert node.login(config) == (stored, "docker-credential-a is not on the agent's PATH; install it on the node")
@@ -104,5 +104,5 @@ def test_a_helper_that_hangs_is_killed_with_its_children(node: Node, monkeypatch
 @pytest.mark.parametrize(
     "config", [[], {"credHelpers": []}, {"credsStore": 5}, {"auths": {"r.example": {"auth": "a"}}}]
 )
-def test_a_malformed_configuration_gives_no_login(node: Node, config: Any) -> None:
+def test_a_malformed_configuration_yields_no_login(node: Node, config: Any) -> None:
     assert node.login(config) == ("", "")

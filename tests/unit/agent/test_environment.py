@@ -1,4 +1,4 @@
-"""What a job is told, and what is filled in for it."""
+"""A job's environment variables, and the expansion of references in its spec."""
 
 from __future__ import annotations
 
@@ -26,39 +26,43 @@ VALUES = {"param.rate": "4500", "param.other": "${param.rate}", "node.address": 
         ("${param.other}", "${param.rate}"),
     ],
 )
-def test_references_are_filled_in_once(text: str, becomes: str):
+def test_references_are_not_expanded_recursively(text: str, becomes: str):
     assert fill(text, VALUES, "command[0]") == becomes
 
 
 @pytest.mark.parametrize("text", ["${param.nope}", "${HOME}", "${}", "${node.name}"])
-def test_an_unknown_reference_is_refused_with_its_place(text: str):
+def test_an_unknown_reference_is_rejected_with_its_field_path(text: str):
     with pytest.raises(InvalidSpec, match=r"^env\.X: unknown reference \$\{"):
         fill(text, VALUES, "env.X")
 
 
-def test_command_environment_and_probes_are_filled_in():
+def test_references_are_expanded_in_command_environment_and_probes():
     probe = Probe(http="http://${node.address}:8201/")
     order = an_order(command=("a", "${param.n}"), env={"B": "${param.n}"}, parameters={"n": "1"}, readiness=probe)
-    done = resolve_references(order, "10.0.0.9")
-    assert done.readiness is not None
-    assert (done.command, done.env, done.readiness.http) == (("a", "1"), {"B": "1"}, "http://10.0.0.9:8201/")
+    resolved = resolve_references(order, "10.0.0.9")
+    assert resolved.readiness is not None
+    assert (resolved.command, resolved.env, resolved.readiness.http) == (
+        ("a", "1"),
+        {"B": "1"},
+        "http://10.0.0.9:8201/",
+    )
 
 
-def test_an_ipv6_address_stands_in_brackets_in_a_url_alone():
+def test_an_ipv6_address_is_bracketed_only_in_urls():
     probe = Probe(http="http://${node.address}:8201/")
-    done = resolve_references(an_order(command=("serve", "${node.address}"), readiness=probe), "::1")
-    assert done.readiness is not None
-    assert (done.command, done.readiness.http) == (("serve", "::1"), "http://[::1]:8201/")
+    resolved = resolve_references(an_order(command=("serve", "${node.address}"), readiness=probe), "::1")
+    assert resolved.readiness is not None
+    assert (resolved.command, resolved.readiness.http) == (("serve", "::1"), "http://[::1]:8201/")
 
 
 @pytest.mark.req("F334")
-def test_the_target_of_a_move_has_the_role_of_its_job():
-    built = build(an_order(instance_key="primary@3f9c1e2a"), {}, {}, address="")
-    assert (built["NORSK_RUNTIME_ROLE"], built["RM_RUNTIME_ROLE"]) == ("primary", "primary")
+def test_a_migration_target_has_its_jobs_role():
+    env = build(an_order(instance_key="primary@3f9c1e2a"), {}, {}, address="")
+    assert (env["NORSK_RUNTIME_ROLE"], env["RM_RUNTIME_ROLE"]) == ("primary", "primary")
 
 
-def test_of_the_agents_environment_only_a_few_names_are_passed_on():
-    own = {
+def test_only_allowlisted_variables_are_inherited_from_the_agent():
+    agent_env = {
         "PATH": "/bin",
         "HOME": "/h",
         "USER": "u",
@@ -68,8 +72,8 @@ def test_of_the_agents_environment_only_a_few_names_are_passed_on():
         "LD_PRELOAD": "x",
         "A": "b",
     }
-    built = build(an_order(env={"HOME": "/mine"}), {"KEY": "s"}, own, address="127.0.0.11", socket="/s/1")
-    assert built == {
+    env = build(an_order(env={"HOME": "/mine"}), {"KEY": "s"}, agent_env, address="127.0.0.11", socket="/s/1")
+    assert env == {
         "PATH": "/bin",
         "HOME": "/mine",
         "USER": "u",
@@ -88,9 +92,9 @@ def test_of_the_agents_environment_only_a_few_names_are_passed_on():
     }
 
 
-def test_a_job_knows_its_number_and_its_first_port():
-    built = build(an_order(env={"RM_MEMBER": "3"}, ports=("8103/tcp", "9103/udp")), {}, {}, address="127.0.0.11")
-    assert (built["RM_MEMBER"], built["RM_PORT"]) == ("3", "8103")
+def test_the_environment_has_the_member_number_and_first_port():
+    env = build(an_order(env={"RM_MEMBER": "3"}, ports=("8103/tcp", "9103/udp")), {}, {}, address="127.0.0.11")
+    assert (env["RM_MEMBER"], env["RM_PORT"]) == ("3", "8103")
 
 
 @pytest.mark.parametrize(
@@ -103,23 +107,23 @@ def test_a_job_knows_its_number_and_its_first_port():
         ({"parameters": {"a-b": "1", "a.b": "2"}}, {}, 'parameters: "a-b" and "a.b" both become RM_PARAM_A_B'),
     ],
 )
-def test_names_that_a_job_may_not_set_are_refused(fields: dict[str, Any], secrets: dict[str, str], words: str):
+def test_reserved_and_invalid_variables_are_rejected(fields: dict[str, Any], secrets: dict[str, str], words: str):
     with pytest.raises(InvalidSpec) as refusal:
         build(an_order(**fields), secrets, {}, address="")
     assert str(refusal.value).startswith(words)
 
 
-def test_parameters_are_spelled_in_capitals():
-    built = build(an_order(parameters={"bit-rate": "4500", "été": "x"}), {}, {}, address="")
-    assert {name: text for name, text in built.items() if name.startswith("RM_PARAM_")} == {
+def test_parameter_names_are_uppercased():
+    env = build(an_order(parameters={"bit-rate": "4500", "été": "x"}), {}, {}, address="")
+    assert {name: text for name, text in env.items() if name.startswith("RM_PARAM_")} == {
         "RM_PARAM_BIT_RATE": "4500",
         "RM_PARAM__T_": "x",
     }
 
 
-def test_a_job_is_told_which_devices_it_got():
-    told = build(an_order(devices=("GPU-a", "GPU-b"), gpu_index=3), {}, {}, address="")
-    assert (told["RM_DEVICES"], told["RM_GPU_INDEX"]) == ("GPU-a,GPU-b", "3")
+def test_the_environment_lists_the_assigned_devices():
+    env = build(an_order(devices=("GPU-a", "GPU-b"), gpu_index=3), {}, {}, address="")
+    assert (env["RM_DEVICES"], env["RM_GPU_INDEX"]) == ("GPU-a,GPU-b", "3")
     assert not {"RM_DEVICES", "RM_GPU_INDEX"} & set(build(an_order(), {}, {}, address=""))
 
 

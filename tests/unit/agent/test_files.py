@@ -35,15 +35,17 @@ except OSError as error:
 
 @pytest.mark.needs("user-namespaces")
 def test_a_reserved_file_is_written_on_a_full_disk(tmp_path: Path) -> None:
-    apart = ["unshare", "--map-root-user", "--mount"]
-    if subprocess.run([*apart, "mount", "-t", "tmpfs", "tmpfs", "/mnt"], capture_output=True, check=False).returncode:
-        print("no file system may be mounted here")
+    unshare = ["unshare", "--map-root-user", "--mount"]
+    if subprocess.run([*unshare, "mount", "-t", "tmpfs", "tmpfs", "/mnt"], capture_output=True, check=False).returncode:
+        print("cannot mount a file system on this host")
         return
-    told = subprocess.run([*apart, sys.executable, "-c", STORY, tmp_path], capture_output=True, text=True, check=False)
-    assert told.stdout.splitlines() == ['{"code":3}', str(errno.ENOSPC)], told.stderr
+    result = subprocess.run(
+        [*unshare, sys.executable, "-c", STORY, tmp_path], capture_output=True, text=True, check=False
+    )
+    assert result.stdout.splitlines() == ['{"code":3}', str(errno.ENOSPC)], result.stderr
 
 
-def test_a_file_has_its_new_content_alone_whatever_was_reserved(tmp_path: Path) -> None:
+def test_a_replaced_file_contains_none_of_the_reserved_padding(tmp_path: Path) -> None:
     reserve(tmp_path / "a")
     assert (tmp_path / "a.new").stat().st_size == RESERVED_BYTES
     replace_json(tmp_path / "a", {"b": 1})

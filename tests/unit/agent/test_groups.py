@@ -1,4 +1,4 @@
-"""Control groups that bound the memory of jobs, on folders that look like the kernel's."""
+"""Per-job cgroups, tested against directories that mimic the cgroup file system."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ MIB = 1024 * 1024
 
 
 def a_machine(folder: Path, *, group: str = "/system.slice/rmctl-agent.service/agent", controllers: str = "cpu memory"):
-    """What /proc/self/cgroup says, and the unit's folder below the hierarchy."""
-    told = folder / "cgroup"
-    told.write_text(f"12:cpu:/\n0::{group}\n")
+    """Create a fake /proc/self/cgroup, and the unit's directory in a fake cgroup hierarchy."""
+    proc_cgroup = folder / "cgroup"
+    proc_cgroup.write_text(f"12:cpu:/\n0::{group}\n")
     unit = folder / "fs" / group.rpartition("/")[0].lstrip("/")
     unit.mkdir(parents=True)
     (unit / "cgroup.controllers").write_text(f"{controllers}\n")
     (unit / "cgroup.subtree_control").write_text("")
-    return str(told), str(folder / "fs"), unit
+    return str(proc_cgroup), str(folder / "fs"), unit
 
 
 def a_group(root: Path, *, kills: int = 0) -> Path:
@@ -35,9 +35,9 @@ def a_group(root: Path, *, kills: int = 0) -> Path:
     return group
 
 
-def test_an_agent_in_a_group_of_its_own_may_make_others_beside_it(tmp_path: Path):
-    told, hierarchy, unit = a_machine(tmp_path)
-    assert cgroups.delegated(told, hierarchy) == str(unit)
+def test_an_agent_in_a_delegated_subgroup_can_create_sibling_cgroups(tmp_path: Path):
+    proc_cgroup, hierarchy, unit = a_machine(tmp_path)
+    assert cgroups.delegated(proc_cgroup, hierarchy) == str(unit)
     assert (unit / "cgroup.subtree_control").read_text() == "+memory"
 
 
@@ -46,14 +46,14 @@ def test_an_agent_in_a_group_of_its_own_may_make_others_beside_it(tmp_path: Path
     [{"group": "/system.slice/rmctl-agent.service"}, {"group": "/"}, {"controllers": "cpu"}],
     ids=["an older systemd", "no unit", "no memory controller"],
 )
-def test_elsewhere_there_are_none(tmp_path: Path, machine: dict[str, str]):
-    told, hierarchy, _ = a_machine(tmp_path, **machine)
-    assert cgroups.delegated(told, hierarchy) == ""
+def test_no_cgroups_are_created_without_delegation(tmp_path: Path, machine: dict[str, str]):
+    proc_cgroup, hierarchy, _ = a_machine(tmp_path, **machine)
+    assert cgroups.delegated(proc_cgroup, hierarchy) == ""
     assert cgroups.delegated(str(tmp_path / "none"), hierarchy) == ""
     assert cgroups.make("", "i-1", 512) == ""
 
 
-def test_a_group_is_bounded_by_what_the_job_asks_for(tmp_path: Path):
+def test_the_cgroup_memory_limit_is_the_jobs_request(tmp_path: Path):
     group = a_group(tmp_path)
     assert cgroups.make(str(tmp_path), "i-1", 512) == str(group)
     written = {name: (group / name).read_text() for name in ("memory.max", "memory.oom.group", "memory.swap.max")}
@@ -76,12 +76,12 @@ def test_the_memory_limit_applies_without_the_cpuset_controller(tmp_path: Path):
     assert (group / "memory.max").read_text() == str(512 * MIB)
 
 
-def test_where_the_kernel_gives_none_a_job_runs_without(tmp_path: Path):
+def test_a_job_runs_without_a_cgroup_if_the_kernel_provides_none(tmp_path: Path):
     assert cgroups.make(str(tmp_path), "i-1", 512) == ""
     assert not (tmp_path / "job-i-1").exists()
 
 
-def test_empty_groups_are_swept(tmp_path: Path):
+def test_empty_cgroups_are_swept(tmp_path: Path):
     (tmp_path / "job-old").mkdir()
     (tmp_path / "agent").mkdir()
     a_group(tmp_path)
@@ -98,7 +98,7 @@ def test_empty_groups_are_swept(tmp_path: Path):
         (1, signal.SIGTERM, ""),
     ],
 )
-def test_a_job_enters_its_group_and_its_end_says_when_it_took_too_much(
+def test_a_job_joins_its_cgroup_and_an_oom_kill_is_reported(
     tmp_path: Path, kills: int, number: signal.Signals, reason: str
 ):
     group = a_group(tmp_path, kills=kills)
@@ -107,13 +107,13 @@ def test_a_job_enters_its_group_and_its_end_says_when_it_took_too_much(
     folder.create({})
     cwd = os.open(tmp_path, os.O_RDONLY)
     command = ("sh", "-c", f"kill -{number.value} $$")
-    order = {"folder": str(tmp_path / "logs"), "keep": 1 << 20, "secrets": [], "facts": {}}
+    output = {"folder": str(tmp_path / "logs"), "keep": 1 << 20, "secrets": [], "facts": {}}
     started = launch(
-        folder, command=command, env={"PATH": os.defpath}, cwd=cwd, grace=1, fence=None, output=order, group=str(group)
+        folder, command=command, env={"PATH": os.defpath}, cwd=cwd, grace=1, fence=None, output=output, group=str(group)
     )
     os.close(cwd)
     assert isinstance(started, Launched)
     started.shim.wait()
-    end = folder.exit()
-    assert end is not None
-    assert ((group / "cgroup.procs").read_text(), end.signal, end.reason) == ("0", number, reason)
+    exit_status = folder.exit()
+    assert exit_status is not None
+    assert ((group / "cgroup.procs").read_text(), exit_status.signal, exit_status.reason) == ("0", number, reason)

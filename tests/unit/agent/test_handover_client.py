@@ -1,4 +1,4 @@
-"""The module with which a job in Python hands its output over, against the agent's own side."""
+"""The Python handover client, tested against the agent's side of the protocol."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ pytestmark = pytest.mark.anyio
 
 
 async def ignore(_payload: str) -> None:
-    """Takes the place of the report to the server."""
+    """A no-op replacement for reporting to the server."""
 
 
 async def talk(folder: Path, job: Callable[[Handover], Any], command: Callable[[AgentSide], Any], **kind: Any) -> Any:
-    """Run a job in a thread, and a command of the server once the job has connected. Returns both results."""
+    """Run a job in a thread concurrently with a server command, and return both results."""
     (folder / "i1").mkdir()
     agent = AgentSide(Folder(folder / "i1"), folder / "sockets" / "i1", ignore, **kind)
     assert await agent.open()
@@ -46,13 +46,13 @@ async def talk(folder: Path, job: Callable[[Handover], Any], command: Callable[[
     return results["job"], results["command"]
 
 
-def test_a_program_without_an_agent_runs_on_its_own():
+def test_the_client_is_a_no_op_without_an_agent():
     handover = Handover("")
     assert handover.start("payload") is None
     handover.checkpoint(1)
 
 
-async def test_a_position_is_computed_from_the_payload_and_only_when_it_is_needed(tmp_path: Path):
+async def test_the_position_is_computed_lazily_from_the_payload(tmp_path: Path):
     payloads: list[str] = []
 
     def position(payload: str) -> str:
@@ -73,17 +73,17 @@ async def test_a_position_is_computed_from_the_payload_and_only_when_it_is_neede
     assert payloads == ["p"]
 
 
-async def test_a_job_that_connects_during_a_pause_answers_at_a_checkpoint(tmp_path: Path):
-    """It cannot tell a position before it has put something out."""
+async def test_a_job_that_connects_during_a_pause_responds_at_its_next_checkpoint(tmp_path: Path):
+    """A job has no position until it has produced output."""
     outputs: list[int] = []
 
     def job(handover: Handover) -> str | None:
         until(lambda: Folder(tmp_path / "i1").handover() is not None)
         position = handover.start()
         outputs.append(1)
-        asked: list[str] = []
-        while not asked:
-            handover.checkpoint(lambda payload: asked.append(payload) or "2")
+        payloads: list[str] = []
+        while not payloads:
+            handover.checkpoint(lambda payload: payloads.append(payload) or "2")
         return position
 
     async def move(agent: AgentSide) -> Outcome:
@@ -95,7 +95,7 @@ async def test_a_job_that_connects_during_a_pause_answers_at_a_checkpoint(tmp_pa
     assert outputs == [1]
 
 
-async def test_a_payload_that_is_too_long_is_an_error_of_the_program(tmp_path: Path):
+async def test_an_oversized_payload_raises_value_error(tmp_path: Path):
     def job(handover: Handover) -> str:
         with pytest.raises(ValueError, match=r"^payload: at most 65536 bytes, got 65537$") as refusal:
             handover.start("x" * 65537)
@@ -106,29 +106,29 @@ async def test_a_payload_that_is_too_long_is_an_error_of_the_program(tmp_path: P
     await talk(tmp_path, job, nothing, takes_over=True)
 
 
-async def test_a_position_that_is_too_long_aborts_the_move_and_not_the_job(
+async def test_an_oversized_position_aborts_the_migration_but_not_the_job(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ):
-    asked: list[str] = []
+    payloads: list[str] = []
 
     def position(payload: str) -> str:
-        asked.append(payload)
+        payloads.append(payload)
         return "x" * 65537
 
     def job(handover: Handover) -> None:
         handover.start()
-        while not asked:
+        while not payloads:
             handover.checkpoint(position)
 
-    _, refused = await talk(tmp_path, job, lambda agent: agent.pause(1, ""))
-    assert refused.code == "HANDOVER_INVALID_ANSWER"
+    _, rejected = await talk(tmp_path, job, lambda agent: agent.pause(1, ""))
+    assert rejected.code == "HANDOVER_INVALID_ANSWER"
     assert capfd.readouterr().err == "rmctl.handover: position: at most 65536 bytes, got 65537\n"
 
 
-def test_a_copy_of_the_module_needs_the_standard_library_only(tmp_path: Path):
+def test_the_module_can_be_vendored_with_only_the_standard_library(tmp_path: Path):
     shutil.copy(ROOT / "rmctl" / "handover.py", tmp_path)
     code = f"import sys; sys.path.insert(0, {str(tmp_path)!r}); import handover; print(*sys.modules)"
-    ran = subprocess.run([sys.executable, "-I", "-S", "-c", code], capture_output=True, text=True, check=True)
-    roots = {name.partition(".")[0] for name in ran.stdout.split()}
+    result = subprocess.run([sys.executable, "-I", "-S", "-c", code], capture_output=True, text=True, check=True)
+    roots = {name.partition(".")[0] for name in result.stdout.split()}
     assert roots - set(sys.stdlib_module_names) == {"__main__", "handover"} - set(sys.stdlib_module_names)
     assert "typing" not in roots

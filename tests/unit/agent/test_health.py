@@ -1,4 +1,4 @@
-"""What the answers of probes add up to."""
+"""How probe results determine an instance's health."""
 
 from __future__ import annotations
 
@@ -11,30 +11,30 @@ PROBE = Probe(tcp=80, period_seconds=5, grace_seconds=60, failures=3)
 BAD = "tcp 80 refuses"
 
 
-def after(*answers: str | None, start: ProbeHealth | None = None) -> ProbeHealth:
+def after(*results: str | None, start: ProbeHealth | None = None) -> ProbeHealth:
     health = start or ProbeHealth()
-    for problem in answers:
+    for problem in results:
         health = after_readiness_probe(health, PROBE, problem)
     return health
 
 
-def test_without_a_probe_a_job_is_ready_once_it_has_lived_a_second():
+def test_a_job_without_a_probe_is_ready_after_one_second():
     assert [after_time(ProbeHealth(), None, age).ready for age in (0, 0.99, 1, 5)] == [False, False, True, True]
 
 
-def test_with_a_probe_only_a_good_answer_makes_it_ready():
+def test_a_job_with_a_probe_is_ready_only_after_a_success():
     assert [after_time(after(BAD, BAD, BAD, BAD), PROBE, 59).ready, after(BAD, None).ready] == [False, True]
 
 
-def test_not_ready_within_its_grace_it_must_end():
+def test_a_job_fails_if_it_is_not_ready_within_the_grace_period():
     assert after_time(after(BAD), PROBE, 60) == ProbeHealth(failed=f"not ready within 60 s: {BAD}", detail=BAD)
 
 
-def test_once_ready_the_grace_is_over():
+def test_the_grace_period_no_longer_applies_once_the_job_is_ready():
     assert after_time(after(None, BAD, BAD, BAD, BAD), PROBE, 1000).failed == ""
 
 
-def test_misses_in_a_row_make_it_not_ready_and_one_good_answer_takes_that_back():
+def test_consecutive_failures_mark_a_job_unready_and_one_success_restores_it():
     two, three = after(None, BAD, BAD), after(None, BAD, BAD, BAD)
     assert [two.not_ready, three.not_ready, three.failed, after(None, start=three).not_ready] == [
         False,
@@ -45,30 +45,30 @@ def test_misses_in_a_row_make_it_not_ready_and_one_good_answer_takes_that_back()
     assert after(None, BAD, BAD, None, BAD).not_ready is False
 
 
-def alive(*answers: tuple[str | None, float], start: ProbeHealth | None = None) -> ProbeHealth:
-    """Answers of the liveness probe, each with the age of the instance."""
+def alive(*results: tuple[str | None, float], start: ProbeHealth | None = None) -> ProbeHealth:
+    """Apply liveness probe results, each paired with the instance's age."""
     health = after(None) if start is None else start
-    for problem, age in answers:
+    for problem, age in results:
         health = after_liveness_probe(health, PROBE, problem, age)
     return health
 
 
-def test_liveness_counts_from_ready_on():
+def test_liveness_failures_are_ignored_until_the_job_is_ready():
     assert alive(*[(BAD, 100.0)] * 9, start=ProbeHealth()) == ProbeHealth()
 
 
-def test_misses_of_its_liveness_in_a_row_end_it():
+def test_consecutive_liveness_failures_fail_the_job():
     health = after(None)
-    said = []
+    failures = []
     for problem in (None, BAD, BAD, None, BAD, BAD, BAD):
         health = after_liveness_probe(health, PROBE, problem, 5)
-        said.append(health.failed)
-    assert said == ["", "", "", "", "", "", f"no longer alive: {BAD}"]
+        failures.append(health.failed)
+    assert failures == ["", "", "", "", "", "", f"no longer alive: {BAD}"]
 
 
 @pytest.mark.req("S15")
-def test_a_liveness_that_never_answered_well_has_its_grace():
-    """From the start of the instance on, whoever else was restarted meanwhile."""
+def test_the_grace_period_applies_until_the_first_liveness_success():
+    """The grace period counts from the instance's start, regardless of other restarts."""
     early = alive(*[(BAD, 5.0 * n) for n in range(1, 12)])
     assert (early.failed, early.lively_misses) == ("", 0)
     assert alive((BAD, 60), (BAD, 65), start=early).failed == ""

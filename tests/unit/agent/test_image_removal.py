@@ -1,4 +1,4 @@
-"""Which images make room on a full disk."""
+"""Choosing the images to remove when the disk is full."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ def an_image(name: str) -> Image:
     return Image(name, (f"{name}:1",), (f"{name}@sha256:0",))
 
 
-def test_the_oldest_goes_first_and_images_of_others_or_of_containers_stay(tmp_path: Path) -> None:
+def test_unused_images_pulled_by_the_agent_are_removed_oldest_first(tmp_path: Path) -> None:
     times = iter((3.0, 1.0, 2.0))
     pulled = PulledImages(tmp_path / "images.json", lambda: next(times))
-    held = [an_image(name) for name in ("new", "old", "used", "by-hand")]
-    for image in held[:3]:
+    images = [an_image(name) for name in ("new", "old", "used", "by-hand")]
+    for image in images[:3]:
         pulled.add(image.id)
-    for known in (pulled, PulledImages(tmp_path / "images.json")):
-        assert [image.id for image in known.choose(held, {"used"})] == ["old", "new"]
+    for tracker in (pulled, PulledImages(tmp_path / "images.json")):
+        assert [image.id for image in tracker.choose(images, {"used"})] == ["old", "new"]
 
 
-def test_an_image_that_was_removed_and_pulled_by_hand_is_not_ours_any_more(tmp_path: Path) -> None:
+def test_an_image_that_was_removed_and_pulled_manually_is_no_longer_managed(tmp_path: Path) -> None:
     pulled = PulledImages(tmp_path / "images.json")
     pulled.add("a")
     assert (pulled.choose([], ()), pulled.choose([an_image("a")], ())) == ((), ())
 
 
-def test_an_image_without_a_tag_is_named_by_its_digest() -> None:
+def test_an_untagged_image_is_referenced_by_its_digest() -> None:
     assert references_of(Image("a", (), (), "sha256:7")) == {"sha256:7"}
     assert references_of(an_image("a")) == {"a:1", "a@sha256:0"}

@@ -1,4 +1,4 @@
-"""What a node says it has."""
+"""The hardware inventory that a node reports."""
 
 from __future__ import annotations
 
@@ -35,28 +35,28 @@ def settings(tmp_path: Path, **fields: Any) -> AgentSettings:
     return AgentSettings(node="a", server="unix:/s", data=tmp_path, **fields)
 
 
-def test_a_machine_is_what_it_is_unless_told_otherwise(tmp_path: Path):
-    taken = read_inventory(settings(tmp_path))
+def test_the_inventory_defaults_to_the_detected_hardware(tmp_path: Path):
+    reported = read_inventory(settings(tmp_path))
     cpus = len(os.sched_getaffinity(0))
-    assert (taken.capacity_milli, taken.cores, taken.memory_mib > 0) == (cpus * 1000, cpus, True)
+    assert (reported.capacity_milli, reported.cores, reported.memory_mib > 0) == (cpus * 1000, cpus, True)
 
 
 @pytest.mark.parametrize(("capacity", "milli", "cores"), [(8, 8000, 8), (2.5, 2500, 2), (0.5, 500, 0)])
-def test_a_capacity_may_exceed_the_machine_and_cores_are_its_whole_part(
+def test_capacity_may_exceed_the_hardware_and_is_rounded_down_for_cores(
     tmp_path: Path, capacity: float, milli: int, cores: int
 ):
-    taken = read_inventory(settings(tmp_path, capacity=capacity))
-    assert (taken.capacity_milli, taken.cores) == (milli, cores)
+    reported = read_inventory(settings(tmp_path, capacity=capacity))
+    assert (reported.capacity_milli, reported.cores) == (milli, cores)
 
 
 @pytest.mark.parametrize("capacity", [0, -1, 0.0001])
-def test_a_capacity_that_is_none_is_refused(tmp_path: Path, capacity: float):
+def test_a_capacity_below_one_millicore_is_rejected(tmp_path: Path, capacity: float):
     with pytest.raises(SettingsRefused, match=r"^--capacity: "):
         read_inventory(settings(tmp_path, capacity=capacity))
 
 
 def listed(tmp_path: Path, *devices: Any) -> list[Device]:
-    """As the server reads them."""
+    """Write a devices file, and return its devices as the server parses them."""
     path = tmp_path / "devices.json"
     path.write_text(json.dumps(devices))
     message = read_inventory(settings(tmp_path, devices=path, capacity=1))
@@ -64,17 +64,17 @@ def listed(tmp_path: Path, *devices: Any) -> list[Device]:
 
 
 @pytest.mark.req("F405")
-def test_devices_come_from_a_file(tmp_path: Path):
+def test_devices_are_read_from_a_file(tmp_path: Path):
     attributes = {"vramGiB": 80, "computeCapability": 9.5, "migCapable": True, "gpuModel": "H100", "serial": None}
-    told = {"id": "gpu1", "class": "gpu", "attributes": attributes, "numa": 1, "parent": "card", "healthy": False}
+    entry = {"id": "gpu1", "class": "gpu", "attributes": attributes, "numa": 1, "parent": "card", "healthy": False}
     first, second = listed(
         tmp_path,
         {"id": "gpu0", "class": "gpu", "links": ["gpu1"], "bookable": False},
-        {**told, "links": {"gpu0": "NV18", "nic0": "PXB"}},
+        {**entry, "links": {"gpu0": "NV18", "nic0": "PXB"}},
     )
     assert first == Device("gpu0", "gpu", bookable=False, links={"gpu1": "NV"})
-    spelled = {"vramGiB": "80", "computeCapability": "9.5", "migCapable": "true", "gpuModel": "H100"}
-    assert second == Device("gpu1", "gpu", spelled, False, True, 1, "card", {"gpu0": "NV", "nic0": "PXB"})
+    as_strings = {"vramGiB": "80", "computeCapability": "9.5", "migCapable": "true", "gpuModel": "H100"}
+    assert second == Device("gpu1", "gpu", as_strings, False, True, 1, "card", {"gpu0": "NV", "nic0": "PXB"})
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_devices_come_from_a_file(tmp_path: Path):
         ([{"id": "x", "class": "gpu", "model": "H100"}], "[0]: unknown field model; known are attributes, bookable"),
     ],
 )
-def test_a_devices_file_of_another_shape_is_refused_with_its_place(tmp_path: Path, document: Any, said: str):
+def test_an_invalid_devices_file_is_rejected_with_the_field_path(tmp_path: Path, document: Any, said: str):
     path = tmp_path / "devices.json"
     path.write_text(json.dumps(document))
     with pytest.raises(SettingsRefused, match=f"^--devices: {re.escape(str(path))}: {re.escape(said)}"):
@@ -119,31 +119,33 @@ def test_a_devices_file_of_another_shape_is_refused_with_its_place(tmp_path: Pat
 
 
 @pytest.mark.parametrize("content", ["", "{}x"])
-def test_a_devices_file_that_is_no_json_is_refused(tmp_path: Path, content: str):
+def test_a_devices_file_with_invalid_json_is_rejected(tmp_path: Path, content: str):
     path = tmp_path / "devices.json"
     path.write_text(content)
     with pytest.raises(SettingsRefused, match="expected JSON"):
         read_inventory(settings(tmp_path, devices=path))
 
 
-def test_a_devices_file_that_is_not_there_is_refused(tmp_path: Path):
+def test_a_missing_devices_file_is_rejected(tmp_path: Path):
     with pytest.raises(SettingsRefused, match="No such file"):
         read_inventory(settings(tmp_path, devices=tmp_path / "none.json"))
 
 
 @pytest.mark.req("F405")
-def test_what_a_machine_has_reaches_the_store_and_its_node_shows_it(tmp_path: Path):
-    """Cores, devices, network cards, capabilities, images and who it is."""
+def test_the_inventory_is_stored_and_shown_in_the_node_status(tmp_path: Path):
+    """Covers cores, devices, NICs, capabilities, images and machine identity."""
     path = tmp_path / "devices.json"
     path.write_text(json.dumps([{"id": "gpu0", "class": "gpu"}]))
-    taken = read_inventory(settings(tmp_path, capacity=4, capabilities=("nvenc",), devices=path))
-    assert [device.id for device in taken.devices] == ["gpu0"]
-    assert [(one.id, one.version, list(one.kinds)) for one in taken.drivers] == [("process", VERSION, ["command"])]
-    taken.images.append("registry.example/encoder:3")
-    taken.nics.add(name="eth9", addresses=["10.0.0.9"], speed_mbit=25_000)
-    taken.machine_id = "0123456789abcdef"
-    said = hello_of(wire.Hello(node="a", boot_id="b", inventory=taken), 0.0)
-    facts = NodeFacts("a", said.boot_id, said.inventory, 1.0, connected=True)
+    reported = read_inventory(settings(tmp_path, capacity=4, capabilities=("nvenc",), devices=path))
+    assert [device.id for device in reported.devices] == ["gpu0"]
+    assert [(driver.id, driver.version, list(driver.kinds)) for driver in reported.drivers] == [
+        ("process", VERSION, ["command"])
+    ]
+    reported.images.append("registry.example/encoder:3")
+    reported.nics.add(name="eth9", addresses=["10.0.0.9"], speed_mbit=25_000)
+    reported.machine_id = "0123456789abcdef"
+    hello = hello_of(wire.Hello(node="a", boot_id="b", inventory=reported), 0.0)
+    facts = NodeFacts("a", hello.boot_id, hello.inventory, 1.0, connected=True)
     store = Store.open(tmp_path, Clocked(), WATCHES)
     store.write(lambda tx: nodes.put_facts(tx, facts))
     with store.read() as tx:
@@ -159,11 +161,11 @@ def test_what_a_machine_has_reaches_the_store_and_its_node_shows_it(tmp_path: Pa
     assert NicStatus(name="eth9", addresses=("10.0.0.9",), speed_mbit=25_000) in status.nics
 
 
-def test_a_machine_is_called_what_its_operating_system_calls_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    absent, named = tmp_path / "absent", tmp_path / "machine-id"
-    monkeypatch.setattr(inventory, "MACHINE_IDS", (absent, named))
+def test_the_machine_id_is_read_from_the_operating_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    absent, present = tmp_path / "absent", tmp_path / "machine-id"
+    monkeypatch.setattr(inventory, "MACHINE_IDS", (absent, present))
     assert read_inventory(settings(tmp_path)).machine_id == ""
-    named.write_text("0123\n")
+    present.write_text("0123\n")
     assert read_inventory(settings(tmp_path)).machine_id == "0123"
 
 
@@ -171,7 +173,7 @@ def test_a_machine_is_called_what_its_operating_system_calls_it(tmp_path: Path, 
     ("text", "said"),
     [("[" * 100_000, "expected JSON: nested too deeply"), ('[{"id": "a", "id": "b"}]', '"id" appears twice')],
 )
-def test_a_devices_file_that_only_looks_like_json_is_refused(tmp_path: Path, text: str, said: str) -> None:
+def test_a_devices_file_with_deep_nesting_or_duplicate_keys_is_rejected(tmp_path: Path, text: str, said: str) -> None:
     path = tmp_path / "devices.json"
     path.write_text(text)
     with pytest.raises(SettingsRefused, match=re.escape(said)):

@@ -1,4 +1,4 @@
-"""A deleted job's data is removed, and what cannot be removed is logged and kept from a new job of the same name."""
+"""Removing a deleted job's data, and keeping any leftovers away from a new job with the same name."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ RENAMED = f".deleted-1-{NAME}"
 
 
 def job_data(data: Path) -> JobData:
-    """That of a newly started agent without a container engine."""
+    """The JobData of a newly started agent that has no container engine."""
     return JobData(data, Images("none"))
 
 
@@ -37,7 +37,7 @@ def leave_file(data: Path, name: str = NAME) -> Path:
 
 
 def remove(agent: JobData, name: str = NAME, *, has_volumes: bool = False) -> list[Any]:
-    """Remove a job without privileges. Returns the errors that this logs."""
+    """Remove a job's data as an unprivileged user, and return the logged errors."""
     with capture_logs() as logged:
         unprivileged(partial(anyio.run, partial(agent.remove, name, has_volumes=has_volumes)))
     return [line for line in logged if line["log_level"] == "error"]
@@ -56,7 +56,7 @@ def test_read_only_directories_are_removed_too(tmp_path: Path, name: str):
 
 
 @pytest.mark.needs("root")
-def test_a_failed_removal_is_logged_and_retried_and_out_of_a_new_jobs_reach(tmp_path: Path):
+def test_a_failed_removal_is_logged_retried_and_hidden_from_a_new_job(tmp_path: Path):
     os.chown(leave_file(tmp_path).parent, 1234, 1234)
     assert [(line["part"], line["name"]) for line in remove(job_data(tmp_path))] == [("directory", RENAMED)]
     assert (job_data(tmp_path).list_names(), remaining(tmp_path)) == ([], [f"jobs/{RENAMED}"])
@@ -65,7 +65,7 @@ def test_a_failed_removal_is_logged_and_retried_and_out_of_a_new_jobs_reach(tmp_
     assert list(tmp_path.rglob("file")) == [new]
 
 
-def test_a_new_job_does_not_start_while_the_old_directory_has_its_name(tmp_path: Path):
+def test_a_new_job_does_not_start_until_the_old_directory_is_renamed(tmp_path: Path):
     agent = job_data(tmp_path)
     leave_file(tmp_path)
     (tmp_path / "jobs").chmod(0o500)
@@ -79,7 +79,7 @@ def test_a_new_job_does_not_start_while_the_old_directory_has_its_name(tmp_path:
     assert list(tmp_path.rglob("file")) == [new]
 
 
-def test_only_a_new_job_with_volumes_waits_for_the_removal_of_the_old_ones(tmp_path: Path):
+def test_only_a_new_job_with_volumes_waits_for_old_volumes_to_be_removed(tmp_path: Path):
     leave_file(tmp_path)
     assert [line["part"] for line in remove(job_data(tmp_path), has_volumes=True)] == ["volumes"]
     assert remaining(tmp_path) == [f"deleted-volumes/{NAME}"]

@@ -1,4 +1,4 @@
-"""The files of a job on its node: in its folder, in memory, and as mounts of its container."""
+"""Writing a job's files to its directory, to memory, and as container mounts."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ def folders(tmp_path: Path) -> FileFolders:
 
 @pytest.fixture
 def memory() -> Iterator[SecretMemory]:
-    with TemporaryDirectory(dir="/dev/shm") as place:
-        yield SecretMemory(Path("/data"), [Path(place)])
+    with TemporaryDirectory(dir="/dev/shm") as directory:
+        yield SecretMemory(Path("/data"), [Path(directory)])
 
 
 def no_memory() -> Path:
@@ -57,7 +57,7 @@ def tree(folders: FileFolders) -> dict[str, str]:
     return {str(path.relative_to(root)): path.read_text() for path in sorted(root.rglob("*")) if path.is_file()}
 
 
-def test_texts_are_written_and_later_ones_replace_them(folders: FileFolders):
+def test_files_are_written_and_replaced_by_later_versions(folders: FileFolders):
     write([JobFile("a", "1"), JobFile("conf/b", "2"), JobFile("conf/c", "3")], folders, no_memory)
     assert tree(folders) == {"a": "1", "conf/b": "2", "conf/c": "3"}
     (folders.jobs / NAME / "own").write_text("of the job")
@@ -68,7 +68,7 @@ def test_texts_are_written_and_later_ones_replace_them(folders: FileFolders):
     assert tree(folders) == {"a": "4", "own": "of the job"}
 
 
-def test_a_secret_is_a_link_to_a_file_in_memory_that_only_the_job_reads(folders: FileFolders, memory: SecretMemory):
+def test_a_secret_is_a_symlink_to_a_private_in_memory_file(folders: FileFolders, memory: SecretMemory):
     files = [JobFile("tls/key", "private", secret=True)]
     assert write(files, folders, lambda: memory.open("i")) == {}
     link = folders.jobs / NAME / "tls" / "key"
@@ -90,13 +90,13 @@ def test_a_secret_is_a_link_to_a_file_in_memory_that_only_the_job_reads(folders:
     assert not target.parent.parent.exists()
 
 
-def test_a_node_without_a_file_system_in_memory_refuses_secrets(tmp_path: Path):
-    with pytest.raises(Refusal, match="no file system in memory for secrets") as refused:
+def test_a_node_without_an_in_memory_file_system_rejects_secrets(tmp_path: Path):
+    with pytest.raises(Refusal, match="no file system in memory for secrets") as rejected:
         SecretMemory(tmp_path, [Path("/proc"), tmp_path / "none"]).open("i")
-    assert refused.value.code == "JOB_REJECTED_NO_PROGRAM"
+    assert rejected.value.code == "JOB_REJECTED_NO_PROGRAM"
 
 
-def test_secrets_are_not_put_into_a_folder_that_others_may_enter(memory: SecretMemory):
+def test_secrets_are_not_written_to_a_directory_that_others_can_access(memory: SecretMemory):
     folder = memory.open("i").parent
     folder.chmod(0o755)
     with pytest.raises(PermissionError, match="others may enter"):
@@ -119,9 +119,9 @@ def test_a_container_mounts_secrets_and_files_with_absolute_paths(folders: FileF
     assert tree(folders) == {"conf": "1", "key": ""}
 
     mounted = Path(mounts["/etc/app.conf"])
-    number = mounted.stat().st_ino
+    inode = mounted.stat().st_ino
     write_again([JobFile("/etc/app.conf", "short")], folders)
-    assert (mounted.read_text(), mounted.stat().st_ino) == ("short", number)
+    assert (mounted.read_text(), mounted.stat().st_ino) == ("short", inode)
 
 
 @pytest.mark.parametrize(("user", "mode"), [("", 0o400), ("0", 0o400), ("postgres", 0o444)])
@@ -130,19 +130,19 @@ def test_a_container_can_read_its_secrets(folders: FileFolders, memory: SecretMe
     assert Path(mounts["/key"]).stat().st_mode & 0o777 == mode
 
 
-def test_a_secret_belongs_to_the_user_of_its_container(folders: FileFolders, memory: SecretMemory):
+def test_a_secret_is_owned_by_the_container_user(folders: FileFolders, memory: SecretMemory):
     mounts = write([JobFile("/key", "private", secret=True)], folders, lambda: memory.open("i"), user="999:999")
-    found = Path(mounts["/key"]).stat()
-    assert (found.st_uid, found.st_mode & 0o777) == ((999, 0o400) if os.getuid() == 0 else (os.getuid(), 0o444))
+    stat = Path(mounts["/key"]).stat()
+    assert (stat.st_uid, stat.st_mode & 0o777) == ((999, 0o400) if os.getuid() == 0 else (os.getuid(), 0o444))
 
 
 @pytest.mark.parametrize("path", ["../x", "a/../../x", "~/x"])
-def test_a_path_that_leads_out_is_refused(folders: FileFolders, path: str):
+def test_a_path_that_escapes_the_job_directory_is_rejected(folders: FileFolders, path: str):
     with pytest.raises(InvalidSpec, match="files: must stay inside the job directory"):
         write([JobFile(path, "1")], folders, no_memory)
 
 
-def test_a_link_of_the_job_is_not_followed(folders: FileFolders, tmp_path: Path):
+def test_symlinks_created_by_the_job_are_not_followed(folders: FileFolders, tmp_path: Path):
     outside = tmp_path / "outside"
     outside.mkdir()
     (outside / "kept").write_text("kept")
@@ -156,7 +156,7 @@ def test_a_link_of_the_job_is_not_followed(folders: FileFolders, tmp_path: Path)
     assert (folders.jobs / NAME / "file").read_text() == "1"
 
 
-def test_a_folder_in_the_way_is_named_and_nothing_is_left_behind(folders: FileFolders):
+def test_a_conflicting_directory_is_reported_and_nothing_is_left_behind(folders: FileFolders):
     (folders.jobs / NAME / "a" / "b").mkdir(parents=True)
     with pytest.raises(Refusal, match='files: "a/b" is a folder on this node'):
         write([JobFile("a/b", "1")], folders, no_memory)
@@ -169,10 +169,10 @@ def test_all_secrets_of_a_job_are_masked():
 
 
 @pytest.mark.needs("user-namespaces")
-def test_a_full_disk_leaves_the_old_texts_and_is_named():
-    """On a file system of its own, with 64 KiB."""
-    ran = subprocess.run(["unshare", "-rm", sys.executable, "-c", FULL_DISK], capture_output=True, check=False)
-    assert (ran.returncode, ran.stderr, ran.stdout) == (
+def test_a_full_disk_is_reported_and_preserves_the_old_contents():
+    """Runs on a private 64 KiB file system."""
+    result = subprocess.run(["unshare", "-rm", sys.executable, "-c", FULL_DISK], capture_output=True, check=False)
+    assert (result.returncode, result.stderr, result.stdout) == (
         0,
         b"",
         b"['no space for files', 'no space for files'] old old\n",

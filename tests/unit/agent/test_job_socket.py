@@ -1,4 +1,4 @@
-"""The lines between an agent and a job that hands its output over, and what the agent remembers of them."""
+"""The handover protocol between an agent and a job, and the progress that the agent persists."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ OVERLAP = "use migrationStrategy: overlap or stopThenStart for this job"
 
 
 class Job:
-    """A job that is connected to its socket."""
+    """The job's end of a handover socket."""
 
     def __init__(self, stream: SocketStream) -> None:
         self._stream = stream
@@ -45,14 +45,14 @@ class Job:
         await self._stream.send((line if isinstance(line, bytes) else json.dumps(line).encode()) + b"\n")
 
     async def answers(self, line: dict[str, Any]) -> dict[str, Any]:
-        """The line that it hears, after it has answered it."""
-        heard = await self.hears()
+        """Receive a line, reply with `line`, and return the received line."""
+        received = await self.hears()
         await self.says(line)
-        return heard
+        return received
 
 
 class Agent:
-    """The handover of one instance, on its own."""
+    """The agent's handover state for one instance, in isolation."""
 
     def __init__(self, folder: Path, **settings: Any) -> None:
         self.folder = Folder(folder / "i1")
@@ -81,14 +81,14 @@ class Agent:
 
     @asynccontextmanager
     async def source(self) -> AsyncIterator[Job]:
-        """A job that puts out."""
+        """Connect a job that is producing output."""
         async with self.serving(), self.job() as job:
             assert await job.answers({"type": "started"}) == {"type": "start"}
             yield job
 
 
 async def both(command: Any, line: dict[str, Any], job: Job) -> tuple[Outcome, dict[str, Any]]:
-    """The outcome of a command that the job answers with this line, and the line that the job heard."""
+    """Run a command while the job replies with `line`. Returns the outcome and the line that the job received."""
     outcomes: list[Outcome] = []
 
     async def run() -> None:
@@ -96,8 +96,8 @@ async def both(command: Any, line: dict[str, Any], job: Job) -> tuple[Outcome, d
 
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(run)
-        heard = await job.answers(line)
-    return outcomes[0], heard
+        received = await job.answers(line)
+    return outcomes[0], received
 
 
 @pytest.mark.parametrize(
@@ -117,10 +117,10 @@ async def both(command: Any, line: dict[str, Any], job: Job) -> tuple[Outcome, d
         ),
     ],
 )
-async def test_a_job_that_connects_is_told_the_present_state(
+async def test_a_job_receives_the_current_state_when_it_connects(
     tmp_path: Path, progress: Progress, takes_over: bool, line: dict[str, Any]
 ):
-    """Also by an agent that has just started."""
+    """The state survives an agent restart."""
     agent = Agent(tmp_path, takes_over=takes_over)
     agent.handover.progress = progress
     await agent.handover.resume(progress.over)
@@ -129,11 +129,11 @@ async def test_a_job_that_connects_is_told_the_present_state(
         assert await job.hears() == line
 
 
-async def test_a_source_stops_its_output_and_goes_on(tmp_path: Path):
+async def test_a_source_pauses_and_resumes_its_output(tmp_path: Path):
     agent = Agent(tmp_path)
     async with agent.source() as job:
-        outcome, heard = await both(agent.handover.pause(1, "p"), {"type": "paused", "position": "7"}, job)
-        assert (outcome, heard) == (Applied(position="7"), {"type": "pause", "move": 1, "payload": "p"})
+        outcome, received = await both(agent.handover.pause(1, "p"), {"type": "paused", "position": "7"}, job)
+        assert (outcome, received) == (Applied(position="7"), {"type": "pause", "move": 1, "payload": "p"})
         assert await agent.handover.pause(1, "p") == outcome
         assert await agent.handover.resume(1) == Applied()
         assert await job.answers({"type": "started"}) == {"type": "start"}
@@ -141,14 +141,14 @@ async def test_a_source_stops_its_output_and_goes_on(tmp_path: Path):
 
 async def test_a_target_is_ready_applies_a_position_and_then_starts(tmp_path: Path):
     agent = Agent(tmp_path, takes_over=True)
-    refused = await agent.handover.apply("7")
-    assert refused == Rejected("HANDOVER_NOT_READY", "this instance has not said that it is ready to take over")
+    rejected = await agent.handover.apply("7")
+    assert rejected == Rejected("HANDOVER_NOT_READY", "this instance has not said that it is ready to take over")
     async with agent.serving(), agent.job() as job:
         assert await job.answers({"type": "ready", "payload": "p"}) == {"type": "takeOver"}
         while not agent.reported:
             await anyio.lowlevel.checkpoint()
-        outcome, heard = await both(agent.handover.apply("7"), {"type": "applied"}, job)
-        assert (outcome, heard) == (Applied(), {"type": "apply", "position": "7"})
+        outcome, received = await both(agent.handover.apply("7"), {"type": "applied"}, job)
+        assert (outcome, received) == (Applied(), {"type": "apply", "position": "7"})
         assert await job.hears() == {"type": "start"}
     assert agent.reported == ["p"]
     assert await agent.handover.apply("7") == Applied()
@@ -159,14 +159,14 @@ async def test_a_target_that_has_not_taken_over_is_not_paused(tmp_path: Path):
     assert outcome == Rejected("HANDOVER_NOT_READY", "this instance has not taken over the output yet")
 
 
-async def test_a_target_that_does_not_confirm_is_asked_again(tmp_path: Path):
+async def test_apply_is_deferred_until_the_target_confirms(tmp_path: Path):
     agent = Agent(tmp_path, takes_over=True, answer_seconds=0.0)
     agent.handover.progress = Progress(ready="p")
-    answer = await agent.handover.apply("7")
-    assert answer == Deferred("the job has not confirmed yet that it takes over", 1.0)
+    outcome = await agent.handover.apply("7")
+    assert outcome == Deferred("the job has not confirmed yet that it takes over", 1.0)
 
 
-async def test_each_pause_and_resume_counts_for_its_own_move_only(tmp_path: Path):
+async def test_pause_and_resume_apply_only_to_their_own_migration(tmp_path: Path):
     agent = Agent(tmp_path)
     over = [Rejected("HANDOVER_MOVE_OVER", f"move {move} of this job is over") for move in (1, 2)]
     async with agent.source() as job:
@@ -177,12 +177,12 @@ async def test_each_pause_and_resume_counts_for_its_own_move_only(tmp_path: Path
         await agent.handover.resume(2)
         assert await agent.handover.pause(3, "") == paused
         assert agent.make().progress == Progress(over=2, paused_by=3, position="7")
-        again, heard = await both(agent.handover.pause(4, "q"), {"type": "paused", "position": "7"}, job)
-        assert (again, heard) == (paused, {"type": "pause", "move": 4, "payload": "q"})
+        again, received = await both(agent.handover.pause(4, "q"), {"type": "paused", "position": "7"}, job)
+        assert (again, received) == (paused, {"type": "pause", "move": 4, "payload": "q"})
 
 
-async def test_an_answer_that_comes_after_the_end_of_its_move_counts_for_no_other(tmp_path: Path):
-    """The job is slow: it answers the first pause while the second one is in force."""
+async def test_a_late_response_is_not_attributed_to_the_next_migration(tmp_path: Path):
+    """A slow job responds to the first pause while the second is in effect."""
     agent = Agent(tmp_path, answer_seconds=0.0)
     async with agent.source() as job:
         await agent.handover.pause(1, "")
@@ -202,7 +202,7 @@ async def test_an_answer_that_comes_after_the_end_of_its_move_counts_for_no_othe
         assert outcomes == [Applied(position="9")]
 
 
-async def test_a_job_that_never_connected_is_named_as_the_cause(tmp_path: Path):
+async def test_a_pause_is_rejected_if_the_job_never_connected(tmp_path: Path):
     agent = Agent(tmp_path, answer_seconds=0.0)
     reason = f"the job cannot hand over: it has not connected to its RM_JOB_SOCKET; {OVERLAP}"
     async with agent.serving():
@@ -210,7 +210,7 @@ async def test_a_job_that_never_connected_is_named_as_the_cause(tmp_path: Path):
     assert agent.make().progress == Progress(over=1)
 
 
-async def test_a_job_that_does_not_answer_in_time_goes_on(tmp_path: Path):
+async def test_a_job_resumes_after_the_pause_times_out(tmp_path: Path):
     agent = Agent(tmp_path, answer_seconds=0.0)
     async with agent.source() as job:
         outcome = await agent.handover.pause(1, "")
@@ -240,7 +240,9 @@ async def test_a_job_that_does_not_answer_in_time_goes_on(tmp_path: Path):
     ],
     ids=lambda value: str(value[:24]),
 )
-async def test_an_invalid_answer_is_refused_with_its_fault_and_ends_the_pause(tmp_path: Path, line: bytes, fault: str):
+async def test_an_invalid_response_is_rejected_with_the_reason_and_ends_the_pause(
+    tmp_path: Path, line: bytes, fault: str
+):
     agent = Agent(tmp_path)
     async with agent.source() as job:
         outcome, _ = await both(agent.handover.pause(1, ""), line, job)  # type: ignore[arg-type]
@@ -250,7 +252,7 @@ async def test_an_invalid_answer_is_refused_with_its_fault_and_ends_the_pause(tm
         assert await job.hears() == {"type": "start"}
 
 
-async def test_a_text_of_64_kib_is_accepted_however_it_is_written(tmp_path: Path):
+async def test_a_64_kib_position_is_accepted_even_if_fully_escaped(tmp_path: Path):
     agent = Agent(tmp_path)
     async with agent.source() as job:
         line = b'{"type": "paused", "position": "%s"}' % (b"\\u0001" * 65536)
@@ -258,13 +260,13 @@ async def test_a_text_of_64_kib_is_accepted_however_it_is_written(tmp_path: Path
         assert outcome == Applied(position="\1" * 65536)
 
 
-async def test_a_job_that_talks_without_being_asked_is_disconnected_in_the_end(tmp_path: Path):
+async def test_a_job_is_disconnected_after_too_many_unsolicited_messages(tmp_path: Path):
     agent = Agent(tmp_path)
     async with agent.source() as job:
         for _ in range(MAX_FAULTS):
             await job.says({"type": "paused"})
-            refusal = {"type": "error", "message": 'type: expected no answer now, got "paused"'}
-            assert await job.hears() == refusal
+            error = {"type": "error", "message": 'type: expected no answer now, got "paused"'}
+            assert await job.hears() == error
         await job.says({"type": "paused"})
         with pytest.raises(anyio.IncompleteRead):
             await job.hears()
@@ -279,7 +281,7 @@ async def test_the_newest_connection_replaces_the_others(tmp_path: Path):
 
 
 async def test_a_full_disk_delays_a_resume_but_not_the_job(tmp_path: Path):
-    """A folder in the place of the new file refuses it, as a full disk does."""
+    """A directory at the temporary file's path makes the write fail, as a full disk would."""
     agent = Agent(tmp_path)
     async with agent.source() as job:
         await both(agent.handover.pause(1, ""), {"type": "paused", "position": "7"}, job)
@@ -293,18 +295,18 @@ async def test_a_full_disk_delays_a_resume_but_not_the_job(tmp_path: Path):
         assert agent.make().progress == Progress(over=1)
 
 
-def test_a_hello_has_the_newest_texts_only():
-    """Otherwise an agent could not connect any more, once many jobs have moved to its node."""
-    kinds: list[Any] = [("x" * 65536, float(number)) for number in range(18)]
+def test_a_hello_includes_only_the_newest_handover_payloads():
+    """Otherwise the Hello would become too large to send after many jobs had migrated to the node."""
+    payloads: list[Any] = [("x" * 65536, float(number)) for number in range(18)]
     instances = [
         Instance("u", f"i{at}", "primary", "n", 1, "ready", started_at=at, handover=text)
-        for text, at in [*kinds, (None, 99.0)]
+        for text, at in [*payloads, (None, 99.0)]
     ]
     texts = [instance.handover for instance in without_old_texts(instances)]
     assert texts == ["", "", *["x" * 65536] * 16, None]
 
 
-def test_the_path_of_a_socket_is_short_and_the_same_for_every_agent_on_a_folder():
+def test_the_socket_path_is_short_and_stable_for_a_data_directory():
     near, deep = Path("/var/lib/rmctl-agent"), Path("/var") / ("x" * 100)
     paths = [socket_path(near, "i1"), socket_path(deep, "i1"), socket_path(deep / "y", "i1"), socket_path(deep, "i2")]
     assert paths[0].parent == near / "sockets"
@@ -314,33 +316,33 @@ def test_the_path_of_a_socket_is_short_and_the_same_for_every_agent_on_a_folder(
     assert socket_path(deep, "i1") == paths[1]
 
 
-async def test_a_container_keeps_the_folder_of_its_socket_when_the_agent_restarts(tmp_path: Path):
+async def test_a_containers_socket_directory_survives_an_agent_restart(tmp_path: Path):
     data, report = tmp_path / "data", unheard
     data.mkdir()
-    mine, other = (socket_path(data, name, in_container=True) for name in ("i1", "i2"))
-    assert len(str(mine)) == len(str(socket_path(data, "i1")))
-    first = Handover(Folder(tmp_path), mine, report, in_container=True)
+    own_socket, other = (socket_path(data, name, in_container=True) for name in ("i1", "i2"))
+    assert len(str(own_socket)) == len(str(socket_path(data, "i1")))
+    first = Handover(Folder(tmp_path), own_socket, report, in_container=True)
     assert await first.open()
     assert first._server is not None
     first._server.close()  # as when the agent is killed
-    mounted = mine.parent.stat().st_ino
+    mounted = own_socket.parent.stat().st_ino
     other.parent.mkdir()
     socket_path(data, "i3").touch()
     remove_sockets(data, ["i1"])
-    assert list(mine.parent.parent.iterdir()) == [mine.parent]
-    second = Handover(Folder(tmp_path), mine, report, in_container=True)
+    assert list(own_socket.parent.parent.iterdir()) == [own_socket.parent]
+    second = Handover(Folder(tmp_path), own_socket, report, in_container=True)
     assert await second.open()
-    modes = [path.stat().st_mode & 0o777 for path in (mine.parent.parent, mine.parent, mine)]
-    assert (mine.parent.stat().st_ino, modes) == (mounted, [0o700, 0o755, 0o666])
+    modes = [path.stat().st_mode & 0o777 for path in (own_socket.parent.parent, own_socket.parent, own_socket)]
+    assert (own_socket.parent.stat().st_ino, modes) == (mounted, [0o700, 0o755, 0o666])
     second.close()
-    assert not mine.parent.parent.exists()
+    assert not own_socket.parent.parent.exists()
 
 
 async def unheard(_: str) -> None:
-    """Nobody listens to reports."""
+    """Discard a report."""
 
 
-async def test_a_socket_is_not_opened_where_others_may_enter(tmp_path: Path):
+async def test_a_socket_is_not_opened_in_a_directory_that_others_can_access(tmp_path: Path):
     agent = Agent(tmp_path)
     agent.path.parent.mkdir()
     agent.path.parent.chmod(0o755)
