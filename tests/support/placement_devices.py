@@ -109,10 +109,12 @@ def assignment(world, request, node, tier, scope=ALL):
     return f"has no free set of {first.count} {first.kind} joined by NVLink beside the other requested devices"
 
 
-def short(matching, total, wanted, ask):
-    if total > matching:
-        return f"has {matching:g} {ask.kind} free where {formatted(ask.selector)}, {wanted:g} needed ({total:g} free in all)"
-    return f"has {matching:g} {ask.kind} free, {wanted:g} needed"
+def short(usable, every, wanted, ask):
+    if every > usable:
+        return (
+            f"has {usable:g} {ask.kind} free where {formatted(ask.selector)}, {wanted:g} needed ({every:g} free in all)"
+        )
+    return f"has {usable:g} {ask.kind} free, {wanted:g} needed"
 
 
 def assignments(asks, groups, order, taken):

@@ -1,4 +1,4 @@
-"""The journal: what was acted on is never forgotten, and what a crash tore is not believed."""
+"""The agent's journal: recorded commands survive a restart, and torn writes are discarded."""
 
 from __future__ import annotations
 
@@ -25,26 +25,26 @@ def a_journal(path: Path) -> Journal:
     return journal
 
 
-def test_a_journal_read_again_knows_commands_results_and_reports(tmp_path: Path):
+def test_a_reopened_journal_restores_commands_results_and_reports(tmp_path: Path):
     a_journal(tmp_path / "journal")
-    again = Journal(tmp_path / "journal")
-    assert again.find("e1") == Entry("start", "f1", "i1", Applied(4711))
-    assert again.find("e2") == Entry("stop", "f2", "i1", None)
-    assert again.reports_after(0) == [(1, {"n": 1}), (2, {"n": 2})]
-    assert (again.was_stopped("i1"), again.was_stopped("i2"), again.start_of("i1")) == (True, False, "e1")
+    reopened = Journal(tmp_path / "journal")
+    assert reopened.find("e1") == Entry("start", "f1", "i1", Applied(4711))
+    assert reopened.find("e2") == Entry("stop", "f2", "i1", None)
+    assert reopened.reports_after(0) == [(1, {"n": 1}), (2, {"n": 2})]
+    assert (reopened.was_stopped("i1"), reopened.was_stopped("i2"), reopened.start_of("i1")) == (True, False, "e1")
 
 
-def test_report_numbers_go_on_after_all_were_acknowledged(tmp_path: Path):
-    """A number that counted twice would be taken for a report that is stored already."""
+def test_report_sequence_numbers_continue_after_all_are_acknowledged(tmp_path: Path):
+    """The server would treat a reused sequence number as a duplicate report."""
     a_journal(tmp_path / "journal")
-    again = Journal(tmp_path / "journal")
-    assert again.acknowledge(2) == [{"n": 1}, {"n": 2}]
-    again.close()
+    reopened = Journal(tmp_path / "journal")
+    assert reopened.acknowledge(2) == [{"n": 1}, {"n": 2}]
+    reopened.close()
     last = Journal(tmp_path / "journal")
     assert (last.reports_after(0), last.add_report({"n": 3})) == ([], 3)
 
 
-def test_reports_are_given_from_the_first_that_was_not_sent(tmp_path: Path):
+def test_reports_after_returns_only_later_reports(tmp_path: Path):
     journal = Journal(tmp_path / "journal")
     numbers = [journal.add_report({"n": n}) for n in range(4)]
     assert journal.acknowledge(1) == [{"n": 0}]
@@ -52,45 +52,45 @@ def test_reports_are_given_from_the_first_that_was_not_sent(tmp_path: Path):
 
 
 @pytest.mark.parametrize("cut", [1, 2, 10, 30])
-def test_a_torn_last_line_is_cut_off(tmp_path: Path, cut: int):
+def test_a_torn_last_line_is_truncated(tmp_path: Path, cut: int):
     path = tmp_path / "journal"
     a_journal(path)
-    whole = path.read_bytes()
-    path.write_bytes(whole[:-cut])
-    again = Journal(path)
+    intact = path.read_bytes()
+    path.write_bytes(intact[:-cut])
+    reopened = Journal(path)
     survived = [(1, {"n": 1}), (2, {"n": 2})] if cut == 1 else [(1, {"n": 1})]
-    assert again.reports_after(0) == survived
-    assert (again.damaged, again.add_report({"n": 9})) == ([], len(survived) + 1)
-    again.close()
+    assert reopened.reports_after(0) == survived
+    assert (reopened.damaged, reopened.add_report({"n": 9})) == ([], len(survived) + 1)
+    reopened.close()
     assert Journal(path).reports_after(0)[-1][1] == {"n": 9}
 
 
-def test_a_damaged_line_in_the_middle_is_kept_aside_and_the_rest_is_believed(tmp_path: Path):
+def test_a_corrupt_line_is_quarantined_and_the_rest_are_loaded(tmp_path: Path):
     path = tmp_path / "journal"
     a_journal(path)
     lines = path.read_bytes().splitlines(keepends=True)
     lines[1] = lines[1].replace(b"start", b"stort")
     path.write_bytes(b"".join(lines))
-    again = Journal(path)
-    assert (again.find("e1"), again.find("e2")) == (None, Entry("stop", "f2", "i1"))
+    reopened = Journal(path)
+    assert (reopened.find("e1"), reopened.find("e2")) == (None, Entry("stop", "f2", "i1"))
     assert (tmp_path / "journal.damaged").read_bytes() == lines[1]
 
 
-def test_only_the_newest_settled_commands_are_kept_and_all_open_ones(tmp_path: Path):
+def test_compaction_retains_pending_and_recently_completed_commands(tmp_path: Path):
     journal = Journal(tmp_path / "journal")
     journal.record_command("open", "start", "f", "i")
     for number in range(5):
         journal.record_command(f"e{number}", "start", "f", f"i{number}")
         journal.record_result(f"e{number}", Rejected("CODE", "words"))
     journal.close()
-    again = Journal(tmp_path / "journal", kept=2)
-    assert (again.find("e2"), again.find("open")) == (None, Entry("start", "f", "i"))
-    assert again.find("e3") == Entry("start", "f", "i3", Rejected("CODE", "words"))
+    reopened = Journal(tmp_path / "journal", kept=2)
+    assert (reopened.find("e2"), reopened.find("open")) == (None, Entry("start", "f", "i"))
+    assert reopened.find("e3") == Entry("start", "f", "i3", Rejected("CODE", "words"))
 
 
 @contextmanager
 def a_disk_with_room_for(path: Path, count: int) -> Iterator[None]:
-    """No file of this process may grow beyond the size of this one and a few bytes."""
+    """Limit this process's file size to the current size of `path` plus `count` bytes."""
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (path.stat().st_size + count, before[1]))
     try:
@@ -100,8 +100,8 @@ def a_disk_with_room_for(path: Path, count: int) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("room", [0, 1, 40])
-def test_a_full_disk_leaves_no_half_line(tmp_path: Path, room: int):
-    """What could not be written is not remembered as taken, and later lines are whole."""
+def test_a_full_disk_leaves_no_partial_line(tmp_path: Path, room: int):
+    """A failed write is not recorded as accepted, and does not corrupt later lines."""
     path = tmp_path / "journal"
     journal = Journal(path)
     with a_disk_with_room_for(path, room), pytest.raises(OSError, match=r"No space left|File too large"):
@@ -109,13 +109,13 @@ def test_a_full_disk_leaves_no_half_line(tmp_path: Path, room: int):
     assert journal.find("e1") is None
     journal.record_command("e2", "start", "f2", "i2")
     journal.close()
-    again = Journal(path)
-    assert (again.find("e1"), again.find("e2"), again.damaged) == (None, Entry("start", "f2", "i2"), [])
+    reopened = Journal(path)
+    assert (reopened.find("e1"), reopened.find("e2"), reopened.damaged) == (None, Entry("start", "f2", "i2"), [])
 
 
 @pytest.mark.parametrize("padding", range(0, 200, 25))
 def test_the_record_that_triggers_a_compaction_survives_it(tmp_path: Path, padding: int):
-    """The padding shifts the compaction from one kind of record to the next."""
+    """The padding varies which type of record triggers the compaction."""
     path = tmp_path / "journal"
     journal = Journal(path, compact_bytes=1)
     journal.add_report({"n": "x" * padding})

@@ -1,4 +1,4 @@
-"""A life's last moments: a stop that comes while the dead is being buried changes nothing."""
+"""Races and write failures while an instance is exiting."""
 
 from __future__ import annotations
 
@@ -18,31 +18,31 @@ pytestmark = pytest.mark.anyio
 TARGET = ProbeTarget(Path("/"), {}, "127.0.0.1", 0)
 
 
-async def test_a_second_stop_during_the_burial_is_no_fault(tmp_path: Path) -> None:
-    """The tasks of the life are over by then, and its end is not told yet."""
-    told: list[Instance] = []
+async def test_a_second_stop_during_cleanup_is_harmless(tmp_path: Path) -> None:
+    """By then the instance's tasks have finished, but its exit has not been reported."""
+    reported: list[Instance] = []
 
-    async def tell(facts: Instance) -> None:
-        told.append(facts)
+    async def report(facts: Instance) -> None:
+        reported.append(facts)
 
     order = an_order()
     folder = Folder(tmp_path / order.instance)
     folder.create({})
     facts = Instance("u1", order.instance, "primary", "n", 1, "stopping")
-    life = JobInstance(order, folder, facts, TARGET, tell, socket=tmp_path / "s")
-    async with life._reporting, anyio.create_task_group() as tasks:
-        tasks.start_soon(life.run)
+    job_instance = JobInstance(order, folder, facts, TARGET, report, socket=tmp_path / "s")
+    async with job_instance._reporting, anyio.create_task_group() as tasks:
+        tasks.start_soon(job_instance.run)
         while folder.exit() is None:
             await anyio.lowlevel.checkpoint()
-        await life.stop("stopped", "again", 0.0)
-        life._reporting.release()
-        await life.ended.wait()
-        await life._reporting.acquire()
-    assert [one.state for one in told] == ["exited"]
+        await job_instance.stop("stopped", "again", 0.0)
+        job_instance._reporting.release()
+        await job_instance.ended.wait()
+        await job_instance._reporting.acquire()
+    assert [instance.state for instance in reported] == ["exited"]
 
 
-async def test_an_exit_that_cannot_be_written_is_reported_at_once_and_written_later(tmp_path: Path) -> None:
-    """A folder in the place of the new file refuses it, as a full disk does."""
+async def test_an_exit_that_cannot_be_written_is_reported_immediately_and_written_later(tmp_path: Path) -> None:
+    """A directory at the temporary file's path makes the write fail, as a full disk would."""
     reported: list[Instance] = []
 
     async def report(facts: Instance) -> None:
@@ -60,6 +60,8 @@ async def test_an_exit_that_cannot_be_written_is_reported_at_once_and_written_la
         await instance.ended.wait()
         assert folder.exit() is None
         obstacle.rmdir()
-    end = folder.exit()
-    assert end is not None
-    assert [(one.state, one.reason, one.at) for one in reported] == [("exited", "its shim was killed", end.at)]
+    exit_status = folder.exit()
+    assert exit_status is not None
+    assert [(update.state, update.reason, update.at) for update in reported] == [
+        ("exited", "its shim was killed", exit_status.at)
+    ]

@@ -1,4 +1,4 @@
-"""The output of jobs leaves room on the disk of a node, and goes with a deleted job."""
+"""Log retention on a node: the disk space limit, and the logs of deleted jobs."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ def removed(files: list[LogFile], excess: int, alive: frozenset[str] = frozenset
     return [(str(file.folder), file.number) for file in log_space.surplus(files, excess, alive)]
 
 
-def test_the_oldest_files_go_first_and_only_as_many_as_needed():
+def test_the_oldest_files_are_removed_until_enough_space_is_free():
     files = [*(a_file("a", n, changed=10.0 + n) for n in range(1, 5)), *(a_file("b", n) for n in range(1, 5))]
     assert removed(files, 15) == [("b", 1), ("b", 2)]
     assert removed(files, 0) == []
 
 
-def test_the_two_newest_files_of_a_job_always_stay():
+def test_a_jobs_two_newest_files_are_always_retained():
     assert removed([a_file("a", n) for n in range(1, 5)], 1000) == [("a", 1), ("a", 2)]
 
 
-def test_output_of_running_instances_goes_last():
+def test_logs_of_running_instances_are_removed_last():
     files = [a_file("a", n, instance="runs") for n in range(1, 4)] + [
         a_file("b", n, changed=99.0 + n) for n in range(1, 4)
     ]
     assert removed(files, 20, frozenset({"runs"})) == [("b", 1), ("a", 1)]
 
 
-def test_the_output_of_a_deleted_job_stays_for_a_day(tmp_path: Path):
+def test_a_deleted_jobs_logs_are_retained_for_a_day(tmp_path: Path):
     folder = tmp_path / "a.primary.b"
     folder.mkdir()
     logs.mark_deleted(folder)
@@ -47,7 +47,7 @@ def test_the_output_of_a_deleted_job_stays_for_a_day(tmp_path: Path):
     assert not folder.exists()
 
 
-def test_output_beyond_the_space_of_the_node_is_removed(tmp_path: Path):
+def test_logs_over_the_nodes_limit_are_removed(tmp_path: Path):
     folder = tmp_path / "a.primary.b"
     folder.mkdir()
     for number in range(1, 5):

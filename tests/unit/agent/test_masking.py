@@ -1,4 +1,4 @@
-"""Secrets out of what a job wrote, with their values at hand and without."""
+"""Masking secrets in job output, by value or by digest."""
 
 from __future__ import annotations
 
@@ -29,33 +29,33 @@ def by_digests(*values: str) -> Mask:
         (b"\xff\xfe sesame-open \x00", b"\xff\xfe *** \x00"),
     ],
 )
-def test_a_value_is_masked_wherever_it_stands(mask: Mask, text: bytes, shown: bytes) -> None:
+def test_a_secret_is_masked_at_any_position(mask: Mask, text: bytes, shown: bytes) -> None:
     assert mask.apply(text) == shown
 
 
 @pytest.mark.req("S19")
-def test_a_short_value_is_a_word_of_every_other_text() -> None:
+def test_short_secrets_are_not_masked() -> None:
     assert Mask(["ok", "12345"]).apply(b"all is ok, 12345 times") == b"all is ok, 12345 times"
     assert NOTHING.longest == 0
 
 
-def test_each_line_of_a_value_is_masked_on_its_own() -> None:
+def test_each_line_of_a_multiline_secret_is_masked_separately() -> None:
     key = "-----BEGIN-----\nabcdefgh\nij\n-----END-----"
     assert Mask([key]).apply(b"> abcdefgh\n> ij\n") == b"> ***\n> ij\n"
 
 
-def test_the_longer_value_goes_first() -> None:
+def test_the_longest_secret_is_matched_first() -> None:
     assert Mask(["secret", "secret-and-more"]).apply(b"secret-and-more secret") == b"*** ***"
 
 
-def test_the_beginning_of_a_value_at_the_end_waits_for_its_rest() -> None:
+def test_a_trailing_partial_secret_is_withheld() -> None:
     mask = Mask(["sesame-open"])
     assert (mask.apply(b"word: sesame-op"), mask.apply(b"word: se")) == (b"word: ", b"word: se")
     assert mask.apply(b"word: sesame-open\n") == b"word: ***\n"
 
 
 @given(st.lists(st.text("abc", min_size=6, max_size=9), max_size=3), st.text("abc", max_size=60))
-def test_no_value_is_left_and_digests_mask_what_values_mask(values: list[str], text: str) -> None:
+def test_no_secret_remains_and_masking_by_digest_matches_masking_by_value(values: list[str], text: str) -> None:
     data = text.encode()
     shown = Mask(values).apply(data)
     assert not any(value.encode() in shown for value in values)
@@ -65,7 +65,7 @@ def test_no_value_is_left_and_digests_mask_what_values_mask(values: list[str], t
         assert values[0].encode() not in masked
 
 
-def test_what_is_written_down_tells_no_value(tmp_path: Path) -> None:
+def test_the_persisted_mask_does_not_contain_the_secret(tmp_path: Path) -> None:
     key = load_key(tmp_path)
     assert load_key(tmp_path) == key
     folder = tmp_path / "instance"

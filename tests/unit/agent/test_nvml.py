@@ -1,4 +1,4 @@
-"""GPUs as the agent reads them from a real shared library that answers as NVIDIA's does."""
+"""GPU discovery and health checks, against a fake NVML shared library."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def machine(tmp_path: Path, library: Path) -> Iterator[Machine]:
-    made = Machine(tmp_path, library)
-    yield made
-    made.close()
+    machine = Machine(tmp_path, library)
+    yield machine
+    machine.close()
 
 
 def card(number: int, name: str = H100, mib: int = 81559) -> str:
@@ -32,17 +32,17 @@ def card(number: int, name: str = H100, mib: int = 81559) -> str:
 FOUR = tuple(card(number) for number in range(4))
 
 
-def ids(told: dict) -> dict[str, bool]:
-    return {device["id"]: device["healthy"] for device in told["devices"]}
+def ids(result: dict) -> dict[str, bool]:
+    return {device["id"]: device["healthy"] for device in result["devices"]}
 
 
-def links(told: dict) -> dict[str, dict[str, str]]:
-    return {device["id"]: device["links"] for device in told["devices"]}
+def links(result: dict) -> dict[str, dict[str, str]]:
+    return {device["id"]: device["links"] for device in result["devices"]}
 
 
 @pytest.mark.req("P84")
 @pytest.mark.needs("cc")
-def test_a_card_is_told_with_all_that_selectors_ask_for(machine: Machine) -> None:
+def test_a_gpu_is_reported_with_all_selectable_attributes(machine: Machine) -> None:
     machine.has(card(0))
     machine.numa("0000:1a:00.0", 1)
     assert machine.open()
@@ -71,17 +71,17 @@ def test_a_card_is_told_with_all_that_selectors_ask_for(machine: Machine) -> Non
 
 @pytest.mark.req("P93", "P97")
 @pytest.mark.needs("cc")
-def test_links_are_nvlink_where_two_cards_have_one_and_else_how_far_they_are_on_the_bus(machine: Machine) -> None:
+def test_links_report_nvlink_or_else_the_pci_distance(machine: Machine) -> None:
     machine.has(*FOUR, "link 0 1", "link 1 0", "pci 0 2 10", "pci 1 2 20", "pci 0 3 30", "pci 2 3 40")
     machine.open()
-    told = links(machine.look())
-    assert told["GPU-0"] == {"GPU-1": "NV", "GPU-2": "PIX", "GPU-3": "PHB"}
-    assert told["GPU-3"] == {"GPU-0": "PHB", "GPU-1": "SYS", "GPU-2": "NODE"}
-    assert told["GPU-2"]["GPU-1"] == "PXB"
+    topology = links(machine.look())
+    assert topology["GPU-0"] == {"GPU-1": "NV", "GPU-2": "PIX", "GPU-3": "PHB"}
+    assert topology["GPU-3"] == {"GPU-0": "PHB", "GPU-1": "SYS", "GPU-2": "NODE"}
+    assert topology["GPU-2"]["GPU-1"] == "PXB"
 
 
 @pytest.mark.needs("cc")
-def test_cards_on_a_switch_are_all_joined(machine: Machine) -> None:
+def test_gpus_on_an_nvswitch_are_fully_connected(machine: Machine) -> None:
     machine.has(*FOUR, "switch 0", "switch 1", "switch 2")
     machine.open()
     assert links(machine.look())["GPU-0"] == {"GPU-1": "NV", "GPU-2": "NV", "GPU-3": "SYS"}
@@ -89,11 +89,11 @@ def test_cards_on_a_switch_are_all_joined(machine: Machine) -> None:
 
 @pytest.mark.req("P94")
 @pytest.mark.needs("cc")
-def test_a_card_that_is_cut_up_is_told_by_its_parts(machine: Machine) -> None:
+def test_a_partitioned_gpu_is_reported_as_its_mig_devices(machine: Machine) -> None:
     machine.has(*FOUR[:2], "mig 0", f"part 0 MIG-a 9856 {H100} MIG 1g.10gb", f"part 0 MIG-b 20096 {H100} MIG 2g.20gb")
     machine.open()
     first, second, whole = machine.look()["devices"]
-    assert [one["parent"] for one in (first, second, whole)] == ["GPU-0", "GPU-0", None]
+    assert [device["parent"] for device in (first, second, whole)] == ["GPU-0", "GPU-0", None]
     assert (first["id"], first["attributes"]["vramGiB"], first["attributes"]["migProfile"]) == (
         "MIG-a",
         "10",
@@ -103,10 +103,10 @@ def test_a_card_that_is_cut_up_is_told_by_its_parts(machine: Machine) -> None:
 
 
 @pytest.mark.needs("cc")
-def test_a_card_that_is_to_be_cut_up_and_has_no_parts_takes_nobody(machine: Machine) -> None:
+def test_a_gpu_in_mig_mode_without_partitions_is_not_bookable(machine: Machine) -> None:
     machine.has(card(0), "mig 0")
     machine.open()
-    assert [(one["id"], one["bookable"]) for one in machine.look()["devices"]] == [("GPU-0", False)]
+    assert [(device["id"], device["bookable"]) for device in machine.look()["devices"]] == [("GPU-0", False)]
 
 
 @pytest.mark.parametrize(
@@ -119,20 +119,20 @@ def test_a_card_that_is_to_be_cut_up_and_has_no_parts_takes_nobody(machine: Mach
     ],
 )
 @pytest.mark.needs("cc")
-def test_one_sick_card_leaves_the_others_usable(machine: Machine, line: str, reason: str) -> None:
+def test_one_unhealthy_gpu_leaves_the_others_usable(machine: Machine, line: str, reason: str) -> None:
     machine.has(*FOUR)
     machine.open()
     before = machine.look()
     assert ids(before) == dict.fromkeys(("GPU-0", "GPU-1", "GPU-2", "GPU-3"), True)
     machine.has(*FOUR, line)
-    told = machine.look()
-    assert (ids(told), told["sick"]) == ({**ids(before), "GPU-1": False}, {"GPU-1": reason})
-    assert told["devices"][1]["attributes"] == before["devices"][1]["attributes"]
+    after = machine.look()
+    assert (ids(after), after["sick"]) == ({**ids(before), "GPU-1": False}, {"GPU-1": reason})
+    assert after["devices"][1]["attributes"] == before["devices"][1]["attributes"]
 
 
 @pytest.mark.needs("cc")
-def test_memory_errors_are_a_fault_of_a_card_that_cannot_contain_them(machine: Machine) -> None:
-    """An H100 ends the program that met one, and continues."""
+def test_memory_errors_make_a_gpu_unhealthy_only_without_error_containment(machine: Machine) -> None:
+    """An H100 contains the error by killing the affected program, and keeps running."""
     both = card(0), card(1, "Tesla V100-SXM2-16GB")
     machine.has(*both)
     machine.open()
@@ -142,7 +142,7 @@ def test_memory_errors_are_a_fault_of_a_card_that_cannot_contain_them(machine: M
 
 
 @pytest.mark.needs("cc")
-def test_the_verdict_of_the_driver_comes_before_past_errors(machine: Machine) -> None:
+def test_the_drivers_recovery_action_overrides_past_errors(machine: Machine) -> None:
     machine.has(*FOUR)
     machine.open()
     machine.look()
@@ -153,7 +153,7 @@ def test_the_verdict_of_the_driver_comes_before_past_errors(machine: Machine) ->
 
 
 @pytest.mark.needs("cc")
-def test_an_error_in_one_part_leaves_the_other_parts_usable(machine: Machine) -> None:
+def test_an_error_in_one_mig_partition_leaves_the_others_usable(machine: Machine) -> None:
     parts = [f"part 0 MIG-{name} 9856 {H100} MIG 1g.10gb" for name in "abc"]
     machine.has(card(0), "mig 0", *parts)
     machine.open()
@@ -163,7 +163,7 @@ def test_an_error_in_one_part_leaves_the_other_parts_usable(machine: Machine) ->
 
 
 @pytest.mark.needs("cc")
-def test_the_parts_of_a_sick_card_are_sick(machine: Machine) -> None:
+def test_the_partitions_of_an_unhealthy_gpu_are_unhealthy(machine: Machine) -> None:
     lines = (card(0), "mig 0", f"part 0 MIG-a 9856 {H100} MIG 1g.10gb")
     machine.has(*lines)
     machine.open()
@@ -173,7 +173,7 @@ def test_the_parts_of_a_sick_card_are_sick(machine: Machine) -> None:
 
 
 @pytest.mark.needs("cc")
-def test_a_card_that_is_gone_from_the_list_is_sick_until_it_is_back(machine: Machine) -> None:
+def test_a_missing_gpu_is_unhealthy_until_it_reappears(machine: Machine) -> None:
     machine.has(*FOUR[:3])
     machine.open()
     machine.look()
@@ -184,7 +184,7 @@ def test_a_card_that_is_gone_from_the_list_is_sick_until_it_is_back(machine: Mac
 
 
 @pytest.mark.needs("cc")
-def test_a_program_that_fails_makes_no_card_sick_and_an_error_of_the_card_is_not_forgotten(machine: Machine) -> None:
+def test_application_xids_are_ignored_and_hardware_xids_persist(machine: Machine) -> None:
     machine.has(*FOUR)
     machine.open()
     machine.look()
@@ -194,7 +194,7 @@ def test_a_program_that_fails_makes_no_card_sick_and_an_error_of_the_card_is_not
 
 
 @pytest.mark.needs("cc")
-def test_a_library_that_does_not_answer_judges_no_card(machine: Machine) -> None:
+def test_a_library_error_does_not_mark_any_gpu_unhealthy(machine: Machine) -> None:
     machine.has(*FOUR, "broken")
     machine.open()
     assert machine.look() == {"unreadable": "Unknown Error"}
@@ -203,10 +203,10 @@ def test_a_library_that_does_not_answer_judges_no_card(machine: Machine) -> None
 
 
 @pytest.mark.needs("cc")
-def test_without_a_driver_there_are_no_cards(tmp_path: Path, library: Path) -> None:
-    for made in (Machine(tmp_path, library, FAKE_NVML_NO_DRIVER="1"), Machine(tmp_path, tmp_path)):
-        assert not made.open()
-        made.close()
+def test_no_gpus_are_detected_without_a_driver(tmp_path: Path, library: Path) -> None:
+    for machine in (Machine(tmp_path, library, FAKE_NVML_NO_DRIVER="1"), Machine(tmp_path, tmp_path)):
+        assert not machine.open()
+        machine.close()
 
 
 @pytest.mark.parametrize(
@@ -220,5 +220,5 @@ def test_without_a_driver_there_are_no_cards(tmp_path: Path, library: Path) -> N
         ("Graphics Device", "Graphics Device"),
     ],
 )
-def test_the_model_is_the_word_that_people_say(product: str, model: str) -> None:
+def test_the_short_model_name_is_extracted_from_the_product_name(product: str, model: str) -> None:
     assert gpu_model(product) == model

@@ -1,4 +1,4 @@
-"""Orders as they come over the wire: checked once more on the node."""
+"""Parsing and revalidating start requests on the node."""
 
 from __future__ import annotations
 
@@ -27,28 +27,28 @@ def a_start() -> wire.Start:
     )
 
 
-def test_what_the_probe_leaves_open_has_the_manifests_defaults():
+def test_unset_probe_fields_get_the_manifest_defaults():
     assert from_wire(a_start()).readiness == Probe(tcp=8101, period_seconds=5, grace_seconds=60, failures=3)
 
 
-def test_an_order_written_down_reads_as_the_same_order():
+def test_a_start_request_round_trips_through_its_document():
     order = from_wire(a_start())
     assert from_document(order.to_document()) == order
 
 
-def test_the_container_of_an_order_is_written_down_and_its_login_is_not():
+def test_container_settings_are_persisted_without_the_login():
     start = a_start()
-    assert "container" not in from_wire(start).to_document(), "agents of version 0.1 adopt the order too"
+    assert "container" not in from_wire(start).to_document(), "0.1 agents must be able to adopt the instance"
     start.image = "a.example/b:1"
-    chosen = wire.Container(user="7", volumes={"/data": "data"}, inner_ports={"8101/tcp": 80}, login="ana:secret")
-    start.container.CopyFrom(chosen)
+    container = wire.Container(user="7", volumes={"/data": "data"}, inner_ports={"8101/tcp": 80}, login="ana:secret")
+    start.container.CopyFrom(container)
     order = from_wire(start)
     document = json.loads(json.dumps(order.to_document()))
     assert (from_document(document), "secret" in json.dumps(document)) == (order, False)
 
 
 @pytest.mark.parametrize(("project", "folder"), [("default", "ch-1.primary.encode"), ("tv", "tv.ch-1.primary.encode")])
-def test_the_jobs_of_two_projects_have_two_folders(project: str, folder: str):
+def test_jobs_in_different_projects_have_different_directories(project: str, folder: str):
     start = a_start()
     start.project = project
     assert from_wire(start).folder_name == folder
@@ -77,9 +77,9 @@ def test_the_jobs_of_two_projects_have_two_folders(project: str, folder: str):
         (lambda s: setattr(s.readiness, "period_seconds", -1), "probe: periodSeconds"),
     ],
 )
-def test_what_no_node_may_run_is_refused_by_name(change: Callable[[wire.Start], None], words: str):
+def test_an_invalid_start_request_is_rejected_with_the_field_name(change: Callable[[wire.Start], None], words: str):
     start = a_start()
     change(start)
-    with pytest.raises(InvalidSpec) as refusal:
+    with pytest.raises(InvalidSpec) as raised:
         from_wire(start)
-    assert str(refusal.value).startswith(words)
+    assert str(raised.value).startswith(words)

@@ -1,4 +1,4 @@
-"""What goes up, in which order."""
+"""The order and redelivery of an agent's outgoing messages."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def said(outbox: Outbox) -> list[str | None]:
     return [up.WhichOneof("message") for up in outbox.take()]
 
 
-async def test_output_goes_before_the_end_that_it_explains_and_reports_before_results(tmp_path: Path):
+async def test_log_tails_are_sent_before_reports_and_reports_before_results(tmp_path: Path):
     outbox = Outbox(Journal(tmp_path / "journal"))
     outbox.add_result(wire.Result(effect_id="e"))
     await outbox.report(an_instance("exited"))
@@ -30,7 +30,7 @@ async def test_output_goes_before_the_end_that_it_explains_and_reports_before_re
     assert (said(outbox), said(outbox)) == (["log_tail", "report", "result"], [])
 
 
-async def test_a_new_connection_repeats_reports_and_forgets_what_only_the_old_one_waited_for(tmp_path: Path):
+async def test_a_reconnect_resends_reports_and_drops_results_and_log_tails(tmp_path: Path):
     outbox = Outbox(Journal(tmp_path / "journal"))
     for state in ("running", "ready"):
         await outbox.report(an_instance(state))
@@ -50,7 +50,7 @@ async def test_a_report_names_the_effect_that_started_its_instance(tmp_path: Pat
     assert (up.report.effect_id, up.report.instance.state) == ("u:start/1/1", wire.RUNNING)
 
 
-async def test_a_notice_goes_first_and_is_repeated_by_each_connection_until_it_is_acknowledged(tmp_path: Path):
+async def test_a_notice_is_sent_first_and_resent_on_reconnect_until_acknowledged(tmp_path: Path):
     outbox = Outbox(Journal(tmp_path / "journal"))
     await outbox.report(an_instance("running"))
     first, second = (wire.Notice(kind="spotInterruption", deadline=at) for at in (1, 2))

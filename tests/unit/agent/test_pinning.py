@@ -1,4 +1,4 @@
-"""The choice of CPUs for `requiredCores`, and real processes that are pinned to them."""
+"""CPU selection for `requiredCores`, and the pinning of real processes."""
 
 from __future__ import annotations
 
@@ -63,7 +63,9 @@ def test_a_job_spans_few_cores_and_numa_nodes(cores: int, taken: tuple[int, ...]
 
 
 @given(st.sets(st.sampled_from(TWO_SOCKETS), min_size=1), st.sets(st.integers(0, 15)), st.integers(1, 16))
-def test_a_job_gets_exactly_its_number_of_free_cpus_or_a_reason(allowed: set[Cpu], taken: set[int], cores: int) -> None:
+def test_a_job_gets_exactly_the_requested_free_cpus_or_an_unpinned_reason(
+    allowed: set[Cpu], taken: set[int], cores: int
+) -> None:
     free = {cpu.id for cpu in allowed} - taken
     assigned = assign(cores, len(allowed), sorted(allowed), taken)
     assert set(assigned.cpus) <= free
@@ -72,26 +74,26 @@ def test_a_job_gets_exactly_its_number_of_free_cpus_or_a_reason(allowed: set[Cpu
     )
 
 
-def test_the_topology_comes_from_sysfs_if_it_is_there(tmp_path: Path) -> None:
+def test_the_topology_is_read_from_sysfs_if_available(tmp_path: Path) -> None:
     (tmp_path / "cpu4/topology").mkdir(parents=True)
     (tmp_path / "cpu4/node1").mkdir()
     (tmp_path / "cpu4/topology/thread_siblings_list").write_text("4,12\n")
     assert read_topology({5, 4}, tmp_path) == (Cpu(4, "4,12", "node1"), Cpu(5, "5", ""))
 
 
-def test_cpu_lists_have_ranges() -> None:
+def test_cpu_lists_are_formatted_with_ranges() -> None:
     assert [format_cpu_list(ids) for ids in ((), (3,), (8, 0, 1, 2, 10, 11))] == ["", "3", "0-2,8,10-11"]
 
 
 @pytest.mark.parametrize("cpus", ["all", "1,", "-1", "0\n"])
-def test_the_server_refuses_an_invalid_cpu_list(cpus: str) -> None:
+def test_the_server_rejects_an_invalid_cpu_list(cpus: str) -> None:
     message = instance_to_wire(Instance("u1", "i1", "primary", "node-a", 1, "running", cpus=cpus))
     with pytest.raises(ValueError, match=r"instance\.cpus: .* is not a list of CPUs"):
         instance_from_wire(message, "node-a", now=0)
 
 
 @pytest.mark.parametrize("supported", [True, False])
-def test_docker_says_whether_it_has_cpusets(tmp_path: Path, supported: bool) -> None:
+def test_cpuset_support_is_detected_from_docker(tmp_path: Path, supported: bool) -> None:
     docker, path = FakeDocker(), tmp_path / "docker.sock"
     docker.has_cpusets = supported
     with served(docker, path), Engine(path) as engine:
@@ -119,7 +121,7 @@ class Node:
             self._abandoned.append(instance)
 
     async def _report(self, _: Instance) -> None:
-        """The tests read the facts from the instances."""
+        """Discard the report: the tests read the instances' facts directly."""
 
     async def stop_jobs(self) -> None:
         await to_thread.run_sync(lambda: stop_all(self._data, grace=0))
@@ -135,7 +137,7 @@ async def node(tmp_path: Path) -> AsyncIterator[Node]:
 
 
 def sleeping(attempt: int, cores: int) -> Order:
-    """An instance of one and the same job, as there are two of during an update with `overlap`."""
+    """An instance of the same job each time, as when two instances run during an `overlap` update."""
     return an_order(instance=f"pinned-{os.getpid()}-{attempt}", attempt=attempt, cores=cores, command=("sleep", "1000"))
 
 
@@ -157,7 +159,7 @@ def affinity(instance: JobInstance) -> set[int]:
 
 @pytest.mark.anyio
 @pytest.mark.req("F68")
-async def test_instances_never_share_a_cpu_also_across_an_agent_restart(node: Node) -> None:
+async def test_instances_never_share_a_cpu_even_across_an_agent_restart(node: Node) -> None:
     old, new, later = sleeping(1, 1), sleeping(2, len(ALLOWED) - 1), sleeping(3, len(ALLOWED) - 1)
     async with node.supervisor() as supervisor:
         async with anyio.create_task_group() as starts:
@@ -176,7 +178,7 @@ async def test_instances_never_share_a_cpu_also_across_an_agent_restart(node: No
 
 
 @pytest.mark.anyio
-async def test_probes_and_exec_run_on_the_jobs_cpus_also_after_an_agent_restart(node: Node) -> None:
+async def test_probes_and_exec_run_on_the_jobs_cpus_even_after_an_agent_restart(node: Node) -> None:
     order = sleeping(1, 1)
     for _ in range(2):
         async with node.supervisor() as supervisor:
@@ -190,7 +192,7 @@ async def test_probes_and_exec_run_on_the_jobs_cpus_also_after_an_agent_restart(
 
 
 @pytest.mark.anyio
-async def test_an_overcommitted_node_runs_the_job_unpinned_and_says_why(node: Node) -> None:
+async def test_an_overcommitted_node_runs_the_job_unpinned_and_reports_why(node: Node) -> None:
     async with node.supervisor(cores=len(ALLOWED) + 1) as supervisor:
         instance = await start(supervisor, sleeping(1, 1))
         reason = (

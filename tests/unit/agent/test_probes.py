@@ -1,4 +1,4 @@
-"""Probes that run for real, against what the tests have started."""
+"""Running probes against real processes and local servers."""
 
 from __future__ import annotations
 
@@ -57,9 +57,7 @@ async def test_a_probe_leaves_no_process_behind(tmp_path: Path, start: str, code
 
 
 @pytest.mark.parametrize(("server", "address"), [(HTTPServer, "127.0.0.1"), (Server6, "::1")])
-async def test_a_page_is_found_at_an_address_of_either_family(
-    tmp_path: Path, server: type[HTTPServer], address: str
-) -> None:
+async def test_an_http_probe_works_over_ipv4_and_ipv6(tmp_path: Path, server: type[HTTPServer], address: str) -> None:
     with server((address, 0), Page) as pages:
         Thread(target=pages.handle_request, daemon=True).start()
         target = ProbeTarget(tmp_path, {}, address, pages.server_address[1])

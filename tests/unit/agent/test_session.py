@@ -1,4 +1,4 @@
-"""A conversation with a server of a few lines: what is said in which order, and what the fence counts from."""
+"""An agent session against a minimal server: message ordering, acknowledgements and the fence deadline."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ WELCOME = wire.Down(welcome=wire.Welcome(heartbeat_seconds=0.05, fence_seconds=1
 
 
 class Call:
-    """What a gRPC call is to the session."""
+    """The parts of a gRPC call that the session uses."""
 
     def __init__(self, serve: Serve) -> None:
-        self._up, self._heard = anyio.create_memory_object_stream[wire.Up](0)
-        self._down = serve(aiter(self._heard))
+        self._up, self._received = anyio.create_memory_object_stream[wire.Up](0)
+        self._down = serve(aiter(self._received))
         self.cancelled = False
 
     async def write(self, message: wire.Up) -> None:
@@ -50,14 +50,14 @@ class Call:
     def cancel(self) -> None:
         self.cancelled = True
         self._up.close()
-        self._heard.close()
+        self._received.close()
 
 
 class Stub:
     def __init__(self, serve: Serve) -> None:
         self._serve = serve
 
-    def Session(self) -> Call:  # noqa: N802 (as the wire names it)
+    def Session(self) -> Call:  # noqa: N802 (the RPC's name)
         return Call(self._serve)
 
 
@@ -84,21 +84,21 @@ def parts(tmp_path: Path) -> Parts:
 
 
 async def talk(parts: Parts, serve: Serve) -> str:
-    """Runs one session to its end, and says how it ended."""
+    """Run one session, and return the reason that it ended."""
     return await talk_over(parts, Stub(serve))
 
 
 async def talk_over(parts: Parts, stub: Any) -> str:
     hello = wire.Hello(node="node-a", report_seq=parts.journal.last_report)
-    ends: list[str] = []
+    reasons: list[str] = []
     try:
         async with anyio.create_task_group() as work:
             parts.supervisor.open(work)
             await Session(parts, work, hello, lambda _welcome: None).run(stub)
     except* (StreamLost, grpc.RpcError) as lost:
-        ends.append(str(_leaf(lost)))
-    [end] = ends
-    return end
+        reasons.append(str(_leaf(lost)))
+    [reason] = reasons
+    return reason
 
 
 def _leaf(error: BaseException) -> BaseException:
@@ -108,13 +108,13 @@ def _leaf(error: BaseException) -> BaseException:
 
 
 def serving(*steps: Callable[[wire.Up], Awaitable[wire.Down | None] | wire.Down | None]) -> Serve:
-    """A server that answers the messages up with these steps, one each, and then ends the stream."""
+    """A server that handles one incoming message per step, and then closes the stream."""
 
     async def serve(up: AsyncIterator[wire.Up]) -> AsyncIterator[wire.Down]:
         for step in steps:
-            answer: Any = step(await anext(up))
-            if answer is not None:
-                yield answer
+            response: Any = step(await anext(up))
+            if response is not None:
+                yield response
 
     return serve
 
@@ -123,28 +123,28 @@ def kinds(ups: list[wire.Up]) -> list[str | None]:
     return [up.WhichOneof("message") for up in ups]
 
 
-async def test_hello_comes_first_and_a_heartbeat_after_the_welcome(parts: Parts):
-    heard: list[wire.Up] = []
+async def test_hello_is_sent_first_and_heartbeats_follow_the_welcome(parts: Parts):
+    received: list[wire.Up] = []
 
-    def hear(answer: wire.Down | None) -> Callable[[wire.Up], wire.Down | None]:
+    def record(response: wire.Down | None) -> Callable[[wire.Up], wire.Down | None]:
         def step(up: wire.Up) -> wire.Down | None:
-            heard.append(up)
-            return answer
+            received.append(up)
+            return response
 
         return step
 
-    assert await talk(parts, serving(hear(WELCOME), hear(None), hear(None))) == "the stream ended"
-    assert kinds(heard) == ["hello", "heartbeat", "heartbeat"]
-    assert [up.heartbeat.seq for up in heard[1:]] == [1, 2]
+    assert await talk(parts, serving(record(WELCOME), record(None), record(None))) == "the stream ended"
+    assert kinds(received) == ["hello", "heartbeat", "heartbeat"]
+    assert [up.heartbeat.seq for up in received[1:]] == [1, 2]
 
 
-async def test_a_heartbeat_has_the_images_of_the_node_if_they_have_changed(parts: Parts):
-    """A server that does not know the field reads them from the next Hello."""
-    heard: list[tuple[bool, list[str]]] = []
+async def test_a_heartbeat_includes_the_nodes_images_only_if_they_changed(parts: Parts):
+    """A server that does not support the field gets the images from the next Hello."""
+    received: list[tuple[bool, list[str]]] = []
 
     def hold(*images: str) -> Callable[[wire.Up], wire.Down]:
         def step(up: wire.Up) -> wire.Down:
-            heard.append((up.heartbeat.HasField("images"), list(up.heartbeat.images.references)))
+            received.append((up.heartbeat.HasField("images"), list(up.heartbeat.images.references)))
             parts.images.references = images
             return wire.Down(ack=wire.Ack(heartbeat=up.heartbeat.seq))
 
@@ -152,31 +152,31 @@ async def test_a_heartbeat_has_the_images_of_the_node_if_they_have_changed(parts
 
     same = hold("a:1", "b:1")
     await talk(parts, serving(lambda _up: WELCOME, same, same, same, hold(), hold(), hold()))
-    assert heard == [(False, []), (True, ["a:1", "b:1"]), (False, []), (False, []), (True, []), (False, [])]
+    assert received == [(False, []), (True, ["a:1", "b:1"]), (False, []), (False, []), (True, []), (False, [])]
 
 
-async def test_the_fence_counts_from_the_sending_of_what_was_acknowledged(parts: Parts):
-    """Neither from the acknowledgement nor from a later heartbeat that has none yet."""
+async def test_the_fence_counts_from_the_send_time_of_the_acknowledged_message(parts: Parts):
+    """Not from the acknowledgement's arrival, nor from a later heartbeat that is still unacknowledged."""
     fences: list[tuple[float, float, float]] = []
 
     async def serve(up: AsyncIterator[wire.Up]) -> AsyncIterator[wire.Down]:
         before = boottime()
         await anext(up)
-        heard = boottime()
+        received_at = boottime()
         yield WELCOME
-        fences.append((before, read_fence(parts.supervisor.fence) - 100, heard))
+        fences.append((before, read_fence(parts.supervisor.fence) - 100, received_at))
         before = boottime()
         await anext(up)
-        heard = boottime()
+        received_at = boottime()
         await anext(up)
         yield wire.Down(ack=wire.Ack(heartbeat=1))
-        fences.append((before, read_fence(parts.supervisor.fence) - 100, heard))
+        fences.append((before, read_fence(parts.supervisor.fence) - 100, received_at))
 
     await talk(parts, serve)
-    assert [before <= counted <= heard for before, counted, heard in fences] == [True, True]
+    assert [before <= counted <= received_at for before, counted, received_at in fences] == [True, True]
 
 
-async def test_a_server_that_acknowledges_nothing_is_left(parts: Parts):
+async def test_the_session_times_out_if_heartbeats_are_not_acknowledged(parts: Parts):
     async def serve(up: AsyncIterator[wire.Up]) -> AsyncIterator[wire.Down]:
         await anext(up)
         yield WELCOME
@@ -186,7 +186,7 @@ async def test_a_server_that_acknowledges_nothing_is_left(parts: Parts):
     assert await talk(parts, serve) == "timed out: the server did not acknowledge the heartbeats"
 
 
-async def test_a_server_that_ends_the_stream_without_a_welcome_is_left(parts: Parts):
+async def test_the_session_ends_if_the_stream_closes_before_the_welcome(parts: Parts):
     assert await talk(parts, serving(lambda _up: None)) == "the stream ended"
 
 
@@ -194,17 +194,17 @@ def an_instance(number: int) -> Instance:
     return Instance("u", f"i{number}", "primary", "node-a", number, "running", job="b.primary.web", ports=("1/tcp",))
 
 
-async def test_reports_go_up_until_they_are_acknowledged(parts: Parts):
-    """What a Hello tells is acknowledged with its welcome; what came later goes up, again on the next connection."""
+async def test_reports_are_resent_until_acknowledged(parts: Parts):
+    """The Welcome acknowledges the reports in the Hello. Later reports are resent on the next connection."""
     await parts.outbox.report(an_instance(1))
 
     async def until_report(up: AsyncIterator[wire.Up], count: int) -> list[wire.Report]:
-        found: list[wire.Report] = []
-        while len(found) < count:
+        received: list[wire.Report] = []
+        while len(received) < count:
             message = await anext(up)
             if message.WhichOneof("message") == "report":
-                found.append(message.report)
-        return found
+                received.append(message.report)
+        return received
 
     reports: list[list[tuple[int, str]]] = []
 
@@ -217,8 +217,8 @@ async def test_reports_go_up_until_they_are_acknowledged(parts: Parts):
         welcome.CopyFrom(WELCOME)
         welcome.welcome.report_seq = 1
         yield welcome
-        found = await until_report(up, 2)
-        reports.append([(report.seq, report.instance.instance_id) for report in found])
+        received = await until_report(up, 2)
+        reports.append([(report.seq, report.instance.instance_id) for report in received])
 
     await talk(parts, serve)
     await talk(parts, serve)
@@ -226,25 +226,25 @@ async def test_reports_go_up_until_they_are_acknowledged(parts: Parts):
     assert [seq for seq, _ in parts.journal.reports_after(0)] == [2, 3]
 
 
-async def test_a_notice_goes_up_until_a_later_heartbeat_is_acknowledged(parts: Parts):
-    """The server handles the messages of a stream one after the other."""
+async def test_a_notice_is_resent_until_a_later_heartbeat_is_acknowledged(parts: Parts):
+    """This is safe because the server handles a stream's messages in order."""
     parts.outbox.add_notice(wire.Notice(kind="spotInterruption", deadline=9))
-    heard: list[list[str | None]] = []
+    received: list[list[str | None]] = []
 
     async def serve(up: AsyncIterator[wire.Up]) -> AsyncIterator[wire.Down]:
-        heard.append(kinds([await anext(up)]))
+        received.append(kinds([await anext(up)]))
         yield WELCOME
-        heard[-1] += kinds([await anext(up), await anext(up), await anext(up)])
-        yield wire.Down(ack=wire.Ack(heartbeat=len(heard)))
-        heard[-1] += kinds([await anext(up)])
+        received[-1] += kinds([await anext(up), await anext(up), await anext(up)])
+        yield wire.Down(ack=wire.Ack(heartbeat=len(received)))
+        received[-1] += kinds([await anext(up)])
 
     for _ in range(3):
         await talk(parts, serve)
     once = ["hello", "heartbeat", "notice", "heartbeat", "heartbeat"]
-    assert heard == [once, once, ["hello", *["heartbeat"] * 4]]
+    assert received == [once, once, ["hello", *["heartbeat"] * 4]]
 
 
-async def test_a_command_is_answered_and_its_answer_is_journalled(parts: Parts):
+async def test_a_commands_result_is_sent_and_journaled(parts: Parts):
     command = wire.Command(effect_id="e", fingerprint="f", stop=wire.Stop(instance_id="i"))
     results: list[wire.Result] = []
 
@@ -265,25 +265,25 @@ async def test_a_command_is_answered_and_its_answer_is_journalled(parts: Parts):
 
 
 class Twice:
-    """Ends the first stream behind its welcome; on the second it asks, and keeps what comes up until it is answered."""
+    """Closes the first stream after its Welcome. On the second, it sends a command and records the reply."""
 
     def __init__(self) -> None:
-        self.heard: list[list[wire.Up]] = []
+        self.streams: list[list[wire.Up]] = []
 
-    async def Session(  # noqa: N802 (as the wire names it)
+    async def Session(  # noqa: N802 (the RPC's name)
         self, up: AsyncIterator[wire.Up], _context: object
     ) -> AsyncIterator[wire.Down]:
-        heard = [await anext(up)]
-        self.heard.append(heard)
+        received = [await anext(up)]
+        self.streams.append(received)
         yield wire.Down(welcome=wire.Welcome(heartbeat_seconds=1000))
-        heard.append(await anext(up))
-        if len(self.heard) == 2:
+        received.append(await anext(up))
+        if len(self.streams) == 2:
             yield wire.Down(command=wire.Command(effect_id="e", fingerprint="f", stop=wire.Stop(instance_id="i")))
-            heard.append(await anext(up))
+            received.append(await anext(up))
 
 
-async def test_a_stream_that_the_server_has_ended_takes_nothing_from_the_next(parts: Parts, tmp_path: Path):
-    """With gRPC itself: it ends no task that sends for a call which has already ended."""
+async def test_a_closed_stream_does_not_consume_the_next_streams_messages(parts: Parts, tmp_path: Path):
+    """Uses real gRPC, which does not cancel a sending task when its call ends."""
     serving = Twice()
     server = aio.server()
     add_AgentsServicer_to_server(serving, server)
@@ -295,10 +295,13 @@ async def test_a_stream_that_the_server_has_ended_takes_nothing_from_the_next(pa
                 await talk_over(parts, AgentsStub(channel))
     finally:
         await server.stop(None)
-    assert [kinds(heard) for heard in serving.heard] == [["hello", "heartbeat"], ["hello", "heartbeat", "result"]]
+    assert [kinds(messages) for messages in serving.streams] == [
+        ["hello", "heartbeat"],
+        ["hello", "heartbeat", "result"],
+    ]
 
 
-async def test_a_command_that_comes_later_in_this_agents_life_is_refused_by_name(parts: Parts):
+async def test_an_unsupported_command_is_rejected_by_name(parts: Parts):
     command = wire.Command(effect_id="e", fingerprint="f")
     command.handover.SetInParent()
     result = await parts.commands.execute(command)
@@ -313,22 +316,22 @@ def a_stop(effect: str = "e", fingerprint: str = "f") -> wire.Command:
     return wire.Command(effect_id=effect, fingerprint=fingerprint, stop=wire.Stop(instance_id="u-1-1"))
 
 
-async def test_an_effect_that_comes_with_another_content_is_refused(parts: Parts):
+async def test_a_repeated_effect_with_a_different_fingerprint_is_rejected(parts: Parts):
     first = await parts.commands.execute(a_stop())
     other = await parts.commands.execute(a_stop(fingerprint="g"))
     again = await parts.commands.execute(a_stop())
     assert (first == again, first.outcome, other.code) == (True, wire.Result.APPLIED, "EFFECT_FINGERPRINT_DIFFERS")
 
 
-async def test_a_start_behind_its_own_stop_is_refused(parts: Parts):
+async def test_a_start_that_arrives_after_its_stop_is_rejected(parts: Parts):
     await parts.commands.execute(a_stop("u:stop/1/1"))
     start = wire.Start(instance_id="u-1-1", job="b.primary.web", command=["true"])
     result = await parts.commands.execute(wire.Command(effect_id="u:start/1/1", fingerprint="f", start=start))
     assert (result.outcome, result.code) == (wire.Result.REJECTED, "JOB_REJECTED_CANCELLED")
 
 
-async def test_a_start_whose_stream_has_ended_meanwhile_is_left_to_the_next(parts: Parts):
-    """A slow disk: by now another hello has told the server that there is no such instance."""
+async def test_a_start_is_deferred_if_its_stream_has_closed(parts: Parts):
+    """With a slow disk, a newer Hello may already have reported that the instance does not exist."""
     start = wire.Start(job_uid="u", instance_id="u-1-1", instance_key="primary", job="b.primary.web", command=["true"])
     command = wire.Command(effect_id="u:start/1/1", fingerprint="f", start=start)
     result = await parts.commands.execute(command, lambda: False)
@@ -338,7 +341,7 @@ async def test_a_start_whose_stream_has_ended_meanwhile_is_left_to_the_next(part
     assert entry.result is None
 
 
-async def test_a_start_that_was_put_off_is_refused_after_its_stop(parts: Parts):
+async def test_a_deferred_start_is_rejected_after_its_stop(parts: Parts):
     start = wire.Start(job_uid="u", instance_id="u-1-1", instance_key="primary", job="b.primary.web", command=["true"])
     start.defer_start = True
     command = wire.Command(effect_id="u:prepare/1/1", fingerprint="f", start=start)

@@ -1,4 +1,4 @@
-"""A shim runs without installed libraries, and an agent without the server's."""
+"""The shim imports no third-party libraries, and the agent imports none of the server's."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from rmctl.agent.jobs.launch import INTERPRETER
 
 def test_the_shim_loads_the_standard_library_only():
     code = "import sys; sys.path.append(sys.argv[1]); import rmctl.agent.shim.main; print(*sys.modules)"
-    told = subprocess.run([*INTERPRETER[:-2], code, INTERPRETER[-1]], capture_output=True, text=True, check=True)
-    roots = {name.partition(".")[0] for name in told.stdout.split()}
+    result = subprocess.run([*INTERPRETER[:-2], code, INTERPRETER[-1]], capture_output=True, text=True, check=True)
+    roots = {name.partition(".")[0] for name in result.stdout.split()}
     assert roots - set(sys.stdlib_module_names) - {"__main__"} == {"rmctl"}
 
 
 def test_an_agent_loads_neither_database_nor_models_nor_server():
     code = "import sys; from rmctl.agent import main; print(*sys.modules)"
-    told = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    roots = {name.removeprefix("rmctl.").partition(".")[0] for name in told.stdout.split()}
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    roots = {name.removeprefix("rmctl.").partition(".")[0] for name in result.stdout.split()}
     assert (
         roots & {"sqlalchemy", "sqlite3", "pydantic", "starlette", "uvicorn", "typer", "store", "controllers"} == set()
     )

@@ -1,4 +1,4 @@
-"""A supervisor with real shims and jobs: recovery from its own faults, and the data of deleted jobs."""
+"""The supervisor with real shims and jobs: recovery from internal errors, and cleanup after deleted jobs."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ RESOURCES = NodeResources(4000, 4, 1024)
 
 
 class Node:
-    """`faults` lists states: reporting one of them fails, once per entry."""
+    """Each entry in `faults` makes one report of that state fail."""
 
     def __init__(self, data: Path) -> None:
         self.data = data
@@ -56,7 +56,7 @@ class Node:
 
     async def exit_of(self, instance: str) -> Instance:
         with anyio.fail_after(60):
-            while not (exits := [one for one in self.reports if one.id == instance and not one.alive]):
+            while not (exits := [report for report in self.reports if report.id == instance and not report.alive]):
                 self._reported = anyio.Event()
                 await self._reported.wait()
         return exits[0]
@@ -84,15 +84,15 @@ async def a_node(data: Path) -> AsyncIterator[Node]:
 
 
 def touching(uid: str, attempt: int = 1, then: str = "true") -> Order:
-    """A job that leaves a file with the name of its instance."""
+    """A job that creates a file named after its instance."""
     instance = f"{uid}-{os.getpid()}-{attempt}"
     command = ("sh", "-c", f"touch {uid}{attempt}; {then}")
     return an_order(job_uid=uid, instance=instance, attempt=attempt, command=command)
 
 
-async def test_a_failed_task_without_a_recovery_ends_the_agent() -> None:
-    async def faulty(words: str) -> None:
-        raise RuntimeError(words)
+async def test_an_unrecoverable_task_failure_stops_the_agent() -> None:
+    async def faulty(message: str) -> None:
+        raise RuntimeError(message)
 
     with pytest.raises(TaskFailed, match="faulty: internal error in the agent: RuntimeError: no; jobs keep running"):
         await supervised(faulty, "no")
@@ -106,7 +106,7 @@ async def test_an_instance_whose_watcher_fails_is_adopted_again(tmp_path: Path) 
         assert ((await node.exit_of(order.instance)).code, node.faults) == (3, [])
 
 
-async def test_a_watcher_that_keeps_failing_ends_the_agent(tmp_path: Path) -> None:
+async def test_a_watcher_that_keeps_failing_stops_the_agent(tmp_path: Path) -> None:
     async def run() -> None:
         async with a_node(tmp_path) as node:
             node.faults = ["exited"] * 100
@@ -129,12 +129,12 @@ async def test_a_start_that_fails_after_the_launch_is_adopted_and_not_repeated(t
             await commands.execute(command)
         assert (await commands.recover(command, "a bug")).outcome == wire.Result.DEFERRED
         assert (await node.exit_of(instance)).code == 3
-        again = await commands.execute(command)
+        retried = await commands.execute(command)
         journal.close()
-    assert (tmp_path / "jobs" / JOB / "pids").read_text() == f"{again.pid}\n"
+    assert (tmp_path / "jobs" / JOB / "pids").read_text() == f"{retried.pid}\n"
 
 
-def test_a_fault_of_the_shim_before_the_job_runs_is_not_blamed_on_the_program(tmp_path: Path) -> None:
+def test_a_shim_error_before_the_job_starts_is_reported_as_an_agent_fault(tmp_path: Path) -> None:
     folder, cwd = Folder(tmp_path), os.open(tmp_path, os.O_RDONLY)
     try:
         result = launch(folder, command=("true",), env={}, cwd=cwd, grace=0, fence=None, output={}, text="\ud800")
@@ -145,7 +145,7 @@ def test_a_fault_of_the_shim_before_the_job_runs_is_not_blamed_on_the_program(tm
     assert result.reason.startswith("internal error in rmctl's shim: UnicodeEncodeError")
 
 
-async def test_a_new_job_does_not_inherit_the_data_of_a_deleted_one_but_keeps_its_own(tmp_path: Path) -> None:
+async def test_a_new_job_keeps_its_own_data_but_does_not_inherit_a_deleted_jobs(tmp_path: Path) -> None:
     async with a_node(tmp_path) as node:
         await node.run(touching("old"))
     async with a_node(tmp_path) as node:
@@ -155,7 +155,7 @@ async def test_a_new_job_does_not_inherit_the_data_of_a_deleted_one_but_keeps_it
         assert node.files == ["new1", "new2"]
 
 
-async def test_a_new_job_waits_until_a_deleted_one_of_its_name_has_stopped(tmp_path: Path) -> None:
+async def test_a_new_job_waits_for_a_deleted_job_with_the_same_name_to_stop(tmp_path: Path) -> None:
     async with a_node(tmp_path) as node:
         old = touching("old", then="exec sleep 1000")
         await node.supervisor.start(old, {})
@@ -168,7 +168,7 @@ async def test_a_new_job_waits_until_a_deleted_one_of_its_name_has_stopped(tmp_p
 
 
 async def test_data_that_cannot_be_removed_is_remembered_and_blocks_a_new_job(tmp_path: Path) -> None:
-    """A container has run, and its engine, which holds the volumes, is away. Their removal cannot be recorded."""
+    """The engine that holds a container's volumes is unavailable, and their removal cannot be recorded."""
     (tmp_path / "deleted-volumes").touch()
     folder = Folder(tmp_path / "instances" / "old-1-1")
     folder.create(an_order(job_uid="old", instance="old-1-1", image="db:1").to_document())
@@ -182,7 +182,7 @@ async def test_data_that_cannot_be_removed_is_remembered_and_blocks_a_new_job(tm
         assert outcome.detail.startswith(f"cannot remove the data of the deleted job {JOB}: ")
 
 
-async def test_a_job_that_a_restore_has_lost_leaves_its_data_to_the_next_of_its_name(tmp_path: Path) -> None:
+async def test_a_new_job_inherits_the_data_of_a_job_lost_in_a_restore(tmp_path: Path) -> None:
     async with a_node(tmp_path) as node:
         await node.run(touching("lost"))
         await node.supervisor.follow_restore((), ("lost",))
@@ -202,7 +202,7 @@ async def test_a_job_that_has_exited_does_not_become_ready_while_its_shim_cleans
     probe = Probe(exec=("sh", "-c", "test -s pid && ! kill -0 $(cat pid)"), period_seconds=0.05)
     async with a_node(tmp_path) as node:
         await node.run(replace(touching("a", then=f"{LINGERING}; echo $$ >pid; exit 1"), readiness=probe))
-    assert [one.state for one in node.reports] == ["running", "exited"]
+    assert [report.state for report in node.reports] == ["running", "exited"]
 
 
 @pytest.mark.slow

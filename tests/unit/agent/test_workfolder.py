@@ -1,4 +1,4 @@
-"""A job's folder holds it in: by words and by links."""
+"""A job's working directory cannot escape its job directory, by path or by symlink."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def opened(jobs: Path, working_dir: str) -> str:
     ("working_dir", "folder"),
     [(".", NAME), ("", NAME), ("sub", f"{NAME}/sub"), ("./a//b/.", f"{NAME}/a/b"), ("a..b", f"{NAME}/a..b")],
 )
-def test_a_folder_inside_is_made_and_opened(tmp_path: Path, working_dir: str, folder: str):
+def test_a_subdirectory_is_created_and_opened(tmp_path: Path, working_dir: str, folder: str):
     assert (opened(tmp_path, working_dir), opened(tmp_path, working_dir)) == (folder, folder)
 
 
@@ -33,14 +33,14 @@ def test_a_folder_inside_is_made_and_opened(tmp_path: Path, working_dir: str, fo
 @pytest.mark.parametrize(
     "working_dir", ["/etc", "..", "../x", "sub/../../base2", f"../{NAME}-evil", "~", "~root", "a\0b", "a/../b"]
 )
-def test_a_path_that_leads_out_is_refused(tmp_path: Path, working_dir: str):
+def test_a_path_that_escapes_the_job_directory_is_rejected(tmp_path: Path, working_dir: str):
     with pytest.raises(InvalidSpec, match="workingDir: must stay inside the job directory"):
         opened(tmp_path, working_dir)
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.req("B59")
-def test_a_link_that_leads_out_is_not_followed(tmp_path: Path):
+def test_a_symlink_out_of_the_job_directory_is_not_followed(tmp_path: Path):
     (tmp_path / "jobs" / NAME).mkdir(parents=True)
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "jobs" / NAME / "link").symlink_to(tmp_path / "elsewhere")
@@ -49,14 +49,14 @@ def test_a_link_that_leads_out_is_not_followed(tmp_path: Path):
     assert list((tmp_path / "elsewhere").iterdir()) == []
 
 
-def test_a_file_on_the_way_is_refused(tmp_path: Path):
+def test_a_path_through_a_regular_file_is_rejected(tmp_path: Path):
     (tmp_path / NAME).mkdir()
     (tmp_path / NAME / "file").touch()
     with pytest.raises(Refusal, match="not a folder inside the job directory"):
         opened(tmp_path, "file")
 
 
-def test_a_folder_that_is_removed_takes_no_link_target_with_it(tmp_path: Path):
+def test_removing_a_directory_does_not_follow_symlinks(tmp_path: Path):
     (tmp_path / "jobs" / NAME).mkdir(parents=True)
     (tmp_path / "kept").mkdir()
     (tmp_path / "kept" / "file").touch()

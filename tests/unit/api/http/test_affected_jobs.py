@@ -1,4 +1,4 @@
-"""The jobs that deletions, changes and undos restart, end or delete, and the volumes that go with them."""
+"""Reporting the jobs and volumes that a deletion, change or undo affects."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ EMPTY = "bundle/home: begins with empty volumes: data of home/primary/db"
 @pytest.fixture
 def served() -> Iterator[Served]:
     """A bundle with a database, whose jobs have not started yet."""
-    with serving() as found:
-        found.put_pool()
-        assert found.apply(home(DB, NIGHTLY)).status_code == 200
-        found.store.write(_create_jobs)
-        yield found
+    with serving() as server:
+        server.put_pool()
+        assert server.apply(home(DB, NIGHTLY)).status_code == 200
+        server.store.write(_create_jobs)
+        yield server
 
 
 def home(*entries: dict[str, Any]) -> dict[str, Any]:
@@ -40,16 +40,16 @@ def home(*entries: dict[str, Any]) -> dict[str, Any]:
 
 
 def _create_jobs(tx: Tx) -> None:
-    """As the controller of the bundle does."""
+    """Create the jobs as the bundle controller would."""
 
     class Lookups:
         def template(self, _project: str, _name: str) -> None:
             return None
 
     bundle = resources.get(tx, HOME)
-    for made in expected(HOME, bundle.spec, Lookups()):
-        ref = Ref("job", made.key.wire, HOME.project)
-        resources.create(tx, ref, made.document, labels=made.labels, owner=bundle.uid)
+    for job in expected(HOME, bundle.spec, Lookups()):
+        ref = Ref("job", job.key.wire, HOME.project)
+        resources.create(tx, ref, job.document, labels=job.labels, owner=bundle.uid)
 
 
 def settle(served: Served, **status: Any) -> None:
@@ -64,9 +64,9 @@ def begin_to_delete_jobs(tx: Tx) -> None:
         resources.request_deletion(tx, job)
 
 
-def warnings(answer: Any) -> list[str]:
-    assert answer.status_code == 200, answer.text
-    return [text.partition('"')[2].rstrip('"') for text in answer.headers.get_list("Warning")]
+def warnings(response: Any) -> list[str]:
+    assert response.status_code == 200, response.text
+    return [text.partition('"')[2].rstrip('"') for text in response.headers.get_list("Warning")]
 
 
 def undo(served: Served, **options: Any) -> Any:
@@ -74,21 +74,19 @@ def undo(served: Served, **options: Any) -> Any:
 
 
 @pytest.mark.parametrize("status", [{"phase": "running", "node": "n"}, {"phase": "pending", "ever_ran": True}])
-def test_a_deletion_names_the_volumes_that_go_before_and_when_it_happens(
-    served: Served, status: dict[str, Any]
-) -> None:
+def test_a_deletion_and_its_dry_run_warn_about_deleted_volumes(served: Served, status: dict[str, Any]) -> None:
     assert warnings(served.client.delete(PATH, params={"dryRun": "All"})) == [], "there is no data yet"
     settle(served, **status)
     assert warnings(served.client.delete(PATH, params={"dryRun": "All"})) == [LOST]
     assert warnings(served.client.delete(PATH)) == [LOST]
 
 
-def test_a_deletion_by_force_names_the_volumes_too(served: Served) -> None:
+def test_a_forced_deletion_warns_about_deleted_volumes(served: Served) -> None:
     settle(served, phase="running", node="n")
     assert warnings(served.client.post(f"{PATH}/removal", json={"reason": "tested"})) == [LOST]
 
 
-def test_a_restored_bundle_begins_with_empty_volumes(served: Served) -> None:
+def test_a_restored_bundle_starts_with_empty_volumes(served: Served) -> None:
     settle(served, phase="running", node="n")
     assert served.client.post(f"{PATH}/removal", json={"reason": "tested"}).status_code == 200
     assert warnings(undo(served, dryRun=True)) == [EMPTY]
@@ -96,7 +94,9 @@ def test_a_restored_bundle_begins_with_empty_volumes(served: Served) -> None:
 
 
 @pytest.mark.parametrize("stopping", [False, True])
-def test_a_cancelled_deletion_keeps_the_volumes_of_jobs_that_do_not_stop_yet(served: Served, stopping: bool) -> None:
+def test_a_cancelled_deletion_keeps_the_volumes_of_jobs_that_are_not_yet_stopping(
+    served: Served, stopping: bool
+) -> None:
     settle(served, phase="running", node="n")
     served.client.delete(PATH)
     if stopping:
@@ -105,7 +105,7 @@ def test_a_cancelled_deletion_keeps_the_volumes_of_jobs_that_do_not_stop_yet(ser
 
 
 @pytest.mark.parametrize("path", ["batch", "plan"])
-def test_a_change_names_the_jobs_that_it_deletes_though_they_do_not_run(served: Served, path: str) -> None:
+def test_a_change_lists_deleted_jobs_even_if_they_are_not_running(served: Served, path: str) -> None:
     settle(served, phase="running", node="n")
     body = {"documents": [home({**DB, "jobName": "database"})], "fieldManager": "rmctl", "dryRun": True}
     (item,) = served.client.post(f"{API}/{path}", json=body).json()["items"]
@@ -122,8 +122,8 @@ def test_a_stopped_job_that_a_change_ends_keeps_its_data(served: Served) -> None
     assert item["ends"] == [{"job": "home/primary/db", "node": "n"}]
 
 
-def test_an_undo_restarts_no_job_that_still_runs_with_the_old_spec(served: Served) -> None:
-    """Its image is changed to one that cannot be pulled, and back."""
+def test_an_undo_does_not_restart_a_job_that_is_still_running_the_old_spec(served: Served) -> None:
+    """The image is changed to one that cannot be pulled, and then reverted."""
     job = Ref("job", "home.primary.db", "default")
     with served.store.read() as tx:
         old = resources.get(tx, job)
@@ -133,12 +133,12 @@ def test_an_undo_restarts_no_job_that_still_runs_with_the_old_spec(served: Serve
     served.store.write(lambda tx: resources.replace(tx, resources.get(tx, job), document=changed))
     body = {"resources": [{"kind": "bundle", "name": "home", "to": 1}]}
     for dry_run in (True, False):
-        answer = served.client.post(f"{API}/undo", json={**body, "dryRun": dry_run}).json()
-        assert (answer["items"][0]["outcome"], "restarts" in answer["items"][0]) == ("configured", False)
+        response = served.client.post(f"{API}/undo", json={**body, "dryRun": dry_run}).json()
+        assert (response["items"][0]["outcome"], "restarts" in response["items"][0]) == ("configured", False)
 
 
-def test_jobs_that_name_the_same_volume_are_told_once_that_they_do_not_share_it(served: Served) -> None:
+def test_jobs_with_the_same_volume_name_get_one_warning_that_it_is_not_shared(served: Served) -> None:
     dump = {**DB, "jobName": "dump"}
-    words = "jobs db, dump each get their own volume named data; to share files, mount a folder of the node"
-    assert warnings(served.apply(home(DB, dump))) == [f"bundle/home: {words}"]
+    warning = "jobs db, dump each get their own volume named data; to share files, mount a folder of the node"
+    assert warnings(served.apply(home(DB, dump))) == [f"bundle/home: {warning}"]
     assert warnings(served.apply(home(DB, dump, NIGHTLY))) == []

@@ -1,4 +1,4 @@
-"""Plans and validation stay out of the writer, and requests are limited by the jobs that they expand to."""
+"""Planning and validation run outside the writer, and requests are limited by their expanded job count."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ from tests.support.stores import bypass_writer
 
 @pytest.fixture(scope="module")
 def served() -> Iterator[Served]:
-    with serving() as found:
-        found.put_pool()
-        yield found
+    with serving() as server:
+        server.put_pool()
+        yield server
 
 
 def bundles(name: str, number: int, *, backup: bool = False, **entry: Any) -> list[dict[str, Any]]:
@@ -48,14 +48,14 @@ def bundles(name: str, number: int, *, backup: bool = False, **entry: Any) -> li
 )
 def test_limits_count_expanded_jobs(served, route, documents, message):
     commits = served.store.writer.commits
-    answer = served.client.post(f"{API}/{route}", json={"documents": documents})
-    assert (answer.status_code, answer.json()["message"]) == (413, f"the request expands to {message}")
+    response = served.client.post(f"{API}/{route}", json={"documents": documents})
+    assert (response.status_code, response.json()["message"]) == (413, f"the request expands to {message}")
     assert served.store.writer.commits == commits
 
 
-def test_an_invalid_count_is_reported_as_such(served):
-    answer = served.apply(*bundles("a", 1, count=10**9))
-    assert (answer.status_code, answer.json()["details"]["causes"][0]["field"]) == (422, "spec.jobs[0].count")
+def test_an_invalid_count_is_a_validation_error(served):
+    response = served.apply(*bundles("a", 1, count=10**9))
+    assert (response.status_code, response.json()["details"]["causes"][0]["field"]) == (422, "spec.jobs[0].count")
 
 
 def test_writes_proceed_while_a_plan_is_running():
@@ -72,10 +72,10 @@ def test_writes_proceed_while_a_plan_is_running():
         planner = threading.Thread(target=lambda: served.client.post(f"{API}/plan", json=body))
         planner.start()
         planning.wait()
-        answer = served.apply(a_document())
+        response = served.apply(a_document())
         written.set()
         planner.join()
-    assert answer.json()["items"][0]["outcome"] == "created"
+    assert response.json()["items"][0]["outcome"] == "created"
 
 
 def test_a_large_apply_expands_no_bundle_in_the_writer(served, monkeypatch):
@@ -91,7 +91,7 @@ def test_a_large_apply_expands_no_bundle_in_the_writer(served, monkeypatch):
     assert set(names) == {"http-rehearse"}
 
 
-def test_a_large_apply_is_rehearsed_again_if_its_resources_change_meanwhile(served, monkeypatch):
+def test_a_large_apply_is_rehearsed_again_after_a_concurrent_change(served, monkeypatch):
     served.apply(*bundles("busy", 40))
     names: list[str] = []
 
@@ -110,7 +110,7 @@ def test_a_large_apply_is_rehearsed_again_if_its_resources_change_meanwhile(serv
     assert (items[7]["outcome"], items[7]["object"]["metadata"]["annotations"]) == ("configured", {"a": "1"})
 
 
-def test_a_draft_gives_way_to_the_writer_only_after_a_slice_of_cpu_time(monkeypatch):
+def test_a_draft_yields_to_the_writer_only_after_a_slice_of_cpu_time(monkeypatch):
     """Each statement takes 1 ms of CPU time, and waits 100 ms for the GIL."""
     statement, waits = 0, []
     clocks = SimpleNamespace(monotonic=lambda: statement / 10, thread_time=lambda: statement / 1000)
@@ -142,15 +142,15 @@ def test_a_result_is_reused_until_its_inputs_or_lookups_change(served):
 
 
 def test_a_draft_reads_its_own_writes_like_a_real_transaction_and_stores_nothing(served):
-    kept, changed, removed, new = (Ref("bundle", name, "drafts") for name in ("kept", "changed", "removed", "new"))
-    for ref in (kept, changed, removed):
+    unchanged, changed, removed, new = (Ref("bundle", name, "drafts") for name in ("kept", "changed", "removed", "new"))
+    for ref in (unchanged, changed, removed):
         served.store.write(lambda tx, ref=ref: resources.create(tx, ref, a_bundle(), labels={"a": "1"}))
 
     def observe(tx: Tx) -> tuple[object, ...]:
         return (
-            [(one.name, one.generation) for one in resources.list_all(tx, "bundle", "drafts")],
-            [one.name for one in resources.labelled(tx, "bundle", "a", "1")],
-            [getattr(resources.find(tx, ref), "generation", None) for ref in (kept, changed, removed, new)],
+            [(bundle.name, bundle.generation) for bundle in resources.list_all(tx, "bundle", "drafts")],
+            [bundle.name for bundle in resources.labelled(tx, "bundle", "a", "1")],
+            [getattr(resources.find(tx, ref), "generation", None) for ref in (unchanged, changed, removed, new)],
         )
 
     def write(tx: Tx) -> tuple[object, ...]:
@@ -163,15 +163,15 @@ def test_a_draft_reads_its_own_writes_like_a_real_transaction_and_stores_nothing
     with served.store.read() as snapshot:
         draft = Draft(snapshot, lambda: "uid", lambda: None)
         drafted = write(draft)
-        assert [has_new_spec(draft, ref) for ref in (kept, changed, new)] == [False, True, True]
+        assert [has_new_spec(draft, ref) for ref in (unchanged, changed, new)] == [False, True, True]
     assert served.store.write(observe) == before
     assert served.store.write(write) == drafted != before
 
 
-def test_a_plan_that_runs_past_its_deadline_is_refused(served, monkeypatch):
+def test_a_plan_that_exceeds_its_deadline_times_out(served, monkeypatch):
     monkeypatch.setattr("rmctl.api.http.threads.DRAFT_SECONDS", -1.0)
-    answer = served.client.post(f"{API}/plan", json={"documents": [a_document()]})
-    assert (answer.status_code, answer.json()["reason"]) == (504, "Timeout")
+    response = served.client.post(f"{API}/plan", json={"documents": [a_document()]})
+    assert (response.status_code, response.json()["reason"]) == (504, "Timeout")
 
 
 def test_many_templates_read_each_bundle_once_per_attempt(monkeypatch):
@@ -186,6 +186,6 @@ def test_many_templates_read_each_bundle_once_per_attempt(monkeypatch):
         monkeypatch.setattr(referrers, "verified", lambda row: rows.append(row) or verified(row))
         assert served.apply(*templates("false")).status_code == 200
         with served.store.read() as tx:
-            woken = {row.name for row in queue.list_all(tx) if row.kind == "bundle"}
-    assert woken == {f"user-{at}" for at in range(10)}
+            enqueued = {row.name for row in queue.list_all(tx) if row.kind == "bundle"}
+    assert enqueued == {f"user-{at}" for at in range(10)}
     assert len(rows) == 2 * 20  # the rehearsal and the write

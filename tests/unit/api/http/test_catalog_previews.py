@@ -1,4 +1,4 @@
-"""Who makes the server look up a planned pool's catalog, and what a plan says if the provider is slow."""
+"""Catalog lookups for a planned pool: authorization, and timeouts for a slow provider."""
 
 from __future__ import annotations
 

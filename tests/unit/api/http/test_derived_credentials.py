@@ -1,4 +1,4 @@
-"""Page links, sessions and join tokens inherit the limits of the token that requested them, and end with it."""
+"""Page links, sessions and join tokens inherit the scope and lifetime of the token that created them."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ WEEK = 7 * 86400
 
 @pytest.fixture(scope="module")
 def served() -> Iterator[Served]:
-    with serving() as found:
-        yield found
+    with serving() as server:
+        yield server
 
 
 @pytest.fixture
@@ -31,19 +31,19 @@ def browser(served: Served) -> Iterator[httpx.Client]:
 
 
 def issue(served: Served, **fields: Any) -> dict[str, Any]:
-    answer = served.client.post(f"{API}/tokens/users", json={"name": "ana", "role": "admin", **fields})
-    assert answer.status_code == 201, answer.text
-    return dict(answer.json())
+    response = served.client.post(f"{API}/tokens/users", json={"name": "ana", "role": "admin", **fields})
+    assert response.status_code == 201, response.text
+    return dict(response.json())
 
 
 def derive(browser: httpx.Client, parent: dict[str, Any], path: str, **body: Any) -> dict[str, Any]:
-    answer = browser.post(f"{API}/{path}", json=body, headers={"Authorization": f"Bearer {parent['token']}"})
-    assert answer.status_code == 201, answer.text
-    return dict(answer.json())
+    response = browser.post(f"{API}/{path}", json=body, headers={"Authorization": f"Bearer {parent['token']}"})
+    assert response.status_code == 201, response.text
+    return dict(response.json())
 
 
 @pytest.mark.parametrize("end", ["replace", "revoke"])
-def test_links_sessions_and_join_tokens_end_with_their_token(served, browser, end):
+def test_links_sessions_and_join_tokens_are_revoked_with_their_parent(served, browser, end):
     token = issue(served)
     used, unused = (derive(browser, token, "tokens/pages", act=True, ttlSeconds=WEEK) for _ in range(2))
     join = derive(browser, token, "tokens", node="n1")["token"]
@@ -60,9 +60,9 @@ def test_links_sessions_and_join_tokens_end_with_their_token(served, browser, en
     else:
         assert served.client.delete(f"{API}/tokens/users/ana").is_success
     assert are_valid() == (False, False, False)
-    refusal = browser.get(unused["path"])
+    response = browser.get(unused["path"])
     cause = "the token or certificate that created it was replaced" if end == "replace" else "or was revoked"
-    assert (refusal.status_code, cause in refusal.text) == (401, True)
+    assert (response.status_code, cause in response.text) == (401, True)
 
 
 def test_a_derived_credential_reports_the_expiry_of_its_parent(served, browser):
@@ -72,7 +72,7 @@ def test_a_derived_credential_reports_the_expiry_of_its_parent(served, browser):
     assert link["expiresAt"] == join["expiresAt"] == token["expiresAt"]
 
 
-def test_a_link_ends_when_its_token_expires():
+def test_a_link_expires_with_its_token():
     store = Store.in_memory(Clocked(), WATCHES)
     try:
         store.write(lambda tx: api_tokens.issue(tx, "token", "user", "ana", "admin", ttl=60))
@@ -94,7 +94,7 @@ def test_a_session_inherits_the_projects_of_its_token(served, browser):
 
 
 @pytest.mark.parametrize("projects", [[], "shop", ["Shop"], [""], [1], [f"p{number}" for number in range(65)]])
-def test_a_bad_list_of_projects_issues_no_token(served, projects):
-    answer = served.client.post(f"{API}/tokens/users", json={"name": "eve", "role": "admin", "projects": projects})
-    assert (answer.status_code, answer.json()["message"].startswith("projects")) == (422, True)
+def test_no_token_is_issued_for_an_invalid_project_list(served, projects):
+    response = served.client.post(f"{API}/tokens/users", json={"name": "eve", "role": "admin", "projects": projects})
+    assert (response.status_code, response.json()["message"].startswith("projects")) == (422, True)
     assert "eve" not in [user["name"] for user in served.get("tokens/users")["items"]]

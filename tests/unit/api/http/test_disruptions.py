@@ -1,4 +1,4 @@
-"""What the API says about disturbing running jobs: drain previews, plans, refusals, deleted secrets and `why`."""
+"""How the API reports job disruptions: drain previews, plans, rejections, deleted secrets and `why`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ DUMP = a_job_entry("dump", runToCompletion=True, requirements={"onRuntimeFailure
 
 
 class Site:
-    """The bundle `w` on nodes of 1 vCPU. No controller runs: the test says where each job is."""
+    """The bundle `w` on 1-vCPU nodes. No controllers run, so the test places each job."""
 
     def __init__(self, served: Served) -> None:
         self.served = served
@@ -46,7 +46,7 @@ class Site:
         return fleet
 
     def run(self, entry: dict[str, Any], on: str, *, free: str = "") -> None:
-        """Each letter is a node. The jobs of the entry are ready on those in `on`, in order."""
+        """Run the entry's jobs on the nodes in `on`, in order. Each letter names a node."""
         self.served.apply(a_document("bundle", "w", a_bundle(entry))).raise_for_status()
 
         def write(tx: Tx) -> None:
@@ -56,17 +56,19 @@ class Site:
                 )
                 ledger.set_room(tx, name, "local", {"vcpu": (1000, 1000)})
             bundle = resources.get(tx, Ref("bundle", "w", "default"))
-            for made, node in zip(expand("w", bundle.spec, {}), on, strict=True):
+            for expanded, node in zip(expand("w", bundle.spec, {}), on, strict=True):
                 ready = (condition("Ready", True, "Running", f"runs on {node}"),)
                 status = JobStatus(
                     phase="running",
                     node=node,
                     instance_id="i",
-                    run_fingerprint=run_fingerprint(made.spec),
+                    run_fingerprint=run_fingerprint(expanded.spec),
                     conditions=ready,
                 )
-                ref = Ref("job", made.key.wire, "default")
-                job = resources.create(tx, ref, made.document, labels=made.labels, owner=bundle.uid, status=status)
+                ref = Ref("job", expanded.key.wire, "default")
+                job = resources.create(
+                    tx, ref, expanded.document, labels=expanded.labels, owner=bundle.uid, status=status
+                )
                 ledger.reserve(tx, Allocation(job.uid, job.uid, ref, "i", "local", node, 1000))
 
         self.served.store.write(write)
@@ -104,16 +106,16 @@ def fates(previewed: Any) -> list[tuple[str | None, bool, str]]:
 def site(tmp_path: Path) -> Iterator[Site]:
     with serving(
         secrets=SecretFiles(tmp_path, lambda: "a-key-of-the-tests"),
-        foresee_drain=lambda tx, nodes, spec: preview_drain(tx, nodes, spec, made.fleet()),
-        copy_fleet=lambda: made.fleet().scratch(),
-        scratch=lambda tx, bundles, view: fleet_after(tx, bundles, made.fleet(), view),
-        plan=lambda tx, bundle, traced, planned: preview(tx, bundle, made.fleet(), planned, traced=traced),
+        foresee_drain=lambda tx, nodes, spec: preview_drain(tx, nodes, spec, site.fleet()),
+        copy_fleet=lambda: site.fleet().scratch(),
+        scratch=lambda tx, bundles, view: fleet_after(tx, bundles, site.fleet(), view),
+        plan=lambda tx, bundle, traced, planned: preview(tx, bundle, site.fleet(), planned, traced=traced),
     ) as served:
-        made = Site(served)
-        yield made
+        site = Site(served)
+        yield site
 
 
-def test_a_dry_run_says_that_a_job_with_a_volume_stays(site: Site) -> None:
+def test_a_dry_run_reports_that_a_job_with_a_volume_cannot_move(site: Site) -> None:
     site.run(a_job_entry("db", image="db:1", container={"volumes": {"/var/db": "data"}}), "a", free="b")
     site.set_status("db", data_node="a")
     reason = "is bound to a by its volume data; `rmctl stop w/primary/db --now` stops it and keeps the data"
@@ -132,7 +134,7 @@ def test_a_dry_run_keeps_the_last_ready_job_and_warns_if_it_is_forced_to_move(si
     assert forced["warnings"] == ["no job of w/web will be ready while the last ready one moves"]
 
 
-def test_force_and_interruptions_name_the_entry_that_has_nowhere_to_go(site: Site) -> None:
+def test_forced_drains_and_interruptions_warn_about_unschedulable_entries(site: Site) -> None:
     site.run(a_job_entry(count=2), "ab")
     outage = ["no job of w/web will be running: no other node fits"]
     assert [site.drain("ab")["warnings"], site.drain("a", **FORCE)["warnings"]] == [[], []]
@@ -140,7 +142,7 @@ def test_force_and_interruptions_name_the_entry_that_has_nowhere_to_go(site: Sit
     assert warnings(site.client.post(f"{API}/nodes/interrupt", json={"nodes": ["a", "b"]})) == outage
 
 
-def test_an_eviction_of_every_job_of_an_entry_is_an_outage_even_with_capacity(site: Site) -> None:
+def test_evicting_all_jobs_of_an_entry_is_an_outage_even_with_free_capacity(site: Site) -> None:
     site.run(a_job_entry(count=2), "ab", free="cd")
     assert site.drain("ab", **FORCE)["warnings"] == []
     evicted = site.drain("ab", timeoutMs=0, **FORCE)
@@ -156,7 +158,7 @@ def test_a_dry_run_waits_for_a_run_and_warns_if_it_would_be_evicted(site: Site) 
     )
 
 
-def test_a_dry_run_names_the_reservations_that_stay(site: Site) -> None:
+def test_a_dry_run_warns_about_reservations_that_remain(site: Site) -> None:
     site.run(a_job_entry(), "a", free="b")
 
     def reserve(tx: Tx) -> None:
@@ -173,7 +175,7 @@ def test_a_dry_run_names_the_reservations_that_stay(site: Site) -> None:
 
 
 @pytest.mark.parametrize("path", ["s/k", "s"])
-def test_a_deleted_secret_names_its_jobs_and_blocks_their_drain(site: Site, path: str) -> None:
+def test_deleting_a_secret_warns_about_its_jobs_and_blocks_their_drain(site: Site, path: str) -> None:
     for key in ("k", "unused"):
         site.client.put(f"{PROJECT}/secrets/s/{key}", json={"value": "plum-and-quince"}).raise_for_status()
     site.run(a_job_entry(secretEnv={name: {"secret": "s", "key": "k"} for name in "AB"}), "a", free="b")
@@ -189,13 +191,13 @@ def test_a_run_is_neither_restarted_nor_moved_but_may_be_stopped_or_evicted(site
     site.run(entry, "a", free="b")
     site.set_status("dump", schedule=Clock() if "schedule" in entry else None)
     path, now = "namespaces/default/jobs/w.primary.dump", {"restartedAt": "2026-03-02T12:00:00Z"}
-    for refused in (site.served.patch(path, {"spec": now}), site.migrate("w/primary/dump")):
-        assert (refused.status_code, "`rmctl stop w/primary/dump --now`" in refused.json()["message"]) == (409, True)
+    for response in (site.served.patch(path, {"spec": now}), site.migrate("w/primary/dump")):
+        assert (response.status_code, "`rmctl stop w/primary/dump --now`" in response.json()["message"]) == (409, True)
     assert site.migrate("w/primary/dump", **FORCE).status_code == 201
     assert site.served.patch(path, {"spec": {**now, "active": False}}).status_code == 200
 
 
-def test_a_run_that_has_ended_may_be_restarted(site: Site) -> None:
+def test_a_completed_run_may_be_restarted(site: Site) -> None:
     site.run(DUMP, "a")
     site.set_status("dump", phase="completed", instance_id=None)
     restart = {"spec": {"restartedAt": "2026-03-02T12:00:00Z"}}
@@ -232,13 +234,13 @@ def test_a_plan_warns_if_an_overlapping_update_has_to_stop_first(
     assert (placement["node"], warnings(planned)) == (node, [f"w/primary/web {text}" for text in expected])
 
 
-def test_a_plan_says_that_a_change_that_does_not_fit_leaves_the_old_instance_running(site: Site) -> None:
+def test_a_plan_warns_that_an_unschedulable_change_leaves_the_old_instance_running(site: Site) -> None:
     site.run(a_job_entry(), "a")
     planned = site.plan(a_job_entry(requirements={"requiredCapacity": 10}))
     assert warnings(planned) == ["w/primary/web would keep running on a with its old spec until the new one fits"]
 
 
-def test_a_plan_says_that_a_run_finishes_first(site: Site) -> None:
+def test_a_plan_warns_that_a_change_waits_for_the_current_run(site: Site) -> None:
     site.run(DUMP, "a")
     planned = site.plan({**DUMP, "env": {"V": "2"}})
     assert warnings(planned) == ["w/primary/dump is running to completion, and would change only after that"]

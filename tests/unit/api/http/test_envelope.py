@@ -1,4 +1,4 @@
-"""Envelopes of submitted documents."""
+"""Validation of a submitted document's apiVersion, kind and metadata."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ from tests.support.builders import a_job_entry
 
 
 def a_document(metadata=None, **fields):
-    """A bundle's document; its spec is not looked at here."""
+    """A bundle manifest. Its spec is not validated here."""
     return {
         "apiVersion": "rmctl/v1",
         "kind": "bundle",
@@ -25,35 +25,43 @@ def a_document(metadata=None, **fields):
 
 
 def refusals(document, **expected):
-    """What is wrong, as people read it."""
-    with pytest.raises(Invalid) as refused:
+    """The document's validation errors, formatted for display."""
+    with pytest.raises(Invalid) as raised:
         read(document, **expected)
-    return [str(error) for error in refused.value.errors]
+    return [str(error) for error in raised.value.errors]
 
 
-def test_a_submission_knows_what_it_is():
-    taken = read(
+def test_a_submission_has_the_documents_identity_and_metadata():
+    submission = read(
         a_document({"labels": {"a": "b"}, "resourceVersion": "7", "uid": "u", "generation": 3}, status={"x": 1})
     )
-    assert (taken.ref, taken.spec, taken.labels) == (Ref("bundle", "ch-1", "default"), {"pool": "p"}, {"a": "b"})
-    assert (taken.resource_version, taken.uid, taken.sent) == (7, "u", {"generation": 3, "status": {"x": 1}})
+    assert (submission.ref, submission.spec, submission.labels) == (
+        Ref("bundle", "ch-1", "default"),
+        {"pool": "p"},
+        {"a": "b"},
+    )
+    assert (submission.resource_version, submission.uid, submission.sent) == (
+        7,
+        "u",
+        {"generation": 3, "status": {"x": 1}},
+    )
 
 
-def test_project_and_namespace_are_the_same():
+def test_namespace_is_an_alias_for_project():
     assert read(a_document({"project": "films"})).ref.project == "films"
     assert read(a_document({"namespace": "films"}), project="films").ref.project == "films"
     assert refusals(a_document({"namespace": "a", "project": "b"})) == ['metadata.namespace: expected "b", got "a"']
     assert refusals(a_document({"namespace": "a"}), project="b") == ['metadata.namespace: expected "b", got "a"']
 
 
-def test_what_every_client_sends_empty_is_not_held_against_it():
+def test_an_empty_status_and_creation_timestamp_are_ignored():
     assert read(a_document({"creationTimestamp": None}, status={})).sent == {}
 
 
-def test_the_shape_of_spares_may_be_called_spec():
+def test_a_spare_pool_accepts_spec_as_an_alias_for_shape():
     shape = {"instanceType": "m5.large", "region": "eu-central-1"}
-    found = read(a_document(kind="spare-pool", spec={"pool": "x", "spec": shape}))
-    assert found.spec == {"pool": "x", "shape": shape}
+    aliased = read(a_document(kind="spare-pool", spec={"pool": "x", "spec": shape}))
+    assert aliased.spec == {"pool": "x", "shape": shape}
     both = read(a_document(kind="spare-pool", spec={"shape": shape, "spec": shape}))
     assert both.spec == {"shape": shape, "spec": shape}
 
@@ -65,18 +73,18 @@ def test_a_name_is_required(name):
 
 
 @pytest.mark.req("F35", "F425")
-def test_an_empty_name_of_a_pool_has_its_code():
-    with pytest.raises(Invalid) as refused:
+def test_an_empty_pool_name_has_its_own_error_code():
+    with pytest.raises(Invalid) as raised:
         read(a_document({"name": ""}, kind="pool"))
-    assert [error.code for error in refused.value.errors] == ["emptyPoolName"]
-    assert invalid(refused.value.errors).causes[0].as_document()["code"] == "emptyPoolName"
-    with pytest.raises(Invalid) as refused:
+    assert [error.code for error in raised.value.errors] == ["emptyPoolName"]
+    assert invalid(raised.value.errors).causes[0].as_document()["code"] == "emptyPoolName"
+    with pytest.raises(Invalid) as raised:
         parse(BundleSpec, {"pool": "", "jobs": [a_job_entry()]})
-    assert [(error.path, error.code) for error in refused.value.errors] == [("spec.pool", "emptyPoolName")]
+    assert [(error.path, error.code) for error in raised.value.errors] == [("spec.pool", "emptyPoolName")]
 
 
 @pytest.mark.req("B28")
-def test_a_name_is_text():
+def test_a_name_must_be_a_string():
     assert refusals(a_document({"name": 5})) == ["metadata.name: expected text, got 5"]
 
 
@@ -126,7 +134,7 @@ def test_labels_have_limits():
 
 
 @pytest.mark.req("B37")
-def test_control_characters_do_not_reach_the_message():
+def test_control_characters_are_escaped_in_errors():
     assert refusals(a_document({"labels": {"\x1b[2J": "v"}})) == [
         "metadata.labels.\\x1b[2J: expected [PREFIX/]NAME of letters, digits, - _ and ."
     ]
@@ -139,7 +147,7 @@ def test_annotations_may_hold_256_kib():
 
 
 @pytest.mark.req("B49")
-def test_unknown_fields_kinds_and_versions_are_told_together():
+def test_unknown_fields_kinds_and_versions_are_reported_together():
     document = a_document({"nmae": "x"}, stauts={}) | {"kind": "bundel", "apiVersion": "v1"}
     assert refusals(document) == [
         "unknown field stauts (did you mean status?)",
@@ -159,23 +167,23 @@ def test_unknown_fields_kinds_and_versions_are_told_together():
         (7, ["/a"], ""),
     ],
 )
-def test_an_unknown_kind_may_be_ones_own_and_where_it_would_be_is_said(kind, places, hint):
+def test_an_unknown_kind_hints_at_where_a_custom_kind_is_defined(kind, places, hint):
     registry.PLACES.append(lambda: map(Path, places))
     try:
-        with pytest.raises(Invalid) as refused:
+        with pytest.raises(Invalid) as raised:
             read(a_document() | {"kind": kind})
     finally:
         registry.PLACES.pop()
-    assert [error.hint for error in refused.value.errors] == [hint]
+    assert [error.hint for error in raised.value.errors] == [hint]
 
 
 @pytest.mark.parametrize("version", ["abc", "-1", "0x10", "1e3", 7])
 @pytest.mark.req("B48")
-def test_a_resource_version_is_digits_in_a_text(version):
+def test_a_resource_version_must_be_a_string_of_digits(version):
     assert refusals(a_document({"resourceVersion": version})) == [
         "metadata.resourceVersion: expected a string with a whole number"
     ]
 
 
-def test_the_name_must_be_the_one_of_the_path():
+def test_the_name_must_match_the_path():
     assert refusals(a_document(), name="ch-2") == ['metadata.name: expected "ch-2" as in the path, got "ch-1"']

@@ -1,4 +1,4 @@
-"""Requests to run a command beside a job."""
+"""Validation of exec requests."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rmctl.api.http.operations.exec import MAX_INPUT_BYTES, read_command
 from rmctl.api.http.problems import Problem
 
 
-def test_a_command_has_a_timeout_and_an_input() -> None:
+def test_a_command_has_an_optional_timeout_and_input() -> None:
     assert read_command({"command": ["ls"]}) == (("ls",), 60.0, b"")
     assert read_command({"command": ["cat", "-"], "timeoutSeconds": 5, "input": "aGk="}) == (("cat", "-"), 5.0, b"hi")
 
@@ -31,7 +31,7 @@ def test_a_command_has_a_timeout_and_an_input() -> None:
         ({"command": ["cat"], "input": "AAAA" * (MAX_INPUT_BYTES // 3 + 1)}, "input: at most 1048576 bytes"),
     ],
 )
-def test_an_invalid_command_is_refused(body: Any, message: str) -> None:
-    with pytest.raises(Problem) as refused:
+def test_an_invalid_command_is_rejected(body: Any, message: str) -> None:
+    with pytest.raises(Problem) as raised:
         read_command(body)
-    assert (refused.value.code, refused.value.message) == (400, message)
+    assert (raised.value.code, raised.value.message) == (400, message)

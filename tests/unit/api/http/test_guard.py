@@ -1,4 +1,4 @@
-"""Every route of the router under a dry run and under a token that is limited to projects."""
+"""Checks every route for dry-run safety, and for isolation of project-scoped tokens."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.http_serving import API, Served, a_document, serving
 from tests.support.stores import bypass_writer
 
 SECRET = "vault"
-"""Appears in every name and message of the project `bank`, and in no request."""
+"""A canary that appears in the names and messages of project `bank`, but never in a request."""
 TOKENS = {"limited": Caller("ana", "admin", frozenset({"shop", "blog"})), "full": Caller("ben")}
 MEANINGS = {"id": "x", "key": "k", "event": "1", "run": "r", "action": "restart"}
 KINDS = (("bundle", "bundles", "web"), ("job", "jobs", "web.primary.web"), ("node", "nodes", "n1"))
@@ -33,12 +33,12 @@ WRITES = ("POST", "PUT", "PATCH", "DELETE")
 
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
-    """`shop`, `bank` and `default` each have a bundle `web` with a job. The node runs a job of `bank`."""
-    with serving(tokens=TOKENS, secrets=SecretFiles(tmp_path_factory.mktemp("secrets"), lambda: "key")) as found:
-        found.put_pool()
-        found.store.write(fill)
-        assert found.client.put(f"{API}/namespaces/bank/secrets/{SECRET}/k", json={"value": "v"}).is_success
-        yield found
+    """`shop`, `bank` and `default` each have a bundle `web` with one job. The node runs a job from `bank`."""
+    with serving(tokens=TOKENS, secrets=SecretFiles(tmp_path_factory.mktemp("secrets"), lambda: "key")) as server:
+        server.put_pool()
+        server.store.write(fill)
+        assert server.client.put(f"{API}/namespaces/bank/secrets/{SECRET}/k", json={"value": "v"}).is_success
+        yield server
 
 
 def fill(tx: Tx) -> None:
@@ -68,14 +68,14 @@ def connect(served: Served, token: str) -> httpx.Client:
 
 
 def requests(served: Served, project: str, kinds: Any = KINDS) -> list[tuple[str, str, str]]:
-    """(template, method, path) for every route, once per kind that its path can name."""
-    found = {
+    """(template, method, path) for every route and every kind that its path accepts."""
+    routes = {
         (route.path, method, route.path.format(project=project, kind=kind, plural=plural, name=name, **MEANINGS))
         for route in served.app.routes
         for method in route.methods - {"HEAD"}
         for kind, plural, name in kinds
     }
-    return sorted(found)
+    return sorted(routes)
 
 
 def stored(served: Served) -> dict[str, Any]:
@@ -83,23 +83,25 @@ def stored(served: Served) -> dict[str, Any]:
         return {kind: resources.list_all(tx, kind) for kind in resources.stored_kinds(tx)}
 
 
-def test_a_route_that_declares_nothing_is_closed_to_limited_tokens_and_refuses_dry_runs():
+def test_an_undeclared_route_rejects_limited_tokens_and_dry_runs():
     assert roles.need("/new", "POST") == roles.Permission("admin", "use this", Reach.FLEET, False, False)
 
 
-def test_no_route_writes_under_dry_run_and_each_one_without_dry_runs_says_so(served):
+def test_a_dry_run_never_writes_and_is_rejected_where_unsupported(served):
     body = {"nodes": ["n1"], "value": "v", "reason": "r", "name": "eve", "role": "admin"}
-    commits, wrong = served.store.writer.commits, []
+    commits, violations = served.store.writer.commits, []
     for template, method, path in requests(served, "bank", KINDS[:1]):
         if method not in WRITES:
             continue
-        asked = [served.client.request(method, path, params={"dryRun": "All"}, json=body)]
+        responses = [served.client.request(method, path, params={"dryRun": "All"}, json=body)]
         if template not in roles.OPEN and not roles.need(template, method).dry_run:
-            asked.append(served.client.request(method, path, json={**body, "dryRun": ["All"]}))
-        refused = {answer.status_code == 400 and "does not support dry runs" in answer.text for answer in asked}
-        if refused != {not roles.need(template, method).dry_run}:
-            wrong.append((method, path))
-    assert (wrong, served.store.writer.commits, served.stopped.is_set()) == ([], commits, False)
+            responses.append(served.client.request(method, path, json={**body, "dryRun": ["All"]}))
+        rejected = {
+            response.status_code == 400 and "does not support dry runs" in response.text for response in responses
+        }
+        if rejected != {not roles.need(template, method).dry_run}:
+            violations.append((method, path))
+    assert (violations, served.store.writer.commits, served.stopped.is_set()) == ([], commits, False)
 
 
 WEB = a_document(name="web", project="shop", labels={"new": "1"})
@@ -131,18 +133,18 @@ def test_each_declared_dry_run_succeeds_without_the_writer(served):
     assert declared == DRY_RUNS.keys()
     assert served.apply(a_document(name="gone", project="blog")).is_success
     assert served.client.delete(f"{API}/namespaces/blog/bundles/gone").is_success
-    before, answers = stored(served), {}
+    before, results = stored(served), {}
     with bypass_writer(served.store):  # holds the write lock, so a request that needed the writer would fail
         for (method, _), (path, body) in DRY_RUNS.items():
             headers = {"Content-Type": "application/merge-patch+json"} if method == "PATCH" else {}
-            answer = served.client.request(method, path, params={"dryRun": "All"}, json=body, headers=headers)
-            answers[method, path] = answer.is_success or answer.text
-    assert (set(answers.values()), stored(served)) == ({True}, before)
+            response = served.client.request(method, path, params={"dryRun": "All"}, json=body, headers=headers)
+            results[method, path] = response.is_success or response.text
+    assert (set(results.values()), stored(served)) == ({True}, before)
 
 
-def test_a_repeated_dry_run_parameter_cannot_cancel_itself(served):
-    answer = served.client.delete(f"{API}/namespaces/shop/bundles/web?dryRun=All&dryRun=")
-    assert (answer.status_code, answer.json()["message"]) == (
+def test_conflicting_dry_run_parameters_are_rejected(served):
+    response = served.client.delete(f"{API}/namespaces/shop/bundles/web?dryRun=All&dryRun=")
+    assert (response.status_code, response.json()["message"]) == (
         400,
         "dryRun: given more than once, with different values",
     )
@@ -150,7 +152,7 @@ def test_a_repeated_dry_run_parameter_cannot_cancel_itself(served):
 
 @pytest.mark.slow
 def test_no_route_shows_or_changes_anything_outside_the_projects_of_a_limited_token(served, ana):
-    before, wrong = stored(served), []
+    before, violations = stored(served), []
     for template, method, path in requests(served, "bank"):
         reach = roles.need(template, method).reach
         for query in ({}, {"project": "bank"}, {"project": "shop"}):
@@ -158,12 +160,12 @@ def test_no_route_shows_or_changes_anything_outside_the_projects_of_a_limited_to
                 continue  # its own project
             if reach in (Reach.FLEET, Reach.NO_PROJECT) and query:
                 continue
-            answer = ana.request(method, path, params=query, json={"nodes": ["n1"], "value": "v", "reason": "r"})
-            must_refuse = template not in roles.OPEN and reach in (Reach.FLEET, Reach.PATH, Reach.QUERY)
+            response = ana.request(method, path, params=query, json={"nodes": ["n1"], "value": "v", "reason": "r"})
+            must_reject = template not in roles.OPEN and reach in (Reach.FLEET, Reach.PATH, Reach.QUERY)
             is_node = (method, path) == ("GET", f"{API}/nodes/n1") or "/namespaces/bank/nodes/" in path
-            if SECRET in answer.text or (must_refuse and not is_node and answer.status_code != 403):
-                wrong.append((method, path, query, answer.status_code))
-    assert (wrong, stored(served), served.stopped.is_set()) == ([], before, False)
+            if SECRET in response.text or (must_reject and not is_node and response.status_code != 403):
+                violations.append((method, path, query, response.status_code))
+    assert (violations, stored(served), served.stopped.is_set()) == ([], before, False)
 
 
 SPANNING = (
@@ -186,7 +188,7 @@ SPANNING = (
 @pytest.mark.parametrize(
     "path", [pytest.param(path, marks=[pytest.mark.slow] * ("watch" in path)) for path in SPANNING]
 )
-def test_a_list_across_projects_has_only_those_of_the_token(served, ana, path):
+def test_a_cross_project_list_is_filtered_to_the_tokens_projects(served, ana, path):
     with connect(served, "full") as ben:
         everything, own = ben.get(path).text, ana.get(path).text
     assert (
@@ -197,16 +199,16 @@ def test_a_list_across_projects_has_only_those_of_the_token(served, ana, path):
     ) == (True, True, False, False)
 
 
-def test_the_uid_or_run_id_of_another_project_finds_nothing(served, ana):
+def test_a_uid_or_run_id_from_another_project_is_not_found(served, ana):
     run = served.get("runs", project="bank")["items"][0]
     control = ana.post(f"{API}/runs/control", json={"run": run["id"], "do": "cancel", "reason": "r"})
     pages = [ana.get(f"/ui/runs/{run['id']}{action}") for action in ("", "/cancel")]
-    assert [answer.status_code for answer in (control, *pages)] == [404] * 3
+    assert [response.status_code for response in (control, *pages)] == [404] * 3
     lists = [ana.get(f"{API}/{path}", params={"uid": run["uid"]}) for path in ("runs", "effects", "events")]
-    assert [answer.json()["items"] for answer in lists] == [[]] * 3
+    assert [response.json()["items"] for response in lists] == [[]] * 3
 
 
-def test_nodes_and_pools_are_readable_without_the_names_of_jobs(served, ana):
+def test_nodes_and_pools_are_readable_with_job_names_redacted(served, ana):
     with ana.stream("GET", f"{API}/nodes?watch=1") as watch:
         watched = json.loads(next(watch.iter_lines()))["object"]
     node = ana.get(f"{API}/nodes/n1").json()
@@ -214,7 +216,7 @@ def test_nodes_and_pools_are_readable_without_the_names_of_jobs(served, ana):
     assert (node["metadata"]["labels"], node["spec"]) == ({"rack": "r1"}, {"pool": "local"})
     assert (SECRET in json.dumps(node), SECRET in json.dumps(served.get("nodes/n1"))) == (False, True)
     assert ana.get(f"{API}/pools/local").json()["spec"]["tiers"][0]["name"] == "local"
-    assert ana.get(f"{API}/events?for=node/n1&project=default").json()["items"] == [], "as `rmctl describe` asks"
+    assert ana.get(f"{API}/events?for=node/n1&project=default").json()["items"] == [], "`rmctl describe` query"
     assert (ana.get(f"{API}/drains").json()["items"], ana.get(f"{API}/drains/n1").status_code) == ([], 403)
 
 
@@ -234,31 +236,31 @@ RESERVATION = {"pool": "local", "amounts": {"vcpuMilli": 1000}, "preempts": True
 )
 def test_a_document_cannot_reach_outside_the_projects_of_the_token(served, ana, document, what):
     before = stored(served)
-    answers = [
+    responses = [
         *(ana.post(f"{API}/{route}", json={"documents": [WEB, document]}) for route in ("batch", "plan")),
         ana.post(f"{API}/{document['kind']}s", json=document),
     ]
     message = f'admin "ana" may not {what}: the token is limited to projects blog, shop'
-    assert {(answer.status_code, answer.json()["message"]) for answer in answers} == {(403, message)}
+    assert {(response.status_code, response.json()["message"]) for response in responses} == {(403, message)}
     assert stored(served) == before
     assert f"refused: {message}" in [event["message"] for event in served.get("events")["items"]]
 
 
 def test_undo_stays_within_the_projects_of_the_token(ana):
-    answer = ana.post(f"{API}/undo", json={"resources": [{"kind": "bundle", "name": "web", "project": "bank"}]})
-    assert answer.status_code == 403
+    response = ana.post(f"{API}/undo", json={"resources": [{"kind": "bundle", "name": "web", "project": "bank"}]})
+    assert response.status_code == 403
 
 
-def test_a_limited_token_has_its_whole_role_in_its_own_projects(ana):
+def test_a_limited_token_has_its_full_role_in_its_own_projects(ana):
     own = f"{API}/namespaces/blog"
-    answers = [
+    responses = [
         ana.post(f"{API}/batch", json={"documents": [a_document(name="own")], "project": "blog"}),
         ana.get(f"{own}/bundles/own/why"),
         ana.get("/ui/bundle/own/restart?project=blog"),
         ana.put(f"{own}/secrets/s/k", json={"value": "v"}),
         ana.delete(f"{own}/bundles/own"),
     ]
-    assert [answer.status_code for answer in answers] == [200] * 5
+    assert [response.status_code for response in responses] == [200] * 5
 
 
 @pytest.mark.parametrize(
@@ -272,6 +274,6 @@ def test_a_limited_token_has_its_whole_role_in_its_own_projects(ana):
         ("*", "*", "shop", False),
     ],
 )
-def test_access_reviews_know_the_limit(ana, verb, plural, namespace, allowed):
+def test_access_reviews_reflect_the_tokens_projects(ana, verb, plural, namespace, allowed):
     spec = {"resourceAttributes": {"group": "rmctl", "verb": verb, "resource": plural, "namespace": namespace}}
     assert ana.post(roles.ACCESS_REVIEWS, json={"spec": spec}).json()["status"]["allowed"] is allowed

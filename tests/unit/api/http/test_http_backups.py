@@ -1,4 +1,4 @@
-"""Confirmations that a client has stored a backup."""
+"""Validation of a client's confirmation that it has stored a backup."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rmctl.api.http.operations.backups import read_confirmation
 from rmctl.api.http.problems import Problem
 
 
-def test_a_confirmation_names_the_copy_and_its_file() -> None:
+def test_a_confirmation_has_a_checksum_and_an_escaped_file_name() -> None:
     assert read_confirmation({"sha256": "ab" * 32, "file": "/backups/a\nb"}) == ("ab" * 32, "/backups/a\\nb")
 
 
@@ -23,7 +23,7 @@ def test_a_confirmation_names_the_copy_and_its_file() -> None:
         ({"sha256": "ab" * 32, "file": "f" * 1025}, "file: expected 1 to 1024 characters"),
     ],
 )
-def test_an_invalid_confirmation_is_refused(body: Any, message: str) -> None:
-    with pytest.raises(Problem) as refused:
+def test_an_invalid_confirmation_is_rejected(body: Any, message: str) -> None:
+    with pytest.raises(Problem) as raised:
         read_confirmation(body)
-    assert (refused.value.code, refused.value.message) == (400, message)
+    assert (raised.value.code, raised.value.message) == (400, message)

@@ -10,7 +10,7 @@ from rmctl.api.http.operations.effects import Resolution, read_resolution
 from rmctl.api.http.problems import Problem
 
 
-def test_a_resolution_adopts_a_result_or_says_that_there_is_none() -> None:
+def test_a_resolution_adopts_a_result_or_marks_it_absent() -> None:
     assert read_resolution({"id": "u:start/1", "adopt": "42", "reason": "seen"}) == Resolution(
         "u", "start/1", "42", "seen"
     )
@@ -34,7 +34,7 @@ def test_a_resolution_adopts_a_result_or_says_that_there_is_none() -> None:
         ),
     ],
 )
-def test_an_invalid_resolution_is_refused(body: Any, message: str) -> None:
-    with pytest.raises(Problem) as refused:
+def test_an_invalid_resolution_is_rejected(body: Any, message: str) -> None:
+    with pytest.raises(Problem) as raised:
         read_resolution(body)
-    assert (refused.value.code, refused.value.message) == (400, message)
+    assert (raised.value.code, raised.value.message) == (400, message)

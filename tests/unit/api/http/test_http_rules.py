@@ -1,4 +1,4 @@
-"""Rules for changes by users."""
+"""Field validation for user-submitted specs."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from rmctl.api.http.resources.rules import check_spec
 from tests.support.builders import a_bundle, a_job_entry
 
 
-def test_unknown_fields_are_refused_or_dropped_with_or_without_a_warning():
+def test_unknown_fields_are_rejected_or_dropped_depending_on_the_validation_mode():
     spec = a_bundle(a_job_entry(colour="red"), replica=3)
     _, errors, _ = check_spec("bundle", spec, "Strict")
     assert sorted(error.message for error in errors) == [
@@ -22,7 +22,7 @@ def test_only_unknown_fields_are_dropped():
     assert ([error.path for error in errors], warnings) == (["spec.priority"], ["unknown field spec.replica"])
 
 
-def test_a_field_is_called_as_in_the_model_in_stored_resources_only():
+def test_snake_case_field_names_are_accepted_only_in_stored_resources():
     spec = {"pool": "local", "jobs": [{"job_name": "web", "command": ["x"]}]}
     _, errors, _ = check_spec("bundle", spec, "Strict")
     assert "unknown field spec.jobs[0].job_name (did you mean jobName?)" in map(str, errors)

@@ -10,7 +10,7 @@ from rmctl.api.http.operations.secrets import read_value
 from rmctl.api.http.problems import Problem
 
 
-def test_a_value_is_kept_as_it_is() -> None:
+def test_whitespace_in_a_value_is_preserved() -> None:
     assert read_value({"value": " a\nb "}) == " a\nb "
 
 
@@ -25,8 +25,8 @@ def test_a_value_is_kept_as_it_is() -> None:
         ({"value": "hunter2" * 10_000}, 422, "value: is 70000 bytes, limit is 65536"),
     ],
 )
-def test_an_invalid_value_is_refused_without_showing_it(body: Any, code: int, message: str) -> None:
-    with pytest.raises(Problem) as refused:
+def test_an_invalid_value_is_rejected_without_being_echoed(body: Any, code: int, message: str) -> None:
+    with pytest.raises(Problem) as raised:
         read_value(body)
-    assert (refused.value.code, refused.value.message) == (code, message)
-    assert "hunter2" not in str(refused.value.status())
+    assert (raised.value.code, raised.value.message) == (code, message)
+    assert "hunter2" not in str(raised.value.status())

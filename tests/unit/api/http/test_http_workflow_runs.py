@@ -27,7 +27,7 @@ def test_a_valid_request_is_accepted() -> None:
         ({"run": "abc", "do": "resume", "absent": "yes"}, "absent: expected true or false"),
     ],
 )
-def test_an_invalid_request_is_refused(body: Any, message: str) -> None:
-    with pytest.raises(Problem) as refused:
+def test_an_invalid_request_is_rejected(body: Any, message: str) -> None:
+    with pytest.raises(Problem) as raised:
         check_request(body)
-    assert (refused.value.code, refused.value.message) == (400, message)
+    assert (raised.value.code, raised.value.message) == (400, message)

@@ -1,4 +1,4 @@
-"""Requests for the join token of a node."""
+"""Validation of join token requests."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rmctl.api.http.operations.join_tokens import JoinRequest, read_request
 from rmctl.api.http.problems import Problem
 
 
-def test_only_the_name_of_the_node_is_required() -> None:
+def test_only_the_node_name_is_required() -> None:
     assert read_request({"node": "node-a"}) == JoinRequest("node-a", None, {}, 900.0)
     assert read_request({"node": "node-a", "pool": "p", "labels": {"rack": "r1"}, "ttlSeconds": 60}) == JoinRequest(
         "node-a", "p", {"rack": "r1"}, 60.0
@@ -37,12 +37,12 @@ def test_only_the_name_of_the_node_is_required() -> None:
         ({"nodes": "a"}, ["unknown field nodes", "node: required"]),
     ],
 )
-def test_an_invalid_request_names_every_error(body: Any, errors: list[str]) -> None:
-    with pytest.raises(Problem) as refused:
+def test_an_invalid_request_reports_every_error(body: Any, errors: list[str]) -> None:
+    with pytest.raises(Problem) as raised:
         read_request(body)
-    assert (refused.value.code, refused.value.message) == (422, "; ".join(errors))
+    assert (raised.value.code, raised.value.message) == (422, "; ".join(errors))
 
 
-def test_a_request_is_an_object() -> None:
+def test_a_request_must_be_an_object() -> None:
     with pytest.raises(Problem, match="expected an object, got a list"):
         read_request([])

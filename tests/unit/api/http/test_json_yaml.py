@@ -1,4 +1,4 @@
-"""Request bodies, read strictly."""
+"""Strict parsing of JSON and YAML request bodies."""
 
 import pytest
 
@@ -8,10 +8,9 @@ from rmctl.api.http.problems import Problem
 
 
 def refusal(body, reader=load_json):
-    """The message of the refusal."""
-    with pytest.raises(Problem) as refused:
+    with pytest.raises(Problem) as raised:
         reader(body)
-    return refused.value.message
+    return raised.value.message
 
 
 @pytest.mark.parametrize(
@@ -35,19 +34,19 @@ def refusal(body, reader=load_json):
     ],
 )
 @pytest.mark.req("B1", "B2", "B3", "B5", "B6", "B7", "B8", "B9", "B10", "B14", "B15", "B22", "B23", "B24")
-def test_what_is_not_json_is_refused_with_its_place(body, message):
+def test_invalid_json_is_rejected_with_its_position(body, message):
     assert refusal(body) == message
 
 
 @pytest.mark.req("B21")
-def test_what_is_json_is_taken():
+def test_valid_json_is_accepted():
     assert load_json(b'\xef\xbb\xbf{"a":[1,-0,9223372036854775807,1.5,null,true,"[[[\\"{"]}') == {
         "a": [1, 0, 9223372036854775807, 1.5, None, True, '[[["{']
     }
     assert load_json(b"[" * 64 + b"]" * 64)
 
 
-def test_yaml_is_read_as_1_2_core():
+def test_yaml_is_parsed_with_the_1_2_core_schema():
     assert json_yaml.load_yaml(b"a: no\nb: 2026-01-31\nc: 010\nd: [1, x]\n") == {
         "a": "no",
         "b": "2026-01-31",
@@ -65,9 +64,9 @@ def test_yaml_is_read_as_1_2_core():
     ],
 )
 @pytest.mark.req("B25", "B27")
-def test_yaml_that_would_grow_is_refused(body, message):
+def test_yaml_aliases_and_deep_nesting_are_rejected(body, message):
     assert refusal(body, json_yaml.load_yaml) == message
 
 
-def test_yaml_names_a_key_once():
+def test_duplicate_yaml_keys_are_rejected():
     assert refusal(b"a: 1\na: 2\n", json_yaml.load_yaml) == '2:1: a: duplicate key "a"'

@@ -1,4 +1,4 @@
-"""What a token that is limited to projects reads about its own jobs: no other project's work, and no dead ends."""
+"""Views for a project-scoped token, which must not reveal other projects or suggest forbidden actions."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def with_status(tx: Tx, resource: Any, **fields: Any) -> None:
 
 
 def fill(tx: Tx) -> None:
-    """A silent node that is being drained has `moving` and `stuck` of `shop`, and a job of `bank`."""
+    """Create a silent, draining node with the jobs `moving` and `stuck` from `shop`, and one job from `bank`."""
     with_status(tx, resources.create(tx, Ref("node", "n1"), {"pool": "local"}), phase="silent", jobs=("a", "b", "c"))
     for project, name in (("shop", "moving"), ("shop", "stuck"), ("bank", "vault")):
         bundle = resources.create(tx, Ref("bundle", name, project), a_document()["spec"], finalizers=("rmctl/jobs",))
@@ -76,9 +76,9 @@ def rmctl(
     monkeypatch.setenv("RMCTL_CONFIG", str(tmp_path / "no-contexts.toml"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
-    def run(token: str, *words: str) -> Ran:
+    def run(token: str, *args: str) -> Ran:
         monkeypatch.setenv("RMCTL_TOKEN", token)
-        return Ran(main(["--server", f"http://127.0.0.1:{served.port}", "-n", "shop", *words]), *capsys.readouterr())
+        return Ran(main(["--server", f"http://127.0.0.1:{served.port}", "-n", "shop", *args]), *capsys.readouterr())
 
     return run
 
@@ -100,10 +100,10 @@ def test_a_drain_is_named_without_its_reason_and_progress(served, ana, path):
     assert mentions(ana.get(path).text) == [True, False, False]
 
 
-def test_why_keeps_the_drain_entry_of_the_own_job_and_suggests_only_permitted_commands(ana):
-    answer = ana.get(f"{SHOP}/jobs/stuck.primary.web/why").json()
-    assert answer["sections"][0]["rows"] == [["drain/n1", "stuck", "fits nowhere"]]
-    assert answer["next"] == [
+def test_why_shows_the_jobs_own_drain_entry_and_suggests_only_permitted_commands(ana):
+    report = ana.get(f"{SHOP}/jobs/stuck.primary.web/why").json()
+    assert report["sections"][0]["rows"] == [["drain/n1", "stuck", "fits nowhere"]]
+    assert report["next"] == [
         "rmctl describe node/n1",
         "ask a fleet administrator to run rmctl node lost n1   # if it will not come back",
     ]
@@ -130,7 +130,7 @@ def test_commands_in_steps_and_suggestions_are_adapted_but_not_in_job_output(com
     assert for_limited_caller(Report(Ref("job", "j"), "", (), (), (), (output,), (), ())).sections == (output,)
 
 
-def test_no_page_links_to_a_page_that_refuses_the_token(ana):
+def test_no_page_links_to_a_forbidden_page(ana):
     pending, statuses = {"/ui", "/ui/fleet"}, {}
     while pending:
         path = pending.pop()
@@ -143,22 +143,22 @@ def test_no_page_links_to_a_page_that_refuses_the_token(ana):
     assert [path for path, status in statuses.items() if status == 403] == ["/ui/fleet"]
 
 
-def test_top_counts_the_jobs_of_the_token(rmctl):
+def test_top_counts_only_jobs_in_the_tokens_projects(rmctl):
     own, everything = (rmctl(token, "top", "--no-headers") for token in ("limited", "full"))
     assert (own.out.split()[-1], everything.out.split()[-1], everything.err) == ("2", "3", "")
     assert own.err.startswith("JOBS counts only the jobs in your projects")
 
 
-def test_describe_suggests_no_command_about_a_node(rmctl):
+def test_describe_suggests_no_node_commands(rmctl):
     own, everything = (rmctl(token, "describe", "node/n1") for token in ("limited", "full"))
     assert (own.code, "Next:" in own.out, "Next:" in everything.out) == (0, False, True)
     assert "Pool     local" in own.out
 
 
-def test_applying_a_bundle_whose_deletion_waits_for_a_node_gives_the_cause_and_the_way_out(served, ana):
+def test_applying_a_bundle_whose_deletion_is_blocked_returns_the_cause_and_a_hint(served, ana):
     body = {"documents": [a_document(name="stuck", project="shop")]}
     command = "rmctl node lost n1   # if it will not come back"
     for client, hint in ((served.client, command), (ana, f"ask a fleet administrator to run {command}")):
-        answer = client.post(f"{API}/batch", json=body).json()
-        assert answer["message"].endswith(": job/stuck/primary/web cannot be stopped while node n1 is silent")
-        assert (answer["code"], answer["details"]["hint"]) == (409, hint)
+        status = client.post(f"{API}/batch", json=body).json()
+        assert status["message"].endswith(": job/stuck/primary/web cannot be stopped while node n1 is silent")
+        assert (status["code"], status["details"]["hint"]) == (409, hint)

@@ -1,4 +1,4 @@
-"""What each note of a commit counts."""
+"""The counters that each commit notification increments."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ ALLOCATION = Allocation("a", "u", JOB, "i", "local", "node-a", 1000)
         (EffectFinished("StopJob", "rejected", "UNSUPPORTED"), ()),
     ],
 )
-def test_notes_are_counted_once_each(note, names):
+def test_each_notification_increments_its_counters_once(note, names):
     assert counter_names(note) == names
     assert set(names) <= set(COUNTERS)
 
 
-def test_restarts_are_counted_by_their_cause(tmp_path: Path) -> None:
+def test_restarts_are_counted_by_cause(tmp_path: Path) -> None:
     store = Store.open(tmp_path, Clocked(), WATCHES)
     counters = Counters(store)
 
@@ -57,7 +57,7 @@ def test_restarts_are_counted_by_their_cause(tmp_path: Path) -> None:
 
     store.write(write)
     store.close()
-    (family,) = (one for one in counters.metrics() if one.name == "rm_job_restarts")
+    (family,) = (metric for metric in counters.metrics() if metric.name == "rm_job_restarts")
     assert {sample.labels["cause"]: sample.value for sample in family.samples} == {
         "failed": 2,
         "lost": 1,

@@ -1,4 +1,4 @@
-"""Finished moves are counted once, with their strategy, outcome and duration."""
+"""Finished migrations are counted once, with their strategy, outcome and duration."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ from tests.support.indexed import gauge
 
 
 def end(store: Store, name: str, outcome: str, seconds: float) -> None:
-    """A migration, the end of its move, and a later write that changes nothing about the move."""
+    """Create and finish a migration, and then make an unrelated write to it."""
     ref = Ref("migration", name, "default")
 
     def finish(tx) -> None:
-        made = resources.create(tx, ref, {"job": "a/primary/b"})
+        migration = resources.create(tx, ref, {"job": "a/primary/b"})
         type_ = "MigrationCompleted" if outcome == "done" else "MigrationAborted"
-        events.add(tx, ref, made.uid, Event(type_, "x"))
+        events.add(tx, ref, migration.uid, Event(type_, "x"))
         phases = (PhaseTimes(name="pending", started_at=0.0), PhaseTimes(name=outcome, started_at=seconds))
         ended = {"strategy": "overlap", "outcome": outcome, "phases": phases}
-        resources.replace_status(tx, made, made.status.model_copy(update=ended))
+        resources.replace_status(tx, migration, migration.status.model_copy(update=ended))
 
     def write_again(tx) -> None:
-        found = resources.get(tx, ref)
-        resources.replace(tx, found, document=found.document, labels={"a": "b"})
+        migration = resources.get(tx, ref)
+        resources.replace(tx, migration, document=migration.document, labels={"a": "b"})
 
     store.write(finish)
     store.write(write_again)
 
 
-def test_each_finished_move_is_counted_once(tmp_path: Path) -> None:
+def test_each_finished_migration_is_counted_once(tmp_path: Path) -> None:
     store = Store.open(tmp_path, Clocked(), WATCHES)
     registry = CollectorRegistry()
     MoveMetrics(store, registry)
@@ -54,7 +54,7 @@ def test_each_finished_move_is_counted_once(tmp_path: Path) -> None:
     store.close()
 
 
-def test_moves_and_drains_that_are_not_over_are_counted(tmp_path: Path) -> None:
+def test_unfinished_migrations_and_drains_are_counted(tmp_path: Path) -> None:
     store = Store.open(tmp_path, Clocked(), WATCHES)
 
     def write(tx) -> None:
@@ -64,8 +64,8 @@ def test_moves_and_drains_that_are_not_over_are_counted(tmp_path: Path) -> None:
             ("ended", {}, {"phase": "partial"}),
             ("cancelled", {}, {"cancelled": True}),
         ):
-            made = resources.create(tx, Ref("drain", name), {"node": name, **spec})
-            resources.replace_status(tx, made, made.status.model_copy(update=status))
+            drain = resources.create(tx, Ref("drain", name), {"node": name, **spec})
+            resources.replace_status(tx, drain, drain.status.model_copy(update=status))
         resources.create(tx, Ref("migration", "open", "default"), {"job": "a/primary/b"})
 
     store.write(write)

@@ -1,4 +1,4 @@
-"""The answer of `why`: its evidence, and the commands that it suggests."""
+"""The evidence and suggested commands in a `why` report."""
 
 from pathlib import Path
 from typing import Any
@@ -28,16 +28,14 @@ ELASTIC = {"name": "cloud", "kind": "aws", "scaleOut": "elastic"}
     ("pool", "step"),
     [(a_pool(), "rmctl node join NAME --pool local"), (a_pool(tiers=[ELASTIC]), "rmctl edit pool/local")],
 )
-def test_only_another_machine_enlarges_a_pool_of_registered_ones(
-    tmp_path: Path, pool: dict[str, Any], step: str
-) -> None:
+def test_joining_a_node_is_suggested_only_for_a_fixed_pool(tmp_path: Path, pool: dict[str, Any], step: str) -> None:
     store = Store.open(tmp_path, Clocked(), WATCHES)
     ref = Ref("job", "b.primary.web", "default")
     store.write(lambda tx: resources.create(tx, POOL, pool))
     store.write(lambda tx: resources.create(tx, Ref("node", "n"), {"pool": "local"}))
     store.write(lambda tx: resources.create(tx, ref, a_job_spec()))
-    waits = JobStatus(conditions=(condition("Ready", False, "NoFit"),))
-    store.write(lambda tx: resources.replace_status(tx, resources.get(tx, ref), waits))
+    pending = JobStatus(conditions=(condition("Ready", False, "NoFit"),))
+    store.write(lambda tx: resources.replace_status(tx, resources.get(tx, ref), pending))
     with store.read() as tx:
         assert next_steps(tx, resources.get(tx, ref)) == ("rmctl edit bundle/b", step)
     store.close()
@@ -46,22 +44,22 @@ def test_only_another_machine_enlarges_a_pool_of_registered_ones(
 def test_more_machines_are_not_suggested_for_a_job_whose_program_is_missing(tmp_path: Path) -> None:
     store = Store.open(tmp_path, Clocked(), WATCHES)
     ref = Ref("job", "b.primary.web", "default")
-    help_ = Explanation(
+    explanation = Explanation(
         "no node fits", (("n", "refused the start"),), (Suggestion("another node", "rmctl node join NAME"),), "join"
     )
     store.write(lambda tx: resources.create(tx, ref, a_job_spec()))
     stuck = JobStatus(conditions=(condition("Ready", False, "NoProgram"),))
     store.write(lambda tx: resources.replace_status(tx, resources.get(tx, ref), stuck))
     with store.read() as tx:
-        found = build_report(tx, resources.get(tx, ref), Sources(help_))
-    assert ("Would fit if" in [section.title for section in found.sections], found.steps) == (
+        report = build_report(tx, resources.get(tx, ref), Sources(explanation))
+    assert ("Would fit if" in [section.title for section in report.sections], report.steps) == (
         False,
         ("rmctl restart b/primary/web",),
     )
     store.close()
 
 
-def test_a_node_lists_its_reservations_apart_from_its_jobs(tmp_path: Path) -> None:
+def test_a_node_lists_its_reservations_separately_from_its_jobs(tmp_path: Path) -> None:
     store = Store.open(tmp_path, Clocked(), WATCHES)
     node = Ref("node", "n")
     owners = (Ref("job", "b.primary.web", "default"), Ref("reservation", "night"))

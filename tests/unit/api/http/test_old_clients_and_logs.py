@@ -1,4 +1,4 @@
-"""What the API does for clients and agents of older versions."""
+"""API compatibility with older clients and agents."""
 
 from __future__ import annotations
 
@@ -23,31 +23,33 @@ def served() -> Iterator[Served]:
 
 
 def a_job(served: Served, name: str) -> tuple[str, str]:
-    """Its uid, and the path of its log."""
+    """Create a job, and return its uid and log path."""
     ref = Ref("job", f"b.primary.{name}", "default")
     return served.store.write(lambda tx: resources.create(tx, ref, a_job_spec(name))).uid, f"{API}/jobs/{ref.name}/log"
 
 
 @pytest.mark.parametrize(("client", "told"), [("rmctl/0.1.0", "0.1.0"), ("rmctl/0.2.0", "0.2.0"), ("curl/8", "0.2.0")])
-def test_no_client_gets_a_version_header_that_it_would_refuse(served: Served, client: str, told: str) -> None:
-    answer = served.client.get("/version", headers={"User-Agent": client})
-    version = [answer.json()[field] for field in ("rmctl", "gitCommit", "gitTreeState")]
-    assert (answer.headers["Rmctl-Version"], version) == (told, ["0.2.0", "0123456789ab", "dirty"])
+def test_no_client_gets_a_version_header_that_it_would_reject(served: Served, client: str, told: str) -> None:
+    response = served.client.get("/version", headers={"User-Agent": client})
+    version = [response.json()[field] for field in ("rmctl", "gitCommit", "gitTreeState")]
+    assert (response.headers["Rmctl-Version"], version) == (told, ["0.2.0", "0123456789ab", "dirty"])
 
 
 @pytest.mark.parametrize(("since", "text", "untimed"), [(2000.0, "", False), (500.0, "one\ntwo\n", True)])
-def test_stored_output_is_older_than_since_or_marked(served: Served, since: float, text: str, untimed: bool) -> None:
+def test_stored_output_is_omitted_if_older_than_since_or_else_marked_untimed(
+    served: Served, since: float, text: str, untimed: bool
+) -> None:
     uid, log = a_job(served, f"since-{since:g}")
     served.store.write(lambda tx: nodes.put_log_tail(tx, LogTail(uid, "i1", 1, b"one\ntwo\n", False, 1000.0)))
-    answer = served.client.get(log, params={"sinceTime": rfc3339(since)})
-    assert (answer.text, "Rmctl-Log-Untimed" in answer.headers) == (text, untimed)
+    response = served.client.get(log, params={"sinceTime": rfc3339(since)})
+    assert (response.text, "Rmctl-Log-Untimed" in response.headers) == (text, untimed)
 
 
-def test_a_follower_is_told_that_stored_output_lacks_its_beginning(served: Served) -> None:
+def test_a_follower_gets_a_gap_marker_before_truncated_stored_output(served: Served) -> None:
     uid, log = a_job(served, "followed")
-    with served.client.stream("GET", log, params={"follow": "1", "untilEnd": "1", "gapMark": "GAP"}) as answer:
+    with served.client.stream("GET", log, params={"follow": "1", "untilEnd": "1", "gapMark": "GAP"}) as response:
         served.store.write(lambda tx: nodes.put_log_tail(tx, LogTail(uid, "i1", 1, b"nine\n", True, 1000.0)))
         served.store.write(
             lambda tx: resources.replace_status(tx, resources.by_uid(tx, uid), JobStatus(phase="completed"))
         )
-        assert answer.read() == b"GAP 0\nnine\n"
+        assert response.read() == b"GAP 0\nnine\n"

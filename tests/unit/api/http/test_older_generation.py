@@ -1,4 +1,4 @@
-"""A Ready that was true of an older spec is shown as ready by nobody."""
+"""A Ready condition from an older generation is never shown as ready."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from tests.support.indexed import gauge
 
 @pytest.fixture
 def changed(tmp_path: Path):
-    """A pool that was ready, in the store, the moment after its spec was changed."""
+    """A stored pool that was ready, immediately after a spec change."""
     store = Store.open(tmp_path, Clocked(), WATCHES)
 
     def write(tx) -> Any:
-        made = resources.create(tx, POOL, a_pool())
+        pool = resources.create(tx, POOL, a_pool())
         status = PoolStatus(conditions=(condition("Ready", True, "HasCapacity", "1 node"),))
-        ready = resources.replace_status(tx, made, status)
+        ready = resources.replace_status(tx, pool, status)
         return ready, resources.replace(tx, ready, document=a_pool(maxRestartsPerHour=1))
 
     before, after = store.write(write)
@@ -39,13 +39,13 @@ def changed(tmp_path: Path):
 
 
 @pytest.mark.req("T10")
-def test_ready_of_an_older_generation_is_shown_as_ready_by_nobody(changed) -> None:
+def test_ready_from_an_older_generation_is_shown_as_unknown_everywhere(changed) -> None:
     store, before, after = changed
-    answers = []
+    observed = []
     for resource in (before, after):
         document = to_wire(resource)
         goal = waiting.parse_goal("Ready")
-        answers.append(
+        observed.append(
             {
                 "rmctl get": wire.ready(document).status,
                 "rmctl wait": bool(goal.reached(document)),
@@ -54,7 +54,7 @@ def test_ready_of_an_older_generation_is_shown_as_ready_by_nobody(changed) -> No
             }
         )
     counted = gauge(store, "rm_resources")
-    was = {"rmctl get": "True", "rmctl wait": True, "pages and tables": "True", "why of its owner": "True"}
-    now = {"rmctl get": "Unknown", "rmctl wait": False, "pages and tables": "Unknown", "why of its owner": "Unknown"}
-    assert answers == [was, now]
+    current = {"rmctl get": "True", "rmctl wait": True, "pages and tables": "True", "why of its owner": "True"}
+    stale = {"rmctl get": "Unknown", "rmctl wait": False, "pages and tables": "Unknown", "why of its owner": "Unknown"}
+    assert observed == [current, stale]
     assert counted == {("pool", "Ready", "Unknown", "HasCapacity"): 1}

@@ -1,4 +1,4 @@
-"""Where a node has removed output before it was read, the stream has a mark or a line of its own."""
+"""The log stream marks gaps where a node removed output before it was read."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ def source(attempt: int, changed: float) -> Source:
     return Source("db1", f"u.1.{attempt}", attempt, changed - 1, changed, 9)
 
 
-def read(answers: list[tuple[bytes, int]], mark: str) -> bytes:
-    def execute(node: str, order: ReadOutput, seconds: float) -> Applied:
-        place = int(order.position or 0)
-        data, removed = answers[place]
-        at_end = place + 1 == len(answers)
-        return Applied("", {"data": data, "removed": removed, "position": str(place + 1), "atEnd": at_end})
+def read(chunks: list[tuple[bytes, int]], mark: str) -> bytes:
+    def execute(node: str, command: ReadOutput, seconds: float) -> Applied:
+        index = int(command.position or 0)
+        data, removed = chunks[index]
+        at_end = index + 1 == len(chunks)
+        return Applied("", {"data": data, "removed": removed, "position": str(index + 1), "atEnd": at_end})
 
     async def collect() -> bytes:
         services: Any = SimpleNamespace(execute=execute, token=lambda: "t")
@@ -44,7 +44,9 @@ def read(answers: list[tuple[bytes, int]], mark: str) -> bytes:
         ([(b"one\ntw", 0), (b"nine\n", 7)], "word", b"one\ntwword 7\nnine\n"),
     ],
 )
-def test_a_gap_stands_between_whole_lines(answers: list[tuple[bytes, int]], mark: str, expected: bytes) -> None:
+def test_a_gap_marker_is_inserted_between_whole_lines(
+    answers: list[tuple[bytes, int]], mark: str, expected: bytes
+) -> None:
     assert read(answers, mark) == expected
 
 
@@ -52,7 +54,7 @@ def test_a_gap_stands_between_whole_lines(answers: list[tuple[bytes, int]], mark
     ("changed", "nodes", "earlier"),
     [((3.0, 9.0), ("a",), False), ((5.0, 9.0), ("a",), True), ((9.0,), ("a",), False), ((9.0,), ("a", "b"), True)],
 )
-def test_earlier_attempts_of_the_time_asked_for_are_noticed(
+def test_earlier_attempts_within_the_requested_time_range_are_detected(
     changed: tuple[float, ...], nodes: tuple[str, ...], earlier: bool
 ) -> None:
     sources = [source(attempt, at) for attempt, at in enumerate(changed, 1)]

@@ -1,4 +1,4 @@
-"""The guard of the pages' actions: each is asked first, and done once, for one reader and one state."""
+"""Web UI actions require a single-use confirmation that is bound to one user and one resource state."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ SPENT = "Nothing was done: "
 
 @pytest.fixture
 def served() -> Iterator[Served]:
-    people = {"of-an-operator": Caller("ben", "operator"), "of-a-viewer": Caller("eve", "viewer")}
-    with serving(tokens=people) as found:
-        found.put_pool()
-        assert found.apply(a_document(), a_document(name="ch-2")).is_success
-        yield found
+    callers = {"of-an-operator": Caller("ben", "operator"), "of-a-viewer": Caller("eve", "viewer")}
+    with serving(tokens=callers) as server:
+        server.put_pool()
+        assert server.apply(a_document(), a_document(name="ch-2")).is_success
+        yield server
 
 
 @contextmanager
-def browse(served: Served, user: str = "of-an-operator", **wish: Any) -> Iterator[httpx.Client]:
-    """A browser with a session of its own."""
+def browse(served: Served, user: str = "of-an-operator", **options: Any) -> Iterator[httpx.Client]:
+    """A browser with its own session."""
     base = f"http://127.0.0.1:{served.port}"
-    issued = httpx.post(f"{base}{API}/tokens/pages", json=wish, headers={"Authorization": f"Bearer {user}"})
+    issued = httpx.post(f"{base}{API}/tokens/pages", json=options, headers={"Authorization": f"Bearer {user}"})
     with httpx.Client(base_url=base, headers={"Accept": "text/html", "Origin": base}) as client:
         assert client.get(f"/ui?token={issued.json()['token']}").status_code == 303
         yield client
@@ -51,75 +51,78 @@ def restarted(served: Served, name: str = "ch-1") -> bool:
     return "restartedAt" in served.get(f"bundles/{name}")["spec"]
 
 
-def test_an_action_is_done_once_and_audited_like_the_command(served):
+def test_an_action_runs_once_and_is_audited_like_the_cli_command(served):
     with browse(served, act=True) as ben:
-        asked = ben.get(PAGE)
-        assert (asked.headers["referrer-policy"], "content-encoding" in asked.headers) == ("same-origin", False)
-        form = {"token": TOKEN.findall(asked.text)[0]}
+        confirmation = ben.get(PAGE)
+        assert (confirmation.headers["referrer-policy"], "content-encoding" in confirmation.headers) == (
+            "same-origin",
+            False,
+        )
+        form = {"token": TOKEN.findall(confirmation.text)[0]}
         done = ben.post(PAGE, data=form)
         assert (done.status_code, restarted(served)) == (303, True)
         assert "bundle/ch-1 is being restarted." in ben.get(done.headers["location"]).text
         again = ben.post(PAGE, data=form)
         assert (again.status_code, SPENT in again.text) == (409, True)
     with served.store.read() as tx:
-        told = [event.message for event in events.list_for(tx, Ref("bundle", "ch-1", "default"))]
-    assert told.count("ben applied generation 2") == 1
+        messages = [event.message for event in events.list_for(tx, Ref("bundle", "ch-1", "default"))]
+    assert messages.count("ben applied generation 2") == 1
 
 
-def test_forms_of_others_are_refused_and_change_nothing(served):
+def test_forged_and_cross_origin_forms_are_rejected_without_effect(served):
     with browse(served, act=True) as ben, browse(served, act=True) as other:
-        mine = {"token": TOKEN.findall(ben.get(PAGE).text)[0]}
-        elsewhere = {"token": TOKEN.findall(ben.get("/ui/bundle/ch-2/restart").text)[0]}
+        own_form = {"token": TOKEN.findall(ben.get(PAGE).text)[0]}
+        other_form = {"token": TOKEN.findall(ben.get("/ui/bundle/ch-2/restart").text)[0]}
         attempts = [
             ben.post(PAGE, data={"reason": "x"}),
             ben.post(PAGE, data={"token": "9999999999.1.x"}),
-            ben.post(PAGE, data=elsewhere),
-            other.post(PAGE, data=mine),
-            ben.post("/ui/bundle/ch-1/pause", data={**mine, "reason": "x"}),
+            ben.post(PAGE, data=other_form),
+            other.post(PAGE, data=own_form),
+            ben.post("/ui/bundle/ch-1/pause", data={**own_form, "reason": "x"}),
         ]
-        assert [(answer.status_code, SPENT in answer.text) for answer in attempts] == [(409, True)] * 5
-        strangers = [
-            ben.post(PAGE, data=mine, headers={"Origin": "http://elsewhere.invalid"}),
-            ben.post(PAGE, data=mine, headers={"Origin": "null"}),
-            ben.post(PAGE, data=mine, headers={"Sec-Fetch-Site": "cross-site"}),
-            httpx.post(str(ben.base_url.join(PAGE)), data=mine, cookies=dict(ben.cookies)),
+        assert [(response.status_code, SPENT in response.text) for response in attempts] == [(409, True)] * 5
+        cross_origin = [
+            ben.post(PAGE, data=own_form, headers={"Origin": "http://elsewhere.invalid"}),
+            ben.post(PAGE, data=own_form, headers={"Origin": "null"}),
+            ben.post(PAGE, data=own_form, headers={"Sec-Fetch-Site": "cross-site"}),
+            httpx.post(str(ben.base_url.join(PAGE)), data=own_form, cookies=dict(ben.cookies)),
         ]
-        assert [answer.status_code for answer in strangers] == [403] * 4
-        assert ben.post(PAGE, json=mine).status_code == 415
+        assert [response.status_code for response in cross_origin] == [403] * 4
+        assert ben.post(PAGE, json=own_form).status_code == 415
     assert (restarted(served), restarted(served, "ch-2")) == (False, False)
 
 
-def test_a_question_is_asked_again_after_a_change(served):
+def test_confirmation_is_required_again_after_the_resource_changes(served):
     with browse(served, act=True) as ben:
         form = {"token": TOKEN.findall(ben.get(PAGE).text)[0]}
         assert served.patch("bundles/ch-1", {"metadata": {"labels": {"new": "1"}}}).is_success
-        refused = ben.post(PAGE, data=form)
-        assert (refused.status_code, "it has changed since the question" in refused.text) == (409, True)
-        assert ben.post(PAGE, data={"token": TOKEN.findall(refused.text)[0]}).status_code == 303
+        rejected = ben.post(PAGE, data=form)
+        assert (rejected.status_code, "it has changed since the question" in rejected.text) == (409, True)
+        assert ben.post(PAGE, data={"token": TOKEN.findall(rejected.text)[0]}).status_code == 303
 
 
 @pytest.mark.parametrize(("user", "act"), [("of-an-operator", False), ("of-a-viewer", True)])
-def test_readers_are_offered_no_action_and_may_do_none(served, user, act):
+def test_read_only_sessions_can_neither_see_nor_run_actions(served, user, act):
     with browse(served, user, act=act) as reader:
         assert "/restart" not in reader.get("/ui/bundle/ch-1").text
-        refused = reader.get(PAGE)
-        assert (refused.status_code, "<code>rmctl open --act</code>" in refused.text) == (403, True)
+        rejected = reader.get(PAGE)
+        assert (rejected.status_code, "<code>rmctl open --act</code>" in rejected.text) == (403, True)
         assert reader.post(PAGE, data={"token": "1.1.x"}).status_code == 403
     assert not restarted(served)
 
 
-def test_a_session_acts_for_an_hour_and_then_reads(served):
+def test_a_session_becomes_read_only_after_an_hour(served):
     def callers(tx: Any) -> tuple[str, ...]:
         api_tokens.issue(tx, "one", "acting-page", "ben", "operator", ttl=60)
         assert session.start_session(tx, "one", "secret") == Caller("ben", "operator")
         later = SimpleNamespace(execute=tx.execute, now=tx.now + ACTING_SECONDS)
-        found = session.find_caller(tx, "secret"), session.find_caller(later, "secret")
-        return tuple(caller.role for caller in found if caller)
+        resolved = session.find_caller(tx, "secret"), session.find_caller(later, "secret")
+        return tuple(caller.role for caller in resolved if caller)
 
     assert served.store.write(callers) == ("operator", "viewer")
 
 
-def test_many_jobs_end_only_after_their_bundle_is_typed(served):
+def test_deleting_a_large_bundle_requires_typing_its_name(served):
     with browse(served, act=True) as ben:
 
         def grow(tx: Any) -> None:
@@ -129,36 +132,36 @@ def test_many_jobs_end_only_after_their_bundle_is_typed(served):
                 resources.create(tx, ref, a_job_spec(f"j{number}", bundle="ch-1"), owner=owner.uid)
 
         served.store.write(grow)
-        asked = ben.get("/ui/bundle/ch-1/delete").text
-        assert "10 jobs end with it." in asked
-        refused = ben.post("/ui/bundle/ch-1/delete", data={"token": TOKEN.findall(asked)[0], "name": "ch-2"})
-        assert (refused.status_code, "expected ch-1" in refused.text) == (409, True)
-        form = {"token": TOKEN.findall(refused.text)[0], "name": "ch-1"}
+        confirmation = ben.get("/ui/bundle/ch-1/delete").text
+        assert "10 jobs end with it." in confirmation
+        rejected = ben.post("/ui/bundle/ch-1/delete", data={"token": TOKEN.findall(confirmation)[0], "name": "ch-2"})
+        assert (rejected.status_code, "expected ch-1" in rejected.text) == (409, True)
+        form = {"token": TOKEN.findall(rejected.text)[0], "name": "ch-1"}
         assert ben.post("/ui/bundle/ch-1/delete", data=form).status_code == 303
     assert "deletionTimestamp" in served.get("bundles/ch-1")["metadata"]
 
 
 @pytest.mark.anyio
-async def test_a_token_works_once_on_any_server_and_ends_after_ten_minutes(served):
-    one, other = (Forms(served.app.state.threads, secrets.token_urlsafe) for _ in range(2))
+async def test_a_form_token_is_single_use_across_servers_and_expires_after_ten_minutes(served):
+    first, second = (Forms(served.app.state.threads, secrets.token_urlsafe) for _ in range(2))
     purpose, now = Purpose("ben", "/ui/x", "uid", "1"), float(int(time.time()))
-    token = await one.issue(purpose, now)
-    assert await other.spend(token, purpose, now + VALID_SECONDS) == "the question is older than 10 minutes"
-    assert await other.spend(token, purpose, now - 1 + VALID_SECONDS) == ""
-    for forms in (one, other):
+    token = await first.issue(purpose, now)
+    assert await second.spend(token, purpose, now + VALID_SECONDS) == "the question is older than 10 minutes"
+    assert await second.spend(token, purpose, now - 1 + VALID_SECONDS) == ""
+    for forms in (first, second):
         assert await forms.spend(token, purpose, now - 1 + VALID_SECONDS) == "this form has been sent already"
 
 
 @pytest.mark.anyio
-async def test_the_result_of_an_action_shows_on_any_server_but_only_to_its_reader(served):
-    one, other = (Forms(served.app.state.threads, secrets.token_urlsafe) for _ in range(2))
-    sealed = await one.seal_message("ben", "bundle/ch-1 is being restarted.")
-    opened = [await other.open_message(*asked) for asked in (("ben", sealed), ("eve", sealed), ("ben", f"A{sealed}"))]
+async def test_an_action_result_is_shown_on_any_server_but_only_to_its_user(served):
+    first, second = (Forms(served.app.state.threads, secrets.token_urlsafe) for _ in range(2))
+    sealed = await first.seal_message("ben", "bundle/ch-1 is being restarted.")
+    opened = [await second.open_message(*args) for args in (("ben", sealed), ("eve", sealed), ("ben", f"A{sealed}"))]
     assert opened == ["bundle/ch-1 is being restarted.", "", ""]
 
 
 @pytest.mark.parametrize("foreign", ['prefs={"a":1,"b":"c"}', "flag", 'open="quote', "a b=c; =d"])
-def test_a_cookie_of_another_program_does_not_lock_the_reader_out(served, foreign):
+def test_another_applications_cookie_does_not_break_the_session(served, foreign):
     with browse(served) as ben:
         ((name, secret),) = ben.cookies.items()
         assert ben.get("/ui", headers={"Cookie": f"{foreign}; {name}={secret}; {foreign}"}).status_code == 200

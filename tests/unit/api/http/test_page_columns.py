@@ -1,4 +1,4 @@
-"""Kinds of one's own have the columns that their author named."""
+"""Custom kinds are listed with the columns that their definition declares."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def shape(ref: Ref) -> Shape:
     return Shape(ref.kind, "digest", parts)
 
 
-def test_named_fields_are_columns_of_the_list(tmp_path):
+def test_annotated_fields_become_list_columns(tmp_path):
     kind = define("deployment")
     columns = find_columns(shape, kind, "default")
     assert [column.title for column in columns] == ["Branch", "Version", "Steps"]
@@ -43,8 +43,8 @@ def test_named_fields_are_columns_of_the_list(tmp_path):
         spec = {"targetBranch": "<b>next</b>"}
         store.write(lambda tx: resources.create(tx, Ref("deployment", "one", "default"), spec))
         with store.read() as tx:
-            found = listed(tx, StatusIndex().read(tx), kind, wanted({}), columns)
-    assert (found.named, found.rows[0].columns) == (("Branch", "Version", "Steps"), ("<b>next</b>", "", ""))
+            listing = listed(tx, StatusIndex().read(tx), kind, wanted({}), columns)
+    assert (listing.named, listing.rows[0].columns) == (("Branch", "Version", "Steps"), ("<b>next</b>", "", ""))
 
 
 def test_at_most_five_columns_and_none_without_a_definition():
