@@ -1,4 +1,4 @@
-"""A large fleet in a store, as its controllers would have left it, for the web pages."""
+"""Populates a store with a large, already reconciled fleet for the web UI tests."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ EXIT = "exit 2 after 3s: manifest.yaml: no such file"
 
 
 def put(tx: Tx, ref: Ref, spec: dict[str, Any], *conditions: Condition, owner: str | None = None, **status: Any) -> Any:
-    """A resource whose controller has written this status."""
+    """Create a resource with the given status, as if its controller had written it."""
     labels = {f"{DRIVER_PREFIX}process": "true"} if ref.kind == "node" else {}
-    made = resources.create(tx, ref, spec, owner=owner, labels=labels)
-    found = merge((), conditions, generation=1, now=tx.now)
-    fields = {"conditions": found, "observed_generation": 1, **status}
-    return resources.replace_status(tx, made, made.status.model_copy(update=fields))
+    resource = resources.create(tx, ref, spec, owner=owner, labels=labels)
+    merged = merge((), conditions, generation=1, now=tx.now)
+    fields = {"conditions": merged, "observed_generation": 1, **status}
+    return resources.replace_status(tx, resource, resource.status.model_copy(update=fields))
 
 
 def fill(write: Callable[[Callable[[Tx], None]], Any], jobs: int = 10_000, count: int = 300) -> None:
-    """Jobs in bundles of one, most of which run, on nodes in three pools: 14 wait for one reason, and 2 fail.
+    """Create single-job bundles on nodes in three pools. 14 jobs are pending, 2 are failing and the rest are running.
 
-    Those that run are copies of one row, since it takes a minute to write each as a controller does.
+    The running jobs are cloned from one row, because writing each one as a controller would takes a minute.
     """
-    write(lambda tx: _machines(tx, count))
+    write(lambda tx: _add_pools_and_nodes(tx, count))
 
     def fill(tx: Tx) -> None:
         for number in range(FIRST_RUNNING + 1):
@@ -51,16 +51,16 @@ def fill(write: Callable[[Callable[[Tx], None]], Any], jobs: int = 10_000, count
         rows = [_row(tx, Ref("bundle", _name(FIRST_RUNNING), "default"))]
         rows.append(_row(tx, Ref("job", f"{_name(FIRST_RUNNING)}.primary.encode", "default")))
         claim = dict(tx.execute(select(allocations)).one()._mapping)
-        for some in _batches(FIRST_RUNNING + 1, jobs, 1000):
-            tx.write(insert(table), [_copy(row, number, count) for number in some for row in rows])
-            tx.write(insert(allocations), [claim | _claim(number, count) for number in some])
+        for batch in _batches(FIRST_RUNNING + 1, jobs, 1000):
+            tx.write(insert(table), [_copy(row, number, count) for number in batch for row in rows])
+            tx.write(insert(allocations), [claim | _claim(number, count) for number in batch])
 
     write(fill)
 
 
-def _batches(start: int, end: int, most: int) -> Iterator[range]:
-    for first in range(start, end, most):
-        yield range(first, min(end, first + most))
+def _batches(start: int, end: int, size: int) -> Iterator[range]:
+    for first in range(start, end, size):
+        yield range(first, min(end, first + size))
 
 
 def _name(number: int) -> str:
@@ -77,17 +77,17 @@ def _row(tx: Tx, ref: Ref) -> dict[str, Any]:
 
 
 def _copy(row: dict[str, Any], number: int, count: int) -> dict[str, Any]:
-    """The same resource with the name of another, on another node."""
+    """Clone a resource row with a different name and node."""
     name, node = _name(number), _where(number, count)
     changed = {
         part: row[part].replace(_name(FIRST_RUNNING), name).replace(_where(FIRST_RUNNING, count), node)
         for part in ("name", "spec", "status")
     }
-    pools = (f'"pool":"{where.partition("-")[0]}"' for where in (_where(FIRST_RUNNING, count), node))
+    pools = (f'"pool":"{name_of_node.partition("-")[0]}"' for name_of_node in (_where(FIRST_RUNNING, count), node))
     changed["spec"] = changed["spec"].replace(*pools)
     uids = {"uid": f"{row['kind']}-{number}", "owner": row["owner"] and f"bundle-{number}"}
-    found = {**row, **changed, **uids}
-    return {**found, "checksum": checksum(found)}
+    clone = {**row, **changed, **uids}
+    return {**clone, "checksum": checksum(clone)}
 
 
 def _claim(number: int, count: int) -> dict[str, Any]:
@@ -101,7 +101,7 @@ def _claim(number: int, count: int) -> dict[str, Any]:
     }
 
 
-def _machines(tx: Tx, count: int) -> None:
+def _add_pools_and_nodes(tx: Tx, count: int) -> None:
     for pool in POOLS:
         put(tx, Ref("pool", pool), a_pool(), condition("Ready", True, "HasCapacity", f"has {count // 3} nodes"))
     for number in range(count):
@@ -116,8 +116,8 @@ def _machines(tx: Tx, count: int) -> None:
 
 
 def _job(tx: Tx, number: int, count: int) -> None:
-    name, where = _name(number), _where(number, count)
-    pool = where.partition("-")[0]
+    name, node = _name(number), _where(number, count)
+    pool = node.partition("-")[0]
     ready = condition("Ready", True, "AllRunning", "1 of 1 jobs runs")
     bundle = put(tx, Ref("bundle", name, "default"), a_bundle(pool=pool), ready)
     spec, ref = a_job_spec("encode", bundle=name, pool=pool), Ref("job", f"{name}.primary.encode", "default")
@@ -130,9 +130,9 @@ def _job(tx: Tx, number: int, count: int) -> None:
     elif number < FIRST_RUNNING:
         failing = condition("Ready", False, "CrashLooping", f"keeps crashing: {EXIT}")
         blocker = Blocker(reason="CrashLooping", message=EXIT)
-        job = put(tx, ref, spec, failing, owner=bundle.uid, phase="backoff", node=where, blocker=blocker)
+        job = put(tx, ref, spec, failing, owner=bundle.uid, phase="backoff", node=node, blocker=blocker)
         nodes.put_log_tail(tx, LogTail(job.uid, "i-1", 1, b"reading manifest.yaml\nno such file\n", False, tx.now))
     else:
-        running = condition("Ready", True, "Running", f"runs on {where}")
-        job = put(tx, ref, spec, running, owner=bundle.uid, phase="running", node=where)
-        ledger.reserve(tx, Allocation(f"a-{number}", job.uid, ref, "i-1", pool, where, 500, 0, 64, ()))
+        running = condition("Ready", True, "Running", f"runs on {node}")
+        job = put(tx, ref, spec, running, owner=bundle.uid, phase="running", node=node)
+        ledger.reserve(tx, Allocation(f"a-{number}", job.uid, ref, "i-1", pool, node, 500, 0, 64, ()))
