@@ -1,4 +1,4 @@
-"""Messages of agents as values, and the refusal of invalid ones."""
+"""Parsing, validation and encoding of agent protocol messages."""
 
 from __future__ import annotations
 
@@ -81,14 +81,14 @@ def test_a_utilization_cap_outside_its_range_is_read_as_one(cap: float, read: fl
 
 @pytest.mark.req("B105")
 @pytest.mark.parametrize("data", [b"\xff\xff", b"\x0a\x05ab", b"\x0a\x04\x0a\x02\xff\xfe"])
-def test_bytes_that_are_not_a_message_are_refused(data: bytes):
+def test_undecodable_bytes_are_rejected(data: bytes):
     with pytest.raises(Malformed, match=r"^not a message"):
         parse_message(data)
 
 
 @pytest.mark.req("B105")
 @pytest.mark.parametrize("data", [b"", wire.Up().SerializeToString(), b"\xfa\x7f\x01x"])
-def test_an_empty_or_unknown_message_is_refused(data: bytes):
+def test_an_empty_or_unknown_message_is_rejected(data: bytes):
     with pytest.raises(Malformed, match=r"^message: of a type that"):
         parse_message(data)
 
@@ -120,20 +120,20 @@ def test_an_empty_or_unknown_message_is_refused(data: bytes):
         (lambda h: setattr(h.instances[0], "at", float("inf")), "hello.instance.at: expected a finite number"),
     ],
 )
-def test_an_invalid_hello_is_refused_by_field(change: Callable[[wire.Hello], Any], words: str):
+def test_an_invalid_hello_is_rejected_with_the_field_name(change: Callable[[wire.Hello], Any], words: str):
     message = a_hello()
     change(message)
-    with pytest.raises(Malformed) as refusal:
+    with pytest.raises(Malformed) as raised:
         hello_of(message, NOW)
-    assert str(refusal.value).startswith(words)
+    assert str(raised.value).startswith(words)
 
 
-def test_the_number_of_a_report_is_at_least_one():
+def test_a_report_sequence_number_must_be_positive():
     with pytest.raises(Malformed, match=r"report\.seq: expected 1 or more"):
         parse_report(wire.Report(instance=instance_to_wire(INSTANCE)), "node-a", NOW)
 
 
-def test_a_log_tail_has_at_most_64_kib():
+def test_a_log_tail_is_limited_to_64_kib():
     message = wire.LogTail(job_uid="u", instance_id="i", bytes=b"x" * 65536)
     assert len(parse_log_tail(message, NOW).text) == 65536
     message.bytes += b"x"
@@ -152,18 +152,18 @@ def test_a_log_tail_has_at_most_64_kib():
         (wire.Result(outcome=wire.Result.DEFERRED, detail="d"), Deferred("d", 1.0)),
     ],
 )
-def test_a_result_becomes_the_answer_to_its_effect(message: wire.Result, answer: object):
+def test_a_result_message_is_parsed_into_an_effect_result(message: wire.Result, answer: object):
     assert parse_result(message, "ref") == answer
 
 
 @pytest.mark.req("B105")
 @pytest.mark.parametrize("outcome", [0, 99])
-def test_an_unknown_outcome_is_refused(outcome: Any):
+def test_an_unknown_outcome_is_rejected(outcome: Any):
     with pytest.raises(Malformed, match=r"result\.outcome: "):
         parse_result(wire.Result(outcome=outcome), "ref")
 
 
-def test_the_agent_reads_a_start_as_the_server_wrote_it():
+def test_a_start_command_round_trips_from_server_to_agent():
     document = a_job_spec(
         command=["serve", "${param.port}"],
         workingDir="sub",
@@ -185,30 +185,30 @@ def test_the_agent_reads_a_start_as_the_server_wrote_it():
         "default", "b.primary.web", "u", "i", "primary", 3, spec, effect="e", fingerprint="f", secrets={"KEY": "s"}
     )
     message = command_to_wire(command)
-    order = from_wire(message.start)
+    request = from_wire(message.start)
     assert (message.effect_id, message.fingerprint, dict(message.start.secret_env)) == ("e", "f", {"KEY": "s"})
-    assert (order.command, order.working_dir, order.env) == (("serve", "${param.port}"), "sub", {"A": "b"})
-    assert order.parameters == {"port": "8101", "share": "0.5", "whole": "2", "on": "true", "name": "x"}
-    assert (order.readiness, order.liveness) == (Probe(tcp=8101, period_seconds=2), Probe(exec=("true",)))
-    assert (order.capacity_milli, order.cores, order.memory_mib, order.ports) == (500, 1, 64, ("8101/tcp",))
-    assert (order.stop_grace_seconds, order.on_disconnect, order.attempt) == (7, "stop", 3)
+    assert (request.command, request.working_dir, request.env) == (("serve", "${param.port}"), "sub", {"A": "b"})
+    assert request.parameters == {"port": "8101", "share": "0.5", "whole": "2", "on": "true", "name": "x"}
+    assert (request.readiness, request.liveness) == (Probe(tcp=8101, period_seconds=2), Probe(exec=("true",)))
+    assert (request.capacity_milli, request.cores, request.memory_mib, request.ports) == (500, 1, 64, ("8101/tcp",))
+    assert (request.stop_grace_seconds, request.on_disconnect, request.attempt) == (7, "stop", 3)
 
 
 @pytest.mark.req("F319")
-def test_the_target_of_a_handover_is_refused_by_agents_that_do_not_know_handovers():
-    """They see no `takes_over`, and refuse variables whose names are reserved."""
+def test_agents_without_handover_support_reject_a_handover_target():
+    """Such agents ignore `takes_over`, but they reject reserved environment variable names."""
     spec = JobSpec.model_validate(a_job_spec(env={"A": "b"}))
     message = command_to_wire(
         StartJob("default", "b.primary.web", "u", "i", "k", 1, spec, effect="e", fingerprint="f", takes_over=True)
     )
-    order = from_wire(message.start)
-    assert (order.takes_over, order.env) == (True, {"A": "b"})
+    request = from_wire(message.start)
+    assert (request.takes_over, request.env) == (True, {"A": "b"})
     message.start.ClearField("takes_over")
     with pytest.raises(InvalidSpec, match=r"^env\.RM_AGENT_TOO_OLD_FOR_HANDOVER: names that start with RM_"):
         build(from_wire(message.start), {}, {}, address="")
 
 
-def test_a_job_with_files_is_refused_by_agents_that_do_not_write_files():
+def test_agents_without_file_support_reject_a_job_with_files():
     spec = JobSpec.model_validate(a_job_spec(env={"A": "b"}))
     files = (File("a", "${x}", fill=True), File("b", "s", secret=True))
     message = command_to_wire(
@@ -217,15 +217,15 @@ def test_a_job_with_files_is_refused_by_agents_that_do_not_write_files():
     assert from_wire(message.start).env == {"A": "b"}
     assert files_from_wire(message.start.files) == (JobFile("a", "${x}", fill=True), JobFile("b", "s", secret=True))
     message.start.ClearField("files")
-    with pytest.raises(InvalidSpec, match=r"^env\.RM_AGENT_TOO_OLD_FOR_FILES: names that start with RM_") as refused:
+    with pytest.raises(InvalidSpec, match=r"^env\.RM_AGENT_TOO_OLD_FOR_FILES: names that start with RM_") as raised:
         build(from_wire(message.start), {}, {}, address="")
-    result = wire.Result(outcome=wire.Result.REJECTED, code=refused.value.code, detail=refused.value.detail)
+    result = wire.Result(outcome=wire.Result.REJECTED, code=raised.value.code, detail=raised.value.detail)
     assert parse_result(result, "") == Rejected(
         "its agent is too old to write files: upgrade it", "JOB_REJECTED_NO_PROGRAM"
     )
 
 
-def test_the_texts_of_a_handover_have_at_most_64_kib():
+def test_handover_payloads_are_limited_to_64_kib():
     instance = instance_to_wire(replace(INSTANCE, handover="x" * 65536))
     assert parse_report(wire.Report(seq=1, instance=instance), "node-a", NOW)[1].handover == "x" * 65536
     instance.handover += "x"
@@ -240,7 +240,7 @@ def test_a_handover_names_its_instance_and_move():
     assert message == wire.Handover(instance_id="i", message="pause", move=3, payload="p")
 
 
-def test_stop_and_forget_commands_name_their_subject():
+def test_stop_and_forget_commands_identify_their_target():
     stop, now = command_to_wire(StopJob("e", "f", "i")), command_to_wire(StopJob("e", "f", "i", 0.0))
     assert (stop.stop.instance_id, stop.stop.HasField("grace_seconds")) == ("i", False)
     assert (now.stop.HasField("grace_seconds"), now.stop.grace_seconds) == (True, 0.0)
@@ -256,15 +256,15 @@ def test_stop_and_forget_commands_name_their_subject():
         (wire.Driver(id="docker", kinds=["a/b"]), "hello.inventory.drivers: "),
     ],
 )
-def test_names_of_drivers_are_labels(driver: wire.Driver, words: str):
+def test_driver_names_must_be_valid_labels(driver: wire.Driver, words: str):
     hello = a_hello()
     hello.inventory.drivers.append(driver)
     with pytest.raises(Malformed, match=f"^{words}"):
         hello_of(hello, NOW)
 
 
-def test_a_run_by_the_clock_finds_its_time_in_its_environment():
-    """Not among the variables of the order: agents of version 0.1.0 would refuse its name."""
+def test_a_cron_run_gets_its_scheduled_time_in_the_environment():
+    """The variable is not sent in the command's `env`, because 0.1.0 agents would reject its name."""
     spec = JobSpec.model_validate(a_job_spec(env={"A": "b"}))
     time = "2026-12-24T03:00:00Z"
     message = command_to_wire(

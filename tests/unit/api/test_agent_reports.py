@@ -1,4 +1,4 @@
-"""Reports of agents in the store: which node may report what, and what it changes."""
+"""Storing agent reports: what each node is allowed to report, and what a report changes."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def a_hello(**fields: Any) -> Hello:
 
 
 def a_job(store: Store, node: str = "node-a") -> str:
-    """Returns its uid; capacity is claimed for it on the node."""
+    """Create a job with an allocation on the node, and return its uid."""
 
     def create(tx: Tx) -> str:
         uid = str(resources.create(tx, JOB, a_job_spec()).uid)
@@ -86,16 +86,16 @@ def stored(store: Store, uid: str) -> list[Instance]:
 
 
 class Wakes:
-    """The keys that became due since the last call of `since`."""
+    """Records the keys enqueued since the last call to `since`."""
 
     def __init__(self, store: Store) -> None:
-        self._woken: set[Ref] = set()
-        store.subscribe(lambda notes: self._woken.update(note.ref for note in notes_of(notes, KeyDue)))
+        self._enqueued: set[Ref] = set()
+        store.subscribe(lambda notes: self._enqueued.update(note.ref for note in notes_of(notes, KeyDue)))
 
     def since(self) -> set[Ref]:
-        found = set(self._woken)
-        self._woken.clear()
-        return found
+        keys = set(self._enqueued)
+        self._enqueued.clear()
+        return keys
 
 
 @pytest.fixture
@@ -108,16 +108,16 @@ def test_a_hello_with_a_join_token_creates_the_node(store: Store, facts: Unbatch
     assert facts.hello(hello) == Welcomed(fence_seconds=40.0)
     with store.read() as tx:
         node = resources.get(tx, NODE)
-        known = nodes.facts(tx, "node-a")
+        node_facts = nodes.facts(tx, "node-a")
     assert (node.document, dict(node.labels)) == (
         {"pool": "local", "provider": "agent", "zone": "zone-a"},
         {"disk": "ssd", "rack": "r1", "rmctl/cap.nvenc": "1"},
     )
-    assert known is not None
-    assert (known.boot_id, known.last_heartbeat, known.connected) == ("boot-1", clock.time, True)
+    assert node_facts is not None
+    assert (node_facts.boot_id, node_facts.last_heartbeat, node_facts.connected) == ("boot-1", clock.time, True)
 
 
-def test_images_are_needed_while_a_job_or_a_template_names_them(store: Store, facts: UnbatchedFacts):
+def test_images_are_needed_while_a_job_or_a_template_references_them(store: Store, facts: UnbatchedFacts):
     def create(tx: Tx) -> None:
         resources.create(tx, Ref("template", "t", "default"), {"images": ["warm:1"], "image": "docker.io/library/own"})
         job = resources.create(tx, JOB, a_job_spec(image="web:2"))
@@ -175,7 +175,7 @@ def test_a_changed_address_is_not_stored_and_causes_a_warning(store: Store, fact
         {"join_token": OWN, "credential": TOKEN},
     ],
 )
-def test_every_invalid_credential_gets_the_same_answer(store: Store, facts: UnbatchedFacts, wrong: dict[str, str]):
+def test_every_invalid_credential_gets_the_same_response(store: Store, facts: UnbatchedFacts, wrong: dict[str, str]):
     assert facts.hello(a_hello(**wrong)) == NotKnown("node-a")
     with store.read() as tx:
         assert (resources.find(tx, NODE), nodes.facts(tx, "node-a")) == (None, None)
@@ -195,7 +195,7 @@ def test_a_join_token_expires_after_fifteen_minutes(facts: UnbatchedFacts, clock
 
 
 @pytest.mark.req("B95")
-def test_the_token_or_credential_of_another_node_is_refused(facts: UnbatchedFacts):
+def test_another_nodes_token_or_credential_is_rejected(facts: UnbatchedFacts):
     assert facts.hello(a_hello(node="node-b")) == NotAllowed("this join token is not for node node-b")
     facts.hello(a_hello())
     assert facts.hello(a_hello(node="node-b")) == NotAllowed("this credential is not for node node-b")
@@ -208,30 +208,35 @@ def test_the_token_or_credential_of_another_node_is_refused(facts: UnbatchedFact
         ({"credential": "short"}, "the credential is too short: it needs at least 40 characters"),
     ],
 )
-def test_a_refused_join_leaves_the_token_valid(facts: UnbatchedFacts, fields: dict[str, str], words: str):
+def test_a_rejected_join_leaves_the_token_valid(facts: UnbatchedFacts, fields: dict[str, str], words: str):
     assert facts.hello(a_hello(**fields)) == NotAllowed(words)
     assert isinstance(facts.hello(a_hello()), Welcomed)
 
 
-def test_a_join_to_a_missing_pool_is_refused(store: Store, facts: UnbatchedFacts):
+def test_joining_a_missing_pool_is_rejected(store: Store, facts: UnbatchedFacts):
     store.write(lambda tx: node_credentials.issue_join(tx, "u" * 43, "node-b"))
     hello = a_hello(node="node-b", join_token="u" * 43, credential="e" * 43)
     assert facts.hello(hello) == NotAllowed("pool default does not exist")
     assert facts.hello(replace(hello, pool="local")) == Welcomed(fence_seconds=40.0)
 
 
-def test_later_hellos_change_neither_labels_nor_address_nor_add_capacity(store: Store, facts: UnbatchedFacts):
+def test_later_hellos_cannot_change_labels_or_address_or_add_capacity(store: Store, facts: UnbatchedFacts):
     facts.hello(a_hello())
     other = replace(
         INVENTORY, capacity_milli=9000, cores=2, memory_mib=9999, address="10.0.0.1", labels={"x": "y"}, capabilities=()
     )
     facts.hello(a_hello(inventory=other))
     with store.read() as tx:
-        known = nodes.facts(tx, "node-a")
+        node_facts = nodes.facts(tx, "node-a")
         labels = dict(resources.get(tx, NODE).labels)
-    assert known is not None
-    kept = known.inventory
-    assert (kept.capacity_milli, kept.cores, kept.memory_mib, kept.address) == (4000, 2, 1024, "127.0.0.11")
+    assert node_facts is not None
+    inventory = node_facts.inventory
+    assert (inventory.capacity_milli, inventory.cores, inventory.memory_mib, inventory.address) == (
+        4000,
+        2,
+        1024,
+        "127.0.0.11",
+    )
     assert labels == {"rack": "r1"}
 
 
@@ -258,7 +263,7 @@ def test_each_hello_replaces_the_driver_labels_of_the_node(store: Store, facts: 
     assert labels["rmctl/cap.nvenc"] == "1"
 
 
-def test_a_report_is_stored_and_wakes_the_job_and_an_end_also_the_node(
+def test_a_report_enqueues_the_job_and_an_exit_also_enqueues_the_node(
     store: Store, facts: UnbatchedFacts, wakes: Wakes
 ):
     facts.hello(a_hello())
@@ -271,7 +276,7 @@ def test_a_report_is_stored_and_wakes_the_job_and_an_end_also_the_node(
 
 
 @pytest.mark.req("B107")
-def test_a_report_with_an_old_number_is_ignored(store: Store, facts: UnbatchedFacts):
+def test_a_report_with_a_stale_sequence_number_is_ignored(store: Store, facts: UnbatchedFacts):
     facts.hello(a_hello(report_seq=4))
     uid = a_job(store)
     facts.report("node-a", 6, an_instance(uid, "ready"))
@@ -280,7 +285,7 @@ def test_a_report_with_an_old_number_is_ignored(store: Store, facts: UnbatchedFa
     assert stored(store, uid) == [an_instance(uid, "ready")]
 
 
-def test_an_exit_is_final_and_a_state_never_goes_back(store: Store, facts: UnbatchedFacts):
+def test_an_exit_is_final_and_instance_state_never_regresses(store: Store, facts: UnbatchedFacts):
     facts.hello(a_hello())
     uid = a_job(store)
     states = [("ready", {}), ("running", {}), ("exited", {"code": 3}), ("ready", {}), ("exited", {"code": 4})]
@@ -290,7 +295,7 @@ def test_an_exit_is_final_and_a_state_never_goes_back(store: Store, facts: Unbat
 
 
 def test_a_node_reports_only_its_own_instances(store: Store, facts: UnbatchedFacts):
-    """Neither those of another node, nor those of a job without capacity there."""
+    """Reports are ignored if the instance is on another node, or if its job has no allocation on this node."""
     store.write(lambda tx: node_credentials.issue_join(tx, "u" * 43, "node-b", pool="local"))
     facts.hello(a_hello())
     facts.hello(a_hello(node="node-b", join_token="u" * 43, credential="e" * 43))
@@ -326,7 +331,7 @@ def test_a_hello_updates_the_instances_that_it_names(store: Store, facts: Unbatc
     assert stored(store, uid) == [ended]
 
 
-def test_an_instance_without_a_job_or_behind_a_newer_one_is_to_be_ended(store: Store, facts: UnbatchedFacts):
+def test_orphaned_and_replaced_instances_are_superseded(store: Store, facts: UnbatchedFacts):
     facts.hello(a_hello())
     uid = a_job(store)
     facts.report("node-a", 1, an_instance(uid))
@@ -344,9 +349,7 @@ def test_an_instance_without_a_job_or_behind_a_newer_one_is_to_be_ended(store: S
 
 
 @pytest.mark.req("F219")
-def test_images_are_stored_and_wake_the_node_and_the_pulls_that_they_may_end(
-    store: Store, facts: UnbatchedFacts, wakes: Wakes
-):
+def test_an_image_report_enqueues_the_node_and_retries_pending_pulls(store: Store, facts: UnbatchedFacts, wakes: Wakes):
     facts.hello(a_hello(inventory=replace(INVENTORY, images=("a:1",))))
     pull = Effect("PullImage", "pull/1/b:1", "agents", {"image": "b:1"}, "node-a")
     store.write(lambda tx: effects.record(tx, resources.get(tx, NODE), pull))
@@ -355,15 +358,15 @@ def test_images_are_stored_and_wake_the_node_and_the_pulls_that_they_may_end(
     wakes.since()
     facts.images("node-a", ("a:1", "b:1"))
     with store.read() as tx:
-        known, due = nodes.facts(tx, "node-a"), effects.next_due(tx, "agents")
-        assert known is not None
-        assert (known.inventory.images, known.inventory.zone, due) == (("a:1", "b:1"), "zone-a", tx.now)
-        said = [event.message for event in events.list_for(tx, NODE) if event.type == "ImagePulled"]
-    assert (said, wakes.since()) == (["has b:1"], {NODE})
+        node_facts, due = nodes.facts(tx, "node-a"), effects.next_due(tx, "agents")
+        assert node_facts is not None
+        assert (node_facts.inventory.images, node_facts.inventory.zone, due) == (("a:1", "b:1"), "zone-a", tx.now)
+        messages = [event.message for event in events.list_for(tx, NODE) if event.type == "ImagePulled"]
+    assert (messages, wakes.since()) == (["has b:1"], {NODE})
 
 
 @pytest.mark.req("B107")
-def test_a_heartbeat_has_the_servers_time_and_wakes_only_a_quiet_node(
+def test_a_heartbeat_uses_server_time_and_enqueues_only_an_unresponsive_node(
     store: Store, facts: UnbatchedFacts, clock: Clocked, wakes: Wakes
 ):
     facts.hello(a_hello())
@@ -371,9 +374,9 @@ def test_a_heartbeat_has_the_servers_time_and_wakes_only_a_quiet_node(
     clock.time += 5
     facts.heartbeats(["node-a"])
     with store.read() as tx:
-        known = nodes.facts(tx, "node-a")
-    assert known is not None
-    assert (known.last_heartbeat, wakes.since()) == (clock.time, set())
+        node_facts = nodes.facts(tx, "node-a")
+    assert node_facts is not None
+    assert (node_facts.last_heartbeat, wakes.since()) == (clock.time, set())
 
     def fall_silent(tx: Tx) -> None:
         node = resources.get(tx, NODE)
@@ -385,17 +388,17 @@ def test_a_heartbeat_has_the_servers_time_and_wakes_only_a_quiet_node(
     assert wakes.since() == {NODE}
 
 
-def test_the_end_of_a_stream_is_stored_and_wakes_the_node(store: Store, facts: UnbatchedFacts, wakes: Wakes):
+def test_a_disconnect_is_stored_and_enqueues_the_node(store: Store, facts: UnbatchedFacts, wakes: Wakes):
     facts.hello(a_hello())
     wakes.since()
     facts.disconnected("node-a")
     with store.read() as tx:
-        known = nodes.facts(tx, "node-a")
-    assert known is not None
-    assert (known.connected, wakes.since()) == (False, {NODE})
+        node_facts = nodes.facts(tx, "node-a")
+    assert node_facts is not None
+    assert (node_facts.connected, wakes.since()) == (False, {NODE})
 
 
-def test_the_fence_is_twenty_seconds_before_a_node_counts_as_lost(store: Store, facts: UnbatchedFacts):
+def test_a_node_fences_itself_twenty_seconds_before_it_is_declared_lost(store: Store, facts: UnbatchedFacts):
     lost = {"disconnect": {"silentSeconds": 15, "lostSeconds": 90}}
     store.write(lambda tx: resources.replace(tx, resources.get(tx, POOL), document=a_pool(**lost)))
     assert facts.hello(a_hello()) == Welcomed(fence_seconds=70.0)
@@ -404,10 +407,10 @@ def test_the_fence_is_twenty_seconds_before_a_node_counts_as_lost(store: Store, 
 @pytest.mark.parametrize(
     ("silent", "lost", "fence", "beat"), [(15, 60, 40, 5), (4, 8, 4, 4 / 3), (15, 25, 5, 5 / 3), (1, 21, 1, 1 / 3)]
 )
-def test_three_heartbeats_fit_into_the_limits_of_the_pool(
+def test_three_heartbeats_fit_within_the_pools_timeouts(
     store: Store, facts: UnbatchedFacts, silent: float, lost: float, fence: float, beat: float
 ):
-    """Otherwise a healthy node would count as silent between two of them, or stop its own jobs."""
+    """Otherwise a healthy node would be marked unresponsive between heartbeats, or would stop its own jobs."""
     limits = {"disconnect": {"silentSeconds": silent, "lostSeconds": lost}}
     store.write(lambda tx: resources.replace(tx, resources.get(tx, POOL), document=a_pool(**limits)))
     welcome = facts.hello(a_hello())
@@ -415,8 +418,8 @@ def test_three_heartbeats_fit_into_the_limits_of_the_pool(
     assert (welcome.fence_seconds, welcome.heartbeat_seconds) == pytest.approx((fence, beat))
 
 
-def test_the_answer_to_a_report_stops_an_instance_without_a_claim(store: Store, facts: UnbatchedFacts):
-    """A slow start may succeed after its job was deleted, or after its node counted as lost."""
+def test_the_response_to_a_report_stops_an_instance_without_an_allocation(store: Store, facts: UnbatchedFacts):
+    """A slow start may succeed after its job was deleted, or after its node was declared lost."""
     facts.hello(a_hello())
     uid = a_job(store)
     assert facts.report("node-a", 1, an_instance(uid)) is None
@@ -426,7 +429,9 @@ def test_the_answer_to_a_report_stops_an_instance_without_a_claim(store: Store, 
     assert facts.report("node-a", 4, an_instance("no-such-job")) == StopJob("stray:i1", "stray", "i1")
 
 
-def test_a_hello_wakes_the_job_of_an_instance_without_a_claim(store: Store, facts: UnbatchedFacts, wakes: Wakes):
+def test_a_hello_enqueues_the_job_of_an_instance_without_an_allocation(
+    store: Store, facts: UnbatchedFacts, wakes: Wakes
+):
     facts.hello(a_hello())
     uid = a_job(store)
     facts.report("node-a", 1, an_instance(uid))
@@ -437,34 +442,34 @@ def test_a_hello_wakes_the_job_of_an_instance_without_a_claim(store: Store, fact
 
 
 def test_a_returning_node_reports_an_instance_whose_capacity_was_released(store: Store, facts: UnbatchedFacts):
-    """Its job waits until it exits, so the server has to know it."""
+    """The job is waiting for the instance to exit, so the server must track it."""
     facts.hello(a_hello())
     uid = a_job(store)
-    order = Effect("StartJob", "start/1/1", "agents", {"instance": "i1"}, target="node-a")
+    start = Effect("StartJob", "start/1/1", "agents", {"instance": "i1"}, target="node-a")
 
-    def give_back(tx: Tx) -> None:
-        effects.record(tx, resources.get(tx, JOB), order)
+    def release(tx: Tx) -> None:
+        effects.record(tx, resources.get(tx, JOB), start)
         ledger.release(tx, ledger.list_allocations(tx, uid=uid)[0].id)
 
-    store.write(give_back)
+    store.write(release)
     elsewhere = replace(an_instance(uid), id="i2")
     welcome = facts.hello(a_hello(instances=(an_instance(uid), elsewhere)))
     assert welcome == Welcomed(fence_seconds=40.0, superseded=("i1", "i2"))
     assert stored(store, uid) == [an_instance(uid)]
 
 
-def test_the_answer_to_a_hello_names_the_folders_of_deleted_jobs(store: Store, facts: UnbatchedFacts):
-    """Also if a new job has the same name."""
+def test_the_hello_response_lists_the_directories_of_deleted_jobs(store: Store, facts: UnbatchedFacts):
+    """This holds even if a new job has reused the name."""
     uid = a_job(store)
-    kept, unknown = JobFolder("default", JOB.name, uid), JobFolder("default", JOB.name)
+    current, unknown = JobFolder("default", JOB.name, uid), JobFolder("default", JOB.name)
     deleted, older = JobFolder("default", "b.primary.gone"), JobFolder("default", JOB.name, "an-older-uid")
-    welcome = facts.hello(a_hello(kept=(kept, unknown, deleted, older)))
+    welcome = facts.hello(a_hello(kept=(current, unknown, deleted, older)))
     assert isinstance(welcome, Welcomed)
     assert (welcome.stale_folders, welcome.kept_jobs) == ((deleted, older), (uid, uid))
 
 
-def test_an_orphan_of_the_node_runs_on_until_a_hello_without_it(store: Store, facts: UnbatchedFacts):
-    """An orphan that is only claimed for the node must stop too; one of another node is none of its business."""
+def test_an_orphan_counts_as_running_until_a_hello_omits_it(store: Store, facts: UnbatchedFacts):
+    """An orphan that only has an allocation on the node must stop too. Other nodes' orphans are ignored."""
     facts.hello(a_hello())
     uid = a_job(store)
     first = facts.hello(a_hello(orphans=frozenset({"i1", "i2"})))
@@ -473,24 +478,24 @@ def test_an_orphan_of_the_node_runs_on_until_a_hello_without_it(store: Store, fa
     assert isinstance(first, Welcomed)
     assert isinstance(second, Welcomed)
     assert (first.superseded, second.superseded) == (("i1",), ("i1",))
-    assert [one.state for one in stored(store, uid)] == ["running"]
+    assert [instance.state for instance in stored(store, uid)] == ["running"]
     facts.hello(a_hello())
-    assert [one.state for one in stored(store, uid)] == ["exited"]
+    assert [instance.state for instance in stored(store, uid)] == ["exited"]
 
 
-def test_the_nodes_that_ran_a_job_are_told_of_its_deletion(store: Store):
-    heard: list[tuple[str, JobFolder]] = []
-    facts = UnbatchedFacts(store, lambda node, folder: heard.append((node, folder)))
+def test_nodes_that_ran_a_job_are_notified_of_its_deletion(store: Store):
+    notified: list[tuple[str, JobFolder]] = []
+    facts = UnbatchedFacts(store, lambda node, folder: notified.append((node, folder)))
     facts.hello(a_hello())
     uid = a_job(store)
     facts.report("node-a", 1, an_instance(uid))
     facts.report("node-a", 2, an_instance(uid, "exited"))
     store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, JOB)))
-    assert heard == [("node-a", JobFolder("default", JOB.name, uid))]
+    assert notified == [("node-a", JobFolder("default", JOB.name, uid))]
 
 
-def test_a_report_about_a_deleted_job_is_not_remembered(store: Store):
-    """Only a deletion removes the entry, so it would stay forever."""
+def test_a_report_about_a_deleted_job_is_not_tracked(store: Store):
+    """Entries are removed only on deletion, so this one would leak."""
     facts = UnbatchedFacts(store)
     facts.hello(a_hello())
     facts.report("node-a", 1, an_instance("deleted", "exited"))
@@ -523,12 +528,12 @@ def test_a_hello_is_stored_only_with_the_servers_epoch_or_from_an_older_agent(
     facts.hello(a_hello())
     uid = a_job(store)
     facts.report("node-a", 1, an_instance(uid))
-    kept = (JobFolder("default", JOB.name, uid), JobFolder("default", "b.primary.later", "later"))
-    greeting = facts.hello(a_hello(epoch=seen, kept=kept))
-    assert isinstance(greeting, answer)
-    assert [one.state for one in stored(store, uid)] == ["exited" if answer is Welcomed else "running"]
+    directories = (JobFolder("default", JOB.name, uid), JobFolder("default", "b.primary.later", "later"))
+    response = facts.hello(a_hello(epoch=seen, kept=directories))
+    assert isinstance(response, answer)
+    assert [instance.state for instance in stored(store, uid)] == ["exited" if answer is Welcomed else "running"]
     if answer is Restored:
-        assert greeting == Restored(instances=("i1",), lost_jobs=("later",))
+        assert response == Restored(instances=("i1",), lost_jobs=("later",))
 
 
 @pytest.mark.parametrize(
@@ -545,7 +550,7 @@ def test_doctor_reports_an_agent_of_another_database_until_the_node_connects(
 ):
     def findings() -> list[tuple[str, str]]:
         with store.read() as tx:
-            return [(one.state, re.split("[,;]", one.told)[0]) for one in connections(describe_agents(tx))]
+            return [(finding.state, re.split("[,;]", finding.told)[0]) for finding in connections(describe_agents(tx))]
 
     facts.epoch = Epoch("ours", 5)
     facts.hello(a_hello())
@@ -564,7 +569,7 @@ def test_only_the_first_hello_after_a_restore_excuses_a_missing_instance(store: 
     facts.hello(a_hello())
     facts.report("node-a", 1, an_instance(uid))
     facts.hello(a_hello())
-    assert [one.cause for one in stored(store, uid)] == ["nodeLost"]
+    assert [instance.cause for instance in stored(store, uid)] == ["nodeLost"]
 
 
 def test_every_fifth_takeover_in_a_short_time_counts_as_a_duplicate_agent() -> None:
@@ -573,18 +578,18 @@ def test_every_fifth_takeover_in_a_short_time_counts_as_a_duplicate_agent() -> N
     assert not duplicates.connected("a", 20.0)
 
 
-def test_a_node_that_disconnects_before_it_connects_again_has_one_agent() -> None:
+def test_a_clean_reconnect_is_not_a_duplicate_agent() -> None:
     duplicates = DuplicateAgents()
     for n in range(3 * TAKEOVERS):
         assert not duplicates.connected("a", 10.0 + n)
         duplicates.disconnected("a")
 
 
-def test_takeovers_that_are_far_apart_are_those_of_one_agent() -> None:
+def test_infrequent_takeovers_are_not_a_duplicate_agent() -> None:
     duplicates = DuplicateAgents()
     assert not any(duplicates.connected("a", n * WITHIN_SECONDS) for n in range(3 * TAKEOVERS))
 
 
-def test_takeovers_are_counted_for_each_node() -> None:
+def test_takeovers_are_counted_per_node() -> None:
     duplicates = DuplicateAgents()
     assert not any(duplicates.connected(name, 10.0) for _ in range(TAKEOVERS) for name in ("a", "b"))

@@ -1,4 +1,4 @@
-"""Writes of many streams share commits, and each stream gets its own answer."""
+"""Writes from many streams are committed in batches, and each stream gets its own result."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ def test_each_caller_gets_its_own_result_or_error():
 
     async def scenario():
         shared = SharedWrites(write, max_size=2)
-        *waiting, left = map(shared.store, "abcdef")
-        left.cancel()
+        *waiting, cancelled = map(shared.store, "abcdef")
+        cancelled.cancel()
         running = asyncio.create_task(shared.run())
         assert await asyncio.gather(*waiting, return_exceptions=True) == ["A", moved, full, full, "E"]
         running.cancel()

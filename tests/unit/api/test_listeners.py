@@ -1,4 +1,4 @@
-"""Addresses to listen on: TLS everywhere but on loopback, and errors for invalid ones."""
+"""Listen addresses: parsing, and TLS on everything except loopback."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ def test_listeners_use_tls_except_on_loopback(text, host, port, tls):
         "[::1:7",
     ],
 )
-def test_invalid_addresses_are_refused(text):
+def test_invalid_addresses_are_rejected(text):
     with pytest.raises(AddressRefused, match="is not HOST:PORT with a port of 1 to 65535"):
         listener(text)
 
 
-def test_plain_http_is_refused_outside_of_loopback():
+def test_plain_http_is_allowed_only_on_loopback():
     with pytest.raises(AddressRefused, match="plain HTTP is allowed on loopback only"):
         listener("http://198.51.100.7:80")

@@ -1,4 +1,4 @@
-"""Notices of interruptions in the store: from agents and from people, once each."""
+"""Storing and deduplicating interruption notices from agents and operators."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ def blocked(store: Store) -> list[tuple[str, str]]:
 
 def end(store: Store, outcome: str) -> None:
     def write(tx: Any) -> None:
-        found = resources.get(tx, REF)
-        resources.replace_status(tx, found, found.status.model_copy(update={"outcome": outcome}))
+        interruption = resources.get(tx, REF)
+        resources.replace_status(tx, interruption, interruption.status.model_copy(update={"outcome": outcome}))
 
     store.write(write)
 
@@ -69,25 +69,25 @@ def end(store: Store, outcome: str) -> None:
         (wire.Notice(kind="of a later agent", deadline=-1), None),
     ],
 )
-def test_the_kinds_of_the_wire(message: wire.Notice, document: dict[str, str] | None) -> None:
+def test_wire_notice_kinds_map_to_interruption_kinds(message: wire.Notice, document: dict[str, str] | None) -> None:
     assert parse_notice(message) == document
 
 
 @pytest.mark.parametrize(("field", "value"), [("deadline", -1.0), ("deadline", float("nan")), ("at", float("inf"))])
-def test_a_time_that_is_none_is_refused_by_its_field(field: str, value: float) -> None:
+def test_an_invalid_timestamp_is_rejected_with_the_field_name(field: str, value: float) -> None:
     with pytest.raises(Malformed, match=rf"^notice\.{field}: must lie between"):
         parse_notice(wire.Notice(kind="spotInterruption", **{field: value}))
 
 
 @pytest.mark.req("F298", "F299")
-def test_a_notice_closes_its_node_in_the_same_transaction_and_is_audited_once(store: Store) -> None:
+def test_a_notice_cordons_its_node_in_the_same_transaction_and_is_audited_once(store: Store) -> None:
     notify(store, deadline=120)
     assert blocked(store) == [("draining", "interruption/node-a")]
     notify(store, deadline=120, at=7)
     assert stored(store).generation == 1
     with store.read() as tx:
-        audited = [one for one in events.list_for(tx, REF) if one.type == "AuditAppended"]
-    assert [(one.message, one.count) for one in audited] == [("the agent of node-a reported an interruption", 1)]
+        audited = [event for event in events.list_for(tx, REF) if event.type == "AuditAppended"]
+    assert [(event.message, event.count) for event in audited] == [("the agent of node-a reported an interruption", 1)]
 
 
 def test_a_notice_for_a_node_that_was_deleted_is_dropped(store: Store) -> None:
@@ -96,19 +96,19 @@ def test_a_notice_for_a_node_that_was_deleted_is_dropped(store: Store) -> None:
         assert resources.list_all(tx, "interruption") == ()
 
 
-def test_an_interruption_in_force_is_changed_by_later_notices_but_never_weakened(store: Store) -> None:
+def test_later_notices_update_an_active_interruption_but_never_downgrade_it(store: Store) -> None:
     notify(store, kind="rebalanceRecommendation", at=5)
     first = stored(store)
     notify(store, deadline=120, at=6)
     notify(store, kind="rebalanceRecommendation", at=7)
-    found = stored(store)
-    assert (found.uid, found.generation, found.spec.kind, found.spec.deadline) == (
+    updated = stored(store)
+    assert (updated.uid, updated.generation, updated.spec.kind, updated.spec.deadline) == (
         first.uid, 2, "spot-interruption", 120,
     )  # fmt: skip
 
 
 @pytest.mark.parametrize("outcome", ["lapsed", "withdrawn"])
-def test_an_agent_that_repeats_a_notice_after_its_end_changes_nothing(store: Store, outcome: str) -> None:
+def test_a_notice_resent_after_its_interruption_ended_is_ignored(store: Store, outcome: str) -> None:
     notify(store, deadline=120)
     first = stored(store).uid
     end(store, outcome)
@@ -132,7 +132,7 @@ def test_a_notice_that_changes_nothing_is_recorded_unless_an_agent_only_resends_
     ]
 
 
-def test_a_person_may_repeat_a_rehearsal(store: Store) -> None:
+def test_an_operator_can_repeat_a_simulated_interruption(store: Store) -> None:
     document = {"deadline": rfc3339(120), "source": "person"}
     first = store.write(lambda tx: interruptions.record(tx, "node-a", document))
     end(store, "withdrawn")
@@ -141,13 +141,13 @@ def test_a_person_may_repeat_a_rehearsal(store: Store) -> None:
     assert blocked(store) == [("draining", "interruption/node-a")]
 
 
-def test_a_deleted_interruption_leaves_its_node_open(store: Store) -> None:
+def test_deleting_an_interruption_makes_its_node_schedulable(store: Store) -> None:
     notify(store, deadline=120)
     store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, REF)))
     assert blocked(store) == []
 
 
-def test_the_deletion_of_a_node_wakes_its_interruption(store: Store) -> None:
+def test_deleting_a_node_enqueues_its_interruption(store: Store) -> None:
     notify(store, deadline=120)
 
     def delete(tx: Any) -> bool:

@@ -1,4 +1,4 @@
-"""Older agents: the variables that a shell sets for them, and their refusals after an upgrade."""
+"""Compatibility with older agents: variables set through a shell wrapper, and retries after an upgrade."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def variables(command: list[str]) -> set[str]:
     return {line for line in lines.splitlines() if line.startswith("RM_")}
 
 
-def test_replicas_and_cron_runs_get_their_variables_from_the_first_agents() -> None:
+def test_replicas_and_cron_runs_get_their_variables_on_the_oldest_agents() -> None:
     needs = {"requiredCapacity": 1, "onRuntimeFailure": "drop", "essential": False, "requiredHostPorts": ["81/tcp"]}
     assert variables(command_for(FIRST, member=2)) == {"RM_MEMBER=2"}
     assert variables(command_for(FIRST, requirements=needs)) == {"RM_MEMBER=1", "RM_PORT=81"}
@@ -55,7 +55,9 @@ def test_other_jobs_and_newer_agents_get_the_plain_command() -> None:
 
 
 @pytest.mark.parametrize(("again", "avoided", "due"), [(UPGRADED, ["other"], True), (FIRST, ["old", "other"], False)])
-def test_an_upgraded_agent_is_asked_again_immediately(again: Hello, avoided: list[str], due: bool) -> None:
+def test_a_rejected_start_is_retried_immediately_after_an_agent_upgrade(
+    again: Hello, avoided: list[str], due: bool
+) -> None:
     clock = Clocked()
     with closing(Store.in_memory(clock, WATCHES)) as store, bypass_writer(store) as tx:
         resources.create(tx, POOL, a_pool())

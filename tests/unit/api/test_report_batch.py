@@ -1,4 +1,4 @@
-"""Reports of many nodes share their writes, and none is stored after one of the same stream that was not."""
+"""Reports from many nodes are written in batches, and a failed report blocks the rest of its stream."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ def a_report(node: str, seq: int) -> Report:
 
 
 async def write_in_turns(rounds: Sequence[Sequence[tuple[Stream, Report]]], failing: Report) -> list[list[str]]:
-    """Add the reports of each round while the last one is written; returns what was written together."""
+    """Add each round's reports while the previous round is being written, and return the batches."""
     writes: list[list[str]] = []
-    left = list(rounds)
+    remaining = list(rounds)
     written = asyncio.Event()
 
     def add() -> None:
-        for stream, report in left.pop(0) if left else ():
+        for stream, report in remaining.pop(0) if remaining else ():
             batch.add((report, stream))
 
     async def write(reports: Sequence[Report]) -> list[ReportResult]:
@@ -50,7 +50,7 @@ async def write_in_turns(rounds: Sequence[Sequence[tuple[Stream, Report]]], fail
     add()
     task = asyncio.create_task(batch.run())
     await written.wait()
-    await asyncio.sleep(0)  # the streams are told before the batch waits again
+    await asyncio.sleep(0)  # let the batcher notify the streams
     task.cancel()
     return writes
 
@@ -63,8 +63,8 @@ def test_reports_that_arrive_during_a_write_share_the_next_one() -> None:
     assert a.answers == [(1, ""), (0, "acknowledged"), (2, ""), (3, ""), (0, "acknowledged")]
 
 
-def test_no_report_is_stored_after_one_of_its_stream_that_failed() -> None:
-    """The node sends everything again that follows the last acknowledged number."""
+def test_a_failed_report_blocks_later_reports_from_the_same_stream() -> None:
+    """The node resends everything after the last acknowledged sequence number."""
     a, b = Stream(), Stream()
     rounds = [[(a, a_report("a", 1))], [(a, a_report("a", 2)), (b, a_report("b", 1))]]
     writes = asyncio.run(write_in_turns(rounds, failing=a_report("a", 1)))

@@ -1,4 +1,4 @@
-"""The formats of a start, which other versions read: the effect, the protobuf message and the agent's record."""
+"""Start request formats that other versions read: the effect, the protobuf message and the agent's record."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def full() -> Effect:
 
 
 @pytest.mark.parametrize("build", [minimal, full])
-def test_the_formats_of_a_start_do_not_change(build: Callable[[], Effect], golden: Callable[[str, str], None]):
+def test_start_request_formats_are_stable(build: Callable[[], Effect], golden: Callable[[str, str], None]):
     effect, connections, stream = build(), Connections(), Mock(Stream)
     assert effect.request == json.loads(canonical(effect.request))
     record = EffectRecord(

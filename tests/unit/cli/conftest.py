@@ -1,4 +1,4 @@
-"""rmctl in this process, against a server made for the test."""
+"""Fixtures that run rmctl in-process against a fake server."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.support.fake_api import FakeApi, serving
 
 
 @pytest.fixture(autouse=True)
-def _alone(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Nothing of whoever runs the tests is read."""
+def _isolate_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Keep the developer's own configuration and state out of the tests."""
     for name in ("RMCTL_SERVER", "RM_DATA", "RM_AGENTS", "RM_JOIN_TOKEN", *ENVIRONMENT.values()):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("RMCTL_CONFIG", str(tmp_path / "no-contexts.toml"))
@@ -25,17 +25,17 @@ def _alone(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 @pytest.fixture
 def api() -> Iterator[FakeApi]:
-    """On a short path: a socket's name has 107 bytes."""
-    with tempfile.TemporaryDirectory(prefix="rmctl-") as folder, serving(Path(folder)) as found:
-        yield found
+    """Uses a short path, because Unix socket paths are limited to 107 bytes."""
+    with tempfile.TemporaryDirectory(prefix="rmctl-") as folder, serving(Path(folder)) as server:
+        yield server
 
 
 @pytest.fixture
 def rmctl(api: FakeApi, capsys: pytest.CaptureFixture[str]) -> Rmctl:
-    """`rmctl("get", "jobs")` against the fake server."""
+    """Run a command against the fake server: `rmctl("get", "jobs")`."""
 
-    def run(*words: str) -> Ran:
-        code = main(["--server", api.address, *words])
+    def run(*args: str) -> Ran:
+        code = main(["--server", api.address, *args])
         captured = capsys.readouterr()
         return Ran(code, captured.out, captured.err)
 

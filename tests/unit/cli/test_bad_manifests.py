@@ -1,4 +1,4 @@
-"""What a file may not hold, each with the line that it must be answered with."""
+"""Invalid manifest files and the error message for each."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Refusal = Callable[..., str]
 
 @pytest.fixture
 def refusal(tmp_path: Path) -> Refusal:
-    """The one line that a file is refused with, the folder left out; the exit code is 2."""
+    """Load an invalid file, check for exit code 2, and return the error line without the directory."""
 
     def refused(data: bytes | str, name: str = "file.json") -> str:
         path = tmp_path / name
@@ -65,7 +65,7 @@ def loaded(tmp_path: Path, text: str, name: str = "file.json") -> list[Manifest]
         ('{"metadata":{"labels":{"x":"\\ud800"}}}', "file.json:1:28: metadata.labels.x: not valid Unicode text"),
     ],
 )
-def test_json_is_read_as_the_standard_says_it(refusal: Refusal, text: str, line: str) -> None:
+def test_json_is_parsed_strictly(refusal: Refusal, text: str, line: str) -> None:
     assert refusal(text) == line
 
 
@@ -91,36 +91,36 @@ def test_json_is_read_as_the_standard_says_it(refusal: Refusal, text: str, line:
         ),
     ],
 )
-def test_a_slip_is_named_where_it_is(refusal: Refusal, text: str, line: str) -> None:
+def test_a_json_syntax_error_reports_its_position(refusal: Refusal, text: str, line: str) -> None:
     assert refusal(text) == line
 
 
-def test_what_json_can_say_is_read(tmp_path: Path) -> None:
+def test_valid_json_edge_cases_are_accepted(tmp_path: Path) -> None:
     text = '{"a": [-0, 1E2, 9223372036854775807, -9223372036854775808, 0.5], "b": "\\ud83d\\ude00\\n\\/", "c": null}'
     (manifest,) = loaded(tmp_path, text)
     assert manifest.document == json.loads(text)
 
 
 @pytest.mark.req("B17")
-def test_a_spec_over_one_mebibyte_is_refused_by_its_size(refusal: Refusal) -> None:
+def test_a_spec_over_one_mebibyte_is_rejected(refusal: Refusal) -> None:
     line = refusal('{"kind":"bundle","spec":{"x":"' + "a" * 1_048_569 + '"}}')
     assert line == "file.json:1:18: spec is 1048577 bytes, limit is 1048576 (1 MiB)"
 
 
 @pytest.mark.req("B17")
-def test_a_spec_of_one_mebibyte_is_read(tmp_path: Path) -> None:
+def test_a_spec_of_exactly_one_mebibyte_is_accepted(tmp_path: Path) -> None:
     assert len(loaded(tmp_path, '{"kind":"bundle","spec":{"x":"' + "a" * 1_048_568 + '"}}')) == 1
 
 
 @pytest.mark.req("B21")
 @pytest.mark.parametrize("name", ["file.json", "file.yaml"])
-def test_a_byte_order_mark_is_passed_over(tmp_path: Path, name: str) -> None:
+def test_a_byte_order_mark_is_ignored(tmp_path: Path, name: str) -> None:
     assert loaded(tmp_path, '\ufeff{"kind": "pool"}', name)[0].kind == "pool"
 
 
 @pytest.mark.req("B22", "B24")
 @pytest.mark.parametrize("name", ["file.json", "file.yaml"])
-def test_only_utf8_is_text(refusal: Refusal, name: str) -> None:
+def test_only_utf8_is_accepted(refusal: Refusal, name: str) -> None:
     utf16 = f"{name}: not UTF-8 (it looks like UTF-16)"
     text = '{"a":1}'
     assert [refusal(text.encode(code), name) for code in ("utf-16", "utf-16-le", "utf-16-be")] == [utf16] * 3
@@ -193,11 +193,11 @@ def billion_laughs() -> str:
         ('a: "\\ud800"', "file.yaml:1:4: a: not valid Unicode text"),
     ],
 )
-def test_yaml_is_the_core_schema_and_nothing_clever(refusal: Refusal, text: str, line: str) -> None:
+def test_yaml_is_restricted_to_the_core_schema(refusal: Refusal, text: str, line: str) -> None:
     assert refusal(text, "file.yaml") == line
 
 
-def test_words_and_dates_of_older_yaml_are_text(tmp_path: Path) -> None:
+def test_yaml_1_1_booleans_and_dates_are_strings(tmp_path: Path) -> None:
     (manifest,) = loaded(
         tmp_path, 'a: [no, on, 2026-01-31, 12:30:45, 1_000, 0x1F, 0o17, 012, ~, "1", 1.5]', "file.yaml"
     )
@@ -213,31 +213,33 @@ def test_words_and_dates_of_older_yaml_are_text(tmp_path: Path) -> None:
         ("a\u00a0: b", "1:1"),
     ],
 )
-def test_a_space_that_a_web_page_has_made_is_named(refusal: Refusal, text: str, place: str) -> None:
+def test_a_no_break_space_used_as_whitespace_is_reported(refusal: Refusal, text: str, place: str) -> None:
     assert refusal(text, "file.yaml").startswith(f"file.yaml:{place}: a no-break space (U+00A0) is not a space")
 
 
-def test_a_no_break_space_inside_of_text_stays(tmp_path: Path) -> None:
+def test_a_no_break_space_inside_a_string_is_preserved(tmp_path: Path) -> None:
     text = "a: b\u00a0c\nd: '\u00a0'\n"
     assert loaded(tmp_path, text, "file.yaml")[0].document == {"a": "b\u00a0c", "d": "\u00a0"}
 
 
-def test_several_documents_and_lists_are_unfolded_in_order(tmp_path: Path) -> None:
+def test_multiple_documents_and_lists_are_flattened_in_order(tmp_path: Path) -> None:
     text = "kind: List\nitems:\n- {kind: pool, metadata: {name: a}}\n---\n---\nkind: node\nmetadata: {name: b}\n"
-    found = loaded(tmp_path, text, "file.yaml")
-    assert [(one.kind, one.name, one.where("metadata.name").rpartition("/")[2]) for one in found] == [
+    manifests = loaded(tmp_path, text, "file.yaml")
+    assert [
+        (manifest.kind, manifest.name, manifest.where("metadata.name").rpartition("/")[2]) for manifest in manifests
+    ] == [
         ("pool", "a", "file.yaml:3:27"),
         ("node", "b", "file.yaml:7:12"),
     ]
 
 
 @pytest.mark.req("B72")
-def test_two_documents_of_one_name_are_refused(refusal: Refusal) -> None:
+def test_duplicate_documents_are_rejected(refusal: Refusal) -> None:
     text = "\n---\n".join(f"kind: pool\nmetadata: {{name: {name}}}" for name in "aba")
     assert refusal(text, "file.yaml") == "file.yaml:8:12: pool/a: defined twice, first at file.yaml:2:12"
 
 
-def test_one_resource_in_two_files_names_both(tmp_path: Path) -> None:
+def test_a_resource_defined_in_two_files_reports_both_locations(tmp_path: Path) -> None:
     for name, kind in (("a.yaml", "pool"), ("b.yaml", "Pool")):
         (tmp_path / name).write_text(f"kind: {kind}\nmetadata: {{name: a}}\n", encoding="utf-8")
     with pytest.raises(CliError) as caught:
@@ -246,18 +248,18 @@ def test_one_resource_in_two_files_names_both(tmp_path: Path) -> None:
     assert caught.value.lines() == [f"{second}: pool/a: defined twice, first at {first}"]
 
 
-def test_a_field_knows_its_line_and_a_missing_one_that_of_what_is_around_it(tmp_path: Path) -> None:
+def test_a_field_has_a_position_and_a_missing_field_uses_its_parents(tmp_path: Path) -> None:
     text = "kind: bundle\nspec:\n  jobs:\n    - jobName: a\n      requirements:\n        onRuntimeFailure: restrat\n"
     (manifest,) = loaded(tmp_path, text, "bundle.yaml")
-    places = ["spec.jobs[0].requirements.onRuntimeFailure", "spec.jobs[0].requirements.requiredCapacity", "spec.pool"]
-    assert [manifest.where(path).rpartition("/")[2] for path in places] == [
+    paths = ["spec.jobs[0].requirements.onRuntimeFailure", "spec.jobs[0].requirements.requiredCapacity", "spec.pool"]
+    assert [manifest.where(path).rpartition("/")[2] for path in paths] == [
         "bundle.yaml:6:9",
         "bundle.yaml:5:7",
         "bundle.yaml:2:1",
     ]
 
 
-def test_the_flat_bundle_is_read_and_its_fields_are_found_in_the_file(tmp_path: Path) -> None:
+def test_a_flat_bundle_is_converted_and_keeps_its_field_positions(tmp_path: Path) -> None:
     text = '{"bundleId": "ch-1", "state": "live",\n "pool": "production", "jobs": [{"jobName": "encode"}]}'
     (manifest,) = loaded(tmp_path, text)
     assert manifest.document == {
@@ -282,22 +284,22 @@ def test_the_flat_bundle_is_read_and_its_fields_are_found_in_the_file(tmp_path: 
         ),
     ],
 )
-def test_the_flat_bundle_sets_nothing_that_follows_from_the_rest(refusal: Refusal, text: str, line: str) -> None:
+def test_a_flat_bundle_cannot_set_derived_fields(refusal: Refusal, text: str, line: str) -> None:
     assert refusal(text) == line
 
 
 @pytest.mark.req("B79", "B81")
-def test_what_is_no_file_is_named_and_nothing_is_waited_for(tmp_path: Path) -> None:
+def test_unreadable_paths_are_reported_without_blocking(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "fifo")
     (tmp_path / "loop").symlink_to(tmp_path / "loop")
     (tmp_path / "empty").mkdir()
     (tmp_path / "new\nline.json").write_text("{", encoding="utf-8")
-    found = {}
+    errors = {}
     for name in ("nosuch.json", "fifo", "loop", "empty", "new\nline.json"):
         with pytest.raises(CliError) as caught:
             load([str(tmp_path / name)])
-        found[name] = (caught.value.exit_code, caught.value.message.replace(f"{tmp_path}/", ""))
-    assert found == {
+        errors[name] = (caught.value.exit_code, caught.value.message.replace(f"{tmp_path}/", ""))
+    assert errors == {
         "nosuch.json": (2, "nosuch.json: no such file"),
         "fifo": (2, "fifo: is a named pipe; use -f - to read from a pipe"),
         "loop": (2, "loop: too many levels of symbolic links"),
@@ -307,13 +309,13 @@ def test_what_is_no_file_is_named_and_nothing_is_waited_for(tmp_path: Path) -> N
 
 
 @pytest.mark.req("B79")
-def test_a_device_without_end_stops_at_the_limit() -> None:
+def test_reading_an_endless_device_stops_at_the_size_limit() -> None:
     with pytest.raises(CliError, match=r"^/dev/zero: larger than 16777216 bytes \(16 MiB\)$"):
         load(["/dev/zero"])
 
 
 @pytest.mark.req("B81")
-def test_nothing_is_fetched() -> None:
+def test_urls_are_rejected() -> None:
     with pytest.raises(CliError, match="URLs are not supported"):
         load(["http://other.invalid/bundle.yaml"])
 
@@ -323,8 +325,8 @@ def test_a_directory_is_read_in_name_order(tmp_path: Path) -> None:
         (tmp_path / name).write_text(f'{{"kind": "pool", "metadata": {{"name": "{name[0]}"}}}}', encoding="utf-8")
     (tmp_path / "deep").mkdir()
     (tmp_path / "deep" / "d.yml").write_text('{"kind": "pool", "metadata": {"name": "d"}}', encoding="utf-8")
-    (tmp_path / "._a.json").write_bytes(b"\0\5\x16\7")  # as macOS writes them
+    (tmp_path / "._a.json").write_bytes(b"\0\5\x16\7")  # an AppleDouble file from macOS
     (tmp_path / ".git").mkdir()
     (tmp_path / ".git" / "x.yaml").write_text("no manifest", encoding="utf-8")
     flat, deep = load([str(tmp_path)]), load([str(tmp_path)], recursive=True)
-    assert ([one.name for one in flat], [one.name for one in deep]) == (["a", "b"], ["a", "b", "d"])
+    assert ([manifest.name for manifest in flat], [manifest.name for manifest in deep]) == (["a", "b"], ["a", "b", "d"])

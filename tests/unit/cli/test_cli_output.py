@@ -1,4 +1,4 @@
-"""What people read, as golden files: the fleet of the examples and a bad minute."""
+"""Golden-file tests of human-readable output, for the example fleet and for a degraded one."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def fleet(api: FakeApi) -> FakeApi:
         "describe job standby/primary/report",
     ],
 )
-def test_the_fleet_of_the_examples(fleet: FakeApi, rmctl: Rmctl, golden: Golden, words: str) -> None:
+def test_output_for_the_example_fleet(fleet: FakeApi, rmctl: Rmctl, golden: Golden, words: str) -> None:
     ran = rmctl(*words.split())
     assert (ran.code, ran.err) == (0, "")
     name = re.sub("[^a-z0-9]+", "-", words).strip("-")
@@ -124,34 +124,34 @@ def test_a_node_is_described_with_its_jobs(fleet: FakeApi, rmctl: Rmctl) -> None
     assert "Jobs\n  job/hello/primary/web\n" in rmctl("describe", "node/node-d").out
 
 
-def test_a_job_that_runs(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
+def test_describe_output_for_a_running_job(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
     fleet.on("GET effects", Answer({"items": [EFFECT]}))
     fleet.on("GET events", Answer({"items": [EVENTS[1]]}))
     ran = rmctl("describe", "job/hello/primary/web")
     golden("cli/describe-a-job-that-runs.txt", ran.out + ran.err)
 
 
-def test_a_job_that_keeps_crashing(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
+def test_output_for_a_crash_looping_job(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
     fleet.lists("jobs", a_crashing_job())
     fleet.on("GET events", Answer({"items": [EVENTS[0]]}))
     table, described = rmctl("get", "jobs"), rmctl("describe", "job/weather/primary/encode")
     golden("cli/a-job-that-keeps-crashing.txt", f"{table.out}\n{described.out}{described.err}")
 
 
-def test_why_a_job_waits(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
+def test_why_output_for_an_unschedulable_job(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
     fleet.on("GET jobs/ultra-hd.primary.encode/why", Answer(REASONS))
     ran = rmctl("why", "job", "ultra-hd/primary/encode")
     golden("cli/why-a-job-waits.txt", ran.out + ran.err)
 
 
-def test_why_and_describe_begin_with_one_sentence(fleet: FakeApi, rmctl: Rmctl) -> None:
+def test_why_and_describe_begin_with_the_same_sentence(fleet: FakeApi, rmctl: Rmctl) -> None:
     (job,) = (job for job in the_demo()["jobs"] if job["metadata"]["name"] == "hello.primary.web")
     fleet.on("GET jobs/hello.primary.web/why", Answer({"sentence": sentence(job, now=NOW), "sections": []}))
     first = {rmctl(verb, "job/hello/primary/web").out.partition("\n")[0] for verb in ("why", "describe")}
     assert first == {"job/hello/primary/web runs on node-a, ready for 34s."}
 
 
-def test_a_server_without_tables_gets_rows_of_the_conditions(fleet: FakeApi, rmctl: Rmctl) -> None:
+def test_rows_are_built_from_conditions_if_the_server_sends_no_table(fleet: FakeApi, rmctl: Rmctl) -> None:
     (pool,) = the_demo()["pools"]
     fleet.on("GET pools", Answer({"items": [pool]}))
     fleet.on("GET pools/local", Answer(pool))
@@ -198,7 +198,7 @@ def test_a_custom_kind_is_described_by_its_common_fields(fleet: FakeApi, rmctl: 
     ]
 
 
-def test_records_and_events(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
+def test_output_for_effects_the_queue_and_events(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
     entry = {"kind": "job", "name": "a.primary.b", "dueAt": ago(-5), "attempts": 2, "claimed": False}
     fleet.on("GET effects", Answer({"items": [EFFECT]}))
     fleet.on(
@@ -206,19 +206,19 @@ def test_records_and_events(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> Non
         Answer({"items": [entry, {**entry, "kind": "pool", "name": "p", "dueAt": ago(1), "claimed": True}]}),
     )
     fleet.on("GET events", Answer({"items": EVENTS}))
-    ran = [
+    outputs = [
         rmctl(*words.split()).out for words in ("get effects", "get queue", "events", "events job hello/primary/web")
     ]
-    golden("cli/records-and-events.txt", "\n".join(ran))
+    golden("cli/records-and-events.txt", "\n".join(outputs))
     assert fleet.sent("GET", "events")[-1].query["for"] == "job/hello.primary.web"
 
 
-def test_a_bad_minute(api: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
-    """Silent, cordoned, behind, going, and a kind that this client does not know."""
+def test_output_for_a_degraded_fleet(api: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
+    """Covers unresponsive and cordoned nodes, a stale status, pending deletions and an unknown kind."""
     api.on("GET /apis/rmctl/v1", all_kinds({"name": "volumes", "singularName": "volume", "namespaced": False}))
     blocks = [{"reason": "Cordoned", "by": "ana: kernel update"}]
     silent = ("Unknown", "Silent", "is silent; counts as lost after 1m without a heartbeat")
-    going = {"deletionTimestamp": ago(3)}
+    deleting = {"deletionTimestamp": ago(3)}
     silent_job = ("Unknown", "NodeSilent", "was heard of last on node-b")
     for plural, items in {
         "pools": [
@@ -238,8 +238,8 @@ def test_a_bad_minute(api: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
             an_object(
                 "bundle", "news", ("True", "AllRunning", "1 of 1 job runs"), spec=ONE_JOB, generation=2, observed=1
             ),
-            an_object("bundle", "old", ("False", "Deleting", "waits for 1 job"), spec=ONE_JOB, metadata=going),
-            an_object("bundle", "new", ("True", "AllRunning", "1 of 1 job runs"), spec=ONE_JOB, metadata=going),
+            an_object("bundle", "old", ("False", "Deleting", "waits for 1 job"), spec=ONE_JOB, metadata=deleting),
+            an_object("bundle", "new", ("True", "AllRunning", "1 of 1 job runs"), spec=ONE_JOB, metadata=deleting),
         ],
         "jobs": [a_running_job("old/primary/a", "node-a", 8)],
         "reservations": [],
@@ -266,17 +266,17 @@ def test_a_bad_minute(api: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
     golden("cli/a-bad-minute.txt", "\n".join(f"$ rmctl {line}\n{rmctl(*line.split()).out}" for line in lines))
 
 
-def test_json_of_one_is_the_object_and_of_several_a_list(fleet: FakeApi, rmctl: Rmctl) -> None:
-    one = json.loads(rmctl("get", "pool/local", "-o", "json").out)
+def test_json_output_is_an_object_for_a_name_and_a_list_for_a_kind(fleet: FakeApi, rmctl: Rmctl) -> None:
+    single = json.loads(rmctl("get", "pool/local", "-o", "json").out)
     several = json.loads(rmctl("get", "pools", "-o", "json").out)
-    assert (one["kind"], several["kind"], several["metadata"]) == ("pool", "List", {"resourceVersion": "7"})
-    assert several["items"] == [one]
+    assert (single["kind"], several["kind"], several["metadata"]) == ("pool", "List", {"resourceVersion": "7"})
+    assert several["items"] == [single]
 
 
 @pytest.mark.req("B37", "B40")
-def test_what_a_job_or_a_person_wrote_is_printed_escaped(fleet: FakeApi, rmctl: Rmctl) -> None:
-    wild = an_object("node", "node-a", ("False", "Lost", "is lost: \x1b[2J\x1b[31mX\u202e"), spec={"pool": "local"})
-    fleet.lists("nodes", wild)
+def test_untrusted_strings_are_escaped(fleet: FakeApi, rmctl: Rmctl) -> None:
+    node = an_object("node", "node-a", ("False", "Lost", "is lost: \x1b[2J\x1b[31mX\u202e"), spec={"pool": "local"})
+    fleet.lists("nodes", node)
     fleet.on("GET jobs/hello.primary.web/log", Answer("fine\n\x1b[2J\x1b[31mX\tend\n"))
     fleet.on("GET events", Answer({"items": [{**EVENTS[0], "message": "a\nb\x1b[0m"}]}))
     printed = [
@@ -291,7 +291,7 @@ def test_what_a_job_or_a_person_wrote_is_printed_escaped(fleet: FakeApi, rmctl: 
 
 
 @pytest.mark.req("B84", "S20")
-def test_a_narrow_terminal_and_no_terminal_get_the_same_table(
+def test_piped_table_output_ignores_the_terminal_width(
     fleet: FakeApi, rmctl: Rmctl, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "20")
@@ -301,7 +301,7 @@ def test_a_narrow_terminal_and_no_terminal_get_the_same_table(
     assert "\x1b" not in narrow.out
 
 
-def test_an_older_server_has_fewer_kinds(api: FakeApi, rmctl: Rmctl) -> None:
+def test_get_resources_works_with_an_older_server_that_has_fewer_kinds(api: FakeApi, rmctl: Rmctl) -> None:
     pools = {"name": "pools", "singularName": "pool", "namespaced": False}
     api.on("GET /apis/rmctl/v1", Answer({"resources": [pools]}))
     api.lists("pools", *the_demo()["pools"])

@@ -1,4 +1,4 @@
-"""rmctl as a process: what it loads, how it ends, and what it says when nobody answers."""
+"""rmctl as a process: imports, help, exit codes, signals and connection errors."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def run(api: FakeApi, *words: str) -> subprocess.CompletedProcess[str]:
         "nosuch",
     ],
 )
-def test_a_client_verb_loads_no_library_that_it_does_not_need(api: FakeApi, tmp_path: Path, words: str) -> None:
+def test_client_commands_import_no_heavy_libraries(api: FakeApi, tmp_path: Path, words: str) -> None:
     (tmp_path / "file.json").write_text('{"kind": "pool", "metadata": {"name": "a"}}', encoding="utf-8")
     for plural, items in the_demo().items():
         api.lists(plural, *items)
@@ -88,14 +88,14 @@ def test_a_client_verb_loads_no_library_that_it_does_not_need(api: FakeApi, tmp_
     ran = subprocess.run(
         [sys.executable, "-c", code, "--server", api.address, *line], capture_output=True, text=True, check=True
     )
-    ended, *modules = ran.stderr.splitlines()[-1].split()
-    assert ended == ("2" if words == "nosuch" else "0"), ran.stderr
+    exit_code, *modules = ran.stderr.splitlines()[-1].split()
+    assert exit_code == ("2" if words == "nosuch" else "0"), ran.stderr
     assert [name for name in modules if name.partition(".")[0] in HEAVY] == []
 
 
 @pytest.mark.parametrize(("plural", "most"), [("pools", 36), ("resources", 41)])
-def test_get_pays_for_its_own_modules_and_no_others(api: FakeApi, plural: str, most: int) -> None:
-    """What B12 measures: beside its floor of libraries only modules of our own, as few as the kinds shown need."""
+def test_get_imports_only_the_modules_it_needs(api: FakeApi, plural: str, most: int) -> None:
+    """Guards benchmark B12: beyond the baseline libraries, `get` imports only a few rmctl modules."""
     for name, items in the_demo().items():
         api.lists(name, *items)
     api.on("GET /apis/rmctl/v1", Answer({"resources": [{"name": name, "kind": name[:-1]} for name in the_demo()]}))
@@ -104,20 +104,22 @@ def test_get_pays_for_its_own_modules_and_no_others(api: FakeApi, plural: str, m
         "c = main(sys.argv[1:]); print(c, *sorted(set(sys.modules) - floor), file=sys.stderr)"
     )
     line = [sys.executable, "-c", code, "--server", api.address, "get", plural]
-    ended, *modules = subprocess.run(line, capture_output=True, text=True, check=True).stderr.splitlines()[-1].split()
+    exit_code, *modules = (
+        subprocess.run(line, capture_output=True, text=True, check=True).stderr.splitlines()[-1].split()
+    )
     views = {name for name in modules if name.startswith("rmctl.cli.views.")}
-    assert (ended, views) == ("0", {"rmctl.cli.views.summary", "rmctl.cli.views.wire"})
+    assert (exit_code, views) == ("0", {"rmctl.cli.views.summary", "rmctl.cli.views.wire"})
     ours = [name for name in modules if name.partition(".")[0] == "rmctl"]
     assert set(modules) - {*ours, "__future__", "gc", "typer._click.decorators"} == set()
     assert len(ours) <= most, ours
 
 
-def test_garbage_is_looked_for_as_before_once_a_call_has_ended() -> None:
+def test_gc_thresholds_are_restored_after_a_command() -> None:
     before = gc.get_threshold()
     assert (main(["--version"]), gc.get_threshold()) == (0, before)
 
 
-def test_the_version_loads_nothing_at_all(tmp_path: Path) -> None:
+def test_the_version_flag_does_not_import_typer(tmp_path: Path) -> None:
     code = "import sys; from rmctl.cli.main import main; main(['--version']); print(*sys.modules)"
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     first, modules = ran.stdout.splitlines()
@@ -130,13 +132,13 @@ def test_every_verb_has_help(name: str, capsys: pytest.CaptureFixture[str]) -> N
     assert f"rmctl {name}" in capsys.readouterr().out
 
 
-def test_help_alone_is_the_overview(capsys: pytest.CaptureFixture[str]) -> None:
+def test_top_level_help_prints_the_overview(capsys: pytest.CaptureFixture[str]) -> None:
     assert {main([]), main(["--help"]), main(["-h"])} == {0}
     assert capsys.readouterr().out == (overview() + "\n") * 3
 
 
 @pytest.mark.parametrize(("words", "same"), [("help", "--help"), ("help server stop", "server stop --help")])
-def test_help_can_be_asked_for_as_a_verb(words: str, same: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_help_verb_matches_the_help_flag(words: str, same: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert (main(words.split()), main(same.split())) == (0, 0)
     text = capsys.readouterr().out
     assert text == 2 * text[: len(text) // 2]
@@ -156,20 +158,20 @@ def test_help_can_be_asked_for_as_a_verb(words: str, same: str, capsys: pytest.C
         ("why hello", "write the kind before the name, such as bundle/hello"),
     ],
 )
-def test_words_of_other_tools_lead_to_the_command(api: FakeApi, rmctl: Rmctl, words: str, hint: str) -> None:
+def test_commands_from_other_tools_get_a_hint(api: FakeApi, rmctl: Rmctl, words: str, hint: str) -> None:
     api.on("GET /apis/rmctl/v1", Answer({"resources": []}))
     ran = rmctl(*words.split())
     assert (ran.code, ran.err.splitlines()[1:]) == (2, [f"hint: {hint}"])
 
 
-def test_every_hint_for_another_tools_word_names_a_verb_that_there_is() -> None:
+def test_every_equivalent_command_hint_names_an_existing_verb() -> None:
     hints = [*equivalents.VERBS.values(), *equivalents.KINDS.values()]
     commands = [command for hint in hints for command in hint.split("`rmctl ")[1:]]
     assert {command.partition("`")[0].split()[0] for command in commands} <= set(VERBS)
     assert not set(equivalents.VERBS) & set(VERBS)
 
 
-def test_a_bundle_may_be_called_as_other_tools_call_their_things(api: FakeApi, rmctl: Rmctl) -> None:
+def test_a_bundle_may_be_named_after_another_tools_kind(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET /apis/rmctl/v1", Answer({"resources": []}))
     api.lists("jobs", a_running_job("app/primary/web", "node-a", 7))
     assert rmctl("get", "app/web", "-o", "name").out == "job/app/primary/web\n"
@@ -220,7 +222,7 @@ def test_a_bundle_may_be_called_as_other_tools_call_their_things(api: FakeApi, r
     ],
 )
 @pytest.mark.req("S20", "B86", "B79")
-def test_what_cannot_be_taken_is_2_and_one_line(api: FakeApi, rmctl: Rmctl, words: str, line: str) -> None:
+def test_a_usage_error_prints_one_line_and_exits_with_2(api: FakeApi, rmctl: Rmctl, words: str, line: str) -> None:
     api.lists("jobs", a_running_job("a/primary/b", "n", 1))
     api.on("GET /apis/rmctl/v1", Answer({"resources": []}))
     ran = rmctl(*words.split())
@@ -241,21 +243,21 @@ def test_what_cannot_be_taken_is_2_and_one_line(api: FakeApi, rmctl: Rmctl, word
         ("wait shop", "write the kind before the name, such as bundle/shop"),
     ],
 )
-def test_the_hint_names_the_page_that_helps(api: FakeApi, rmctl: Rmctl, words: str, hint: str) -> None:
+def test_the_hint_points_to_the_relevant_help(api: FakeApi, rmctl: Rmctl, words: str, hint: str) -> None:
     api.on("GET /apis/rmctl/v1", Answer({"resources": []}))
     assert rmctl(*words.split()).err.splitlines()[1:] == [f"hint: {hint}"]
 
 
 @pytest.mark.parametrize("words", ["--help", "--version", "api-resources --help", "nosuch"])
 @pytest.mark.parametrize("closed", [">&-", "2>&-", ">&- 2>&-"])
-def test_a_stream_that_was_closed_before_the_start_is_no_mistake(words: str, closed: str) -> None:
+def test_a_closed_stdout_or_stderr_is_not_an_error(words: str, closed: str) -> None:
     line = ["sh", "-c", f'exec "$0" -m rmctl {words} {closed}', sys.executable]
     ran = subprocess.run(line, check=False, capture_output=True, text=True, timeout=60)
     assert ran.returncode == (2 if words == "nosuch" else 0)
     assert "Traceback" not in ran.stderr + ran.stdout
 
 
-def test_a_full_disk_behind_stdout_is_the_machines_doing() -> None:
+def test_writing_stdout_to_a_full_disk_exits_with_5() -> None:
     with Path("/dev/full").open("w", encoding="utf-8") as full:
         line = [sys.executable, "-m", "rmctl", "--help"]
         ran = subprocess.run(line, check=False, stdout=full, stderr=subprocess.PIPE, text=True, timeout=60)
@@ -279,7 +281,7 @@ def test_a_full_disk_behind_stdout_is_the_machines_doing() -> None:
         (Answer("<html>", 200), 4, "ADDRESS is not an rmctl server: the response is not a JSON object"),
     ],
 )
-def test_a_refusal_keeps_its_words_and_has_its_code(
+def test_an_api_error_keeps_its_message_and_maps_to_an_exit_code(
     api: FakeApi, rmctl: Rmctl, answer: Answer, code: int, line: str
 ) -> None:
     api.on("GET pools/a", answer)
@@ -291,7 +293,7 @@ def test_a_refusal_keeps_its_words_and_has_its_code(
 @pytest.mark.parametrize(
     "words", ["get pool/a -o json", "get nosuch -ojson", "git --output=json", "wait pool/a --timeout 0 -o json"]
 )
-def test_errors_are_json_too_when_json_is_asked_for(api: FakeApi, rmctl: Rmctl, words: str) -> None:
+def test_errors_are_printed_as_json_with_json_output(api: FakeApi, rmctl: Rmctl, words: str) -> None:
     api.on("GET pools/a", status(409, "Conflict", "changed \x1b[31m\u202e"))
     api.on("GET /apis/rmctl/v1", Answer({"resources": []}))
     ran = rmctl(*words.split())
@@ -303,7 +305,9 @@ def test_errors_are_json_too_when_json_is_asked_for(api: FakeApi, rmctl: Rmctl, 
 
 
 @pytest.mark.req("B89", "S20")
-def test_nobody_there_is_4_with_the_address(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unreachable_server_exits_with_4_and_prints_the_address(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     address = f"unix:{tmp_path}/no.sock"
     assert main(["--server", address, "get", "pools"]) == 4
     assert capsys.readouterr().err == (
@@ -313,18 +317,18 @@ def test_nobody_there_is_4_with_the_address(tmp_path: Path, capsys: pytest.Captu
 
 
 @contextmanager
-def answering(talk: Callable[[socket.socket], None]) -> Iterator[str]:
-    """A server on loopback that speaks with each caller as told."""
+def answering(handle: Callable[[socket.socket], None]) -> Iterator[str]:
+    """Run a loopback server that passes each connection to the given handler."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def serve() -> None:
             while True:
                 try:
-                    caller, _ = listener.accept()
+                    connection, _ = listener.accept()
                 except OSError:
                     return
-                with caller:
-                    talk(caller)
+                with connection:
+                    handle(connection)
 
         thread = threading.Thread(target=serve, daemon=True)
         thread.start()
@@ -345,50 +349,50 @@ def answering(talk: Callable[[socket.socket], None]) -> Iterator[str]:
         (b"", "the connection to http://ADDRESS was lost before the server answered: "),
     ],
 )
-def test_what_is_no_server_of_ours_is_4(words: bytes, line: str, capsys: pytest.CaptureFixture[str]) -> None:
-    def talk(caller: socket.socket) -> None:
-        caller.recv(1000)
-        caller.sendall(words)
+def test_a_non_rmctl_server_exits_with_4(words: bytes, line: str, capsys: pytest.CaptureFixture[str]) -> None:
+    def handle(connection: socket.socket) -> None:
+        connection.recv(1000)
+        connection.sendall(words)
 
-    with answering(talk) as address:
+    with answering(handle) as address:
         assert main(["--server", address, "get", "pools"]) == 4
     assert capsys.readouterr().err.startswith(f"rmctl: error: {line}".replace("ADDRESS", address))
 
 
 @pytest.mark.req("B103")
-def test_tls_to_a_plain_port_is_4(capsys: pytest.CaptureFixture[str]) -> None:
-    def talk(caller: socket.socket) -> None:
-        caller.recv(1000)
-        caller.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+def test_tls_to_a_plaintext_port_exits_with_4(capsys: pytest.CaptureFixture[str]) -> None:
+    def handle(connection: socket.socket) -> None:
+        connection.recv(1000)
+        connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
-    with answering(talk) as address:
+    with answering(handle) as address:
         assert main(["--server", f"https://{address}", "get", "pools"]) == 4
-    told = capsys.readouterr().err
-    assert told in (
+    stderr = capsys.readouterr().err
+    assert stderr in (
         f"rmctl: error: https://{address}: the server does not use TLS\n",
         f"rmctl: error: https://{address}: the server does not use TLS ({ssl.OPENSSL_VERSION})\n",
     )
 
 
 @pytest.mark.req("B89")
-def test_a_server_of_a_version_too_far_apart_is_4_with_both(api: FakeApi, rmctl: Rmctl) -> None:
+def test_an_unsupported_server_version_exits_with_4_and_prints_both_versions(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET pools", Answer({"items": []}, headers={"Rmctl-Version": "3.1.4"}))
     assert rmctl("get", "pools") == Ran(
         4, "", f"rmctl: error: the server at {api.address} has version 3.1.4, which rmctl {VERSION} does not support\n"
     )
 
 
-def test_warnings_of_the_server_are_told(api: FakeApi, rmctl: Rmctl) -> None:
-    answer = Answer({"items": []}, headers={"Warning": '299 - "metadata.uid is ignored"'})
-    api.on("GET pools", answer)
+def test_server_warnings_are_printed(api: FakeApi, rmctl: Rmctl) -> None:
+    response = Answer({"items": []}, headers={"Warning": '299 - "metadata.uid is ignored"'})
+    api.on("GET pools", response)
     assert rmctl("get", "pools").err == "rmctl: warning: metadata.uid is ignored\nno pools\n"
 
 
 @pytest.mark.req("B82")
-def test_a_closed_pipe_ends_quietly(api: FakeApi) -> None:
+def test_a_broken_pipe_exits_quietly(api: FakeApi) -> None:
     api.lists("jobs", *(a_running_job(f"b{n}/primary/j", "node-a", n, "x" * 100) for n in range(2000)))
-    whole = " ".join([*RMCTL, "--server", api.address, "get", "jobs"])
-    script = f"set -o pipefail; {whole} | head -1"
+    command = " ".join([*RMCTL, "--server", api.address, "get", "jobs"])
+    script = f"set -o pipefail; {command} | head -1"
     ran = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=False)
     assert (ran.returncode, ran.stderr) == (0, "")
     assert ran.stdout.startswith("NAME ")
@@ -396,14 +400,14 @@ def test_a_closed_pipe_ends_quietly(api: FakeApi) -> None:
 
 @pytest.mark.req("B85")
 @pytest.mark.parametrize("words", ["get jobs -w", "logs a/primary/b -f", "wait job/a/primary/b", "events -w"])
-def test_ctrl_c_is_130_and_one_line(api: FakeApi, words: str) -> None:
-    """The watch goes on until the test ends it; the signal comes when the server has been asked for it."""
-    asked, over = threading.Event(), threading.Event()
+def test_ctrl_c_prints_one_line_and_exits_with_130(api: FakeApi, words: str) -> None:
+    """The server holds the watch open, and SIGINT is sent once the watch request has arrived."""
+    watching, finished = threading.Event(), threading.Event()
 
     def hold(request: Request) -> Answer:
         if request.query.get("watch") or request.query.get("follow"):
-            asked.set()
-            over.wait()
+            watching.set()
+            finished.wait()
         return Answer(
             {"metadata": {"resourceVersion": "7"}, "items": [a_running_job("a/primary/b", "n", 1) | {"status": {}}]}
         )
@@ -412,16 +416,16 @@ def test_ctrl_c_is_130_and_one_line(api: FakeApi, words: str) -> None:
         api.on(f"GET {path}", hold)
     line = [*RMCTL, "--server", api.address, *words.split()]
     with subprocess.Popen(line, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
-        asked.wait()
+        watching.wait()
         process.send_signal(signal.SIGINT)
         _, err = process.communicate()
-    over.set()
+    finished.set()
     assert (process.returncode, err.splitlines()[-1]) == (130, "rmctl: interrupted")
     assert "Traceback" not in err
 
 
-def test_a_mistake_of_our_own_is_one_line(tmp_path: Path) -> None:
-    """A file that cannot be where the contexts are: what nobody foresaw shows no traceback."""
+def test_an_internal_error_prints_no_traceback(tmp_path: Path) -> None:
+    """Deleting `flags.split` provokes an unexpected ImportError."""
     code = "import sys; from rmctl.cli import flags, main; del flags.split; sys.exit(main.main(['get', 'jobs']))"
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert (ran.returncode, ran.stdout, len(ran.stderr.splitlines())) == (1, "", 2)
@@ -429,7 +433,7 @@ def test_a_mistake_of_our_own_is_one_line(tmp_path: Path) -> None:
 
 
 @pytest.mark.req("B90")
-def test_a_contexts_file_names_servers_and_is_kept_private(
+def test_the_contexts_file_selects_the_server_and_warns_about_loose_permissions(
     api: FakeApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "config.toml"
@@ -450,7 +454,7 @@ def test_a_contexts_file_names_servers_and_is_kept_private(
     assert capsys.readouterr().err == f'rmctl: error: {path} has no context "there"\n'
 
 
-def test_the_default_server_is_the_socket_in_the_data_folder(
+def test_the_default_server_is_the_socket_in_the_data_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("RM_DATA", str(tmp_path / "data"))
@@ -470,7 +474,7 @@ def test_the_default_server_is_the_socket_in_the_data_folder(
         ("--context office --server other.example:7443 get pools", "s3cret"),
     ],
 )
-def test_what_a_context_holds_is_shown_to_its_own_server_alone(
+def test_a_context_token_is_not_sent_to_another_server_implicitly(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, words: str, token: str | None
 ) -> None:
     path = tmp_path / "config.toml"

@@ -1,4 +1,4 @@
-"""What verbs send, what they print, and the code that they end with."""
+"""The main CLI commands: their requests, output and exit codes."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def a_bundle(*ready: str, **fields: Any) -> dict[str, Any]:
 
 
 def a_watch(*lines: tuple[str, dict[str, Any]]) -> Callable[[Request], Answer]:
-    """The list is empty unless asked otherwise; a watch tells these lines."""
+    """Return a handler that streams these watch events."""
     return lambda request: Answer(lines=tuple({"type": type_, "object": document} for type_, document in lines))
 
 
@@ -71,9 +71,7 @@ def first_list_then_watch(
 # apply, plan
 
 
-def test_apply_sends_every_document_in_one_piece_and_tells_what_became_of_it(
-    api: FakeApi, rmctl: Rmctl, hello: str
-) -> None:
+def test_apply_sends_one_batch_and_prints_the_outcomes(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
     api.on("POST batch", an_outcome("configured", restarts=["hello/primary/web"]))
     ran = rmctl("apply", "-f", hello)
     assert ran == Ran(0, "bundle/hello configured\nrestarts: hello/primary/web\n", "Next: rmctl get bundle/hello -w\n")
@@ -82,7 +80,7 @@ def test_apply_sends_every_document_in_one_piece_and_tells_what_became_of_it(
     assert sent.body == {"fieldManager": "rmctl", "dryRun": False, "force": False}
 
 
-def test_an_equal_apply_is_unchanged_and_a_broken_bundle_gets_its_cure(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
+def test_a_no_op_apply_prints_unchanged_and_the_servers_hint(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
     api.on("POST batch", an_outcome("unchanged", hint="rmctl restart bundle/hello"))
     ran = rmctl("apply", "-f", hello, "-p", "news")
     assert (ran.out, ran.err.splitlines()[0]) == ("bundle/hello unchanged\n", "hint: rmctl restart bundle/hello")
@@ -90,27 +88,25 @@ def test_an_equal_apply_is_unchanged_and_a_broken_bundle_gets_its_cure(api: Fake
 
 
 @pytest.mark.req("S6")
-def test_what_an_apply_leaves_to_others_is_told_with_who_set_it(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
-    kept = [{"field": "spec.priority", "asked": 5, "standing": 7, "manager": "ana"}]
-    api.on("POST batch", an_outcome("unchanged", kept=kept))
-    api.on("POST plan", an_outcome("unchanged", kept=kept))
-    told = "bundle/hello: spec.priority stays 7, set by ana; the file says 5"
+def test_apply_reports_conflicting_fields_and_their_manager(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
+    conflicts = [{"field": "spec.priority", "asked": 5, "standing": 7, "manager": "ana"}]
+    api.on("POST batch", an_outcome("unchanged", kept=conflicts))
+    api.on("POST plan", an_outcome("unchanged", kept=conflicts))
+    expected = "bundle/hello: spec.priority stays 7, set by ana; the file says 5"
     for words in (("apply", "-f", hello), ("apply", "-f", hello, "--dry-run"), ("plan", "-f", hello)):
         lines = rmctl(*words).err.splitlines()
-        assert told in lines
+        assert expected in lines
         assert "bundle/hello: --force-conflicts applies the values of the file" in lines
 
 
-def test_long_values_that_an_apply_leaves_alone_are_told_by_their_differences(
-    api: FakeApi, rmctl: Rmctl, hello: str
-) -> None:
+def test_apply_reports_only_the_differences_in_long_conflicting_values(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
     web, db = {"jobName": "web", "command": ["x" * 80, "1"]}, {"jobName": "db", "command": ["y"]}
     other = {**web, "command": ["x" * 80, "2"], "user": "www"}
-    kept = [{"field": "spec.jobs", "asked": [web, db], "standing": [other], "manager": "ana"}]
-    api.on("POST batch", an_outcome("unchanged", kept=kept))
-    was, wanted = f'["{"x" * 80}", "2"]', f'["{"x" * 80}", "1"]'
+    conflicts = [{"field": "spec.jobs", "asked": [web, db], "standing": [other], "manager": "ana"}]
+    api.on("POST batch", an_outcome("unchanged", kept=conflicts))
+    live, wanted = f'["{"x" * 80}", "2"]', f'["{"x" * 80}", "1"]'
     assert rmctl("apply", "-f", hello).err.splitlines()[:4] == [
-        f"bundle/hello: spec.jobs[web].command stays {was}, set by ana; the file says {wanted}",
+        f"bundle/hello: spec.jobs[web].command stays {live}, set by ana; the file says {wanted}",
         "bundle/hello: spec.jobs[web].user stays, set by ana; the file does not have it",
         'bundle/hello: spec.jobs[db] stays absent, removed by ana; the file says {"jobName": "db", "command": ["y"]}',
         "bundle/hello: --force-conflicts applies the values of the file",
@@ -118,7 +114,7 @@ def test_long_values_that_an_apply_leaves_alone_are_told_by_their_differences(
 
 
 @pytest.mark.req("B49")
-def test_the_fields_that_the_server_refuses_get_their_place_in_the_file(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
+def test_server_validation_errors_include_the_file_position(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
     one_of = '"restrat" is not one of preferSpare, avoidSpare, drop'
     causes = [
         {"field": "spec.jobs[0].requirements.onRuntimeFailure", "message": one_of, "document": 0},
@@ -140,7 +136,7 @@ def test_the_fields_that_the_server_refuses_get_their_place_in_the_file(api: Fak
     ]
 
 
-def test_dry_runs_store_nothing_and_say_so(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
+def test_a_server_dry_run_is_requested_and_labelled(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
     api.on("POST batch", an_outcome())
     ran = rmctl("apply", "-f", hello, "--dry-run")
     assert (ran.out, api.requests[0].body["dryRun"]) == ("bundle/hello created (server dry run)\n", True)
@@ -177,17 +173,17 @@ def test_dry_runs_store_nothing_and_say_so(api: FakeApi, rmctl: Rmctl, hello: st
         ({"requirements.maxRestartsPerHour": -1}, "spec.jobs[0].requirements.maxRestartsPerHour: must be >= 0, got -1"),
     ],
 )
-def test_a_client_dry_run_tells_what_the_file_alone_shows(
+def test_a_client_dry_run_validates_the_file_without_a_server(
     api: FakeApi, rmctl: Rmctl, tmp_path: Path, change: dict[str, Any], told: str
 ) -> None:
     job: dict[str, Any] = {"jobName": "web", "command": ["true"], "requirements": {"requiredCapacity": 1}}
     job["requirements"]["onRuntimeFailure"] = "avoidSpare"
     document: dict[str, Any] = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "hello"}}
     document["spec"] = {"pool": "local", "jobs": [job]}
-    places = {**document, "job": job, "requirements": job["requirements"]}
+    sections = {**document, "job": job, "requirements": job["requirements"]}
     ((path, value),) = change.items()
-    place, _, field = path.partition(".")
-    places[place][field] = value
+    section, _, field = path.partition(".")
+    sections[section][field] = value
     (tmp_path / "bad.json").write_text(json.dumps(document), encoding="utf-8")
     ran = rmctl("apply", "-f", str(tmp_path / "bad.json"), "--dry-run=client")
     assert (ran.code, ran.out, api.requests) == (2, "", [])
@@ -204,12 +200,12 @@ def test_empty_input_is_an_empty_manifest(api: FakeApi) -> None:
     assert {(ran.returncode, ran.stderr) for ran in (empty, closed)} == {(2, "rmctl: error: stdin: empty manifest\n")}
 
 
-def test_a_plan_shows_where_jobs_would_run_and_ends_with_6_when_one_cannot(
+def test_plan_shows_placements_and_exits_with_6_if_a_job_is_unschedulable(
     api: FakeApi, rmctl: Rmctl, hello: str
 ) -> None:
     placed = {"job": "hello/primary/web", "node": "node-a", "tier": "local", "sentence": "node-a"}
-    waits = {"job": "hello/backup/web", "node": None, "tier": None, "sentence": NO_FIT}
-    api.on("POST plan", an_outcome(placements=[placed]), an_outcome(placements=[placed, waits]))
+    waiting = {"job": "hello/backup/web", "node": None, "tier": None, "sentence": NO_FIT}
+    api.on("POST plan", an_outcome(placements=[placed]), an_outcome(placements=[placed, waiting]))
     good, short = rmctl("plan", "-f", hello), rmctl("plan", "-f", hello)
     assert good.out == "bundle/hello would be created\n  job/hello/primary/web  → node-a  tier local\n"
     assert (good.code, good.err) == (0, f"Next: rmctl apply -f {hello}\n")
@@ -222,13 +218,13 @@ def test_a_plan_shows_where_jobs_would_run_and_ends_with_6_when_one_cannot(
     )
 
 
-def test_a_command_to_paste_quotes_its_file(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
+def test_a_suggested_command_quotes_the_file_name(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
     api.on("POST plan", an_outcome())
     spaced = Path(hello).rename(Path(hello).with_name("my hello.yaml"))
     assert rmctl("plan", "-f", str(spaced)).err == f"Next: rmctl apply -f '{spaced}'\n"
 
 
-def test_apply_and_plan_name_the_running_jobs_that_a_change_ends(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
+def test_apply_and_plan_list_the_jobs_that_a_change_stops_or_deletes(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
     ends = [
         {"job": "hello/backup/web", "node": "mybox2"},
         {"job": "hello/primary/db", "node": "mybox", "volumes": ["data"]},
@@ -256,12 +252,10 @@ def test_apply_and_plan_name_the_running_jobs_that_a_change_ends(api: FakeApi, r
     )
 
 
-def test_a_plan_tells_what_is_drawn_and_what_is_taken_from_a_reservation(
-    api: FakeApi, rmctl: Rmctl, hello: str
-) -> None:
-    one = {"job": "hello/primary/web", "answer": "placed", "node": "a", "tier": "local", "drawn": ["a", "c", "b"]}
-    other = {"job": "hello/primary/train", "answer": "placed", "node": "d", "tier": "local", "reservation": "night"}
-    api.on("POST plan", an_outcome(placements=[one, other]))
+def test_plan_shows_randomly_chosen_nodes_and_reservation_use(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
+    web = {"job": "hello/primary/web", "answer": "placed", "node": "a", "tier": "local", "drawn": ["a", "c", "b"]}
+    train = {"job": "hello/primary/train", "answer": "placed", "node": "d", "tier": "local", "reservation": "night"}
+    api.on("POST plan", an_outcome(placements=[web, train]))
     assert rmctl("plan", "-f", hello).out == (
         "bundle/hello would be created\n"
         "  job/hello/primary/web    → a  tier local, or c, b: one of them is drawn\n"
@@ -283,7 +277,7 @@ def test_a_plan_tells_what_is_drawn_and_what_is_taken_from_a_reservation(
         (("--vcpu", "1", "--for", "1500ms"), "--for 1500ms: must be whole seconds"),
     ],
 )
-def test_what_a_reservation_cannot_mean_is_refused_by_its_flag(rmctl: Rmctl, words: tuple[str, ...], line: str) -> None:
+def test_invalid_reserve_flags_are_rejected(rmctl: Rmctl, words: tuple[str, ...], line: str) -> None:
     ran = rmctl("reserve", "x", *words)
     assert (ran.code, ran.out, line in ran.err) == (2, "", True), ran.err
 
@@ -298,19 +292,21 @@ def test_what_a_reservation_cannot_mean_is_refused_by_its_flag(rmctl: Rmctl, wor
         (("--capability", "a b"), '--capability "a b": expected lower-case letters'),
     ],
 )
-def test_an_agent_refuses_what_its_server_would(rmctl: Rmctl, words: tuple[str, ...], line: str) -> None:
+def test_the_agent_command_validates_labels_and_capabilities_locally(
+    rmctl: Rmctl, words: tuple[str, ...], line: str
+) -> None:
     ran = rmctl("agent", "--node", "n", "--token", "t", *words)
     assert (ran.code, line in ran.err) == (2, True), ran.err
 
 
-def test_a_gang_of_none_is_sent_as_it_was_asked(api: FakeApi, rmctl: Rmctl) -> None:
+def test_a_gang_size_of_zero_is_sent_unchanged(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("POST batch", status(422, "Invalid", "spec.gang.size: must be >= 2"))
     assert rmctl("reserve", "x", "--vcpu", "1", "--gang", "0").code == 2
     (sent,) = api.sent("POST", "batch")
     assert sent.body["documents"][0]["spec"]["gang"] == {"size": 0}
 
 
-def test_only_a_reservation_whose_time_is_over_is_left_out(api: FakeApi, rmctl: Rmctl) -> None:
+def test_only_expired_reservations_are_hidden_by_default(api: FakeApi, rmctl: Rmctl) -> None:
     claims = [{"node": "node-a"}, {"node": "node-b"}, {"node": "node-a"}]
     fields = {"spec": {"pool": "local", "wholeNode": True}, "phase": "active", "allocations": claims}
     active = an_object("reservation", "now", ("True", "Active", "is active"), **fields)
@@ -322,13 +318,17 @@ def test_only_a_reservation_whose_time_is_over_is_left_out(api: FakeApi, rmctl: 
     assert (names, sorted(all_names)) == (["reservation/now"], ["reservation/gone", "reservation/now"])
 
 
-def test_a_plan_lists_what_would_help_and_with_a_trace_what_became_of_every_node(
-    api: FakeApi, rmctl: Rmctl, hello: str
-) -> None:
-    waits = {"job": "hello/primary/web", "node": None, "tier": None, "sentence": NO_FIT, "wouldFit": ["it were small"]}
+def test_plan_lists_suggestions_and_a_trace_adds_per_node_results(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
+    waiting = {
+        "job": "hello/primary/web",
+        "node": None,
+        "tier": None,
+        "sentence": NO_FIT,
+        "wouldFit": ["it were small"],
+    }
     stays = {"job": "hello/backup/web", "node": "node-a", "tier": "local", "sentence": "runs", "answer": "runs"}
-    traced = {**waits, "trace": f"{NO_FIT}\nNodes\n  node-a  refused  cordoned\n"}
-    api.on("POST plan", an_outcome(placements=[waits, stays]), an_outcome(placements=[traced]))
+    traced = {**waiting, "trace": f"{NO_FIT}\nNodes\n  node-a  refused  cordoned\n"}
+    api.on("POST plan", an_outcome(placements=[waiting, stays]), an_outcome(placements=[traced]))
     assert rmctl("plan", "-f", hello).out.splitlines()[1:] == [
         f"  job/hello/primary/web  waits      {NO_FIT}",
         "    would fit if",
@@ -341,7 +341,7 @@ def test_a_plan_lists_what_would_help_and_with_a_trace_what_became_of_every_node
         "    would fit if",
         "      1. it were small",
     ]
-    assert [one.query for one in api.sent("POST", "plan")] == [{}, {"trace": "true"}]
+    assert [request.query for request in api.sent("POST", "plan")] == [{}, {"trace": "true"}]
 
 
 def test_validate_needs_no_server(api: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
@@ -350,7 +350,7 @@ def test_validate_needs_no_server(api: FakeApi, rmctl: Rmctl, tmp_path: Path) ->
     assert (rmctl("validate", "-f", str(path)).out, api.requests) == ("pool/mine is valid\n", [])
 
 
-def test_plan_exit_code_tells_differences(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
+def test_plan_exit_code_flag_signals_changes(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
     api.on("POST plan", an_outcome("configured"), an_outcome("unchanged"))
     assert [rmctl("plan", "-f", hello, "--exit-code").code for _ in range(2)] == [1, 0]
 
@@ -359,18 +359,18 @@ def test_plan_exit_code_tells_differences(api: FakeApi, rmctl: Rmctl, hello: str
 
 
 @pytest.mark.req("S4", "S20")
-def test_a_wait_does_not_believe_a_status_that_is_behind(api: FakeApi, rmctl: Rmctl) -> None:
-    behind = a_bundle("True", "AllRunning", generation=4, observed=3)
-    there = a_bundle("True", "AllRunning", generation=4)
-    first_list_then_watch(api, "bundles", [behind], ("MODIFIED", behind), ("BOOKMARK", {}), ("MODIFIED", there))
+def test_wait_ignores_a_stale_status(api: FakeApi, rmctl: Rmctl) -> None:
+    stale = a_bundle("True", "AllRunning", generation=4, observed=3)
+    current = a_bundle("True", "AllRunning", generation=4)
+    first_list_then_watch(api, "bundles", [stale], ("MODIFIED", stale), ("BOOKMARK", {}), ("MODIFIED", current))
     ran = rmctl("wait", "bundle/hello", "--for=Ready", "--timeout=20s")
     assert (ran.code, ran.out) == (0, "bundle/hello Ready\n")
-    about = [request.query.get("watch") for request in api.requests if request.path.endswith("/bundles")]
-    assert about[:2] == [None, "1"]
+    watch_params = [request.query.get("watch") for request in api.requests if request.path.endswith("/bundles")]
+    assert watch_params[:2] == [None, "1"]
 
 
 @pytest.mark.req("S4", "S20")
-def test_a_wait_ends_with_8_when_it_will_not_go_on_by_itself(api: FakeApi, rmctl: Rmctl) -> None:
+def test_wait_exits_with_8_if_the_resource_is_stalled(api: FakeApi, rmctl: Rmctl) -> None:
     stalled = a_condition("Stalled", "True", "InvalidSpec", "no such template", generation=4)
     before = a_bundle(
         "False", "Starting", generation=4, observed=3, conditions=(a_condition("Stalled", "True", "Old"),)
@@ -386,7 +386,7 @@ def test_a_wait_ends_with_8_when_it_will_not_go_on_by_itself(api: FakeApi, rmctl
 
 
 @pytest.mark.req("S20")
-def test_a_wait_ends_with_7_when_the_time_is_up(api: FakeApi, rmctl: Rmctl) -> None:
+def test_wait_exits_with_7_on_timeout(api: FakeApi, rmctl: Rmctl) -> None:
     first_list_then_watch(api, "bundles", [a_bundle("False", "NoFit", "0 of 1 job runs, 1 waits")])
     ran = rmctl("wait", "bundle/hello", "--timeout", "10ms")
     assert (ran.code, ran.err.splitlines()[-2]) == (
@@ -395,14 +395,14 @@ def test_a_wait_ends_with_7_when_the_time_is_up(api: FakeApi, rmctl: Rmctl) -> N
     )
 
 
-def test_what_is_ready_and_degraded_is_0_with_a_warning(api: FakeApi, rmctl: Rmctl) -> None:
+def test_wait_succeeds_with_a_warning_if_the_resource_is_ready_but_degraded(api: FakeApi, rmctl: Rmctl) -> None:
     degraded = a_condition("ResilienceDegraded", "True", "SameAz", "both copies are in zone-a")
     api.lists("bundles", a_bundle("True", "AllRunning", conditions=(degraded,)))
     ran = rmctl("wait", "bundle/hello")
     assert (ran.code, ran.err.splitlines()[-1]) == (0, "rmctl: warning: bundle/hello: both copies are in zone-a")
 
 
-def test_other_conditions_values_and_the_end_can_be_waited_for(api: FakeApi, rmctl: Rmctl) -> None:
+def test_wait_supports_conditions_jsonpath_and_deletion(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("jobs", a_running_job("hello/primary/web", "node-a", 7))
     words = ("wait", "job/hello/primary/web")
     assert rmctl(*words, "--for=condition=Ready=True").code == 0
@@ -420,14 +420,14 @@ def test_other_conditions_values_and_the_end_can_be_waited_for(api: FakeApi, rmc
     )
 
 
-def test_several_kinds_are_waited_for_at_once(api: FakeApi, rmctl: Rmctl) -> None:
+def test_wait_accepts_resources_of_several_kinds(api: FakeApi, rmctl: Rmctl) -> None:
     pool = an_object("pool", "local", ("True", "HasCapacity"))
     api.lists("pools", pool)
     first_list_then_watch(api, "bundles", [a_bundle("False", "Starting")], ("MODIFIED", a_bundle("True", "AllRunning")))
     assert rmctl("wait", "pool/local", "bundle/hello").code == 0
 
 
-def test_a_compacted_log_is_listed_again(api: FakeApi, rmctl: Rmctl) -> None:
+def test_wait_relists_when_its_watch_expires(api: FakeApi, rmctl: Rmctl) -> None:
     lists = [[a_bundle("False", "Starting")], [a_bundle("True", "AllRunning")]]
 
     def reply(request: Request) -> Answer:
@@ -453,23 +453,23 @@ def test_apply_waits_for_what_it_applied(api: FakeApi, rmctl: Rmctl, hello: str)
 # delete
 
 
-def test_delete_waits_until_it_is_gone(api: FakeApi, rmctl: Rmctl) -> None:
-    going = a_bundle(
+def test_delete_waits_until_the_resource_is_gone(api: FakeApi, rmctl: Rmctl) -> None:
+    deleting = a_bundle(
         "False", "Deleting", "is being deleted: 1 job stops", metadata={"deletionTimestamp": "2026-01-01T00:00:00Z"}
     )
-    api.on("DELETE bundles/hello", Answer(going))
-    first_list_then_watch(api, "bundles", [going], ("DELETED", going))
+    api.on("DELETE bundles/hello", Answer(deleting))
+    first_list_then_watch(api, "bundles", [deleting], ("DELETED", deleting))
     ran = rmctl("delete", "bundle", "hello")
     assert ran == Ran(0, "bundle/hello deleted\n", "bundle/hello  Deleting: is being deleted: 1 job stops\n")
 
 
-def test_delete_need_not_wait(api: FakeApi, rmctl: Rmctl) -> None:
+def test_delete_returns_immediately_with_wait_false(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("DELETE pools/a", Answer({"kind": "Status", "status": "Success"}))
     assert rmctl("delete", "pool/a", "--wait=false") == Ran(0, "pool/a is being deleted\n", "")
 
 
 @pytest.mark.req("B91")
-def test_what_is_not_there_is_3_and_the_rest_is_deleted_all_the_same(api: FakeApi, rmctl: Rmctl) -> None:
+def test_delete_continues_past_a_missing_resource_and_exits_with_3(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("DELETE pools/a", status(404, "NotFound", 'pool "a": not found'))
     api.on("DELETE pools/b", Answer({}))
     api.lists("pools")
@@ -492,13 +492,13 @@ def test_a_uid_is_a_precondition(api: FakeApi, rmctl: Rmctl) -> None:
 @pytest.mark.parametrize(
     "words", [("delete", "job", "--all"), ("delete", "pools"), ("delete",), ("delete", "job", "-h")]
 )
-def test_nothing_deletes_everything(api: FakeApi, rmctl: Rmctl, words: tuple[str, ...]) -> None:
+def test_delete_without_a_name_deletes_nothing(api: FakeApi, rmctl: Rmctl, words: tuple[str, ...]) -> None:
     ran = rmctl(*words)
     assert ran.code == 2 or "usage" in ran.out.lower()
     assert [request for request in api.requests if request.method == "DELETE"] == []
 
 
-def test_what_a_file_describes_is_deleted_last_first(api: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
+def test_resources_from_a_file_are_deleted_in_reverse_order(api: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
     text = "\n---\n".join(f"kind: pool\nmetadata: {{name: {name}}}" for name in "ab")
     (tmp_path / "pools.yaml").write_text(text, encoding="utf-8")
     for name in "ab":
@@ -508,8 +508,8 @@ def test_what_a_file_describes_is_deleted_last_first(api: FakeApi, rmctl: Rmctl,
     )
 
 
-def test_what_is_in_use_is_deleted_after_its_users(api: FakeApi, rmctl: Rmctl) -> None:
-    """A pool can go once the bundle has gone; the refusal of another one stops nothing."""
+def test_a_resource_in_use_is_deleted_after_its_dependents(api: FakeApi, rmctl: Rmctl) -> None:
+    """Pool a is retried once the bundle is gone. The conflict on pool c does not block the others."""
     api.on("DELETE bundles/b", Answer({}))
     api.on("DELETE pools/a", status(409, "Conflict", 'pool "a": is in use by bundle/b'), Answer({}))
     api.on("DELETE pools/c", status(409, "Conflict", 'pool "c": is in use by node/n'))
@@ -523,11 +523,11 @@ def test_what_is_in_use_is_deleted_after_its_users(api: FakeApi, rmctl: Rmctl) -
 def test_a_dry_run_deletes_nothing_and_does_not_wait(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("DELETE pools/a", Answer({}))
     assert rmctl("delete", "pool/a", "--dry-run") == Ran(0, "pool/a would be deleted\n", "")
-    assert [(one.method, one.body["dryRun"]) for one in api.requests] == [("DELETE", ["All"])]
+    assert [(request.method, request.body["dryRun"]) for request in api.requests] == [("DELETE", ["All"])]
     assert rmctl("delete", "pool/a", "--dry-run", "--force", "--reason", "x").code == 2
 
 
-# small writes
+# start, stop, restart and node commands
 
 
 def patched(api: FakeApi, path: str) -> Any:
@@ -536,7 +536,7 @@ def patched(api: FakeApi, path: str) -> Any:
     return sent.body["spec"]
 
 
-def test_start_and_stop_write_active(api: FakeApi, rmctl: Rmctl) -> None:
+def test_start_and_stop_patch_the_active_field(api: FakeApi, rmctl: Rmctl) -> None:
     for name in ("a.primary.x", "a.backup.x"):
         api.on(f"PATCH jobs/{name}", Answer(a_job(name, ("True", "Dormant"))))
     assert rmctl("start", "a/primary/x").out == "job/a/primary/x started\n"
@@ -545,7 +545,7 @@ def test_start_and_stop_write_active(api: FakeApi, rmctl: Rmctl) -> None:
     assert set(patched(api, "jobs/a.backup.x")) == {"active", "restartedAt"}
 
 
-def test_a_start_of_a_completed_job_names_the_verb_that_runs_it_again(api: FakeApi, rmctl: Rmctl) -> None:
+def test_starting_a_completed_job_suggests_restart(api: FakeApi, rmctl: Rmctl) -> None:
     completed = a_job("a/primary/x", ("True", "Completed"), phase="completed")
     api.on("PATCH jobs/a.primary.x", Answer(completed))
     ran = rmctl("start", "a/x")
@@ -553,7 +553,7 @@ def test_a_start_of_a_completed_job_names_the_verb_that_runs_it_again(api: FakeA
     assert (ran.code, ran.out, ran.err) == (0, "job/a/primary/x unchanged\n", advice)
 
 
-def test_a_stopped_job_that_still_runs_is_told(api: FakeApi, rmctl: Rmctl) -> None:
+def test_stop_reports_that_the_process_keeps_running(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("PATCH jobs/a.primary.x", Answer(a_running_job("a/primary/x", "node-a", 7)))
     ran = rmctl("stop", "a/x")
     assert (ran.out, ran.err.splitlines()) == (
@@ -574,36 +574,36 @@ def test_a_stopped_job_that_still_runs_is_told(api: FakeApi, rmctl: Rmctl) -> No
     ],
     ids=["no move", "its move is aborted", "its move goes on"],
 )
-def test_a_stopped_job_on_a_drained_node_is_told_how_it_ends(
+def test_stop_explains_what_happens_to_a_job_on_a_draining_node(
     api: FakeApi, rmctl: Rmctl, abortable: tuple[str, str] | None, end: str
 ) -> None:
     moving = {} if abortable is None else {"migration": "3f9c1e2a"}
     api.on("PATCH jobs/a.primary.x", Answer(a_running_job("a/primary/x", "node-a", 7, **moving)))
-    closed = {"type": "Schedulable", "status": "False", "reason": "Draining", "message": "takes no new jobs"}
+    unschedulable = {"type": "Schedulable", "status": "False", "reason": "Draining", "message": "takes no new jobs"}
     node = a_node("node-a", 1, 1)
-    node["status"]["conditions"].append(closed)
+    node["status"]["conditions"].append(unschedulable)
     api.on("GET nodes/node-a", Answer(node))
     if abortable is not None:
-        answer = {"type": "Abortable", "status": abortable[0], "reason": abortable[1]}
-        move = {"metadata": {"name": "3f9c1e2a"}, "status": {"targetNode": "node-b", "conditions": [answer]}}
+        condition = {"type": "Abortable", "status": abortable[0], "reason": abortable[1]}
+        move = {"metadata": {"name": "3f9c1e2a"}, "status": {"targetNode": "node-b", "conditions": [condition]}}
         api.on("GET migrations/3f9c1e2a", Answer(move))
     assert rmctl("stop", "a/x").err.splitlines()[0] == f"job/a/primary/x {end}"
 
 
-def test_a_verb_of_several_says_which(rmctl: Rmctl) -> None:
+def test_a_command_group_without_a_verb_lists_its_verbs(rmctl: Rmctl) -> None:
     ran = rmctl("repair")
     assert (ran.code, ran.err) == (2, "rmctl: error: repair: a verb is required: queue\nhint: rmctl repair --help\n")
 
 
-def test_a_restart_waits_until_it_is_ready_again(api: FakeApi, rmctl: Rmctl) -> None:
-    again = a_bundle("True", "AllRunning", generation=2)
+def test_restart_waits_until_the_bundle_is_ready(api: FakeApi, rmctl: Rmctl) -> None:
+    restarted = a_bundle("True", "AllRunning", generation=2)
     api.on("PATCH bundles/hello", Answer(a_bundle("True", "AllRunning", generation=2, observed=1)))
-    api.lists("bundles", again)
+    api.lists("bundles", restarted)
     ran = rmctl("restart", "bundle/hello")
     assert (ran.code, ran.out) == (0, "bundle/hello restarted\n")
 
 
-def test_a_restart_of_a_stopped_bundle_does_not_claim_that_it_runs(api: FakeApi, rmctl: Rmctl) -> None:
+def test_restarting_a_stopped_bundle_reports_that_it_was_not_started(api: FakeApi, rmctl: Rmctl) -> None:
     dormant = a_bundle("True", "Dormant", generation=2)
     api.on("PATCH bundles/hello", Answer(dormant))
     api.lists("bundles", dormant)
@@ -612,16 +612,16 @@ def test_a_restart_of_a_stopped_bundle_does_not_claim_that_it_runs(api: FakeApi,
     assert rmctl("restart", "pool/local").code == 2
 
 
-def test_cordon_keeps_its_reason_and_uncordon_leaves_the_rest_to_the_server(api: FakeApi, rmctl: Rmctl) -> None:
+def test_cordon_patches_the_reason_and_uncordon_calls_the_server_endpoint(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("PATCH nodes/n1", Answer(a_node("n1", 0, 0)))
     assert rmctl("cordon", "n1", "--reason", "disk").out == "node/n1 cordoned\n"
     assert patched(api, "nodes/n1") == {"cordoned": True, "cordonReason": "disk"}
     api.on("POST nodes/uncordon", Answer({"items": [{"node": "n1", "outcome": "uncordoned", "jobs": []}]}))
     assert rmctl("uncordon", "node/n1").out == "node/n1 uncordoned\n"
-    assert [one.body for one in api.sent("POST", "nodes/uncordon")] == [{"nodes": ["n1"]}]
+    assert [request.body for request in api.sent("POST", "nodes/uncordon")] == [{"nodes": ["n1"]}]
 
 
-def test_a_token_is_all_that_node_token_prints(api: FakeApi, rmctl: Rmctl) -> None:
+def test_node_token_prints_only_the_token_and_node_join_prints_the_command(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("POST tokens", Answer({"token": "t0k", "agents": ["unix:/run/a b/agents.sock", "127.0.0.1:7070"]}))
     assert rmctl("node", "token", "mybox", "--label", "rack=3") == Ran(0, "t0k\n", "")
     assert api.requests[0].body == {"node": "mybox", "labels": {"rack": "3"}}
@@ -637,7 +637,7 @@ def test_a_token_is_all_that_node_token_prints(api: FakeApi, rmctl: Rmctl) -> No
     assert "--agents" not in ran.err
 
 
-def test_a_token_for_a_node_that_exists_comes_with_a_warning(api: FakeApi, rmctl: Rmctl) -> None:
+def test_a_token_for_an_existing_node_prints_a_warning(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("POST tokens", Answer({"token": "t0k", "nodeExists": True}))
     for verb in ("token", "join"):
         ran = rmctl("node", verb, "mybox")
@@ -658,7 +658,7 @@ def test_a_token_for_a_node_that_exists_comes_with_a_warning(api: FakeApi, rmctl
         ("--label", "a b=1", '--label "a b=1": '),
     ],
 )
-def test_an_option_that_the_new_agent_would_refuse_creates_no_token(
+def test_node_join_with_an_invalid_agent_option_creates_no_token(
     api: FakeApi, rmctl: Rmctl, option: str, value: str, problem: str
 ) -> None:
     ran = rmctl("node", "join", "mybox", option, value)
@@ -667,15 +667,15 @@ def test_an_option_that_the_new_agent_would_refuse_creates_no_token(
 
 
 @pytest.mark.parametrize("address", ["10.0.0.17", "fe80::1", "box-1.rack_2.example", "localhost"])
-def test_addresses_of_all_forms_are_passed_on(api: FakeApi, rmctl: Rmctl, address: str) -> None:
+def test_node_join_accepts_ip_addresses_and_host_names(api: FakeApi, rmctl: Rmctl, address: str) -> None:
     api.on("POST tokens", Answer({"token": "t0k"}))
     assert f" --address {address}" in rmctl("node", "join", "mybox", "--address", address).out
 
 
-def test_a_node_that_will_not_come_back_is_given_up(api: FakeApi, rmctl: Rmctl) -> None:
+def test_node_lost_annotates_an_unresponsive_node(api: FakeApi, rmctl: Rmctl) -> None:
     silent = a_node("n1", 0, 0)
-    for one in silent["status"]["conditions"]:
-        one["status"] = "Unknown"
+    for condition in silent["status"]["conditions"]:
+        condition["status"] = "Unknown"
     api.on("GET nodes/n1", Answer(silent))
     api.on("PATCH nodes/n1", Answer(silent))
     assert rmctl("node", "lost", "n1").out == "node/n1 declared lost\n"
@@ -684,35 +684,35 @@ def test_a_node_that_will_not_come_back_is_given_up(api: FakeApi, rmctl: Rmctl) 
     assert list(body["metadata"]["annotations"]) == ["rmctl/lost", "rmctl/lost-reason"]
 
 
-def test_no_problems_is_not_no_resources(api: FakeApi, rmctl: Rmctl) -> None:
+def test_an_empty_problem_list_has_its_own_message(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("jobs", a_running_job("a/primary/b", "n", 1))
     ran = rmctl("get", "jobs", "--problems")
     assert (ran.code, ran.out, ran.err) == (0, "", "no jobs with problems in project default\n")
 
 
-def test_a_reservation_that_is_booked_for_later_is_not_a_problem(api: FakeApi, rmctl: Rmctl) -> None:
+def test_a_future_reservation_is_not_a_problem(api: FakeApi, rmctl: Rmctl) -> None:
     booked = an_object("reservation", "night", ("False", "NotYet", "is booked on node-a"))
-    without_place = an_object("reservation", "day", ("False", "NoFit", "waits for a place"))
-    api.lists("reservations", booked, without_place)
+    unschedulable = an_object("reservation", "day", ("False", "NoFit", "waits for a place"))
+    api.lists("reservations", booked, unschedulable)
     ran = rmctl("get", "reservations", "--problems", "-o", "name")
     assert ran.out == "reservation/day\n"
 
 
-def test_a_wide_list_has_the_labels_that_people_set(api: FakeApi, rmctl: Rmctl) -> None:
+def test_wide_output_shows_only_user_labels(api: FakeApi, rmctl: Rmctl) -> None:
     job = a_running_job("hello/primary/web", "node-a", 1)
     job["metadata"]["labels"] = {"rmctl/bundle": "hello", "team": "news"}
     api.lists("jobs", job)
     assert rmctl("get", "jobs", "-o", "wide", "--no-headers").out.split()[7] == "team=news"
 
 
-def test_a_bundle_is_restarted_by_its_name_alone(api: FakeApi, rmctl: Rmctl) -> None:
+def test_restart_accepts_a_bare_bundle_name(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("PATCH bundles/hello", Answer(a_bundle("True", "AllRunning")))
     assert rmctl("restart", "hello", "--no-wait").out == "bundle/hello is being restarted\n"
     assert rmctl("restart", "jobs").code == 2
 
 
-def test_a_bundle_stands_for_its_jobs(api: FakeApi, rmctl: Rmctl) -> None:
-    """`start` leaves out the one that is started by hand only."""
+def test_start_and_stop_expand_a_bundle_to_its_jobs(api: FakeApi, rmctl: Rmctl) -> None:
+    """`start` skips jobs whose start mode is manual."""
     web = a_running_job("hello/primary/web", "node-a", 1)
     tidy = a_job("hello/primary/tidy", ("True", "Dormant"), spec={"startMode": "manual"})
     api.lists("jobs", web, tidy)
@@ -724,7 +724,7 @@ def test_a_bundle_stands_for_its_jobs(api: FakeApi, rmctl: Rmctl) -> None:
     assert rmctl("start", "hello").out == "job/hello/primary/web started\n"
 
 
-def test_a_bundle_without_jobs_to_start_is_refused(api: FakeApi, rmctl: Rmctl) -> None:
+def test_starting_a_bundle_without_startable_jobs_fails(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("jobs", a_job("hello/primary/tidy", ("True", "Dormant"), spec={"startMode": "manual"}))
     ran = rmctl("start", "hello")
     line = "rmctl: error: the jobs of bundle/hello have startMode manual; name one, such as hello/tidy"
@@ -737,7 +737,7 @@ def test_a_bundle_without_jobs_to_start_is_refused(api: FakeApi, rmctl: Rmctl) -
 # server, version
 
 
-def test_the_server_says_what_it_is(api: FakeApi, rmctl: Rmctl) -> None:
+def test_server_status_prints_the_server_details(api: FakeApi, rmctl: Rmctl) -> None:
     facts = {"pid": 41, "version": "0.1.0", "data": "/d", "listeners": [], "ready": True, "held": None}
     api.on("GET server", Answer(facts))
     assert rmctl("server", "status", "-o", "jsonpath={.pid}").out == "41\n"
@@ -747,33 +747,33 @@ def test_the_server_says_what_it_is(api: FakeApi, rmctl: Rmctl) -> None:
     )
 
 
-def test_stopping_what_does_not_run_is_done_already(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_server_stop_succeeds_if_no_server_is_running(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     address = f"unix:{tmp_path}/no.sock"
     code = main(["--server", address, "server", "stop"])
     assert (code, capsys.readouterr().out) == (0, f"no server is running at {address}\n")
 
 
-def test_a_stopped_server_is_waited_for_until_it_has_left_its_folder(
+def test_server_stop_waits_until_the_data_directory_is_released(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Its doors are shut before its log is merged: who restores a backup at that moment would write into it."""
+    """The server closes its listeners before it checkpoints the WAL, and a restore in between would be unsafe."""
     polls: list[bool] = []
-    with tempfile.TemporaryDirectory(prefix="rmctl-") as folder, contextlib.ExitStack() as serves:
-        api = serves.enter_context(serving(Path(folder)))
+    with tempfile.TemporaryDirectory(prefix="rmctl-") as folder, contextlib.ExitStack() as stack:
+        api = stack.enter_context(serving(Path(folder)))
 
         def stop(_request: Request) -> Answer:
-            threading.Thread(target=serves.close).start()
+            threading.Thread(target=stack.close).start()
             return Answer({}, 202, {"Connection": "close"})
 
-        def looked(_seconds: float) -> None:
-            with contextlib.suppress(ConnectionRefusedError), socket.socket(socket.AF_UNIX) as door:
-                door.connect(str(api.socket))
+        def fake_sleep(_seconds: float) -> None:
+            with contextlib.suppress(ConnectionRefusedError), socket.socket(socket.AF_UNIX) as probe:
+                probe.connect(str(api.socket))
                 return
             polls.append(True)
             if len(polls) == 3:
                 api.socket.unlink()
 
-        monkeypatch.setattr("time.sleep", looked)
+        monkeypatch.setattr("time.sleep", fake_sleep)
         api.on("GET server", Answer({"pid": os.getpid()}, headers={"Connection": "close"}))
         api.on("POST server/stop", stop)
         assert main(["--server", api.address, "server", "stop"]) == 0
@@ -781,7 +781,7 @@ def test_a_stopped_server_is_waited_for_until_it_has_left_its_folder(
     assert capsys.readouterr().out == f"server stopped, pid {os.getpid()}\n"
 
 
-def test_both_versions_are_told(api: FakeApi, rmctl: Rmctl) -> None:
+def test_version_prints_the_client_and_server_versions(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET /version", Answer({"gitVersion": "v0.1.0"}))
     commit = find_commit()
     client = f"rmctl   {VERSION}  commit {commit}" if commit else f"rmctl   {VERSION}"
@@ -793,7 +793,7 @@ def test_both_versions_are_told(api: FakeApi, rmctl: Rmctl) -> None:
 # logs
 
 
-def test_logs_are_of_the_only_job_of_a_bundle(api: FakeApi, rmctl: Rmctl) -> None:
+def test_logs_resolves_a_bundle_to_its_only_job(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("jobs", a_running_job("hello/primary/web", "node-a", 1), a_running_job("two/primary/a", "n", 2))
     api.on("GET jobs/hello.primary.web/log", Answer("one\ntwo\nthree\n"))
     assert rmctl("logs", "hello").out == "one\ntwo\nthree\n"
@@ -805,19 +805,19 @@ def test_logs_are_of_the_only_job_of_a_bundle(api: FakeApi, rmctl: Rmctl) -> Non
     assert rmctl("logs", "hello", "-f", "--previous").code == 2
 
 
-def test_logs_of_a_bundle_that_does_not_exist_lead_to_a_job_of_that_name(api: FakeApi, rmctl: Rmctl) -> None:
+def test_logs_for_a_missing_bundle_suggests_a_job_with_that_name(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("jobs", a_running_job("hello/primary/web", "node-a", 1))
     api.on("GET bundles/web", status(404, "NotFound", 'bundle "web": not found in project default'))
     error = 'rmctl: error: (NotFound) bundle "web": not found in project default\nhint: rmctl logs hello/web\n'
     assert rmctl("logs", "web") == Ran(3, "", error)
 
 
-def test_logs_follow_until_the_server_ends_them(api: FakeApi, rmctl: Rmctl) -> None:
+def test_logs_follows_until_the_server_closes_the_stream(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET jobs/hello.primary.web/log", Answer("one\ntwo\n"))
     assert rmctl("logs", "hello/primary/web", "-f") == Ran(0, "one\ntwo\n", "")
 
 
-def test_an_exception_with_many_lines_is_one_short_line_of_events(api: FakeApi, rmctl: Rmctl) -> None:
+def test_events_truncates_a_multiline_message_to_one_line(api: FakeApi, rmctl: Rmctl) -> None:
     text = f"ValueError: first\nsecond {'z' * 9000}"
     event = {"type": "ReconcileFailed", "severity": "Warning", "message": text, "count": 1, "kind": "pool", "name": "p"}
     api.on("GET events", Answer({"items": [event]}), Answer({"items": [event]}))

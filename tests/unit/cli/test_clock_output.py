@@ -1,4 +1,4 @@
-"""What people read about jobs by the clock, as a golden file."""
+"""CLI output for cron jobs."""
 
 from __future__ import annotations
 
@@ -17,25 +17,25 @@ from tests.support.fake_api import Answer, FakeApi
 from tests.support.job_stage import Stage, a_job, begun
 
 MINUTE = 60
-"""NOW is 02:40 on Monday, 2 February 2026."""
+# NOW is 02:40 on Monday, 2 February 2026.
 
 
 def stage(name: str, schedule: dict[str, Any], *, ran: float | None = None, code: int = 0, **spec: Any) -> Stage:
-    """A job that was applied four hours ago, with a pass at each quarter of an hour. `ran`: how long its runs take."""
+    """Simulate a job applied four hours ago and reconciled every five minutes. Each run takes `run_seconds`."""
     job = a_job(name=f"shop.primary.{name}", jobName=name, bundle="shop", schedule=schedule, **spec)
-    on = Stage(replace(job, created_at=NOW - 240 * MINUTE), now=NOW - 240 * MINUTE).node("node-a")
-    while on.now <= NOW:
-        before = len(on.effects)
-        on.run()
-        if len(on.effects) > before and ran is not None:
-            began = on.now
-            begun(on).after(ran).ended(code=code, ran=ran)
-            on.settle()
-            on.now = began
-        elif len(on.effects) > before:
-            begun(on.told("running", pid=4711))
-        on.now += 5 * MINUTE
-    return on
+    stage_ = Stage(replace(job, created_at=NOW - 240 * MINUTE), now=NOW - 240 * MINUTE).node("node-a")
+    while stage_.now <= NOW:
+        before = len(stage_.effects)
+        stage_.run()
+        if len(stage_.effects) > before and ran is not None:
+            began = stage_.now
+            begun(stage_).after(ran).ended(code=code, ran=ran)
+            stage_.settle()
+            stage_.now = began
+        elif len(stage_.effects) > before:
+            begun(stage_.told("running", pid=4711))
+        stage_.now += 5 * MINUTE
+    return stage_
 
 
 @pytest.fixture
@@ -49,10 +49,10 @@ def jobs() -> list[dict[str, Any]]:
         stage("report", madrid, ran=41),
         stage("tidy", {"cron": "0 4 * * mon"}, active=False),
     ]
-    return [to_wire(on.job) for on in stages]
+    return [to_wire(job_stage.job) for job_stage in stages]
 
 
-def test_jobs_by_the_clock(
+def test_get_and_describe_output_for_cron_jobs(
     api: FakeApi, rmctl: Rmctl, golden: Callable[[str, str], None], jobs: list[dict[str, Any]]
 ) -> None:
     api.lists("jobs", *jobs)
@@ -64,7 +64,7 @@ def test_jobs_by_the_clock(
     golden("cli/jobs-by-the-clock.txt", "\n".join(shown))
 
 
-def test_a_restart_runs_a_job_now_and_does_not_wait(api: FakeApi, rmctl: Rmctl, jobs: list[dict[str, Any]]) -> None:
+def test_restart_triggers_a_run_and_does_not_wait(api: FakeApi, rmctl: Rmctl, jobs: list[dict[str, Any]]) -> None:
     for job in jobs:
         api.on(f"PATCH jobs/{job['metadata']['name']}", Answer(job))
     ran = rmctl("restart", "job/shop/primary/dump", "job/shop/primary/tidy")

@@ -1,4 +1,4 @@
-"""The clouds of a server's settings: what is missing is named, and no secret is."""
+"""Cloud provider settings: errors name what is missing and never reveal a secret."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from tests.support.fake_environment import Clocked
 
 
 def connected(**tables: Any) -> list[str]:
-    """The names of the clouds, or the error."""
+    """Return the names of the configured providers, or the error message."""
     try:
         return [cloud.provider for cloud in connect(parse(ServerSettings, {"data": "data", **tables}, path="settings"))]
     except Invalid as invalid:
         return [str(invalid)]
 
 
-def test_clouds_are_those_with_settings(tmp_path: Path) -> None:
+def test_only_configured_clouds_are_connected(tmp_path: Path) -> None:
     (tmp_path / "aws").write_text("[rmctl]\naws_access_key_id = a\naws_secret_access_key = b\n")
     aws = {"region": "eu-central-1", "profile": "rmctl", "credentials": str(tmp_path / "aws")}
     assert (connected(), connected(aws=aws)) == ([], ["aws"])
 
 
 @pytest.mark.parametrize("name", ["boto3", "oci"])
-def test_a_missing_sdk_is_named_with_the_command_that_installs_it(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_sdk_is_reported_with_the_install_command(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     table = {"boto3": "aws", "oci": "oci"}[name]
     monkeypatch.setitem(sys.modules, name, None)
     monkeypatch.delitem(sys.modules, f"rmctl.controllers.providers.machines.{table}", raising=False)
@@ -42,7 +42,7 @@ def test_a_missing_sdk_is_named_with_the_command_that_installs_it(name: str, mon
     assert connected(**chosen) == [f"settings.{table}: {message}"]
 
 
-def test_a_profile_that_does_not_exist_is_named(tmp_path: Path) -> None:
+def test_a_missing_profile_is_reported(tmp_path: Path) -> None:
     config = tmp_path / "config"
     oci = {"compartment": "c", "config": str(config)}
     assert connected(aws={"profile": "nobody", "credentials": str(config)}) == [
@@ -70,41 +70,43 @@ def test_a_profile_that_does_not_exist_is_named(tmp_path: Path) -> None:
         ({"agentAddress": "unix:/run/agents.sock"}, None),
     ],
 )
-def test_an_address_that_new_machines_cannot_use_is_refused(settings: dict[str, Any], told: str | None) -> None:
-    found = parse(ServerSettings, {"data": "data", **settings}, path="settings")
+def test_an_agent_address_that_new_instances_cannot_reach_is_rejected(
+    settings: dict[str, Any], told: str | None
+) -> None:
+    parsed = parse(ServerSettings, {"data": "data", **settings}, path="settings")
     with nullcontext() if told is None else pytest.raises(Invalid, match=f"^{re.escape(told)}$"):
-        check_agent_address(found)
+        check_agent_address(parsed)
 
 
-def test_the_role_of_the_machine_and_a_profile_exclude_each_other() -> None:
-    told = "metadata stands for the role of this machine: remove it, or profile and credentials"
-    assert connected(aws={"profile": "rmctl", "metadata": "http://127.0.0.1:1"}) == [f"settings.aws: {told}"]
-    (told,) = connected(aws={"metadata": "no address"})
-    assert told == "settings.aws: Invalid endpoint EC2 Instance Metadata endpoint: no address"
+def test_an_instance_role_and_a_profile_are_mutually_exclusive() -> None:
+    message = "metadata stands for the role of this machine: remove it, or profile and credentials"
+    assert connected(aws={"profile": "rmctl", "metadata": "http://127.0.0.1:1"}) == [f"settings.aws: {message}"]
+    (message,) = connected(aws={"metadata": "no address"})
+    assert message == "settings.aws: Invalid endpoint EC2 Instance Metadata endpoint: no address"
 
 
-def test_a_file_that_is_no_configuration_is_not_quoted(tmp_path: Path) -> None:
+def test_errors_do_not_quote_an_invalid_config_file(tmp_path: Path) -> None:
     config = tmp_path / "config"
     config.write_text("the-key-itself\n")
     assert connected(oci={"compartment": "c", "config": str(config)}) == [
         f"settings.oci: {config} is not a configuration of OCI"
     ]
     config.write_text("[DEFAULT]\nuser = the-key-itself\n")
-    (told,) = connected(oci={"compartment": "c", "config": str(config)})
-    assert "the-key-itself" not in told
+    (message,) = connected(oci={"compartment": "c", "config": str(config)})
+    assert "the-key-itself" not in message
     config.write_text("[DEFAULT]\nauthentication_type = instance_principal\n")
-    (told,) = connected(oci={"compartment": "c", "config": str(config)})
-    assert told.startswith("settings.oci: authentication_type is not supported")
+    (message,) = connected(oci={"compartment": "c", "config": str(config)})
+    assert message.startswith("settings.oci: authentication_type is not supported")
 
 
-def test_a_store_keeps_the_name_of_its_fleet(tmp_path: Path) -> None:
-    """By which it finds its machines, also after a restart."""
+def test_the_fleet_name_is_stable_and_unique_per_store(tmp_path: Path) -> None:
+    """The server finds its cloud instances by this name, even after a restart."""
     clock = Clocked()
     clouds = connect(parse(ServerSettings, {"data": "data", "aws": {}}, path="settings"))
-    found = []
+    fleets = []
     for folder in ("one", "one", "two"):
         store = Store.open(tmp_path / folder, clock, WATCHES)
         (driver,) = drivers(clouds, store, clock, str)
-        found.append(driver.fleet)
+        fleets.append(driver.fleet)
         store.close()
-    assert found[0] == found[1] != found[2]
+    assert fleets[0] == fleets[1] != fleets[2]

@@ -1,4 +1,4 @@
-"""Words of a command line as values: flags, names, addresses, durations, goals."""
+"""Parsing command-line arguments: flags, resource names, addresses, durations and wait conditions."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ def find(word: str) -> KindName:
     return kind
 
 
-def refusal(ask: Callable[[], object]) -> str:
+def refusal(call: Callable[[], object]) -> str:
     with pytest.raises(CliError) as caught:
-        ask()
+        call()
     assert caught.value.exit_code == 2
     return caught.value.message
 
 
-def test_the_kinds_that_a_client_knows_are_those_that_are_registered() -> None:
+def test_the_clients_built_in_kinds_match_the_registry() -> None:
     registered = {(k.name, k.plural, k.short, k.namespaced, k.order, k.has_agent) for k in REGISTERED}
     assert set(map(tuple, KINDS)) == registered
 
@@ -60,11 +60,11 @@ def test_the_kinds_that_a_client_knows_are_those_that_are_registered() -> None:
         ("--help", (Flags(), None, ["--help"])),
     ],
 )
-def test_global_flags_stand_anywhere(words: str, expected: tuple[Flags, str | None, list[str]]) -> None:
+def test_global_flags_are_accepted_in_any_position(words: str, expected: tuple[Flags, str | None, list[str]]) -> None:
     assert split(words.split()) == expected
 
 
-def test_a_flag_without_its_value_is_named() -> None:
+def test_a_missing_flag_value_is_reported() -> None:
     assert refusal(lambda: split(["get", "jobs", "-o"])) == "-o needs a value"
 
 
@@ -100,12 +100,12 @@ def test_kind_name_and_kind_slash_name_are_the_same(words: str, shown: str) -> N
         ("a" * 64, "at most 63 characters"),
     ],
 )
-def test_a_name_that_cannot_be_never_reaches_a_path(name: str, problem: str) -> None:
+def test_an_invalid_name_is_rejected_before_it_reaches_a_url(name: str, problem: str) -> None:
     assert refusal(lambda: targets(["pool", name], find)) == f'pool name "{name}": {problem}'
 
 
 @pytest.mark.parametrize("name", ["ch-1/standby/encode", "ch-1", "ch-1.encode", "a/b/c/d", "A/b"])
-def test_a_job_has_a_bundle_and_a_role_that_there_is(name: str) -> None:
+def test_a_job_name_requires_a_bundle_and_a_valid_role(name: str) -> None:
     expected = f'job name "{name}": expected BUNDLE/JOB or BUNDLE/ROLE/JOB, with the role primary or backup'
     assert refusal(lambda: targets(["job", name], find)) == expected
 
@@ -121,19 +121,19 @@ def test_a_job_has_a_bundle_and_a_role_that_there_is(name: str) -> None:
         ["jobs", "ch-1.primary.encode"],
     ],
 )
-def test_a_jobs_own_name_is_enough_and_may_leave_out_the_primary(words: list[str]) -> None:
-    assert [str(one) for one in targets(words, find)] == ["job/ch-1/primary/encode"]
-    assert [str(one) for one in jobs(words)] == ["job/ch-1/primary/encode"]
+def test_a_job_reference_may_omit_the_kind_and_the_primary_role(words: list[str]) -> None:
+    assert [str(target) for target in targets(words, find)] == ["job/ch-1/primary/encode"]
+    assert [str(target) for target in jobs(words)] == ["job/ch-1/primary/encode"]
 
 
-def test_what_is_nearly_a_kind_is_taken_for_one() -> None:
+def test_a_misspelled_kind_is_not_treated_as_a_bundle_name() -> None:
     def unknown(word: str) -> KindName:
         raise UnknownKind(word, "bundle")
 
     assert refusal(lambda: targets(["bundel/encode"], unknown)) == 'unknown kind "bundel" (did you mean bundle?)'
 
 
-def test_a_verb_that_needs_a_name_says_so() -> None:
+def test_a_missing_or_ambiguous_name_is_reported() -> None:
     assert refusal(lambda: named_targets(["jobs"], find)) == "job: a name is required, as KIND NAME or KIND/NAME"
     assert refusal(lambda: named_targets(["job", "job/a/primary/b"], find)).endswith(
         "write KIND NAME or KIND/NAME, not both"
@@ -152,14 +152,14 @@ def test_a_verb_that_needs_a_name_says_so() -> None:
         ("job/primary/b", None, ("job", "primary", "b")),
     ],
 )
-def test_the_job_of_logs_may_be_written_short(word: str, role: str | None, parts: tuple[str, str, str]) -> None:
+def test_logs_accepts_abbreviated_job_names(word: str, role: str | None, parts: tuple[str, str, str]) -> None:
     assert tuple(job_words(word, role)) == parts
 
 
-def test_start_and_cordon_take_their_kind_as_said() -> None:
-    assert [str(one) for one in jobs(["a/primary/b", "job/a/backup/b"])] == ["job/a/primary/b", "job/a/backup/b"]
-    assert [str(one) for one in jobs(["job", "job/primary/b"])] == ["job/job/primary/b"]
-    assert [str(one) for one in nodes(["node", "a", "node/b"])] == ["node/a", "node/b"]
+def test_the_kind_is_optional_for_start_and_cordon() -> None:
+    assert [str(target) for target in jobs(["a/primary/b", "job/a/backup/b"])] == ["job/a/primary/b", "job/a/backup/b"]
+    assert [str(target) for target in jobs(["job", "job/primary/b"])] == ["job/job/primary/b"]
+    assert [str(target) for target in nodes(["node", "a", "node/b"])] == ["node/a", "node/b"]
 
 
 @pytest.mark.parametrize(
@@ -174,19 +174,19 @@ def test_start_and_cordon_take_their_kind_as_said() -> None:
         ("http://[::1]:8080", Address("http", "[::1]", 8080)),
     ],
 )
-def test_an_address_says_how_it_is_spoken_to(text: str, address: Address) -> None:
+def test_an_address_determines_the_scheme(text: str, address: Address) -> None:
     assert parse_address(text) == address
 
 
 @pytest.mark.req("B87", "B88")
 @pytest.mark.parametrize("text", ["host:99999", "host:0", ":", "http://x", "ftp://a:1", "a b:1", "unix:", "host"])
-def test_what_is_no_address_is_a_usage_error(text: str) -> None:
+def test_an_invalid_address_is_a_usage_error(text: str) -> None:
     expected = f'"{text}" is not unix:PATH, HOST:PORT, http://HOST:PORT or https://HOST:PORT'
     assert refusal(lambda: parse_address(text)) == expected
 
 
 @pytest.mark.req("B87")
-def test_a_socket_path_has_107_bytes() -> None:
+def test_a_socket_path_is_limited_to_107_bytes() -> None:
     assert refusal(lambda: parse_address("unix:///" + "a" * 119)) == "socket path is 120 bytes, limit 107"
 
 
@@ -199,11 +199,11 @@ def test_durations_have_units(text: str, length: float) -> None:
 
 @pytest.mark.req("B86")
 @pytest.mark.parametrize("text", ["-1", "0", "0s", "abc", "1e9", "5", "", "10 m", "400d", "1h30"])
-def test_what_is_no_duration_is_a_usage_error(text: str) -> None:
+def test_an_invalid_duration_is_a_usage_error(text: str) -> None:
     assert refusal(lambda: seconds(text, "--ttl")).startswith(f'--ttl "{text}": write it as 90s')
 
 
-def test_ages_and_spans_are_short() -> None:
+def test_ages_and_durations_are_formatted_compactly() -> None:
     assert [format_age(n) for n in (-1, 0, 59.9, 60, 3599, 86399, 86400 * 12)] == [
         "0s",
         "0s",
@@ -231,10 +231,10 @@ def test_ages_and_spans_are_short() -> None:
         ("jsonpath={.a[?(@.b=='c')].d}=e=f", Value("{.a[?(@.b=='c')].d}", "e=f")),
     ],
 )
-def test_goals_are_read_as_kubectl_reads_them(text: str, goal: object) -> None:
+def test_wait_conditions_are_parsed_as_in_kubectl(text: str, goal: object) -> None:
     assert parse_goal(text) == goal
 
 
 @pytest.mark.parametrize("text", ["", "Running", "condition=", "condition=Ready=maybe", "jsonpath=", "jsonpath={.a"])
-def test_what_is_no_goal_is_a_usage_error(text: str) -> None:
+def test_an_invalid_wait_condition_is_a_usage_error(text: str) -> None:
     assert refusal(lambda: parse_goal(text))

@@ -1,4 +1,4 @@
-"""`rmctl config` and `rmctl open`: what they send, write and print."""
+"""`rmctl config` and `rmctl open`: requests, written files and output."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ def issued(**more: Any) -> Answer:
 
 
 def the_kubeconfig(text: str) -> dict[str, Any]:
-    found = YAML(typ="safe", pure=True).load(text)
-    assert isinstance(found, dict)
-    return found
+    config = YAML(typ="safe", pure=True).load(text)
+    assert isinstance(config, dict)
+    return config
 
 
-def test_a_token_is_printed_and_nothing_else(api: FakeApi, rmctl: Rmctl) -> None:
+def test_config_token_prints_only_the_token(api: FakeApi, rmctl: Rmctl) -> None:
     api.on(f"POST {USERS}", issued())
     assert rmctl("config", "token", "ana", "--role", "viewer", "--ttl", "2h") == (0, "t0ken\n", "")
     (sent,) = api.sent("POST", USERS)
@@ -41,19 +41,19 @@ def test_a_token_is_printed_and_nothing_else(api: FakeApi, rmctl: Rmctl) -> None
     assert json.loads(rmctl("config", "token", "ana", "--role", "viewer", "-o", "json").out)["token"] == "t0ken"
 
 
-def test_a_role_is_needed(rmctl: Rmctl) -> None:
+def test_config_token_requires_a_role(rmctl: Rmctl) -> None:
     ran = rmctl("config", "token", "ana")
     assert (ran.code, "--role" in ran.err) == (2, True)
 
 
-def test_a_refusal_is_exit_3(api: FakeApi, rmctl: Rmctl) -> None:
+def test_a_forbidden_request_exits_with_3(api: FakeApi, rmctl: Rmctl) -> None:
     text = 'operator "ben" may not issue tokens: this requires the role admin'
     api.on(f"POST {USERS}", status(403, "Forbidden", text))
     ran = rmctl("config", "token", "ana", "--role", "admin")
     assert (ran.code, ran.err) == (3, f"rmctl: error: (Forbidden) {text}\n")
 
 
-def test_a_certificate_goes_into_a_file_of_ones_own(api: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
+def test_a_certificate_is_written_to_a_new_private_file(api: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
     api.on(f"POST {USERS}", issued(certificate=PEM, key="KEY\n"))
     path = tmp_path / "ana.pem"
     assert rmctl("config", "certificate", "ana", "--role", "viewer", "--to", str(path)).code == 0
@@ -64,8 +64,8 @@ def test_a_certificate_goes_into_a_file_of_ones_own(api: FakeApi, rmctl: Rmctl, 
 
 
 def test_users_are_listed_and_revoked(api: FakeApi, rmctl: Rmctl) -> None:
-    one = {"name": "ana", "role": "viewer", "shows": "token", "createdAt": ago(0)}
-    api.on(f"GET {USERS}", Answer({"items": [one]}))
+    user = {"name": "ana", "role": "viewer", "shows": "token", "createdAt": ago(0)}
+    api.on(f"GET {USERS}", Answer({"items": [user]}))
     api.on(f"DELETE {USERS}/ana", Answer({"status": "Success"}))
     header, row = rmctl("config", "users").out.splitlines()
     assert header.split() == ["NAME", "ROLE", "CREDENTIAL", "AGE", "EXPIRES"]
@@ -86,10 +86,10 @@ def test_a_kubeconfig_has_all_that_kubectl_needs(api: FakeApi, rmctl: Rmctl, lis
     api.on(f"POST {USERS}", issued())
     if server.startswith("https"):
         api.on("GET server/authority", Answer({"pem": PEM, "sha256": "0"}))
-    found = the_kubeconfig(rmctl("-p", "blue", "config", "kubeconfig").out)
-    assert found["current-context"] == "rmctl"
-    assert found["contexts"][0]["context"] == {"cluster": "rmctl", "user": "kubectl", "namespace": "blue"}
-    cluster, user = found["clusters"][0]["cluster"], found["users"][0]["user"]
+    config = the_kubeconfig(rmctl("-p", "blue", "config", "kubeconfig").out)
+    assert config["current-context"] == "rmctl"
+    assert config["contexts"][0]["context"] == {"cluster": "rmctl", "user": "kubectl", "namespace": "blue"}
+    cluster, user = config["clusters"][0]["cluster"], config["users"][0]["user"]
     assert (cluster["server"], user) == (server, {"token": "t0ken"})
     if server.startswith("https"):
         assert base64.b64decode(cluster["certificate-authority-data"]).decode() == PEM
@@ -97,18 +97,18 @@ def test_a_kubeconfig_has_all_that_kubectl_needs(api: FakeApi, rmctl: Rmctl, lis
 
 
 @pytest.mark.parametrize("name", ["2026", "1e3", "no", "on", "null"])
-def test_names_in_a_kubeconfig_are_texts_for_every_reader(api: FakeApi, rmctl: Rmctl, name: str) -> None:
-    """kubectl reads YAML 1.1, in which `no` is a truth value."""
+def test_kubeconfig_names_are_strings_in_yaml_1_1(api: FakeApi, rmctl: Rmctl, name: str) -> None:
+    """kubectl parses YAML 1.1, in which `no` is a boolean."""
     api.on("GET server", Answer({"listeners": ["http://127.0.0.1:7077"]}))
     api.on(f"POST {USERS}", issued())
     reader = YAML(typ="safe", pure=True)
     reader.version = (1, 1)
-    found = reader.load(rmctl("-p", name, "config", "kubeconfig", "--name", name).out)
-    assert found["contexts"][0]["context"] == {"cluster": "rmctl", "user": name, "namespace": name}
-    assert found["users"][0]["name"] == name
+    config = reader.load(rmctl("-p", name, "config", "kubeconfig", "--name", name).out)
+    assert config["contexts"][0]["context"] == {"cluster": "rmctl", "user": name, "namespace": name}
+    assert config["users"][0]["name"] == name
 
 
-def test_a_second_kubeconfig_says_that_the_first_one_has_stopped_working(api: FakeApi, rmctl: Rmctl) -> None:
+def test_reissuing_a_kubeconfig_warns_that_the_old_token_is_revoked(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET server", Answer({"listeners": ["http://127.0.0.1:7077"]}))
     api.on(f"POST {USERS}", issued(replaced=False))
     assert "stopped working" not in rmctl("config", "kubeconfig").err
@@ -125,18 +125,20 @@ def test_a_second_kubeconfig_says_that_the_first_one_has_stopped_working(api: Fa
         ("https://0.0.0.0:7443", Address("http", "127.0.0.1", 7443), f"https://{os.uname().nodename}:7443"),
     ],
 )
-def test_a_kubeconfig_names_the_host_that_the_context_names(listener: str, called: Address, expected: str) -> None:
+def test_a_kubeconfig_uses_the_context_host_for_a_wildcard_listener(
+    listener: str, called: Address, expected: str
+) -> None:
     assert reachable_address(listener, called) == expected
 
 
-def test_without_a_listener_there_is_no_kubeconfig(api: FakeApi, rmctl: Rmctl) -> None:
+def test_a_kubeconfig_requires_a_tcp_listener(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET server", Answer({"listeners": ["unix:/x"]}))
     ran = rmctl("config", "kubeconfig")
     assert (ran.code, ran.out, "rmctl server --http" in ran.err) == (5, "", True)
     assert api.sent("POST", USERS) == []
 
 
-def test_contexts_are_kept_used_and_listed(rmctl: Rmctl, tmp_path: Path) -> None:
+def test_contexts_can_be_added_selected_listed_and_removed(rmctl: Rmctl, tmp_path: Path) -> None:
     (tmp_path / "token").write_text("s3cret\n")
     first = ("config", "add", "office", "--address", "https://manager.example:7443")
     ran = rmctl(*first, "--token-file", str(tmp_path / "token"), "--authority", "ca.pem")
@@ -153,7 +155,7 @@ def test_contexts_are_kept_used_and_listed(rmctl: Rmctl, tmp_path: Path) -> None
     rows = [line.split() for line in rmctl("config", "contexts").out.splitlines()[1:]]
     assert rows == [["*", "here", "unix:/run/x.sock", "blue"], ["office", "https://manager.example:7443", "-"]]
     listed = rmctl("config", "contexts", "-o", "json")
-    assert [(one["name"], one["current"]) for one in json.loads(listed.out)["items"]] == [
+    assert [(context["name"], context["current"]) for context in json.loads(listed.out)["items"]] == [
         ("here", True),
         ("office", False),
     ]
@@ -162,25 +164,27 @@ def test_contexts_are_kept_used_and_listed(rmctl: Rmctl, tmp_path: Path) -> None
     assert (rmctl("config", "use", "local").code, find_context(None)) == (0, Context())
     assert (rmctl("config", "use", "here").code, rmctl("config", "remove", "here").code) == (0, 0)
     assert (find_context(None), rmctl("config", "remove", "here").code) == (Context(), 2)
-    assert [one["name"] for one in json.loads(rmctl("config", "contexts", "-o", "json").out)["items"]] == ["office"]
+    assert [context["name"] for context in json.loads(rmctl("config", "contexts", "-o", "json").out)["items"]] == [
+        "office"
+    ]
     assert rmctl("config", "add", "x", "--address", "host:99999").code == 2
 
 
-def test_an_empty_token_file_is_no_token(rmctl: Rmctl, tmp_path: Path) -> None:
+def test_an_empty_token_file_is_rejected(rmctl: Rmctl, tmp_path: Path) -> None:
     (tmp_path / "token").write_text("\n")
     ran = rmctl("config", "add", "x", "--address", "h:1", "--token-file", str(tmp_path / "token"))
     assert (ran.code, ran.err) == (2, f"rmctl: error: --token-file {tmp_path / 'token'}: is empty\n")
     assert not Path(os.environ["RMCTL_CONFIG"]).exists()
 
 
-def test_open_refuses_what_names_no_page(api: FakeApi, rmctl: Rmctl) -> None:
+def test_open_rejects_an_invalid_target_or_port(api: FakeApi, rmctl: Rmctl) -> None:
     ran = rmctl("open", "bundle")
     assert (ran.code, "expected KIND/NAME" in ran.err) == (2, True)
     ran = rmctl("open", "--port", "99999")
     assert (ran.code, api.sent("POST", "tokens/pages")) == (2, [])
 
 
-def test_the_proxy_passes_on_pages_alone(api: FakeApi) -> None:
+def test_the_proxy_forwards_only_ui_requests(api: FakeApi) -> None:
     import threading
 
     import httpx
@@ -198,7 +202,7 @@ def test_the_proxy_passes_on_pages_alone(api: FakeApi) -> None:
         proxy.shutdown()
     assert (page.text, page.headers["set-cookie"], "x-other" in page.headers) == ("<p>page", "a=b", False)
     assert (codes, changed) == ([404, 404, 404, 404], [404, 501])
-    assert [one.path for one in api.requests] == ["/ui", "/ui/nowhere"]
+    assert [request.path for request in api.requests] == ["/ui", "/ui/nowhere"]
 
 
 def test_each_project_flag_limits_a_token(api: FakeApi, rmctl: Rmctl) -> None:

@@ -1,4 +1,4 @@
-"""What a debug bundle shows of a resource whose kind a file defines."""
+"""Redaction of custom resources in a debug bundle."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ def a_concealer() -> Redactor:
 CONDITIONS = [{"type": "Ready", "status": "True", "reason": "Fine", "message": "runs"}]
 
 
-def test_what_the_models_call_a_secret_is_taken_out_at_any_depth() -> None:
-    concealer = a_concealer()
+def test_secret_fields_are_redacted_at_any_depth() -> None:
+    redactor = a_concealer()
     spec = {
         "size": 2,
         "login": {"user": "ana", "pass_phrase": "one"},
@@ -49,7 +49,7 @@ def test_what_the_models_call_a_secret_is_taken_out_at_any_depth() -> None:
         "more": {"port": 1},
     }
     status = {"seen": "x", "session": "four", "conditions": CONDITIONS, "observedGeneration": 1}
-    assert concealer.redact({"kind": "gadget", "spec": spec, "status": status}) == {
+    assert redactor.redact({"kind": "gadget", "spec": spec, "status": status}) == {
         "kind": "gadget",
         "spec": {
             "size": 2,
@@ -60,18 +60,18 @@ def test_what_the_models_call_a_secret_is_taken_out_at_any_depth() -> None:
         },
         "status": {**status, "session": "***"},
     }
-    assert concealer.secrets == {"one", "two", "three", "four"}
+    assert redactor.secrets == {"one", "two", "three", "four"}
 
 
-def test_what_is_named_like_a_secret_or_what_no_model_tells_of_is_taken_out() -> None:
+def test_fields_with_secret_like_names_and_unknown_fields_are_redacted() -> None:
     spec = {"more": {"apiKey": "k", "tokens": ["t", 7], "port": 1}, "gone": {"left": "behind"}}
     assert a_concealer().redact({"spec": spec}) == {
         "spec": {"more": {"apiKey": "***", "tokens": ["***", "***"], "port": 1}, "gone": {"left": "***"}}
     }
 
 
-def test_where_nobody_can_say_what_the_fields_are_their_values_go() -> None:
-    shown = Redactor("gadget", None).redact(
+def test_all_values_are_redacted_without_a_schema() -> None:
+    redacted = Redactor("gadget", None).redact(
         {"spec": {"a": "b", "c": [1]}, "status": {"d": "e", "conditions": CONDITIONS}}
     )
-    assert shown == {"spec": {"a": "***", "c": ["***"]}, "status": {"d": "***", "conditions": CONDITIONS}}
+    assert redacted == {"spec": {"a": "***", "c": ["***"]}, "status": {"d": "***", "conditions": CONDITIONS}}

@@ -1,4 +1,4 @@
-"""`rmctl drain` and `rmctl evict` refuse a bad command line before they change anything."""
+"""`rmctl drain` and `rmctl evict` validate their arguments before they change anything."""
 
 from __future__ import annotations
 
@@ -52,11 +52,11 @@ def test_a_drain_sends_its_options(api: FakeApi, rmctl: Rmctl) -> None:
     }
 
 
-def test_a_strategy_for_a_job_that_is_not_there_changes_nothing(api: FakeApi, rmctl: Rmctl) -> None:
+def test_a_strategy_for_an_unknown_job_changes_nothing(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("POST nodes/drain", Answer({"jobs": []}))
     ran = rmctl("drain", "a", "--strategy", "ch/dc=overlap")
     assert (ran.code, ran.err.splitlines()[0]) == (2, 'rmctl: error: --strategy "ch/primary/dc=…": no such job on a')
-    assert [one.query for one in api.sent("POST", "nodes/drain")] == [{"dryRun": "All"}]
+    assert [request.query for request in api.sent("POST", "nodes/drain")] == [{"dryRun": "All"}]
 
 
 def test_an_eviction_without_a_terminal_needs_yes(api: FakeApi, rmctl: Rmctl) -> None:
@@ -69,4 +69,4 @@ def test_an_eviction_without_a_terminal_needs_yes(api: FakeApi, rmctl: Rmctl) ->
             "rmctl: error: evict ends jobs: without a terminal it requires --yes",
         ],
     )
-    assert [one.query for one in api.sent("POST", "nodes/drain")] == [{"dryRun": "All"}]
+    assert [request.query for request in api.sent("POST", "nodes/drain")] == [{"dryRun": "All"}]

@@ -1,4 +1,4 @@
-"""Files that a manifest names with `from`: their texts are sent."""
+"""Inlining the files that a manifest references with `from`."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ def loaded(folder: Path, source: str) -> Document:
         ("{text: a}", {"text": "a"}),
     ],
 )
-def test_the_text_takes_the_place_of_from(tmp_path: Path, source: str, given: object) -> None:
+def test_from_is_replaced_with_the_file_contents(tmp_path: Path, source: str, given: object) -> None:
     (tmp_path / "site.conf").write_text("é ${x}\n", encoding="utf-8")
     assert loaded(tmp_path, source) == {"conf/site.conf": given}
 
 
-def test_a_template_and_the_items_of_a_list_name_files_too(tmp_path: Path) -> None:
+def test_files_are_inlined_in_templates_and_list_items(tmp_path: Path) -> None:
     (tmp_path / "a").write_text("1", encoding="utf-8")
     template = '{"kind": "template", "metadata": {"name": "t"}, "spec": {"files": {"a": {"from": "a"}}}}'
     (tmp_path / "t.json").write_text(f'{{"kind": "List", "items": [{template}]}}', encoding="utf-8")
@@ -65,7 +65,7 @@ def test_a_template_and_the_items_of_a_list_name_files_too(tmp_path: Path) -> No
         ("{from: latin, text: a}", ": has both text and from; remove one of them"),
     ],
 )
-def test_a_file_that_cannot_be_sent_is_named_with_its_line(tmp_path: Path, source: str, line: str) -> None:
+def test_a_file_that_cannot_be_inlined_is_reported_with_its_line(tmp_path: Path, source: str, line: str) -> None:
     folder = tmp_path / "manifests"
     folder.mkdir()
     (tmp_path / "outside").write_text("private", encoding="utf-8")
@@ -76,5 +76,5 @@ def test_a_file_that_cannot_be_sent_is_named_with_its_line(tmp_path: Path, sourc
     with pytest.raises(BadManifest) as caught:
         loaded(folder, source)
     (problem,) = caught.value.lines()
-    place, _, words = problem.partition(": ")
-    assert (place.rpartition("/")[2][:12], words) == ("site.yaml:7:", f"spec.jobs[0].files.conf/site.conf{line}")
+    position, _, message = problem.partition(": ")
+    assert (position.rpartition("/")[2][:12], message) == ("site.yaml:7:", f"spec.jobs[0].files.conf/site.conf{line}")

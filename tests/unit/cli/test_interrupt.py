@@ -1,4 +1,4 @@
-"""`rmctl interrupt`: the request, the answer, and input that sends nothing."""
+"""`rmctl interrupt`: its request, output and input validation."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ NOTICE = an_object("interruption", "node-a", ("False", "Draining", "1 job left o
         (("--kind", "rebalance", "--reason", "rehearsal"), {"kind": "rebalance", "reason": "rehearsal"}),
     ],
 )
-def test_the_options_go_to_the_server(
+def test_the_options_are_sent_to_the_server(
     api: FakeApi, rmctl: Rmctl, words: tuple[str, ...], fields: dict[str, object]
 ) -> None:
     api.on(f"POST {PATH}", Answer({"items": [{"node": "node-a", "outcome": "created", "interruption": NOTICE}]}))
@@ -33,7 +33,7 @@ def test_the_options_go_to_the_server(
     assert sent.body == {"nodes": ["node-a"], "kind": "spot-interruption", **fields}
 
 
-def test_an_interruption_that_is_in_force_already_is_named_so_and_printed_on_demand(api: FakeApi, rmctl: Rmctl) -> None:
+def test_an_existing_interruption_is_reported_and_can_be_printed_as_json(api: FakeApi, rmctl: Rmctl) -> None:
     item = {"node": "node-a", "outcome": "unchanged", "interruption": NOTICE}
     api.on(f"POST {PATH}", Answer({"items": [item]}))
     assert rmctl("interrupt", "node-a").out == "node/node-a is interrupted already\n"
@@ -54,7 +54,9 @@ def test_an_interruption_that_is_in_force_already_is_named_so_and_printed_on_dem
         ),
     ],
 )
-def test_bad_input_is_refused_by_its_option(api: FakeApi, rmctl: Rmctl, words: tuple[str, ...], error: str) -> None:
+def test_invalid_input_is_rejected_with_the_option_name(
+    api: FakeApi, rmctl: Rmctl, words: tuple[str, ...], error: str
+) -> None:
     ran = rmctl("interrupt", "node-a", *words)
     assert (ran.code, ran.err.splitlines()[0]) == (2, f"rmctl: error: {error}")
     assert api.sent("POST", PATH) == []

@@ -1,4 +1,4 @@
-"""`logs -l` falls back to the labels of bundles, and lets the server select their jobs."""
+"""`logs -l` falls back to bundle labels and selects the bundles' jobs on the server."""
 
 from __future__ import annotations
 

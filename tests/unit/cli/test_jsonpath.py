@@ -1,4 +1,4 @@
-"""JSONPath the way kubectl takes it."""
+"""kubectl-compatible JSONPath."""
 
 from __future__ import annotations
 
@@ -38,15 +38,15 @@ POD = {
         ("{range .items[*]}{range .p[*]}<{@}>{end}{end}", "<1><2>"),
     ],
 )
-def test_an_expression_has_its_text(expression: str, text: str) -> None:
+def test_an_expression_renders_the_expected_text(expression: str, text: str) -> None:
     assert evaluate(expression, POD) == text
 
 
 @pytest.mark.parametrize("expression", ["{.a", "{.a[}", "{range .items[*]}x", "{end}", "{.a[?(@.b=]}", "{.a b}"])
-def test_what_cannot_be_read_is_a_usage_error(expression: str) -> None:
+def test_an_invalid_expression_is_a_usage_error(expression: str) -> None:
     with pytest.raises(UsageProblem, match="jsonpath: "):
         evaluate(expression, POD)
 
 
-def test_what_is_found_is_printed_safely() -> None:
+def test_control_characters_in_results_are_escaped() -> None:
     assert evaluate("{.a}", {"a": "\x1b[31m"}) == "\\x1b[31m"

@@ -1,4 +1,4 @@
-"""`rmctl logs` says on stderr where output is missing, and which attempts it left out."""
+"""`rmctl logs` reports missing output and omitted attempts on stderr."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ def missing(amount: str) -> str:
     return f"rmctl: warning: {amount} of output is missing here, {why}\n"
 
 
-def test_older_output_that_was_removed_is_named_in_one_line(api: FakeApi, rmctl: Rmctl) -> None:
+def test_output_lost_to_rotation_is_reported_in_one_line(api: FakeApi, rmctl: Rmctl) -> None:
     api.on(LOG, lambda request: Answer(f"{request.query['gapMark']} 3145728\nseven\n"))
     assert rmctl("logs", "hello/web", "--all") == Ran(0, "seven\n", missing("3.0 MiB"))
 
 
-def test_a_follower_learns_of_a_gap_and_gets_whole_lines_only(api: FakeApi, rmctl: Rmctl) -> None:
-    def answer(request: Request) -> Answer:
+def test_follow_reports_gaps_and_prints_only_complete_lines(api: FakeApi, rmctl: Rmctl) -> None:
+    def reply(request: Request) -> Answer:
         return Answer(f"one\ntw{request.query['gapMark']} 2048\nseven\n{request.query['gapMark']} 0\nnine\n")
 
-    api.on(LOG, answer)
+    api.on(LOG, reply)
     ran = rmctl("logs", "hello/web", "-f")
     assert (ran.code, ran.out) == (0, "one\nseven\nnine\n")
     assert ran.err == missing("2.0 KiB") + missing("some")
 
 
-def test_output_since_a_time_names_the_attempts_left_out(api: FakeApi, rmctl: Rmctl) -> None:
+def test_since_reports_that_earlier_attempts_are_omitted(api: FakeApi, rmctl: Rmctl) -> None:
     api.on(LOG, Answer("new\n", headers={"Rmctl-Log-Attempt": "3", "Rmctl-Log-Earlier": "true"}))
     line = "this is attempt 3 only; with the attempts before it: --all\n"
     assert rmctl("logs", "hello/web", "--since", "1d") == Ran(0, "new\n", line)
 
 
-def test_characters_and_gaps_survive_the_ends_of_blocks(api: FakeApi, rmctl: Rmctl) -> None:
+def test_multibyte_characters_and_gap_markers_survive_chunk_boundaries(api: FakeApi, rmctl: Rmctl) -> None:
     lines = "€" * 500_000 + "\n" + "größe\n" * 100_000
     api.on(LOG, lambda request: Answer(f"{lines}{request.query['gapMark']} 2048\n{lines}no newline"))
     ran = rmctl("logs", "hello/web", "--all")

@@ -1,4 +1,4 @@
-"""The server's log: lines for people, and listeners that can take nobody."""
+"""Server logging: the text format, library log records and rate-limited accept errors."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import structlog
 from rmctl.cli.server.logging import PAUSE_SECONDS, Faults, LibraryHandler, text
 
 
-def test_a_line_for_people_has_no_json_and_no_control_byte() -> None:
+def test_the_text_format_has_no_json_or_control_characters() -> None:
     entry: dict[str, Any] = {
         "kind": "pool",
         "project": "",
@@ -27,7 +27,7 @@ def test_a_line_for_people_has_no_json_and_no_control_byte() -> None:
     assert text(None, "error", entry).splitlines() == ["10:31:07 error x", "Traceback", "  boom"]
 
 
-def test_the_errors_of_libraries_are_entries_of_the_log() -> None:
+def test_library_log_records_are_forwarded_to_the_server_log() -> None:
     error = ValueError("broken")
     slow = {"msg": "slow %s", "args": ("disk",), "levelno": logging.WARNING}
     failed = {"msg": "Exception in ASGI application\n", "levelno": logging.ERROR, "exc_info": (ValueError, error, None)}
@@ -40,19 +40,19 @@ def test_the_errors_of_libraries_are_entries_of_the_log() -> None:
     ]
 
 
-def test_a_listener_without_descriptors_says_so_once_in_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_out_of_file_descriptor_errors_are_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [100.0]
     faults = Faults(lambda: now[0])
     loop = asyncio.new_event_loop()
     others: list[dict[str, Any]] = []
     monkeypatch.setattr(loop, "default_exception_handler", others.append)
     full = {"message": "accept", "exception": OSError(errno.EMFILE, "Too many open files")}
-    with structlog.testing.capture_logs() as told:
+    with structlog.testing.capture_logs() as logged:
         for _ in range(1000):
             faults(loop, full)
         now[0] += PAUSE_SECONDS
         faults(loop, full)
         faults(loop, {"message": "other"})
     loop.close()
-    assert [one["times"] for one in told] == [1, 1000]
+    assert [entry["times"] for entry in logged] == [1, 1000]
     assert others == [{"message": "other"}]

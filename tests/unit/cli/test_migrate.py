@@ -1,4 +1,4 @@
-"""`rmctl migrate` and `rmctl migration abort`: their requests, the lines that they print, and their exit codes."""
+"""`rmctl migrate` and `rmctl migration abort`: requests, output and exit codes."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ NO_ROOM = "no place: no node fits (3 nodes): 2 × fits: 1 of 3 vcpu free"
 
 @pytest.fixture
 def fleet(api: FakeApi) -> FakeApi:
-    """A job that runs, and a server that takes migrations."""
+    """A server that has one running job and accepts migrations."""
     api.lists("jobs", a_running_job(JOB, "node-a", 7))
     api.on("POST migrations", lambda request: Answer(request.body, 201))
     return api
 
 
 def goes_through(api: FakeApi, first: dict[str, Any], *later: dict[str, Any]) -> None:
-    """The list has the first state of the migration, a watch the later ones."""
+    """Serve the migration's first state from the list, and its later states from the watch."""
 
     def reply(request: Request) -> Answer:
         if "watch" in request.query:
-            return Answer(lines=tuple({"type": "MODIFIED", "object": one} for one in later))
+            return Answer(lines=tuple({"type": "MODIFIED", "object": state} for state in later))
         return Answer({"metadata": {"resourceVersion": "7"}, "items": [first]})
 
     api.on("GET migrations", reply)
@@ -38,7 +38,7 @@ def goes_through(api: FakeApi, first: dict[str, Any], *later: dict[str, Any]) ->
 
 
 def drawn(api: FakeApi) -> str:
-    """The name that the client has drawn."""
+    """Return the migration name that the client generated."""
     name: str = api.sent("POST", "migrations")[-1].body["metadata"]["name"]
     return name
 
@@ -47,7 +47,7 @@ def ends(api: FakeApi, *phases: str, **fields: Any) -> None:
     goes_through(api, a_migration(NAME, JOB, "pending"), a_migration(NAME, JOB, *phases, **fields))
 
 
-def test_each_phase_is_a_line_and_the_end_is_the_output(fleet: FakeApi, rmctl: Rmctl) -> None:
+def test_phases_are_printed_to_stderr_and_the_outcome_to_stdout(fleet: FakeApi, rmctl: Rmctl) -> None:
     goes_through(
         fleet,
         a_migration(NAME, JOB, *ORDER[:1]),
@@ -70,11 +70,11 @@ def test_each_phase_is_a_line_and_the_end_is_the_output(fleet: FakeApi, rmctl: R
     assert fleet.sent("POST", "migrations")[0].body["spec"] == spec
 
 
-def test_a_move_without_room_exits_with_6(fleet: FakeApi, rmctl: Rmctl) -> None:
-    late = a_migration(NAME, JOB, "pending", "placing", "aborted", reason=NO_ROOM)
-    placing = late["status"]["phases"][1]
+def test_a_migration_without_capacity_exits_with_6(fleet: FakeApi, rmctl: Rmctl) -> None:
+    timed_out = a_migration(NAME, JOB, "pending", "placing", "aborted", reason=NO_ROOM)
+    placing = timed_out["status"]["phases"][1]
     placing["endedAt"] = placing["deadline"]
-    goes_through(fleet, a_migration(NAME, JOB, "pending"), late)
+    goes_through(fleet, a_migration(NAME, JOB, "pending"), timed_out)
     ran = rmctl("migrate", JOB)
     assert ran.code == 6
     assert f"rmctl: error: job/{JOB} stays on node-a: {NO_ROOM}" in ran.err.splitlines()
@@ -92,7 +92,7 @@ def test_a_move_without_room_exits_with_6(fleet: FakeApi, rmctl: Rmctl) -> None:
         ((*ORDER[:-1], "lost"), "both instances ended", "is placed anew, since its move failed: both instances ended"),
     ],
 )
-def test_a_move_that_fails_exits_with_8_and_says_why(
+def test_a_failed_migration_prints_the_reason_and_exits_with_8(
     fleet: FakeApi, rmctl: Rmctl, phases: tuple[str, ...], reason: str, line: str
 ) -> None:
     ends(fleet, *phases, reason=reason)
@@ -102,19 +102,19 @@ def test_a_move_that_fails_exits_with_8_and_says_why(
     assert ran.err.splitlines()[-1].startswith("hint: rmctl why ")
 
 
-def test_a_refusal_names_the_flag(fleet: FakeApi, rmctl: Rmctl) -> None:
+def test_a_validation_error_names_the_flag(fleet: FakeApi, rmctl: Rmctl) -> None:
     causes = [{"field": "spec.targetNodeId", "message": 'no node "node-x"'}]
     fleet.on("POST migrations", status(422, "Invalid", "migration: …", causes=causes, hint="rmctl get nodes"))
     ran = rmctl("migrate", JOB, "--to", "node-x")
     assert (ran.code, ran.err) == (2, 'rmctl: error: --to: no node "node-x"\nhint: rmctl get nodes\n')
 
 
-def test_a_job_that_moves_already_is_refused(fleet: FakeApi, rmctl: Rmctl) -> None:
+def test_migrating_a_job_that_is_already_moving_exits_with_3(fleet: FakeApi, rmctl: Rmctl) -> None:
     fleet.on("POST migrations", status(409, "Conflict", "is already moved by migration/b81d07c4"))
     assert rmctl("migrate", JOB).code == 3
 
 
-def test_an_interrupt_leaves_the_move_alone_and_says_so(
+def test_ctrl_c_reports_that_the_migration_continues(
     fleet: FakeApi, rmctl: Rmctl, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted(*_: object) -> None:
@@ -128,7 +128,7 @@ def test_an_interrupt_leaves_the_move_alone_and_says_so(
 
 
 @pytest.mark.req("F305")
-def test_without_waiting_it_returns_at_once(fleet: FakeApi, rmctl: Rmctl) -> None:
+def test_migrate_returns_immediately_with_wait_false(fleet: FakeApi, rmctl: Rmctl) -> None:
     ran = rmctl("migrate", JOB, "--wait=false")
     name = drawn(fleet)
     assert re.fullmatch("[0-9a-f]{8}", name)
@@ -136,7 +136,7 @@ def test_without_waiting_it_returns_at_once(fleet: FakeApi, rmctl: Rmctl) -> Non
 
 
 @pytest.mark.parametrize("word", [NAME, f"migration/{NAME}", "hello/web", JOB])
-def test_an_abort_waits_for_the_answer(fleet: FakeApi, rmctl: Rmctl, word: str) -> None:
+def test_abort_waits_for_the_outcome(fleet: FakeApi, rmctl: Rmctl, word: str) -> None:
     fleet.lists("jobs", a_running_job(JOB, "node-a", 7, migration=NAME))
     ends(fleet, "pending", "placing", "aborted", reason="aborted: wrong job")
     fleet.on(f"PATCH migrations/{NAME}", Answer(a_migration(NAME, JOB, "pending")))
@@ -146,8 +146,8 @@ def test_an_abort_waits_for_the_answer(fleet: FakeApi, rmctl: Rmctl, word: str) 
     assert sent.body == {"spec": {"abort": {"reason": "wrong job"}}}
 
 
-def test_an_abort_that_comes_too_late_is_refused(fleet: FakeApi, rmctl: Rmctl) -> None:
-    """Before the request, and in the answer to it."""
+def test_an_abort_past_the_point_of_no_return_is_rejected(fleet: FakeApi, rmctl: Rmctl) -> None:
+    """The client detects this both before and after it sends the request."""
     fleet.on(f"PATCH migrations/{NAME}", Answer(a_migration(NAME, JOB, "pending")))
     ends(fleet, *ORDER[:4])
     assert rmctl("migration", "abort", NAME, "--reason", "x").code == 3
@@ -158,7 +158,7 @@ def test_an_abort_that_comes_too_late_is_refused(fleet: FakeApi, rmctl: Rmctl) -
     assert f"migration/{NAME} cannot be aborted" in ran.err
 
 
-def test_a_job_that_does_not_move_has_nothing_to_abort(fleet: FakeApi, rmctl: Rmctl) -> None:
+def test_abort_fails_for_a_job_that_is_not_moving(fleet: FakeApi, rmctl: Rmctl) -> None:
     ran = rmctl("migration", "abort", JOB, "--reason", "x")
     assert (ran.code, ran.err.splitlines()[0]) == (3, f"rmctl: error: (Conflict) job/{JOB} is not being moved")
 
@@ -177,5 +177,5 @@ def test_the_shell_completes_jobs_and_migrations(fleet: FakeApi, rmctl: Rmctl, l
     assert rmctl("complete", "--", line).out.split() == found
 
 
-def test_words_of_other_tools_lead_to_migrate(rmctl: Rmctl) -> None:
+def test_the_move_verb_suggests_migrate(rmctl: Rmctl) -> None:
     assert "`rmctl migrate JOB` moves a job to another node" in rmctl("move", JOB).err

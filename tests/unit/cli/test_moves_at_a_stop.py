@@ -1,4 +1,4 @@
-"""Moves that a person wants aborted before the server stops: it waits for the answers, and not for long."""
+"""Aborting migrations before the server stops, with a bounded wait for their outcomes."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ EVERY = f"{ROOT}/migrations"
 
 
 def a_move(name: str, abortable: str, **status: Any) -> dict[str, Any]:
-    answer = {"type": "Abortable", "status": abortable}
-    return {"metadata": {"name": name, "namespace": "default"}, "status": {"conditions": [answer], **status}}
+    condition = {"type": "Abortable", "status": abortable}
+    return {"metadata": {"name": name, "namespace": "default"}, "status": {"conditions": [condition], **status}}
 
 
 def listed(*moves: dict[str, Any]) -> Answer:
@@ -26,31 +26,31 @@ def listed(*moves: dict[str, Any]) -> Answer:
 
 @pytest.fixture
 def session(api: FakeApi) -> Iterator[Session]:
-    made = Session(split(["--server", api.address, "get"])[0])
-    yield made
-    made.client.close()
+    session = Session(split(["--server", api.address, "get"])[0])
+    yield session
+    session.client.close()
 
 
 @pytest.mark.req("F395")
-def test_without_a_move_there_is_nothing_to_wait_for(api: FakeApi, session: Session) -> None:
+def test_nothing_is_aborted_without_an_active_migration(api: FakeApi, session: Session) -> None:
     api.on(f"GET {EVERY}", listed(a_move("a", "False", outcome="done")))
     assert abort_all(session, "stops") == (0, 0)
-    assert {one.method for one in api.requests} == {"GET"}
+    assert {request.method for request in api.requests} == {"GET"}
     assert ABORT_SECONDS == 5.0
 
 
 @pytest.mark.req("F395")
-def test_a_move_that_does_not_answer_in_time_goes_on(api: FakeApi, session: Session) -> None:
+def test_a_migration_that_is_not_aborted_in_time_continues(api: FakeApi, session: Session) -> None:
     api.on(f"GET {EVERY}", listed(a_move("a", "True"), a_move("b", "True"), a_move("c", "False")))
     for name in "ab":
         api.on(f"PATCH migrations/{name}", Answer(a_move(name, "True")))
     assert abort_all(session, "stops", seconds=0.0) == (0, 3)
-    assert [one.body for one in api.sent("PATCH", "migrations/a")] == [{"spec": {"abort": {"reason": "stops"}}}]
+    assert [request.body for request in api.sent("PATCH", "migrations/a")] == [{"spec": {"abort": {"reason": "stops"}}}]
     assert api.sent("PATCH", "migrations/c") == []
 
 
-def test_it_waits_until_each_one_has_ended(api: FakeApi, session: Session) -> None:
-    moving, over = a_move("a", "True"), a_move("a", "False", outcome="aborted")
-    api.on(f"GET {EVERY}", listed(moving), listed(moving), listed(over))
+def test_abort_all_waits_until_every_migration_has_ended(api: FakeApi, session: Session) -> None:
+    moving, aborted = a_move("a", "True"), a_move("a", "False", outcome="aborted")
+    api.on(f"GET {EVERY}", listed(moving), listed(moving), listed(aborted))
     api.on("PATCH migrations/a", Answer(moving))
     assert abort_all(session, "stops") == (1, 0)

@@ -1,4 +1,4 @@
-"""What people read about moves: the tables, `describe`, and each line of `rmctl migrate`."""
+"""CLI output for migrations, drains and interruptions."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def fleet(api: FakeApi) -> FakeApi:
     return api
 
 
-def test_moves_in_the_tables_and_in_describe(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
+def test_get_and_describe_output_during_a_drain(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
     lines = (
         "get resources",
         "get resources --problems",
@@ -48,7 +48,7 @@ def test_moves_in_the_tables_and_in_describe(fleet: FakeApi, rmctl: Rmctl, golde
     golden("cli/moves.txt", "\n".join(f"$ rmctl {line}\n{rmctl(*line.split()).out}" for line in lines))
 
 
-def test_a_list_without_open_migrations_says_how_many_are_over(fleet: FakeApi, rmctl: Rmctl) -> None:
+def test_an_empty_migration_list_reports_how_many_have_finished(fleet: FakeApi, rmctl: Rmctl) -> None:
     fleet.lists("migrations", a_migration("b81d07c4", "news/primary/web", *ORDER))
     assert rmctl("get", "migrations").err == "no migrations in project default; --all shows 1 that is over\n"
     assert "migration/b81d07c4" in rmctl("get", "migration/b81d07c4").out
@@ -71,6 +71,6 @@ ENDED = [
 ]
 
 
-def test_every_end_of_a_move_in_one_line(golden: Golden) -> None:
-    lines = (f"{' | '.join(summarize(one, now=NOW))}\n{sentence(one, now=NOW)}\n" for one in ENDED)
+def test_each_outcome_has_a_one_line_summary(golden: Golden) -> None:
+    lines = (f"{' | '.join(summarize(resource, now=NOW))}\n{sentence(resource, now=NOW)}\n" for resource in ENDED)
     golden("cli/moves-that-ended.txt", "\n".join(lines))

@@ -1,4 +1,4 @@
-"""Lists over all projects, and the line about what one project leaves out."""
+"""Listing across projects with -A, and project-aware hints."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ JOBS = f"GET {ROOT}/jobs"
 
 
 def job_in(project: str, name: str, node: str, pid: int) -> dict[str, Any]:
-    found = a_running_job(name, node, pid)
-    found["metadata"]["namespace"] = project
-    return found
+    job = a_running_job(name, node, pid)
+    job["metadata"]["namespace"] = project
+    return job
 
 
 OWN = job_in("default", "hello/primary/web", "node-a", 10)
@@ -34,16 +34,16 @@ def an_event(project: str, name: str) -> dict[str, Any]:
 
 @pytest.fixture(autouse=True)
 def _fleet(api: FakeApi) -> None:
-    """Answers as the server does: every job without a project in the path, unless a selector excludes one."""
+    """Like the real server, return all jobs for a path without a project, unless a field selector excludes some."""
 
     def jobs(request: Request) -> Answer:
         own = [] if "metadata.namespace!=default" in request.query.get("fieldSelector", "") else [OWN]
         return Answer(presented(request, {"kind": "List", "items": [*own, *OTHERS]}))
 
     def recorded(request: Request) -> Answer:
-        found = [an_event("team-b", "hello.primary.web"), an_event("default", "hello.primary.web"), an_event("", "n")]
+        events = [an_event("team-b", "hello.primary.web"), an_event("default", "hello.primary.web"), an_event("", "n")]
         project = request.query.get("project")
-        return Answer({"items": [one for one in found if project is None or one["project"] in (project, "")]})
+        return Answer({"items": [event for event in events if project is None or event["project"] in (project, "")]})
 
     api.lists("jobs", OWN)
     api.lists("nodes", a_node("node-a", 1, 2))
@@ -55,7 +55,7 @@ def columns(text: str, *numbers: int) -> list[list[str]]:
     return [[line.split()[number] for number in numbers] for line in text.splitlines()]
 
 
-def test_jobs_of_all_projects_come_with_their_project(rmctl: Rmctl) -> None:
+def test_listing_all_projects_adds_a_project_column(rmctl: Rmctl) -> None:
     for option in ("-A", "--all-projects", "--all-namespaces"):
         assert columns(rmctl("get", "jobs", option).out, 0, 1) == [
             ["PROJECT", "NAME"],
@@ -69,7 +69,7 @@ def test_cluster_wide_kinds_get_no_empty_column(rmctl: Rmctl) -> None:
     assert rmctl("get", "nodes", "-A").out == rmctl("get", "nodes").out
 
 
-def test_top_and_events_take_all_projects_too(rmctl: Rmctl) -> None:
+def test_top_and_events_support_all_projects(rmctl: Rmctl) -> None:
     assert columns(rmctl("top", "jobs", "-A").out, 0, 1) == [
         ["PROJECT", "NAME"],
         ["team-c", "app/primary/web"],
@@ -83,7 +83,7 @@ def test_top_and_events_take_all_projects_too(rmctl: Rmctl) -> None:
     ]
 
 
-def test_effects_and_the_queue_take_all_projects_too(api: FakeApi, rmctl: Rmctl) -> None:
+def test_effects_and_the_queue_support_all_projects(api: FakeApi, rmctl: Rmctl) -> None:
     effect = {"owner": {"kind": "bundle", "name": "x", "project": "team-b"}, "kind": "StartJob"}
     entry = {"kind": "bundle", "name": "x", "project": "team-b"}
     api.on("GET effects", Answer({"items": [effect]}))
@@ -94,22 +94,22 @@ def test_effects_and_the_queue_take_all_projects_too(api: FakeApi, rmctl: Rmctl)
 
 
 @pytest.mark.parametrize("words", ["get job hello/web -A", "events -A --for job/hello/web", "get runs job/a/b -A"])
-def test_a_name_is_in_one_project(rmctl: Rmctl, words: str) -> None:
+def test_all_projects_cannot_be_combined_with_a_name(rmctl: Rmctl, words: str) -> None:
     error = "rmctl: error: -A cannot be combined with a name\nhint: -n PROJECT names the project of a resource\n"
     assert rmctl(*words.split()) == Ran(2, "", error)
 
 
 @pytest.mark.parametrize("words", ["get jobs", "get jobs --problems", "top jobs", "events", "get jobs -A", "get nodes"])
-def test_a_person_sees_that_other_projects_have_more(api: FakeApi, words: str) -> None:
-    """One more event, two more jobs, and none that has problems."""
+def test_terminal_output_counts_matches_in_other_projects(api: FakeApi, words: str) -> None:
+    """The other projects have one event and two jobs, and neither job has problems."""
     left_out = {"get jobs": "2 more", "top jobs": "2 more", "events": "1 more"}
     *_, last, _blank, code = at_terminal(api, *words.split()).splitlines()
     assert code.startswith("code 0")
     assert (last == f"{left_out.get(words)} in other projects: -A") == (words in left_out)
 
 
-def test_a_next_step_goes_to_the_project_of_the_call(api: FakeApi, rmctl: Rmctl) -> None:
-    """Pasted without it, the command would find another resource of that name, or none."""
+def test_a_suggested_command_includes_the_requested_project(api: FakeApi, rmctl: Rmctl) -> None:
+    """Without the project, the pasted command would find a different resource with that name, or none."""
     path = f"{ROOT}/namespaces/team-b/jobs/hello.primary.web"
     api.on(f"PATCH {path}", Answer(OTHERS[0]))
     start = ("start", "hello/web", "-n", "team-b")
@@ -123,7 +123,7 @@ def test_a_next_step_goes_to_the_project_of_the_call(api: FakeApi, rmctl: Rmctl)
     ]
 
 
-def test_a_next_step_goes_to_the_project_that_a_file_names(api: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
+def test_a_suggested_command_includes_the_manifests_project(api: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
     file = tmp_path / "x.json"
     file.write_text('{"kind": "bundle", "metadata": {"name": "x", "namespace": "team-b"}}', encoding="utf-8")
     items = [{"kind": "bundle", "name": "x", "project": project, "outcome": "created"} for project in ("team-b", "c")]
@@ -132,7 +132,7 @@ def test_a_next_step_goes_to_the_project_that_a_file_names(api: FakeApi, rmctl: 
     assert rmctl("apply", "-f", str(file)).err == "Next: rmctl get resources -A\n"
 
 
-def test_a_context_is_named_only_if_the_call_did(
+def test_a_suggested_command_includes_the_context_only_if_it_was_explicit(
     api: FakeApi, rmctl: Rmctl, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     contexts = tmp_path / "contexts.toml"

@@ -1,4 +1,4 @@
-"""The bundle that `rmctl run` makes of its options, and the output that it prints."""
+"""`rmctl run`: the bundle that it builds from its options, and its output."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def bundle_of(api: FakeApi, rmctl: Rmctl, *words: str) -> dict[str, Any]:
     return api.sent("POST", "namespaces/default/bundles")[-1].body["spec"]
 
 
-def test_an_image_may_have_a_command_of_its_own(api: FakeApi, rmctl: Rmctl) -> None:
+def test_the_command_is_optional_with_an_image(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("pools", a_pool())
     spec = bundle_of(api, rmctl, "--image", "shop/migrate:3")
     fixed = {"jobName": "run", "runToCompletion": True, "log": {"keepMiB": 2048}, "requirements": NEEDS}
@@ -37,14 +37,14 @@ def test_gpus_and_cores_become_requirements(api: FakeApi, rmctl: Rmctl) -> None:
     assert job["requirements"] == {**NEEDS, "requiredCores": 4, "devices": [{"class": "gpu", "count": 2}]}
 
 
-def test_a_node_names_its_pool(api: FakeApi, rmctl: Rmctl) -> None:
+def test_the_pool_is_inferred_from_the_node(api: FakeApi, rmctl: Rmctl) -> None:
     node = a_node("db1", 1, 1)
     api.on("GET nodes/db1", Answer({**node, "spec": {**node["spec"], "pool": "databases"}}))
     spec = bundle_of(api, rmctl, "--node", "db1", "--", "df")
     assert (spec["pool"], spec["jobs"][0]["node"]) == ("databases", "db1")
 
 
-def test_something_has_to_run(rmctl: Rmctl) -> None:
+def test_a_command_or_an_image_is_required(rmctl: Rmctl) -> None:
     ran = rmctl("run", "--node", "db1")
     assert (ran.code, ran.err) == (2, "rmctl: error: a command is required: rmctl run -- COMMAND [ARGUMENT]...\n")
 
@@ -65,12 +65,12 @@ def test_arguments_arrive_as_typed_except_for_addresses(api: FakeApi, rmctl: Rmc
 
 
 def output(text: str, **headers: str) -> Reply:
-    """Output in which GAP stands for the word that the client chose."""
+    """Reply with log output, replacing GAP with the client's gap marker."""
 
-    def answer(request: Request) -> Answer:
+    def reply(request: Request) -> Answer:
         return Answer(text.replace("GAP", request.query["gapMark"]), headers=headers)
 
-    return answer
+    return reply
 
 
 def run_to_end(api: FakeApi, rmctl: Rmctl, code: int | None, *replies: Reply, **last_exit: Any) -> Ran:
@@ -83,7 +83,7 @@ def run_to_end(api: FakeApi, rmctl: Rmctl, code: int | None, *replies: Reply, **
 
 
 @pytest.mark.parametrize("code", [0, 3])
-def test_lost_output_is_an_error_that_says_how_much(api: FakeApi, rmctl: Rmctl, code: int) -> None:
+def test_lost_output_is_reported_with_its_size(api: FakeApi, rmctl: Rmctl, code: int) -> None:
     ran = run_to_end(api, rmctl, code, output("one\ntwGAP 3145728\nnine\nGAP 1048576\nten\n"))
     lost = "4.0 MiB of the command's output was lost: the node removed it before it was read\n"
     assert (ran.code, ran.out) == (code or 1, "one\nnine\nten\n")
@@ -91,19 +91,19 @@ def test_lost_output_is_an_error_that_says_how_much(api: FakeApi, rmctl: Rmctl, 
     assert ("hint: let the command write a file" in ran.err) == (code == 0)
 
 
-def test_output_of_an_unknown_place_is_not_printed(api: FakeApi, rmctl: Rmctl) -> None:
-    """The node is away at first, and the server has only the end of the output. Then the node returns all of it."""
-    end = output("9\n", **{"Rmctl-Log-Stored": "db1", "Rmctl-Log-Truncated": "true"})
-    away = output("1\n2\nGAP 0\n8\n", **{"Rmctl-Log-Stored": "db1"})
-    assert run_to_end(api, rmctl, 0, end, away, output("1\n2\n3\n9\n")) == Ran(0, "1\n2\n3\n9\n", "")
+def test_output_at_an_unknown_offset_is_not_printed(api: FakeApi, rmctl: Rmctl) -> None:
+    """While the node is unreachable, the server has only the log tail. The node later returns the full output."""
+    tail = output("9\n", **{"Rmctl-Log-Stored": "db1", "Rmctl-Log-Truncated": "true"})
+    with_gap = output("1\n2\nGAP 0\n8\n", **{"Rmctl-Log-Stored": "db1"})
+    assert run_to_end(api, rmctl, 0, tail, with_gap, output("1\n2\n3\n9\n")) == Ran(0, "1\n2\n3\n9\n", "")
 
 
-def test_the_stored_end_is_printed_if_the_node_never_returns_the_output(
+def test_the_stored_tail_is_printed_if_the_node_never_returns_the_output(
     api: FakeApi, rmctl: Rmctl, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rmctl.cli.commands.run.OUTPUT_SECONDS", 0.0)
-    end = output("7\n98\n99\n", **{"Rmctl-Log-Stored": "db1", "Rmctl-Log-Truncated": "true"})
-    ran = run_to_end(api, rmctl, 0, end)
+    tail = output("7\n98\n99\n", **{"Rmctl-Log-Stored": "db1", "Rmctl-Log-Truncated": "true"})
+    ran = run_to_end(api, rmctl, 0, tail)
     assert (ran.code, ran.out) == (1, "98\n99\n")
     assert ran.err.startswith("rmctl: error: the beginning of the command's output was lost: db1 did not return it\n")
 

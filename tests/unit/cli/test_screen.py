@@ -1,4 +1,4 @@
-"""Drawing with rich: only for a person at a terminal, and users' text stays text."""
+"""Rich output is used only on a terminal, and user-supplied text is never treated as markup."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MARKUP = "[red]not a colour[/red] :smile: [link=x]y[/]"
         ("wait pool/local -o json", {}, False),
     ],
 )
-def test_only_a_person_at_a_terminal_gets_drawings(
+def test_rich_is_used_only_for_human_readable_output_on_a_colour_terminal(
     api: FakeApi, words: str, environment: dict[str, str], drawn: bool
 ) -> None:
     api.lists("pools", *the_demo()["pools"])
@@ -38,19 +38,19 @@ def test_only_a_person_at_a_terminal_gets_drawings(
     assert ("\x1b" in text) == drawn
 
 
-def test_text_of_users_is_not_markup(api: FakeApi) -> None:
+def test_tables_do_not_interpret_user_text_as_markup(api: FakeApi) -> None:
     api.lists("pools", an_object("pool", "local", ("False", "Broken", MARKUP)))
     assert MARKUP in at_terminal(api, "get", "pools")
 
 
-def test_progress_shows_text_of_users_as_text(api: FakeApi) -> None:
+def test_progress_does_not_interpret_user_text_as_markup(api: FakeApi) -> None:
     api.lists("pools", an_object("pool", "local", ("False", "Broken", MARKUP)))
     text = at_terminal(api, "wait", "pool/local", "--timeout", "300ms")
     assert f"Broken: {MARKUP}" in text
     assert "code 7" in text
 
 
-def test_progress_in_a_narrow_terminal_keeps_the_names_whole(api: FakeApi) -> None:
+def test_progress_in_a_narrow_terminal_does_not_truncate_names(api: FakeApi) -> None:
     api.lists("pools", an_object("pool", "local", ("False", "Broken", "no node has room for this job at all")))
     text = re.sub(
         r"\x1b\[[0-9;?]*[a-zA-Z]", "", at_terminal(api, "wait", "pool/local", "--timeout", "300ms", COLUMNS="40")
@@ -59,7 +59,7 @@ def test_progress_in_a_narrow_terminal_keeps_the_names_whole(api: FakeApi) -> No
 
 
 @pytest.mark.parametrize(("width", "lines"), [(80, 2), (40, 3), (30, 4)])
-def test_a_detail_is_wrapped_and_never_cut_if_a_resource_is_not_ready(
+def test_the_detail_of_an_unready_resource_is_wrapped_and_not_truncated(
     width: int, lines: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COLUMNS", str(width))
@@ -70,7 +70,7 @@ def test_a_detail_is_wrapped_and_never_cut_if_a_resource_is_not_ready(
     assert len(printed.splitlines()) == lines
 
 
-def test_progress_off_a_terminal_is_a_line_for_each_new_state(capsys: pytest.CaptureFixture[str]) -> None:
+def test_progress_without_a_terminal_prints_one_line_per_state_change(capsys: pytest.CaptureFixture[str]) -> None:
     with open_progress() as progress:
         for state in ("waits", "waits", "runs"):
             progress.update("job/a", state)

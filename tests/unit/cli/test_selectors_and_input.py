@@ -1,4 +1,4 @@
-"""Selectors of `delete` and `logs`, manifests without documents, keys in errors, and the encoding of output."""
+"""Selectors for `delete` and `logs`, empty manifests, custom resource keys in errors, and output encoding."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ KEY = "acme/site#12"
 
 
 def test_delete_takes_a_selector(api: FakeApi, rmctl: Rmctl) -> None:
-    """Someone else deletes `c` meanwhile."""
+    """Another client deletes `c` concurrently."""
     api.lists("bundles", *(a_bundle(name, READY) for name in "bac"))
     for name in "ab":
         api.on(f"DELETE bundles/{name}", Answer({}))
@@ -46,13 +46,13 @@ def test_a_selector_that_matches_nothing_is_not_an_error(api: FakeApi, rmctl: Rm
         (["logs"], "either JOB or -l SELECTOR is required"),
     ],
 )
-def test_a_doubtful_selection_sends_nothing(api: FakeApi, rmctl: Rmctl, words: list[str], problem: str) -> None:
+def test_an_ambiguous_selection_sends_nothing(api: FakeApi, rmctl: Rmctl, words: list[str], problem: str) -> None:
     ran = rmctl(*words)
     assert (ran.code, ran.err.startswith(f"rmctl: error: {problem}"), api.requests) == (2, True, [])
 
 
 @pytest.mark.parametrize("flags", [[], ["-f"], ["--since", "1h"]])
-def test_logs_of_selected_jobs_have_their_names(api: FakeApi, rmctl: Rmctl, flags: list[str]) -> None:
+def test_logs_with_a_selector_prefixes_each_line_with_its_job(api: FakeApi, rmctl: Rmctl, flags: list[str]) -> None:
     api.lists("jobs", a_job("a/primary/web", READY), a_job("b/primary/web", READY), a_job("b/backup/web", READY))
     api.on("GET jobs/a.primary.web/log", Answer("one\ntwo\n"))
     api.on("GET jobs/b.primary.web/log", Answer("no newline"))
@@ -61,7 +61,7 @@ def test_logs_of_selected_jobs_have_their_names(api: FakeApi, rmctl: Rmctl, flag
     assert (ran.code, sorted(ran.out.splitlines(keepends=True)), ran.err) == (0, lines, "")
 
 
-def test_logs_say_if_since_was_not_applied(api: FakeApi, rmctl: Rmctl) -> None:
+def test_logs_warns_if_since_was_not_applied(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET jobs/a.primary.web/log", Answer("one\n", headers={"Rmctl-Log-Untimed": "true"}))
     assert rmctl("logs", "a/web", "--since", "5s").err.startswith("rmctl: warning: --since was not applied")
 
@@ -75,21 +75,21 @@ def test_scale_points_to_count(rmctl: Rmctl) -> None:
     assert "hint: `count`" in rmctl("scale", "bundle/a").err
 
 
-def test_files_without_documents_are_skipped_unless_all_are(tmp_path: Path) -> None:
+def test_empty_files_are_skipped_unless_all_files_are_empty(tmp_path: Path) -> None:
     for name, text in {"a.yaml": "# kind: bundle\n", "b.yaml": "---\n# Source: b\n---\n", "c.json": ""}.items():
         (tmp_path / name).write_text(text)
-    with pytest.raises(BadManifest) as refused:
+    with pytest.raises(BadManifest) as raised:
         load([str(tmp_path)])
-    assert refused.value.lines() == [f"{tmp_path}: empty manifest"]
+    assert raised.value.lines() == [f"{tmp_path}: empty manifest"]
     (tmp_path / "d.yaml").write_text("kind: pool\nmetadata: {name: local}\n")
     assert [manifest.name for manifest in load([str(tmp_path)])] == ["local"]
 
 
 def test_errors_name_a_custom_resource_by_its_key(api: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
     api.on("GET /apis/rmctl/v1", all_kinds({"name": "notes", "singularName": "note"}))
-    refusal = status(422, "Invalid", f'note "{wire_of(KEY)}": no definition')
-    api.on("POST batch", refusal)
-    api.on(f"GET namespaces/default/notes/{wire_of(KEY)}", refusal)
+    rejection = status(422, "Invalid", f'note "{wire_of(KEY)}": no definition')
+    api.on("POST batch", rejection)
+    api.on(f"GET namespaces/default/notes/{wire_of(KEY)}", rejection)
     (tmp_path / "note.yaml").write_text(f"kind: note\nmetadata: {{name: '{KEY}'}}\n")
     errors = {
         rmctl("get", "note", KEY).err,
@@ -100,7 +100,7 @@ def test_errors_name_a_custom_resource_by_its_key(api: FakeApi, rmctl: Rmctl, tm
 
 
 @pytest.mark.parametrize("form", ["yaml", "json", "jsonpath={.metadata.annotations.owner}"])
-def test_output_for_programs_is_utf8_in_any_locale(api: FakeApi, form: str) -> None:
+def test_machine_readable_output_is_utf8_in_any_locale(api: FakeApi, form: str) -> None:
     bundle = a_bundle("a", READY)
     bundle["metadata"]["annotations"] = {"owner": "Zoë 日"}
     api.lists("bundles", bundle)

@@ -1,4 +1,4 @@
-"""What the server's settings do: the log, and placement as every pool has it."""
+"""Server settings: placement defaults, the log level and node services."""
 
 from __future__ import annotations
 
@@ -21,28 +21,28 @@ from tests.support.builders import a_pool
 RACKS = Plugin("racks", scorers=(Scorer("rack-a", lambda request, node: 1, weight=0.5),))
 
 
-def placement(**own: object) -> ServerSettings:
-    return ServerSettings(data="data", placement=Placement(**own))
+def placement(**fields: object) -> ServerSettings:
+    return ServerSettings(data="data", placement=Placement(**fields))
 
 
 @pytest.mark.req("P12", "P102", "P103")
-def test_what_the_server_sets_is_part_of_every_pools_policy() -> None:
-    sets = scheduling(placement(weights={"spread": 0.75}, top_n=2, max_attempts=5), [RACKS])
-    policy = policy_of(PoolSpec.model_validate(a_pool(ranking="weighted")), sets)
+def test_server_placement_settings_apply_to_every_pools_policy() -> None:
+    defaults = scheduling(placement(weights={"spread": 0.75}, top_n=2, max_attempts=5), [RACKS])
+    policy = policy_of(PoolSpec.model_validate(a_pool(ranking="weighted")), defaults)
     assert policy.ranking.levels == ((("packing", 1000), ("topology", 1000), ("spread", 750), ("rack-a", 500)),)
-    assert (policy.ranking.top_n, [plugin.id for plugin in policy.plugins], sets.max_attempts) == (2, ["racks"], 5)
+    assert (policy.ranking.top_n, [plugin.id for plugin in policy.plugins], defaults.max_attempts) == (2, ["racks"], 5)
     plain = policy_of(PoolSpec.model_validate(a_pool(ranking="weighted")), scheduling(placement()))
     assert (plain.ranking, plain.ranking.top_n) == (WEIGHTED, 5)
 
 
-def test_a_weight_of_what_is_not_there_is_refused() -> None:
+def test_a_weight_for_an_unknown_scorer_is_rejected() -> None:
     with pytest.raises(Invalid, match=r'settings.placement.weights: "rack" is not one of resilience, booted'):
         scheduling(placement(weights={"rack": 1}))
 
 
 @pytest.mark.parametrize(("level", "events"), [("info", ["b"]), ("debug", ["a", "b"])])
-def test_the_level_decides_about_routine_lines(level: Level, events: list[str]) -> None:
-    """In a process of its own, since the configuration is that of the whole process."""
+def test_the_log_level_filters_debug_entries(level: Level, events: list[str]) -> None:
+    """Runs in a subprocess because the logging configuration is process-wide."""
     script = (
         "import sys, structlog; from rmctl.cli.server.logging import configure; configure('json', sys.argv[1]); "
         "log = structlog.get_logger(); log.debug('a'); log.info('b')"
@@ -67,7 +67,7 @@ def with_settings(folder: Path, text: str) -> ServerSettings:
 
 
 @pytest.mark.req("F39")
-def test_node_services_are_listed_by_name_or_not_at_all(tmp_path: Path) -> None:
+def test_node_services_are_read_from_the_settings_file(tmp_path: Path) -> None:
     assert with_settings(tmp_path, "nodeServices = []").node_services == ()
     (ship,) = with_settings(tmp_path, f"experimental.nodeServices = true\n{SHIP}").node_services
     assert (ship.name, ship.job.command) == ("ship", ("ship",))
@@ -75,18 +75,18 @@ def test_node_services_are_listed_by_name_or_not_at_all(tmp_path: Path) -> None:
 
 @pytest.mark.req("F38", "F48")
 @pytest.mark.parametrize("first", ["", "experimental.nodeServices = false\n"])
-def test_node_services_need_their_experiment(tmp_path: Path, first: str) -> None:
-    """It is reported beside all other errors."""
-    with pytest.raises(Invalid) as refused:
+def test_node_services_require_the_experimental_flag(tmp_path: Path, first: str) -> None:
+    """The error is reported together with any other settings errors."""
+    with pytest.raises(Invalid) as raised:
         with_settings(tmp_path, f"effectWorkers = 0\n{first}{SHIP}")
-    assert [str(error) for error in refused.value.errors] == [
+    assert [str(error) for error in raised.value.errors] == [
         "settings.effectWorkers: must be >= 1, got 0",
         NOT_ENABLED,
     ]
-    assert refused.value.errors[1].code == "experimentalNotEnabled"
+    assert raised.value.errors[1].code == "experimentalNotEnabled"
 
 
 @pytest.mark.req("F37")
-def test_listed_node_services_are_eager(tmp_path: Path) -> None:
+def test_node_services_in_the_settings_must_be_eager(tmp_path: Path) -> None:
     with pytest.raises(Invalid, match=r'settings.nodeServices\[0\].lifecycle: "lazy" is not one of eager'):
         with_settings(tmp_path, f'experimental.nodeServices = true\n{SHIP}lifecycle = "lazy"\n')

@@ -1,4 +1,4 @@
-"""The verbs that kubectl's users look for: what they send, what they print, and how they end."""
+"""The smaller kubectl-style commands: their requests, output and exit codes."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ MERGE = "application/merge-patch+json"
 
 
 def kept(**metadata: Any) -> dict[str, Any]:
-    """A node as it stands before a label is set."""
-    found = a_node("node-a", 1, 2)
-    found["metadata"] |= metadata
-    return found
+    """Return node-a as stored before the patch."""
+    node = a_node("node-a", 1, 2)
+    node["metadata"] |= metadata
+    return node
 
 
 # label, annotate, patch
 
 
-def test_a_label_is_set_with_the_version_it_was_looked_at_in(api: FakeApi, rmctl: Rmctl) -> None:
+def test_label_sends_the_observed_resource_version(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET nodes/node-a", Answer(kept()))
     api.on("PATCH nodes/node-a", Answer(kept()))
     ran = rmctl("label", "node/node-a", "disk=ssd", "old-")
@@ -44,11 +44,11 @@ def test_a_label_is_set_with_the_version_it_was_looked_at_in(api: FakeApi, rmctl
     assert (sent.content_type, sent.query) == (MERGE, {"fieldManager": "rmctl-verbs"})
 
 
-def test_another_value_is_not_lost_unasked(api: FakeApi, rmctl: Rmctl) -> None:
+def test_changing_an_existing_label_requires_overwrite(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET nodes/node-a", Answer(kept(labels={"disk": "hdd"})))
     api.on("PATCH nodes/node-a", Answer(kept()))
-    refused = rmctl("label", "node", "node-a", "disk=ssd")
-    assert refused == Ran(
+    rejected = rmctl("label", "node", "node-a", "disk=ssd")
+    assert rejected == Ran(
         3, "", 'rmctl: error: (Conflict) node/node-a: label disk is already "hdd"\nhint: --overwrite replaces it\n'
     )
     assert rmctl("label", "node", "node-a", "disk=ssd", "--overwrite").code == 0
@@ -56,7 +56,7 @@ def test_another_value_is_not_lost_unasked(api: FakeApi, rmctl: Rmctl) -> None:
     assert sent.body == {"metadata": {"labels": {"disk": "ssd"}}}
 
 
-def test_a_selector_names_many(api: FakeApi, rmctl: Rmctl) -> None:
+def test_annotate_applies_to_every_resource_that_matches_a_selector(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("nodes", a_node("node-a", 1, 1), a_node("node-b", 1, 1))
     for name in ("node-a", "node-b"):
         api.on(f"PATCH nodes/{name}", Answer(kept()))
@@ -74,7 +74,7 @@ def test_a_selector_names_many(api: FakeApi, rmctl: Rmctl) -> None:
         (("node/a", "a=b", "a-"), '"a" is given twice'),
     ],
 )
-def test_a_label_that_cannot_be_meant_is_refused(rmctl: Rmctl, words: tuple[str, ...], line: str) -> None:
+def test_invalid_label_arguments_are_rejected(rmctl: Rmctl, words: tuple[str, ...], line: str) -> None:
     ran = rmctl("label", *words)
     assert (ran.code, ran.err.splitlines()[0]) == (2, f"rmctl: error: {line}")
 
@@ -93,7 +93,7 @@ def test_a_label_that_cannot_be_meant_is_refused(rmctl: Rmctl, words: tuple[str,
         ),
     ],
 )
-def test_a_patch_goes_as_it_was_given(api: FakeApi, rmctl: Rmctl, type_: str, text: str, body: Any, media: str) -> None:
+def test_a_patch_is_sent_unchanged(api: FakeApi, rmctl: Rmctl, type_: str, text: str, body: Any, media: str) -> None:
     api.on("PATCH bundles/hello", Answer(an_object("bundle", "hello", ("True", "AllRunning"))))
     ran = rmctl("patch", "bundle/hello", "--type", type_, "--patch", text)
     assert (ran.code, ran.out) == (0, "bundle/hello patched\n")
@@ -102,7 +102,7 @@ def test_a_patch_goes_as_it_was_given(api: FakeApi, rmctl: Rmctl, type_: str, te
 
 
 @pytest.mark.parametrize("words", [("label", "x-"), ("annotate", "x-"), ("patch", "--patch", "{}")])
-def test_a_write_that_changes_nothing_says_so(api: FakeApi, rmctl: Rmctl, words: tuple[str, ...]) -> None:
+def test_a_no_op_write_prints_unchanged(api: FakeApi, rmctl: Rmctl, words: tuple[str, ...]) -> None:
     hello = an_object("bundle", "hello", ("True", "AllRunning"))
     api.on("GET bundles/hello", Answer(hello))
     api.on("PATCH bundles/hello", Answer(hello, headers={"Rmctl-Outcome": "unchanged"}))
@@ -120,7 +120,7 @@ def test_a_write_that_changes_nothing_says_so(api: FakeApi, rmctl: Rmctl, words:
         (("--patch-file", "/nosuch"), "/nosuch: no such file"),
     ],
 )
-def test_a_patch_that_cannot_be_read_is_refused(rmctl: Rmctl, words: tuple[str, ...], line: str) -> None:
+def test_an_invalid_patch_is_rejected(rmctl: Rmctl, words: tuple[str, ...], line: str) -> None:
     ran = rmctl("patch", "bundle/hello", *words)
     assert (ran.code, ran.err.splitlines()[0]) == (2, f"rmctl: error: {line}")
 
@@ -130,7 +130,7 @@ def test_a_patch_that_cannot_be_read_is_refused(rmctl: Rmctl, words: tuple[str, 
 
 @pytest.fixture
 def editor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], Path]:
-    """A shell script as the editor; what it was given is kept in a file, one call after another."""
+    """Install a shell script as the editor. Each invocation appends its input to the returned file."""
 
     def install(script: str) -> Path:
         path, seen = tmp_path / "editor.sh", tmp_path / "seen"
@@ -148,9 +148,7 @@ def a_spec(**fields: Any) -> dict[str, Any]:
     return an_object("bundle", "hello", ("True", "AllRunning"), spec={"pool": "default", "priority": 1, **fields})
 
 
-def test_what_an_editor_changed_is_sent_as_the_difference(
-    api: FakeApi, rmctl: Rmctl, editor: Callable[[str], Path]
-) -> None:
+def test_edit_sends_only_the_changed_fields(api: FakeApi, rmctl: Rmctl, editor: Callable[[str], Path]) -> None:
     seen = editor("sed -i 's/priority: 1/priority: 7/' \"$1\"")
     api.on("GET bundles/hello", Answer(a_spec()))
     api.on("PATCH bundles/hello", Answer(a_spec()))
@@ -163,7 +161,7 @@ def test_what_an_editor_changed_is_sent_as_the_difference(
     assert "uid" not in page
 
 
-def test_a_refusal_comes_back_on_top_and_a_second_try_counts(
+def test_edit_reopens_the_editor_with_the_error_and_retries(
     api: FakeApi, rmctl: Rmctl, editor: Callable[[str], Path]
 ) -> None:
     script = 'if grep -q "error" "$1"; then sed -i "s/priority: .*/priority: 2/" "$1"; '
@@ -173,31 +171,31 @@ def test_a_refusal_comes_back_on_top_and_a_second_try_counts(
     api.on("PATCH bundles/hello", status(422, "Invalid", "…", causes=causes), Answer(a_spec()))
     assert rmctl("edit", "bundle/hello").out == "bundle/hello edited\n"
     assert "# error: spec.priority: must be <= 1000\n" in seen.read_text(encoding="utf-8")
-    assert [one.body["spec"]["priority"] for one in api.sent("PATCH", "bundles/hello")] == [5000, 2]
+    assert [request.body["spec"]["priority"] for request in api.sent("PATCH", "bundles/hello")] == [5000, 2]
 
 
-def test_what_is_handed_in_twice_as_it_stands_ends_the_edit_and_is_kept(
+def test_saving_the_same_invalid_file_twice_aborts_the_edit_and_keeps_the_file(
     api: FakeApi, rmctl: Rmctl, editor: Callable[[str], Path]
 ) -> None:
     editor("sed -i 's/priority: 1/priority: [/' \"$1\"")
     api.on("GET bundles/hello", Answer(a_spec()))
     ran = rmctl("edit", "bundle/hello")
     assert (ran.code, ran.out, api.sent("PATCH", "bundles/hello")) == (2, "", [])
-    left = Path(ran.err.splitlines()[0].removeprefix("Your changes are kept in "))
-    assert "priority: [" in left.read_text(encoding="utf-8")
-    left.unlink()
+    saved = Path(ran.err.splitlines()[0].removeprefix("Your changes are kept in "))
+    assert "priority: [" in saved.read_text(encoding="utf-8")
+    saved.unlink()
 
 
-def test_a_script_that_is_refused_twice_is_not_asked_again(
+def test_a_scripted_editor_is_not_reopened_after_two_failures(
     api: FakeApi, rmctl: Rmctl, editor: Callable[[str], Path]
 ) -> None:
     editor("echo 'nonsense: [' >> \"$1\"")
     api.on("GET bundles/hello", Answer(a_spec()))
     ran = rmctl("edit", "bundle/hello")
     assert (ran.code, api.sent("PATCH", "bundles/hello")) == (2, [])
-    left = Path(ran.err.splitlines()[0].removeprefix("Your changes are kept in "))
-    assert left.read_text(encoding="utf-8").count("nonsense: [\n") == 2
-    left.unlink()
+    saved = Path(ran.err.splitlines()[0].removeprefix("Your changes are kept in "))
+    assert saved.read_text(encoding="utf-8").count("nonsense: [\n") == 2
+    saved.unlink()
 
 
 @pytest.mark.parametrize("script", ["true", ': > "$1"'])
@@ -209,7 +207,7 @@ def test_an_unchanged_or_empty_file_changes_nothing(
     assert rmctl("edit", "bundle/hello") == Ran(0, "bundle/hello unchanged\n", "")
 
 
-def test_an_editor_that_fails_or_is_not_there_stores_nothing(
+def test_a_failing_or_missing_editor_changes_nothing(
     api: FakeApi, rmctl: Rmctl, editor: Callable[[str], Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     api.on("GET bundles/hello", Answer(a_spec()))
@@ -223,7 +221,7 @@ def test_an_editor_that_fails_or_is_not_there_stores_nothing(
     ]
 
 
-def test_a_resource_keeps_its_name_in_an_edit(api: FakeApi, rmctl: Rmctl, editor: Callable[[str], Path]) -> None:
+def test_edit_cannot_rename_a_resource(api: FakeApi, rmctl: Rmctl, editor: Callable[[str], Path]) -> None:
     editor("sed -i 's/name: hello/name: other/' \"$1\"")
     api.on("GET bundles/hello", Answer(a_spec()))
     assert (
@@ -232,10 +230,10 @@ def test_a_resource_keeps_its_name_in_an_edit(api: FakeApi, rmctl: Rmctl, editor
     )
 
 
-def test_texts_that_read_as_something_else_are_quoted(
+def test_edit_quotes_strings_that_look_like_other_types(
     api: FakeApi, rmctl: Rmctl, editor: Callable[[str], Path]
 ) -> None:
-    texts = {
+    env = {
         "a": "1",
         "b": "true",
         "c": "null",
@@ -247,14 +245,14 @@ def test_texts_that_read_as_something_else_are_quoted(
         "i": ".inf",
     }
     editor("sed -i 's/priority: 1/priority: 2/' \"$1\"")
-    api.on("GET bundles/hello", Answer(a_spec(jobs=[{"env": texts}])))
+    api.on("GET bundles/hello", Answer(a_spec(jobs=[{"env": env}])))
     api.on("PATCH bundles/hello", Answer(a_spec()))
     assert rmctl("edit", "bundle/hello").code == 0
     (sent,) = api.sent("PATCH", "bundles/hello")
     assert sent.body["spec"] == {"priority": 2}
 
 
-def test_a_merge_patch_makes_one_of_the_other() -> None:
+def test_merge_patch_computes_the_difference_between_two_documents() -> None:
     before = {"a": 1, "b": {"c": 1, "d": 2}, "e": [1, {"f": True}], "g": {}}
     after = {"a": True, "b": {"c": 1}, "e": [1, {"f": 1}], "g": {}, "h": 0}
     assert merge_patch(before, after) == {"a": True, "b": {"d": None}, "e": [1, {"f": 1}], "h": 0}
@@ -263,7 +261,7 @@ def test_a_merge_patch_makes_one_of_the_other() -> None:
 # diff
 
 
-def test_a_diff_shows_what_would_change_and_ends_with_1(api: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
+def test_diff_shows_pending_changes_and_exits_with_1(api: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
     (tmp_path / "b.yaml").write_text("kind: bundle\nmetadata: {name: hello}\nspec: {}\n", encoding="utf-8")
     after = a_spec(priority=2)
     after["spec"] = dict(reversed(after["spec"].items()))
@@ -285,8 +283,8 @@ def test_a_diff_shows_what_would_change_and_ends_with_1(api: FakeApi, rmctl: Rmc
 
 
 @pytest.mark.parametrize("form", ["", "wide", "name"])
-def test_a_watch_prints_a_table_and_then_what_changes(api: FakeApi, rmctl: Rmctl, golden: Golden, form: str) -> None:
-    """Columns are as wide as those of `get`. A change of the age alone prints nothing."""
+def test_a_watch_prints_a_table_and_then_changed_rows(api: FakeApi, rmctl: Rmctl, golden: Golden, form: str) -> None:
+    """Column widths match plain `get`. A row is not reprinted if only its age has changed."""
     first = [a_node("node-with-a-name-that-is-rather-long", 1, 2), a_node("node-b", 1, 1)]
     moved = a_node("node-b", 2, 2)
     end = {"type": "ERROR", "object": {"code": 403, "reason": "Forbidden", "message": "the test is over"}}
@@ -317,13 +315,13 @@ def test_a_later_row_widens_the_columns_it_needs(capsys: pytest.CaptureFixture[s
     assert [line.index("True") for line in capsys.readouterr().out.splitlines()[1:]] == [8, 20, 20]
 
 
-# what needs no server
+# explain, init, schema
 
 
-def test_explain_tells_the_fields_of_a_kind(rmctl: Rmctl, golden: Golden, api: FakeApi) -> None:
+def test_explain_describes_a_kinds_fields(rmctl: Rmctl, golden: Golden, api: FakeApi) -> None:
     words = ("bundle.spec.jobs", "bd.spec.jobs.readiness", "pool.spec.tiers[0].kind", "bundle.spec.jobs.env.LEVEL")
-    told = "\n".join(f"$ rmctl explain {word}\n{rmctl('explain', word).out}" for word in words)
-    golden("cli/explain.txt", told)
+    transcript = "\n".join(f"$ rmctl explain {word}\n{rmctl('explain', word).out}" for word in words)
+    golden("cli/explain.txt", transcript)
     assert api.requests == []
 
 
@@ -335,7 +333,7 @@ def test_explain_tells_the_fields_of_a_kind(rmctl: Rmctl, golden: Golden, api: F
         ("bundel", 'unknown kind "bundel" (did you mean bundle?)'),
     ],
 )
-def test_explain_refuses_what_is_not_there(api: FakeApi, rmctl: Rmctl, path: str, line: str) -> None:
+def test_explain_rejects_unknown_kinds_and_fields(api: FakeApi, rmctl: Rmctl, path: str, line: str) -> None:
     api.on("GET ", Answer({"resources": []}))
     api.on("GET /apis/rmctl/v1", Answer({"resources": []}))
     ran = rmctl("explain", path)
@@ -343,7 +341,7 @@ def test_explain_refuses_what_is_not_there(api: FakeApi, rmctl: Rmctl, path: str
 
 
 @pytest.mark.parametrize("kind", ["bundle", "pool", "template"])
-def test_a_starter_is_valid_as_it_stands(api: FakeApi, rmctl: Rmctl, golden: Golden, tmp_path: Path, kind: str) -> None:
+def test_init_generates_a_valid_manifest(api: FakeApi, rmctl: Rmctl, golden: Golden, tmp_path: Path, kind: str) -> None:
     ran = rmctl("init", kind, "mine")
     golden(f"cli/init-{kind}.txt", ran.out)
     (tmp_path / "mine.yaml").write_text(ran.out, encoding="utf-8")
@@ -351,31 +349,35 @@ def test_a_starter_is_valid_as_it_stands(api: FakeApi, rmctl: Rmctl, golden: Gol
     assert (checked.code, checked.out, api.requests) == (0, f"{kind}/mine is valid\n", [])
 
 
-def test_a_schema_says_what_the_examples_are(rmctl: Rmctl) -> None:
-    whole = json.loads(rmctl("schema").out)
-    assert [one["$ref"] for one in whole["oneOf"]][:3] == ["#/$defs/pool", "#/$defs/node", "#/$defs/interruption"]
+def test_schema_prints_the_json_schema_for_one_kind_or_all(rmctl: Rmctl) -> None:
+    combined = json.loads(rmctl("schema").out)
+    assert [variant["$ref"] for variant in combined["oneOf"]][:3] == [
+        "#/$defs/pool",
+        "#/$defs/node",
+        "#/$defs/interruption",
+    ]
     bundle = json.loads(rmctl("schema", "bundle").out)
     assert bundle["properties"]["spec"]["required"] == ["jobs"]
     assert "$defs" in bundle
     assert rmctl("schema", "drone").code == 2
 
 
-def test_a_schema_has_the_bounds_of_fractional_numbers(rmctl: Rmctl) -> None:
+def test_the_schema_includes_bounds_for_float_fields(rmctl: Rmctl) -> None:
     definitions = json.loads(rmctl("schema", "bundle").out)["$defs"]
     grace = definitions["JobEntry"]["properties"]["stopGraceSeconds"]
     assert (grace["type"], grace["minimum"], grace["maximum"]) == ("number", 0, 86400)
     assert definitions["Probe"]["properties"]["periodSeconds"]["exclusiveMinimum"] == 0
 
 
-def test_a_description_calls_fields_as_a_manifest_does(rmctl: Rmctl) -> None:
+def test_field_descriptions_use_no_snake_case_names(rmctl: Rmctl) -> None:
     texts = [rmctl("schema").out, *(rmctl("explain", kind, "--recursive").out for kind in ("pool", "node", "job"))]
-    assert [found for text in texts for found in re.findall(r"`[a-z]+_[a-z_]+`", text)] == []
+    assert [match for text in texts for match in re.findall(r"`[a-z]+_[a-z_]+`", text)] == []
 
 
 # top, api-resources, completion
 
 
-def test_top_counts_what_is_claimed(api: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
+def test_top_shows_allocated_capacity(api: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
     for plural, items in the_demo().items():
         api.lists(plural, *items)
     pool = a_pool()
@@ -388,12 +390,12 @@ def test_top_counts_what_is_claimed(api: FakeApi, rmctl: Rmctl, golden: Golden) 
     }
     api.lists("pools", pool)
     golden(
-        "cli/top.txt", "\n".join(f"$ rmctl top {what}\n{rmctl('top', what).out}" for what in ("nodes", "pools", "jobs"))
+        "cli/top.txt", "\n".join(f"$ rmctl top {kind}\n{rmctl('top', kind).out}" for kind in ("nodes", "pools", "jobs"))
     )
     assert rmctl("top", "templates").code == 2
 
 
-def test_the_kinds_are_listed(api: FakeApi, rmctl: Rmctl) -> None:
+def test_api_resources_lists_the_kinds(api: FakeApi, rmctl: Rmctl) -> None:
     entry = {"name": "pools", "kind": "pool", "namespaced": False, "verbs": ["get", "list"], "shortNames": ["po"]}
     api.on("GET /apis/rmctl/v1", Answer({"resources": [entry, {"name": "pools/status"}]}))
     assert rmctl("api-resources", "--no-headers").out.split() == ["pools", "po", "pool", "no", "get,list"]
@@ -401,7 +403,7 @@ def test_the_kinds_are_listed(api: FakeApi, rmctl: Rmctl) -> None:
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_a_shell_gets_a_script_that_asks_for_words(rmctl: Rmctl, shell: str) -> None:
+def test_each_completion_script_calls_rmctl_complete(rmctl: Rmctl, shell: str) -> None:
     assert "rmctl complete -- " in rmctl("completion", shell).out
     assert rmctl("completion", "csh").code == 2
 
@@ -427,14 +429,16 @@ def test_a_shell_gets_a_script_that_asks_for_words(rmctl: Rmctl, shell: str) -> 
         ("", []),
     ],
 )
-def test_completion_offers_what_could_come_next(api: FakeApi, rmctl: Rmctl, line: str, words: list[str]) -> None:
+def test_completion_offers_candidates_for_the_current_word(
+    api: FakeApi, rmctl: Rmctl, line: str, words: list[str]
+) -> None:
     for plural, items in the_demo().items():
         api.lists(plural, *items)
     api.lists("/apis/rmctl/v1/bundles", *the_demo()["bundles"])
-    found = rmctl("complete", "--", line)
-    assert (found.code, found.err) == (0, "")
+    result = rmctl("complete", "--", line)
+    assert (result.code, result.err) == (0, "")
     if words or line.endswith("-f "):
-        assert found.out.split() == words
+        assert result.out.split() == words
 
 
 @pytest.mark.parametrize("breaks", [" =:", " "])
@@ -447,8 +451,10 @@ def test_completion_offers_what_could_come_next(api: FakeApi, rmctl: Rmctl, line
         ("rmctl get x/a=", "x/a=b", "b"),
     ],
 )
-def test_bash_replaces_what_follows_its_last_break(line: str, offered: str, replaced: str, breaks: str) -> None:
-    """The breaks are those of the whole shell, which the completions of other programs need as they are."""
+def test_bash_completion_replaces_only_the_text_after_the_last_word_break(
+    line: str, offered: str, replaced: str, breaks: str
+) -> None:
+    """COMP_WORDBREAKS is shell-wide and other completions depend on it, so it must not be modified."""
     script = f"""{BASH}
 compopt() {{ :; }}
 rmctl() {{ echo '{offered}'; }}
@@ -472,32 +478,32 @@ def test_a_pause_is_an_annotation_with_its_reason(api: FakeApi, rmctl: Rmctl) ->
     api.on("PATCH bundles/hello", Answer(a_spec()))
     assert rmctl("pause", "bundle/hello", "--reason", "why not").out == "bundle/hello paused\n"
     assert rmctl("resume", "bundle/hello").out == "bundle/hello resumed\n"
-    bodies = [one.body["metadata"]["annotations"]["rmctl/paused"] for one in api.sent("PATCH", "bundles/hello")]
+    bodies = [request.body["metadata"]["annotations"]["rmctl/paused"] for request in api.sent("PATCH", "bundles/hello")]
     assert bodies == ["why not", None]
 
 
-def test_a_pass_can_be_asked_for(api: FakeApi, rmctl: Rmctl) -> None:
+def test_reconcile_and_repair_queue_enqueue_resources(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("POST bundles/hello/reconcile", Answer({"kind": "bundle", "name": "hello"}, 202))
     api.on("POST queue/rebuild", Answer({"woken": 7, "dropped": 1}))
     assert rmctl("reconcile", "bundle/hello").out == "bundle/hello queued\n"
     assert rmctl("repair", "queue").out == "queue rebuilt: 7 resources queued, 1 entries dropped\n"
 
 
-def test_patch_takes_its_text_as_kubectl_has_it(api: FakeApi, rmctl: Rmctl) -> None:
-    """`-p` is the project elsewhere, and no project begins with a brace."""
+def test_patch_accepts_the_kubectl_p_flag(api: FakeApi, rmctl: Rmctl) -> None:
+    """`-p` normally selects the project, but a project name never starts with a brace."""
     api.on("PATCH bundles/hello", Answer(a_spec()))
     for words in (("-p", '{"spec": {"priority": 1}}'), ('-p{"spec": {"priority": 1}}',)):
         assert rmctl("patch", "bundle/hello", *words).code == 0
-    assert [one.body for one in api.sent("PATCH", "bundles/hello")] == [{"spec": {"priority": 1}}] * 2
+    assert [request.body for request in api.sent("PATCH", "bundles/hello")] == [{"spec": {"priority": 1}}] * 2
 
 
-def test_an_effect_that_is_not_open_is_not_found(api: FakeApi, rmctl: Rmctl) -> None:
+def test_resolving_an_effect_that_is_not_open_fails(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET effects", Answer({"items": []}))
     ran = rmctl("effects", "resolve", "start/1/1", "--absent", "--reason", "not there")
     assert (ran.code, ran.err.splitlines()[0]) == (3, 'rmctl: error: (NotFound) no open effect has the key "start/1/1"')
 
 
-def test_logs_of_a_bundle_with_one_job_are_those_of_the_job(api: FakeApi, rmctl: Rmctl) -> None:
+def test_logs_for_a_single_job_bundle_prints_that_jobs_output(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("jobs", a_running_job("hello/primary/web", "node-a", 1))
     api.on("GET jobs/hello.primary.web/log", Answer("words\n"))
     assert rmctl("logs", "bundle/hello").out == rmctl("logs", "hello").out == "words\n"
@@ -506,7 +512,7 @@ def test_logs_of_a_bundle_with_one_job_are_those_of_the_job(api: FakeApi, rmctl:
 EFFECT = {"id": "u1:start/1/1", "uid": "u1", "key": "start/1/1", "state": "indeterminate", "kind": "StartJob"}
 
 
-def test_an_effect_is_resolved_by_its_key_where_that_is_enough(api: FakeApi, rmctl: Rmctl) -> None:
+def test_an_effect_can_be_resolved_by_an_unambiguous_key(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET effects", Answer({"items": [EFFECT, {**EFFECT, "state": "applied", "id": "u2:start/1/1"}]}))
 
     def resolved(request: Request) -> Answer:
@@ -521,12 +527,12 @@ def test_an_effect_is_resolved_by_its_key_where_that_is_enough(api: FakeApi, rmc
     assert api.sent("POST", "effects/resolve")[1].body == {"id": "u1:start/1/1", "absent": True, "reason": "not there"}
 
 
-def test_a_key_may_have_a_colon(api: FakeApi, rmctl: Rmctl) -> None:
+def test_an_effect_key_may_contain_a_colon(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET effects", Answer({"items": [{**EFFECT, "id": "u1:write:1", "key": "write:1"}]}))
     api.on("POST effects/resolve", Answer({**EFFECT, "state": "applied", "owner": {"kind": "note", "name": "one"}}))
-    for given in ("write:1", "u1:write:1"):
-        assert rmctl("effects", "resolve", given, "--adopt", "x", "--reason", "seen").code == 0
-    assert [one.body["id"] for one in api.sent("POST", "effects/resolve")] == ["u1:write:1"] * 2
+    for reference in ("write:1", "u1:write:1"):
+        assert rmctl("effects", "resolve", reference, "--adopt", "x", "--reason", "seen").code == 0
+    assert [request.body["id"] for request in api.sent("POST", "effects/resolve")] == ["u1:write:1"] * 2
 
 
 @pytest.mark.parametrize(
@@ -538,18 +544,20 @@ def test_a_key_may_have_a_colon(api: FakeApi, rmctl: Rmctl) -> None:
         ("u1:k", "--absent", "--adopt", "x", "--reason", "x"),
     ],
 )
-def test_an_effect_is_resolved_one_way_and_with_a_reason(api: FakeApi, rmctl: Rmctl, words: tuple[str, ...]) -> None:
+def test_resolving_an_effect_requires_exactly_one_outcome_and_a_reason(
+    api: FakeApi, rmctl: Rmctl, words: tuple[str, ...]
+) -> None:
     api.on("GET effects", Answer({"items": [EFFECT]}))
     ran = rmctl("effects", "resolve", *words)
     assert (ran.code, api.sent("POST", "effects/resolve")) == (2, [])
 
 
-def test_metrics_come_as_they_stand(api: FakeApi, rmctl: Rmctl) -> None:
+def test_metrics_are_printed_verbatim(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET /metrics", Answer("# HELP rm_x\nrm_x 1.0\n"))
     assert rmctl("metrics").out == "# HELP rm_x\nrm_x 1.0\n"
 
 
-def test_output_of_a_command_reaches_a_pipe_byte_by_byte(api: FakeApi, rmctl: Rmctl) -> None:
+def test_exec_passes_through_the_output_and_exit_code(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET jobs/hello.primary.web", Answer(a_running_job("hello/primary/web", "node-a", 1)))
     api.on("POST jobs/hello.primary.web/exec", Answer({"code": 4, "stdout": "aGkK", "stderr": "", "node": "node-a"}))
     ran = rmctl("exec", "hello/primary/web", "--timeout", "5s", "--", "echo", "--hi")
@@ -558,7 +566,7 @@ def test_output_of_a_command_reaches_a_pipe_byte_by_byte(api: FakeApi, rmctl: Rm
     assert sent.body == {"command": ["echo", "--hi"], "timeoutSeconds": 5.0, "input": ""}
 
 
-def test_describe_shows_the_cards_of_a_node_and_the_devices_of_a_job(api: FakeApi, rmctl: Rmctl) -> None:
+def test_describe_shows_node_gpus_and_job_devices(api: FakeApi, rmctl: Rmctl) -> None:
     node, job = a_node("node-a", 1, 1), a_running_job("hello/primary/web", "node-a", 77)
     node["status"]["gpus"] = [
         {"index": 0, "id": "GPU-a", "model": "H100", "reserved": 0.5, "healthy": True},
@@ -570,14 +578,14 @@ def test_describe_shows_the_cards_of_a_node_and_the_devices_of_a_job(api: FakeAp
     api.lists("pools")
     for path in ("effects", "events"):
         api.on(f"GET {path}", Answer({"items": []}))
-    told = rmctl("describe", "node", "node-a").out
-    assert "GPU-a, H100, 0.5 of 1 claimed\n" in told
-    assert "GPU-b, 0 of 1 claimed, unhealthy\n" in told
+    described = rmctl("describe", "node", "node-a").out
+    assert "GPU-a, H100, 0.5 of 1 claimed\n" in described
+    assert "GPU-b, 0 of 1 claimed, unhealthy\n" in described
     assert "GPU-a, GPU-c" in rmctl("describe", "job/hello/primary/web").out
 
 
 @pytest.mark.parametrize("value", ["NaN", "-Infinity", "{"])
-def test_the_value_of_a_step_is_json(rmctl: Rmctl, value: str) -> None:
+def test_a_step_value_must_be_valid_json(rmctl: Rmctl, value: str) -> None:
     ran = rmctl("runs", "resume", "r", "--value", value, "--reason", "x")
     assert (ran.code, "--value: expected JSON" in ran.err) == (2, True)
 
@@ -586,6 +594,6 @@ def test_the_value_of_a_step_is_json(rmctl: Rmctl, value: str) -> None:
 
 
 @pytest.mark.parametrize("word", ["٣", "job", "nodes"])
-def test_what_names_no_decision_is_a_mistake_of_the_command_line(rmctl: Rmctl, word: str) -> None:
+def test_an_invalid_replay_target_is_not_an_internal_error(rmctl: Rmctl, word: str) -> None:
     ran = rmctl("dev", "replay", word)
     assert (ran.code in (2, 3), "mistake in rmctl" in ran.err) == (True, False), ran.err

@@ -1,4 +1,4 @@
-"""What a change of a spare pool prints, and how its spares are described."""
+"""CLI output for spare pools: `apply`, `plan` and `describe`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ PRINTED = """\
 """
 
 
-def test_an_apply_and_a_plan_say_what_a_change_does_to_live_spares(api: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
+def test_apply_and_plan_show_how_a_change_affects_existing_spares(api: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
     path = tmp_path / "spares.yaml"
     path.write_text("{apiVersion: rmctl/v1, kind: spare-pool, metadata: {name: tv}, spec: {}}", encoding="utf-8")
     item = {"kind": "spare-pool", "name": "tv", "outcome": "configured", "changes": CHANGES}
@@ -56,9 +56,9 @@ def test_each_spare_is_described(api: FakeApi, rmctl: Rmctl) -> None:
         {"name": "spot-1", "ready": True, "warmth": 0.5, "lastActivity": ago(120)},
         {"name": "spot-2", "ready": False, "warmth": 0, "lastActivity": ago(30)},
     ]
-    found = an_object("spare-pool", "tv", ("False", "Provisioning", "has 1 of 2 spares, 1 on its way"), spec=SPEC)
-    found["status"] |= {"nodes": nodes, "consumedLastHour": 3}
-    api.lists("spare-pools", found)
+    spare_pool = an_object("spare-pool", "tv", ("False", "Provisioning", "has 1 of 2 spares, 1 on its way"), spec=SPEC)
+    spare_pool["status"] |= {"nodes": nodes, "consumedLastHour": 3}
+    api.lists("spare-pools", spare_pool)
     lines = rmctl("describe", "spare-pool/tv").out.splitlines()
     assert lines[2:6] == [
         "Generation  1, observed 1             Target        2",
@@ -68,7 +68,7 @@ def test_each_spare_is_described(api: FakeApi, rmctl: Rmctl) -> None:
     ]
 
 
-def test_a_node_says_that_it_is_a_spare_until_it_has_had_a_job() -> None:
+def test_a_node_is_shown_as_a_spare_until_it_is_consumed() -> None:
     spare = a_node("node-a", 2, 1, spec={"spare": {}})
     assert summarize(spare).detail.endswith(", spare")
     spare["status"]["spare"] = {"consumed": True}

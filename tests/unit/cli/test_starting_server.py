@@ -1,4 +1,4 @@
-"""Calls to a server that does not answer yet."""
+"""Connecting to a server that is still starting."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rmctl.cli.main import main
 from rmctl.store.db.lock import lock_folder
 
 
-def test_a_server_that_is_still_starting_is_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_hint_mentions_a_server_that_is_still_starting(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     command = ["--server", f"unix:{tmp_path}/rmctl.sock", "get", "pools"]
     lock = lock_folder(tmp_path)
     assert main(command) == 4

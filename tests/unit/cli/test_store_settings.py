@@ -1,4 +1,4 @@
-"""The settings of a server on PostgreSQL, and the addresses that an agent gets for several servers."""
+"""PostgreSQL store settings, and an agent's list of server addresses."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ EXPECTED = "settings.store: expected postgresql://USER@HOST/DATABASE, got "
         ({"storeTimeoutSeconds": 0}, "settings.storeTimeoutSeconds: "),
     ],
 )
-def test_a_bad_setting_is_named_without_its_password(settings: dict, start: str) -> None:
+def test_an_invalid_setting_is_reported_without_leaking_the_password(settings: dict, start: str) -> None:
     with pytest.raises(Invalid) as invalid:
         read({"data": "data", **settings}, environment={})
     (error,) = map(str, invalid.value.errors)
@@ -44,6 +44,6 @@ def test_commas_separate_servers_but_not_the_parts_of_a_path(given: str, names: 
     assert [target.name for target in targets(given)] == names
 
 
-def test_one_bad_address_among_several_is_named() -> None:
+def test_an_invalid_address_in_a_list_is_reported() -> None:
     with pytest.raises(SettingsRefused, match='"two" is neither'):
         targets("one:1,two")

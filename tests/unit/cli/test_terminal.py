@@ -1,4 +1,4 @@
-"""The print boundary: nothing that is printed moves a cursor, changes a colour or turns the writing around."""
+"""Output escaping: printed text cannot move the cursor, change colours or override the text direction."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from rmctl.cli.output.terminal import safe, safe_json, safe_lines
         ("\ud800", "\\ud800"),
     ],
 )
-def test_what_a_terminal_would_obey_is_escaped(text: str, shown: str) -> None:
+def test_control_characters_are_escaped(text: str, shown: str) -> None:
     assert safe(text) == shown
 
 
@@ -36,20 +36,20 @@ def test_safe_text_is_one_printable_line(text: str) -> None:
 
 
 @given(st.text())
-def test_safe_lines_keep_lines_and_tabs_alone(text: str) -> None:
+def test_safe_lines_preserves_only_newlines_and_tabs(text: str) -> None:
     assert all(part.isprintable() for line in safe_lines(text).split("\n") for part in line.split("\t"))
 
 
 @pytest.mark.req("B40")
 @given(st.dictionaries(st.text(), st.text()))
-def test_safe_json_is_the_same_json(document: dict[str, str]) -> None:
+def test_safe_json_round_trips(document: dict[str, str]) -> None:
     printed = safe_json(json.dumps(document, ensure_ascii=False, indent=2))
     assert json.loads(printed) == document
     assert printed.replace("\n", "").isprintable()
 
 
 @pytest.mark.req("B83")
-def test_a_terminal_that_knows_ascii_only_gets_escapes() -> None:
+def test_non_ascii_characters_are_escaped_on_an_ascii_terminal() -> None:
     code = "from rmctl.cli.output.terminal import prepare, out, safe\nprepare()\nout(safe('2 × 日'))"
     environment = {**os.environ, "LANG": "C", "PYTHONIOENCODING": "ascii"}
     ran = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, check=True)

@@ -1,4 +1,4 @@
-"""The output of history and undo, as a golden file, and the requests of an apply that is undone."""
+"""Output of `history` and `undo`, and validation of `apply --undo-on-failure`."""
 
 from __future__ import annotations
 
@@ -47,21 +47,21 @@ UNDONE = [
 
 
 @freeze_time(datetime.fromtimestamp(NOW, UTC))
-def test_history_and_undo(api: FakeApi, rmctl: Rmctl, golden: Callable[[str, str], None]) -> None:
+def test_history_and_undo_output(api: FakeApi, rmctl: Rmctl, golden: Callable[[str, str], None]) -> None:
     api.on("GET bundles/site/history", Answer({"items": HISTORY}))
     api.on("GET bundles/old/history", Answer({"items": HISTORY[1:2], "restorableUntil": rfc3339(NOW + 3600)}))
     api.on("POST undo", Answer({"kind": "BatchResult", "items": UNDONE}))
     lines = ("history bundle/site", "history bundle/old", "undo bundle/site pool/a template/web bundle/busy")
-    texts = []
+    outputs = []
     for line in lines:
         ran = rmctl(*line.split())
         assert ran.code == 0
-        texts.append(f"$ rmctl {line}\n{ran.out}{ran.err}")
-    golden("cli/history-and-undo.txt", "\n".join(texts))
+        outputs.append(f"$ rmctl {line}\n{ran.out}{ran.err}")
+    golden("cli/history-and-undo.txt", "\n".join(outputs))
     assert api.requests[-1].body["resources"][0] == SITE
 
 
-def test_an_apply_is_undone_only_with_wait(api: FakeApi, rmctl: Rmctl) -> None:
+def test_undo_on_failure_requires_wait(api: FakeApi, rmctl: Rmctl) -> None:
     for words in ((), ("--wait", "--dry-run")):
         ran = rmctl("apply", "-f", "x.yaml", "--undo-on-failure", *words)
         assert (ran.code, api.requests) == (2, [])

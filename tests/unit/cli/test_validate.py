@@ -1,4 +1,4 @@
-"""`rmctl validate`: errors that need no server, with the line and column of their field."""
+"""`rmctl validate` reports errors offline, with the field's line and column."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ spec:
 
 @pytest.fixture
 def errors(rmctl: Rmctl, tmp_path: Path) -> Callable[[str], list[str]]:
-    """The errors for a manifest with one more line in its job, each as `LINE:COLUMN: MESSAGE`."""
+    """Validate a manifest with one extra line in its job, and return the errors as `LINE:COLUMN: MESSAGE`."""
 
     def validate(line: str) -> list[str]:
         path = tmp_path / "hello.yaml"
@@ -36,13 +36,13 @@ def errors(rmctl: Rmctl, tmp_path: Path) -> Callable[[str], list[str]]:
     return validate
 
 
-def test_a_field_of_another_tool_is_refused_at_its_line(errors: Callable[[str], list[str]]) -> None:
+def test_a_field_from_another_tool_is_rejected_with_its_position(errors: Callable[[str], list[str]]) -> None:
     assert errors("image: nginx") == []
     (error,) = errors("containers: nginx")
     assert error == "9:7: spec.jobs[0].containers: is not supported; name the image alone, as in image: nginx:1.27"
 
 
-def test_a_shell_variable_is_refused_at_its_argument_with_its_escaped_form(errors: Callable[[str], list[str]]) -> None:
+def test_a_shell_variable_is_rejected_with_a_hint_to_escape_it(errors: Callable[[str], list[str]]) -> None:
     (error,) = errors("command: [sh, -c, 'echo ${HOME}']")
     assert error.startswith("9:25: spec.jobs[0].command[2]: unknown reference ${HOME}")
     assert "write $${HOME}" in error

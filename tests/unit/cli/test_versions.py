@@ -16,12 +16,12 @@ from tests.support.cli_runs import Rmctl
 from tests.support.fake_api import Answer, FakeApi
 
 
-def git(directory: Path, *words: str) -> str:
-    line = ["git", "-C", str(directory), "-c", "user.name=test", "-c", "user.email=test@example.org", *words]
+def git(directory: Path, *args: str) -> str:
+    line = ["git", "-C", str(directory), "-c", "user.name=test", "-c", "user.email=test@example.org", *args]
     return subprocess.run(line, check=True, capture_output=True, text=True).stdout.strip()
 
 
-def test_the_commit_is_that_of_the_checkout_or_of_the_build(tmp_path: Path) -> None:
+def test_the_commit_comes_from_the_checkout_or_the_build(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("one")
     for words in (["init"], ["add", "file"], ["commit", "-m", "One"], ["tag", "-a", "v1", "-m", "v1"]):
         git(tmp_path, *words)
@@ -37,14 +37,14 @@ def test_the_commit_is_that_of_the_checkout_or_of_the_build(tmp_path: Path) -> N
     assert find_commit(installed) == "0123456789ab"
 
 
-def test_commits_follow_the_columns_and_fields_that_scripts_read(api: FakeApi, rmctl: Rmctl) -> None:
+def test_commits_are_appended_without_changing_existing_columns_and_fields(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET /version", Answer({"gitVersion": "v1.32.0+rmctl.0.3.0", "gitCommit": "abc", "gitTreeState": "dirty"}))
     client, server = map(str.split, rmctl("version").out.splitlines())
     assert client == ["rmctl", VERSION, *(["commit", find_commit()] if find_commit() else [])]
     assert server == ["server", "0.3.0", api.address, "commit", "abc-dirty"]
-    found = json.loads(rmctl("version", "-o", "json").out)
-    assert found.pop("clientCommit", "") == find_commit()
-    assert found == {"client": VERSION, "server": "0.3.0", "serverCommit": "abc-dirty"}
+    versions = json.loads(rmctl("version", "-o", "json").out)
+    assert versions.pop("clientCommit", "") == find_commit()
+    assert versions == {"client": VERSION, "server": "0.3.0", "serverCommit": "abc-dirty"}
 
 
 @pytest.mark.parametrize("server", ["0.1.0", "0.99.0"])
@@ -53,7 +53,7 @@ def test_a_server_of_another_minor_version_is_accepted(api: FakeApi, rmctl: Rmct
     assert rmctl("get", "pools").code == 0
 
 
-def test_only_a_wide_list_of_nodes_has_a_column_for_the_agent(api: FakeApi, rmctl: Rmctl) -> None:
+def test_only_the_wide_node_list_has_an_agent_column(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("nodes", a_node("old", 1, 1, agentVersion="0.1.0"))
     api.lists("pools", a_pool())
     header, row = rmctl("get", "nodes", "-o", "wide").out.splitlines()

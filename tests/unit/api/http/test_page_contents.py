@@ -1,4 +1,4 @@
-"""The pages of a fleet that has some of everything: cost, usage, devices, the funnel, notices and actions."""
+"""Web UI pages for a mixed fleet: cost, usage, devices, the placement funnel, notices and actions."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ HTML = {"Accept": "text/html"}
 
 @pytest.fixture(scope="module")
 def scene() -> Iterator[Scene]:
-    with a_scene(60, MOST_SQUARES - 1) as found:
-        yield found
+    with a_scene(60, MOST_SQUARES - 1) as scene:
+        yield scene
 
 
 def data(scene: Scene, path: str) -> Any:
@@ -46,12 +46,12 @@ def text(scene: Scene, path: str) -> str:
 
 
 def act(scene: Scene, path: str, **form: str) -> str:
-    """The page that follows the action."""
+    """Submit the action's form and return the page that it redirects to."""
     form["token"] = re.findall(r'name="token" value="([^"]+)"', text(scene, path))[0]
     return html.unescape(scene.served.client.post(f"/ui{path}", data=form, headers=HTML, follow_redirects=True).text)
 
 
-def test_hostile_texts_stay_text_on_every_page(scene):
+def test_untrusted_strings_are_escaped_on_every_page(scene):
     pages = {name: text(scene, path) for name, path in scene.pages.items()}
     assert [name for name, page in pages.items() if re.search("<script>|<img|\u202e|\x1b", page)] == []
     showing = {name for name, page in pages.items() if "&lt;img src=x&gt;\\u202e" in page}
@@ -65,7 +65,7 @@ def test_commands_can_be_pasted(scene):
     assert f"rmctl -n blue resume bundle/{LONG}" in act(scene, f"/bundle/{LONG}/pause?project=blue", reason="x")
 
 
-def test_a_node_leads_to_its_jobs_in_other_projects(scene):
+def test_a_node_page_links_to_its_jobs_in_other_projects(scene):
     assert f'href="/ui/job/{HOSTILE_JOB.name}?project=blue">job/' in text(scene, f"/node/{LONG}")
 
 
@@ -73,16 +73,16 @@ def test_cost_is_summed_by_tier_project_and_day(scene):
     cost = data(scene, "/cost")
     assert cost["sentence"] == "5 cloud machines cost 12.25 per hour."
     assert cost["limits"] == [{"pool": "cloud", "per_hour": 12.25, "limit": 20, "percent": 61}]
-    sums = [(one["name"], one["machines"], one["per_hour"]) for one in cost["tiers"] + cost["projects"]]
+    sums = [(row["name"], row["machines"], row["per_hour"]) for row in cost["tiers"] + cost["projects"]]
     assert sums == [("cloud/spot", 5, 12.25), ("blue", 1, 2.45), ("", 4, 9.8)]
-    assert [one["node"] for one in cost["idle"]] == ["spot-1", "spot-2", "spot-3", "spot-4"]
+    assert [machine["node"] for machine in cost["idle"]] == ["spot-1", "spot-2", "spot-3", "spot-4"]
     days = cost["days"]
     month = sum(day["cost"] for day in days if day["date"][:7] == days[-1]["date"][:7])
-    found = (cost["total"]["today"], cost["total"]["month"], days[-3]["cost"])
-    assert found == pytest.approx((days[-1]["cost"], month, 24 * 12.25))
+    totals = (cost["total"]["today"], cost["total"]["month"], days[-3]["cost"])
+    assert totals == pytest.approx((days[-1]["cost"], month, 24 * 12.25))
 
 
-def test_cost_and_held_remediation_are_in_the_frame_only_if_a_pool_has_them(scene):
+def test_the_layout_shows_cost_and_held_remediation_only_when_relevant(scene):
     assert 'href="/ui/cost"' in text(scene, "/runs")
     assert "Remediation" not in text(scene, "/runs")
     with serving() as served:
@@ -92,45 +92,46 @@ def test_cost_and_held_remediation_are_in_the_frame_only_if_a_pool_has_them(scen
     assert [part in page for part in ("No cloud machine runs.", held.message, "/ui/cost")] == [True, True, False]
 
 
-def test_pools_have_their_usage_over_time(scene):
+def test_pools_show_usage_trends(scene):
     trends = [data(scene, "")["pools"][1]["trend"], *data(scene, "/pool/cloud")["trends"]]
-    assert [(len(one["claimed"]), max(one["capacity"]), round(max(one["claimed"]))) for one in trends] == [
+    assert [(len(trend["claimed"]), max(trend["capacity"]), round(max(trend["claimed"]))) for trend in trends] == [
         (24, 160, 8), (96, 160, 8), (120, 160, 8),
     ]  # fmt: skip
 
 
 def test_devices_are_counted_for_the_fleet_and_listed_for_their_node(scene):
-    (cards,) = data(scene, "/fleet?pool=encode")["devices"]
-    assert tuple(cards.values()) == ("encode", "gpu L40S", 12, 11, 0, 1, ["encode-0018"])
+    (gpus,) = data(scene, "/fleet?pool=encode")["devices"]
+    assert tuple(gpus.values()) == ("encode", "gpu L40S", 12, 11, 0, 1, ["encode-0018"])
     listed = [
-        (one["state"], [user["name"] for user in one["users"]]) for one in data(scene, "/node/encode-0018")["devices"]
+        (device["state"], [user["name"] for user in device["users"]])
+        for device in data(scene, "/node/encode-0018")["devices"]
     ]
     assert listed == [("booked", ["job/channel-00018/primary/encode"])] * 3 + [("unhealthy", [])]
 
 
-def test_a_large_map_counts_its_nodes_and_that_of_one_pool_draws_them(scene):
+def test_a_large_fleet_map_aggregates_nodes_and_a_pool_map_draws_each_node(scene):
     counted, drawn = (
         data(scene, "/fleet")["pools"][2]["tiers"][0],
         data(scene, "/fleet?pool=edge")["pools"][0]["tiers"][0],
     )
     fills = [square["fill"] for square in drawn["squares"]]
     assert (counted["squares"], counted["by_fill"], len(fills)) == ([], [fills.count(n) for n in range(11)], 133)
-    refused = scene.served.client.get("/ui/fleet?pool=egde").json()
-    assert refused["message"] == 'pool: expected one of batch, cloud, edge, encode, got "egde"'
+    error = scene.served.client.get("/ui/fleet?pool=egde").json()
+    assert error["message"] == 'pool: expected one of batch, cloud, edge, encode, got "egde"'
 
 
 def test_the_funnel_of_a_waiting_job_comes_from_the_placer(scene):
     stages = data(scene, f"/job/{WAITING_JOB}")["funnel"]
-    assert [(one["title"], one["left"], [reason["text"] for reason in one["reasons"]]) for one in stages] == [
+    assert [(stage["title"], stage["left"], [reason["text"] for reason in stage["reasons"]]) for stage in stages] == [
         ("In the pool", 133, []),
         ("Open to new jobs", 132, ["is cordoned"]),
         ("With enough room", 0, ["has 0 gpu free, 1 needed"]),
     ]
 
 
-def test_a_funnel_has_the_order_of_the_filters_and_their_most_common_reasons():
-    refused = (Rejection("a", "mine", "no"), *(Rejection(f"n{at}", "fits", why) for at, why in enumerate("wxyzz")))
-    assert funnel(Explanation("", (("n", ""),) * 7, (), None, refused)) == (
+def test_a_funnel_lists_filters_in_order_with_their_most_common_reasons():
+    rejections = (Rejection("a", "mine", "no"), *(Rejection(f"n{at}", "fits", why) for at, why in enumerate("wxyzz")))
+    assert funnel(Explanation("", (("n", ""),) * 7, (), None, rejections)) == (
         Stage("In the pool", 7),
         Stage("With enough room", 2, (Reason("z", "n3", 2), Reason("w", "n0", 1), Reason("x", "n1", 1)), 1),
         Stage("Kept by mine", 1, (Reason("no", "a", 1),)),
@@ -139,11 +140,11 @@ def test_a_funnel_has_the_order_of_the_filters_and_their_most_common_reasons():
 
 
 @pytest.mark.parametrize(("kind", "name"), [("pool", "encode"), ("job", WAITING_JOB)])
-def test_a_page_has_the_words_of_why(scene, kind, name):
-    page, told = data(scene, f"/{kind}/{name}"), scene.served.get(f"{kind}s/{name}/why")
-    assert (page["sentence"], page["steps"]) == (told["sentence"], told["next"])
-    assert [[[cell["text"] for cell in row] for row in one["rows"]] for one in page["sections"]] == [
-        [[row] if isinstance(row, str) else row for row in one["rows"]] for one in told["sections"]
+def test_a_page_matches_the_why_report(scene, kind, name):
+    page, report = data(scene, f"/{kind}/{name}"), scene.served.get(f"{kind}s/{name}/why")
+    assert (page["sentence"], page["steps"]) == (report["sentence"], report["next"])
+    assert [[[cell["text"] for cell in row] for row in section["rows"]] for section in page["sections"]] == [
+        [[row] if isinstance(row, str) else row for row in section["rows"]] for section in report["sections"]
     ]
 
 
@@ -152,7 +153,7 @@ def test_a_resource_shows_its_changes_and_the_columns_of_its_kind(scene):
     assert data(scene, scene.pages["note"])["facts"][0] == {"title": "Text", "text": HOSTILE}
 
 
-def test_new_output_is_news_although_it_is_not_a_revision(scene):
+def test_new_log_output_invalidates_the_etag_without_a_new_revision(scene):
     ref = Ref("job", "channel-00040.primary.encode", "default")
 
     def write(tx: Tx) -> None:
@@ -165,20 +166,20 @@ def test_new_output_is_news_although_it_is_not_a_revision(scene):
     )
 
 
-def test_an_answer_without_news_has_at_most_300_bytes(scene):
+def test_a_not_modified_response_is_at_most_300_bytes(scene):
     tag = scene.served.client.get("/ui/pools", headers=HTML).headers["etag"]
-    same = scene.served.client.get("/ui/pools", headers={**HTML, "If-None-Match": tag})
-    head = b"HTTP/1.1 304 Not Modified\r\n\r\n" + b"".join(b"%s: %s\r\n" % header for header in same.headers.raw)
-    assert (same.status_code, len(head) <= 300) == (304, True)
+    response = scene.served.client.get("/ui/pools", headers={**HTML, "If-None-Match": tag})
+    head = b"HTTP/1.1 304 Not Modified\r\n\r\n" + b"".join(b"%s: %s\r\n" % header for header in response.headers.raw)
+    assert (response.status_code, len(head) <= 300) == (304, True)
 
 
-def test_a_body_does_not_wait_until_its_headers_are_acknowledged(scene):
+def test_accepted_connections_set_tcp_nodelay(scene):
     with httpx.Client() as client:
         client.get(f"{scene.home}/static/icon.svg")
-        (ours,) = (
-            one for one in psutil.Process().net_connections() if one.raddr and one.laddr.port == scene.served.port
+        (connection,) = (
+            conn for conn in psutil.Process().net_connections() if conn.raddr and conn.laddr.port == scene.served.port
         )
-        with closing(socket.fromfd(ours.fd, ours.family, ours.type)) as accepted:
+        with closing(socket.fromfd(connection.fd, connection.family, connection.type)) as accepted:
             assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
 
@@ -188,7 +189,7 @@ def test_a_job_is_migrated_and_a_move_is_aborted(scene):
     assert "is being moved" in act(scene, path, node="edge-0004", reason="noisy")
     assert "Nothing was done" in act(scene, "/migration/0badcafe/abort")
     assert "is being aborted" in act(scene, "/migration/0badcafe/abort", reason="later")
-    specs = {one["spec"]["job"][:13]: one["spec"] for one in scene.served.get("migrations")["items"]}
+    specs = {migration["spec"]["job"][:13]: migration["spec"] for migration in scene.served.get("migrations")["items"]}
     assert (specs["channel-00031"]["targetNodeId"], specs["channel-00020"]["abort"]) == (
         "edge-0004",
         {"reason": "later"},
@@ -204,7 +205,7 @@ def test_a_job_is_migrated_and_a_move_is_aborted(scene):
         ("/server", "pause", "resume"),
     ],
 )
-def test_an_action_is_followed_by_the_offer_to_take_it_back(scene, path, there, back):
+def test_the_page_offers_the_inverse_action_after_an_action(scene, path, there, back):
     for done, offer in ((there, back), (back, there)):
         page = act(scene, f"{path}/{done}", reason="a test")
         assert [f'href="/ui{path}/{name}"' in page for name in (done, offer)] == [False, True]
@@ -212,8 +213,8 @@ def test_an_action_is_followed_by_the_offer_to_take_it_back(scene, path, there, 
 
 def test_a_step_is_approved(scene):
     assert "The run goes on." in act(scene, f"{scene.pages['run']}/approve", reason="looks right")
-    assert {one["name"]: one["state"] for one in data(scene, scene.pages["run"])["steps"]}["release"] == "done"
+    assert {step["name"]: step["state"] for step in data(scene, scene.pages["run"])["steps"]}["release"] == "done"
 
 
-def test_a_drain_says_first_that_a_cloud_machine_is_terminated(scene):
+def test_the_drain_form_warns_that_a_cloud_instance_will_be_terminated(scene):
     assert ["is terminated" in text(scene, f"/node/{name}/drain") for name in ("spot-1", "edge-0001")] == [True, False]

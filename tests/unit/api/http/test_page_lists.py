@@ -1,4 +1,4 @@
-"""The index in memory, and the lists, causes and figures that pages take from it, with 10,000 jobs."""
+"""The in-memory status index and the lists, causes and totals built from it, at 10,000 jobs."""
 
 from __future__ import annotations
 
@@ -44,15 +44,15 @@ def ask(fleet: Any, **query: str) -> Listed:
         return listed(tx, fleet.index.read(tx), JOB, wanted(query))
 
 
-def names(found: Listed) -> list[str]:
-    return [row.line.name.partition("/")[0] for row in found.rows]
+def names(page: Listed) -> list[str]:
+    return [row.line.name.partition("/")[0] for row in page.rows]
 
 
-def test_odd_rows_come_first_and_the_rest_by_name(fleet):
-    found = ask(fleet)
-    assert (found.matching, len(found.rows), found.sentence) == (JOBS, 50, "16 of 10,000 jobs need attention.")
-    assert names(found)[:17] == [f"channel-{number:05}" for number in range(17)]
-    assert [(chip.text, chip.number) for chip in found.chips] == [
+def test_problem_rows_sort_first_and_the_rest_by_name(fleet):
+    page = ask(fleet)
+    assert (page.matching, len(page.rows), page.sentence) == (JOBS, 50, "16 of 10,000 jobs need attention.")
+    assert names(page)[:17] == [f"channel-{number:05}" for number in range(17)]
+    assert [(chip.text, chip.number) for chip in page.chips] == [
         ("All", JOBS), ("Need attention", 16), ("CrashLooping", 2), ("NoFit", 14), ("Running", JOBS - 16),
     ]  # fmt: skip
 
@@ -80,26 +80,26 @@ def test_a_search_matches_words_and_fields(fleet, query, number):
 
 
 @pytest.mark.parametrize("query", ["colour:red", "restarts>many", "is:fine", "x" * 501])
-def test_a_search_that_is_not_understood_is_refused(query):
-    with pytest.raises(Problem) as refused:
+def test_an_invalid_search_is_rejected(query):
+    with pytest.raises(Problem) as raised:
         search.parse(query)
-    assert refused.value.code == 400
+    assert raised.value.code == 400
 
 
 @pytest.mark.parametrize("query", [{"sort": "colour"}, {"rows": "201"}, {"project": "A b"}, {"rows": "x"}])
-def test_an_address_that_is_not_understood_is_refused(query):
+def test_invalid_query_parameters_are_rejected(query):
     with pytest.raises(Problem):
         wanted(query)
 
 
 @pytest.mark.parametrize("after", ["x", "W10x", "bnVsbA", "e30", "WyIxIl0"])
-def test_a_place_that_is_not_one_is_refused(fleet, after):
+def test_an_invalid_cursor_is_rejected(fleet, after):
     with pytest.raises(Problem, match="not a place in the list"):
         ask(fleet, after=after)
 
 
 @pytest.mark.parametrize("sort", [*lists.SORTS, *(f"-{name}" for name in lists.SORTS)])
-def test_pages_show_each_row_once_in_any_order(fleet, sort):
+def test_pagination_returns_each_row_once_in_every_sort_order(fleet, sort):
     query = {"q": "channel-00", "sort": sort, "rows": "200"}
     seen, page = [], ask(fleet, **query)
     while True:
@@ -111,30 +111,30 @@ def test_pages_show_each_row_once_in_any_order(fleet, sort):
     assert (len(seen), len(set(seen))) == (1000, 1000)
 
 
-def test_jobs_that_wait_for_one_reason_are_one_cause(fleet):
+def test_jobs_waiting_for_the_same_reason_are_grouped_into_one_cause(fleet):
     with fleet.store.read() as tx:
         lines = fleet.index.read(tx)
-        found = causes(lines, tx.now)
-    assert [(cause.title, cause.detail, cause.number) for cause in found] == [
+        grouped = causes(lines, tx.now)
+    assert [(cause.title, cause.detail, cause.number) for cause in grouped] == [
         ("14 jobs wait for a place", NO_GPU, 14),
         ("2 jobs keep crashing", EXIT, 2),
     ]
-    assert headline(found) == "14 jobs wait for a place, and 2 more resources need attention."
-    query = dict(part.split("=", 1) for part in found[0].href.partition("?")[2].split("&"))
+    assert headline(grouped) == "14 jobs wait for a place, and 2 more resources need attention."
+    query = dict(part.split("=", 1) for part in grouped[0].href.partition("?")[2].split("&"))
     assert query["state"] == "NoFit"
 
 
-def test_a_refreshed_overview_reads_no_row_of_a_job(fleet):
-    """Statements and rows are counted, since time differs between machines."""
+def test_refreshing_the_overview_reads_no_job_rows(fleet):
+    """Counts statements and rows because timings vary between machines."""
     with fleet.store.read() as tx:
         fleet.index.read(tx)
         counted = Counted(tx)
-        found = overview(counted, fleet.index.read(counted))
-    assert found.figures[0][:3] == ("Jobs running", "9,984", "of 10,000 wanted")
+        page = overview(counted, fleet.index.read(counted))
+    assert page.figures[0][:3] == ("Jobs running", "9,984", "of 10,000 wanted")
     assert (counted.statements <= 12, counted.rows <= 120) == (True, True), (counted.statements, counted.rows)
 
 
-def test_a_page_of_a_list_reads_only_its_rows(fleet):
+def test_a_list_page_reads_only_its_own_rows(fleet):
     with fleet.store.read() as tx:
         fleet.index.read(tx)
         counted = Counted(tx)
@@ -143,7 +143,7 @@ def test_a_page_of_a_list_reads_only_its_rows(fleet):
 
 
 class Counted:
-    """A transaction that counts the statements and rows that are read through it."""
+    """A transaction wrapper that counts statements and rows read."""
 
     def __init__(self, tx: Any) -> None:
         self._tx = tx
@@ -154,9 +154,9 @@ class Counted:
 
     def execute(self, *values: Any) -> Any:
         self.statements += 1
-        found = list(self._tx.execute(*values))
-        self.rows += len(found)
-        return Read(found)
+        rows = list(self._tx.execute(*values))
+        self.rows += len(rows)
+        return Read(rows)
 
 
 class Read(list[Any]):
@@ -189,15 +189,15 @@ def test_the_index_follows_the_store(tmp_path):
         assert seen() == {"q": "-"}
 
 
-def test_an_index_that_has_followed_equals_a_new_one(tmp_path):
+def test_an_incrementally_updated_index_equals_a_rebuilt_index(tmp_path):
     def change(tx: Any, ref: Ref, ready: bool) -> None:
-        found = resources.find(tx, ref)
-        if found is None:
+        resource = resources.find(tx, ref)
+        if resource is None:
             put(tx, ref, {"images": ["a"]}, condition("Ready", ready, "Some", "x"))
         elif ready:
-            resources.replace(tx, found, document={"images": [f"a{found.generation}"]})
+            resources.replace(tx, resource, document={"images": [f"a{resource.generation}"]})
         else:
-            resources.request_deletion(tx, found)
+            resources.request_deletion(tx, resource)
 
     with closing(Store.open(tmp_path, Clocked(), WATCHES, synchronous="OFF")) as store:
         index, random = StatusIndex(), Random(1)
@@ -209,11 +209,11 @@ def test_an_index_that_has_followed_equals_a_new_one(tmp_path):
                 assert index.read(tx) == StatusIndex().read(tx)
 
 
-def test_a_damaged_row_is_named_and_not_listed(tmp_path):
+def test_a_corrupt_row_is_reported_and_not_listed(tmp_path):
     with closing(Store.open(tmp_path, Clocked(), WATCHES, synchronous="OFF")) as store:
         store.write(lambda tx: resources.create(tx, Ref("pool", "p"), a_pool()))
         with sqlite3.connect(tmp_path / "state.db") as raw:
             raw.execute("UPDATE resources SET spec = '{}'")
         with store.read() as tx:
-            found = StatusIndex().read(tx)
-        assert (list(found.corrupt.values()), len(found)) == ([Ref("pool", "p")], 0)
+            snapshot = StatusIndex().read(tx)
+        assert (list(snapshot.corrupt.values()), len(snapshot)) == ([Ref("pool", "p")], 0)

@@ -1,4 +1,4 @@
-"""The output of jobs as pages show it."""
+"""Sanitizing and highlighting job output for the web UI."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ CLEAN = "red caf\u00e9\na\tb \\u202e <b>\n\\xff\n10%\n20%\n"
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 100])
-def test_output_is_the_same_text_in_whatever_parts_it_comes(size):
+def test_sanitized_output_does_not_depend_on_chunk_size(size):
     cleaner = Cleaner()
     parts = [cleaner.clean(OUTPUT[at : at + size]) for at in range(0, len(OUTPUT), size)]
     assert "".join([*parts, cleaner.clean(b"", last=True)]) == CLEAN
 
 
-def test_matches_are_marked_and_markup_stays_text():
-    found = mark("<b>one</b>\ntwo\nONE", "one", only=False)
-    assert (found.matches, found.text) == (2, "&lt;b&gt;<mark>one</mark>&lt;/b&gt;\ntwo\n<mark>ONE</mark>")
+def test_matches_are_highlighted_and_markup_is_escaped():
+    marked = mark("<b>one</b>\ntwo\nONE", "one", only=False)
+    assert (marked.matches, marked.text) == (2, "&lt;b&gt;<mark>one</mark>&lt;/b&gt;\ntwo\n<mark>ONE</mark>")
     assert mark("one\ntwo", "two", only=True).text == "<mark>two</mark>"
     assert mark("a<b", "", only=True) == ("a&lt;b", 0)

@@ -1,4 +1,4 @@
-"""The pages of resources in less usual states: stopped, restarted, silent, closed."""
+"""Web UI pages for resources that are stopped, restarted, unresponsive or cordoned."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ WEB, REPORT = "/ui/job/ch-1.primary.web", "/ui/job/ch-1.primary.report"
 
 
 def fill(tx: Tx) -> None:
-    """`web` was restarted and has two first attempts; `report` was never started."""
+    """`web` was restarted, so two of its instances are attempt 1; `report` was never started."""
     ready, owner = condition("Ready", True, "Running", "runs"), resources.get(tx, Ref("bundle", "ch-1", "default")).uid
     manual = {**a_job_spec("report", bundle="ch-1"), "startMode": "manual"}
     put(tx, Ref("job", "ch-1.primary.report", "default"), manual, ready, owner=owner)
@@ -35,25 +35,25 @@ def fill(tx: Tx) -> None:
     web = put(tx, ref, a_job_spec("web", bundle="ch-1"), ready, owner=owner, phase="running", node="node-a")
     nodes.put_instance(tx, Instance(web.uid, "z", "primary", "node-a", 1, "exited", code=0, started_at=tx.now - 90))
     nodes.put_instance(tx, Instance(web.uid, "a", "primary", "node-a", 1, "ready", started_at=tx.now - 9))
-    closed = (NoSchedule(reason="Draining", by="drain/node-a", since=tx.now),)
-    put(tx, Ref("node", "node-a"), {"pool": "local"}, ready, no_schedule=closed)
+    no_schedule = (NoSchedule(reason="Draining", by="drain/node-a", since=tx.now),)
+    put(tx, Ref("node", "node-a"), {"pool": "local"}, ready, no_schedule=no_schedule)
     ledger.set_room(tx, "node-a", "local", {"vcpu": (10000, 10000)})
     ledger.reserve(tx, Allocation("web", web.uid, ref, "a", "local", "node-a", 4600))
 
 
 @pytest.fixture
 def answer() -> dict[str, Any]:
-    """The answer of the agent when it is asked for output."""
+    """The agent's response to a log request."""
     return {"atEnd": True, "instances": []}
 
 
 @pytest.fixture
 def served(answer) -> Iterator[Served]:
-    with serving(execute=lambda *_: Applied("", answer)) as found:
-        found.put_pool()
-        found.apply(a_document()).raise_for_status()
-        found.store.write(fill)
-        yield found
+    with serving(execute=lambda *_: Applied("", answer)) as served:
+        served.put_pool()
+        served.apply(a_document()).raise_for_status()
+        served.store.write(fill)
+        yield served
 
 
 def text(served: Served, path: str) -> str:
@@ -69,7 +69,7 @@ def act(served: Served, path: str) -> str:
     return served.client.post(path, data=form, headers=HTML, follow_redirects=True).raise_for_status().text
 
 
-def test_a_dormant_job_can_be_started_and_not_restarted(served):
+def test_a_dormant_job_can_be_started_but_not_restarted(served):
     assert offers(served, REPORT) == ["start", "reconcile"]
     assert "1 job is restarted." in text(served, "/ui/bundle/ch-1/restart")
     act(served, f"{REPORT}/start")
@@ -77,7 +77,7 @@ def test_a_dormant_job_can_be_started_and_not_restarted(served):
     assert "<h1>Reconcile job/ch-1/primary/report?" in text(served, f"{REPORT}/reconcile")
 
 
-def test_a_process_that_runs_on_after_a_stop_can_be_stopped(served):
+def test_a_process_still_running_after_a_stop_can_be_stopped_immediately(served):
     assert "runs on until it exits" in act(served, f"{WEB}/stop")
     assert offers(served, WEB) == ["stop-now", "start", "reconcile"]
     act(served, f"{WEB}/stop-now")
@@ -85,7 +85,7 @@ def test_a_process_that_runs_on_after_a_stop_can_be_stopped(served):
     assert (spec["active"], "restartedAt" in spec) == (False, True)
 
 
-def test_an_attempt_before_a_restart_does_not_lead_to_the_log_of_a_later_one(served):
+def test_an_attempt_from_before_a_restart_does_not_link_to_a_later_attempts_log(served):
     assert re.findall(r"log\?attempt=(\w+)", text(served, WEB)) == ["all", "1"]
     log = served.client.get(f"{WEB}/log?attempt=all").json()
     assert log["attempts"] == [{"number": 1, "text": "ready on node-a"}]
@@ -93,14 +93,14 @@ def test_an_attempt_before_a_restart_does_not_lead_to_the_log_of_a_later_one(ser
     assert served.client.get(log["download"]).status_code == 200
 
 
-def test_a_log_says_why_it_lacks_output(served, answer):
+def test_the_log_page_explains_missing_output(served, answer):
     assert "There is no output of attempt 1." in text(served, f"{WEB}/log?attempt=1")
     assert served.client.get(f"{WEB}/log?attempt=7").status_code == 404
     answer.clear()
     assert "No answer from node-a." in text(served, f"{WEB}/log?attempt=1")
 
 
-def test_a_search_that_is_refused_can_be_corrected(served):
+def test_a_rejected_search_keeps_the_form_values(served):
     page = served.client.get("/ui/jobs", params={"q": "restarts>=1", "state": "Running"}, headers=HTML)
     fields = re.findall(r'name="(\w+)" value="([^"]*)"', page.text)
     assert (page.status_code, fields) == (400, [("q", "restarts&gt;=1"), ("state", "Running")])
@@ -110,15 +110,15 @@ def test_pages_agree_on_the_claimed_vcpu(served):
     assert ["4.6 of 10" in text(served, path) for path in ("/ui", "/ui/fleet")] == [True, True]
 
 
-def test_a_node_says_with_its_state_that_it_is_closed(served):
+def test_the_node_page_header_shows_that_the_node_is_unschedulable(served):
     assert "to new jobs: draining." in text(served, "/ui/node/node-a").partition("<h2>")[0]
 
 
-def put_unready_jobs(served: Served, reason: str, message: str, *on: str) -> list[dict[str, Any]]:
-    """One job on each of these nodes. Returns the causes that the overview gives for them."""
+def put_unready_jobs(served: Served, reason: str, message: str, *node_names: str) -> list[dict[str, Any]]:
+    """Create an unready job on each of the given nodes, and return the overview's causes."""
 
     def write(tx: Tx) -> None:
-        for number, node in enumerate(on):
+        for number, node in enumerate(node_names):
             ready = condition("Ready", False, reason, message.format(node=node))
             put(tx, Ref("job", f"b{number}.primary.web", "default"), a_job_spec(bundle=f"b{number}"), ready, node=node)
 
@@ -126,7 +126,7 @@ def put_unready_jobs(served: Served, reason: str, message: str, *on: str) -> lis
     return served.client.get("/ui").json()["causes"]
 
 
-def test_the_title_of_a_cause_is_true_of_all_its_jobs(served):
+def test_a_cause_title_applies_to_all_of_its_jobs(served):
     (cause,) = put_unready_jobs(served, "NotReady", "runs on {node} and is not ready", "node-a", "node-b")
     assert (cause["title"], cause["detail"]) == ("2 jobs are not ready", "")
     assert [member["message"] for member in cause["members"]] == [
@@ -136,7 +136,7 @@ def test_the_title_of_a_cause_is_true_of_all_its_jobs(served):
     assert "runs on node-b and is not ready" in text(served, "/ui")
 
 
-def test_each_silent_node_is_a_cause_of_its_own(served):
+def test_each_unresponsive_node_is_a_separate_cause(served):
     causes = put_unready_jobs(served, "NodeSilent", "any wording", "node-a", "node-b", "node-b")
     assert [(cause["title"], cause["detail"]) for cause in causes] == [
         ("2 jobs are on node-b, which is silent", "any wording"),
@@ -145,11 +145,11 @@ def test_each_silent_node_is_a_cause_of_its_own(served):
     assert 'href="/ui/jobs?state=NodeSilent&amp;q=node%3Anode-b"' in text(served, "/ui")
 
 
-def test_the_title_of_a_cause_does_not_end_within_brackets(served):
+def test_a_cause_title_is_not_cut_inside_parentheses(served):
     waiting = condition("Ready", False, "Waiting", "waits for web (no node fits: all are full)")
     served.store.write(lambda tx: put(tx, Ref("drain", "node-a"), {"node": "node-a"}, waiting))
-    found = {one["title"]: one["detail"] for one in served.client.get("/ui").json()["causes"]}
-    assert found["drain/node-a is waiting"] == waiting.message
+    details = {cause["title"]: cause["detail"] for cause in served.client.get("/ui").json()["causes"]}
+    assert details["drain/node-a is waiting"] == waiting.message
 
 
 def test_an_alert_links_its_problems_in_their_own_projects(served):
@@ -161,7 +161,7 @@ def test_an_alert_links_its_problems_in_their_own_projects(served):
     assert links == [f"{WEB}?project=blue", "/ui/node/node-a"]
 
 
-def test_a_page_has_the_facts_of_describe_and_those_that_every_kind_has(served):
+def test_a_page_shows_the_describe_fields_and_the_generic_fields(served):
     spec = {"images": ["a"], "requirements": {"requiredCapacity": 2}}
     served.store.write(lambda tx: put(tx, Ref("template", "big", "default"), spec))
     facts = {path: served.client.get(path).json()["facts"] for path in (WEB, "/ui/template/big")}

@@ -34,13 +34,13 @@ def test_a_patch_changes_the_document(media, patch, after):
         (STRATEGIC, {"$patch": "x"}, 400, "$patch: must be merge, replace or delete"),
     ],
 )
-def test_a_patch_that_cannot_be_applied_is_refused(media, patch, code, message):
-    with pytest.raises(Problem) as refused:
+def test_an_invalid_patch_is_rejected(media, patch, code, message):
+    with pytest.raises(Problem) as raised:
         read_change(media, patch)(DOCUMENT)
-    assert (refused.value.code, refused.value.message) == (code, message)
+    assert (raised.value.code, raised.value.message) == (code, message)
 
 
-def test_a_strategic_patch_merges_the_lists_whose_key_the_kind_declares():
+def test_a_strategic_patch_merges_lists_by_the_kinds_merge_keys():
     patch = {"spec": {"tiers": [{"name": "b", "region": "r"}]}}
     merged = read_change(STRATEGIC, patch, merge_keys(BY_NAME["pool"]))(TIERS)
     assert merged == {"spec": {"tiers": [{"name": "a"}, {"name": "b", "region": "r"}]}}

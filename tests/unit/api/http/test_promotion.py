@@ -1,4 +1,4 @@
-"""The requests that `promote` refuses."""
+"""Validation of `promote` requests."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions, continue_token, flag, listing, number, write_options
 
 
-def test_the_options_of_a_write_have_defaults() -> None:
+def test_write_options_have_defaults() -> None:
     assert write_options({}, "kubectl/v1.32") == WriteOptions("kubectl")
     assert write_options({"fieldManager": "ci", "force": "true", "dryRun": "All", "fieldValidation": "Warn"}, "") == (
         WriteOptions("ci", force=True, dry_run=True, validation="Warn")
@@ -24,10 +24,10 @@ def test_the_options_of_a_write_have_defaults() -> None:
         ({"force": "maybe"}, 'force: expected true or false, got "maybe"'),
     ],
 )
-def test_an_invalid_option_of_a_write_is_refused(query: dict[str, str], message: str) -> None:
-    with pytest.raises(Problem) as refused:
+def test_an_invalid_write_option_is_rejected(query: dict[str, str], message: str) -> None:
+    with pytest.raises(Problem) as raised:
         write_options(query, "")
-    assert (refused.value.code, refused.value.message) == (400, message)
+    assert (raised.value.code, raised.value.message) == (400, message)
 
 
 def test_a_continue_token_is_valid_for_its_own_list_only() -> None:
@@ -42,7 +42,7 @@ def test_a_continue_token_is_valid_for_its_own_list_only() -> None:
 
 
 @pytest.mark.parametrize("token", ["garbage", "AAAA", "e30", "bnVsbA"])
-def test_an_unreadable_continue_token_is_refused(token: str) -> None:
+def test_a_malformed_continue_token_is_rejected(token: str) -> None:
     with pytest.raises(Problem, match="continue: the token does not belong to this list"):
         listing({"continue": token}, "pools/")
 

@@ -1,4 +1,4 @@
-"""What a glance at a resource tells: the columns of a table, durations, log tails, openapi."""
+"""How resources are presented: table columns, summary sentences, log tails and the OpenAPI document."""
 
 from collections.abc import Callable
 from contextlib import closing
@@ -32,7 +32,7 @@ from tests.support.presenting import sentence, summarize
 
 TIERS = the_demo()["pools"][0]["spec"]
 SAMPLES = [
-    *(one for kind in the_demo().values() for one in kind),
+    *(resource for kind in the_demo().values() for resource in kind),
     a_crashing_job(),
     a_crashing_job(nextStartAt=ago(1), lastExit={"at": ago(2), "signal": 9}),
     a_waiting_job("x/primary/y"),
@@ -72,10 +72,12 @@ SAMPLES = [
 ]
 
 
-def test_the_line_and_the_sentence_about_each_resource(golden: Callable[[str, str], None]) -> None:
-    """As `get` and kubectl print the one in columns, and `describe`, `why` and the web page the other."""
+def test_table_rows_and_summary_sentences_match_the_golden_file(golden: Callable[[str, str], None]) -> None:
+    """`get` and kubectl print the row; `describe`, `why` and the web UI print the sentence."""
     tiers = {"local": "local"}
-    lines = (f"{' | '.join(summarize(one, now=NOW, tiers=tiers))}\n{sentence(one, now=NOW)}\n" for one in SAMPLES)
+    lines = (
+        f"{' | '.join(summarize(sample, now=NOW, tiers=tiers))}\n{sentence(sample, now=NOW)}\n" for sample in SAMPLES
+    )
     golden("cli/summaries.txt", "\n".join(lines))
 
 
@@ -88,7 +90,7 @@ def test_a_registered_node_is_in_the_fixed_tier_of_its_pool(tmp_path: Path) -> N
             assert summarize(a_node("node-a", 1, 1), tiers=read_tiers(tx)).where == "rack, zone-a"
 
 
-def test_a_document_that_does_not_fit_its_models_still_gets_a_row() -> None:
+def test_a_document_that_fails_validation_still_gets_a_row() -> None:
     job = a_running_job("x/primary/y", "node-a", 7, fieldOfAnotherRelease=1)
     assert summarize(job, now=NOW) == ("True", "Running", "-", "runs on node-a")
 
@@ -106,7 +108,7 @@ def test_the_reason_and_not_the_wording_decides_how_a_message_joins_the_name(doc
     assert sentence(document, now=NOW) == expected
 
 
-def test_a_deletion_that_waits_says_what_for() -> None:
+def test_a_pending_deletion_reports_what_is_blocking_it() -> None:
     failing = an_object(
         "bundle",
         "b",
@@ -125,7 +127,7 @@ def test_a_deletion_that_waits_says_what_for() -> None:
         (b"x" * 2000 + b"end", b"x" * 1500 + b"end" + b"more", b"more"),
     ],
 )
-def test_a_followed_tail_repeats_nothing_it_can_recognise(before, now, new):
+def test_following_a_log_tail_skips_overlapping_output(before, now, new):
     assert new_output(before, now) == new
 
 
@@ -137,25 +139,25 @@ def test_a_followed_tail_repeats_nothing_it_can_recognise(before, now, new):
         (b"1\n2", b"789", b"\n" + MISSING + b"789"),
     ],
 )
-def test_a_followed_tail_says_where_output_is_missing_and_continues_with_a_whole_line(before, now, new):
+def test_following_a_log_tail_marks_gaps_and_resumes_at_a_line_boundary(before, now, new):
     assert new_output(before, now) == new
 
 
-def test_a_table_is_for_who_asks_before_plain_json():
+def test_a_table_is_served_only_if_accept_lists_it_before_plain_json():
     table = "application/json;as=Table;v=v1;g=meta.k8s.io"
     assert accepts_table(f"{table},application/json")
     assert not accepts_table(f"application/json,{table}")
     assert not accepts_table("*/*")
 
 
-def test_every_reference_of_the_openapi_document_resolves():
+def test_every_openapi_reference_resolves():
     schemas = document()["components"]["schemas"]
-    found = set()
+    references = set()
 
     def walk(value):
         if isinstance(value, dict):
             if isinstance(value.get("$ref"), str):
-                found.add(value["$ref"].removeprefix("#/components/schemas/"))
+                references.add(value["$ref"].removeprefix("#/components/schemas/"))
             for inner in value.values():
                 walk(inner)
         elif isinstance(value, list):
@@ -163,5 +165,5 @@ def test_every_reference_of_the_openapi_document_resolves():
                 walk(inner)
 
     walk(document())
-    assert found <= schemas.keys()
+    assert references <= schemas.keys()
     assert {f"rmctl.v1.{kind.name}" for kind in KINDS} <= schemas.keys()

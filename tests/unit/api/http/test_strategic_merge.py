@@ -1,4 +1,4 @@
-"""Strategic merge patches: lists with a key are merged by it, all others are replaced."""
+"""Strategic merge patches: lists with a merge key are merged, and all other lists are replaced."""
 
 import pytest
 
@@ -53,7 +53,7 @@ def test_an_object_is_merged_unless_a_directive_says_otherwise(patch, after):
         ({"$retainKeys": "jobs"}, "$retainKeys: must be a list of field names"),
     ],
 )
-def test_a_patch_without_a_defined_result_is_refused(patch, message):
-    with pytest.raises(BadPatch) as refused:
+def test_a_malformed_or_ambiguous_patch_is_rejected(patch, message):
+    with pytest.raises(BadPatch) as raised:
         apply_strategic_patch(BOTH, patch, KEYS)
-    assert str(refused.value).startswith(message)
+    assert str(raised.value).startswith(message)

@@ -1,4 +1,4 @@
-"""Undo: every kind goes back to its earlier spec, with the fields that each manager held."""
+"""Undo restores the previous spec and field ownership for every kind."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ CHANGES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
 
 
 def apply(store: Store, ref: Ref, spec: dict[str, Any], manager: str = "rmctl", **metadata: Any) -> tuple[str, ...]:
-    """Apply as a manager, and return the warnings."""
+    """Apply the spec as the given field manager and return the warnings."""
     metadata = {"name": ref.name, **({"project": ref.project} if ref.project else {}), **metadata}
     submission = read({"apiVersion": "rmctl/v1", "kind": ref.kind, "metadata": metadata, "spec": spec})
 
@@ -84,29 +84,29 @@ def apply(store: Store, ref: Ref, spec: dict[str, Any], manager: str = "rmctl", 
 
 
 def become(store: Store, ref: Ref, *, ready: bool = True, message: str = "") -> None:
-    """What the controller reports about the present generation."""
-    found = condition("Ready", ready, "Tested", message)
+    """Set the Ready condition for the current generation, as its controller would."""
+    ready_condition = condition("Ready", ready, "Tested", message)
 
     def write(tx: Any) -> None:
         live = resources.get(tx, ref)
-        resources.replace_status(tx, live, live.status.model_copy(update={"conditions": (found,)}))
+        resources.replace_status(tx, live, live.status.model_copy(update={"conditions": (ready_condition,)}))
 
     store.write(write)
 
 
 def go_back(store: Store, ref: Ref, to: int | None = None, present: int | None = None) -> Any:
-    """The generation that was repeated, and the written resource."""
+    """Undo, and return the restored generation number and the write result."""
     ((step, written),) = store.write(lambda tx: undo.undo_all(tx, [Wish(ref, to, present)], WriteOptions("rmctl"), ANA))
     return step.target.number, written
 
 
 def state(store: Store, ref: Ref) -> tuple[Any, ...]:
-    """The spec, and what each manager holds and applied last."""
+    """Return the spec, the labels, and each field manager's owned and last-applied fields."""
     with store.read() as tx:
-        found = resources.get(tx, ref)
-        owners = managed_fields.everything(tx, found.uid)
-        held = {name: {part: fields for part, fields in owned.items() if fields} for name, owned in owners.items()}
-        return found.document, dict(found.labels), held
+        resource = resources.get(tx, ref)
+        owners = managed_fields.everything(tx, resource.uid)
+        ownership = {name: {part: fields for part, fields in owned.items() if fields} for name, owned in owners.items()}
+        return resource.document, dict(resource.labels), ownership
 
 
 @pytest.fixture
@@ -124,40 +124,40 @@ def fleet(tmp_path: Path, clock: Clocked) -> Iterator[Store]:
         yield store
 
 
-def test_every_kind_that_people_write_is_tried() -> None:
+def test_every_kind_with_history_has_a_test_case() -> None:
     written = {kind.name for kind in registry.KINDS if kind.name not in generations.WITHOUT_HISTORY}
     assert written == CHANGES.keys()
 
 
 @pytest.mark.parametrize("kind", CHANGES)
-def test_undo_gives_back_the_spec_and_what_two_managers_held(fleet: Store, kind: str) -> None:
+def test_undo_restores_the_spec_and_both_managers_field_ownership(fleet: Store, kind: str) -> None:
     before, after = CHANGES[kind]
-    named = registry.BY_NAME[kind].namespaced
-    ref = Ref(kind, "local" if kind in ("pool", "spare-pool") else "one", "default" if named else "")
+    namespaced = registry.BY_NAME[kind].namespaced
+    ref = Ref(kind, "local" if kind in ("pool", "spare-pool") else "one", "default" if namespaced else "")
     apply(fleet, ref, before)
     apply(fleet, ref, before, "ci", labels={"by": "ci"})
     become(fleet, ref)
-    was = state(fleet, ref)
+    original = state(fleet, ref)
     apply(fleet, ref, after)
     changed = state(fleet, ref)
-    assert changed != was
+    assert changed != original
 
     number, written = go_back(fleet, ref)
 
-    assert state(fleet, ref) == was
+    assert state(fleet, ref) == original
     assert (number, written.resource.generation - number) == (written.resource.generation - 2, 2)
     apply(fleet, ref, after)
     assert state(fleet, ref) == changed
 
 
 def numbered(store: Store, ref: Ref, count: int) -> None:
-    """Generations 1 to `count`, all of them ready."""
+    """Apply generations 1 to `count` and mark each as ready."""
     for number in range(1, count + 1):
         apply(store, ref, a_bundle(a_job_entry(command=["sleep", str(number)])))
         become(store, ref)
 
 
-def test_undo_again_goes_further_back_and_a_failed_generation_is_left_out(fleet: Store) -> None:
+def test_repeated_undo_goes_further_back_and_skips_failed_generations(fleet: Store) -> None:
     numbered(fleet, SITE, 2)
     apply(fleet, SITE, a_bundle(a_job_entry(command=["sleep", "3"])))
     become(fleet, SITE, ready=False, message="exit 1")
@@ -191,7 +191,7 @@ def test_a_restart_is_not_undone(fleet: Store) -> None:
     assert (number, written.resource.document["restartedAt"]) == (1, "2026-01-01T00:00:00Z")
 
 
-def test_whoever_applies_an_undone_spec_is_told(fleet: Store, clock: Clocked) -> None:
+def test_reapplying_an_undone_spec_returns_a_warning(fleet: Store, clock: Clocked) -> None:
     numbered(fleet, SITE, 2)
     go_back(fleet, SITE)
     clock.time += 300
@@ -201,7 +201,7 @@ def test_whoever_applies_an_undone_spec_is_told(fleet: Store, clock: Clocked) ->
     assert apply(fleet, SITE, undone) == ()
 
 
-def test_kubectl_learns_what_is_applied_again(fleet: Store) -> None:
+def test_undo_restores_the_kubectl_last_applied_annotation(fleet: Store) -> None:
     for number in (1, 2):
         spec = a_bundle(a_job_entry(command=["sleep", str(number)]))
         apply(fleet, SITE, spec, "kubectl-client-side-apply", annotations={LAST_APPLIED: f"file {number}", "a": "b"})
@@ -211,17 +211,17 @@ def test_kubectl_learns_what_is_applied_again(fleet: Store) -> None:
     assert state(fleet, SITE)[2]["kubectl-client-side-apply"]["annotations"] == written.resource.annotations
 
 
-def test_ten_generations_are_kept(fleet: Store) -> None:
+def test_ten_generations_are_retained(fleet: Store) -> None:
     numbered(fleet, SITE, 13)
     with fleet.read() as tx:
-        known = generations.of(tx, resources.get(tx, SITE).uid)
-    assert [generation.number for generation in known] == list(range(13, 3, -1))
+        retained = generations.of(tx, resources.get(tx, SITE).uid)
+    assert [generation.number for generation in retained] == list(range(13, 3, -1))
     with pytest.raises(Problem, match="generation 3 is not kept: 12, 11, 10, 9, 8, 7, 6, 5, 4 can be restored"):
         go_back(fleet, SITE, to=3)
 
 
-def test_nothing_is_written_if_one_resource_cannot_go_back(fleet: Store) -> None:
-    """The earlier spec of `site` names a pool that was deleted."""
+def test_nothing_is_written_if_one_resource_cannot_be_restored(fleet: Store) -> None:
+    """The previous spec of `site` refers to a deleted pool."""
     cloud, other = Ref("pool", "cloud"), SITE._replace(name="other")
     fleet.write(lambda tx: resources.create(tx, cloud, a_pool()))
     apply(fleet, SITE, {**a_bundle(), "pool": "cloud"})
@@ -230,16 +230,16 @@ def test_nothing_is_written_if_one_resource_cannot_go_back(fleet: Store) -> None
     numbered(fleet, other, 2)
     fleet.write(lambda tx: resources.request_deletion(tx, resources.get(tx, cloud)))
     before = state(fleet, other)
-    wishes = [Wish(other), Wish(SITE)]
+    requests = [Wish(other), Wish(SITE)]
     with pytest.raises(Problem, match='no pool "cloud"'):
-        fleet.write(lambda tx: undo.undo_all(tx, wishes, WriteOptions("rmctl"), ANA))
+        fleet.write(lambda tx: undo.undo_all(tx, requests, WriteOptions("rmctl"), ANA))
     assert state(fleet, other) == before
 
-    fleet.write(lambda tx: undo.undo_all(tx, [*wishes, Wish(cloud)], WriteOptions("rmctl"), ANA))
+    fleet.write(lambda tx: undo.undo_all(tx, [*requests, Wish(cloud)], WriteOptions("rmctl"), ANA))
     assert state(fleet, SITE)[0]["pool"] == "cloud"
 
 
-def test_a_changed_template_is_named(fleet: Store, clock: Clocked) -> None:
+def test_undo_warns_about_a_changed_template(fleet: Store, clock: Clocked) -> None:
     web = Ref("template", "web", "default")
     apply(fleet, web, {"command": ["sleep", "1"]})
     for number in (1, 2):
@@ -254,7 +254,7 @@ def test_a_changed_template_is_named(fleet: Store, clock: Clocked) -> None:
     )
 
 
-def test_a_deleted_resource_comes_back_for_a_day(fleet: Store, clock: Clocked) -> None:
+def test_a_deleted_resource_can_be_restored_within_a_day(fleet: Store, clock: Clocked) -> None:
     apply(fleet, SITE, a_bundle(), labels={"team": "web"})
     numbered(fleet, SITE, 2)
     before = state(fleet, SITE)
@@ -274,7 +274,7 @@ def test_a_deleted_resource_comes_back_for_a_day(fleet: Store, clock: Clocked) -
         assert generations.of(tx, written.resource.uid) == ()
 
 
-def test_a_deletion_that_waits_for_jobs_is_cancelled(fleet: Store) -> None:
+def test_undo_cancels_a_pending_deletion(fleet: Store) -> None:
     numbered(fleet, SITE, 2)
 
     def delete(tx: Any) -> None:
@@ -299,11 +299,11 @@ def test_a_deletion_that_waits_for_jobs_is_cancelled(fleet: Store) -> None:
         (Wish(Ref("bundle", "x", "default")), "not found in project default, and not deleted within the last day"),
     ],
 )
-def test_a_refusal_says_why(fleet: Store, wish: Wish, error: str) -> None:
+def test_a_rejected_undo_reports_the_reason(fleet: Store, wish: Wish, error: str) -> None:
     numbered(fleet, SITE, 2)
-    with pytest.raises(Problem) as refused:
+    with pytest.raises(Problem) as raised:
         fleet.write(lambda tx: undo.undo_all(tx, [wish], WriteOptions("rmctl"), ANA))
-    assert error in refused.value.message
+    assert error in raised.value.message
 
 
 @pytest.mark.parametrize(
@@ -320,12 +320,12 @@ def test_a_refusal_says_why(fleet: Store, wish: Wish, error: str) -> None:
     ],
 )
 def test_bad_requests_name_the_field(body: Any, error: str) -> None:
-    with pytest.raises(Problem) as refused:
+    with pytest.raises(Problem) as raised:
         undo.read_wishes(body)
-    assert error in refused.value.message
+    assert error in raised.value.message
 
 
-def test_a_generation_that_was_ready_counts_although_it_failed_later(fleet: Store, clock: Clocked) -> None:
+def test_a_generation_that_failed_after_becoming_ready_is_still_an_undo_target(fleet: Store, clock: Clocked) -> None:
     numbered(fleet, SITE, 1)
     clock.time += 60
     become(fleet, SITE, ready=False, message="node lost")

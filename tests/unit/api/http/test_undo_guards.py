@@ -1,4 +1,4 @@
-"""Undo guards: what opens one, what ends it, and when its timeout runs."""
+"""Undo guards: when they open, how they resolve, and when their timeout is suspended."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def version(number: int, **fields: Any) -> dict[str, Any]:
 
 
 class Server:
-    """A store without controllers: each test reports the statuses itself."""
+    """A store without controllers. Each test sets the statuses itself."""
 
     def __init__(self, store: Store, clock: Clocked) -> None:
         self.store, self.clock = store, clock
@@ -57,7 +57,9 @@ class Server:
             written = batch.apply(tx, list(map(read, documents)), WriteOptions("rmctl"))
             for result in written:
                 audit.record_write(tx, ANA, result.resource, result.outcome, spec_moved=result.spec_moved)
-            return guard_batch(tx, ANA, [(each.resource, each.outcome == "configured") for each in written], timeout)
+            return guard_batch(
+                tx, ANA, [(result.resource, result.outcome == "configured") for result in written], timeout
+            )
 
         return self.store.write(write)
 
@@ -77,7 +79,7 @@ class Server:
         self.store.write(write)
 
     def watch(self, after: float = 0) -> None:
-        """One round of a newly started server's watcher."""
+        """Advance the clock, then run one iteration of a fresh watcher, as after a server restart."""
         self.clock.time += after
         services = Services(self.store, self.clock.now, ServerInfo("0", 0, "", 0), lambda: None)
         with closing(Threads(self.store)) as threads:
@@ -88,7 +90,7 @@ class Server:
             return guard_document(tx, guard_id, caller)
 
     def origins(self, *refs: Ref) -> list[tuple[int, bool, int | None]]:
-        """The generation, whether an apply's guard covers it, and the generation that it repeats."""
+        """Return each resource's generation, whether an apply's guard covers it, and the generation it restores."""
         with self.store.read() as tx:
             current = [resources.get(tx, ref) for ref in refs]
             origins = [(live.generation, generations.origin(tx, live)) for live in current]
@@ -97,7 +99,7 @@ class Server:
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Server]:
-    """With the bundles A and B ready at generation 1."""
+    """A server with bundles A and B ready at generation 1."""
     clock = Clocked()
     with closing(open_store(tmp_path / "data", clock)) as store:
         store.write(lambda tx: resources.create(tx, Ref("pool", "local"), a_pool()))
@@ -118,7 +120,7 @@ def test_one_stalled_resource_undoes_the_whole_apply_exactly_once(server: Server
     assert server.guard(guard)["state"] == "settling"
     server.watch()
     server.report(B, stalled="NoImage")
-    server.store.write(lambda tx: settle(tx, guard, WriteOptions("rmctl")))  # another server has judged it too
+    server.store.write(lambda tx: settle(tx, guard, WriteOptions("rmctl")))  # a second server settles it too
     server.watch(after=61)
 
     assert server.origins(A, B) == [(3, False, 1)] * 2
@@ -160,7 +162,7 @@ def test_a_pause_does_not_shield_another_resource_from_the_timeout(server: Serve
     assert (server.origins(A, B), server.guard(guard)["culprit"]) == ([(3, False, 1)] * 2, "bundle/b")
 
 
-def test_nothing_is_undone_after_somebody_else_has_changed_a_resource(server: Server) -> None:
+def test_nothing_is_undone_after_a_concurrent_change(server: Server) -> None:
     (guard,) = server.apply({A: version(2), B: version(2)}, timeout=60)
     server.apply({A: version(3)})
     server.report(B, stalled="RolloutFailed")
@@ -169,7 +171,7 @@ def test_nothing_is_undone_after_somebody_else_has_changed_a_resource(server: Se
     assert server.guard(guard)["refusal"] == "bundle/a has been changed again, and is at generation 3"
 
 
-def test_an_undo_that_admission_refuses_changes_nothing_and_is_not_retried(server: Server) -> None:
+def test_an_undo_rejected_by_admission_changes_nothing_and_is_not_retried(server: Server) -> None:
     server.apply({Ref("pool", "new"): a_pool()})
     (guard,) = server.apply({B: version(2), A: version(2, pool="new")}, timeout=60)
     server.store.write(lambda tx: resources.drop_finalizers(tx, resources.get(tx, Ref("pool", "local"))))
@@ -218,7 +220,7 @@ def test_on_failure_undo_ignores_a_restart_a_template_and_an_undo(server: Server
     assert server.origins(A, TEMPLATE) == before
 
 
-def test_the_guard_of_an_apply_goes_before_that_of_one_rollout(server: Server) -> None:
+def test_an_apply_guard_takes_precedence_over_a_rollout_guard(server: Server) -> None:
     server.apply({A: version(2, **UNDOES), B: version(2)}, timeout=60)
     server.report(A, stalled="RolloutFailed")
     with server.store.read() as tx:
@@ -239,6 +241,6 @@ def test_a_token_for_another_project_does_not_see_the_guard(server: Server) -> N
     "field",
     [True, {}, {"timeoutSeconds": 1, "more": 1}, *({"timeoutSeconds": bad} for bad in (0, "1", True, 1e99))],
 )
-def test_a_malformed_timeout_is_refused(field: Any) -> None:
+def test_a_malformed_timeout_is_rejected(field: Any) -> None:
     with pytest.raises(Problem, match=r"^undoOnFailure"):
         read_undo_timeout(field)

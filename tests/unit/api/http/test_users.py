@@ -1,4 +1,4 @@
-"""Requests for the token or certificate of a user."""
+"""Validation of user token and certificate requests."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rmctl.api.http.operations.users import TokenRequest, read_request
 from rmctl.api.http.problems import Problem
 
 
-def test_a_token_has_no_limit_unless_the_request_sets_one() -> None:
+def test_a_token_has_no_ttl_unless_the_request_sets_one() -> None:
     assert read_request({"name": "ana", "role": "viewer"}) == TokenRequest("ana", "viewer")
     assert read_request({"name": "ana", "role": "admin", "ttlSeconds": 60, "certificate": True}) == TokenRequest(
         "ana", "admin", 60.0, certificate=True
@@ -32,6 +32,6 @@ def test_a_token_has_no_limit_unless_the_request_sets_one() -> None:
     ],
 )
 def test_an_invalid_request_names_every_error(body: Any, errors: list[str]) -> None:
-    with pytest.raises(Problem) as refused:
+    with pytest.raises(Problem) as raised:
         read_request(body)
-    assert (refused.value.code, refused.value.message) == (422, "; ".join(errors))
+    assert (raised.value.code, raised.value.message) == (422, "; ".join(errors))

@@ -1,4 +1,4 @@
-"""The law of watches: whoever lists and then watches ends with what a new list would say."""
+"""The watch invariant: a list followed by a watch yields the same state as a fresh list."""
 
 from __future__ import annotations
 
@@ -31,39 +31,39 @@ FIELDS = st.sampled_from(["", "metadata.name=a"])
 
 @pytest.fixture(scope="module")
 def store():
-    """One for all examples; each has a project of its own."""
+    """Shared by all Hypothesis examples, each of which uses its own project."""
     opened = Store.in_memory(Threads(), WATCHES)
     yield opened
     opened.close()
 
 
 def take(tx, project, name, tier):
-    """One step: the bundle gets a tier, or goes."""
+    """Set the bundle's tier label, creating the bundle if necessary, or delete it."""
     ref = Ref("bundle", name, project)
-    found = resources.find(tx, ref)
+    bundle = resources.find(tx, ref)
     if tier == "gone":
-        if found is not None:
-            resources.request_deletion(tx, found)
-    elif found is None:
+        if bundle is not None:
+            resources.request_deletion(tx, bundle)
+    elif bundle is None:
         resources.create(tx, ref, a_bundle(), labels={"tier": tier})
     else:
-        resources.replace(tx, found, labels={"tier": tier})
+        resources.replace(tx, bundle, labels={"tier": tier})
 
 
 def listed(tx, project, listing):
-    """What a list says: name to version."""
+    """List the bundles and return their resource versions by name."""
     _, documents = watches.start(tx, watches.Watch(BUNDLES, project, listing, snapshot=True))
-    return {one["metadata"]["name"]: one["metadata"]["resourceVersion"] for one in documents}
+    return {document["metadata"]["name"]: document["metadata"]["resourceVersion"] for document in documents}
 
 
-def kept(known, events):
-    """The cache of a client after these events."""
+def kept(cache, events):
+    """Apply watch events to a client-side cache and return it."""
     for type_, document in events:
         if type_ == "DELETED":
-            known.pop(document["metadata"]["name"], None)
+            cache.pop(document["metadata"]["name"], None)
         else:
-            known[document["metadata"]["name"]] = document["metadata"]["resourceVersion"]
-    return known
+            cache[document["metadata"]["name"]] = document["metadata"]["resourceVersion"]
+    return cache
 
 
 @given(STEPS, STEPS, STEPS, SELECTORS, FIELDS)
@@ -71,8 +71,8 @@ def kept(known, events):
 @example([("a", "db")], [("a", "web")], [("a", "db")], "tier=web", "")
 @example([("a", "web")], [("a", "gone")], [], "tier=web", "")
 @example([("a", "web")], [("a", "db"), ("a", "gone")], [], "tier=web", "")
-def test_a_list_and_its_watch_end_where_a_new_list_begins(store, before, between, after, labels, fields):
-    """`between` happens after the list and before its watch begins."""
+def test_a_list_followed_by_a_watch_equals_a_fresh_list(store, before, between, after, labels, fields):
+    """The `between` steps run after the list and before the watch starts."""
     project = f"p{next(PROJECTS)}"
     listing = Listing(parse(labels), parse_fields(fields, ("metadata.name",)))
 
@@ -82,7 +82,7 @@ def test_a_list_and_its_watch_end_where_a_new_list_begins(store, before, between
 
     step(before)
     with store.read() as tx:
-        known, revision = listed(tx, project, listing), changes.head(tx)
+        cache, revision = listed(tx, project, listing), changes.head(tx)
     step(between)
     watch = watches.Watch(BUNDLES, project, listing, snapshot=False, revision=revision)
     with store.read() as tx:
@@ -90,10 +90,10 @@ def test_a_list_and_its_watch_end_where_a_new_list_begins(store, before, between
     step(after)
     with store.read() as tx:
         events, caught_up = watches.next_events(tx, watch, position)
-        assert (documents, kept(known, events), caught_up) == ([], listed(tx, project, listing), True)
+        assert (documents, kept(cache, events), caught_up) == ([], listed(tx, project, listing), True)
 
 
-def test_a_watch_that_falls_behind_what_is_kept_is_told_so(store):
+def test_a_watch_on_a_compacted_revision_must_relist(store):
     watch = watches.Watch(BUNDLES, "late", Listing(parse(""), parse_fields("", ())), snapshot=True)
     with store.read() as tx:
         position, _ = watches.start(tx, watch)
@@ -104,7 +104,7 @@ def test_a_watch_that_falls_behind_what_is_kept_is_told_so(store):
         watches.next_events(tx, watch, position)
 
 
-def test_jobs_of_a_node_come_and_go_with_it(store):
+def test_a_node_field_selector_emits_added_and_deleted_as_a_job_moves(store):
     listing = Listing(parse(""), parse_fields("status.node=n1", ("status.node",)))
     watch = watches.Watch(BY_NAME["job"], "placed", listing, snapshot=True)
     ref = Ref("job", "b.primary.web", "placed")

@@ -1,4 +1,4 @@
-"""`why` of a job that waits for a machine, and of a pool that buys machines."""
+"""`why` reports for a job that is waiting for a cloud instance, and for a pool with an elastic tier."""
 
 from __future__ import annotations
 
@@ -65,13 +65,13 @@ def set_machine(store: Store, **fields: object) -> None:
     def write(tx) -> None:
         node = resources.get(tx, NODE)
         machine = MachineStatus(ordered_at=now - 100, **fields)
-        found = {"machine": machine, "provider_id": "eu-1/i-7"}
-        resources.replace_status(tx, node, node.status.model_copy(update=found))
+        update = {"machine": machine, "provider_id": "eu-1/i-7"}
+        resources.replace_status(tx, node, node.status.model_copy(update=update))
 
     store.write(write)
 
 
-def test_a_job_tells_how_far_its_machine_is_and_what_follows_if_it_does_not_come(store: Store) -> None:
+def test_a_job_reports_launch_progress_and_join_deadlines(store: Store) -> None:
     set_machine(store)
     ordered = ("node/spot-1", "ordered", "1m40s ago", "m5.large of aws in eu-1a, 0.04 per hour")
     assert sections(store, JOB, "Machine", "If it does not join") == [
@@ -92,9 +92,9 @@ def test_a_job_tells_how_far_its_machine_is_and_what_follows_if_it_does_not_come
     assert machine.rows == (ordered, ("", "failed", "", "aws refused the machine: no capacity"))
 
 
-def test_a_pool_and_its_page_list_its_tiers_and_the_types_that_its_cloud_refuses(store: Store) -> None:
-    closed = BackOff(instance_type="m5.large", zone="eu-1a", until=1_000_000.0, reason="no capacity")
-    tier = TierStatus(name="spot", nodes=2, prospective=1, max_nodes=3, price_per_hour=0.08, backoff=(closed,))
+def test_a_pool_report_and_page_list_tiers_and_launch_backoffs(store: Store) -> None:
+    backoff = BackOff(instance_type="m5.large", zone="eu-1a", until=1_000_000.0, reason="no capacity")
+    tier = TierStatus(name="spot", nodes=2, prospective=1, max_nodes=3, price_per_hour=0.08, backoff=(backoff,))
 
     def write(tx) -> None:
         pool = resources.get(tx, POOL)
@@ -122,7 +122,7 @@ def test_a_pool_and_its_page_list_its_tiers_and_the_types_that_its_cloud_refuses
         (600, {"spare": {}}, "it is kept as a spare"),
     ],
 )
-def test_an_idle_machine_tells_when_it_is_given_back(store: Store, seconds: int, spec: dict, told: str) -> None:
+def test_an_idle_instance_reports_when_it_will_be_terminated(store: Store, seconds: int, spec: dict, told: str) -> None:
     def write(tx) -> None:
         resources.replace(tx, resources.get(tx, POOL), document=a_pool(tiers=[{**TIER, "idleSeconds": seconds}]))
         node = resources.replace(tx, resources.get(tx, NODE), document=SPEC | spec)

@@ -1,4 +1,4 @@
-"""`why` of a job that moves, or that should: who asked for it, how far it is, how long it may take, and the way out."""
+"""`why` reports for a migrating job: the cause, progress, deadlines and suggested next steps."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ DRAIN = Ref("drain", "node-a")
 
 
 class Moved:
-    """A job on node-a, in a store."""
+    """A store with one job on node-a."""
 
     def __init__(self, folder: Path) -> None:
         self.clock = Clocked()
@@ -35,14 +35,14 @@ class Moved:
 
     def put(self, ref: Ref, spec: dict[str, Any], ready: Any, **status: Any) -> None:
         def write(tx) -> None:
-            made = resources.find(tx, ref) or resources.create(tx, ref, spec)
-            fields = {"conditions": (ready,), "observed_generation": made.generation, **status}
-            resources.replace_status(tx, made, made.status.model_copy(update=fields))
+            resource = resources.find(tx, ref) or resources.create(tx, ref, spec)
+            fields = {"conditions": (ready,), "observed_generation": resource.generation, **status}
+            resources.replace_status(tx, resource, resource.status.model_copy(update=fields))
 
         self.store.write(write)
 
     def move(self, *phases: str, limit: float | None = 30.0, strategy: str = "stopThenStart", **status: Any) -> None:
-        """Each phase began ten seconds after the one before; the last one just now."""
+        """Store a migration whose phases started ten seconds apart, the last one just now."""
         now, last = self.clock.time, len(phases) - 1
         times = tuple(
             PhaseTimes(
@@ -65,31 +65,31 @@ class Moved:
 
 @pytest.fixture
 def moved(tmp_path: Path) -> Iterator[Moved]:
-    found = Moved(tmp_path)
-    yield found
-    found.store.close()
+    harness = Moved(tmp_path)
+    yield harness
+    harness.store.close()
 
 
-def sections(reasons: Report) -> dict[str, Any]:
-    return {section.title: section.rows for section in reasons.sections}
+def sections(report: Report) -> dict[str, Any]:
+    return {section.title: section.rows for section in report.sections}
 
 
-def test_a_moving_job_says_by_whom_how_far_and_what_comes_then(moved: Moved) -> None:
+def test_a_migrating_job_reports_the_cause_progress_and_next_steps(moved: Moved) -> None:
     moved.put(DRAIN, {"node": "node-a", "reason": "new kernel"}, condition("Ready", False, "Migrating", "x"))
     moved.move("pending", "placing", "preparing")
-    found = moved.why(JOB)
-    assert sections(found)["Moves because"] == (
+    report = moved.why(JOB)
+    assert sections(report)["Moves because"] == (
         ("migration/3f9c1e2a", "", "new disk"),
         ("drain/node-a", "0 of 0 moved", "new kernel"),
     )
-    assert sections(found)["Phases of the move"] == (
+    assert sections(report)["Phases of the move"] == (
         ("pending", "10s", "", ""),
         ("placing", "10s", "", ""),
         ("preparing", "0s", "of 30s", "now"),
         ("stoppingSource", "", "", "from here on it cannot be aborted"),
         ("startingTarget", "", "", ""),
     )
-    assert found.steps == ("rmctl get migration/3f9c1e2a -w", "rmctl migration abort 3f9c1e2a --reason TEXT")
+    assert report.steps == ("rmctl get migration/3f9c1e2a -w", "rmctl migration abort 3f9c1e2a --reason TEXT")
 
 
 @pytest.mark.parametrize(
@@ -108,17 +108,17 @@ def test_a_moving_job_says_by_whom_how_far_and_what_comes_then(moved: Moved) -> 
         ("overlap", "stoppingSource", 30.0, "in 30s the old instance is killed; the new one runs"),
     ],
 )
-def test_each_phase_says_what_its_end_would_bring(
+def test_each_phase_reports_what_happens_on_timeout(
     moved: Moved, strategy: str, phase: str, limit: float | None, then: str
 ) -> None:
     moved.move(phase, limit=limit, strategy=strategy)
-    found = moved.why(MIGRATION)
-    assert sections(found)["If this phase does not end in time"] == (then,)
-    past = phase == "stoppingSource" or (strategy, phase) == ("stopThenStart", "startingTarget")
-    assert any("abort" in step for step in found.steps) is not past
+    report = moved.why(MIGRATION)
+    assert sections(report)["If this phase does not end in time"] == (then,)
+    committed = phase == "stoppingSource" or (strategy, phase) == ("stopThenStart", "startingTarget")
+    assert any("abort" in step for step in report.steps) is not committed
 
 
-def test_a_failed_move_has_the_last_output_of_the_new_instance(moved: Moved) -> None:
+def test_a_failed_migration_shows_the_new_instances_last_output(moved: Moved) -> None:
     def write(tx) -> None:
         uid = resources.get(tx, JOB).uid
         ended = {"uid": uid, "node": "node-b", "attempt": 2, "state": "exited", "code": 3, "at": tx.now}
@@ -128,17 +128,17 @@ def test_a_failed_move_has_the_last_output_of_the_new_instance(moved: Moved) -> 
 
     moved.store.write(write)
     moved.move("pending", "aborted", outcome="aborted", reason="the new instance ended", target_key="primary@3f9c1e2a")
-    found = moved.why(MIGRATION)
-    assert found.sentence.endswith("did not move b/primary/web, which stayed on node-a: the new instance ended.")
-    assert sections(found)["Last output of attempt 2"] == ("no licence",)
-    assert found.steps == ("rmctl why job/b/primary/web", "rmctl migrate b/primary/web")
+    report = moved.why(MIGRATION)
+    assert report.sentence.endswith("did not move b/primary/web, which stayed on node-a: the new instance ended.")
+    assert sections(report)["Last output of attempt 2"] == ("no licence",)
+    assert report.steps == ("rmctl why job/b/primary/web", "rmctl migrate b/primary/web")
 
 
-def test_a_job_that_cannot_leave_its_node_says_why(moved: Moved) -> None:
+def test_a_job_that_blocks_a_drain_reports_the_reason(moved: Moved) -> None:
     stuck = DrainedJob(job_id="b/primary/web", status="stuck", reason="no node fits")
-    waits = condition("Ready", False, "Waiting", "waits, until noon: b/primary/web: no node fits")
-    moved.put(DRAIN, {"node": "node-a"}, waits, phase="waiting", jobs=(stuck,))
+    waiting = condition("Ready", False, "Waiting", "waits, until noon: b/primary/web: no node fits")
+    moved.put(DRAIN, {"node": "node-a"}, waiting, phase="waiting", jobs=(stuck,))
     assert sections(moved.why(JOB))["Has to leave its node because of"] == (("drain/node-a", "stuck", "no node fits"),)
-    found = moved.why(DRAIN)
-    assert found.sentence.startswith("drain/node-a waits, until noon")
-    assert found.steps == ("rmctl drain node-a --force --reason TEXT", "rmctl uncordon node-a")
+    report = moved.why(DRAIN)
+    assert report.sentence.startswith("drain/node-a waits, until noon")
+    assert report.steps == ("rmctl drain node-a --force --reason TEXT", "rmctl uncordon node-a")
