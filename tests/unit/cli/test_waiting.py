@@ -1,4 +1,4 @@
-"""The progress of a wait."""
+"""Progress reporting during a wait."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ EMPTY_POOL = {"reason": "NoNodes", "message": "any wording"}
 
 
 def waited(goal: Goal, *changes: Change) -> Wait:
-    """A wait for bundle/hello that has seen these."""
+    """Return a wait for bundle/hello that has processed these changes."""
     wait = Wait([Target(BUNDLE, "hello")], goal, "default")
     for change in changes:
         wait.take(change)
@@ -36,10 +36,10 @@ def of_bundle(*ready: str) -> Change:
     return Change("LISTED", "bundle", summarize_plainly(a_bundle("hello", (ready[0], ready[1], ready[2]))))
 
 
-def test_a_bundle_that_waits_is_told_with_what_its_jobs_wait_for(capsys: pytest.CaptureFixture[str]) -> None:
-    waits = of_bundle("False", "NoFit", "0 of 1 job runs, 1 waits")
+def test_progress_for_a_bundle_includes_its_jobs_blockers(capsys: pytest.CaptureFixture[str]) -> None:
+    waiting = of_bundle("False", "NoFit", "0 of 1 job runs, 1 waits")
     pending = of_job(*NO_NODES, blocker=EMPTY_POOL)
-    waited(READY, waits, pending, pending, of_job("False", "Starting", "starts on n"), waits)
+    waited(READY, waiting, pending, pending, of_job("False", "Starting", "starts on n"), waiting)
     join = "rmctl node join NAME --pool local"
     assert capsys.readouterr().err.splitlines() == [
         "bundle/hello  NoFit: 0 of 1 job runs, 1 waits",
@@ -47,7 +47,7 @@ def test_a_bundle_that_waits_is_told_with_what_its_jobs_wait_for(capsys: pytest.
     ]
 
 
-def test_what_a_deletion_waits_for_is_told(capsys: pytest.CaptureFixture[str]) -> None:
+def test_progress_for_a_deletion_includes_its_blocker(capsys: pytest.CaptureFixture[str]) -> None:
     cause = "stops on n-b, which is silent; waits for its return, or for `rmctl node lost n-b`"
     stopping = of_job("False", "Deleting", "is being deleted: stops on n-b", node="n-b")
     blocked = of_job(
@@ -62,15 +62,15 @@ def test_a_server_that_reports_no_blocker_gets_no_hint(capsys: pytest.CaptureFix
     assert capsys.readouterr().err == f"job/hello/primary/web  NoFit: {NO_NODES[2]}\n"
 
 
-def test_a_wait_for_its_creation_outlasts_a_list_without_it() -> None:
+def test_waiting_for_creation_continues_after_an_empty_list() -> None:
     empty = Change("SYNCED", "bundle")
-    waits = waited(Created(), empty)
-    assert str(waits.overdue(2)) == "bundle/hello does not exist after 2s"
-    there = of_bundle("False", "NoFit", "0 of 1 job runs, 1 waits")
-    assert [name(document) for document in waited(Created(), empty, there).reached] == ["hello"]
+    wait = waited(Created(), empty)
+    assert str(wait.overdue(2)) == "bundle/hello does not exist after 2s"
+    created = of_bundle("False", "NoFit", "0 of 1 job runs, 1 waits")
+    assert [name(document) for document in waited(Created(), empty, created).reached] == ["hello"]
 
 
-def test_the_jobs_are_watched_beside_their_bundle_and_their_end_ends_nothing() -> None:
+def test_a_bundles_jobs_are_watched_for_progress_only() -> None:
     (bundles, jobs) = waited(READY).topics()
     assert (bundles.kind.name, bundles.aside, jobs.kind.name, jobs.aside) == ("bundle", False, "job", True)
     assert jobs.query == {"labelSelector": "rmctl/bundle in (hello)"}
@@ -84,13 +84,13 @@ def test_a_deadline_counts_down() -> None:
     assert 0 < second <= first <= 600
 
 
-def test_the_list_of_one_project_says_nothing_about_another() -> None:
+def test_syncing_one_project_does_not_resolve_targets_in_another() -> None:
     wait = Wait([Target(BUNDLE, "hello"), Target(BUNDLE, "channel", "shop")], Gone(), "default")
     wait.take(Change("SYNCED", "bundle", project="default"))
     assert [target.name for target in wait.open.values()] == ["channel"]
 
 
-def test_a_limited_token_is_told_who_can_add_a_node(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_hint_for_a_limited_token_refers_to_an_administrator(capsys: pytest.CaptureFixture[str]) -> None:
     wait = waited(READY)
     wait.is_limited = True
     wait.take(of_job(*NO_NODES, blocker=EMPTY_POOL))

@@ -1,4 +1,4 @@
-"""Texts of several lines in YAML output: as blocks, and the same when they are read again."""
+"""Multiline strings in YAML output use block style and survive a round trip."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rmctl.cli.views.editable import as_yaml
 from rmctl.resources.documents.yaml import yaml_value
 
 
-def test_a_file_is_shown_line_by_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_multiline_string_is_printed_as_a_literal_block(capsys: pytest.CaptureFixture[str]) -> None:
     document = {"files": {"site.conf": "server {\n\tlisten 80;\n}\n"}}
     emit_yaml(document)
     shown = "files:\n  site.conf: |\n    server {\n    \tlisten 80;\n    }\n"
@@ -19,6 +19,6 @@ def test_a_file_is_shown_line_by_line(capsys: pytest.CaptureFixture[str]) -> Non
 
 
 @given(st.text(st.sampled_from("ab \n\t\r:#-'\"\x1b\u2028"), max_size=12))
-def test_every_text_is_read_back_as_it_was(text: str) -> None:
+def test_every_string_round_trips(text: str) -> None:
     document = {"files": {"a": text}, "next": 1}
     assert yaml_value(as_yaml(document)) == document

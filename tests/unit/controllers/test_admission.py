@@ -1,4 +1,4 @@
-"""Static checks across documents."""
+"""Admission checks that involve other resources."""
 
 from dataclasses import dataclass, field, replace
 
@@ -12,7 +12,7 @@ from rmctl.resources.validation import Invalid
 
 @dataclass(frozen=True)
 class Known:
-    """Everything else there is, for these tests."""
+    """A fake of the cluster state that admission consults."""
 
     found_pools: dict = field(default_factory=lambda: {"local": {"tiers": [{"name": "own"}]}})
     templates: dict = field(default_factory=dict)
@@ -58,19 +58,18 @@ NOTHING_ELSE = Known()
 
 
 def spec_of(kind, document):
-    """The parsed spec."""
     return BY_NAME[kind].spec.model_validate(document)
 
 
 def problems(kind, document, known=NOTHING_ELSE):
-    """What is refused, as (path, message)."""
-    with pytest.raises(Invalid) as refused:
+    """Return the admission errors as (path, message) pairs."""
+    with pytest.raises(Invalid) as raised:
         check(Ref(kind, "x", "default"), spec_of(kind, document), known)
-    return [(error.path, error.message) for error in refused.value.errors]
+    return [(error.path, error.message) for error in raised.value.errors]
 
 
 def an_entry(**fields):
-    """A job entry that lacks nothing."""
+    """Return a job entry with all required fields."""
     return {
         "jobName": "encode",
         "command": ["true"],
@@ -79,7 +78,7 @@ def an_entry(**fields):
     }
 
 
-def test_a_whole_bundle_is_taken():
+def test_a_complete_bundle_is_admitted():
     check(Ref("bundle", "x", "default"), spec_of("bundle", {"pool": "local", "jobs": [an_entry()]}), NOTHING_ELSE)
 
 
@@ -89,13 +88,13 @@ def a_spare_pool(**fields):
 
 
 def an_elastic_pool(*types, region="eu-central-1"):
-    """Known beside a template."""
+    """Return a cluster with an elastic pool and one template."""
     shapes = [{"instanceType": name, "totalCapacity": 2, "totalCores": 2} for name in types]
     tier = {"name": "spot", "kind": "aws", "scaleOut": "elastic", "candidateInstanceTypes": shapes, "region": region}
     return Known({"x": {"tiers": [{"name": "own", "kind": "aws", "scaleOut": "fixed"}, tier]}}, {("tv", "encode"): {}})
 
 
-def test_a_spare_pool_may_name_templates_of_any_project():
+def test_a_spare_pool_may_reference_templates_in_any_project():
     document = a_spare_pool(warmFor=["encode"], reservedFor=["encode"], exclusive=True)
     check(Ref("spare-pool", "x"), spec_of("spare-pool", document), an_elastic_pool("m5.xlarge", "m5.large"))
 
@@ -106,13 +105,13 @@ def test_the_pool_of_a_spare_pool_must_exist():
 
 
 @pytest.mark.req("F215")
-def test_a_spare_pool_has_the_name_of_its_pool():
-    found = problems("spare-pool", a_spare_pool(pool="local"))
-    assert found == [("spec.pool", 'must be "x", the name of the spare-pool')]
+def test_a_spare_pool_must_be_named_after_its_pool():
+    errors = problems("spare-pool", a_spare_pool(pool="local"))
+    assert errors == [("spec.pool", 'must be "x", the name of the spare-pool')]
 
 
 @pytest.mark.req("FA37")
-def test_spares_are_machines_of_the_first_elastic_tier():
+def test_the_spare_shape_must_match_the_first_elastic_tier():
     where = "of tier spot, the first elastic one of pool x"
     assert problems("spare-pool", a_spare_pool(), an_elastic_pool("m5.xlarge", region="us-east-1")) == [
         ("spec.shape.instanceType", f'"m5.large" is not one {where}: m5.xlarge'),
@@ -128,7 +127,7 @@ def test_templates_of_a_spare_pool_must_exist():
     ]
 
 
-def test_a_pool_with_errors_of_its_own_does_not_hide_them():
+def test_a_spare_pool_adds_no_errors_if_its_pool_is_invalid():
     check(Ref("spare-pool", "x"), spec_of("spare-pool", a_spare_pool()), Known({"x": {"tiers": 7}}))
 
 
@@ -149,7 +148,7 @@ def test_secrets_must_exist():
     ]
 
 
-def test_parameters_of_references_must_exist():
+def test_referenced_parameters_must_exist():
     command = ["serve", "${param.rate}", "${param.port}", "$${param.x}"]
     entry = an_entry(command=command, backupParameterOverrides={"port": 1})
     document = {"pool": "local", "resiliencePolicy": {}, "jobs": [entry]}
@@ -163,30 +162,30 @@ def test_parameters_of_references_must_exist():
     ]
 
 
-def test_a_stored_bundle_keeps_its_references_without_a_parameter():
+def test_a_stored_bundle_may_keep_its_dangling_parameter_references():
     stored = spec_of("bundle", {"pool": "local", "jobs": [an_entry(command=["serve", "${param.rate}"])]})
     changed = stored.model_copy(update={"priority": 5})
     check(Ref("bundle", "x", "default"), changed, Known(before=stored))
 
 
-def test_what_neither_entry_nor_template_gives_is_required():
+def test_a_required_field_must_come_from_the_entry_or_its_template():
     entry = {"jobName": "encode", "requirements": {}}
     assert sorted(problems("bundle", {"pool": "local", "jobs": [entry]})) == [
         ("spec.jobs[0].command", 'required (no template "encode" gives one)'),
     ]
 
 
-def test_a_template_named_like_the_job_completes_it():
-    whole = {key: value for key, value in an_entry().items() if key != "jobName"}
-    known = Known(templates={("default", "encode"): {**whole, "images": ["x"]}})
+def test_a_template_with_the_jobs_name_supplies_missing_fields():
+    template = {key: value for key, value in an_entry().items() if key != "jobName"}
+    known = Known(templates={("default", "encode"): {**template, "images": ["x"]}})
     bundle = spec_of("bundle", {"pool": "local", "jobs": [{"jobName": "encode"}]})
     check(Ref("bundle", "x", "default"), bundle, known)
-    assert [made.key.people for made in expected(Ref("bundle", "x", "default"), bundle, known)] == ["x/primary/encode"]
+    assert [job.key.people for job in expected(Ref("bundle", "x", "default"), bundle, known)] == ["x/primary/encode"]
 
 
-def test_a_template_of_another_project_completes_nothing():
-    whole = {key: value for key, value in an_entry().items() if key != "jobName"}
-    known = Known(templates={("other", "encode"): whole})
+def test_a_template_in_another_project_is_ignored():
+    template = {key: value for key, value in an_entry().items() if key != "jobName"}
+    known = Known(templates={("other", "encode"): template})
     assert problems("bundle", {"pool": "local", "jobs": [{"jobName": "encode"}]}, known) == [
         ("spec.jobs[0].command", 'required (no template "encode" gives one)')
     ]
@@ -197,83 +196,83 @@ def test_a_template_named_explicitly_must_exist():
     assert problems("bundle", {"pool": "local", "jobs": [entry]}) == [("spec.jobs[0].template", 'no template "video"')]
 
 
-def test_a_node_names_a_pool_and_one_of_its_tiers():
+def test_a_nodes_pool_and_tier_must_exist():
     assert problems("node", {"pool": "nowhere"}) == [("spec.pool", 'no pool "nowhere"')]
     assert problems("node", {"pool": "local", "tier": "cloud"}) == [("spec.tier", 'pool "local" has no tier "cloud"')]
     check(Ref("node", "x"), spec_of("node", {"pool": "local", "tier": "own"}), NOTHING_ELSE)
 
 
-def test_the_templates_of_a_spare_node_must_exist_unless_they_are_stored():
+def test_a_spare_nodes_templates_must_exist_unless_already_referenced():
     known = Known(templates={("tv", "encode"): {}})
     document = {"pool": "local", "spare": {"warmFor": ["encode"], "reservedFor": ["nope"]}}
-    found = [("spec.spare.reservedFor[0]", 'no template "nope"')]
-    assert problems("node", document, known) == found
+    errors = [("spec.spare.reservedFor[0]", 'no template "nope"')]
+    assert problems("node", document, known) == errors
     check(Ref("node", "x"), spec_of("node", document), replace(known, before=spec_of("node", document)))
     plain = spec_of("node", {"pool": "local"})
-    assert problems("node", document, replace(known, before=plain)) == found
+    assert problems("node", document, replace(known, before=plain)) == errors
 
 
-def test_stop_needs_a_pool_with_the_time_to_end_a_job_before_its_node_is_lost():
-    hasty = Known(found_pools={"local": {"disconnect": {"silentSeconds": 4, "lostSeconds": 20.5}}})
-    assert problems("bundle", {"pool": "local", "jobs": [an_entry(onDisconnect="stop")]}, hasty) == [
+def test_on_disconnect_stop_requires_a_long_enough_lost_timeout():
+    short_timeout = Known(found_pools={"local": {"disconnect": {"silentSeconds": 4, "lostSeconds": 20.5}}})
+    assert problems("bundle", {"pool": "local", "jobs": [an_entry(onDisconnect="stop")]}, short_timeout) == [
         (
             "spec.jobs[0].onDisconnect",
             "`stop` needs 20s before a node is lost, but lostSeconds of pool local is 20.5",
         )
     ]
-    for rule, known in (("hold", hasty), ("replace", hasty), ("stop", NOTHING_ELSE)):
+    for rule, known in (("hold", short_timeout), ("replace", short_timeout), ("stop", NOTHING_ELSE)):
         bundle = spec_of("bundle", {"pool": "local", "jobs": [an_entry(onDisconnect=rule)]})
         check(Ref("bundle", "x", "default"), bundle, known)
 
 
-def test_a_pool_keeps_the_time_that_its_jobs_with_stop_need():
-    hasty = {
+def test_a_pools_lost_timeout_must_leave_time_for_on_disconnect_stop():
+    short_timeout = {
         "tiers": [{"name": "own", "kind": "local-servers", "scaleOut": "fixed"}],
         "disconnect": {"silentSeconds": 4, "lostSeconds": 8},
     }
-    with pytest.raises(Invalid) as refused:
-        check(Ref("pool", "local"), spec_of("pool", hasty), Known(stopped=("x/primary/encode",)))
-    assert [(error.path, error.message) for error in refused.value.errors] == [
+    with pytest.raises(Invalid) as raised:
+        check(Ref("pool", "local"), spec_of("pool", short_timeout), Known(stopped=("x/primary/encode",)))
+    assert [(error.path, error.message) for error in raised.value.errors] == [
         (
             "spec.disconnect.lostSeconds",
             "must be at least 21: x/primary/encode has onDisconnect `stop`, which needs 20s before a node is lost",
         )
     ]
-    check(Ref("pool", "local"), spec_of("pool", hasty), NOTHING_ELSE)
-    patient = {**hasty, "disconnect": {"silentSeconds": 4, "lostSeconds": 21}}
-    check(Ref("pool", "local"), spec_of("pool", patient), Known(stopped=("x/primary/encode",)))
+    check(Ref("pool", "local"), spec_of("pool", short_timeout), NOTHING_ELSE)
+    long_timeout = {**short_timeout, "disconnect": {"silentSeconds": 4, "lostSeconds": 21}}
+    check(Ref("pool", "local"), spec_of("pool", long_timeout), Known(stopped=("x/primary/encode",)))
 
 
-def test_a_ranking_names_what_this_server_can_measure():
+def test_a_ranking_may_use_only_criteria_that_the_server_provides():
     ranked = {"tiers": [{"name": "own", "kind": "local-servers", "scaleOut": "fixed"}]}
     ranked["ranking"] = {"levels": [["booted"], {"heat": 2}]}
-    refused = problems("pool", ranked, Known(named=("booted", "packing")))
-    assert refused == [("spec.ranking.levels[1]", '"heat" is not one of booted, packing')]
+    errors = problems("pool", ranked, Known(named=("booted", "packing")))
+    assert errors == [("spec.ranking.levels[1]", '"heat" is not one of booted, packing')]
     check(Ref("pool", "x"), spec_of("pool", ranked), Known(named=("booted", "heat")))
     check(Ref("pool", "x"), spec_of("pool", ranked), NOTHING_ELSE)
 
 
-def test_a_group_asks_for_no_more_kinds_of_devices_than_one_node_is_asked_for():
-    def entry(name, asks, other):
+def test_a_co_located_group_shares_the_per_node_limit_on_device_requests():
+    def entry(name, device_count, other):
         needs = {"requiredCapacity": 1, "onRuntimeFailure": "drop"}
-        needs["devices"] = [{"class": "gpu", "units": 1}] * asks
+        needs["devices"] = [{"class": "gpu", "units": 1}] * device_count
         return an_entry(jobName=name, requirements=needs, coLocateWith=[other])
 
     group = {"pool": "local", "jobs": [entry("a", 5, "b"), entry("b", 4, "a")]}
-    told = "the group requests 9 kinds of devices on one node; at most 8 are allowed"
-    assert problems("bundle", group) == [("spec.jobs[0].coLocateWith", told)]
+    message = "the group requests 9 kinds of devices on one node; at most 8 are allowed"
+    assert problems("bundle", group) == [("spec.jobs[0].coLocateWith", message)]
     group["jobs"][0] = entry("a", 4, "b")
     check(Ref("bundle", "x", "default"), spec_of("bundle", group), NOTHING_ELSE)
 
 
 @pytest.mark.parametrize("kind", ["drain", "interruption"])
-def test_a_drain_and_an_interruption_are_named_like_a_node_that_exists(kind):
+def test_a_drain_or_interruption_must_be_named_after_an_existing_node(kind):
     assert problems(kind, {"node": "y"}) == [("spec.node", f'must be "x", the name of the {kind}')]
     assert problems(kind, {"node": "x"}) == [("spec.node", 'no node "x"')]
     check(Ref(kind, "x"), spec_of(kind, {"node": "x"}), Known(before=spec_of("node", {"pool": "local"})))
 
 
-def test_a_schedule_decides_on_restarts_and_gives_runs_their_time():
+def test_run_time_requires_a_schedule_and_restart_always_conflicts_with_one():
     nightly = {"cron": "0 3 * * *"}
     timed = an_entry(command=["dump", "${run.time}"])
     always = an_entry(jobName="other", schedule=nightly, restartOn="always")
@@ -284,8 +283,8 @@ def test_a_schedule_decides_on_restarts_and_gives_runs_their_time():
     ]
     stored = spec_of("bundle", document)
     check(Ref("bundle", "x", "default"), stored.model_copy(update={"priority": 5}), Known(before=stored))
-    fine = {"pool": "local", "jobs": [{**timed, "schedule": nightly}]}
-    check(Ref("bundle", "x", "default"), spec_of("bundle", fine), NOTHING_ELSE)
+    valid = {"pool": "local", "jobs": [{**timed, "schedule": nightly}]}
+    check(Ref("bundle", "x", "default"), spec_of("bundle", valid), NOTHING_ELSE)
 
 
 def users(*texts, **fields):
@@ -309,13 +308,13 @@ NEEDS = {"requiredCapacity": 1, "onRuntimeFailure": "avoidSpare"}
     ],
 )
 def test_a_reference_to_a_job_needs_that_job_and_its_port(text, problem):
-    found = problems("bundle", users(text, count=2)) if problem else []
-    assert found == ([("spec.jobs[0].command[1]", problem)] if problem else [])
+    errors = problems("bundle", users(text, count=2)) if problem else []
+    assert errors == ([("spec.jobs[0].command[1]", problem)] if problem else [])
     if not problem:
         assert check(Ref("bundle", "x", "default"), spec_of("bundle", users(text, count=2)), NOTHING_ELSE) == []
 
 
-def test_a_job_of_another_bundle_may_come_later():
+def test_a_reference_to_a_missing_job_in_another_bundle_is_only_a_warning():
     spec = spec_of("bundle", users("${job.shop/db.address}", "${job.shop/db.port}", "${job.shop/api-2.address}"))
     where, waits = "spec.jobs[0].command", "the job waits for the address of"
     assert check(Ref("bundle", "x", "default"), spec, NOTHING_ELSE) == [
@@ -333,7 +332,7 @@ def a_service(**fields):
     return {"pool": "local", "job": {**job, **fields.pop("job", {})}, **fields}
 
 
-def test_a_node_service_follows_the_rules_of_a_bundle_with_its_job():
+def test_a_node_service_job_is_checked_like_a_bundle_job():
     check(Ref("node-service", "x"), spec_of("node-service", a_service()), NOTHING_ELSE)
     assert problems("node-service", a_service(pool="nope", tiers=["own"])) == [("spec.pool", 'no pool "nope"')]
     assert problems("node-service", a_service(tiers=["own", "spot"])) == [("spec.tiers[1]", 'no tier "spot"')]
@@ -347,22 +346,22 @@ def test_a_node_service_follows_the_rules_of_a_bundle_with_its_job():
 
 
 @pytest.mark.parametrize("text", ["${job.site/web.address}", "${job.web.port} ${job.site/web.address}"])
-def test_a_node_service_cannot_use_addresses_of_jobs(text):
-    refused = "node services cannot use addresses of jobs"
-    assert problems("node-service", a_service(job={"command": ["ship", text]})) == [("spec.job.command[1]", refused)]
-    assert problems("node-service", a_service(job={"env": {"TO": text}})) == [("spec.job.env.TO", refused)]
+def test_a_node_service_cannot_reference_job_addresses(text):
+    message = "node services cannot use addresses of jobs"
+    assert problems("node-service", a_service(job={"command": ["ship", text]})) == [("spec.job.command[1]", message)]
+    assert problems("node-service", a_service(job={"env": {"TO": text}})) == [("spec.job.env.TO", message)]
 
 
 @pytest.mark.req("F38")
-def test_a_node_service_needs_its_experiment():
-    with pytest.raises(Invalid) as refused:
+def test_a_node_service_requires_the_experimental_flag():
+    with pytest.raises(Invalid) as raised:
         check(Ref("node-service", "x"), spec_of("node-service", a_service()), Known(experiments=()))
-    assert [error.code for error in refused.value.errors] == ["experimentalNotEnabled"]
+    assert [error.code for error in raised.value.errors] == ["experimentalNotEnabled"]
 
 
 @dataclass(frozen=True)
 class Named(Known):
-    """With one other resource."""
+    """A cluster that stores exactly one resource."""
 
     there: tuple = ("bundle", "x", "default")
 
@@ -371,7 +370,7 @@ class Named(Known):
 
 
 def test_a_node_service_and_a_bundle_cannot_have_the_same_name():
-    """The jobs of both are in the same project."""
+    """Their jobs would be in the same project."""
     taken = "bundle/x in project default has this name, and its jobs too"
     assert problems("node-service", a_service(), Named()) == [("metadata.name", taken)]
     taken = "node-service/x has this name, and its jobs are in project default too"
@@ -386,8 +385,8 @@ def test_the_secret_of_an_alert_must_exist():
     assert check(Ref("alert", "x", "default"), spec_of("alert", {"to": to}), known) == []
 
 
-def test_an_alert_about_an_unknown_condition_is_warned_of():
-    """It may be one of a definition."""
+def test_an_alert_on_an_unknown_condition_gets_a_warning():
+    """This is not an error, because a custom kind may define the condition."""
     after = {"Unschedulabel": 10, "Stalled": 5, "RestartCeiling": 0, "Ωμέγα": 1}
     spec = spec_of("alert", {"to": [{"mail": "ops@example.org"}], "after": after})
     unknown = "no built-in kind has this condition or reason"
@@ -401,9 +400,9 @@ def test_an_alert_about_an_unknown_condition_is_warned_of():
     ("kind", "spec"), [("bundle", {"jobs": [an_entry()]}), ("node-service", {"job": {"command": ["true"]}})]
 )
 def test_a_missing_default_pool_is_explained(kind, spec):
-    with pytest.raises(Invalid) as refused:
+    with pytest.raises(Invalid) as raised:
         check(Ref(kind, "x", "default"), spec_of(kind, spec), NOTHING_ELSE)
-    assert [(str(error), error.hint) for error in refused.value.errors] == [
+    assert [(str(error), error.hint) for error in raised.value.errors] == [
         (
             'spec.pool: not set, and the default pool "default" does not exist',
             "set spec.pool to one of local, or create the pool: rmctl init pool default | rmctl apply -f -",
@@ -411,7 +410,7 @@ def test_a_missing_default_pool_is_explained(kind, spec):
     ]
 
 
-def test_a_stored_count_with_a_point_names_its_members():
+def test_members_can_be_referenced_if_the_stored_count_is_a_float():
     known = Known(bundles={("default", "shop"): {"jobs": [{"jobName": "db", "count": 2.0}]}})
     spec = spec_of("bundle", {"pool": "local", "jobs": [an_entry(command=["x", "${job.shop/db-2.address}"])]})
     assert check(Ref("bundle", "x", "default"), spec, known) == []

@@ -1,4 +1,4 @@
-"""Starting and stopping through a node: what is answered, and what can be known without asking."""
+"""The agent effect driver: sending commands to a node, and inferring their outcome from stored state."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ STOP = replace(START, key="stop/1/1", kind="StopJob", request={"instance": "i"})
 
 
 class Stream:
-    """Keeps what was sent down, and answers at once what the test says."""
+    """A fake agent stream that records commands and passes each to a callback on another thread."""
 
     def __init__(self, answer: Callable[[Command], None] = lambda _command: None) -> None:
         self.sent: list[Command] = []
@@ -74,7 +74,7 @@ class Stream:
 
 @dataclass
 class Known:
-    """A reader that knows one instance at most, and the node's phase."""
+    """A fake reader with the node's phase and at most one instance."""
 
     instance: Instance | None = None
     phase: str | None = "running"
@@ -98,28 +98,28 @@ def instance(state: Any) -> Instance:
     return Instance("u", "i", "primary", "node-a", 1, state, pid=7)
 
 
-def connected(answer: Any = None) -> tuple[Connections, Stream]:
+def connected(result: Any = None) -> tuple[Connections, Stream]:
     connections = Connections()
-    stream = Stream(lambda command: connections.settle("node-a", command.effect, answer) if answer else None)
+    stream = Stream(lambda command: connections.settle("node-a", command.effect, result) if result else None)
     connections.register("node-a", stream)
     return connections, stream
 
 
 @pytest.mark.req("T38")
 @pytest.mark.parametrize("effect", [START, STOP], ids=["start", "stop"])
-def test_each_kind_is_safe_by_a_token_that_is_the_effects_own(effect: EffectRecord):
-    """The same for every try, another one for every other effect; its request cannot change, as the ledger sees to."""
+def test_the_effect_id_is_the_idempotency_token(effect: EffectRecord):
+    """Retries share a token and other effects get their own. The ledger keeps an effect's request immutable."""
     connections, stream = connected(Applied("done"))
     driver = AgentDriver(connections)
-    for tried in (effect, replace(effect, attempts=2), replace(effect, key="start/1/2")):
-        driver.apply(tried)
+    for attempt in (effect, replace(effect, attempts=2), replace(effect, key="start/1/2")):
+        driver.apply(attempt)
     first, again, other = (command.effect for command in stream.sent)
     assert (driver.safe[effect.kind], first, again) == ("token", effect.id, effect.id)
     assert other != first
 
 
 @pytest.mark.req("T38")
-def test_a_driver_says_of_every_kind_it_knows_how_it_is_safe():
+def test_the_driver_declares_retry_safety_for_every_supported_kind():
     unknown = AgentDriver(Connections()).apply(replace(START, kind="RunInstances"))
     others = {"StopJob", "PauseOutput", "ApplyPosition", "ResumeOutput", "WriteFiles"}
     assert AgentDriver.creates | others == set(AgentDriver.safe)
@@ -134,7 +134,7 @@ def test_a_driver_says_of_every_kind_it_knows_how_it_is_safe():
         (Deferred("busy", 5.0), Deferred("busy", 5.0)),
     ],
 )
-def test_what_the_node_answers_is_the_answer(answer: Any, applied: Any):
+def test_the_agents_response_becomes_the_effect_result(answer: Any, applied: Any):
     connections, stream = connected(answer)
     assert AgentDriver(connections).apply(START) == applied
     [command] = stream.sent
@@ -143,7 +143,7 @@ def test_what_the_node_answers_is_the_answer(answer: Any, applied: Any):
 
 
 def a_step(kind: str, **request: Any) -> EffectRecord:
-    """An effect of the handover in move 3."""
+    """Return a handover effect for move number 3."""
     return replace(START, key="step/3", kind=kind, request={"instance": "i", "move": 3} | request)
 
 
@@ -157,7 +157,7 @@ def a_step(kind: str, **request: Any) -> EffectRecord:
     ],
     ids=["pause", "apply", "resume"],
 )
-def test_a_handover_passes_texts_on_and_returns_the_position(
+def test_a_handover_forwards_payloads_and_returns_the_position(
     effect: EffectRecord, answer: Any, applied: Applied, sent: Any
 ):
     connections, stream = connected(answer)
@@ -165,8 +165,8 @@ def test_a_handover_passes_texts_on_and_returns_the_position(
     assert stream.sent == [Handover("u:step/3", "f", "i", sent[0], 3, sent[1])]
 
 
-def test_a_handover_is_asked_for_again_unless_there_is_nothing_left_to_resume():
-    """The agent knows by the number of the move what it has done."""
+def test_a_handover_step_is_resent_unless_the_instance_to_resume_has_exited():
+    """Resending is safe because the agent deduplicates steps by move number."""
     connections, _ = connected()
     driver, resume = AgentDriver(connections), a_step("ResumeOutput")
     assert driver.observe(a_step("PauseOutput", payload=""), Known(instance("ready"))) == Absent()
@@ -175,7 +175,7 @@ def test_a_handover_is_asked_for_again_unless_there_is_nothing_left_to_resume():
     assert AgentDriver(Connections()).observe(resume, Known(instance("ready"))) == Unknown("node-a is silent")
 
 
-def test_a_start_says_that_the_instance_takes_over():
+def test_a_start_forwards_the_takes_over_flag():
     connections, stream = connected(Applied("x"))
     for request in (START.request, START.request | {"takesOver": True}):
         AgentDriver(connections).apply(replace(START, request=request))
@@ -188,13 +188,13 @@ def test_a_stop_names_the_instance():
     assert stream.sent == [StopJob("u:stop/1/1", "f", "i")]
 
 
-def test_a_node_that_is_not_connected_is_tried_later():
-    answer = AgentDriver(Connections()).apply(START)
-    assert answer == Deferred("node-a is not connected", 5.0)
+def test_an_effect_for_a_disconnected_node_is_deferred():
+    result = AgentDriver(Connections()).apply(START)
+    assert result == Deferred("node-a is not connected", 5.0)
 
 
-def test_nothing_goes_down_a_stream_that_was_ended_here():
-    """It certainly does not happen, so it may be sent again once the node is back."""
+def test_nothing_is_sent_on_a_stream_that_the_server_closed():
+    """The command was definitely not delivered, so it can be retried when the node reconnects."""
     connections, stream = connected(Applied("done"))
     connections.close("say again what runs")
     assert AgentDriver(connections).apply(START) == Deferred("node-a is connecting again", 5.0)
@@ -204,13 +204,13 @@ def test_nothing_goes_down_a_stream_that_was_ended_here():
     assert AgentDriver(connections, seconds=0.0).apply(START) == Unknown("node-a has not answered within 0s")
 
 
-def test_a_node_that_does_not_answer_leaves_it_unknown():
+def test_a_response_timeout_leaves_the_outcome_unknown():
     connections, _ = connected()
     assert AgentDriver(connections, seconds=0.0).apply(START) == Unknown("node-a has not answered within 0s")
 
 
-def test_a_stream_that_ends_or_is_replaced_leaves_it_unknown():
-    """Nobody waits on for an answer that cannot come."""
+def test_a_closed_or_replaced_stream_leaves_the_outcome_unknown():
+    """The driver stops waiting as soon as no response can arrive."""
     connections = Connections()
     stream = Stream(lambda _command: connections.unregister("node-a", stream))
     connections.register("node-a", stream)
@@ -221,7 +221,7 @@ def test_a_stream_that_ends_or_is_replaced_leaves_it_unknown():
     assert older.closed == ["the node has connected again"]
 
 
-def test_an_older_stream_that_ends_late_takes_nothing_with_it():
+def test_unregistering_a_replaced_stream_keeps_the_node_connected():
     connections, older = connected()
     newer = Stream()
     connections.register("node-a", newer)
@@ -229,7 +229,7 @@ def test_an_older_stream_that_ends_late_takes_nothing_with_it():
     assert (connections.unregister("node-a", newer), connections.connected("node-a")) == (True, False)
 
 
-def test_a_late_answer_finds_nobody():
+def test_a_late_response_is_discarded():
     connections, _ = connected()
     AgentDriver(connections, seconds=0.0).apply(START)
     assert connections.settle("node-a", START.id, Applied("x")) is False
@@ -238,21 +238,21 @@ def test_a_late_answer_finds_nobody():
 @pytest.mark.parametrize(
     ("request_", "words"), [({"instance": "i"}, "the request cannot be read: 'project'"), ({}, "the request")]
 )
-def test_a_request_of_another_shape_is_refused(request_: dict[str, Any], words: str):
+def test_a_malformed_request_is_rejected(request_: dict[str, Any], words: str):
     connections, stream = connected(Applied("x"))
-    answer = AgentDriver(connections).apply(replace(START, request=request_ | {"spec": {}}))
-    assert isinstance(answer, Rejected)
-    assert (answer.error.startswith(words), answer.code, stream.sent) == (True, "JOB_REJECTED_INVALID_SPEC", [])
+    result = AgentDriver(connections).apply(replace(START, request=request_ | {"spec": {}}))
+    assert isinstance(result, Rejected)
+    assert (result.error.startswith(words), result.code, stream.sent) == (True, "JOB_REJECTED_INVALID_SPEC", [])
 
 
-def test_a_secret_that_is_not_there_is_waited_for():
+def test_a_missing_secret_defers_the_start():
     connections, stream = connected(Applied("x"))
     spec = SPEC.model_copy(update={"secret_env": {}}).model_dump(mode="json", by_alias=True, exclude_defaults=True)
     effect = replace(
         START, request=START.request | {"spec": spec | {"secretEnv": {"KEY": {"secret": "db", "key": "password"}}}}
     )
-    answer = AgentDriver(connections, secrets=lambda _project, _secret, _key: None).apply(effect)
-    assert answer == Deferred(
+    result = AgentDriver(connections, secrets=lambda _project, _secret, _key: None).apply(effect)
+    assert result == Deferred(
         "secretEnv.KEY: secret db has no key password; set it with `rmctl secret set db password`", 5.0
     )
     AgentDriver(connections, secrets=lambda _project, secret, key: f"{secret}/{key}").apply(effect)
@@ -261,16 +261,16 @@ def test_a_secret_that_is_not_there_is_waited_for():
     assert (command.secrets, "db/password" in repr(command)) == ({"KEY": "db/password"}, False)
 
 
-def test_the_login_for_a_registry_is_sent_with_starts_and_pulls_and_shown_nowhere():
-    where = {"secret": "registry", "key": "example"}
-    spec = START.request["spec"] | {"image": "a.example/b:1", "container": {"login": where}}
+def test_a_registry_login_is_sent_with_starts_and_pulls_and_hidden_from_repr():
+    login = {"secret": "registry", "key": "example"}
+    spec = START.request["spec"] | {"image": "a.example/b:1", "container": {"login": login}}
     start = replace(START, request=START.request | {"spec": spec})
-    pull = replace(PULL, request={"image": "a.example/b:1", "project": "default", "login": where, "always": True})
+    pull = replace(PULL, request={"image": "a.example/b:1", "project": "default", "login": login, "always": True})
     for effect in (start, pull):
         connections, stream = connected(Applied("x"))
-        answer = AgentDriver(connections, secrets=lambda *_: None).apply(effect)
+        result = AgentDriver(connections, secrets=lambda *_: None).apply(effect)
         problem = "container.login: secret registry has no key example; set it with `rmctl secret set registry example`"
-        assert (answer, stream.sent) == (Deferred(problem, 5.0), [])
+        assert (result, stream.sent) == (Deferred(problem, 5.0), [])
         AgentDriver(connections, secrets=lambda *_: "ana:secret").apply(effect)
         (command,) = stream.sent
         sent = command_to_wire(command)
@@ -279,13 +279,13 @@ def test_the_login_for_a_registry_is_sent_with_starts_and_pulls_and_shown_nowher
     assert sent.pull.always
 
 
-def test_secrets_that_are_too_large_for_an_environment_are_refused_before_they_are_sent():
+def test_oversized_secret_variables_are_rejected_before_sending():
     connections, stream = connected(Applied("x"))
     secret_env = {f"KEY_{number}": {"secret": "db", "key": "dump"} for number in range(17)}
     effect = replace(START, request=START.request | {"spec": START.request["spec"] | {"secretEnv": secret_env}})
-    answer = AgentDriver(connections, secrets=lambda *_: "x" * 65536).apply(effect)
-    assert isinstance(answer, Rejected)
-    assert (answer.error.startswith("secretEnv: its values have 1114112 bytes"), stream.sent) == (True, [])
+    result = AgentDriver(connections, secrets=lambda *_: "x" * 65536).apply(effect)
+    assert isinstance(result, Rejected)
+    assert (result.error.startswith("secretEnv: its values have 1114112 bytes"), stream.sent) == (True, [])
 
 
 @pytest.mark.parametrize(
@@ -309,13 +309,13 @@ def test_secrets_that_are_too_large_for_an_environment_are_refused_before_they_a
         (STOP, Known(instance("exited")), Applied("i")),
     ],
 )
-def test_of_a_connected_node_what_it_told_is_the_truth(effect: EffectRecord, known: Known, seen: Any):
+def test_observe_trusts_the_reports_of_a_connected_node(effect: EffectRecord, known: Known, seen: Any):
     connections, _ = connected()
     assert AgentDriver(connections).observe(effect, known) == seen
 
 
-def test_what_was_sent_on_this_stream_and_not_answered_is_unknown():
-    """A new stream begins with the whole truth, so nothing of the older one is open."""
+def test_an_unanswered_command_is_unknown_until_the_node_reconnects():
+    """A new stream starts with the node's full state, which settles every command sent on the old one."""
     connections, _ = connected()
     driver = AgentDriver(connections, seconds=0.0)
     driver.apply(START)
@@ -334,7 +334,9 @@ def test_what_was_sent_on_this_stream_and_not_answered_is_unknown():
     ],
 )
 @pytest.mark.parametrize("effect", [START, STOP], ids=["start", "stop"])
-def test_of_a_silent_node_nothing_is_known_until_it_is_lost(effect: EffectRecord, phase: str | None, seen: Any):
+def test_the_outcome_on_an_unresponsive_node_is_unknown_until_it_is_lost(
+    effect: EffectRecord, phase: str | None, seen: Any
+):
     assert AgentDriver(Connections()).observe(effect, Known(phase=phase)) == seen
 
 
@@ -347,8 +349,8 @@ def test_of_a_silent_node_nothing_is_known_until_it_is_lost(effect: EffectRecord
     ],
     ids=["start", "begin", "stop"],
 )
-def test_an_order_to_a_deleted_node_has_an_end(effect: EffectRecord, seen: Any):
-    """Nothing runs on a machine that was terminated, and no agent will ever answer."""
+def test_a_command_for_a_deleted_node_is_resolved(effect: EffectRecord, seen: Any):
+    """Nothing runs on a terminated machine, and its agent will never respond."""
     assert AgentDriver(Connections()).observe(effect, Known(phase=None)) == seen
 
 
@@ -362,19 +364,19 @@ def test_an_order_to_a_deleted_node_has_an_end(effect: EffectRecord, seen: Any):
         ("hold", "hold", Unknown("node-a is silent")),
     ],
 )
-def test_a_start_on_a_lost_node_is_unknown_while_its_job_may_not_have_two(was: str, rule: str, seen: Any):
-    """Without a fence nothing has ended it; only a person's word does, or the node's return."""
+def test_a_start_on_a_lost_node_stays_unknown_if_the_job_must_not_run_twice(was: str, rule: str, seen: Any):
+    """An unfenced instance may still be running. Only an operator or the node's return can settle that."""
     start = replace(START, request={**START.request, "spec": {"onDisconnect": was}})
     known = Known(phase="lost", job=a_job(onDisconnect=rule))
     assert AgentDriver(Connections()).observe(start, known) == seen
     assert AgentDriver(Connections()).observe(start, replace(known, given_up=True)) == Absent()
 
 
-def test_a_pull_is_asked_for_again_until_the_node_has_the_image():
-    """Its answer is the progress, or why it fails."""
-    for answer in (Deferred("pulling a:1, 1 of 2 MB", 10.0), Deferred("a:1: its registry ...", 300.0, "PULL_FAILED")):
-        connections, stream = connected(answer)
-        assert AgentDriver(connections).apply(PULL) == answer
+def test_a_pull_is_retried_until_the_node_has_the_image():
+    """Each deferral carries the pull's progress or its error."""
+    for result in (Deferred("pulling a:1, 1 of 2 MB", 10.0), Deferred("a:1: its registry ...", 300.0, "PULL_FAILED")):
+        connections, stream = connected(result)
+        assert AgentDriver(connections).apply(PULL) == result
         assert AgentDriver(connections).observe(PULL, Known()) == Absent()
     assert [command_to_wire(command).pull.image for command in stream.sent] == ["a:1"]
     assert AgentDriver(connected(Applied("x"))[0]).apply(PULL) == Applied("a:1")
@@ -382,7 +384,7 @@ def test_a_pull_is_asked_for_again_until_the_node_has_the_image():
 
 
 @pytest.mark.req("F407")
-def test_a_start_in_two_steps_is_two_commands():
+def test_a_two_phase_start_sends_two_commands():
     connections, stream = connected(Applied("x"))
     assert AgentDriver(connections).apply(PREPARE) == Applied("i")
     assert AgentDriver(connections).apply(BEGIN) == Applied("i")
@@ -402,7 +404,7 @@ def with_files(effect: EffectRecord, **fields: Any) -> EffectRecord:
     return replace(effect, request=effect.request | {"spec": START.request["spec"] | {"files": files}} | fields)
 
 
-def test_a_start_has_the_texts_of_its_files_and_the_values_of_secrets():
+def test_a_start_includes_file_contents_and_secret_values():
     connections, stream = connected(Applied("x"))
     texts = {"d": "${run.time} ${node.address}"}
     driver = AgentDriver(connections, secrets=lambda *_: "private", texts=texts.get)
@@ -424,14 +426,14 @@ def test_a_start_has_the_texts_of_its_files_and_the_values_of_secrets():
     assert sent.env["RM_AGENT_TOO_OLD_FOR_FILES"] == ""
 
 
-def test_a_start_waits_for_the_secret_of_a_file():
+def test_a_missing_secret_for_a_file_defers_the_start():
     connections, stream = connected(Applied("x"))
-    answer = AgentDriver(connections, secrets=lambda *_: None, texts=lambda _: "").apply(with_files(START))
-    words = "files.key: secret tls has no key key; set it with `rmctl secret set tls key`"
-    assert (answer, stream.sent) == (Deferred(words, 5.0), [])
+    result = AgentDriver(connections, secrets=lambda *_: None, texts=lambda _: "").apply(with_files(START))
+    message = "files.key: secret tls has no key key; set it with `rmctl secret set tls key`"
+    assert (result, stream.sent) == (Deferred(message, 5.0), [])
 
 
-def test_changed_files_are_sent_without_secrets_and_with_the_number_of_their_signal():
+def test_a_file_update_omits_secret_values_and_includes_the_signal_number():
     connections, stream = connected(Applied("x"))
     files = {"a": {"digest": "d", "bytes": 1}, "key": {"secret": "tls", "key": "key"}}
     request = {"instance": "i", "files": files, "signal": "USR1"}

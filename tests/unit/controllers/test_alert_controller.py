@@ -1,4 +1,4 @@
-"""Each problem is reported once, after it has lasted, and once more when it is over."""
+"""The alert controller reports each problem once after a delay, and again when it is resolved."""
 
 from __future__ import annotations
 
@@ -17,31 +17,31 @@ PAGER = CHAT | {"format": "pagerduty"}
 
 @pytest.fixture
 def watch() -> Watch:
-    """An alert whose destination has had its test."""
-    made = Watch()
-    made.run()
-    return made.after(100)
+    """An alert that has already sent its test message."""
+    watch = Watch()
+    watch.run()
+    return watch.after(100)
 
 
 def test_a_new_or_changed_alert_sends_a_test():
-    made = Watch(OPS, CHAT)
-    sent = made.run()
-    assert [(one.target, one.request["subject"]) for one in sent] == [
+    watch = Watch(OPS, CHAT)
+    sent = watch.run()
+    assert [(effect.target, effect.request["subject"]) for effect in sent] == [
         ("ops@example.org", "rmctl: test of alert ops"),
         ("secret chat/hook", "rmctl: test of alert ops"),
     ]
-    assert made.after(1).run() == []
-    made.alert = replace(made.alert, generation=2)
-    assert len(made.run()) == 2
-    assert made.after(1).run() == []
-    assert made.ready == (
+    assert watch.after(1).run() == []
+    watch.alert = replace(watch.alert, generation=2)
+    assert len(watch.run()) == 2
+    assert watch.after(1).run() == []
+    assert watch.ready == (
         "True",
         "Watching",
         "0 open problems; last message at 1970-01-12T13:46:41Z, to ops@example.org, secret chat/hook",
     )
 
 
-def test_a_problem_is_reported_once_it_has_lasted_and_once_when_it_is_over(watch):
+def test_a_problem_is_reported_once_after_its_delay_and_once_when_resolved(watch):
     watch.problem("site")
     assert watch.after(29).run() == []
     (sent,) = watch.after(1).run()
@@ -55,7 +55,7 @@ def test_a_problem_is_reported_once_it_has_lasted_and_once_when_it_is_over(watch
     assert watch.after(3600).run() == []
 
 
-def test_a_lost_node_is_reported_with_the_bundles_that_it_takes_along():
+def test_a_lost_node_and_the_affected_bundles_are_reported_together():
     watch = Watch(scope="all")
     watch.run()
     watch.after(100).problem("site")
@@ -75,7 +75,7 @@ def test_a_short_problem_is_never_reported(watch):
     assert watch.after(100).run() == []
 
 
-def test_two_hundred_problems_at_once_are_one_message(watch):
+def test_two_hundred_simultaneous_problems_produce_one_message(watch):
     for number in range(200):
         watch.problem(f"site-{number:03}")
     (sent,) = watch.after(60).run()
@@ -88,7 +88,7 @@ def test_two_hundred_problems_at_once_are_one_message(watch):
     assert len(sent.request["items"]) == 10
 
 
-def test_a_destination_gets_one_message_a_minute_at_most(watch):
+def test_a_destination_gets_at_most_one_message_per_minute(watch):
     watch.problem("one")
     assert len(watch.after(30).run()) == 1
     watch.problem("two")
@@ -97,7 +97,7 @@ def test_a_destination_gets_one_message_a_minute_at_most(watch):
     assert sent.request["subject"] == "rmctl: bundle/two NoCopyRunning"
 
 
-def test_a_problem_that_lasts_is_repeated(watch):
+def test_an_ongoing_problem_triggers_reminders(watch):
     watch.problem("site")
     watch.after(30).run()
     assert watch.after(23 * 3600).run() == []
@@ -106,7 +106,7 @@ def test_a_problem_that_lasts_is_repeated(watch):
     assert watch.after(1000 * 3600).run() == []
 
 
-def test_a_problem_that_comes_and_goes_is_reported_once(watch):
+def test_a_recurring_problem_is_reported_once(watch):
     watch.problem("site")
     watch.after(30).run()
     watch.after(100)
@@ -116,19 +116,19 @@ def test_a_problem_that_comes_and_goes_is_reported_once(watch):
     assert watch.after(100).run() == []
 
 
-def test_a_slow_destination_delays_no_other_one_and_misses_nothing():
+def test_a_slow_destination_does_not_delay_others_and_catches_up():
     watch = Watch(OPS, CHAT)
     first = watch.run()[0]
     watch.records[first.key] = watch.record(first, "pending", "Connection refused")
     watch.problem("site")
-    assert [one.target for one in watch.after(100).run()] == ["secret chat/hook"]
+    assert [effect.target for effect in watch.after(100).run()] == ["secret chat/hook"]
     assert watch.ready == ("False", "Undeliverable", "cannot deliver to ops@example.org: Connection refused")
     watch.records[first.key] = watch.record(first, "rejected", "Connection refused; gave up after an hour")
     (sent,) = watch.after(100).run()
     assert (sent.target, sent.request["subject"]) == ("ops@example.org", "rmctl: bundle/site NoCopyRunning")
 
 
-def test_an_end_is_told_again_if_its_message_was_given_up(watch):
+def test_a_resolution_is_resent_if_its_delivery_failed(watch):
     watch.problem("site")
     watch.after(30).run()
     watch.over("site")
@@ -141,15 +141,15 @@ def test_an_end_is_told_again_if_its_message_was_given_up(watch):
     assert watch.after(3600).run() == []
 
 
-def test_a_destination_that_was_removed_gets_no_message_any_more():
+def test_removing_a_destination_cancels_its_pending_messages():
     watch = Watch(OPS, CHAT)
     watch.run(delivered=False)
     watch.alert = replace(watch.alert, spec=parse(AlertSpec, {"to": [CHAT]}), generation=2)
     watch.run()
-    assert [one.target for one in watch.records.values() if one.cancelled] == ["ops@example.org"]
+    assert [record.target for record in watch.records.values() if record.cancelled] == ["ops@example.org"]
 
 
-def test_a_destination_that_is_named_twice_gets_one_message():
+def test_a_duplicate_destination_gets_one_message():
     assert len(Watch(OPS, OPS).run()) == 1
 
 
@@ -169,7 +169,7 @@ def test_only_the_named_conditions_and_reasons_are_reported():
     watch.run()
     watch.problem("a", "Stalled", reason="RestartCeiling")
     watch.problem("b", "Stalled", reason="InvalidSpec")
-    assert [one.request["subject"] for one in watch.after(1000).run()] == ["rmctl: bundle/a RestartCeiling"]
+    assert [effect.request["subject"] for effect in watch.after(1000).run()] == ["rmctl: bundle/a RestartCeiling"]
 
 
 @pytest.mark.parametrize(
@@ -188,7 +188,7 @@ def test_only_the_named_conditions_and_reasons_are_reported():
         ({"to": [OPS], "after": {"Ready": -1}}, "after.Ready: "),
     ],
 )
-def test_an_alert_that_reaches_nobody_is_refused(spec, message):
+def test_an_invalid_alert_spec_is_rejected(spec, message):
     with pytest.raises(Invalid, match=message.replace(".", r"\.")):
         parse(AlertSpec, spec)
 
@@ -202,15 +202,15 @@ def test_a_stored_alert_with_a_malformed_address_still_loads():
     assert AlertSpec.model_validate({"to": [{"mail": "a@["}]}).to[0].label == "a@["
 
 
-def test_a_flapping_problem_is_reported_once_and_ends_once(watch):
+def test_a_flapping_problem_is_reported_once_and_resolved_once(watch):
     subjects = []
     for _ in range(20):
         watch.problem("site")
-        subjects += [one.request["subject"] for _ in range(6) for one in watch.after(10).run()]
+        subjects += [effect.request["subject"] for _ in range(6) for effect in watch.after(10).run()]
         watch.over("site")
-        subjects += [one.request["subject"] for _ in range(30) for one in watch.after(10).run()]
+        subjects += [effect.request["subject"] for _ in range(30) for effect in watch.after(10).run()]
     assert subjects == ["rmctl: bundle/site NoCopyRunning"]
-    assert [one.request["subject"] for one in watch.after(310).run()] == ["rmctl: over: bundle/site Available"]
+    assert [effect.request["subject"] for effect in watch.after(310).run()] == ["rmctl: over: bundle/site Available"]
 
 
 def test_a_message_counts_as_sent_only_once_it_is_delivered():
@@ -236,23 +236,23 @@ def test_an_alert_stays_undeliverable_until_a_message_gets_through(watch):
     assert watch.ready[:2] == ("True", "Watching")
 
 
-def test_correcting_the_format_replaces_the_message_that_was_refused():
+def test_correcting_the_format_replaces_the_undelivered_message():
     watch = Watch(CHAT)
     watch.problem("site")
-    (refused,) = watch.after(30).run(delivered=False)
+    (undelivered,) = watch.after(30).run(delivered=False)
     watch.alert = replace(watch.alert, spec=parse(AlertSpec, {"to": [CHAT | {"format": "discord"}]}), generation=2)
     (sent,) = watch.run()
-    assert (refused.request["to"], watch.records[refused.key].cancelled) == (CHAT, True)
+    assert (undelivered.request["to"], watch.records[undelivered.key].cancelled) == (CHAT, True)
     assert (sent.request["to"]["format"], sent.request["subject"]) == ("discord", "rmctl: bundle/site NoCopyRunning")
 
 
-def pages(watch: Watch, **how: bool) -> list[tuple[str, int]]:
-    """The action and the incident number of each event in the next minute's message."""
-    events = [event for effect in watch.after(60).run(**how) for event in effect.request["events"]]
+def pages(watch: Watch, **options: bool) -> list[tuple[str, int]]:
+    """Advance one minute and return the action and incident number of each PagerDuty event."""
+    events = [event for effect in watch.after(60).run(**options) for event in effect.request["events"]]
     return [(event["action"], int(event["key"].rpartition("/")[2])) for event in events]
 
 
-def test_problems_reported_together_share_an_incident_until_the_last_has_ended():
+def test_problems_reported_together_share_an_incident_until_all_are_resolved():
     watch = Watch(PAGER, resolveAfterSeconds=0)
     watch.problem("a")
     watch.problem("b")
@@ -267,7 +267,7 @@ def test_problems_reported_together_share_an_incident_until_the_last_has_ended()
     assert pages(watch) == [("trigger", 4), ("resolve", 1)]
 
 
-def test_an_incident_keeps_its_key_when_a_message_is_given_up():
+def test_an_incident_keeps_its_key_after_a_failed_delivery():
     watch = Watch(PAGER, resolveAfterSeconds=0)
     watch.problem("a")
     assert pages(watch) == [("trigger", 1)]

@@ -1,4 +1,4 @@
-"""The conditions of a bundle and its jobs are one problem: one message, one incident, and one resolve."""
+"""Related conditions on a bundle and its jobs are grouped into one message, incident and resolution."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ DAY = 24 * 3600
 
 @pytest.fixture
 def watch() -> Watch:
-    """An alert with a mail and a PagerDuty destination, after its test messages."""
+    """An alert with email and PagerDuty destinations that has already sent its test messages."""
     watch = Watch(OPS, PAGER)
     watch.run()
     return watch.after(100)
 
 
 def job_problem(watch: Watch, name: str, condition: str, reason: str, *, cron: bool = False) -> None:
-    """Replaces the problems of a job of the bundle `site`."""
+    """Replace the problems of one job in the bundle `site`."""
     ref, labels = Ref("job", f"site.primary.{name}", "default"), {SCHEDULE_LABEL: "true"} if cron else {}
     watch.over(ref.name)
     watch.problems += [
@@ -34,7 +34,7 @@ def job_problem(watch: Watch, name: str, condition: str, reason: str, *, cron: b
 
 
 def notifications(watch: Watch, minutes: int = 20) -> tuple[list[str], list[str]]:
-    """The mail subjects and the PagerDuty events of the next minutes."""
+    """Advance the clock and return the email subjects and PagerDuty events sent in that time."""
     requests = [effect.request for _ in range(minutes * 2) for effect in watch.after(30).run()]
     events = [event for request in requests for event in request.get("events", ())]
     return (
@@ -60,7 +60,7 @@ def test_a_job_that_crashes_until_it_breaks_its_bundle_is_one_problem(watch):
     assert notifications(watch) == (["over: job/site/primary/web CrashLooping"], ["resolve 4"])
 
 
-def test_an_unschedulable_job_is_one_problem_whose_message_has_the_cause(watch):
+def test_an_unschedulable_job_is_reported_once_with_the_cause(watch):
     job_problem(watch, "web", "Unschedulable", "NoFit")
     watch.problem("site")
     mail, _ = watch.after(30).run()
@@ -110,7 +110,7 @@ def test_an_undelivered_problem_is_repeated_in_its_current_state_under_the_same_
     assert notifications(watch.after(3600)) == (["bundle/site NoCopyRunning"], ["trigger 4"])
 
 
-def test_a_problem_that_was_stored_without_a_group_gets_one(watch):
+def test_a_problem_stored_without_a_group_is_assigned_one(watch):
     job_problem(watch, "web", "CrashLooping", "RepeatedExit")
     notifications(watch)
     stored = watch.alert.status.model_dump(exclude={"deliveries": {"__all__": {"reported": {"__all__": {"group"}}}}})

@@ -1,4 +1,4 @@
-"""The user data, run by a real shell with real curl and pip."""
+"""The instance boot script (user data), run in a real shell with real curl and pip."""
 
 from __future__ import annotations
 
@@ -125,14 +125,14 @@ def test_flags_and_variables_from_the_image_and_from_setup_survive(instance: Ins
     assert instance.env_file.stat().st_mode & 0o777 == 0o600
 
 
-def test_an_image_made_from_a_launched_instance_drops_its_launch_settings(instance: Instance) -> None:
+def test_an_image_built_from_a_launched_instance_drops_its_launch_settings(instance: Instance) -> None:
     instance.env_file.write_text("RMCTL_AGENT_FLAGS=--share /data\n")
     boot(instance, ["--node", "m0", "--capability", "fast"])
     boot(instance)
     assert instance.agent() == (["--share", "/data", *FLAGS, *ADDRESS], SETTINGS)
 
 
-def test_special_characters_in_flags_and_setup_stay_text(instance: Instance) -> None:
+def test_special_characters_in_flags_and_setup_are_not_expanded(instance: Instance) -> None:
     setup = f"cat >written <<'END'\n{SPECIAL}\nEND"
     flags = ["--zone", SPECIAL, "--label", "a=b\\", "--capability", "x\nRM_AGENTS=y"]
     assert boot(instance, flags, setup=setup)[0] == 0
@@ -202,7 +202,7 @@ def test_install_uses_the_locked_dependencies_despite_transient_failures(
 
 
 @needs_curl
-def test_a_wheel_with_another_digest_is_not_installed(instance: Instance, downloads: Downloads) -> None:
+def test_a_wheel_with_the_wrong_digest_is_not_installed(instance: Instance, downloads: Downloads) -> None:
     install = downloads.offer(b"expected")
     actual = downloads.offer(b"replaced").sha256.lower()
     status, console = boot(instance, install=install)
@@ -227,7 +227,9 @@ def test_a_download_that_keeps_failing_stops_the_boot(instance: Instance, downlo
     assert console[-1] == "rmctl: boot failed while downloading machine.install.url: 6 attempts failed"
 
 
-def test_an_unsupported_image_is_named_before_anything_is_installed(instance: Instance, downloads: Downloads) -> None:
+def test_an_unsupported_image_is_reported_before_anything_is_installed(
+    instance: Instance, downloads: Downloads
+) -> None:
     install, prefix = downloads.offer(b""), "rmctl: boot failed while checking the image: "
     instance.program("python3", "exit 1")
     assert boot(instance, install=install)[1][-1] == f"{prefix}rmctl requires Python 3.11 or newer"
@@ -246,7 +248,7 @@ def findings(**machine: Any) -> list[tuple[str, str]]:
 @pytest.mark.parametrize(
     "url", ["", "rmctl", "s3://bucket/a.whl", "file:///a.whl", "https://", "https://a:b/", "https://[", "https://a/b c"]
 )
-def test_a_url_that_curl_cannot_download_is_refused(url: str) -> None:
+def test_a_url_that_curl_cannot_download_is_rejected(url: str) -> None:
     message = f'expected an http:// or https:// URL without spaces, got "{url}"'
     assert findings(install={**INSTALL, "url": url}) == [("machine.install.url", message)]
 
@@ -263,16 +265,16 @@ def test_a_url_that_curl_cannot_download_is_refused(url: str) -> None:
         ({"setup": "'" * 3000}, "setup", "the user data would take up to 21148 bytes"),
     ],
 )
-def test_invalid_boot_settings_are_refused(machine: dict[str, Any], field: str, start: str) -> None:
+def test_invalid_boot_settings_are_rejected(machine: dict[str, Any], field: str, start: str) -> None:
     assert [(name, message[: len(start)]) for name, message in findings(**machine)] == [(f"machine.{field}", start)]
 
 
 def test_the_largest_accepted_settings_fit_the_limit() -> None:
     labels = {f"key-{number}": "v" * 63 for number in range(20)}
     label_flags = [word for key, value in labels.items() for word in ("--label", f"{key}={value}")]
-    room = MAX_USER_DATA_BYTES - RESERVED_BYTES - len(INSTALL["url"]) - len(" " + " ".join(label_flags))
-    machine = {"install": INSTALL, "containers": True, "labels": labels, "setup": "x" * room}
-    assert (findings(**machine), len(findings(**{**machine, "setup": "x" * (room + 1)}))) == ([], 1)
+    free_bytes = MAX_USER_DATA_BYTES - RESERVED_BYTES - len(INSTALL["url"]) - len(" " + " ".join(label_flags))
+    machine = {"install": INSTALL, "containers": True, "labels": labels, "setup": "x" * free_bytes}
+    assert (findings(**machine), len(findings(**{**machine, "setup": "x" * (free_bytes + 1)}))) == ([], 1)
     flags = ["--node", "n" * 63, "--zone", "z" * 255, *label_flags, "--metadata", "ec2"]
     script = boot_script(Machine.model_validate(machine), ",".join(["h" * 253 + ":7444"] * 3), flags)
     assert len(script.replace(JOIN_TOKEN, TOKEN).encode()) <= MAX_USER_DATA_BYTES

@@ -1,4 +1,4 @@
-"""A bundle writes the places of its jobs into the specs of the jobs that refer to them."""
+"""The bundle controller writes each job's address into the specs of the jobs that reference it."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ WEB_PORT = {"requirements": {"requiredHostPorts": ["81+/tcp"]}}
 
 
 def web(*references: str, **fields: Any) -> dict[str, Any]:
-    return a_job_entry(command=["serve", *(f"${{job.{one}}}" for one in references)], **fields)
+    return a_job_entry(command=["serve", *(f"${{job.{reference}}}" for reference in references)], **fields)
 
 
 def known(on: BundleStage, **others: BundleStage) -> BundleStage:
-    """Nodes with the addresses 10.0.0.a, 10.0.0.b and so on."""
-    jobs = {"ch": tuple(on.jobs.values())} | {name: tuple(one.jobs.values()) for name, one in others.items()}
+    """Refresh the bundle's view of its peers, on nodes with the addresses 10.0.0.a, 10.0.0.b and so on."""
+    jobs = {"ch": tuple(on.jobs.values())} | {name: tuple(other.jobs.values()) for name, other in others.items()}
     addresses = {f"node-{letter}": f"10.0.0.{letter}" for letter in "abcdef"}
     on.neighbours = Neighbours(jobs, addresses)
     return on
@@ -37,7 +37,7 @@ def peers(on: BundleStage, name: str = "ch.primary.web") -> dict[str, str]:
 
 
 def placed(on: BundleStage, **nodes: str) -> BundleStage:
-    """Jobs of the primary copy that run on these nodes with the addresses that they were given."""
+    """Mark these primary jobs as running on the given nodes, with the peer addresses from their specs."""
     for name, node in nodes.items():
         full = f"ch.primary.{name.replace('_', '-')}"
         on.job(full, node=node, ready_at=1.0, peers=shown_peers(on.jobs[full].spec.peers))
@@ -57,26 +57,26 @@ def test_a_reference_has_a_value_before_the_job_is_ready() -> None:
     assert pair().bundle.status.uses == ("db",)
 
 
-def test_a_job_without_a_place_keeps_its_last_address() -> None:
+def test_a_job_without_a_node_keeps_its_last_address() -> None:
     on = pair()
     for phase, node in (("pending", None), ("backoff", None), ("starting", "node-unknown")):
         known(on.job("ch.primary.db", phase, (False, "NoFit"), node=node, plans=1)).run()
         assert peers(on) == {"db": "10.0.0.a:5432"}
     known(on.job("ch.primary.db", "starting", (False, "Starting"), node="node-c")).run()
-    (place,) = on.jobs["ch.primary.web"].spec.peers["db"]
-    assert (place.node, place.moved_from, place.address) == ("node-c", "node-a", "10.0.0.c")
+    (peer,) = on.jobs["ch.primary.web"].spec.peers["db"]
+    assert (peer.node, peer.moved_from, peer.address) == ("node-c", "node-a", "10.0.0.c")
     known(on.seen()).run()
-    assert on.jobs["ch.primary.web"].spec.peers["db"] == (place,)
+    assert on.jobs["ch.primary.web"].spec.peers["db"] == (peer,)
 
 
-def test_two_jobs_may_name_each_other() -> None:
+def test_two_jobs_may_reference_each_other() -> None:
     on = BundleStage.of(web("db.address"), a_job_entry("db", command=["db", "${job.web.address}"]))
     on.run()
     known(on.all("starting", (False, "Starting"), node="node-a")).run()
     assert (peers(on), peers(on, "ch.primary.db")) == ({"db": "10.0.0.a"}, {"web": "10.0.0.a"})
 
 
-def test_each_copy_has_its_own_jobs() -> None:
+def test_references_resolve_within_the_same_replica() -> None:
     on = BundleStage.of(web("db.address"), a_job_entry("db"), resiliencePolicy={})
     on.run()
     on.all(node="node-a").job("ch.backup.db", node="node-b")
@@ -84,7 +84,7 @@ def test_each_copy_has_its_own_jobs() -> None:
     assert (peers(on), peers(on, "ch.backup.web")) == ({"db": "10.0.0.a"}, {"db": "10.0.0.b"})
 
 
-def test_all_waits_for_the_first_plan_of_each_member_and_leaves_out_those_without_a_place() -> None:
+def test_an_all_reference_waits_for_each_first_placement_and_omits_unschedulable_members() -> None:
     on = BundleStage.of(a_job_entry(count=3, **WEB_PORT), a_job_entry("proxy", command=["p", "${job.web.all}"]))
     on.run()
     known(placed(on, web="node-a", web_2="node-b")).run()
@@ -105,7 +105,7 @@ def test_a_job_never_restarts_for_its_own_move() -> None:
     }  # fmt: skip
 
 
-def test_another_bundle_is_reached_at_its_primary_or_else_at_its_backup_and_stays_there() -> None:
+def test_a_cross_bundle_reference_falls_back_to_the_backup_and_is_sticky() -> None:
     shop = BundleStage.of(a_job_entry("db", **PORT), resiliencePolicy={})
     shop.bundle = replace(shop.bundle, ref=Ref("bundle", "shop", "default"))
     shop.run()
@@ -122,10 +122,10 @@ def test_another_bundle_is_reached_at_its_primary_or_else_at_its_backup_and_stay
     known(on, shop=shop).run()
     assert peers(on) == {"shop/db": "10.0.0.a:5432"}
     known(placed(on, web="node-c")).run()
-    assert peers(on) == {"shop/db": "10.0.0.a:5432"}, "the bundle is deleted"
+    assert peers(on) == {"shop/db": "10.0.0.a:5432"}, "the address outlives the deleted bundle"
 
 
-def test_a_new_reference_without_a_place_takes_no_running_job_away() -> None:
+def test_an_unresolved_new_reference_does_not_stop_the_running_job() -> None:
     on = pair()
     on.change(web("db.address", "cache.address"), a_job_entry("db", **PORT), a_job_entry("cache")).run()
     assert on.jobs["ch.primary.web"].spec.command == ("serve", "${job.db.address}", "${job.db.port}")
@@ -147,7 +147,7 @@ def moved(on: BundleStage) -> list[str]:
 
 
 def test_all_jobs_get_a_new_address_concurrently() -> None:
-    """Their permits make them restart one at a time."""
+    """Disruption permits still make them restart one at a time."""
     on = three_users()
     known(placed(on, db="node-d")).run()
     assert moved(on) == ["web", "web-2", "web-3"]
@@ -222,7 +222,7 @@ def test_an_unchanged_ready_list_writes_no_job() -> None:
     assert known(on).run().children == ()
 
 
-def test_a_ready_list_of_another_bundle_falls_over_to_its_backup() -> None:
+def test_a_cross_bundle_ready_list_fails_over_to_the_backup() -> None:
     shop = BundleStage.of(a_job_entry(count=3, **WEB_PORT), resiliencePolicy={})
     shop.bundle = replace(shop.bundle, ref=Ref("bundle", "shop", "default"))
     shop.run()
@@ -263,11 +263,11 @@ LISTED = {"files": {"upstream": {"each": "web", "text": "${each.address}"}}}
         (LISTED | {"reloadSignal": "HUP"}, 1, False),
     ],
 )
-def test_a_plan_foresees_whom_another_count_restarts(proxy: dict[str, Any], count: int, restarts: bool) -> None:
+def test_a_plan_predicts_which_jobs_a_count_change_restarts(proxy: dict[str, Any], count: int, restarts: bool) -> None:
     def specs(members: int) -> dict[str, Any]:
         on = BundleStage.of(a_job_entry(count=members, **WEB_PORT), a_job_entry("proxy", **proxy))
         on.run()
         return {name: job.spec for name, job in on.jobs.items()}
 
-    present = specs(2)
-    assert restarts_for_peers(present["ch.primary.proxy"], present.values(), specs(count).values()) is restarts
+    current = specs(2)
+    assert restarts_for_peers(current["ch.primary.proxy"], current.values(), specs(count).values()) is restarts

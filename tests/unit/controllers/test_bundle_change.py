@@ -1,4 +1,4 @@
-"""The capacity that a changed bundle gives back, and where its jobs would go then."""
+"""Previewing a bundle change: the capacity that it frees, and where its jobs would be placed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ WAITS = None
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    """With one node, which has room for two jobs."""
+    """A store with one node that has capacity for two jobs."""
     opened = Store.open(tmp_path, Clocked(), WATCHES)
 
     def fill(tx: Tx) -> None:
@@ -49,24 +49,26 @@ def run(store: Store, name: str, document: Document) -> None:
 
     def write(tx: Tx) -> None:
         bundle = resources.create(tx, Ref("bundle", name, "default"), document)
-        for made in expand(name, bundle.spec, {}):
-            ref = Ref("job", made.key.wire, "default")
-            job = resources.create(tx, ref, made.document, labels=made.labels, owner=bundle.uid)
+        for expanded in expand(name, bundle.spec, {}):
+            ref = Ref("job", expanded.key.wire, "default")
+            job = resources.create(tx, ref, expanded.document, labels=expanded.labels, owner=bundle.uid)
             ready = condition("Ready", True, "Running", "runs on a")
             resources.replace_status(
                 tx,
                 job,
-                JobStatus(phase="running", node="a", conditions=(ready,), run_fingerprint=run_fingerprint(made.spec)),
+                JobStatus(
+                    phase="running", node="a", conditions=(ready,), run_fingerprint=run_fingerprint(expanded.spec)
+                ),
             )
-            asked = made.spec.requirements
-            ports, milli = asked.required_host_ports, round(asked.required_capacity * 1000)
+            requirements = expanded.spec.requirements
+            ports, milli = requirements.required_host_ports, round(requirements.required_capacity * 1000)
             ledger.reserve(tx, Allocation(job.uid, job.uid, ref, "1", POOL.name, "a", milli, ports=ports))
 
     store.write(write)
 
 
 def planned(store: Store, **documents: Document) -> dict[str, str | None]:
-    """The node of each job if the bundles of these names were changed together."""
+    """Return the node that each job would get if these bundles were applied together."""
     fleet = Fleet(store)
     fleet.hydrate()
 
@@ -74,14 +76,14 @@ def planned(store: Store, **documents: Document) -> dict[str, str | None]:
         bundles: list[Any] = []
         for name, document in documents.items():
             ref = Ref("bundle", name, "default")
-            found = resources.find(tx, ref)
+            existing = resources.find(tx, ref)
             bundles.append(
                 resources.create(tx, ref, document)
-                if found is None
-                else resources.replace(tx, found, document=document)
+                if existing is None
+                else resources.replace(tx, existing, document=document)
             )
         view = fleet_after(tx, bundles, fleet)
-        return {one.job: one.node for bundle in bundles for one in preview(tx, bundle, fleet, view)}
+        return {placement.job: placement.node for bundle in bundles for placement in preview(tx, bundle, fleet, view)}
 
     return store.write(change)
 
@@ -90,7 +92,7 @@ def asking(capacity: float, *ports: str) -> dict[str, Any]:
     return {"requirements": {"requiredCapacity": capacity, "requiredHostPorts": list(ports)}}
 
 
-def test_a_renamed_job_gets_the_room_and_the_port_of_the_old_one(store: Store) -> None:
+def test_a_renamed_job_reuses_the_old_jobs_capacity_and_port(store: Store) -> None:
     run(store, "ch", a_bundle(a_job_entry("web", **asking(2, "80/tcp"))))
     assert planned(store, ch=a_bundle(a_job_entry("www", **asking(2, "80/tcp")))) == {"ch/primary/www": "a"}
 
@@ -101,24 +103,24 @@ def test_two_jobs_can_swap_their_ports(store: Store) -> None:
     assert planned(store, ch=swapped) == {"ch/primary/x": "a", "ch/primary/y": "a"}
 
 
-def test_a_bundle_gets_the_room_that_a_later_document_gives_back(store: Store) -> None:
+def test_a_bundle_can_use_capacity_freed_by_a_later_document(store: Store) -> None:
     run(store, "old", a_bundle(a_job_entry("small"), a_job_entry("extra")))
     both = planned(store, new=a_bundle(a_job_entry("web")), old=a_bundle(a_job_entry("small")))
     assert both == {"new/primary/web": "a", "old/primary/small": "a"}
 
 
-def test_a_backup_does_not_get_the_room_of_a_primary_that_waits_for_it(store: Store) -> None:
+def test_a_backup_cannot_use_the_capacity_of_the_primary_that_is_waiting_for_it(store: Store) -> None:
     """The rollout restarts the primary only once the backup is ready."""
-    copies = {"resiliencePolicy": {}}
-    run(store, "ch", a_bundle(a_job_entry("web"), **copies))
-    larger = a_bundle(a_job_entry("web", **asking(1.5)), **copies)
+    with_backup = {"resiliencePolicy": {}}
+    run(store, "ch", a_bundle(a_job_entry("web"), **with_backup))
+    larger = a_bundle(a_job_entry("web", **asking(1.5)), **with_backup)
     assert planned(store, ch=larger)["ch/backup/web"] is WAITS
-    smaller = a_bundle(a_job_entry("web", **asking(0.5)), **copies)
+    smaller = a_bundle(a_job_entry("web", **asking(0.5)), **with_backup)
     assert planned(store, ch=smaller) == {"ch/primary/web": "a", "ch/backup/web": "a"}
 
 
-def test_a_job_stays_if_its_old_spec_comes_back_before_it_was_restarted(store: Store) -> None:
-    """The old run goes on while the image of the changed spec cannot be pulled."""
+def test_a_job_keeps_running_if_its_spec_is_reverted_before_the_restart(store: Store) -> None:
+    """The old instance keeps running while the new image cannot be pulled."""
     old, new = (a_bundle(a_job_entry("web", command=None, image=image)) for image in ("nginx:1", "nginx:none"))
     run(store, "ch", old)
     (changed,) = expand("ch", BundleSpec.model_validate(new), {})
@@ -127,8 +129,8 @@ def test_a_job_stays_if_its_old_spec_comes_back_before_it_was_restarted(store: S
     fleet = Fleet(store)
     fleet.hydrate()
 
-    def answer(tx: Tx) -> list[str]:
+    def outcomes(tx: Tx) -> list[str]:
         bundle = resources.get(tx, Ref("bundle", "ch", "default"))
-        return [one.answer for one in preview(tx, bundle, fleet, fleet_after(tx, [bundle], fleet))]
+        return [placement.answer for placement in preview(tx, bundle, fleet, fleet_after(tx, [bundle], fleet))]
 
-    assert store.write(answer) == ["runs"]
+    assert store.write(outcomes) == ["runs"]

@@ -1,4 +1,4 @@
-"""Bundles with jobs by the clock: their runs neither make a bundle unready nor break it."""
+"""Bundles with cron jobs: cron runs never make a bundle unready or broken."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def rests(on: BundleStage, name: str, outcome: Literal["succeeded", "failed"] = 
     on.job(name, "scheduled", ready, schedule=Clock(runs=(Run(time=1.0, outcome=outcome),)))
 
 
-def test_a_bundle_of_such_jobs_is_ready_and_not_available_or_not() -> None:
+def test_a_bundle_of_only_cron_jobs_is_ready_and_has_no_available_condition() -> None:
     on = BundleStage.of(a_job_entry("dump", schedule=NIGHTLY), a_job_entry("tidy", schedule=NIGHTLY))
     on.run()
     for name in ("ch.primary.dump", "ch.primary.tidy"):
@@ -26,7 +26,7 @@ def test_a_bundle_of_such_jobs_is_ready_and_not_available_or_not() -> None:
     assert on.said("Available") is None
 
 
-def test_a_failed_run_is_named_and_breaks_nothing() -> None:
+def test_a_failed_run_is_reported_without_breaking_the_bundle() -> None:
     on = BundleStage.of(a_job_entry("web"), a_job_entry("dump", schedule=NIGHTLY)).up()
     rests(on, "ch.primary.dump", "failed")
     on.run()
@@ -34,7 +34,7 @@ def test_a_failed_run_is_named_and_breaks_nothing() -> None:
     assert on.said("Available") == ("True", "PrimaryRunning", "the primary copy runs")
 
 
-def test_neither_a_restart_nor_a_broken_bundle_concerns_them() -> None:
+def test_cron_jobs_are_unaffected_by_a_bundle_restart_or_a_broken_bundle() -> None:
     on = BundleStage.of(a_job_entry("web"), a_job_entry("dump", schedule=NIGHTLY)).up()
     on.change(restartedAt="1970-01-12T13:00:00Z").run()
     assert (on.jobs["ch.primary.web"].spec.restarted_at, on.jobs["ch.primary.dump"].spec.restarted_at) == (

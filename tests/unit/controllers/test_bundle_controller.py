@@ -1,4 +1,4 @@
-"""A bundle: which jobs it makes, how a change reaches them, and what it says of the whole."""
+"""The bundle controller: creating jobs, propagating changes and aggregating status."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.controllers_bundle import CEILING, NOW, BundleStage
 
 
 @pytest.mark.req("F53", "F55", "F378")
-def test_its_jobs_are_made_once() -> None:
+def test_jobs_are_created_once() -> None:
     on = BundleStage.of(resiliencePolicy={})
     decision = on.run()
     assert on.written(decision) == ["ch.primary.web", "ch.backup.web"]
@@ -35,7 +35,7 @@ def test_its_jobs_are_made_once() -> None:
     assert (decision.children, decision.finalizers, decision.events) == ((), None, ())
 
 
-def test_it_is_ready_when_all_of_its_jobs_are() -> None:
+def test_a_bundle_is_ready_when_all_its_jobs_are() -> None:
     on = BundleStage.of(a_job_entry("a"), a_job_entry("b"), resiliencePolicy={}).up()
     status = on.bundle.status
     assert on.said() == ("True", "AllRunning", "4 of 4 jobs run")
@@ -45,7 +45,7 @@ def test_it_is_ready_when_all_of_its_jobs_are() -> None:
     assert (status.rollout.phase, status.rollout.updated, status.rollout.total) == ("idle", 4, 4)
 
 
-def test_zones_and_restarts_are_told_beside_the_count() -> None:
+def test_the_ready_message_includes_zones_and_restarts() -> None:
     on = BundleStage.of(resiliencePolicy={}).up()
     on.job("ch.primary.web", zone="zone-b", restarts=Restarts(last_hour=2)).job("ch.backup.web", zone="zone-c").run()
     assert on.said() == (
@@ -68,7 +68,7 @@ def test_zones_and_restarts_are_told_beside_the_count() -> None:
         ("completed", (True, "Completed"), ("True", "Completed", "its job completed")),
     ],
 )
-def test_the_gravest_of_its_jobs_names_its_state(
+def test_the_worst_job_state_determines_the_ready_reason(
     phase: str, ready: tuple[bool | None, str], said: tuple[str, str, str]
 ) -> None:
     on = BundleStage.of()
@@ -77,11 +77,11 @@ def test_the_gravest_of_its_jobs_names_its_state(
     assert on.said() == said
 
 
-def test_one_exit_from_the_ceiling_it_says_so() -> None:
+def test_the_ready_message_warns_one_exit_before_the_restart_limit() -> None:
     on = BundleStage.of()
     on.run()
-    made = Restarts(last_hour=5, ceiling=6)
-    on.job("ch.primary.web", "backoff", (False, "CrashLooping"), restarts=made, owes_restart=True).run()
+    restarts = Restarts(last_hour=5, ceiling=6)
+    on.job("ch.primary.web", "backoff", (False, "CrashLooping"), restarts=restarts, owes_restart=True).run()
     assert on.said() == ("False", "CrashLooping", "0 of 1 job runs; one more exit breaks it")
 
 
@@ -95,15 +95,15 @@ def test_one_exit_from_the_ceiling_it_says_so() -> None:
         (("dormant", (True, "Dormant")), ("dormant", (True, "Dormant")), None),
     ],
 )
-def test_available_is_one_whole_copy(primary: Any, backup: Any, said: tuple[str, str] | None) -> None:
+def test_available_requires_one_complete_replica(primary: Any, backup: Any, said: tuple[str, str] | None) -> None:
     on = BundleStage.of(resiliencePolicy={})
     on.run()
     on.job("ch.primary.web", *primary).job("ch.backup.web", *backup).run()
-    found = on.said("Available")
-    assert (None if found is None else found[:2]) == said
+    available = on.said("Available")
+    assert (None if available is None else available[:2]) == said
 
 
-def test_a_job_that_need_not_run_does_not_make_a_copy_incomplete() -> None:
+def test_a_non_essential_job_does_not_affect_availability() -> None:
     on = BundleStage.of(a_job_entry("a"), a_job_entry("b", requirements={"essential": False}))
     on.run()
     on.job("ch.primary.a").job("ch.primary.b", "backoff", (False, "Recovering")).run()
@@ -111,7 +111,7 @@ def test_a_job_that_need_not_run_does_not_make_a_copy_incomplete() -> None:
 
 
 @pytest.mark.req("F139", "F142", "F143", "F379")
-def test_an_essential_job_past_its_ceiling_breaks_the_bundle_and_stops_all_placing() -> None:
+def test_an_essential_job_over_its_restart_limit_breaks_the_bundle_and_stops_placement() -> None:
     on = BundleStage.of(resiliencePolicy={}).up()
     on.given_up("ch.primary.web", CEILING)
     decision = on.run()
@@ -125,15 +125,15 @@ def test_an_essential_job_past_its_ceiling_breaks_the_bundle_and_stops_all_placi
         "ch.primary.web": True,
         "ch.backup.web": True,
     }
-    words = CEILING.partition(": ")[2]
-    assert on.said() == ("False", "Broken", f"is broken by ch/primary/web: {words}")
-    cure = "Fix the cause, then re-apply the bundle or run `rmctl restart bundle/ch`"
-    assert on.said("Stalled") == ("True", "RestartCeiling", f"ch/primary/web: {words}. {cure}")
+    message = CEILING.partition(": ")[2]
+    assert on.said() == ("False", "Broken", f"is broken by ch/primary/web: {message}")
+    advice = "Fix the cause, then re-apply the bundle or run `rmctl restart bundle/ch`"
+    assert on.said("Stalled") == ("True", "RestartCeiling", f"ch/primary/web: {message}. {advice}")
     assert on.said("Available") == ("True", "BackupRunning", "the backup copy runs")
 
 
-def test_a_broken_bundle_stays_so_whoever_passes_first() -> None:
-    """The jobs learn of it one by one; the mark must not flicker meanwhile."""
+def test_a_bundle_stays_broken_regardless_of_reconcile_order() -> None:
+    """The jobs observe the change one at a time, and the broken state must not flap in the meantime."""
     on = BundleStage.of(resiliencePolicy={}).up()
     on.given_up("ch.primary.web", CEILING)
     on.run()
@@ -151,7 +151,7 @@ def test_a_broken_bundle_stays_so_whoever_passes_first() -> None:
     ("terminal", "reason"),
     [("Dropped: exit 1; onRuntimeFailure is drop", "JobDropped"), ("InvalidSpec: no such user", "InvalidSpec")],
 )
-def test_other_ends_of_an_essential_job_break_it_too(terminal: str, reason: str) -> None:
+def test_other_terminal_failures_of_an_essential_job_break_the_bundle(terminal: str, reason: str) -> None:
     on = BundleStage.of().up().given_up("ch.primary.web", terminal)
     assert [event.type for event in on.run().events] == ["BundleBroken"]
     assert on.bundle.status.state == "broken"
@@ -160,7 +160,7 @@ def test_other_ends_of_an_essential_job_break_it_too(terminal: str, reason: str)
     assert stalled[1] == reason
 
 
-def test_a_job_without_a_program_stalls_its_bundle_and_does_not_break_it() -> None:
+def test_a_missing_program_stalls_the_bundle_without_breaking_it() -> None:
     on = BundleStage.of().up()
     stalled = (condition("Ready", False, "NoProgram", "m"), condition("Stalled", True, "NoProgram", "no tool"))
     on.job("ch.primary.web", "pending", conditions=stalled)
@@ -169,7 +169,7 @@ def test_a_job_without_a_program_stalls_its_bundle_and_does_not_break_it() -> No
     assert on.said("Stalled") == ("True", "NoProgram", "ch/primary/web: no tool")
 
 
-def test_a_restart_is_not_stalled_by_the_program_that_was_missing_before_it() -> None:
+def test_a_restart_clears_a_missing_program_stall_until_the_job_reports_again() -> None:
     on = BundleStage.of().up()
     on.job("ch.primary.web", "pending", conditions=(condition("Stalled", True, "NoProgram", "no tool"),))
     on.run()
@@ -180,7 +180,7 @@ def test_a_restart_is_not_stalled_by_the_program_that_was_missing_before_it() ->
 
 
 @pytest.mark.req("F144", "FA12")
-def test_a_job_that_is_not_essential_takes_out_itself_only() -> None:
+def test_a_failed_non_essential_job_does_not_break_the_bundle() -> None:
     on = BundleStage.of(a_job_entry("a"), a_job_entry("b", requirements={"essential": False})).up()
     on.given_up("ch.primary.b", CEILING)
     decision = on.run()
@@ -192,7 +192,7 @@ def test_a_job_that_is_not_essential_takes_out_itself_only() -> None:
 
 
 @pytest.mark.req("F56", "F77", "F78")
-def test_a_changed_spec_takes_the_mark_back_and_forgives_every_job() -> None:
+def test_a_spec_change_clears_the_broken_state_and_every_jobs_restart_history() -> None:
     on = BundleStage.of(a_job_entry("a"), a_job_entry("b")).up()
     on.given_up("ch.primary.a", CEILING)
     on.run()
@@ -204,7 +204,7 @@ def test_a_changed_spec_takes_the_mark_back_and_forgives_every_job() -> None:
         assert (job.spec.placing_stopped, job.spec.history_generation) == (False, 2)
 
 
-def test_jobs_that_the_spec_no_longer_has_go() -> None:
+def test_jobs_removed_from_the_spec_are_deleted() -> None:
     on = BundleStage.of(a_job_entry("a"), a_job_entry("b")).up()
     on.change(a_job_entry("a"))
     decision = on.run()
@@ -214,7 +214,7 @@ def test_jobs_that_the_spec_no_longer_has_go() -> None:
 
 
 @pytest.mark.req("F76")
-def test_a_policy_added_makes_the_backup_and_one_removed_takes_it_away() -> None:
+def test_adding_a_resilience_policy_creates_the_backup_and_removing_it_deletes_it() -> None:
     on = BundleStage.of().up()
     on.change(resiliencePolicy={}).run()
     assert sorted(on.jobs) == ["ch.backup.web", "ch.primary.web"]
@@ -226,7 +226,7 @@ def test_a_policy_added_makes_the_backup_and_one_removed_takes_it_away() -> None
 
 
 @pytest.mark.req("F61")
-def test_a_start_of_one_copys_job_leaves_the_others_dormant() -> None:
+def test_starting_a_job_in_one_replica_leaves_the_other_dormant() -> None:
     on = BundleStage.of(a_job_entry(startMode="manual"), resiliencePolicy={})
     on.run()
     on.all("dormant", (True, "Dormant")).run()
@@ -237,7 +237,7 @@ def test_a_start_of_one_copys_job_leaves_the_others_dormant() -> None:
     assert [on.jobs[f"ch.{role}.web"].spec.active for role in ("primary", "backup")] == [True, False]
 
 
-def test_what_the_verbs_wrote_is_left_alone() -> None:
+def test_job_fields_set_by_stop_and_restart_are_preserved() -> None:
     on = BundleStage.of().up()
     job = on.jobs["ch.primary.web"]
     document = {**job.document, "active": False, "restartedAt": "2026-01-01T00:00:00Z"}
@@ -249,7 +249,7 @@ def test_what_the_verbs_wrote_is_left_alone() -> None:
     assert (spec.active, spec.restarted_at, spec.priority) == (False, 1767225600.0, 2)
 
 
-def test_a_restart_of_the_bundle_reaches_every_job_that_was_not_restarted_later() -> None:
+def test_a_bundle_restart_skips_jobs_that_were_restarted_more_recently() -> None:
     on = BundleStage.of(a_job_entry("a"), a_job_entry("b")).up()
     later = "2026-02-01T00:00:00Z"
     job = on.jobs["ch.primary.b"]
@@ -259,7 +259,7 @@ def test_a_restart_of_the_bundle_reaches_every_job_that_was_not_restarted_later(
     assert [on.jobs[f"ch.primary.{n}"].document["restartedAt"] for n in "ab"] == ["2026-01-01T00:00:00Z", later]
 
 
-def test_a_template_that_is_gone_leaves_what_runs_and_says_so() -> None:
+def test_a_deleted_template_stalls_the_bundle_and_leaves_its_jobs_running() -> None:
     entry = {"jobName": "web", "requirements": a_job_entry()["requirements"]}
     on = BundleStage.of(entry)
     on.templates["web"] = TemplateSpec.model_validate({"command": ["serve"]})
@@ -273,7 +273,7 @@ def test_a_template_that_is_gone_leaves_what_runs_and_says_so() -> None:
     assert on.said("Available") == ("True", "PrimaryRunning", "the primary copy runs")
 
 
-def test_a_changed_template_reaches_the_jobs_made_from_it() -> None:
+def test_a_template_change_updates_the_jobs_that_use_it() -> None:
     entry = {"jobName": "web", "requirements": a_job_entry()["requirements"]}
     on = BundleStage.of(entry)
     on.templates["web"] = TemplateSpec.model_validate({"command": ["serve"]})

@@ -1,4 +1,4 @@
-"""Two copies that stand too close, and a bundle that goes."""
+"""Bundle replicas that share a failure domain, and bundle deletion."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ALL = {"sameNode": "forbid", "sameAz": "forbid", "sameCloud": "forbid"}
         ({}, domain("a", durable=False), domain("b"), None),
     ],
 )  # fmt: skip
-def test_copies_that_stand_too_close_are_told(
+def test_replicas_that_violate_the_resilience_policy_are_reported(
     policy: dict[str, str], primary: Domain, backup: Domain, reasons: str | None
 ) -> None:
     on = BundleStage.of(resiliencePolicy=policy)
@@ -43,15 +43,15 @@ def test_copies_that_stand_too_close_are_told(
     on.domains = {primary.node: primary, backup.node: backup}
     on.job("ch.primary.web", node=primary.node).job("ch.backup.web", node=backup.node)
     decision = on.run()
-    found = on.said("ResilienceDegraded")
-    told = None if found is None else " ".join(part.partition(":")[0] for part in found[2].split("; "))
-    assert told == reasons
+    degraded = on.said("ResilienceDegraded")
+    reported = None if degraded is None else " ".join(part.partition(":")[0] for part in degraded[2].split("; "))
+    assert reported == reasons
     assert [e.type for e in decision.events] == ([] if reasons is None else ["ResilienceDegraded"])
     assert on.run().events == ()
 
 
 @pytest.mark.req("FA12", "S12")
-def test_it_is_taken_back_once_the_copies_stand_apart() -> None:
+def test_resilience_degraded_clears_once_the_replicas_are_separated() -> None:
     on = BundleStage.of(resiliencePolicy={"sameNode": "forbid"})
     on.run()
     on.domains = {"a": domain("a"), "b": domain("b")}
@@ -65,7 +65,7 @@ def test_it_is_taken_back_once_the_copies_stand_apart() -> None:
     assert on.said("ResilienceDegraded") == ("False", "Compliant", "both copies comply with the policy")
 
 
-def test_a_backup_that_does_not_run_is_told_once_it_has_been_looked_after() -> None:
+def test_a_backup_that_is_not_running_is_reported_after_a_placement_attempt() -> None:
     on = BundleStage.of(resiliencePolicy={})
     on.run()
     on.domains = {"a": domain("a")}
@@ -76,7 +76,7 @@ def test_a_backup_that_does_not_run_is_told_once_it_has_been_looked_after() -> N
 
 
 @pytest.mark.req("F57", "T13", "F378")
-def test_deleting_asks_every_job_to_go_and_waits_for_the_last() -> None:
+def test_deletion_deletes_every_job_and_waits_until_all_are_gone() -> None:
     on = BundleStage.of(a_job_entry("a"), a_job_entry("b")).up()
     on.bundle = replace(on.bundle, deletion_timestamp=NOW)
     decision = on.run()
@@ -90,7 +90,7 @@ def test_deleting_asks_every_job_to_go_and_waits_for_the_last() -> None:
 
 
 @pytest.mark.req("FA48")
-def test_revived_it_waits_for_dying_jobs_and_makes_them_again() -> None:
+def test_a_cancelled_deletion_waits_for_terminating_jobs_and_recreates_them() -> None:
     on = BundleStage.of().up()
     on.bundle = replace(on.bundle, deletion_timestamp=NOW)
     on.run()

@@ -1,4 +1,4 @@
-"""Bundles with `deleteAfterSeconds`: the time of their deletion follows the end of their last job."""
+"""`deleteAfterSeconds`: a bundle's deletion is scheduled from the time its last job finishes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def planned(stage: BundleStage) -> float | None:
     return stage.bundle.status.delete_at
 
 
-def test_the_last_end_counts_and_a_restart_keeps_the_bundle() -> None:
+def test_the_timer_starts_at_the_last_exit_and_a_restart_cancels_it() -> None:
     stage = BundleStage.of(a_job_entry("web"), a_job_entry("db"), deleteAfterSeconds=60)
     assert planned(stage) is None
     stage.all()
@@ -31,7 +31,7 @@ def test_the_last_end_counts_and_a_restart_keeps_the_bundle() -> None:
     assert planned(stage) is None
 
 
-def test_a_job_that_never_ran_counts_from_when_it_was_given_up() -> None:
+def test_the_timer_for_a_job_that_never_ran_starts_when_it_fails() -> None:
     stage = BundleStage.of(deleteAfterSeconds=60)
     stage.run()
     stage.given_up(WEB, "InvalidSpec: no").run()
@@ -41,7 +41,7 @@ def test_a_job_that_never_ran_counts_from_when_it_was_given_up() -> None:
     assert planned(stage) == stage.now + 30
 
 
-def test_other_bundles_stay() -> None:
+def test_a_bundle_without_delete_after_seconds_is_not_deleted() -> None:
     stage = BundleStage.of().up()
     stage.job(WEB, *COMPLETED, last_exit=LastExit(at=stage.now, code=0))
     assert planned(stage) is None

@@ -1,4 +1,4 @@
-"""A bundle with several jobs of one entry: its status, and a change that reaches one after the other."""
+"""Job entries with `count`: bundle status and rolling updates."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ def three(*more: dict[str, Any], **fields: Any) -> BundleStage:
 
 
 def changed(on: BundleStage) -> list[str]:
-    """The jobs with the new spec."""
+    """Return the names of the jobs that have the new spec."""
     return [name.removeprefix("ch.") for name, job in on.jobs.items() if job.spec.command == NEW]
 
 
-def test_a_change_reaches_one_member_after_the_other() -> None:
+def test_members_are_updated_one_at_a_time() -> None:
     on = three().change(a_job_entry(count=3, command=["new"]))
     on.run()
     assert (changed(on), on.bundle.status.rollout.phase) == (["primary.web"], "primary")
@@ -42,7 +42,7 @@ def test_a_change_reaches_one_member_after_the_other() -> None:
     assert (on.bundle.status.rollout.phase, on.said()) == ("idle", ("True", "AllRunning", "3 of 3 jobs run"))
 
 
-def test_a_member_that_is_down_changes_first_and_the_others_wait_for_it() -> None:
+def test_a_member_that_is_down_is_updated_first() -> None:
     on = three()
     on.job("ch.primary.web-3", "backoff", (False, "CrashLooping")).change(a_job_entry(count=3, command=["new"]))
     on.run()
@@ -60,7 +60,7 @@ def test_a_member_that_fails_or_moves_keeps_its_old_spec_while_the_new_one_is_un
     assert changed(on) == ["primary.web"]
 
 
-def test_the_members_of_the_backup_go_first() -> None:
+def test_backup_members_are_updated_first() -> None:
     on = three(resiliencePolicy={}).change(a_job_entry(count=3, command=["new"]))
     for expected in (["backup.web"], ["backup.web", "backup.web-2"], ["backup.web", "backup.web-2", "backup.web-3"]):
         on.run()
@@ -70,7 +70,7 @@ def test_the_members_of_the_backup_go_first() -> None:
     assert changed(on)[:2] == ["primary.web", "backup.web"]
 
 
-def test_all_at_once_is_all_at_once() -> None:
+def test_the_all_at_once_strategy_updates_every_member_together() -> None:
     on = three(update={"strategy": "allAtOnce"}).change(a_job_entry(count=3, command=["new"]))
     on.run()
     assert changed(on) == ["primary.web", "primary.web-2", "primary.web-3"]
@@ -82,7 +82,7 @@ def test_other_entries_do_not_wait_for_the_members() -> None:
     assert changed(on) == ["primary.web", "primary.db"]
 
 
-def test_a_member_that_is_not_ready_in_time_stops_the_change_and_each_one_that_is_extends_it() -> None:
+def test_the_ready_timeout_halts_the_rollout_and_resets_with_each_ready_member() -> None:
     on = three(update={"readyTimeoutSeconds": 60}).change(a_job_entry(count=3, command=["new"]))
     on.run()
     on.now += 50
@@ -102,7 +102,7 @@ def test_a_member_that_is_not_ready_in_time_stops_the_change_and_each_one_that_i
     assert (on.said("Stalled"), len(changed(on))) == (None, 3)
 
 
-def test_a_member_that_is_given_up_with_the_new_spec_stops_the_change_and_breaks_nothing() -> None:
+def test_a_member_that_fails_with_the_new_spec_halts_the_rollout_without_breaking_the_bundle() -> None:
     on = three().change(a_job_entry(count=3, command=["new"]))
     on.run()
     on.seen().given_up("ch.primary.web", CEILING).run()
@@ -110,14 +110,14 @@ def test_a_member_that_is_given_up_with_the_new_spec_stops_the_change_and_breaks
     assert on.said("Available") == ("True", "PrimaryRunning", "the primary copy runs")
 
 
-def test_a_lower_count_ends_the_highest_numbers() -> None:
+def test_scaling_down_deletes_the_highest_numbered_members() -> None:
     on = three().change(a_job_entry(count=1))
-    ended = [child.ref.name for child in on.run().children if isinstance(child, Delete)]
-    assert ended == ["ch.primary.web-2", "ch.primary.web-3"]
+    deleted = [child.ref.name for child in on.run().children if isinstance(child, Delete)]
+    assert deleted == ["ch.primary.web-2", "ch.primary.web-3"]
     assert [job.deletion_timestamp is None for job in on.jobs.values()] == [True, False, False]
 
 
-def test_the_status_counts_the_members_of_both_copies() -> None:
+def test_the_status_counts_the_members_of_both_replicas() -> None:
     on = three(a_job_entry("db"), resiliencePolicy={})
     assert on.bundle.status.members == {"web": MemberCounts(wanted=6, ready=6)}
     on.job("ch.backup.web-2", "pending", (False, "NoFit")).run()
@@ -131,9 +131,9 @@ def test_one_member_is_enough_to_be_available(down: int, available: str) -> None
     for name in list(on.jobs)[:down]:
         on.job(name, "backoff", (False, "CrashLooping"))
     on.run()
-    found = on.said("Available")
-    assert found is not None
-    assert found[0] == available
+    condition = on.said("Available")
+    assert condition is not None
+    assert condition[0] == available
 
 
 def test_all_members_on_one_node_are_reported_until_one_leaves() -> None:

@@ -1,4 +1,4 @@
-"""A change reaches the backup first, and the primary when the backup is ready."""
+"""Bundle rollouts: the backup is updated first, and the primary once the backup is ready."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def commands(on: BundleStage) -> dict[str, tuple[str, ...] | None]:
 NEW, OLD = ("new",), ("sleep", "1000")
 
 
-def test_the_backup_changes_first_and_the_primary_when_it_is_ready() -> None:
+def test_the_primary_is_updated_only_after_the_backup_is_ready() -> None:
     on = changed()
     on.run()
     assert commands(on) == {"backup": NEW, "primary": OLD}
@@ -48,14 +48,14 @@ def test_the_backup_changes_first_and_the_primary_when_it_is_ready() -> None:
     assert (on.bundle.status.rollout.phase, on.said()) == ("idle", ("True", "AllRunning", "2 of 2 jobs run"))
 
 
-def test_available_does_not_flicker_while_a_change_goes_round() -> None:
+def test_available_does_not_flap_during_a_rollout() -> None:
     on = changed()
     for _ in range(3):
         on.run()
         assert on.said("Available") == ("True", "PrimaryRunning", "the primary copy runs")
 
 
-def test_a_backup_that_is_not_ready_in_time_stops_the_roll_out() -> None:
+def test_a_backup_that_is_not_ready_in_time_halts_the_rollout() -> None:
     on = changed(update={"readyTimeoutSeconds": 60})
     assert on.run().requeue_after == 60
     on.seen().job("ch.backup.web", "starting", (False, "Starting"))
@@ -68,7 +68,7 @@ def test_a_backup_that_is_not_ready_in_time_stops_the_roll_out() -> None:
     assert stalled[2].startswith("ch/backup/web: not ready with the new spec within 1m: said by its controller; 1 of 2")
 
 
-def test_a_backup_given_up_at_the_new_spec_stops_the_roll_out() -> None:
+def test_a_backup_that_fails_with_the_new_spec_halts_the_rollout() -> None:
     on = changed()
     on.run()
     on.seen().given_up("ch.backup.web", CEILING)
@@ -81,13 +81,13 @@ def test_a_backup_given_up_at_the_new_spec_stops_the_roll_out() -> None:
     assert commands(on) == {"backup": ("newer",), "primary": OLD}
 
 
-def test_all_at_once_is_all_at_once() -> None:
+def test_the_all_at_once_strategy_updates_both_replicas_together() -> None:
     on = changed(update={"strategy": "allAtOnce"})
     on.run()
     assert (commands(on), on.bundle.status.rollout.phase) == ({"backup": NEW, "primary": NEW}, "all")
 
 
-def test_a_primary_that_is_down_changes_before_the_backup_that_serves() -> None:
+def test_a_primary_that_is_down_is_updated_before_the_serving_backup() -> None:
     on = changed()
     on.job("ch.primary.web", "backoff", (False, "CrashLooping")).run()
     assert commands(on) == {"backup": OLD, "primary": NEW}
@@ -95,28 +95,30 @@ def test_a_primary_that_is_down_changes_before_the_backup_that_serves() -> None:
     assert commands(on) == {"backup": NEW, "primary": NEW}
 
 
-def test_a_change_that_restarts_nothing_goes_to_both_at_once() -> None:
+def test_a_change_that_needs_no_restart_updates_both_replicas_immediately() -> None:
     on = BundleStage.of(resiliencePolicy={}).up()
     on.change(a_job_entry(stopGraceSeconds=3)).run()
     assert {job.spec.stop_grace_seconds for job in on.jobs.values()} == {3}
     assert on.bundle.status.rollout.phase == "idle"
 
 
-def test_a_restart_of_the_bundle_takes_one_copy_at_a_time() -> None:
+def test_a_bundle_restart_proceeds_one_replica_at_a_time() -> None:
     on = BundleStage.of(resiliencePolicy={}).up()
     on.change(restartedAt="2026-01-01T00:00:00Z").run()
     assert [on.jobs[name].spec.restarted_at for name in ("ch.backup.web", "ch.primary.web")] == [1767225600.0, None]
 
 
-def test_a_backup_without_a_place_says_so_and_what_would_help() -> None:
-    """While it is waited for, and still when the time is over."""
+def test_an_unschedulable_backup_is_reported_with_advice() -> None:
+    """The message is the same before and after the ready timeout."""
     on = changed(update={"readyTimeoutSeconds": 60})
     on.run()
     unfit = "no node fits: 1 node has 0 vcpu free, 1 needed"
     on.seen().job("ch.backup.web", "pending", (False, "NoFit"), unfit=unfit)
     on.run()
-    cure = "`rmctl why job/ch/backup/web` suggests a way out; under update.strategy allAtOnce the primary does not wait"
-    why = f"ch/backup/web has no place: {unfit}. {cure}"
+    advice = (
+        "`rmctl why job/ch/backup/web` suggests a way out; under update.strategy allAtOnce the primary does not wait"
+    )
+    why = f"ch/backup/web has no place: {unfit}. {advice}"
     held = f"1 of 2 jobs run, 1 waits; the primary keeps its old spec until the backup is ready: {why}"
     assert on.said() == ("False", "NoFit", held)
     on.now += 60
@@ -127,17 +129,17 @@ def test_a_backup_without_a_place_says_so_and_what_would_help() -> None:
     assert on.said() == ("False", "NoFit", held)
 
 
-def test_a_deletion_that_waits_for_a_silent_node_tells_the_way_out() -> None:
+def test_a_deletion_blocked_by_an_unresponsive_node_suggests_a_remedy() -> None:
     on = BundleStage.of().up()
     on.bundle = replace(on.bundle, deletion_timestamp=on.now)
     cause = "stops on node-a, which is lost; waits for its return, or for `rmctl node lost node-a`"
     on.job("ch.primary.web", "stopping", (False, "Deleting"), blocker=Blocker(reason="Deleting", message=cause))
     on.jobs["ch.primary.web"] = replace(on.jobs["ch.primary.web"], deletion_timestamp=on.now)
     on.run()
-    said = on.said()
-    assert said is not None
-    way_out = "ch/primary/web stops on node-a, which is lost; waits for its return, or for `rmctl node lost node-a`"
-    assert said[2] == f"is being deleted: 1 job left to stop; {way_out}"
+    ready = on.said()
+    assert ready is not None
+    remedy = "ch/primary/web stops on node-a, which is lost; waits for its return, or for `rmctl node lost node-a`"
+    assert ready[2] == f"is being deleted: 1 job left to stop; {remedy}"
 
 
 def three(**update: Any) -> BundleStage:
@@ -153,7 +155,7 @@ def crash(on: BundleStage, name: str, cause: ExitCause = "exited") -> BundleStag
     return on.job(name, "backoff", (False, "Recovering"), consecutive_failures=1, last_exit=last)
 
 
-def test_a_crash_of_a_changed_job_stalls_the_bundle_and_says_what_would_help() -> None:
+def test_a_crash_of_an_updated_job_stalls_the_bundle_with_advice() -> None:
     on = three().change(a_job_entry(count=3, command=["new"]))
     on.run()
     decision = crash(on.seen(), "ch.primary.web").run()
@@ -172,7 +174,7 @@ def test_a_stuck_job_halts_the_rollout_with_its_cause_but_without_its_remedy() -
     assert on.run().events == (Event("RolloutFailed", f"ch/primary/web: {blocker.message}", "Warning"),)
 
 
-def test_the_loss_of_a_node_does_not_halt() -> None:
+def test_node_loss_does_not_halt_the_rollout() -> None:
     on = three().change(a_job_entry(count=3, command=["new"]))
     on.run()
     crash(on.seen(), "ch.primary.web", "nodeLost").run()
@@ -211,14 +213,14 @@ def test_a_crash_does_not_count_while_a_referenced_job_holds_a_permit() -> None:
     assert (with_new_command(on), on.bundle.status.rollout.halt) == (["web"], None)
 
 
-def test_reloaded_files_reach_one_job_at_a_time() -> None:
+def test_reloaded_files_are_rolled_out_one_job_at_a_time() -> None:
     on = BundleStage.of(a_job_entry(count=3, files={"c": "one"}, reloadSignal="HUP")).up()
     on.change(a_job_entry(count=3, files={"c": "two"}, reloadSignal="HUP")).run()
     assert [job.spec.files["c"].digest == digest_of("two") for job in on.jobs.values()] == [True, False, False]
 
 
 @pytest.mark.parametrize("fields", [{"runToCompletion": True}, {"schedule": {"cron": "0 * * * *"}}])
-def test_work_that_has_an_end_is_not_waited_for(fields: dict[str, Any]) -> None:
+def test_a_rollout_does_not_wait_for_batch_or_cron_jobs(fields: dict[str, Any]) -> None:
     on = BundleStage.of(a_job_entry(count=2, **fields), update={"minReadySeconds": 30}).up()
     on.change(a_job_entry(count=2, command=["new"], **fields)).run()
     assert (with_new_command(on), on.bundle.status.rollout.phase) == (["web", "web-2"], "idle")
@@ -242,14 +244,16 @@ def test_a_job_that_is_waiting_for_a_permit_suspends_the_rollout() -> None:
         ({"minReadySeconds": 0}, Change(guarded=True), (0, 0)),
     ],
 )
-def test_an_undo_sets_the_defaults(update: dict[str, Any], change: Change, expected: tuple[int, int]) -> None:
+def test_undo_settings_determine_the_rollout_policy_defaults(
+    update: dict[str, Any], change: Change, expected: tuple[int, int]
+) -> None:
     on = three(**update)
     spec = on.jobs["ch.primary.web"].spec
     policy = policy_of(on.bundle, change, [(spec, spec.model_copy(update={"command": NEW}))])
     assert (policy.min_ready_seconds, policy.canary) == expected
 
 
-def test_a_restart_does_not_pause_and_does_not_get_a_paused_version_past_its_canary() -> None:
+def test_a_restart_skips_the_canary_pause_but_does_not_promote_a_paused_rollout() -> None:
     on = three(canary=1).change(restartedAt="2026-01-01T00:00:00Z")
     for _ in range(4):
         on.run()
@@ -263,7 +267,7 @@ def test_a_restart_does_not_pause_and_does_not_get_a_paused_version_past_its_can
     assert (with_new_command(on), on.said()) == (["web"], ("False", "RollingOut", paused))
 
 
-def test_a_rollout_that_an_older_release_began_continues() -> None:
+def test_a_rollout_started_by_an_older_release_continues() -> None:
     on = three().change(a_job_entry(count=3, command=["new"]))
     on.run()
     stored = Rollout(phase="primary", total=3, since=on.now, target="0123456789abcdef")

@@ -1,4 +1,4 @@
-"""Jobs by the clock, pass by pass: which run starts when, and how it ends."""
+"""Reconciling cron jobs: when each run starts, and how its outcome is recorded."""
 
 from __future__ import annotations
 
@@ -17,26 +17,26 @@ NIGHTLY = {"cron": "0 3 * * *"}
 
 
 def stage(now: float = MIDNIGHT, schedule: dict[str, object] | None = None, **spec: object) -> Stage:
-    """A job that was applied just now."""
+    """Return a harness with a newly applied cron job."""
     on = Stage(a_job(schedule=schedule or NIGHTLY, **spec), now=now).node("node-a").node("node-b")
     on.settle()
     return on
 
 
 def at(on: Stage, hour: float, day: int = 0) -> Stage:
-    """Let the pass run at this hour after the first midnight."""
+    """Reconcile at the given hour and day, counted from MIDNIGHT."""
     on.now = MIDNIGHT + day * DAY + hour * HOUR
     on.run()
     return on
 
 
 def status(on: Stage) -> tuple[str, str] | None:
-    found = on.said()
-    return None if found is None else found[:2]
+    ready = on.said()
+    return None if ready is None else ready[:2]
 
 
 def runs(on: Stage) -> list[tuple[float, str]]:
-    """Hour and outcome of the runs that are over, oldest first."""
+    """Return the hour and outcome of each finished run, oldest first."""
     clock = on.job.status.schedule
     assert clock is not None
     return [((run.time - MIDNIGHT) / HOUR, run.outcome) for run in reversed(clock.runs)]
@@ -56,14 +56,14 @@ def types(decision: Decision) -> list[tuple[str, str]]:
     return [(event.type, event.message) for event in decision.events if event.type.startswith("Run")]
 
 
-def test_nothing_runs_at_apply_and_the_next_time_is_named() -> None:
+def test_apply_starts_no_run_and_reports_the_next_run_time() -> None:
     on = stage()
     assert on.said() == ("True", "Scheduled", "next run at 2026-12-24T03:00:00Z")
     assert (on.job.status.phase, on.allocations, on.effects) == ("scheduled", {}, {})
     assert on.run().requeue_after == pytest.approx(3 * HOUR, abs=0.01)
 
 
-def test_a_run_starts_at_its_time_and_rests_after_success() -> None:
+def test_a_run_starts_on_schedule_and_releases_its_capacity_on_success() -> None:
     on = at(stage(command=["report", "${run.time}", "$${run.time}"], env={"AT": "${run.time}"}), 3)
     (start,) = on.effects.values()
     assert start.request["runTime"] == "2026-12-24T03:00:00Z"
@@ -87,7 +87,7 @@ def test_the_backup_never_runs() -> None:
     assert on.said() == ("True", "Dormant", "is stopped: only the primary copy runs at the times of the schedule")
 
 
-def test_a_run_that_fails_is_tried_again_and_the_next_one_starts_on_time() -> None:
+def test_a_failed_run_is_retried_and_the_next_run_starts_on_time() -> None:
     on = at(stage(requirements={"maxRestartsPerHour": 2}), 3)
     for tries in range(2):
         begun(on)
@@ -109,7 +109,9 @@ def test_a_run_that_fails_is_tried_again_and_the_next_one_starts_on_time() -> No
     begun(at(on, 3, day=1))
     assert status(on) == ("False", "RunFailed")
     on.ended(code=1)
-    assert status(on) == ("False", "RunFailed"), "an alert is sent once, not for each try"
+    assert status(on) == ("False", "RunFailed"), (
+        "the reason must stay stable across retries so that only one alert is sent"
+    )
     on.now = on.job.status.next_start_at or 0
     on.run()
     begun(on).ended(code=0)
@@ -119,12 +121,12 @@ def test_a_run_that_fails_is_tried_again_and_the_next_one_starts_on_time() -> No
 
 
 def on_end(on: Stage, code: int = 1) -> Decision:
-    """The decision of the pass in which the instance has ended."""
+    """Report that the instance exited, and return the next reconcile's decision."""
     on.told("exited", code=code, ran_seconds=2.5)
     return on.run()
 
 
-def test_drop_means_one_try_for_each_run() -> None:
+def test_drop_allows_one_attempt_per_run() -> None:
     on = begun(at(stage(requirements={"onRuntimeFailure": "drop"}), 3))
     assert types(on_end(on)) == [("RunFailed", "exit 1")]
     on.settle()
@@ -133,7 +135,7 @@ def test_drop_means_one_try_for_each_run() -> None:
     assert len(started(at(on, 3, day=1))) == 2
 
 
-def test_a_run_longer_than_an_hour_has_no_more_tries_than_another() -> None:
+def test_a_run_longer_than_an_hour_gets_no_extra_retries() -> None:
     on = at(stage(requirements={"maxRestartsPerHour": 1}), 3)
     begun(on).after(2 * HOUR).ended(ran=2 * HOUR)
     on.now = on.job.status.next_start_at or 0
@@ -144,9 +146,7 @@ def test_a_run_longer_than_an_hour_has_no_more_tries_than_another() -> None:
 
 
 @pytest.mark.parametrize(("hour", "expected"), [(3.9, [27.0]), (4.1, [])])
-def test_of_the_missed_times_the_newest_is_made_up_once_if_it_is_not_too_late(
-    hour: float, expected: list[float]
-) -> None:
+def test_only_the_latest_missed_run_is_started_and_only_within_its_deadline(hour: float, expected: list[float]) -> None:
     on = at(stage(), hour, day=1)
     run = open_run(on)
     assert ([] if run is None else [(run.time - MIDNIGHT) / HOUR]) == expected
@@ -156,7 +156,7 @@ def test_of_the_missed_times_the_newest_is_made_up_once_if_it_is_not_too_late(
         assert on.said() == ("False", "RunMissed", f"{problem}; next run at 2026-12-26T03:00:00Z")
 
 
-def test_a_run_without_a_place_is_left_out_in_the_end() -> None:
+def test_an_unschedulable_run_is_skipped_at_its_start_deadline() -> None:
     on = at(stage(requirements={"requiredCapacity": 40}), 3)
     assert status(on) == ("False", "NoFit")
     at(on, 3.99)
@@ -168,7 +168,7 @@ def test_a_run_without_a_place_is_left_out_in_the_end() -> None:
     assert status(on) == ("False", "RunMissed")
 
 
-def test_a_run_that_waits_makes_way_for_the_next_one() -> None:
+def test_a_pending_run_is_superseded_by_the_next_one() -> None:
     on = at(stage(schedule={"cron": "*/15 * * * *"}, requirements={"requiredCapacity": 40}), 0.25)
     at(on, 0.5)
     at(on, 0.75)
@@ -178,7 +178,7 @@ def test_a_run_that_waits_makes_way_for_the_next_one() -> None:
     assert (run.time, runs(on), clock.runs[0].skipped) == (MIDNIGHT + 0.75 * HOUR, [(0.5, "missed")], 1)
 
 
-def test_a_run_that_is_still_going_keeps_the_next_ones_out() -> None:
+def test_later_runs_are_skipped_while_a_run_is_in_progress() -> None:
     on = begun(at(stage(schedule={"cron": "0 * * * *"}), 1))
     on.now = MIDNIGHT + 2 * HOUR
     assert types(on.run()) == [("RunSkipped", "the previous run is still going")]
@@ -206,7 +206,7 @@ def test_overlap_replace_stops_the_old_run_first() -> None:
     assert status(on) == ("True", "Scheduled")
 
 
-def test_no_time_runs_twice_when_the_clock_is_set_back() -> None:
+def test_no_run_is_repeated_when_the_clock_is_set_back() -> None:
     on = begun(at(stage(), 3))
     on.ended(code=0)
     at(on, 2.5)
@@ -224,7 +224,7 @@ def test_a_clock_that_was_years_ahead_does_not_stop_the_schedule() -> None:
     assert started(on)[-1] == "2026-12-24T03:00:00Z"
 
 
-def test_restart_runs_it_now_and_the_schedule_goes_on() -> None:
+def test_restart_triggers_a_run_without_affecting_the_schedule() -> None:
     on = stage()
     on.now = MIDNIGHT + HOUR
     on.spec(restartedAt="2026-12-24T01:00:00Z").run()
@@ -235,7 +235,7 @@ def test_restart_runs_it_now_and_the_schedule_goes_on() -> None:
     assert len(started(at(on, 3))) == 2
 
 
-def test_stop_suspends_the_schedule_and_start_makes_nothing_up() -> None:
+def test_stop_suspends_the_schedule_and_start_does_not_backfill() -> None:
     on = stage().spec(active=False)
     on.settle()
     assert status(on) == ("True", "Dormant")
@@ -267,7 +267,7 @@ def test_a_changed_command_waits_for_the_next_run() -> None:
     assert starts == [["run"], ["other"]]
 
 
-def test_a_failed_run_is_tried_again_with_the_changed_command() -> None:
+def test_a_failed_run_is_retried_with_the_changed_command() -> None:
     on = begun(at(stage(), 3))
     on.ended()
     on.spec(command=["mended"]).run()
@@ -275,14 +275,14 @@ def test_a_failed_run_is_tried_again_with_the_changed_command() -> None:
     assert (last["spec"]["command"], last["runTime"]) == (["mended"], "2026-12-24T03:00:00Z")
 
 
-def test_a_changed_schedule_counts_from_the_change_on() -> None:
+def test_a_schedule_change_is_not_retroactive() -> None:
     on = stage()
     on.now = MIDNIGHT + 2 * HOUR
     on.spec(schedule={"cron": "0 1 * * *"}).run()
     assert on.said() == ("True", "Scheduled", "next run at 2026-12-25T01:00:00Z")
 
 
-def test_a_service_that_gets_a_schedule_ends_as_it_began() -> None:
+def test_adding_a_schedule_to_a_service_lets_its_instance_finish() -> None:
     on = Stage(a_job(), now=MIDNIGHT).node("node-a").up().spec(schedule=NIGHTLY)
     on.settle()
     assert (status(on), len(on.effects)) == (("True", "Running"), 1)
@@ -291,7 +291,7 @@ def test_a_service_that_gets_a_schedule_ends_as_it_began() -> None:
     assert on.said() == ("True", "Scheduled", "next run at 2026-12-24T03:00:00Z; last run took 2.5s")
 
 
-def test_a_job_that_loses_its_schedule_runs_from_then_on() -> None:
+def test_removing_the_schedule_turns_the_job_into_a_service() -> None:
     on = begun(at(stage(), 3))
     on.ended(code=0)
     on.settle()
@@ -299,7 +299,7 @@ def test_a_job_that_loses_its_schedule_runs_from_then_on() -> None:
     assert (on.said(), on.job.status.schedule) == (("True", "Running", "runs on node-a"), None)
 
 
-def test_an_invalid_spec_ends_the_job() -> None:
+def test_an_invalid_spec_fails_the_job_permanently() -> None:
     on = at(stage(), 3)
     on.answer("start/1/1", "rejected", code="JOB_REJECTED_INVALID_SPEC", error="command: too long").run()
     assert (status(on), on.job.status.terminal) == (("False", "Dropped"), "InvalidSpec: command: too long")
@@ -307,15 +307,15 @@ def test_an_invalid_spec_ends_the_job() -> None:
     assert len(started(on)) == 1
 
 
-def test_a_lost_node_repeats_the_run_elsewhere_with_the_same_time() -> None:
+def test_a_run_on_a_lost_node_is_retried_elsewhere_with_the_same_run_time() -> None:
     on = begun(at(stage(), 3)).state("node-a", silent=True, lost=True, connected=False)
     on.run()
     begun(on)
     assert (on.job.status.node, started(on)) == ("node-b", ["2026-12-24T03:00:00Z"] * 2)
 
 
-def test_a_restored_backup_repeats_no_name_of_an_instance() -> None:
-    """Nodes remember the attempts that were made after the backup; the restored job has a higher generation."""
+def test_instance_names_are_not_reused_after_a_database_restore() -> None:
+    """Nodes remember attempts made after the backup was taken, so the restored job has a higher generation."""
     on = begun(at(stage(), 3))
     on.ended(code=0)
     on.settle()
@@ -328,7 +328,7 @@ def test_a_restored_backup_repeats_no_name_of_an_instance() -> None:
     assert list(on.effects)[-1] == "start/1001/2"
 
 
-def test_a_machine_is_looked_for_before_the_time() -> None:
+def test_a_run_is_placed_ahead_of_time_by_the_tiers_lead_time() -> None:
     on = stage()
     on.pool = a_pool_resource(
         tiers=[{"name": "local", "kind": "local-servers", "scaleOut": "fixed", "placementLeadMs": 300_000}]

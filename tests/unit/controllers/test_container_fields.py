@@ -1,4 +1,4 @@
-"""The fields that only containers have."""
+"""Validation of container-only job fields."""
 
 from __future__ import annotations
 
@@ -55,10 +55,10 @@ def problems(**fields: Any) -> list[str]:
         ),
     ],
 )
-def test_fields_that_cannot_work_are_refused(fields: dict[str, Any], problem: str) -> None:
+def test_invalid_container_fields_are_rejected(fields: dict[str, Any], problem: str) -> None:
     assert problems(**fields) == [problem]
 
 
-def test_an_image_may_have_them_all() -> None:
+def test_a_job_with_an_image_may_use_every_container_field() -> None:
     container = {"user": "7", "volumes": {"/data": "db", "/log": "/var/log"}, "pull": "always", "network": "bridge"}
     assert problems(image="nginx", container=container, workingDir="/srv", requirements=MAPPED) == []

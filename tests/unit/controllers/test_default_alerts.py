@@ -23,7 +23,7 @@ def stage(**spec: Any) -> Stage:
 
 
 def alerts(on: Stage, node: Callable[[Stage], None], minutes: int = 15) -> list[tuple[str, str, str]]:
-    """State, condition and reason of everything that is reported while `node` plays the agent."""
+    """Return the state, condition and reason of each alert item sent while `node` acts as the agent."""
     watch, items = Watch(), []
     for _ in range(minutes * 60 // STEP_SECONDS):
         on.after(STEP_SECONDS).settle()
@@ -34,11 +34,11 @@ def alerts(on: Stage, node: Callable[[Stage], None], minutes: int = 15) -> list[
 
 
 def running_for(seconds: float, code: int = 0) -> Callable[[Stage], None]:
-    """An agent that obeys starts and stops, and whose processes exit after this time."""
+    """Return a fake agent that handles starts and stops, and whose processes exit after `seconds`."""
     started: dict[str, float] = {}
 
     def node(on: Stage) -> None:
-        for effect in [one for one in on.effects.values() if one.state == "pending"]:
+        for effect in [record for record in on.effects.values() if record.state == "pending"]:
             if effect.kind == "StartJob":
                 started[begun(on).instance_id] = on.now
             else:
@@ -51,17 +51,17 @@ def running_for(seconds: float, code: int = 0) -> Callable[[Stage], None]:
 
 
 @pytest.mark.parametrize("overlap", ["skip", "replace"])
-def test_a_cron_job_whose_runs_never_finish(overlap: str) -> None:
+def test_a_cron_job_whose_runs_never_finish_raises_one_alert(overlap: str) -> None:
     on = stage(schedule=EVERY_MINUTE | {"overlap": overlap})
     assert alerts(on, running_for(9999)) == [("problem", "RunOverdue", "NotFinished")]
 
 
-def test_a_cron_job_that_fits_nowhere() -> None:
+def test_an_unschedulable_cron_job_raises_one_alert() -> None:
     on = stage(schedule=EVERY_MINUTE, requirements={"requiredCapacity": 10})
     assert alerts(on, running_for(1)) == [("problem", "RunOverdue", "NotStarted")]
 
 
-def test_a_cron_job_that_always_fails() -> None:
+def test_a_cron_job_that_always_fails_raises_one_alert() -> None:
     assert alerts(stage(schedule=EVERY_MINUTE), running_for(1, code=1)) == [("problem", "Ready", "RunFailed")]
 
 
@@ -83,7 +83,7 @@ def test_a_cron_job_stops_being_overdue(end: str) -> None:
 
 
 @pytest.mark.parametrize("uptime_seconds", [0, 12, 120])
-def test_a_service_that_keeps_crashing(uptime_seconds: float) -> None:
+def test_a_crash_looping_service_raises_one_alert(uptime_seconds: float) -> None:
     on = stage(requirements={"maxRestartsPerHour": 1000})
     reported = alerts(on, running_for(uptime_seconds, code=1), minutes=20)
     assert reported == [("problem", "CrashLooping", "RepeatedExit")]
@@ -97,7 +97,7 @@ def test_a_service_that_keeps_crashing(uptime_seconds: float) -> None:
         ("Stalled", "JobDropped", ["bundle/site", "job/main"]),
     ],
 )
-def test_a_crash_loop_is_not_reported_beside_the_outage_that_it_causes(condition, reason, expected) -> None:
+def test_a_crash_loop_is_not_reported_separately_from_the_outage_it_causes(condition, reason, expected) -> None:
     watch, on = Watch(), stage(requirements={"maxRestartsPerHour": 1000})
     owner = watch.problem("site", condition, reason=reason)
     alerts(on, running_for(0, code=1), minutes=3)
@@ -112,7 +112,7 @@ def test_an_overdue_cron_job_that_is_reported_as_stalled_is_not_reported_again()
     watch = Watch()
     watch.problem("backup", "Stalled", reason="NoProgram")
     watch.after(60).problem("backup", "RunOverdue", reason="NotStarted")
-    assert [one.request["subject"] for one in watch.after(240).run()] == ["rmctl: bundle/backup NoProgram"]
+    assert [effect.request["subject"] for effect in watch.after(240).run()] == ["rmctl: bundle/backup NoProgram"]
     assert watch.after(3600).run() == []
-    watch.problems[0] = watch.problems[0]._replace(since=watch.now)  # each run tries the program again
+    watch.problems[0] = watch.problems[0]._replace(since=watch.now)  # each run retries the program
     assert watch.after(60).run() == []

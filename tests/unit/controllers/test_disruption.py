@@ -1,4 +1,4 @@
-"""The rule that says whether a job may be disturbed."""
+"""The disruption budget: whether a job may be restarted or moved."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ ONE = Budget()
 
 
 def answer(job=WEB, siblings=(), request=UPDATE, budget=ONE):
-    given = may_disturb(job, siblings, request, budget)
-    return given if isinstance(given, Go) else (given.reason, given.job.name)
+    result = may_disturb(job, siblings, request, budget)
+    return result if isinstance(result, Go) else (result.reason, result.job.name)
 
 
-def test_a_single_job_may_be_disturbed():
+def test_a_job_without_replicas_may_be_disrupted():
     assert answer(siblings=[a_peer("ch.primary.db", ready=False, permit="update")]) == Go()
 
 
@@ -56,7 +56,7 @@ def test_the_last_ready_job_waits(name, status, blocks_update, blocks_move):
         (Request("stop", Urgency.OVERRIDE), Go(exempt=True, leaves_none_ready=True)),
     ],
 )
-def test_some_requests_may_take_the_last_ready_job(request_, expected):
+def test_some_requests_may_disrupt_the_last_ready_job(request_, expected):
     assert answer(siblings=[a_peer("ch.primary.web-2", ready=False)], request=request_) == expected
 
 
@@ -68,7 +68,7 @@ def test_a_group_has_max_unavailable_permits():
     assert answer(siblings=peers[:1], budget=Budget(max_unavailable=2)) == ("Busy", "ch.primary.web-2")
 
 
-def test_the_replicas_of_a_bundle_are_never_disturbed_together():
+def test_primary_and_backup_are_never_disrupted_together():
     siblings = [a_peer("ch.backup.db", permit="update"), a_peer("ch.backup.web")]
     assert answer(siblings=siblings, budget=Budget(max_unavailable=5)) == ("Busy", "ch.backup.db")
 
@@ -86,19 +86,19 @@ def test_only_an_override_ends_a_run_to_completion_job(urgency):
     assert answer(job, request=Request("move", urgency)) == expected
 
 
-def test_co_located_jobs_move_as_one():
+def test_co_located_jobs_move_together():
     web = a_peer("ch.primary.web", spec={"coLocateWith": ["web-2", "db"]})
-    mates = [a_peer("ch.primary.web-2", permit="move"), a_peer("ch.primary.db")]
-    assert answer(web, mates, MOVE) == Go()
-    assert answer(web, mates, UPDATE) == ("Busy", "ch.primary.web-2")
+    co_located = [a_peer("ch.primary.web-2", permit="move"), a_peer("ch.primary.db")]
+    assert answer(web, co_located, MOVE) == Go()
+    assert answer(web, co_located, UPDATE) == ("Busy", "ch.primary.web-2")
     backups = [a_peer("ch.backup.web"), a_peer("ch.backup.db", ready=False)]
-    assert answer(web, [*mates, *backups], MOVE) == ("LastReady", "ch.backup.db")
+    assert answer(web, [*co_located, *backups], MOVE) == ("LastReady", "ch.backup.db")
 
 
 def test_a_node_service_takes_turns_but_does_not_wait_for_a_node_that_is_down_or_leaving():
-    def on(node, **status):
+    def job_on(node, **status):
         return a_peer(f"ch.primary.{node}", spec={"nodeService": True}, **status)
 
-    assert answer(on("a"), [on("b", permit="update")]) == ("Busy", "ch.primary.b")
-    assert isinstance(answer(on("a"), [on("b", ready=False)]), Go)
-    assert isinstance(answer(on("a"), [replace(on("b", permit="deletion"), deletion_timestamp=1.0)]), Go)
+    assert answer(job_on("a"), [job_on("b", permit="update")]) == ("Busy", "ch.primary.b")
+    assert isinstance(answer(job_on("a"), [job_on("b", ready=False)]), Go)
+    assert isinstance(answer(job_on("a"), [replace(job_on("b", permit="deletion"), deletion_timestamp=1.0)]), Go)

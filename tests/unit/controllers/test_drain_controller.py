@@ -1,4 +1,4 @@
-"""One pass over a drain: which jobs get a migration, which stay and why, and when it ends."""
+"""The drain controller: which jobs are migrated, which are stuck and why, and when the drain ends."""
 
 from __future__ import annotations
 
@@ -49,9 +49,13 @@ def a_job(name: str = "web", *, node: str = "a", **spec: Any) -> Job:
 
 
 def a_move(job: Job, phase: MovePhase, *, by: str = "", at: float = NOON, **fields: Any) -> Migration:
-    over = phase if phase in ("done", "aborted", "lost") else None
+    outcome = phase if phase in ("done", "aborted", "lost") else None
     status = MigrationStatus(
-        phase=phase, outcome=over, strategy="stopThenStart", phases=(PhaseTimes(name=phase, started_at=at),), **fields
+        phase=phase,
+        outcome=outcome,
+        strategy="stopThenStart",
+        phases=(PhaseTimes(name=phase, started_at=at),),
+        **fields,
     )
     spec = MigrationSpec(job="b/primary/web")
     labels = {DRAIN_LABEL: by} if by else {}
@@ -86,7 +90,7 @@ def after(drain: Drain, decision: Decision) -> Drain:
 
 def told(decision: Decision) -> list[tuple[str, str, str]]:
     assert isinstance(decision.status, DrainStatus)
-    return [(one.job_id, one.status, one.reason) for one in decision.status.jobs]
+    return [(job.job_id, job.status, job.reason) for job in decision.status.jobs]
 
 
 def phase_of(decision: Decision) -> str:
@@ -100,9 +104,9 @@ def asked(decision: Decision) -> list[dict[str, Any]]:
 
 def ready(decision: Decision) -> tuple[str, str]:
     assert isinstance(decision.status, DrainStatus)
-    found = conditions.find(decision.status.conditions, "Ready")
-    assert found is not None
-    return found.status, found.reason
+    condition = conditions.find(decision.status.conditions, "Ready")
+    assert condition is not None
+    return condition.status, condition.reason
 
 
 @pytest.mark.req("F250", "F255", "F256")
@@ -117,22 +121,22 @@ def test_every_job_gets_a_migration_with_its_strategy() -> None:
     assert asked(decide(a_drain(), a_view(here(a_job())))) == [{"job": "b/primary/web", "reason": "drain/a"}]
 
 
-def test_a_repeated_pass_names_the_same_migration() -> None:
+def test_a_repeated_reconcile_generates_the_same_migration_name() -> None:
     refs = {decide(a_drain(), a_view(here(a_job())), seconds).children[0].ref for seconds in (0.0, 2.0)}
     assert len(refs) == 1
 
 
 @pytest.mark.req("FA20")
-def test_a_migration_that_runs_is_adopted() -> None:
+def test_a_migration_in_progress_is_adopted() -> None:
     job = a_job()
     decision = decide(a_drain(), a_view(here(job, a_move(job, "preparing", target_node="b"))))
     assert (asked(decision), told(decision)[0][:2]) == ([], ("b/primary/web", "migrating"))
 
 
 @pytest.mark.req("F258")
-def test_jobs_are_planned_together_and_the_last_one_has_no_place() -> None:
+def test_jobs_are_planned_together_so_the_last_one_does_not_fit() -> None:
     decision = decide(a_drain(), a_view(here(a_job("web")), here(a_job("db")), room=1))
-    assert [one["job"] for one in asked(decision)] == ["b/primary/web"]
+    assert [migration["job"] for migration in asked(decision)] == ["b/primary/web"]
     assert [state for _, state, _ in told(decision)] == ["migrating", "stuck"]
     assert told(decision)[1][2] == (
         "no node fits: 1 node has 0 vcpu free, 1 needed; 1 node is excluded: its jobs move away. "
@@ -141,32 +145,32 @@ def test_jobs_are_planned_together_and_the_last_one_has_no_place() -> None:
 
 
 @pytest.mark.req("F257", "F259")
-def test_a_failed_move_is_tried_again_later_unless_a_person_aborted_it() -> None:
+def test_a_failed_move_is_retried_later_unless_an_operator_aborted_it() -> None:
     job = a_job()
     failed = a_move(job, "aborted", by="d", reason="no answer")
     view = a_view(here(job, failed))
     assert told(decide(a_drain(), view, 10.0)) == [("b/primary/web", "stuck", "its move failed: no answer")]
     assert len(asked(decide(a_drain(), view, 40.0))) == 1
     spec = failed.spec.model_copy(update={"abort": Abort(reason="not today")})
-    kept = decide(a_drain(), a_view(here(job, replace(failed, spec=spec))), 40.0)
-    assert asked(kept) == []
-    assert told(kept)[0][2].startswith("its move was aborted: not today")
+    aborted = decide(a_drain(), a_view(here(job, replace(failed, spec=spec))), 40.0)
+    assert asked(aborted) == []
+    assert told(aborted)[0][2].startswith("its move was aborted: not today")
 
 
-def test_outside_of_its_windows_a_pool_lets_no_job_move_unless_the_drain_is_forced() -> None:
+def test_only_a_forced_drain_moves_jobs_outside_the_disruption_windows() -> None:
     view = a_view(here(a_job()), pool=a_pool_with(disruption={"windows": [NIGHTLY]}))
     waiting = decide(a_drain(), view)
     assert (asked(waiting), phase_of(waiting)) == ([], "waiting")
     reason = "waits until 2026-03-02T22:00:00Z, when pool local allows moves; --force does not wait"
     assert told(waiting)[0][2] == reason
     assert phase_of(decide(after(a_drain(), waiting), view, 601.0)) == "partial"
-    patient = a_drain(timeoutMs=11 * 3_600_000)
-    evening = after(patient, decide(patient, view))
+    long_drain = a_drain(timeoutMs=11 * 3_600_000)
+    evening = after(long_drain, decide(long_drain, view))
     assert len(asked(decide(evening, view, 10 * 3600.0))) == 1
     assert len(asked(decide(a_drain(force=True, reason="now"), view))) == 1
 
 
-def test_the_end_of_a_drain_is_never_moved_back() -> None:
+def test_a_drains_deadline_is_never_extended() -> None:
     view = a_view(here(a_job()))
     drain = after(a_drain(timeoutMs=60_000), decide(a_drain(timeoutMs=60_000), view))
     longer = a_drain(drain.status, generation=2, timeoutMs=900_000)
@@ -176,34 +180,34 @@ def test_the_end_of_a_drain_is_never_moved_back() -> None:
 
 
 @pytest.mark.req("F275")
-def test_an_empty_machine_of_a_tier_is_to_be_terminated_and_a_registered_one_is_kept() -> None:
+def test_an_empty_cloud_instance_is_terminated_and_a_registered_node_is_kept() -> None:
     assert phase_of(decide(a_drain(), a_view(provider="aws"))) == "terminating"
     assert phase_of(decide(a_drain(whenEmpty="keep"), a_view(provider="aws"))) == "done"
-    kept = decide(a_drain(), a_view())
-    assert (phase_of(kept), ready(kept)) == ("done", ("True", "Done"))
-    opened = decide(after(a_drain(), kept), a_view(closed=False))
-    assert isinstance(opened.status, DrainStatus)
-    assert opened.status.reason == "a was emptied, and takes jobs again"
+    done = decide(a_drain(), a_view())
+    assert (phase_of(done), ready(done)) == ("done", ("True", "Done"))
+    uncordoned = decide(after(a_drain(), done), a_view(closed=False))
+    assert isinstance(uncordoned.status, DrainStatus)
+    assert uncordoned.status.reason == "a was emptied, and takes jobs again"
 
 
-def test_a_reservation_keeps_a_machine_and_is_named() -> None:
+def test_a_reservation_blocks_termination_and_is_reported() -> None:
     spec = ReservationSpec.model_validate({"pool": "local", "amounts": {"vcpuMilli": 1}})
     night = Reservation(Ref("reservation", "night", "default"), "r", 1, 1, spec, ReservationStatus(end=NOON + 60))
-    waits = decide(a_drain(), a_view(provider="aws", reservations=(night,)))
-    assert phase_of(waits) == "waiting"
-    assert isinstance(waits.status, DrainStatus)
-    assert waits.status.reservations[0].reason == (
+    waiting = decide(a_drain(), a_view(provider="aws", reservations=(night,)))
+    assert phase_of(waiting) == "waiting"
+    assert isinstance(waiting.status, DrainStatus)
+    assert waiting.status.reservations[0].reason == (
         "keeps its capacity until 2026-03-02T12:01:00Z, unless it fits on another node; "
         "`rmctl delete reservation/night` ends it"
     )
-    kept = decide(a_drain(), a_view(reservations=(night,)))
-    assert isinstance(kept.status, DrainStatus)
-    assert (kept.status.phase, night.ref in kept.wake) == ("done", True)
-    assert kept.status.reason.endswith("until `rmctl uncordon a`; still reserved by reservation/night")
+    done = decide(a_drain(), a_view(reservations=(night,)))
+    assert isinstance(done.status, DrainStatus)
+    assert (done.status.phase, night.ref in done.wake) == ("done", True)
+    assert done.status.reason.endswith("until `rmctl uncordon a`; still reserved by reservation/night")
 
 
 @pytest.mark.req("FA20")
-def test_a_job_that_was_on_its_way_here_moves_on_once_it_has_arrived() -> None:
+def test_an_incoming_job_is_migrated_again_once_it_has_arrived() -> None:
     job = a_job(node="c")
     arriving = here(job, a_move(job, "preparing", source_node="c", target_node="a"))
     assert told(decide(a_drain(), a_view(arriving))) == [
@@ -213,7 +217,7 @@ def test_a_job_that_was_on_its_way_here_moves_on_once_it_has_arrived() -> None:
 
 
 @pytest.mark.req("FA23", "FA24")
-def test_after_the_end_moves_past_their_point_of_no_return_are_completed() -> None:
+def test_moves_past_their_point_of_no_return_complete_after_the_deadline() -> None:
     job = a_job()
     begun = here(job, a_move(job, "stoppingSource", target_node="b"))
     partial = decide(a_drain(timeoutMs=1000), a_view(begun), 2.0)
@@ -226,7 +230,7 @@ def test_after_the_end_moves_past_their_point_of_no_return_are_completed() -> No
 
 
 @pytest.mark.req("F265", "F383")
-def test_an_event_tells_each_change_of_a_job_once() -> None:
+def test_each_job_state_change_emits_one_event() -> None:
     drain, view = a_drain(), a_view(here(a_job()), room=0)
     first = decide(drain, view)
     assert [(event.type, event.message) for event in first.events] == [
@@ -237,7 +241,7 @@ def test_an_event_tells_each_change_of_a_job_once() -> None:
 
 @pytest.mark.req("FA60")
 @pytest.mark.parametrize("phase", ["migrating", "terminating"])
-def test_a_drain_is_done_when_its_node_has_gone_by_itself(phase: Any) -> None:
+def test_a_drain_is_done_when_its_node_is_deleted_externally(phase: Any) -> None:
     drain = a_drain(DrainStatus(phase=phase, started=NOON, ends_at=NOON + 600, observed_generation=1))
     decision = decide(drain, DrainView(node=None))
     assert (phase_of(decision), ready(decision)) == ("done", ("True", "Done"))
@@ -247,7 +251,7 @@ def test_a_drain_is_done_when_its_node_has_gone_by_itself(phase: Any) -> None:
 
 
 @pytest.mark.req("FA22")
-def test_a_cancelled_drain_is_ready_and_asks_for_nothing() -> None:
+def test_a_cancelled_drain_is_ready_and_creates_no_migrations() -> None:
     drain = a_drain(cancel={"reason": "ana uncordoned the node"})
     cancelled = decide(drain, a_view(here(a_job())))
     assert (ready(cancelled), cancelled.children, cancelled.requeue_after) == (("True", "Cancelled"), (), None)
@@ -274,17 +278,21 @@ DUMP = serving(a_job("dump", runToCompletion=True, requirements={"onRuntimeFailu
 
 
 @pytest.mark.parametrize("peer", [WEB_2, replace(WEB_2, spec=WEB.spec.model_copy(update={"role": "backup"}))])
-def test_the_last_ready_job_stays_unless_the_drain_is_forced_or_leaves_no_gap(peer: Job) -> None:
+def test_the_last_ready_job_stays_unless_the_drain_is_forced_or_uses_overlap(peer: Job) -> None:
     view = a_view(replace(here(WEB), siblings=[peer]))
-    kept = decide(a_drain(), view)
+    blocked = decide(a_drain(), view)
     reason = "is waiting: it is the last ready job, and b/primary/web-2 is not ready; --force does not wait"
-    assert (asked(kept), told(kept), obstacles(kept)) == ([], [("b/primary/web", "stuck", reason)], ["LastReady"])
+    assert (asked(blocked), told(blocked), obstacles(blocked)) == (
+        [],
+        [("b/primary/web", "stuck", reason)],
+        ["LastReady"],
+    )
     assert len(asked(decide(a_drain(strategy="overlap"), view))) == 1
     (forced,) = asked(decide(a_drain(**FORCED), view))
     assert (forced["force"], forced["reason"]) == (True, "drain/a")
 
 
-def test_a_move_that_has_become_the_last_ready_job_is_stuck_until_it_has_its_permit() -> None:
+def test_a_moving_job_that_becomes_the_last_ready_one_is_stuck_until_it_gets_a_permit() -> None:
     def state(phase: MovePhase) -> str:
         seen = replace(here(WEB, a_move(WEB, phase, target_node="b")), siblings=[WEB_2])
         return told(decide(a_drain(), a_view(seen)))[0][1]
@@ -312,8 +320,8 @@ def test_a_run_outlasts_a_drain_but_not_a_forced_one() -> None:
     view = a_view(here(DUMP))
     late = decide(a_drain(), view, 600.0)
     assert (phase_of(late), told(late)) == ("partial", [("b/primary/dump", "stuck", "is still running to completion")])
-    hurried = decide(a_drain(**FORCED), view, 599.0)
-    assert (asked(hurried), told(hurried)[0][2]) == (
+    forced = decide(a_drain(**FORCED), view, 599.0)
+    assert (asked(forced), told(forced)[0][2]) == (
         [],
         "is running to completion; waiting up to 10m, then evicting it",
     )
@@ -336,7 +344,7 @@ def test_a_job_with_a_new_spec_gets_no_migration(reason: Any, state: str, text: 
     assert (asked(decision), told(decision)) == ([], [("b/primary/web", state, text)])
 
 
-def test_a_volume_keeps_its_job_and_those_that_must_share_its_node() -> None:
+def test_a_volume_pins_its_job_and_all_co_located_jobs() -> None:
     db = a_job("db", image="db:1", container={"volumes": {"/var/db": "data"}}, coLocateWith=["web"])
     db, web = with_status(db, data_node="a"), a_job(coLocateWith=["db"])
     decision = decide(a_drain(), a_view(replace(here(db), siblings=[web]), replace(here(web), siblings=[db])))
@@ -349,7 +357,7 @@ def test_a_volume_keeps_its_job_and_those_that_must_share_its_node() -> None:
     )
 
 
-def test_a_missing_secret_is_named_and_force_is_not_suggested() -> None:
+def test_a_missing_secret_is_reported_and_force_is_not_suggested() -> None:
     view = a_view(replace(here(WEB), missing_secret=SecretKey(secret="s", key="k")))
     assert asked(decide(a_drain(), view)) == []
     status = decide(a_drain(), view, 600.0).status
@@ -361,7 +369,7 @@ def test_a_missing_secret_is_named_and_force_is_not_suggested() -> None:
 
 
 @pytest.mark.req("F253", "F254")
-def test_a_drain_lasts_ten_minutes_and_ends_no_jobs_unless_it_is_told_to() -> None:
+def test_a_drain_defaults_to_a_ten_minute_timeout_without_force() -> None:
     status = decide(a_drain(), a_view(here(a_job()))).status
     assert isinstance(status, DrainStatus)
     assert (status.ends_at, status.timeout_ms, status.force) == (NOON + 600, 600_000, False)
@@ -385,5 +393,5 @@ def test_a_drain_lasts_ten_minutes_and_ends_no_jobs_unless_it_is_told_to() -> No
         ("partial", Seen(occupied=False), "partial"),
     ],
 )
-def test_the_phases(phase: Any, seen: Seen, then: str) -> None:
+def test_phase_transitions(phase: Any, seen: Seen, then: str) -> None:
     assert next_phase(phase, seen) == then

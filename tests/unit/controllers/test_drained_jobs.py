@@ -1,4 +1,4 @@
-"""The state of a job whose old instance has left a drained node, while the new one still starts."""
+"""The state that a drain records for each job that leaves its node."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ from rmctl.controllers.kinds.drain.jobs import JobSeen, left_job
 from tests.unit.controllers.test_drain_controller import a_drain, a_job, a_move, a_view, decide, here, told
 
 
-def test_a_job_that_is_about_to_arrive_has_migrated() -> None:
-    """Its state is recorded once, so it must not read "without a migration"."""
+def test_a_job_that_is_starting_on_its_target_counts_as_migrated() -> None:
+    """The state is recorded only once, so it must not say "without a migration"."""
     job = a_job(node="b")
     move = a_move(job, "startingTarget", source_node="a", target_node="b")
-    found = left_job(JobSeen(job.ref, job, here=False, migrations=(move,)), "a", None)
-    assert (found.status, found.reason, found.migration_id) == ("migrated", "runs on b", move.name)
+    drained = left_job(JobSeen(job.ref, job, here=False, migrations=(move,)), "a", None)
+    assert (drained.status, drained.reason, drained.migration_id) == ("migrated", "runs on b", move.name)
 
 
-def test_a_job_whose_move_failed_has_left_in_another_way() -> None:
+def test_a_job_that_left_after_an_aborted_migration_counts_as_moved() -> None:
     job = a_job(node="b")
     move = a_move(job, "aborted", source_node="a", target_node="b")
     assert left_job(JobSeen(job.ref, job, here=False, migrations=(move,)), "a", None).status == "moved"
 
 
 @pytest.mark.req("F269")
-def test_a_drain_tells_apart_what_became_of_each_job() -> None:
+def test_a_drain_records_a_distinct_state_for_each_outcome() -> None:
     left = a_job("a", node="b")
     moved = a_move(left, "done", source_node="a", target_node="b")
     jobs = (

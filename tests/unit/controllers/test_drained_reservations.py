@@ -1,4 +1,4 @@
-"""A reservation leaves a drained node, or says that no job can use it there."""
+"""A reservation moves off a drained node, or reports that it is unusable there."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rmctl.controllers.kinds.reservation.controller import RETRY_SECONDS
 from tests.support.reservation_world import ReservationWorld
 
 
-def test_a_reservation_names_its_drained_node_until_that_is_uncordoned(tmp_path: Path) -> None:
+def test_a_reservation_reports_its_drained_node_until_it_is_uncordoned(tmp_path: Path) -> None:
     with closing(ReservationWorld(tmp_path, a=1)) as world:
         world.reserve("night", 1)
         world.settle()

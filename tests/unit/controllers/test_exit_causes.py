@@ -1,4 +1,4 @@
-"""The cause of an instance's end decides what follows, before its exit code does."""
+"""An instance's exit cause takes precedence over its exit code in deciding what happens next."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NO_RESTARTS = {"maxRestartsPerHour": 0}
 
 
 def outcome(on: Stage) -> tuple[object, ...]:
-    """Phase, cause, and the restarts counted as failed and as lost."""
+    """Return the phase, the exit cause, and the failed and lost restart counts."""
     status = on.job.status
     assert status.last_exit is not None
     return status.phase, status.last_exit.cause, status.restarts.failed, status.restarts.lost
@@ -42,7 +42,7 @@ def test_every_cause_has_a_rule() -> None:
         ("stopped", "starting", 0, 0),
     ],
 )
-def test_exit_code_0_completes_only_a_job_that_exited_by_itself(cause, phase, failed, lost) -> None:
+def test_exit_code_0_completes_only_a_job_that_exited_on_its_own(cause, phase, failed, lost) -> None:
     assert outcome(stage().up().ended(code=0, cause=cause)) == (phase, cause, failed, lost)
 
 
@@ -57,7 +57,7 @@ def test_exit_code_0_completes_only_a_job_that_exited_by_itself(cause, phase, fa
         ("engineRestarted", "starting"),
     ],
 )
-def test_only_failures_and_losses_use_up_the_restart_limit(cause, phase) -> None:
+def test_only_failures_and_losses_count_against_the_restart_limit(cause, phase) -> None:
     assert stage(requirements=NO_RESTARTS).up().ended(code=0, cause=cause).job.status.phase == phase
 
 
@@ -106,7 +106,7 @@ def test_internal_errors_back_off_without_counting_as_failures() -> None:
         ("out of memory (64 MiB)", 0, "exited"),
     ],
 )
-def test_the_reason_of_an_old_agent_is_mapped_to_a_cause(reason, code, cause) -> None:
+def test_an_old_agents_exit_reason_is_mapped_to_a_cause(reason, code, cause) -> None:
     assert outcome(stage().up().ended(code=code, reason=reason))[1] == cause
 
 
