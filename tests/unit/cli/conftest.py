@@ -15,7 +15,7 @@ from tests.support.fake_api import FakeApi, serving
 
 
 @pytest.fixture(autouse=True)
-def _isolate_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def _alone(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Keep the developer's own configuration and state out of the tests."""
     for name in ("RMCTL_SERVER", "RM_DATA", "RM_AGENTS", "RM_JOIN_TOKEN", *ENVIRONMENT.values()):
         monkeypatch.delenv(name, raising=False)

@@ -113,10 +113,10 @@ def fleet(api: FakeApi) -> FakeApi:
     ],
 )
 def test_output_for_the_example_fleet(fleet: FakeApi, rmctl: Rmctl, golden: Golden, words: str) -> None:
-    ran = rmctl(*words.split())
-    assert (ran.code, ran.err) == (0, "")
+    result = rmctl(*words.split())
+    assert (result.code, result.err) == (0, "")
     name = re.sub("[^a-z0-9]+", "-", words).strip("-")
-    golden(f"cli/{name}.txt", f"$ rmctl {words}\n{ran.out}")
+    golden(f"cli/{name}.txt", f"$ rmctl {words}\n{result.out}")
 
 
 def test_a_node_is_described_with_its_jobs(fleet: FakeApi, rmctl: Rmctl) -> None:
@@ -127,8 +127,8 @@ def test_a_node_is_described_with_its_jobs(fleet: FakeApi, rmctl: Rmctl) -> None
 def test_describe_output_for_a_running_job(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
     fleet.on("GET effects", Answer({"items": [EFFECT]}))
     fleet.on("GET events", Answer({"items": [EVENTS[1]]}))
-    ran = rmctl("describe", "job/hello/primary/web")
-    golden("cli/describe-a-job-that-runs.txt", ran.out + ran.err)
+    result = rmctl("describe", "job/hello/primary/web")
+    golden("cli/describe-a-job-that-runs.txt", result.out + result.err)
 
 
 def test_output_for_a_crash_looping_job(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
@@ -140,8 +140,8 @@ def test_output_for_a_crash_looping_job(fleet: FakeApi, rmctl: Rmctl, golden: Go
 
 def test_why_output_for_an_unschedulable_job(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
     fleet.on("GET jobs/ultra-hd.primary.encode/why", Answer(REASONS))
-    ran = rmctl("why", "job", "ultra-hd/primary/encode")
-    golden("cli/why-a-job-waits.txt", ran.out + ran.err)
+    result = rmctl("why", "job", "ultra-hd/primary/encode")
+    golden("cli/why-a-job-waits.txt", result.out + result.err)
 
 
 def test_why_and_describe_begin_with_the_same_sentence(fleet: FakeApi, rmctl: Rmctl) -> None:
@@ -305,5 +305,5 @@ def test_get_resources_works_with_an_older_server_that_has_fewer_kinds(api: Fake
     pools = {"name": "pools", "singularName": "pool", "namespaced": False}
     api.on("GET /apis/rmctl/v1", Answer({"resources": [pools]}))
     api.lists("pools", *the_demo()["pools"])
-    ran = rmctl("get", "resources", "-o", "name")
-    assert (ran.code, ran.out) == (0, "pool/local\n")
+    result = rmctl("get", "resources", "-o", "name")
+    assert (result.code, result.out) == (0, "pool/local\n")

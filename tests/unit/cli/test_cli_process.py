@@ -85,11 +85,11 @@ def test_client_commands_import_no_heavy_libraries(api: FakeApi, tmp_path: Path,
         "import sys; from rmctl.cli.main import main; c = main(sys.argv[1:]); print(c, *sys.modules, file=sys.stderr)"
     )
     line = [*words.replace("FILE", str(tmp_path / "file.json")).split()]
-    ran = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", code, "--server", api.address, *line], capture_output=True, text=True, check=True
     )
-    exit_code, *modules = ran.stderr.splitlines()[-1].split()
-    assert exit_code == ("2" if words == "nosuch" else "0"), ran.stderr
+    exit_code, *modules = result.stderr.splitlines()[-1].split()
+    assert exit_code == ("2" if words == "nosuch" else "0"), result.stderr
     assert [name for name in modules if name.partition(".")[0] in HEAVY] == []
 
 
@@ -121,8 +121,8 @@ def test_gc_thresholds_are_restored_after_a_command() -> None:
 
 def test_the_version_flag_does_not_import_typer(tmp_path: Path) -> None:
     code = "import sys; from rmctl.cli.main import main; main(['--version']); print(*sys.modules)"
-    ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    first, modules = ran.stdout.splitlines()
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    first, modules = result.stdout.splitlines()
     assert (first, "typer" in modules.split()) == (f"rmctl {VERSION}", False)
 
 
@@ -160,8 +160,8 @@ def test_the_help_verb_matches_the_help_flag(words: str, same: str, capsys: pyte
 )
 def test_commands_from_other_tools_get_a_hint(api: FakeApi, rmctl: Rmctl, words: str, hint: str) -> None:
     api.on("GET /apis/rmctl/v1", Answer({"resources": []}))
-    ran = rmctl(*words.split())
-    assert (ran.code, ran.err.splitlines()[1:]) == (2, [f"hint: {hint}"])
+    result = rmctl(*words.split())
+    assert (result.code, result.err.splitlines()[1:]) == (2, [f"hint: {hint}"])
 
 
 def test_every_equivalent_command_hint_names_an_existing_verb() -> None:
@@ -225,10 +225,10 @@ def test_a_bundle_may_be_named_after_another_tools_kind(api: FakeApi, rmctl: Rmc
 def test_a_usage_error_prints_one_line_and_exits_with_2(api: FakeApi, rmctl: Rmctl, words: str, line: str) -> None:
     api.lists("jobs", a_running_job("a/primary/b", "n", 1))
     api.on("GET /apis/rmctl/v1", Answer({"resources": []}))
-    ran = rmctl(*words.split())
-    assert (ran.code, ran.out) == (2, "")
-    assert ran.err.splitlines()[0] == f"rmctl: error: {line}"
-    assert all(extra.startswith("hint: ") for extra in ran.err.splitlines()[1:])
+    result = rmctl(*words.split())
+    assert (result.code, result.out) == (2, "")
+    assert result.err.splitlines()[0] == f"rmctl: error: {line}"
+    assert all(extra.startswith("hint: ") for extra in result.err.splitlines()[1:])
 
 
 @pytest.mark.parametrize(
@@ -252,16 +252,16 @@ def test_the_hint_points_to_the_relevant_help(api: FakeApi, rmctl: Rmctl, words:
 @pytest.mark.parametrize("closed", [">&-", "2>&-", ">&- 2>&-"])
 def test_a_closed_stdout_or_stderr_is_not_an_error(words: str, closed: str) -> None:
     line = ["sh", "-c", f'exec "$0" -m rmctl {words} {closed}', sys.executable]
-    ran = subprocess.run(line, check=False, capture_output=True, text=True, timeout=60)
-    assert ran.returncode == (2 if words == "nosuch" else 0)
-    assert "Traceback" not in ran.stderr + ran.stdout
+    result = subprocess.run(line, check=False, capture_output=True, text=True, timeout=60)
+    assert result.returncode == (2 if words == "nosuch" else 0)
+    assert "Traceback" not in result.stderr + result.stdout
 
 
 def test_writing_stdout_to_a_full_disk_exits_with_5() -> None:
     with Path("/dev/full").open("w", encoding="utf-8") as full:
         line = [sys.executable, "-m", "rmctl", "--help"]
-        ran = subprocess.run(line, check=False, stdout=full, stderr=subprocess.PIPE, text=True, timeout=60)
-    assert (ran.returncode, ran.stderr) == (5, "rmctl: error: cannot write: No space left on device\n")
+        result = subprocess.run(line, check=False, stdout=full, stderr=subprocess.PIPE, text=True, timeout=60)
+    assert (result.returncode, result.stderr) == (5, "rmctl: error: cannot write: No space left on device\n")
 
 
 @pytest.mark.req("S20", "B91", "B92", "B93", "B102")
@@ -285,8 +285,8 @@ def test_an_api_error_keeps_its_message_and_maps_to_an_exit_code(
     api: FakeApi, rmctl: Rmctl, answer: Answer, code: int, line: str
 ) -> None:
     api.on("GET pools/a", answer)
-    ran = rmctl("get", "pool/a")
-    assert ran == Ran(code, "", f"rmctl: error: {line}\n".replace("ADDRESS", api.address))
+    result = rmctl("get", "pool/a")
+    assert result == Ran(code, "", f"rmctl: error: {line}\n".replace("ADDRESS", api.address))
 
 
 @pytest.mark.req("S20", "B40")
@@ -296,12 +296,12 @@ def test_an_api_error_keeps_its_message_and_maps_to_an_exit_code(
 def test_errors_are_printed_as_json_with_json_output(api: FakeApi, rmctl: Rmctl, words: str) -> None:
     api.on("GET pools/a", status(409, "Conflict", "changed \x1b[31m\u202e"))
     api.on("GET /apis/rmctl/v1", Answer({"resources": []}))
-    ran = rmctl(*words.split())
-    document = json.loads(ran.out)
-    assert (document["kind"], document["status"], document["details"]["exitCode"]) == ("Status", "Failure", ran.code)
-    assert ran.err.startswith("rmctl: error: ")
-    assert ran.out.replace("\n", "").isprintable()
-    assert ran.err.replace("\n", "").isprintable()
+    result = rmctl(*words.split())
+    document = json.loads(result.out)
+    assert (document["kind"], document["status"], document["details"]["exitCode"]) == ("Status", "Failure", result.code)
+    assert result.err.startswith("rmctl: error: ")
+    assert result.out.replace("\n", "").isprintable()
+    assert result.err.replace("\n", "").isprintable()
 
 
 @pytest.mark.req("B89", "S20")
@@ -393,9 +393,9 @@ def test_a_broken_pipe_exits_quietly(api: FakeApi) -> None:
     api.lists("jobs", *(a_running_job(f"b{n}/primary/j", "node-a", n, "x" * 100) for n in range(2000)))
     command = " ".join([*RMCTL, "--server", api.address, "get", "jobs"])
     script = f"set -o pipefail; {command} | head -1"
-    ran = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=False)
-    assert (ran.returncode, ran.stderr) == (0, "")
-    assert ran.stdout.startswith("NAME ")
+    result = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stderr) == (0, "")
+    assert result.stdout.startswith("NAME ")
 
 
 @pytest.mark.req("B85")
@@ -427,9 +427,9 @@ def test_ctrl_c_prints_one_line_and_exits_with_130(api: FakeApi, words: str) -> 
 def test_an_internal_error_prints_no_traceback(tmp_path: Path) -> None:
     """Deleting `flags.split` provokes an unexpected ImportError."""
     code = "import sys; from rmctl.cli import flags, main; del flags.split; sys.exit(main.main(['get', 'jobs']))"
-    ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert (ran.returncode, ran.stdout, len(ran.stderr.splitlines())) == (1, "", 2)
-    assert ran.stderr.startswith("rmctl: error: ImportError: ")
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout, len(result.stderr.splitlines())) == (1, "", 2)
+    assert result.stderr.startswith("rmctl: error: ImportError: ")
 
 
 @pytest.mark.req("B90")

@@ -73,8 +73,10 @@ def first_list_then_watch(
 
 def test_apply_sends_one_batch_and_prints_the_outcomes(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
     api.on("POST batch", an_outcome("configured", restarts=["hello/primary/web"]))
-    ran = rmctl("apply", "-f", hello)
-    assert ran == Ran(0, "bundle/hello configured\nrestarts: hello/primary/web\n", "Next: rmctl get bundle/hello -w\n")
+    result = rmctl("apply", "-f", hello)
+    assert result == Ran(
+        0, "bundle/hello configured\nrestarts: hello/primary/web\n", "Next: rmctl get bundle/hello -w\n"
+    )
     (sent,) = api.sent("POST", "batch")
     assert [document["metadata"]["name"] for document in sent.body.pop("documents")] == ["hello"]
     assert sent.body == {"fieldManager": "rmctl", "dryRun": False, "force": False}
@@ -82,8 +84,8 @@ def test_apply_sends_one_batch_and_prints_the_outcomes(api: FakeApi, rmctl: Rmct
 
 def test_a_no_op_apply_prints_unchanged_and_the_servers_hint(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
     api.on("POST batch", an_outcome("unchanged", hint="rmctl restart bundle/hello"))
-    ran = rmctl("apply", "-f", hello, "-p", "news")
-    assert (ran.out, ran.err.splitlines()[0]) == ("bundle/hello unchanged\n", "hint: rmctl restart bundle/hello")
+    result = rmctl("apply", "-f", hello, "-p", "news")
+    assert (result.out, result.err.splitlines()[0]) == ("bundle/hello unchanged\n", "hint: rmctl restart bundle/hello")
     assert api.requests[0].body["project"] == "news"
 
 
@@ -127,9 +129,9 @@ def test_server_validation_errors_include_the_file_position(api: FakeApi, rmctl:
     ]
     hint = "most jobs want avoidSpare"
     api.on("POST batch", status(422, "Invalid", "bundle: …", causes=causes, hint=hint))
-    ran = rmctl("apply", "-f", hello)
-    assert (ran.code, ran.out) == (2, "")
-    assert ran.err.replace(hello, "hello.yaml").splitlines() == [
+    result = rmctl("apply", "-f", hello)
+    assert (result.code, result.out) == (2, "")
+    assert result.err.replace(hello, "hello.yaml").splitlines() == [
         "rmctl: error: hello.yaml:9:9: spec.jobs[0].requirements.onRuntimeFailure: " + one_of,
         "rmctl: error: hello.yaml:4:1: unknown field spec.replica (did you mean replicas?)",
         "hint: most jobs want avoidSpare",
@@ -138,8 +140,8 @@ def test_server_validation_errors_include_the_file_position(api: FakeApi, rmctl:
 
 def test_a_server_dry_run_is_requested_and_labelled(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
     api.on("POST batch", an_outcome())
-    ran = rmctl("apply", "-f", hello, "--dry-run")
-    assert (ran.out, api.requests[0].body["dryRun"]) == ("bundle/hello created (server dry run)\n", True)
+    result = rmctl("apply", "-f", hello, "--dry-run")
+    assert (result.out, api.requests[0].body["dryRun"]) == ("bundle/hello created (server dry run)\n", True)
 
 
 @pytest.mark.req("B11", "B12", "B13", "B28", "B29", "B30", "B52", "B54", "B57", "B58", "B59", "B63", "B64", "B68")
@@ -185,9 +187,9 @@ def test_a_client_dry_run_validates_the_file_without_a_server(
     section, _, field = path.partition(".")
     sections[section][field] = value
     (tmp_path / "bad.json").write_text(json.dumps(document), encoding="utf-8")
-    ran = rmctl("apply", "-f", str(tmp_path / "bad.json"), "--dry-run=client")
-    assert (ran.code, ran.out, api.requests) == (2, "", [])
-    (line,) = ran.err.splitlines()
+    result = rmctl("apply", "-f", str(tmp_path / "bad.json"), "--dry-run=client")
+    assert (result.code, result.out, api.requests) == (2, "", [])
+    (line,) = result.err.splitlines()
     assert line.startswith(f"rmctl: error: {tmp_path}/bad.json:1:")
     assert line.partition(".json:1:")[2].partition(": ")[2] == told
 
@@ -197,7 +199,9 @@ def test_empty_input_is_an_empty_manifest(api: FakeApi) -> None:
     words = [sys.executable, "-m", "rmctl.cli.main", "--server", api.address, "apply", "-f", "-"]
     empty = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     closed = subprocess.run(["sh", "-c", '"$@" <&-', "sh", *words], capture_output=True, text=True, check=False)
-    assert {(ran.returncode, ran.stderr) for ran in (empty, closed)} == {(2, "rmctl: error: stdin: empty manifest\n")}
+    assert {(result.returncode, result.stderr) for result in (empty, closed)} == {
+        (2, "rmctl: error: stdin: empty manifest\n")
+    }
 
 
 def test_plan_shows_placements_and_exits_with_6_if_a_job_is_unschedulable(
@@ -278,8 +282,8 @@ def test_plan_shows_randomly_chosen_nodes_and_reservation_use(api: FakeApi, rmct
     ],
 )
 def test_invalid_reserve_flags_are_rejected(rmctl: Rmctl, words: tuple[str, ...], line: str) -> None:
-    ran = rmctl("reserve", "x", *words)
-    assert (ran.code, ran.out, line in ran.err) == (2, "", True), ran.err
+    result = rmctl("reserve", "x", *words)
+    assert (result.code, result.out, line in result.err) == (2, "", True), result.err
 
 
 @pytest.mark.parametrize(
@@ -295,8 +299,8 @@ def test_invalid_reserve_flags_are_rejected(rmctl: Rmctl, words: tuple[str, ...]
 def test_the_agent_command_validates_labels_and_capabilities_locally(
     rmctl: Rmctl, words: tuple[str, ...], line: str
 ) -> None:
-    ran = rmctl("agent", "--node", "n", "--token", "t", *words)
-    assert (ran.code, line in ran.err) == (2, True), ran.err
+    result = rmctl("agent", "--node", "n", "--token", "t", *words)
+    assert (result.code, line in result.err) == (2, True), result.err
 
 
 def test_a_gang_size_of_zero_is_sent_unchanged(api: FakeApi, rmctl: Rmctl) -> None:
@@ -363,8 +367,8 @@ def test_wait_ignores_a_stale_status(api: FakeApi, rmctl: Rmctl) -> None:
     stale = a_bundle("True", "AllRunning", generation=4, observed=3)
     current = a_bundle("True", "AllRunning", generation=4)
     first_list_then_watch(api, "bundles", [stale], ("MODIFIED", stale), ("BOOKMARK", {}), ("MODIFIED", current))
-    ran = rmctl("wait", "bundle/hello", "--for=Ready", "--timeout=20s")
-    assert (ran.code, ran.out) == (0, "bundle/hello Ready\n")
+    result = rmctl("wait", "bundle/hello", "--for=Ready", "--timeout=20s")
+    assert (result.code, result.out) == (0, "bundle/hello Ready\n")
     watch_params = [request.query.get("watch") for request in api.requests if request.path.endswith("/bundles")]
     assert watch_params[:2] == [None, "1"]
 
@@ -377,9 +381,9 @@ def test_wait_exits_with_8_if_the_resource_is_stalled(api: FakeApi, rmctl: Rmctl
     )
     now = a_bundle("False", "Broken", "is broken", generation=4, conditions=(stalled,))
     first_list_then_watch(api, "bundles", [before], ("MODIFIED", now))
-    ran = rmctl("wait", "bundle", "hello")
-    assert (ran.code, ran.out) == (8, "")
-    assert ran.err.splitlines()[-2:] == [
+    result = rmctl("wait", "bundle", "hello")
+    assert (result.code, result.out) == (8, "")
+    assert result.err.splitlines()[-2:] == [
         "rmctl: error: bundle/hello is stalled (InvalidSpec): no such template",
         "hint: rmctl why bundle/hello",
     ]
@@ -388,8 +392,8 @@ def test_wait_exits_with_8_if_the_resource_is_stalled(api: FakeApi, rmctl: Rmctl
 @pytest.mark.req("S20")
 def test_wait_exits_with_7_on_timeout(api: FakeApi, rmctl: Rmctl) -> None:
     first_list_then_watch(api, "bundles", [a_bundle("False", "NoFit", "0 of 1 job runs, 1 waits")])
-    ran = rmctl("wait", "bundle/hello", "--timeout", "10ms")
-    assert (ran.code, ran.err.splitlines()[-2]) == (
+    result = rmctl("wait", "bundle/hello", "--timeout", "10ms")
+    assert (result.code, result.err.splitlines()[-2]) == (
         7,
         "rmctl: error: bundle/hello has not reached Ready after 10ms: NoFit, 0 of 1 job runs, 1 waits",
     )
@@ -398,8 +402,8 @@ def test_wait_exits_with_7_on_timeout(api: FakeApi, rmctl: Rmctl) -> None:
 def test_wait_succeeds_with_a_warning_if_the_resource_is_ready_but_degraded(api: FakeApi, rmctl: Rmctl) -> None:
     degraded = a_condition("ResilienceDegraded", "True", "SameAz", "both copies are in zone-a")
     api.lists("bundles", a_bundle("True", "AllRunning", conditions=(degraded,)))
-    ran = rmctl("wait", "bundle/hello")
-    assert (ran.code, ran.err.splitlines()[-1]) == (0, "rmctl: warning: bundle/hello: both copies are in zone-a")
+    result = rmctl("wait", "bundle/hello")
+    assert (result.code, result.err.splitlines()[-1]) == (0, "rmctl: warning: bundle/hello: both copies are in zone-a")
 
 
 def test_wait_supports_conditions_jsonpath_and_deletion(api: FakeApi, rmctl: Rmctl) -> None:
@@ -445,9 +449,9 @@ def test_apply_waits_for_what_it_applied(api: FakeApi, rmctl: Rmctl, hello: str)
     first_list_then_watch(
         api, "bundles", [a_bundle("False", "Starting", "0 of 1 job runs")], ("MODIFIED", a_bundle("True", "AllRunning"))
     )
-    ran = rmctl("apply", "-f", hello, "--wait")
+    result = rmctl("apply", "-f", hello, "--wait")
     progress = "bundle/hello  Starting: 0 of 1 job runs\nbundle/hello  AllRunning\n"
-    assert ran == Ran(0, "bundle/hello created\n", progress)
+    assert result == Ran(0, "bundle/hello created\n", progress)
 
 
 # delete
@@ -459,8 +463,8 @@ def test_delete_waits_until_the_resource_is_gone(api: FakeApi, rmctl: Rmctl) -> 
     )
     api.on("DELETE bundles/hello", Answer(deleting))
     first_list_then_watch(api, "bundles", [deleting], ("DELETED", deleting))
-    ran = rmctl("delete", "bundle", "hello")
-    assert ran == Ran(0, "bundle/hello deleted\n", "bundle/hello  Deleting: is being deleted: 1 job stops\n")
+    result = rmctl("delete", "bundle", "hello")
+    assert result == Ran(0, "bundle/hello deleted\n", "bundle/hello  Deleting: is being deleted: 1 job stops\n")
 
 
 def test_delete_returns_immediately_with_wait_false(api: FakeApi, rmctl: Rmctl) -> None:
@@ -484,8 +488,8 @@ def test_a_uid_is_a_precondition(api: FakeApi, rmctl: Rmctl) -> None:
     api.on(
         "DELETE pools/a", status(409, "Conflict", 'pool "a": has been deleted and created again (have uid x, now y)')
     )
-    ran = rmctl("delete", "pool/a", "--uid", "x")
-    assert (ran.code, api.requests[0].body["preconditions"]) == (3, {"uid": "x"})
+    result = rmctl("delete", "pool/a", "--uid", "x")
+    assert (result.code, api.requests[0].body["preconditions"]) == (3, {"uid": "x"})
 
 
 @pytest.mark.req("B36")
@@ -493,8 +497,8 @@ def test_a_uid_is_a_precondition(api: FakeApi, rmctl: Rmctl) -> None:
     "words", [("delete", "job", "--all"), ("delete", "pools"), ("delete",), ("delete", "job", "-h")]
 )
 def test_delete_without_a_name_deletes_nothing(api: FakeApi, rmctl: Rmctl, words: tuple[str, ...]) -> None:
-    ran = rmctl(*words)
-    assert ran.code == 2 or "usage" in ran.out.lower()
+    result = rmctl(*words)
+    assert result.code == 2 or "usage" in result.out.lower()
     assert [request for request in api.requests if request.method == "DELETE"] == []
 
 
@@ -548,15 +552,15 @@ def test_start_and_stop_patch_the_active_field(api: FakeApi, rmctl: Rmctl) -> No
 def test_starting_a_completed_job_suggests_restart(api: FakeApi, rmctl: Rmctl) -> None:
     completed = a_job("a/primary/x", ("True", "Completed"), phase="completed")
     api.on("PATCH jobs/a.primary.x", Answer(completed))
-    ran = rmctl("start", "a/x")
+    result = rmctl("start", "a/x")
     advice = "job/a/primary/x has completed; run it again with rmctl restart job/a/primary/x\n"
-    assert (ran.code, ran.out, ran.err) == (0, "job/a/primary/x unchanged\n", advice)
+    assert (result.code, result.out, result.err) == (0, "job/a/primary/x unchanged\n", advice)
 
 
 def test_stop_reports_that_the_process_keeps_running(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("PATCH jobs/a.primary.x", Answer(a_running_job("a/primary/x", "node-a", 7)))
-    ran = rmctl("stop", "a/x")
-    assert (ran.out, ran.err.splitlines()) == (
+    result = rmctl("stop", "a/x")
+    assert (result.out, result.err.splitlines()) == (
         "job/a/primary/x stopped\n",
         ["job/a/primary/x keeps running until its process exits; --now stops it", "Next: rmctl start a/primary/x"],
     )
@@ -591,16 +595,19 @@ def test_stop_explains_what_happens_to_a_job_on_a_draining_node(
 
 
 def test_a_command_group_without_a_verb_lists_its_verbs(rmctl: Rmctl) -> None:
-    ran = rmctl("repair")
-    assert (ran.code, ran.err) == (2, "rmctl: error: repair: a verb is required: queue\nhint: rmctl repair --help\n")
+    result = rmctl("repair")
+    assert (result.code, result.err) == (
+        2,
+        "rmctl: error: repair: a verb is required: queue\nhint: rmctl repair --help\n",
+    )
 
 
 def test_restart_waits_until_the_bundle_is_ready(api: FakeApi, rmctl: Rmctl) -> None:
     restarted = a_bundle("True", "AllRunning", generation=2)
     api.on("PATCH bundles/hello", Answer(a_bundle("True", "AllRunning", generation=2, observed=1)))
     api.lists("bundles", restarted)
-    ran = rmctl("restart", "bundle/hello")
-    assert (ran.code, ran.out) == (0, "bundle/hello restarted\n")
+    result = rmctl("restart", "bundle/hello")
+    assert (result.code, result.out) == (0, "bundle/hello restarted\n")
 
 
 def test_restarting_a_stopped_bundle_reports_that_it_was_not_started(api: FakeApi, rmctl: Rmctl) -> None:
@@ -625,24 +632,24 @@ def test_node_token_prints_only_the_token_and_node_join_prints_the_command(api: 
     api.on("POST tokens", Answer({"token": "t0k", "agents": ["unix:/run/a b/agents.sock", "127.0.0.1:7070"]}))
     assert rmctl("node", "token", "mybox", "--label", "rack=3") == Ran(0, "t0k\n", "")
     assert api.requests[0].body == {"node": "mybox", "labels": {"rack": "3"}}
-    ran = rmctl("node", "join", "node-d", "--capacity", "8", "--capability", "nvenc", "--pool", "local")
-    assert ran.out == (
+    result = rmctl("node", "join", "node-d", "--capacity", "8", "--capability", "nvenc", "--pool", "local")
+    assert result.out == (
         "RM_JOIN_TOKEN=t0k rmctl agent --node node-d --pool local --capacity 8 --capability nvenc"
         " --server 127.0.0.1:7070\n"
     )
-    assert "For other machines, start the server with --agents HOST:PORT." in ran.err
+    assert "For other machines, start the server with --agents HOST:PORT." in result.err
     api.on("POST tokens", Answer({"token": "t0k", "agents": ["unix:/run/agents.sock", "tls://10.0.0.1:7070"]}))
-    ran = rmctl("node", "join", "node-d")
-    assert ran.out == "RM_JOIN_TOKEN=t0k rmctl agent --node node-d --server tls://10.0.0.1:7070\n"
-    assert "--agents" not in ran.err
+    result = rmctl("node", "join", "node-d")
+    assert result.out == "RM_JOIN_TOKEN=t0k rmctl agent --node node-d --server tls://10.0.0.1:7070\n"
+    assert "--agents" not in result.err
 
 
 def test_a_token_for_an_existing_node_prints_a_warning(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("POST tokens", Answer({"token": "t0k", "nodeExists": True}))
     for verb in ("token", "join"):
-        ran = rmctl("node", verb, "mybox")
-        assert (ran.code, "t0k" in ran.out) == (0, True)
-        assert ran.err.startswith("rmctl: warning: node/mybox exists: ")
+        result = rmctl("node", verb, "mybox")
+        assert (result.code, "t0k" in result.out) == (0, True)
+        assert result.err.startswith("rmctl: warning: node/mybox exists: ")
 
 
 @pytest.mark.parametrize(
@@ -661,9 +668,9 @@ def test_a_token_for_an_existing_node_prints_a_warning(api: FakeApi, rmctl: Rmct
 def test_node_join_with_an_invalid_agent_option_creates_no_token(
     api: FakeApi, rmctl: Rmctl, option: str, value: str, problem: str
 ) -> None:
-    ran = rmctl("node", "join", "mybox", option, value)
-    assert (ran.code, ran.out, api.requests) == (2, "", [])
-    assert ran.err.startswith(f"rmctl: error: {problem}")
+    result = rmctl("node", "join", "mybox", option, value)
+    assert (result.code, result.out, api.requests) == (2, "", [])
+    assert result.err.startswith(f"rmctl: error: {problem}")
 
 
 @pytest.mark.parametrize("address", ["10.0.0.17", "fe80::1", "box-1.rack_2.example", "localhost"])
@@ -686,16 +693,16 @@ def test_node_lost_annotates_an_unresponsive_node(api: FakeApi, rmctl: Rmctl) ->
 
 def test_an_empty_problem_list_has_its_own_message(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("jobs", a_running_job("a/primary/b", "n", 1))
-    ran = rmctl("get", "jobs", "--problems")
-    assert (ran.code, ran.out, ran.err) == (0, "", "no jobs with problems in project default\n")
+    result = rmctl("get", "jobs", "--problems")
+    assert (result.code, result.out, result.err) == (0, "", "no jobs with problems in project default\n")
 
 
 def test_a_future_reservation_is_not_a_problem(api: FakeApi, rmctl: Rmctl) -> None:
     booked = an_object("reservation", "night", ("False", "NotYet", "is booked on node-a"))
     unschedulable = an_object("reservation", "day", ("False", "NoFit", "waits for a place"))
     api.lists("reservations", booked, unschedulable)
-    ran = rmctl("get", "reservations", "--problems", "-o", "name")
-    assert ran.out == "reservation/day\n"
+    result = rmctl("get", "reservations", "--problems", "-o", "name")
+    assert result.out == "reservation/day\n"
 
 
 def test_wide_output_shows_only_user_labels(api: FakeApi, rmctl: Rmctl) -> None:
@@ -726,9 +733,9 @@ def test_start_and_stop_expand_a_bundle_to_its_jobs(api: FakeApi, rmctl: Rmctl) 
 
 def test_starting_a_bundle_without_startable_jobs_fails(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("jobs", a_job("hello/primary/tidy", ("True", "Dormant"), spec={"startMode": "manual"}))
-    ran = rmctl("start", "hello")
+    result = rmctl("start", "hello")
     line = "rmctl: error: the jobs of bundle/hello have startMode manual; name one, such as hello/tidy"
-    assert (ran.code, ran.err.splitlines()[0]) == (2, line)
+    assert (result.code, result.err.splitlines()[0]) == (2, line)
     api.lists("jobs")
     api.on("GET bundles/gone", status(404, "NotFound", 'bundle "gone": not found in project default'))
     assert rmctl("start", "gone").code == 3

@@ -23,19 +23,19 @@ MINUTE = 60
 def stage(name: str, schedule: dict[str, Any], *, ran: float | None = None, code: int = 0, **spec: Any) -> Stage:
     """Simulate a job applied four hours ago and reconciled every five minutes. Each run takes `run_seconds`."""
     job = a_job(name=f"shop.primary.{name}", jobName=name, bundle="shop", schedule=schedule, **spec)
-    stage_ = Stage(replace(job, created_at=NOW - 240 * MINUTE), now=NOW - 240 * MINUTE).node("node-a")
-    while stage_.now <= NOW:
-        before = len(stage_.effects)
-        stage_.run()
-        if len(stage_.effects) > before and ran is not None:
-            began = stage_.now
-            begun(stage_).after(ran).ended(code=code, ran=ran)
-            stage_.settle()
-            stage_.now = began
-        elif len(stage_.effects) > before:
-            begun(stage_.told("running", pid=4711))
-        stage_.now += 5 * MINUTE
-    return stage_
+    harness = Stage(replace(job, created_at=NOW - 240 * MINUTE), now=NOW - 240 * MINUTE).node("node-a")
+    while harness.now <= NOW:
+        before = len(harness.effects)
+        harness.run()
+        if len(harness.effects) > before and ran is not None:
+            began = harness.now
+            begun(harness).after(ran).ended(code=code, ran=ran)
+            harness.settle()
+            harness.now = began
+        elif len(harness.effects) > before:
+            begun(harness.told("running", pid=4711))
+        harness.now += 5 * MINUTE
+    return harness
 
 
 @pytest.fixture
@@ -67,5 +67,5 @@ def test_get_and_describe_output_for_cron_jobs(
 def test_restart_triggers_a_run_and_does_not_wait(api: FakeApi, rmctl: Rmctl, jobs: list[dict[str, Any]]) -> None:
     for job in jobs:
         api.on(f"PATCH jobs/{job['metadata']['name']}", Answer(job))
-    ran = rmctl("restart", "job/shop/primary/dump", "job/shop/primary/tidy")
-    assert ran.out == "job/shop/primary/dump runs now\njob/shop/primary/tidy is stopped, and was not started\n"
+    result = rmctl("restart", "job/shop/primary/dump", "job/shop/primary/tidy")
+    assert result.out == "job/shop/primary/dump runs now\njob/shop/primary/tidy is stopped, and was not started\n"

@@ -42,15 +42,15 @@ def test_config_token_prints_only_the_token(api: FakeApi, rmctl: Rmctl) -> None:
 
 
 def test_config_token_requires_a_role(rmctl: Rmctl) -> None:
-    ran = rmctl("config", "token", "ana")
-    assert (ran.code, "--role" in ran.err) == (2, True)
+    result = rmctl("config", "token", "ana")
+    assert (result.code, "--role" in result.err) == (2, True)
 
 
 def test_a_forbidden_request_exits_with_3(api: FakeApi, rmctl: Rmctl) -> None:
     text = 'operator "ben" may not issue tokens: this requires the role admin'
     api.on(f"POST {USERS}", status(403, "Forbidden", text))
-    ran = rmctl("config", "token", "ana", "--role", "admin")
-    assert (ran.code, ran.err) == (3, f"rmctl: error: (Forbidden) {text}\n")
+    result = rmctl("config", "token", "ana", "--role", "admin")
+    assert (result.code, result.err) == (3, f"rmctl: error: (Forbidden) {text}\n")
 
 
 def test_a_certificate_is_written_to_a_new_private_file(api: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
@@ -133,18 +133,18 @@ def test_a_kubeconfig_uses_the_context_host_for_a_wildcard_listener(
 
 def test_a_kubeconfig_requires_a_tcp_listener(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET server", Answer({"listeners": ["unix:/x"]}))
-    ran = rmctl("config", "kubeconfig")
-    assert (ran.code, ran.out, "rmctl server --http" in ran.err) == (5, "", True)
+    result = rmctl("config", "kubeconfig")
+    assert (result.code, result.out, "rmctl server --http" in result.err) == (5, "", True)
     assert api.sent("POST", USERS) == []
 
 
 def test_contexts_can_be_added_selected_listed_and_removed(rmctl: Rmctl, tmp_path: Path) -> None:
     (tmp_path / "token").write_text("s3cret\n")
     first = ("config", "add", "office", "--address", "https://manager.example:7443")
-    ran = rmctl(*first, "--token-file", str(tmp_path / "token"), "--authority", "ca.pem")
-    assert (ran.code, ran.out.endswith(" and selected\n")) == (0, True)
-    ran = rmctl("config", "add", "here", "--address", "unix:/run/x.sock", "--default-project", "blue")
-    assert (ran.code, "selected" in ran.out) == (0, False)
+    result = rmctl(*first, "--token-file", str(tmp_path / "token"), "--authority", "ca.pem")
+    assert (result.code, result.out.endswith(" and selected\n")) == (0, True)
+    result = rmctl("config", "add", "here", "--address", "unix:/run/x.sock", "--default-project", "blue")
+    assert (result.code, "selected" in result.out) == (0, False)
     path = Path(os.environ["RMCTL_CONFIG"])
     assert path.stat().st_mode & 0o777 == 0o600
     assert find_context(None) == Context(
@@ -172,16 +172,16 @@ def test_contexts_can_be_added_selected_listed_and_removed(rmctl: Rmctl, tmp_pat
 
 def test_an_empty_token_file_is_rejected(rmctl: Rmctl, tmp_path: Path) -> None:
     (tmp_path / "token").write_text("\n")
-    ran = rmctl("config", "add", "x", "--address", "h:1", "--token-file", str(tmp_path / "token"))
-    assert (ran.code, ran.err) == (2, f"rmctl: error: --token-file {tmp_path / 'token'}: is empty\n")
+    result = rmctl("config", "add", "x", "--address", "h:1", "--token-file", str(tmp_path / "token"))
+    assert (result.code, result.err) == (2, f"rmctl: error: --token-file {tmp_path / 'token'}: is empty\n")
     assert not Path(os.environ["RMCTL_CONFIG"]).exists()
 
 
 def test_open_rejects_an_invalid_target_or_port(api: FakeApi, rmctl: Rmctl) -> None:
-    ran = rmctl("open", "bundle")
-    assert (ran.code, "expected KIND/NAME" in ran.err) == (2, True)
-    ran = rmctl("open", "--port", "99999")
-    assert (ran.code, api.sent("POST", "tokens/pages")) == (2, [])
+    result = rmctl("open", "bundle")
+    assert (result.code, "expected KIND/NAME" in result.err) == (2, True)
+    result = rmctl("open", "--port", "99999")
+    assert (result.code, api.sent("POST", "tokens/pages")) == (2, [])
 
 
 def test_the_proxy_forwards_only_ui_requests(api: FakeApi) -> None:
@@ -213,5 +213,5 @@ def test_each_project_flag_limits_a_token(api: FakeApi, rmctl: Rmctl) -> None:
 
 
 def test_a_limited_kubeconfig_needs_a_project(rmctl: Rmctl) -> None:
-    ran = rmctl("config", "kubeconfig", "--limited")
-    assert (ran.code, ran.err) == (2, "rmctl: error: --limited: requires at least one -p PROJECT\n")
+    result = rmctl("config", "kubeconfig", "--limited")
+    assert (result.code, result.err) == (2, "rmctl: error: --limited: requires at least one -p PROJECT\n")

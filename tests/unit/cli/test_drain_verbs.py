@@ -31,8 +31,8 @@ from tests.support.fake_api import Answer, FakeApi
     ],
 )
 def test_a_bad_command_line_sends_nothing(api: FakeApi, rmctl: Rmctl, words: tuple[str, ...], error: str) -> None:
-    ran = rmctl(*words)
-    assert (ran.code, ran.err.splitlines()[0]) == (2, f"rmctl: error: {error}")
+    result = rmctl(*words)
+    assert (result.code, result.err.splitlines()[0]) == (2, f"rmctl: error: {error}")
     assert api.requests == []
 
 
@@ -54,15 +54,18 @@ def test_a_drain_sends_its_options(api: FakeApi, rmctl: Rmctl) -> None:
 
 def test_a_strategy_for_an_unknown_job_changes_nothing(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("POST nodes/drain", Answer({"jobs": []}))
-    ran = rmctl("drain", "a", "--strategy", "ch/dc=overlap")
-    assert (ran.code, ran.err.splitlines()[0]) == (2, 'rmctl: error: --strategy "ch/primary/dc=…": no such job on a')
+    result = rmctl("drain", "a", "--strategy", "ch/dc=overlap")
+    assert (result.code, result.err.splitlines()[0]) == (
+        2,
+        'rmctl: error: --strategy "ch/primary/dc=…": no such job on a',
+    )
     assert [request.query for request in api.sent("POST", "nodes/drain")] == [{"dryRun": "All"}]
 
 
 def test_an_eviction_without_a_terminal_needs_yes(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("POST nodes/drain", Answer({"jobs": [{"job": "ch/primary/db", "node": "a"}]}))
-    ran = rmctl("evict", "a", "--reason", "on fire")
-    assert (ran.code, ran.err.splitlines()) == (
+    result = rmctl("evict", "a", "--reason", "on fire")
+    assert (result.code, result.err.splitlines()) == (
         2,
         [
             "ends ch/primary/db on a",

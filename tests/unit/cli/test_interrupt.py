@@ -57,6 +57,6 @@ def test_an_existing_interruption_is_reported_and_can_be_printed_as_json(api: Fa
 def test_invalid_input_is_rejected_with_the_option_name(
     api: FakeApi, rmctl: Rmctl, words: tuple[str, ...], error: str
 ) -> None:
-    ran = rmctl("interrupt", "node-a", *words)
-    assert (ran.code, ran.err.splitlines()[0]) == (2, f"rmctl: error: {error}")
+    result = rmctl("interrupt", "node-a", *words)
+    assert (result.code, result.err.splitlines()[0]) == (2, f"rmctl: error: {error}")
     assert api.sent("POST", PATH) == []

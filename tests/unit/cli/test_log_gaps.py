@@ -23,9 +23,9 @@ def test_follow_reports_gaps_and_prints_only_complete_lines(api: FakeApi, rmctl:
         return Answer(f"one\ntw{request.query['gapMark']} 2048\nseven\n{request.query['gapMark']} 0\nnine\n")
 
     api.on(LOG, reply)
-    ran = rmctl("logs", "hello/web", "-f")
-    assert (ran.code, ran.out) == (0, "one\nseven\nnine\n")
-    assert ran.err == missing("2.0 KiB") + missing("some")
+    result = rmctl("logs", "hello/web", "-f")
+    assert (result.code, result.out) == (0, "one\nseven\nnine\n")
+    assert result.err == missing("2.0 KiB") + missing("some")
 
 
 def test_since_reports_that_earlier_attempts_are_omitted(api: FakeApi, rmctl: Rmctl) -> None:
@@ -37,5 +37,5 @@ def test_since_reports_that_earlier_attempts_are_omitted(api: FakeApi, rmctl: Rm
 def test_multibyte_characters_and_gap_markers_survive_chunk_boundaries(api: FakeApi, rmctl: Rmctl) -> None:
     lines = "€" * 500_000 + "\n" + "größe\n" * 100_000
     api.on(LOG, lambda request: Answer(f"{lines}{request.query['gapMark']} 2048\n{lines}no newline"))
-    ran = rmctl("logs", "hello/web", "--all")
-    assert (ran.out == f"{lines}{lines}no newline", ran.err) == (True, missing("2.0 KiB"))
+    result = rmctl("logs", "hello/web", "--all")
+    assert (result.out == f"{lines}{lines}no newline", result.err) == (True, missing("2.0 KiB"))

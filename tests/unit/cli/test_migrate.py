@@ -55,9 +55,9 @@ def test_phases_are_printed_to_stderr_and_the_outcome_to_stdout(fleet: FakeApi, 
         a_migration(NAME, JOB, *ORDER[:3]),
         a_migration(NAME, JOB, *ORDER),
     )
-    ran = rmctl("migrate", "hello/web", "--to", "node/node-b", "--reason", "new disk", "--override-reservation")
-    assert (ran.code, ran.out) == (0, f"job/{JOB} runs on node-b, moved from node-a in 10s\n")
-    words = [line.split(maxsplit=2)[1:] for line in ran.err.splitlines()]
+    result = rmctl("migrate", "hello/web", "--to", "node/node-b", "--reason", "new disk", "--override-reservation")
+    assert (result.code, result.out) == (0, f"job/{JOB} runs on node-b, moved from node-a in 10s\n")
+    words = [line.split(maxsplit=2)[1:] for line in result.err.splitlines()]
     assert words == [
         ["pending", "pending"],
         ["placing"],
@@ -75,9 +75,9 @@ def test_a_migration_without_capacity_exits_with_6(fleet: FakeApi, rmctl: Rmctl)
     placing = timed_out["status"]["phases"][1]
     placing["endedAt"] = placing["deadline"]
     goes_through(fleet, a_migration(NAME, JOB, "pending"), timed_out)
-    ran = rmctl("migrate", JOB)
-    assert ran.code == 6
-    assert f"rmctl: error: job/{JOB} stays on node-a: {NO_ROOM}" in ran.err.splitlines()
+    result = rmctl("migrate", JOB)
+    assert result.code == 6
+    assert f"rmctl: error: job/{JOB} stays on node-a: {NO_ROOM}" in result.err.splitlines()
 
 
 @pytest.mark.parametrize(
@@ -96,17 +96,17 @@ def test_a_failed_migration_prints_the_reason_and_exits_with_8(
     fleet: FakeApi, rmctl: Rmctl, phases: tuple[str, ...], reason: str, line: str
 ) -> None:
     ends(fleet, *phases, reason=reason)
-    ran = rmctl("migrate", JOB)
-    assert (ran.code, ran.out) == (8, "")
-    assert f"rmctl: error: job/{JOB} {line}" in ran.err.splitlines()
-    assert ran.err.splitlines()[-1].startswith("hint: rmctl why ")
+    result = rmctl("migrate", JOB)
+    assert (result.code, result.out) == (8, "")
+    assert f"rmctl: error: job/{JOB} {line}" in result.err.splitlines()
+    assert result.err.splitlines()[-1].startswith("hint: rmctl why ")
 
 
 def test_a_validation_error_names_the_flag(fleet: FakeApi, rmctl: Rmctl) -> None:
     causes = [{"field": "spec.targetNodeId", "message": 'no node "node-x"'}]
     fleet.on("POST migrations", status(422, "Invalid", "migration: …", causes=causes, hint="rmctl get nodes"))
-    ran = rmctl("migrate", JOB, "--to", "node-x")
-    assert (ran.code, ran.err) == (2, 'rmctl: error: --to: no node "node-x"\nhint: rmctl get nodes\n')
+    result = rmctl("migrate", JOB, "--to", "node-x")
+    assert (result.code, result.err) == (2, 'rmctl: error: --to: no node "node-x"\nhint: rmctl get nodes\n')
 
 
 def test_migrating_a_job_that_is_already_moving_exits_with_3(fleet: FakeApi, rmctl: Rmctl) -> None:
@@ -121,18 +121,18 @@ def test_ctrl_c_reports_that_the_migration_continues(
         raise KeyboardInterrupt
 
     monkeypatch.setattr(migrate, "watch", interrupted)
-    ran = rmctl("migrate", JOB)
-    assert ran.code == 130
-    assert "the move goes on" in ran.err
-    assert f"rmctl migration abort {drawn(fleet)} --reason TEXT" in ran.err
+    result = rmctl("migrate", JOB)
+    assert result.code == 130
+    assert "the move goes on" in result.err
+    assert f"rmctl migration abort {drawn(fleet)} --reason TEXT" in result.err
 
 
 @pytest.mark.req("F305")
 def test_migrate_returns_immediately_with_wait_false(fleet: FakeApi, rmctl: Rmctl) -> None:
-    ran = rmctl("migrate", JOB, "--wait=false")
+    result = rmctl("migrate", JOB, "--wait=false")
     name = drawn(fleet)
     assert re.fullmatch("[0-9a-f]{8}", name)
-    assert ran == Ran(0, f"job/{JOB} is being moved by migration/{name}\n", f"Next: rmctl get migration/{name} -w\n")
+    assert result == Ran(0, f"job/{JOB} is being moved by migration/{name}\n", f"Next: rmctl get migration/{name} -w\n")
 
 
 @pytest.mark.parametrize("word", [NAME, f"migration/{NAME}", "hello/web", JOB])
@@ -140,8 +140,8 @@ def test_abort_waits_for_the_outcome(fleet: FakeApi, rmctl: Rmctl, word: str) ->
     fleet.lists("jobs", a_running_job(JOB, "node-a", 7, migration=NAME))
     ends(fleet, "pending", "placing", "aborted", reason="aborted: wrong job")
     fleet.on(f"PATCH migrations/{NAME}", Answer(a_migration(NAME, JOB, "pending")))
-    ran = rmctl("migration", "abort", word, "--reason", "wrong job")
-    assert ran == Ran(0, f"migration/{NAME} aborted: job/{JOB} stays on node-a\n", "")
+    result = rmctl("migration", "abort", word, "--reason", "wrong job")
+    assert result == Ran(0, f"migration/{NAME} aborted: job/{JOB} stays on node-a\n", "")
     (sent,) = fleet.sent("PATCH", f"migrations/{NAME}")
     assert sent.body == {"spec": {"abort": {"reason": "wrong job"}}}
 
@@ -153,14 +153,14 @@ def test_an_abort_past_the_point_of_no_return_is_rejected(fleet: FakeApi, rmctl:
     assert rmctl("migration", "abort", NAME, "--reason", "x").code == 3
     assert len(fleet.sent("PATCH", f"migrations/{NAME}")) == 1
     goes_through(fleet, a_migration(NAME, JOB, *ORDER[:4]))
-    ran = rmctl("migration", "abort", NAME, "--reason", "x")
-    assert (ran.code, len(fleet.sent("PATCH", f"migrations/{NAME}"))) == (3, 1)
-    assert f"migration/{NAME} cannot be aborted" in ran.err
+    result = rmctl("migration", "abort", NAME, "--reason", "x")
+    assert (result.code, len(fleet.sent("PATCH", f"migrations/{NAME}"))) == (3, 1)
+    assert f"migration/{NAME} cannot be aborted" in result.err
 
 
 def test_abort_fails_for_a_job_that_is_not_moving(fleet: FakeApi, rmctl: Rmctl) -> None:
-    ran = rmctl("migration", "abort", JOB, "--reason", "x")
-    assert (ran.code, ran.err.splitlines()[0]) == (3, f"rmctl: error: (Conflict) job/{JOB} is not being moved")
+    result = rmctl("migration", "abort", JOB, "--reason", "x")
+    assert (result.code, result.err.splitlines()[0]) == (3, f"rmctl: error: (Conflict) job/{JOB} is not being moved")
 
 
 @pytest.mark.parametrize(

@@ -18,8 +18,8 @@ NEEDS = {"requiredCapacity": 0.5, "requiredMemoryMiB": 0, "onRuntimeFailure": "d
 
 def bundle_of(api: FakeApi, rmctl: Rmctl, *words: str) -> dict[str, Any]:
     api.on("POST namespaces/default/bundles", Answer({}))
-    ran = rmctl("run", "--detach", *words)
-    assert ran.code == 0, ran.err
+    result = rmctl("run", "--detach", *words)
+    assert result.code == 0, result.err
     return api.sent("POST", "namespaces/default/bundles")[-1].body["spec"]
 
 
@@ -45,8 +45,8 @@ def test_the_pool_is_inferred_from_the_node(api: FakeApi, rmctl: Rmctl) -> None:
 
 
 def test_a_command_or_an_image_is_required(rmctl: Rmctl) -> None:
-    ran = rmctl("run", "--node", "db1")
-    assert (ran.code, ran.err) == (2, "rmctl: error: a command is required: rmctl run -- COMMAND [ARGUMENT]...\n")
+    result = rmctl("run", "--node", "db1")
+    assert (result.code, result.err) == (2, "rmctl: error: a command is required: rmctl run -- COMMAND [ARGUMENT]...\n")
 
 
 @pytest.mark.parametrize(
@@ -84,11 +84,11 @@ def run_to_end(api: FakeApi, rmctl: Rmctl, code: int | None, *replies: Reply, **
 
 @pytest.mark.parametrize("code", [0, 3])
 def test_lost_output_is_reported_with_its_size(api: FakeApi, rmctl: Rmctl, code: int) -> None:
-    ran = run_to_end(api, rmctl, code, output("one\ntwGAP 3145728\nnine\nGAP 1048576\nten\n"))
+    result = run_to_end(api, rmctl, code, output("one\ntwGAP 3145728\nnine\nGAP 1048576\nten\n"))
     lost = "4.0 MiB of the command's output was lost: the node removed it before it was read\n"
-    assert (ran.code, ran.out) == (code or 1, "one\nnine\nten\n")
-    assert ran.err.splitlines(keepends=True)[0] == f"rmctl: {'warning' if code else 'error'}: {lost}"
-    assert ("hint: let the command write a file" in ran.err) == (code == 0)
+    assert (result.code, result.out) == (code or 1, "one\nnine\nten\n")
+    assert result.err.splitlines(keepends=True)[0] == f"rmctl: {'warning' if code else 'error'}: {lost}"
+    assert ("hint: let the command write a file" in result.err) == (code == 0)
 
 
 def test_output_at_an_unknown_offset_is_not_printed(api: FakeApi, rmctl: Rmctl) -> None:
@@ -103,9 +103,11 @@ def test_the_stored_tail_is_printed_if_the_node_never_returns_the_output(
 ) -> None:
     monkeypatch.setattr("rmctl.cli.commands.run.OUTPUT_SECONDS", 0.0)
     tail = output("7\n98\n99\n", **{"Rmctl-Log-Stored": "db1", "Rmctl-Log-Truncated": "true"})
-    ran = run_to_end(api, rmctl, 0, tail)
-    assert (ran.code, ran.out) == (1, "98\n99\n")
-    assert ran.err.startswith("rmctl: error: the beginning of the command's output was lost: db1 did not return it\n")
+    result = run_to_end(api, rmctl, 0, tail)
+    assert (result.code, result.out) == (1, "98\n99\n")
+    assert result.err.startswith(
+        "rmctl: error: the beginning of the command's output was lost: db1 did not return it\n"
+    )
 
 
 @pytest.mark.parametrize("status", [{"code": None}, {"code": 0}, {"code": None, "signal": 15}])
@@ -140,5 +142,5 @@ def test_a_delayed_start_is_reported_once_and_a_failed_one_every_time(
     )
     changes = (Change("MODIFIED", "job", summarize_plainly(job)) for job in jobs)
     monkeypatch.setattr("rmctl.cli.commands.run.watch", lambda *_: changes)
-    ran = run_to_end(api, rmctl, 0, output(""))
-    assert ran.err.splitlines() == [f"job/dump/primary/run  {text}" for text in ("pulling", "a", "b")]
+    result = run_to_end(api, rmctl, 0, output(""))
+    assert result.err.splitlines() == [f"job/dump/primary/run  {text}" for text in ("pulling", "a", "b")]

@@ -25,8 +25,8 @@ def test_delete_takes_a_selector(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("bundles", *(a_bundle(name, READY) for name in "bac"))
     for name in "ab":
         api.on(f"DELETE bundles/{name}", Answer({}))
-    ran = rmctl("delete", "bundles", "-l", "sweep=lr", "--no-wait", "-o", "name")
-    assert ran == Ran(0, "bundle/a\nbundle/b\n", "")
+    result = rmctl("delete", "bundles", "-l", "sweep=lr", "--no-wait", "-o", "name")
+    assert result == Ran(0, "bundle/a\nbundle/b\n", "")
     assert api.sent("GET", "bundles")[0].query == {"labelSelector": "sweep=lr"}
 
 
@@ -47,8 +47,8 @@ def test_a_selector_that_matches_nothing_is_not_an_error(api: FakeApi, rmctl: Rm
     ],
 )
 def test_an_ambiguous_selection_sends_nothing(api: FakeApi, rmctl: Rmctl, words: list[str], problem: str) -> None:
-    ran = rmctl(*words)
-    assert (ran.code, ran.err.startswith(f"rmctl: error: {problem}"), api.requests) == (2, True, [])
+    result = rmctl(*words)
+    assert (result.code, result.err.startswith(f"rmctl: error: {problem}"), api.requests) == (2, True, [])
 
 
 @pytest.mark.parametrize("flags", [[], ["-f"], ["--since", "1h"]])
@@ -56,9 +56,9 @@ def test_logs_with_a_selector_prefixes_each_line_with_its_job(api: FakeApi, rmct
     api.lists("jobs", a_job("a/primary/web", READY), a_job("b/primary/web", READY), a_job("b/backup/web", READY))
     api.on("GET jobs/a.primary.web/log", Answer("one\ntwo\n"))
     api.on("GET jobs/b.primary.web/log", Answer("no newline"))
-    ran = rmctl("logs", "-l", "team=web", "--role", "primary", *flags)
+    result = rmctl("logs", "-l", "team=web", "--role", "primary", *flags)
     lines = ["[a/primary/web] one\n", "[a/primary/web] two\n", "[b/primary/web] no newline\n"]
-    assert (ran.code, sorted(ran.out.splitlines(keepends=True)), ran.err) == (0, lines, "")
+    assert (result.code, sorted(result.out.splitlines(keepends=True)), result.err) == (0, lines, "")
 
 
 def test_logs_warns_if_since_was_not_applied(api: FakeApi, rmctl: Rmctl) -> None:

@@ -47,8 +47,8 @@ def test_the_log_level_filters_debug_entries(level: Level, events: list[str]) ->
         "import sys, structlog; from rmctl.cli.server.logging import configure; configure('json', sys.argv[1]); "
         "log = structlog.get_logger(); log.debug('a'); log.info('b')"
     )
-    ran = subprocess.run([sys.executable, "-c", script, level], capture_output=True, text=True, check=True)
-    assert [json.loads(line)["event"] for line in ran.stderr.splitlines()] == events
+    result = subprocess.run([sys.executable, "-c", script, level], capture_output=True, text=True, check=True)
+    assert [json.loads(line)["event"] for line in result.stderr.splitlines()] == events
 
 
 SHIP = """

@@ -37,8 +37,8 @@ def kept(**metadata: Any) -> dict[str, Any]:
 def test_label_sends_the_observed_resource_version(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET nodes/node-a", Answer(kept()))
     api.on("PATCH nodes/node-a", Answer(kept()))
-    ran = rmctl("label", "node/node-a", "disk=ssd", "old-")
-    assert (ran.code, ran.out) == (0, "node/node-a labelled\n")
+    result = rmctl("label", "node/node-a", "disk=ssd", "old-")
+    assert (result.code, result.out) == (0, "node/node-a labelled\n")
     (sent,) = api.sent("PATCH", "nodes/node-a")
     assert sent.body == {"metadata": {"labels": {"disk": "ssd", "old": None}, "resourceVersion": "5"}}
     assert (sent.content_type, sent.query) == (MERGE, {"fieldManager": "rmctl-verbs"})
@@ -75,8 +75,8 @@ def test_annotate_applies_to_every_resource_that_matches_a_selector(api: FakeApi
     ],
 )
 def test_invalid_label_arguments_are_rejected(rmctl: Rmctl, words: tuple[str, ...], line: str) -> None:
-    ran = rmctl("label", *words)
-    assert (ran.code, ran.err.splitlines()[0]) == (2, f"rmctl: error: {line}")
+    result = rmctl("label", *words)
+    assert (result.code, result.err.splitlines()[0]) == (2, f"rmctl: error: {line}")
 
 
 @pytest.mark.parametrize(
@@ -95,8 +95,8 @@ def test_invalid_label_arguments_are_rejected(rmctl: Rmctl, words: tuple[str, ..
 )
 def test_a_patch_is_sent_unchanged(api: FakeApi, rmctl: Rmctl, type_: str, text: str, body: Any, media: str) -> None:
     api.on("PATCH bundles/hello", Answer(an_object("bundle", "hello", ("True", "AllRunning"))))
-    ran = rmctl("patch", "bundle/hello", "--type", type_, "--patch", text)
-    assert (ran.code, ran.out) == (0, "bundle/hello patched\n")
+    result = rmctl("patch", "bundle/hello", "--type", type_, "--patch", text)
+    assert (result.code, result.out) == (0, "bundle/hello patched\n")
     (sent,) = api.sent("PATCH", "bundles/hello")
     assert (sent.body, sent.content_type) == (body, media)
 
@@ -121,8 +121,8 @@ def test_a_no_op_write_prints_unchanged(api: FakeApi, rmctl: Rmctl, words: tuple
     ],
 )
 def test_an_invalid_patch_is_rejected(rmctl: Rmctl, words: tuple[str, ...], line: str) -> None:
-    ran = rmctl("patch", "bundle/hello", *words)
-    assert (ran.code, ran.err.splitlines()[0]) == (2, f"rmctl: error: {line}")
+    result = rmctl("patch", "bundle/hello", *words)
+    assert (result.code, result.err.splitlines()[0]) == (2, f"rmctl: error: {line}")
 
 
 # edit
@@ -179,9 +179,9 @@ def test_saving_the_same_invalid_file_twice_aborts_the_edit_and_keeps_the_file(
 ) -> None:
     editor("sed -i 's/priority: 1/priority: [/' \"$1\"")
     api.on("GET bundles/hello", Answer(a_spec()))
-    ran = rmctl("edit", "bundle/hello")
-    assert (ran.code, ran.out, api.sent("PATCH", "bundles/hello")) == (2, "", [])
-    saved = Path(ran.err.splitlines()[0].removeprefix("Your changes are kept in "))
+    result = rmctl("edit", "bundle/hello")
+    assert (result.code, result.out, api.sent("PATCH", "bundles/hello")) == (2, "", [])
+    saved = Path(result.err.splitlines()[0].removeprefix("Your changes are kept in "))
     assert "priority: [" in saved.read_text(encoding="utf-8")
     saved.unlink()
 
@@ -191,9 +191,9 @@ def test_a_scripted_editor_is_not_reopened_after_two_failures(
 ) -> None:
     editor("echo 'nonsense: [' >> \"$1\"")
     api.on("GET bundles/hello", Answer(a_spec()))
-    ran = rmctl("edit", "bundle/hello")
-    assert (ran.code, api.sent("PATCH", "bundles/hello")) == (2, [])
-    saved = Path(ran.err.splitlines()[0].removeprefix("Your changes are kept in "))
+    result = rmctl("edit", "bundle/hello")
+    assert (result.code, api.sent("PATCH", "bundles/hello")) == (2, [])
+    saved = Path(result.err.splitlines()[0].removeprefix("Your changes are kept in "))
     assert saved.read_text(encoding="utf-8").count("nonsense: [\n") == 2
     saved.unlink()
 
@@ -214,8 +214,8 @@ def test_a_failing_or_missing_editor_changes_nothing(
     editor("exit 3")
     assert (rmctl("edit", "bundle/hello").code, len(api.requests)) == (5, 1)
     monkeypatch.setenv("EDITOR", "/nosuch/editor")
-    ran = rmctl("edit", "bundle/hello")
-    assert ran.err.splitlines() == [
+    result = rmctl("edit", "bundle/hello")
+    assert result.err.splitlines() == [
         "rmctl: error: editor /nosuch/editor: No such file or directory",
         "hint: set EDITOR to another editor",
     ]
@@ -298,11 +298,11 @@ def test_a_watch_prints_a_table_and_then_changed_rows(api: FakeApi, rmctl: Rmctl
         )
 
     api.on("GET nodes", reply)
-    ran = rmctl("get", "nodes", "-w", *(["-o", form] if form else []))
-    assert (ran.code, ran.err.splitlines()[-1]) == (3, "rmctl: error: (Forbidden) the test is over")
+    result = rmctl("get", "nodes", "-w", *(["-o", form] if form else []))
+    assert (result.code, result.err.splitlines()[-1]) == (3, "rmctl: error: (Forbidden) the test is over")
     once = rmctl("get", "nodes", *(["-o", form] if form else []))
-    assert ran.out.splitlines()[0] in once.out.splitlines()
-    text = re.sub(r"  \d+[smhd]  ", "  AGE  ", re.sub("AGE +WHERE", "AGE  WHERE", ran.out))
+    assert result.out.splitlines()[0] in once.out.splitlines()
+    text = re.sub(r"  \d+[smhd]  ", "  AGE  ", re.sub("AGE +WHERE", "AGE  WHERE", result.out))
     golden(f"cli/watch-nodes{'-' * bool(form)}{form}.txt", text)
 
 
@@ -336,15 +336,15 @@ def test_explain_describes_a_kinds_fields(rmctl: Rmctl, golden: Golden, api: Fak
 def test_explain_rejects_unknown_kinds_and_fields(api: FakeApi, rmctl: Rmctl, path: str, line: str) -> None:
     api.on("GET ", Answer({"resources": []}))
     api.on("GET /apis/rmctl/v1", Answer({"resources": []}))
-    ran = rmctl("explain", path)
-    assert (ran.code, ran.err.splitlines()[0]) == (2, f"rmctl: error: {line}")
+    result = rmctl("explain", path)
+    assert (result.code, result.err.splitlines()[0]) == (2, f"rmctl: error: {line}")
 
 
 @pytest.mark.parametrize("kind", ["bundle", "pool", "template"])
 def test_init_generates_a_valid_manifest(api: FakeApi, rmctl: Rmctl, golden: Golden, tmp_path: Path, kind: str) -> None:
-    ran = rmctl("init", kind, "mine")
-    golden(f"cli/init-{kind}.txt", ran.out)
-    (tmp_path / "mine.yaml").write_text(ran.out, encoding="utf-8")
+    result = rmctl("init", kind, "mine")
+    golden(f"cli/init-{kind}.txt", result.out)
+    (tmp_path / "mine.yaml").write_text(result.out, encoding="utf-8")
     checked = rmctl("validate", "-f", str(tmp_path / "mine.yaml"))
     assert (checked.code, checked.out, api.requests) == (0, f"{kind}/mine is valid\n", [])
 
@@ -462,8 +462,8 @@ COMP_WORDBREAKS='{breaks}' COMP_LINE='{line}' COMP_POINT={len(line)}
 _rmctl
 echo "$COMPREPLY|$COMP_WORDBREAKS"
 """
-    ran = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=True)
-    assert ran.stdout == f"{replaced if ':' in breaks else offered}|{breaks}\n"
+    result = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=True)
+    assert result.stdout == f"{replaced if ':' in breaks else offered}|{breaks}\n"
 
 
 def test_completion_without_a_server_is_silent(capsys: pytest.CaptureFixture[str]) -> None:
@@ -499,8 +499,11 @@ def test_patch_accepts_the_kubectl_p_flag(api: FakeApi, rmctl: Rmctl) -> None:
 
 def test_resolving_an_effect_that_is_not_open_fails(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET effects", Answer({"items": []}))
-    ran = rmctl("effects", "resolve", "start/1/1", "--absent", "--reason", "not there")
-    assert (ran.code, ran.err.splitlines()[0]) == (3, 'rmctl: error: (NotFound) no open effect has the key "start/1/1"')
+    result = rmctl("effects", "resolve", "start/1/1", "--absent", "--reason", "not there")
+    assert (result.code, result.err.splitlines()[0]) == (
+        3,
+        'rmctl: error: (NotFound) no open effect has the key "start/1/1"',
+    )
 
 
 def test_logs_for_a_single_job_bundle_prints_that_jobs_output(api: FakeApi, rmctl: Rmctl) -> None:
@@ -519,8 +522,8 @@ def test_an_effect_can_be_resolved_by_an_unambiguous_key(api: FakeApi, rmctl: Rm
         return Answer({**EFFECT, "state": "applied", "owner": {"kind": "job", "name": "a.primary.b"}})
 
     api.on("POST effects/resolve", resolved)
-    ran = rmctl("effects", "resolve", "start/1/1", "--adopt", "i-1", "--reason", "seen in the console")
-    assert (ran.out, ran.err) == ("effect u1:start/1/1 is applied\n", "Next: rmctl describe job/a/primary/b\n")
+    result = rmctl("effects", "resolve", "start/1/1", "--adopt", "i-1", "--reason", "seen in the console")
+    assert (result.out, result.err) == ("effect u1:start/1/1 is applied\n", "Next: rmctl describe job/a/primary/b\n")
     (sent,) = api.sent("POST", "effects/resolve")
     assert sent.body == {"id": "u1:start/1/1", "adopt": "i-1", "reason": "seen in the console"}
     rmctl("effects", "resolve", "u1:start/1/1", "--absent", "--reason", "not there")
@@ -548,8 +551,8 @@ def test_resolving_an_effect_requires_exactly_one_outcome_and_a_reason(
     api: FakeApi, rmctl: Rmctl, words: tuple[str, ...]
 ) -> None:
     api.on("GET effects", Answer({"items": [EFFECT]}))
-    ran = rmctl("effects", "resolve", *words)
-    assert (ran.code, api.sent("POST", "effects/resolve")) == (2, [])
+    result = rmctl("effects", "resolve", *words)
+    assert (result.code, api.sent("POST", "effects/resolve")) == (2, [])
 
 
 def test_metrics_are_printed_verbatim(api: FakeApi, rmctl: Rmctl) -> None:
@@ -560,8 +563,8 @@ def test_metrics_are_printed_verbatim(api: FakeApi, rmctl: Rmctl) -> None:
 def test_exec_passes_through_the_output_and_exit_code(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET jobs/hello.primary.web", Answer(a_running_job("hello/primary/web", "node-a", 1)))
     api.on("POST jobs/hello.primary.web/exec", Answer({"code": 4, "stdout": "aGkK", "stderr": "", "node": "node-a"}))
-    ran = rmctl("exec", "hello/primary/web", "--timeout", "5s", "--", "echo", "--hi")
-    assert (ran.code, ran.out) == (4, "hi\n")
+    result = rmctl("exec", "hello/primary/web", "--timeout", "5s", "--", "echo", "--hi")
+    assert (result.code, result.out) == (4, "hi\n")
     (sent,) = api.sent("POST", "jobs/hello.primary.web/exec")
     assert sent.body == {"command": ["echo", "--hi"], "timeoutSeconds": 5.0, "input": ""}
 
@@ -586,8 +589,8 @@ def test_describe_shows_node_gpus_and_job_devices(api: FakeApi, rmctl: Rmctl) ->
 
 @pytest.mark.parametrize("value", ["NaN", "-Infinity", "{"])
 def test_a_step_value_must_be_valid_json(rmctl: Rmctl, value: str) -> None:
-    ran = rmctl("runs", "resume", "r", "--value", value, "--reason", "x")
-    assert (ran.code, "--value: expected JSON" in ran.err) == (2, True)
+    result = rmctl("runs", "resume", "r", "--value", value, "--reason", "x")
+    assert (result.code, "--value: expected JSON" in result.err) == (2, True)
 
 
 # dev replay
@@ -595,5 +598,5 @@ def test_a_step_value_must_be_valid_json(rmctl: Rmctl, value: str) -> None:
 
 @pytest.mark.parametrize("word", ["٣", "job", "nodes"])
 def test_an_invalid_replay_target_is_not_an_internal_error(rmctl: Rmctl, word: str) -> None:
-    ran = rmctl("dev", "replay", word)
-    assert (ran.code in (2, 3), "mistake in rmctl" in ran.err) == (True, False), ran.err
+    result = rmctl("dev", "replay", word)
+    assert (result.code in (2, 3), "mistake in rmctl" in result.err) == (True, False), result.err

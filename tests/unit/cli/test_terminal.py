@@ -52,5 +52,5 @@ def test_safe_json_round_trips(document: dict[str, str]) -> None:
 def test_non_ascii_characters_are_escaped_on_an_ascii_terminal() -> None:
     code = "from rmctl.cli.output.terminal import prepare, out, safe\nprepare()\nout(safe('2 × 日'))"
     environment = {**os.environ, "LANG": "C", "PYTHONIOENCODING": "ascii"}
-    ran = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, check=True)
-    assert ran.stdout == b"2 \\xd7 \\u65e5\n"
+    result = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, check=True)
+    assert result.stdout == b"2 \\xd7 \\u65e5\n"

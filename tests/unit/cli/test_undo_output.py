@@ -54,15 +54,15 @@ def test_history_and_undo_output(api: FakeApi, rmctl: Rmctl, golden: Callable[[s
     lines = ("history bundle/site", "history bundle/old", "undo bundle/site pool/a template/web bundle/busy")
     outputs = []
     for line in lines:
-        ran = rmctl(*line.split())
-        assert ran.code == 0
-        outputs.append(f"$ rmctl {line}\n{ran.out}{ran.err}")
+        result = rmctl(*line.split())
+        assert result.code == 0
+        outputs.append(f"$ rmctl {line}\n{result.out}{result.err}")
     golden("cli/history-and-undo.txt", "\n".join(outputs))
     assert api.requests[-1].body["resources"][0] == SITE
 
 
 def test_undo_on_failure_requires_wait(api: FakeApi, rmctl: Rmctl) -> None:
     for words in ((), ("--wait", "--dry-run")):
-        ran = rmctl("apply", "-f", "x.yaml", "--undo-on-failure", *words)
-        assert (ran.code, api.requests) == (2, [])
-        assert "--undo-on-failure requires --wait, and no --dry-run" in ran.err
+        result = rmctl("apply", "-f", "x.yaml", "--undo-on-failure", *words)
+        assert (result.code, api.requests) == (2, [])
+        assert "--undo-on-failure requires --wait, and no --dry-run" in result.err

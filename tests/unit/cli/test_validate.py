@@ -29,9 +29,9 @@ def errors(rmctl: Rmctl, tmp_path: Path) -> Callable[[str], list[str]]:
     def validate(line: str) -> list[str]:
         path = tmp_path / "hello.yaml"
         path.write_text(MANIFEST.format(line=line), encoding="utf-8")
-        ran = rmctl("validate", "-f", str(path))
-        assert ran.code == (2 if ran.err else 0)
-        return [text.partition("hello.yaml:")[2] for text in ran.err.splitlines()]
+        result = rmctl("validate", "-f", str(path))
+        assert result.code == (2 if result.err else 0)
+        return [text.partition("hello.yaml:")[2] for text in result.err.splitlines()]
 
     return validate
 

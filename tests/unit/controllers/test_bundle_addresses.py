@@ -24,32 +24,32 @@ def web(*references: str, **fields: Any) -> dict[str, Any]:
     return a_job_entry(command=["serve", *(f"${{job.{reference}}}" for reference in references)], **fields)
 
 
-def known(on: BundleStage, **others: BundleStage) -> BundleStage:
+def known(stage: BundleStage, **others: BundleStage) -> BundleStage:
     """Refresh the bundle's view of its peers, on nodes with the addresses 10.0.0.a, 10.0.0.b and so on."""
-    jobs = {"ch": tuple(on.jobs.values())} | {name: tuple(other.jobs.values()) for name, other in others.items()}
+    jobs = {"ch": tuple(stage.jobs.values())} | {name: tuple(other.jobs.values()) for name, other in others.items()}
     addresses = {f"node-{letter}": f"10.0.0.{letter}" for letter in "abcdef"}
-    on.neighbours = Neighbours(jobs, addresses)
-    return on
+    stage.neighbours = Neighbours(jobs, addresses)
+    return stage
 
 
-def peers(on: BundleStage, name: str = "ch.primary.web") -> dict[str, str]:
-    return shown_peers(on.jobs[name].spec.peers)
+def peers(stage: BundleStage, name: str = "ch.primary.web") -> dict[str, str]:
+    return shown_peers(stage.jobs[name].spec.peers)
 
 
-def placed(on: BundleStage, **nodes: str) -> BundleStage:
+def placed(stage: BundleStage, **nodes: str) -> BundleStage:
     """Mark these primary jobs as running on the given nodes, with the peer addresses from their specs."""
     for name, node in nodes.items():
         full = f"ch.primary.{name.replace('_', '-')}"
-        on.job(full, node=node, ready_at=1.0, peers=shown_peers(on.jobs[full].spec.peers))
-    return on
+        stage.job(full, node=node, ready_at=1.0, peers=shown_peers(stage.jobs[full].spec.peers))
+    return stage
 
 
 def pair() -> BundleStage:
-    on = BundleStage.of(web("db.address", "db.port"), a_job_entry("db", **PORT))
-    on.run()
-    assert on.jobs["ch.primary.web"].spec.peers == {"db": ()}
-    known(on.job("ch.primary.db", "starting", (False, "Starting"), node="node-a")).run()
-    return known(placed(on, web="node-b", db="node-a"))
+    stage = BundleStage.of(web("db.address", "db.port"), a_job_entry("db", **PORT))
+    stage.run()
+    assert stage.jobs["ch.primary.web"].spec.peers == {"db": ()}
+    known(stage.job("ch.primary.db", "starting", (False, "Starting"), node="node-a")).run()
+    return known(placed(stage, web="node-b", db="node-a"))
 
 
 def test_a_reference_has_a_value_before_the_job_is_ready() -> None:
@@ -58,49 +58,49 @@ def test_a_reference_has_a_value_before_the_job_is_ready() -> None:
 
 
 def test_a_job_without_a_node_keeps_its_last_address() -> None:
-    on = pair()
+    stage = pair()
     for phase, node in (("pending", None), ("backoff", None), ("starting", "node-unknown")):
-        known(on.job("ch.primary.db", phase, (False, "NoFit"), node=node, plans=1)).run()
-        assert peers(on) == {"db": "10.0.0.a:5432"}
-    known(on.job("ch.primary.db", "starting", (False, "Starting"), node="node-c")).run()
-    (peer,) = on.jobs["ch.primary.web"].spec.peers["db"]
+        known(stage.job("ch.primary.db", phase, (False, "NoFit"), node=node, plans=1)).run()
+        assert peers(stage) == {"db": "10.0.0.a:5432"}
+    known(stage.job("ch.primary.db", "starting", (False, "Starting"), node="node-c")).run()
+    (peer,) = stage.jobs["ch.primary.web"].spec.peers["db"]
     assert (peer.node, peer.moved_from, peer.address) == ("node-c", "node-a", "10.0.0.c")
-    known(on.seen()).run()
-    assert on.jobs["ch.primary.web"].spec.peers["db"] == (peer,)
+    known(stage.seen()).run()
+    assert stage.jobs["ch.primary.web"].spec.peers["db"] == (peer,)
 
 
 def test_two_jobs_may_reference_each_other() -> None:
-    on = BundleStage.of(web("db.address"), a_job_entry("db", command=["db", "${job.web.address}"]))
-    on.run()
-    known(on.all("starting", (False, "Starting"), node="node-a")).run()
-    assert (peers(on), peers(on, "ch.primary.db")) == ({"db": "10.0.0.a"}, {"web": "10.0.0.a"})
+    stage = BundleStage.of(web("db.address"), a_job_entry("db", command=["db", "${job.web.address}"]))
+    stage.run()
+    known(stage.all("starting", (False, "Starting"), node="node-a")).run()
+    assert (peers(stage), peers(stage, "ch.primary.db")) == ({"db": "10.0.0.a"}, {"web": "10.0.0.a"})
 
 
 def test_references_resolve_within_the_same_replica() -> None:
-    on = BundleStage.of(web("db.address"), a_job_entry("db"), resiliencePolicy={})
-    on.run()
-    on.all(node="node-a").job("ch.backup.db", node="node-b")
-    known(on).run()
-    assert (peers(on), peers(on, "ch.backup.web")) == ({"db": "10.0.0.a"}, {"db": "10.0.0.b"})
+    stage = BundleStage.of(web("db.address"), a_job_entry("db"), resiliencePolicy={})
+    stage.run()
+    stage.all(node="node-a").job("ch.backup.db", node="node-b")
+    known(stage).run()
+    assert (peers(stage), peers(stage, "ch.backup.web")) == ({"db": "10.0.0.a"}, {"db": "10.0.0.b"})
 
 
 def test_an_all_reference_waits_for_each_first_placement_and_omits_unschedulable_members() -> None:
-    on = BundleStage.of(a_job_entry(count=3, **WEB_PORT), a_job_entry("proxy", command=["p", "${job.web.all}"]))
-    on.run()
-    known(placed(on, web="node-a", web_2="node-b")).run()
-    assert peers(on, "ch.primary.proxy") == {}
-    known(on.job("ch.primary.web-3", "pending", (False, "NoFit"), plans=1)).run()
-    assert peers(on, "ch.primary.proxy") == {"web.all": "10.0.0.a:81,10.0.0.b:82"}
-    known(placed(on, web_3="node-c").job("ch.primary.web", "pending", (False, "NoFit"), plans=1)).run()
-    assert peers(on, "ch.primary.proxy") == {"web.all": "10.0.0.a:81,10.0.0.b:82,10.0.0.c:83"}
+    stage = BundleStage.of(a_job_entry(count=3, **WEB_PORT), a_job_entry("proxy", command=["p", "${job.web.all}"]))
+    stage.run()
+    known(placed(stage, web="node-a", web_2="node-b")).run()
+    assert peers(stage, "ch.primary.proxy") == {}
+    known(stage.job("ch.primary.web-3", "pending", (False, "NoFit"), plans=1)).run()
+    assert peers(stage, "ch.primary.proxy") == {"web.all": "10.0.0.a:81,10.0.0.b:82"}
+    known(placed(stage, web_3="node-c").job("ch.primary.web", "pending", (False, "NoFit"), plans=1)).run()
+    assert peers(stage, "ch.primary.proxy") == {"web.all": "10.0.0.a:81,10.0.0.b:82,10.0.0.c:83"}
 
 
 def test_a_job_never_restarts_for_its_own_move() -> None:
-    on = BundleStage.of(web("web.all", "web-2.address", count=2, **WEB_PORT))
-    on.run()
-    known(placed(on, web="node-a", web_2="node-b")).run()
-    assert peers(on) == {"web-2": "10.0.0.b:82", "web.all": "${node.address}:81,10.0.0.b:82"}
-    assert peers(on, "ch.primary.web-2") == {
+    stage = BundleStage.of(web("web.all", "web-2.address", count=2, **WEB_PORT))
+    stage.run()
+    known(placed(stage, web="node-a", web_2="node-b")).run()
+    assert peers(stage) == {"web-2": "10.0.0.b:82", "web.all": "${node.address}:81,10.0.0.b:82"}
+    assert peers(stage, "ch.primary.web-2") == {
         "web-2": "${node.address}:82", "web.all": "10.0.0.a:81,${node.address}:82",
     }  # fmt: skip
 
@@ -109,48 +109,48 @@ def test_a_cross_bundle_reference_falls_back_to_the_backup_and_is_sticky() -> No
     shop = BundleStage.of(a_job_entry("db", **PORT), resiliencePolicy={})
     shop.bundle = replace(shop.bundle, ref=Ref("bundle", "shop", "default"))
     shop.run()
-    on = BundleStage.of(web("shop/db.address", "shop/db.port"))
-    on.run()
-    assert on.jobs["ch.primary.web"].labels["rmctl/uses.shop"] == "true"
+    stage = BundleStage.of(web("shop/db.address", "shop/db.port"))
+    stage.run()
+    assert stage.jobs["ch.primary.web"].labels["rmctl/uses.shop"] == "true"
     shop.job("shop.backup.db", node="node-b")
-    known(on, shop=shop).run()
-    assert peers(on) == {"shop/db": "10.0.0.b:5432"}
+    known(stage, shop=shop).run()
+    assert peers(stage) == {"shop/db": "10.0.0.b:5432"}
     shop.job("shop.primary.db", node="node-a")
-    known(placed(on, web="node-c"), shop=shop).run()
-    assert peers(on) == {"shop/db": "10.0.0.b:5432"}
+    known(placed(stage, web="node-c"), shop=shop).run()
+    assert peers(stage) == {"shop/db": "10.0.0.b:5432"}
     shop.job("shop.backup.db", "pending", (False, "NoFit"), node=None)
-    known(on, shop=shop).run()
-    assert peers(on) == {"shop/db": "10.0.0.a:5432"}
-    known(placed(on, web="node-c")).run()
-    assert peers(on) == {"shop/db": "10.0.0.a:5432"}, "the address outlives the deleted bundle"
+    known(stage, shop=shop).run()
+    assert peers(stage) == {"shop/db": "10.0.0.a:5432"}
+    known(placed(stage, web="node-c")).run()
+    assert peers(stage) == {"shop/db": "10.0.0.a:5432"}, "the address outlives the deleted bundle"
 
 
 def test_an_unresolved_new_reference_does_not_stop_the_running_job() -> None:
-    on = pair()
-    on.change(web("db.address", "cache.address"), a_job_entry("db", **PORT), a_job_entry("cache")).run()
-    assert on.jobs["ch.primary.web"].spec.command == ("serve", "${job.db.address}", "${job.db.port}")
-    known(on.seen().job("ch.primary.cache", "pending", (False, "NoFit"), plans=1)).run()
-    assert on.said() == ("False", "NoFit", "2 of 3 jobs run, 1 waits; ch/primary/web waits for the address of cache")
-    known(placed(on, cache="node-c")).run()
-    assert peers(on) == {"cache": "10.0.0.c", "db": "10.0.0.a:5432"}
+    stage = pair()
+    stage.change(web("db.address", "cache.address"), a_job_entry("db", **PORT), a_job_entry("cache")).run()
+    assert stage.jobs["ch.primary.web"].spec.command == ("serve", "${job.db.address}", "${job.db.port}")
+    known(stage.seen().job("ch.primary.cache", "pending", (False, "NoFit"), plans=1)).run()
+    assert stage.said() == ("False", "NoFit", "2 of 3 jobs run, 1 waits; ch/primary/web waits for the address of cache")
+    known(placed(stage, cache="node-c")).run()
+    assert peers(stage) == {"cache": "10.0.0.c", "db": "10.0.0.a:5432"}
 
 
 def three_users() -> BundleStage:
-    on = BundleStage.of(web("db.address", count=3), a_job_entry("db"))
-    on.run()
-    known(placed(on, db="node-a")).run()
-    return known(placed(on, web="node-a", web_2="node-b", web_3="node-c"))
+    stage = BundleStage.of(web("db.address", count=3), a_job_entry("db"))
+    stage.run()
+    known(placed(stage, db="node-a")).run()
+    return known(placed(stage, web="node-a", web_2="node-b", web_3="node-c"))
 
 
-def moved(on: BundleStage) -> list[str]:
-    return [name.removeprefix("ch.primary.") for name in on.jobs if "10.0.0.d" in peers(on, name).values()]
+def moved(stage: BundleStage) -> list[str]:
+    return [name.removeprefix("ch.primary.") for name in stage.jobs if "10.0.0.d" in peers(stage, name).values()]
 
 
 def test_all_jobs_get_a_new_address_concurrently() -> None:
     """Disruption permits still make them restart one at a time."""
-    on = three_users()
-    known(placed(on, db="node-d")).run()
-    assert moved(on) == ["web", "web-2", "web-3"]
+    stage = three_users()
+    known(placed(stage, db="node-d")).run()
+    assert moved(stage) == ["web", "web-2", "web-3"]
 
 
 READY_FILE = {"each": "web", "ready": True, "text": "${each.address}"}
@@ -161,22 +161,22 @@ def a_proxy(**files: Any) -> dict[str, Any]:
     return a_job_entry("proxy", reloadSignal="HUP", files=files or {"upstream": READY_FILE})
 
 
-def serving(on: BundleStage, prefix: str = "ch.primary") -> BundleStage:
+def serving(stage: BundleStage, prefix: str = "ch.primary") -> BundleStage:
     for port, (name, node) in enumerate(NODES.items(), 81):
-        on.job(f"{prefix}.{name}", node=node, ports=(f"{port}/tcp",))
-    return on
+        stage.job(f"{prefix}.{name}", node=node, ports=(f"{port}/tcp",))
+    return stage
 
 
 def behind_a_proxy(**files: Any) -> BundleStage:
-    on = BundleStage.of(a_job_entry(count=3, **WEB_PORT), a_proxy(**files))
-    on.run()
-    known(serving(on)).run()
-    return on.job("ch.primary.proxy", node="node-d")
+    stage = BundleStage.of(a_job_entry(count=3, **WEB_PORT), a_proxy(**files))
+    stage.run()
+    known(serving(stage)).run()
+    return stage.job("ch.primary.proxy", node="node-d")
 
 
-def listed(on: BundleStage, key: str = "web.ready", **others: BundleStage) -> str:
-    known(on, **others).run()
-    return ",".join(map(str, on.jobs["ch.primary.proxy"].spec.peers[key])).replace("10.0.0.", "")
+def listed(stage: BundleStage, key: str = "web.ready", **others: BundleStage) -> str:
+    known(stage, **others).run()
+    return ",".join(map(str, stage.jobs["ch.primary.proxy"].spec.peers[key])).replace("10.0.0.", "")
 
 
 @pytest.mark.parametrize(
@@ -194,14 +194,14 @@ def test_a_ready_list_omits_a_job_that_is_not_serving(phase: str, ready: tuple[b
 
 
 def test_a_ready_list_omits_a_job_that_is_being_deleted() -> None:
-    on = behind_a_proxy().change(a_job_entry(count=2, **WEB_PORT), a_proxy())
-    known(on).run()
-    assert listed(on) == "a:81,b:82"
+    stage = behind_a_proxy().change(a_job_entry(count=2, **WEB_PORT), a_proxy())
+    known(stage).run()
+    assert listed(stage) == "a:81,b:82"
 
 
 def test_a_job_with_a_deferred_update_stays_listed_with_the_port_of_its_instance() -> None:
-    on = behind_a_proxy().job("ch.primary.web-2", ready=(False, "Busy"), kept=True, ports=("70/tcp",))
-    assert listed(on) == "a:81,b:70,c:83"
+    stage = behind_a_proxy().job("ch.primary.web-2", ready=(False, "Busy"), kept=True, ports=("70/tcp",))
+    assert listed(stage) == "a:81,b:70,c:83"
 
 
 def test_a_ready_list_holds_all_placed_jobs_while_none_is_ready() -> None:
@@ -209,17 +209,17 @@ def test_a_ready_list_holds_all_placed_jobs_while_none_is_ready() -> None:
 
 
 def test_one_job_may_have_a_ready_list_and_a_plain_list_of_an_entry() -> None:
-    on = behind_a_proxy(upstream=READY_FILE, scrape=READY_FILE | {"ready": False})
-    on.job("ch.primary.web", ready=(False, "NotReady"))
-    assert (listed(on), listed(on, "web.all")) == ("b:82,c:83", "a:81,b:82,c:83")
+    stage = behind_a_proxy(upstream=READY_FILE, scrape=READY_FILE | {"ready": False})
+    stage.job("ch.primary.web", ready=(False, "NotReady"))
+    assert (listed(stage), listed(stage, "web.all")) == ("b:82,c:83", "a:81,b:82,c:83")
 
 
 def test_an_unchanged_ready_list_writes_no_job() -> None:
-    on = behind_a_proxy().job("ch.primary.web", "starting", (False, "Starting"))
-    known(on).run()
-    on.job("ch.primary.web", "starting", (False, "Starting"), node="node-e")
-    on.job("ch.primary.web-2", ready=(False, "Reloading"), kept=True)
-    assert known(on).run().children == ()
+    stage = behind_a_proxy().job("ch.primary.web", "starting", (False, "Starting"))
+    known(stage).run()
+    stage.job("ch.primary.web", "starting", (False, "Starting"), node="node-e")
+    stage.job("ch.primary.web-2", ready=(False, "Reloading"), kept=True)
+    assert known(stage).run().children == ()
 
 
 def test_a_cross_bundle_ready_list_fails_over_to_the_backup() -> None:
@@ -227,12 +227,12 @@ def test_a_cross_bundle_ready_list_fails_over_to_the_backup() -> None:
     shop.bundle = replace(shop.bundle, ref=Ref("bundle", "shop", "default"))
     shop.run()
     serving(shop, "shop.primary").job("shop.backup.web", node="node-f", ports=("81/tcp",))
-    on = BundleStage.of(a_proxy(upstream=READY_FILE | {"each": "shop/web"}))
-    assert listed(on, "shop/web.ready", shop=shop) == "a:81,b:82,c:83"
-    assert on.jobs["ch.primary.proxy"].labels["rmctl/uses.shop"] == "true"
+    stage = BundleStage.of(a_proxy(upstream=READY_FILE | {"each": "shop/web"}))
+    assert listed(stage, "shop/web.ready", shop=shop) == "a:81,b:82,c:83"
+    assert stage.jobs["ch.primary.proxy"].labels["rmctl/uses.shop"] == "true"
     for name in NODES:
         shop.job(f"shop.primary.{name}", ready=(False, "NotReady"))
-    assert listed(on, "shop/web.ready", shop=shop) == "f:81"
+    assert listed(stage, "shop/web.ready", shop=shop) == "f:81"
 
 
 def test_the_ready_field_restarts_nothing() -> None:
@@ -265,9 +265,9 @@ LISTED = {"files": {"upstream": {"each": "web", "text": "${each.address}"}}}
 )
 def test_a_plan_predicts_which_jobs_a_count_change_restarts(proxy: dict[str, Any], count: int, restarts: bool) -> None:
     def specs(members: int) -> dict[str, Any]:
-        on = BundleStage.of(a_job_entry(count=members, **WEB_PORT), a_job_entry("proxy", **proxy))
-        on.run()
-        return {name: job.spec for name, job in on.jobs.items()}
+        stage = BundleStage.of(a_job_entry(count=members, **WEB_PORT), a_job_entry("proxy", **proxy))
+        stage.run()
+        return {name: job.spec for name, job in stage.jobs.items()}
 
     current = specs(2)
     assert restarts_for_peers(current["ch.primary.proxy"], current.values(), specs(count).values()) is restarts

@@ -20,9 +20,9 @@ from tests.support.controllers_bundle import CEILING, NOW, BundleStage
 
 @pytest.mark.req("F53", "F55", "F378")
 def test_jobs_are_created_once() -> None:
-    on = BundleStage.of(resiliencePolicy={})
-    decision = on.run()
-    assert on.written(decision) == ["ch.primary.web", "ch.backup.web"]
+    stage = BundleStage.of(resiliencePolicy={})
+    decision = stage.run()
+    assert stage.written(decision) == ["ch.primary.web", "ch.backup.web"]
     child = decision.children[0]
     assert isinstance(child, Apply)
     assert child.finalizers == ("rmctl/instance",)
@@ -30,25 +30,25 @@ def test_jobs_are_created_once() -> None:
     assert "active" not in child.spec
     assert decision.finalizers == (JOBS_FINALIZER,)
     assert [e.type for e in decision.events] == ["BundleUpdated"]
-    assert on.said() == ("False", "Starting", "0 of 2 jobs run")
-    decision = on.run()
+    assert stage.said() == ("False", "Starting", "0 of 2 jobs run")
+    decision = stage.run()
     assert (decision.children, decision.finalizers, decision.events) == ((), None, ())
 
 
 def test_a_bundle_is_ready_when_all_its_jobs_are() -> None:
-    on = BundleStage.of(a_job_entry("a"), a_job_entry("b"), resiliencePolicy={}).up()
-    status = on.bundle.status
-    assert on.said() == ("True", "AllRunning", "4 of 4 jobs run")
-    assert on.said("Available") == ("True", "PrimaryRunning", "the primary copy runs")
-    assert on.said("Stalled") is None
+    stage = BundleStage.of(a_job_entry("a"), a_job_entry("b"), resiliencePolicy={}).up()
+    status = stage.bundle.status
+    assert stage.said() == ("True", "AllRunning", "4 of 4 jobs run")
+    assert stage.said("Available") == ("True", "PrimaryRunning", "the primary copy runs")
+    assert stage.said("Stalled") is None
     assert (status.state, status.replica_count, status.jobs.total, status.jobs.running) == ("live", 2, 4, 4)
     assert (status.rollout.phase, status.rollout.updated, status.rollout.total) == ("idle", 4, 4)
 
 
 def test_the_ready_message_includes_zones_and_restarts() -> None:
-    on = BundleStage.of(resiliencePolicy={}).up()
-    on.job("ch.primary.web", zone="zone-b", restarts=Restarts(last_hour=2)).job("ch.backup.web", zone="zone-c").run()
-    assert on.said() == (
+    stage = BundleStage.of(resiliencePolicy={}).up()
+    stage.job("ch.primary.web", zone="zone-b", restarts=Restarts(last_hour=2)).job("ch.backup.web", zone="zone-c").run()
+    assert stage.said() == (
         "True",
         "AllRunning",
         "2 of 2 jobs run; 2 restarts in the last hour; primary zone-b, backup zone-c",
@@ -71,18 +71,18 @@ def test_the_ready_message_includes_zones_and_restarts() -> None:
 def test_the_worst_job_state_determines_the_ready_reason(
     phase: str, ready: tuple[bool | None, str], said: tuple[str, str, str]
 ) -> None:
-    on = BundleStage.of()
-    on.run()
-    on.job("ch.primary.web", phase, ready).run()
-    assert on.said() == said
+    stage = BundleStage.of()
+    stage.run()
+    stage.job("ch.primary.web", phase, ready).run()
+    assert stage.said() == said
 
 
 def test_the_ready_message_warns_one_exit_before_the_restart_limit() -> None:
-    on = BundleStage.of()
-    on.run()
+    stage = BundleStage.of()
+    stage.run()
     restarts = Restarts(last_hour=5, ceiling=6)
-    on.job("ch.primary.web", "backoff", (False, "CrashLooping"), restarts=restarts, owes_restart=True).run()
-    assert on.said() == ("False", "CrashLooping", "0 of 1 job runs; one more exit breaks it")
+    stage.job("ch.primary.web", "backoff", (False, "CrashLooping"), restarts=restarts, owes_restart=True).run()
+    assert stage.said() == ("False", "CrashLooping", "0 of 1 job runs; one more exit breaks it")
 
 
 @pytest.mark.parametrize(
@@ -96,54 +96,54 @@ def test_the_ready_message_warns_one_exit_before_the_restart_limit() -> None:
     ],
 )
 def test_available_requires_one_complete_replica(primary: Any, backup: Any, said: tuple[str, str] | None) -> None:
-    on = BundleStage.of(resiliencePolicy={})
-    on.run()
-    on.job("ch.primary.web", *primary).job("ch.backup.web", *backup).run()
-    available = on.said("Available")
+    stage = BundleStage.of(resiliencePolicy={})
+    stage.run()
+    stage.job("ch.primary.web", *primary).job("ch.backup.web", *backup).run()
+    available = stage.said("Available")
     assert (None if available is None else available[:2]) == said
 
 
 def test_a_non_essential_job_does_not_affect_availability() -> None:
-    on = BundleStage.of(a_job_entry("a"), a_job_entry("b", requirements={"essential": False}))
-    on.run()
-    on.job("ch.primary.a").job("ch.primary.b", "backoff", (False, "Recovering")).run()
-    assert on.said("Available") == ("True", "PrimaryRunning", "the primary copy runs")
+    stage = BundleStage.of(a_job_entry("a"), a_job_entry("b", requirements={"essential": False}))
+    stage.run()
+    stage.job("ch.primary.a").job("ch.primary.b", "backoff", (False, "Recovering")).run()
+    assert stage.said("Available") == ("True", "PrimaryRunning", "the primary copy runs")
 
 
 @pytest.mark.req("F139", "F142", "F143", "F379")
 def test_an_essential_job_over_its_restart_limit_breaks_the_bundle_and_stops_placement() -> None:
-    on = BundleStage.of(resiliencePolicy={}).up()
-    on.given_up("ch.primary.web", CEILING)
-    decision = on.run()
+    stage = BundleStage.of(resiliencePolicy={}).up()
+    stage.given_up("ch.primary.web", CEILING)
+    decision = stage.run()
     assert [(e.type, e.severity, e.message) for e in decision.events] == [
         ("BundleBroken", "Warning", f"ch/primary/web: {CEILING}")
     ]
-    broken = on.bundle.status.broken
+    broken = stage.bundle.status.broken
     assert broken is not None
-    assert (on.bundle.status.state, broken.job, broken.since) == ("broken", "ch/primary/web", NOW)
-    assert {name: job.spec.placing_stopped for name, job in on.jobs.items()} == {
+    assert (stage.bundle.status.state, broken.job, broken.since) == ("broken", "ch/primary/web", NOW)
+    assert {name: job.spec.placing_stopped for name, job in stage.jobs.items()} == {
         "ch.primary.web": True,
         "ch.backup.web": True,
     }
     message = CEILING.partition(": ")[2]
-    assert on.said() == ("False", "Broken", f"is broken by ch/primary/web: {message}")
+    assert stage.said() == ("False", "Broken", f"is broken by ch/primary/web: {message}")
     advice = "Fix the cause, then re-apply the bundle or run `rmctl restart bundle/ch`"
-    assert on.said("Stalled") == ("True", "RestartCeiling", f"ch/primary/web: {message}. {advice}")
-    assert on.said("Available") == ("True", "BackupRunning", "the backup copy runs")
+    assert stage.said("Stalled") == ("True", "RestartCeiling", f"ch/primary/web: {message}. {advice}")
+    assert stage.said("Available") == ("True", "BackupRunning", "the backup copy runs")
 
 
 def test_a_bundle_stays_broken_regardless_of_reconcile_order() -> None:
     """The jobs observe the change one at a time, and the broken state must not flap in the meantime."""
-    on = BundleStage.of(resiliencePolicy={}).up()
-    on.given_up("ch.primary.web", CEILING)
-    on.run()
-    assert (on.run().children, on.bundle.status.state) == ((), "broken")
-    on.seen()
-    on.now += 5
-    decision = on.run()
+    stage = BundleStage.of(resiliencePolicy={}).up()
+    stage.given_up("ch.primary.web", CEILING)
+    stage.run()
+    assert (stage.run().children, stage.bundle.status.state) == ((), "broken")
+    stage.seen()
+    stage.now += 5
+    decision = stage.run()
     assert (decision.children, decision.events) == ((), ())
-    assert on.bundle.status.broken is not None
-    assert on.bundle.status.broken.since == NOW
+    assert stage.bundle.status.broken is not None
+    assert stage.bundle.status.broken.since == NOW
 
 
 @pytest.mark.req("F140", "F141", "F379")
@@ -152,131 +152,131 @@ def test_a_bundle_stays_broken_regardless_of_reconcile_order() -> None:
     [("Dropped: exit 1; onRuntimeFailure is drop", "JobDropped"), ("InvalidSpec: no such user", "InvalidSpec")],
 )
 def test_other_terminal_failures_of_an_essential_job_break_the_bundle(terminal: str, reason: str) -> None:
-    on = BundleStage.of().up().given_up("ch.primary.web", terminal)
-    assert [event.type for event in on.run().events] == ["BundleBroken"]
-    assert on.bundle.status.state == "broken"
-    stalled = on.said("Stalled")
+    stage = BundleStage.of().up().given_up("ch.primary.web", terminal)
+    assert [event.type for event in stage.run().events] == ["BundleBroken"]
+    assert stage.bundle.status.state == "broken"
+    stalled = stage.said("Stalled")
     assert stalled is not None
     assert stalled[1] == reason
 
 
 def test_a_missing_program_stalls_the_bundle_without_breaking_it() -> None:
-    on = BundleStage.of().up()
+    stage = BundleStage.of().up()
     stalled = (condition("Ready", False, "NoProgram", "m"), condition("Stalled", True, "NoProgram", "no tool"))
-    on.job("ch.primary.web", "pending", conditions=stalled)
-    on.run()
-    assert (on.bundle.status.state, on.bundle.status.broken) == ("live", None)
-    assert on.said("Stalled") == ("True", "NoProgram", "ch/primary/web: no tool")
+    stage.job("ch.primary.web", "pending", conditions=stalled)
+    stage.run()
+    assert (stage.bundle.status.state, stage.bundle.status.broken) == ("live", None)
+    assert stage.said("Stalled") == ("True", "NoProgram", "ch/primary/web: no tool")
 
 
 def test_a_restart_clears_a_missing_program_stall_until_the_job_reports_again() -> None:
-    on = BundleStage.of().up()
-    on.job("ch.primary.web", "pending", conditions=(condition("Stalled", True, "NoProgram", "no tool"),))
-    on.run()
-    on.change(restartedAt="2026-01-02T03:04:05Z").run()
-    assert on.said("Stalled") is None
-    on.seen().run()
-    assert on.said("Stalled") == ("True", "NoProgram", "ch/primary/web: no tool")
+    stage = BundleStage.of().up()
+    stage.job("ch.primary.web", "pending", conditions=(condition("Stalled", True, "NoProgram", "no tool"),))
+    stage.run()
+    stage.change(restartedAt="2026-01-02T03:04:05Z").run()
+    assert stage.said("Stalled") is None
+    stage.seen().run()
+    assert stage.said("Stalled") == ("True", "NoProgram", "ch/primary/web: no tool")
 
 
 @pytest.mark.req("F144", "FA12")
 def test_a_failed_non_essential_job_does_not_break_the_bundle() -> None:
-    on = BundleStage.of(a_job_entry("a"), a_job_entry("b", requirements={"essential": False})).up()
-    on.given_up("ch.primary.b", CEILING)
-    decision = on.run()
-    assert (on.bundle.status.state, decision.children) == ("live", ())
-    assert on.said() == ("False", "JobDropped", "1 of 2 jobs run, 1 dropped; given up: ch/primary/b")
-    stalled = on.said("Stalled")
+    stage = BundleStage.of(a_job_entry("a"), a_job_entry("b", requirements={"essential": False})).up()
+    stage.given_up("ch.primary.b", CEILING)
+    decision = stage.run()
+    assert (stage.bundle.status.state, decision.children) == ("live", ())
+    assert stage.said() == ("False", "JobDropped", "1 of 2 jobs run, 1 dropped; given up: ch/primary/b")
+    stalled = stage.said("Stalled")
     assert stalled is not None
     assert stalled[:2] == ("True", "JobDropped")
 
 
 @pytest.mark.req("F56", "F77", "F78")
 def test_a_spec_change_clears_the_broken_state_and_every_jobs_restart_history() -> None:
-    on = BundleStage.of(a_job_entry("a"), a_job_entry("b")).up()
-    on.given_up("ch.primary.a", CEILING)
-    on.run()
-    on.seen().change(priority=1)
-    decision = on.run()
-    assert (on.bundle.status.state, on.bundle.status.broken) == ("live", None)
-    assert on.written(decision) == ["ch.primary.a", "ch.primary.b"]
-    for job in on.jobs.values():
+    stage = BundleStage.of(a_job_entry("a"), a_job_entry("b")).up()
+    stage.given_up("ch.primary.a", CEILING)
+    stage.run()
+    stage.seen().change(priority=1)
+    decision = stage.run()
+    assert (stage.bundle.status.state, stage.bundle.status.broken) == ("live", None)
+    assert stage.written(decision) == ["ch.primary.a", "ch.primary.b"]
+    for job in stage.jobs.values():
         assert (job.spec.placing_stopped, job.spec.history_generation) == (False, 2)
 
 
 def test_jobs_removed_from_the_spec_are_deleted() -> None:
-    on = BundleStage.of(a_job_entry("a"), a_job_entry("b")).up()
-    on.change(a_job_entry("a"))
-    decision = on.run()
+    stage = BundleStage.of(a_job_entry("a"), a_job_entry("b")).up()
+    stage.change(a_job_entry("a"))
+    decision = stage.run()
     assert Delete(Ref("job", "ch.primary.b", "default")) in decision.children
-    assert on.bundle.status.jobs.total == 1
-    assert on.run().children == ()
+    assert stage.bundle.status.jobs.total == 1
+    assert stage.run().children == ()
 
 
 @pytest.mark.req("F76")
 def test_adding_a_resilience_policy_creates_the_backup_and_removing_it_deletes_it() -> None:
-    on = BundleStage.of().up()
-    on.change(resiliencePolicy={}).run()
-    assert sorted(on.jobs) == ["ch.backup.web", "ch.primary.web"]
-    assert on.bundle.status.replica_count == 2
-    document = {key: value for key, value in on.bundle.document.items() if key != "resiliencePolicy"}
+    stage = BundleStage.of().up()
+    stage.change(resiliencePolicy={}).run()
+    assert sorted(stage.jobs) == ["ch.backup.web", "ch.primary.web"]
+    assert stage.bundle.status.replica_count == 2
+    document = {key: value for key, value in stage.bundle.document.items() if key != "resiliencePolicy"}
     spec = BundleSpec.model_validate(document)
-    on.bundle = replace(on.bundle, document=document, spec=spec, generation=3)
-    assert Delete(Ref("job", "ch.backup.web", "default")) in on.run().children
+    stage.bundle = replace(stage.bundle, document=document, spec=spec, generation=3)
+    assert Delete(Ref("job", "ch.backup.web", "default")) in stage.run().children
 
 
 @pytest.mark.req("F61")
 def test_starting_a_job_in_one_replica_leaves_the_other_dormant() -> None:
-    on = BundleStage.of(a_job_entry(startMode="manual"), resiliencePolicy={})
-    on.run()
-    on.all("dormant", (True, "Dormant")).run()
-    job = on.jobs["ch.primary.web"]
+    stage = BundleStage.of(a_job_entry(startMode="manual"), resiliencePolicy={})
+    stage.run()
+    stage.all("dormant", (True, "Dormant")).run()
+    job = stage.jobs["ch.primary.web"]
     document = {**job.document, "active": True}
-    on.jobs["ch.primary.web"] = replace(job, document=document, spec=JobSpec.model_validate(document), generation=2)
-    assert (on.run().children, on.said()) == ((), ("False", "Starting", "0 of 2 jobs run, 2 dormant"))
-    assert [on.jobs[f"ch.{role}.web"].spec.active for role in ("primary", "backup")] == [True, False]
+    stage.jobs["ch.primary.web"] = replace(job, document=document, spec=JobSpec.model_validate(document), generation=2)
+    assert (stage.run().children, stage.said()) == ((), ("False", "Starting", "0 of 2 jobs run, 2 dormant"))
+    assert [stage.jobs[f"ch.{role}.web"].spec.active for role in ("primary", "backup")] == [True, False]
 
 
 def test_job_fields_set_by_stop_and_restart_are_preserved() -> None:
-    on = BundleStage.of().up()
-    job = on.jobs["ch.primary.web"]
+    stage = BundleStage.of().up()
+    job = stage.jobs["ch.primary.web"]
     document = {**job.document, "active": False, "restartedAt": "2026-01-01T00:00:00Z"}
-    on.jobs["ch.primary.web"] = replace(job, document=document, spec=JobSpec.model_validate(document), generation=2)
-    on.job("ch.primary.web")
-    assert on.run().children == ()
-    on.change(priority=2).run()
-    spec = on.jobs["ch.primary.web"].spec
+    stage.jobs["ch.primary.web"] = replace(job, document=document, spec=JobSpec.model_validate(document), generation=2)
+    stage.job("ch.primary.web")
+    assert stage.run().children == ()
+    stage.change(priority=2).run()
+    spec = stage.jobs["ch.primary.web"].spec
     assert (spec.active, spec.restarted_at, spec.priority) == (False, 1767225600.0, 2)
 
 
 def test_a_bundle_restart_skips_jobs_that_were_restarted_more_recently() -> None:
-    on = BundleStage.of(a_job_entry("a"), a_job_entry("b")).up()
+    stage = BundleStage.of(a_job_entry("a"), a_job_entry("b")).up()
     later = "2026-02-01T00:00:00Z"
-    job = on.jobs["ch.primary.b"]
+    job = stage.jobs["ch.primary.b"]
     document = {**job.document, "restartedAt": later}
-    on.jobs["ch.primary.b"] = replace(job, document=document, spec=JobSpec.model_validate(document))
-    on.change(restartedAt="2026-01-01T00:00:00Z").run()
-    assert [on.jobs[f"ch.primary.{n}"].document["restartedAt"] for n in "ab"] == ["2026-01-01T00:00:00Z", later]
+    stage.jobs["ch.primary.b"] = replace(job, document=document, spec=JobSpec.model_validate(document))
+    stage.change(restartedAt="2026-01-01T00:00:00Z").run()
+    assert [stage.jobs[f"ch.primary.{n}"].document["restartedAt"] for n in "ab"] == ["2026-01-01T00:00:00Z", later]
 
 
 def test_a_deleted_template_stalls_the_bundle_and_leaves_its_jobs_running() -> None:
     entry = {"jobName": "web", "requirements": a_job_entry()["requirements"]}
-    on = BundleStage.of(entry)
-    on.templates["web"] = TemplateSpec.model_validate({"command": ["serve"]})
-    on.up()
-    on.templates.clear()
-    decision = on.run()
+    stage = BundleStage.of(entry)
+    stage.templates["web"] = TemplateSpec.model_validate({"command": ["serve"]})
+    stage.up()
+    stage.templates.clear()
+    decision = stage.run()
     assert decision.children == ()
     problem = 'spec.jobs[0].command: required (no template "web" gives one)'
-    assert on.said() == ("False", "RollingOut", f"cannot be expanded into jobs: {problem}")
-    assert on.said("Stalled") == ("True", "InvalidSpec", problem)
-    assert on.said("Available") == ("True", "PrimaryRunning", "the primary copy runs")
+    assert stage.said() == ("False", "RollingOut", f"cannot be expanded into jobs: {problem}")
+    assert stage.said("Stalled") == ("True", "InvalidSpec", problem)
+    assert stage.said("Available") == ("True", "PrimaryRunning", "the primary copy runs")
 
 
 def test_a_template_change_updates_the_jobs_that_use_it() -> None:
     entry = {"jobName": "web", "requirements": a_job_entry()["requirements"]}
-    on = BundleStage.of(entry)
-    on.templates["web"] = TemplateSpec.model_validate({"command": ["serve"]})
-    on.up()
-    on.templates["web"] = TemplateSpec.model_validate({"command": ["serve", "more"]})
-    assert on.written(on.run()) == ["ch.primary.web"]
+    stage = BundleStage.of(entry)
+    stage.templates["web"] = TemplateSpec.model_validate({"command": ["serve"]})
+    stage.up()
+    stage.templates["web"] = TemplateSpec.model_validate({"command": ["serve", "more"]})
+    assert stage.written(stage.run()) == ["ch.primary.web"]

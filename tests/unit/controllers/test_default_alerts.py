@@ -22,13 +22,13 @@ def stage(**spec: Any) -> Stage:
     return Stage(a_job(**spec), now=MIDNIGHT).node("node-a")
 
 
-def alerts(on: Stage, node: Callable[[Stage], None], minutes: int = 15) -> list[tuple[str, str, str]]:
+def alerts(harness: Stage, node: Callable[[Stage], None], minutes: int = 15) -> list[tuple[str, str, str]]:
     """Return the state, condition and reason of each alert item sent while `node` acts as the agent."""
     watch, items = Watch(), []
     for _ in range(minutes * 60 // STEP_SECONDS):
-        on.after(STEP_SECONDS).settle()
-        node(on)
-        watch.now, watch.problems = on.now, list(problems_of(on.job))
+        harness.after(STEP_SECONDS).settle()
+        node(harness)
+        watch.now, watch.problems = harness.now, list(problems_of(harness.job))
         items += [item for effect in watch.run() for item in effect.request["items"]]
     return [(item["state"], item["condition"], item.get("reason", "")) for item in items]
 
@@ -37,28 +37,28 @@ def running_for(seconds: float, code: int = 0) -> Callable[[Stage], None]:
     """Return a fake agent that handles starts and stops, and whose processes exit after `seconds`."""
     started: dict[str, float] = {}
 
-    def node(on: Stage) -> None:
-        for effect in [record for record in on.effects.values() if record.state == "pending"]:
+    def node(harness: Stage) -> None:
+        for effect in [record for record in harness.effects.values() if record.state == "pending"]:
             if effect.kind == "StartJob":
-                started[begun(on).instance_id] = on.now
+                started[begun(harness).instance_id] = harness.now
             else:
-                on.answer(effect.key, "applied").told("exited", started.popitem()[0], signal=15).run()
-        if on.now >= started.get(on.instance_id, on.now + 1) + seconds:
-            del started[on.instance_id]
-            on.ended(code=code, ran=seconds)
+                harness.answer(effect.key, "applied").told("exited", started.popitem()[0], signal=15).run()
+        if harness.now >= started.get(harness.instance_id, harness.now + 1) + seconds:
+            del started[harness.instance_id]
+            harness.ended(code=code, ran=seconds)
 
     return node
 
 
 @pytest.mark.parametrize("overlap", ["skip", "replace"])
 def test_a_cron_job_whose_runs_never_finish_raises_one_alert(overlap: str) -> None:
-    on = stage(schedule=EVERY_MINUTE | {"overlap": overlap})
-    assert alerts(on, running_for(9999)) == [("problem", "RunOverdue", "NotFinished")]
+    harness = stage(schedule=EVERY_MINUTE | {"overlap": overlap})
+    assert alerts(harness, running_for(9999)) == [("problem", "RunOverdue", "NotFinished")]
 
 
 def test_an_unschedulable_cron_job_raises_one_alert() -> None:
-    on = stage(schedule=EVERY_MINUTE, requirements={"requiredCapacity": 10})
-    assert alerts(on, running_for(1)) == [("problem", "RunOverdue", "NotStarted")]
+    harness = stage(schedule=EVERY_MINUTE, requirements={"requiredCapacity": 10})
+    assert alerts(harness, running_for(1)) == [("problem", "RunOverdue", "NotStarted")]
 
 
 def test_a_cron_job_that_always_fails_raises_one_alert() -> None:
@@ -71,21 +71,21 @@ def test_a_cron_job_that_overlaps_but_succeeds_raises_no_alert() -> None:
 
 @pytest.mark.parametrize("end", ["success", "suspension"])
 def test_a_cron_job_stops_being_overdue(end: str) -> None:
-    on, node = stage(schedule=EVERY_MINUTE), running_for(9999)
-    alerts(on, node, minutes=3)
-    assert on.said("RunOverdue") == (
+    harness, node = stage(schedule=EVERY_MINUTE), running_for(9999)
+    alerts(harness, node, minutes=3)
+    assert harness.said("RunOverdue") == (
         "True",
         "NotFinished",
         "run of 2026-12-24T00:01:00Z has not finished; 2 later runs skipped",
     )
-    (on.ended(code=0) if end == "success" else on.spec(active=False)).settle()
-    assert on.said("RunOverdue") is None
+    (harness.ended(code=0) if end == "success" else harness.spec(active=False)).settle()
+    assert harness.said("RunOverdue") is None
 
 
 @pytest.mark.parametrize("uptime_seconds", [0, 12, 120])
 def test_a_crash_looping_service_raises_one_alert(uptime_seconds: float) -> None:
-    on = stage(requirements={"maxRestartsPerHour": 1000})
-    reported = alerts(on, running_for(uptime_seconds, code=1), minutes=20)
+    harness = stage(requirements={"maxRestartsPerHour": 1000})
+    reported = alerts(harness, running_for(uptime_seconds, code=1), minutes=20)
     assert reported == [("problem", "CrashLooping", "RepeatedExit")]
 
 
@@ -98,12 +98,12 @@ def test_a_crash_looping_service_raises_one_alert(uptime_seconds: float) -> None
     ],
 )
 def test_a_crash_loop_is_not_reported_separately_from_the_outage_it_causes(condition, reason, expected) -> None:
-    watch, on = Watch(), stage(requirements={"maxRestartsPerHour": 1000})
+    watch, harness = Watch(), stage(requirements={"maxRestartsPerHour": 1000})
     owner = watch.problem("site", condition, reason=reason)
-    alerts(on, running_for(0, code=1), minutes=3)
-    job = replace(on.job, owner=owner.uid, ref=Ref("job", "main", "default"))
+    alerts(harness, running_for(0, code=1), minutes=3)
+    job = replace(harness.job, owner=owner.uid, ref=Ref("job", "main", "default"))
     watch.problems += problems_of(job)
-    watch.now = on.now + 60
+    watch.now = harness.now + 60
     (sent,) = watch.run()
     assert [item["resource"] for item in sent.request["items"]] == expected
 

@@ -16,9 +16,9 @@ DROP = {"onRuntimeFailure": "drop"}
 NO_RESTARTS = {"maxRestartsPerHour": 0}
 
 
-def outcome(on: Stage) -> tuple[object, ...]:
+def outcome(harness: Stage) -> tuple[object, ...]:
     """Return the phase, the exit cause, and the failed and lost restart counts."""
-    status = on.job.status
+    status = harness.job.status
     assert status.last_exit is not None
     return status.phase, status.last_exit.cause, status.restarts.failed, status.restarts.lost
 
@@ -75,14 +75,14 @@ def test_a_service_with_drop_is_restarted_only_after_an_engine_restart(cause, ph
 
 
 def test_internal_errors_back_off_without_counting_as_failures() -> None:
-    on = stage(requirements=NO_RESTARTS).up()
-    assert [crash(on, code=None, cause="internalError") for _ in range(6)] == [5, 10, 20, 40, 60, 60]
-    assert crash(on, code=None, cause="internalError", ran=600) == 5
-    on.ended(code=None, cause="internalError", reason="internal error in rmctl's shim: KeyError")
-    status = on.job.status
-    assert (status.consecutive_failures, status.restarts.last_hour, on.condition("CrashLooping")) == (0, 0, None)
-    assert on.said()[1] == "Recovering"
-    assert on.said()[2].endswith("This does not count against its restart limit.")
+    harness = stage(requirements=NO_RESTARTS).up()
+    assert [crash(harness, code=None, cause="internalError") for _ in range(6)] == [5, 10, 20, 40, 60, 60]
+    assert crash(harness, code=None, cause="internalError", ran=600) == 5
+    harness.ended(code=None, cause="internalError", reason="internal error in rmctl's shim: KeyError")
+    status = harness.job.status
+    assert (status.consecutive_failures, status.restarts.last_hour, harness.condition("CrashLooping")) == (0, 0, None)
+    assert harness.said()[1] == "Recovering"
+    assert harness.said()[2].endswith("This does not count against its restart limit.")
 
 
 @pytest.mark.parametrize(
@@ -118,34 +118,38 @@ def test_a_status_stored_without_a_cause_gets_one(reason, cause) -> None:
 
 
 def test_an_eviction_is_recorded_with_its_stop_and_keeps_its_cause() -> None:
-    on = stage(requirements=NO_RESTARTS).up().state("node-a", silent=True)
-    on.ending = {"node-a": on.now}
-    assert [effect.key for effect in on.run().effects] == ["stop/1/1"]
-    assert outcome(on) == ("stopping", "evicted", 0, 0)
-    on.after(1).told("exited", OLD, code=0, cause="stopped").run()
-    begun(on)
-    assert outcome(on) == ("running", "evicted", 0, 0)
-    assert (on.job.status.node, on.job.status.last_exit.code, on.job.status.restarts.moved) == ("node-b", 0, 1)
+    harness = stage(requirements=NO_RESTARTS).up().state("node-a", silent=True)
+    harness.ending = {"node-a": harness.now}
+    assert [effect.key for effect in harness.run().effects] == ["stop/1/1"]
+    assert outcome(harness) == ("stopping", "evicted", 0, 0)
+    harness.after(1).told("exited", OLD, code=0, cause="stopped").run()
+    begun(harness)
+    assert outcome(harness) == ("running", "evicted", 0, 0)
+    assert (harness.job.status.node, harness.job.status.last_exit.code, harness.job.status.restarts.moved) == (
+        "node-b",
+        0,
+        1,
+    )
 
 
 @pytest.mark.parametrize(("rule", "phase"), [("replace", "starting"), ("stop", "stopping"), ("hold", "stopping")])
 def test_only_replace_leaves_a_terminating_machine_as_soon_as_it_disconnects(rule, phase) -> None:
-    on = stage(onDisconnect=rule).up().state("node-a", connected=False, terminating_since=START)
-    on.ending = {"node-a": START}
-    on.run()
-    assert outcome(on) == (phase, "evicted", 0, 0)
+    harness = stage(onDisconnect=rule).up().state("node-a", connected=False, terminating_since=START)
+    harness.ending = {"node-a": START}
+    harness.run()
+    assert outcome(harness) == (phase, "evicted", 0, 0)
 
 
 def test_a_job_whose_machine_was_terminated_before_its_reconcile_was_evicted_not_lost() -> None:
-    on = stage(requirements=NO_RESTARTS).up().state("node-a", silent=True, lost=True, given_up=True)
-    on.ending = {"node-a": on.now}
-    on.run()
-    assert outcome(on) == ("starting", "evicted", 0, 0)
+    harness = stage(requirements=NO_RESTARTS).up().state("node-a", silent=True, lost=True, given_up=True)
+    harness.ending = {"node-a": harness.now}
+    harness.run()
+    assert outcome(harness) == ("starting", "evicted", 0, 0)
 
 
 @pytest.mark.parametrize(("requirements", "phase"), [(DROP, "dropped"), (NO_RESTARTS, "starting")])
 def test_a_lost_move_follows_the_failure_policy(requirements, phase) -> None:
-    on = prepared(stage(requirements=requirements).up().migrate())
-    on.told("exited", NEW, cause="nodeLost").told("exited", OLD, code=0, cause="stopped").run()
-    assert outcome(on) == (phase, "moveLost", 0, 0)
-    assert ("start/1/3" in on.effects) == (phase == "starting")
+    harness = prepared(stage(requirements=requirements).up().migrate())
+    harness.told("exited", NEW, cause="nodeLost").told("exited", OLD, code=0, cause="stopped").run()
+    assert outcome(harness) == (phase, "moveLost", 0, 0)
+    assert ("start/1/3" in harness.effects) == (phase == "starting")
