@@ -1,4 +1,4 @@
-"""The files of a job: those of its template and of its entry, with digests in place of their texts."""
+"""Expansion of a job's files: template and entry files are merged, and digests replace their contents."""
 
 from __future__ import annotations
 
@@ -51,20 +51,20 @@ def test_an_entry_overrides_the_files_of_its_template_by_name() -> None:
     ]
 
 
-def test_files_of_template_and_entry_must_go_together() -> None:
-    words = 'spec.jobs[0].files: "a" cannot be a file: "a/b" is inside of it'
-    assert problem({"files": {"a": ""}}, files={"a/b": ""}) == words
+def test_template_and_entry_files_must_not_conflict() -> None:
+    message = 'spec.jobs[0].files: "a" cannot be a file: "a/b" is inside of it'
+    assert problem({"files": {"a": ""}}, files={"a/b": ""}) == message
 
 
 def test_an_absolute_path_needs_an_image() -> None:
-    words = '"/etc/a" must be relative to the job directory; an absolute path goes with an image'
-    assert problem(files={"/etc/a": ""}) == f"spec.jobs[0].files: {words}"
+    message = '"/etc/a" must be relative to the job directory; an absolute path goes with an image'
+    assert problem(files={"/etc/a": ""}) == f"spec.jobs[0].files: {message}"
     assert list(spec(files={"/etc/a": ""}, image="nginx:1").files) == ["/etc/a"]
 
 
 def test_a_file_cannot_replace_a_volume() -> None:
-    words = 'spec.jobs[0].files: "/data" is a volume of the container already'
-    assert problem(files={"/data": ""}, image="nginx:1", container={"volumes": {"/data": "data"}}) == words
+    message = 'spec.jobs[0].files: "/data" is a volume of the container already'
+    assert problem(files={"/data": ""}, image="nginx:1", container={"volumes": {"/data": "data"}}) == message
 
 
 @pytest.mark.parametrize(
@@ -86,14 +86,14 @@ def test_a_changed_file_restarts_unless_a_signal_reloads_it(
     assert (run_fingerprint(spec(**before)) != run_fingerprint(spec(**after))) == restarts
 
 
-def test_a_container_gets_another_mount_only_by_a_restart() -> None:
+def test_adding_a_mount_restarts_the_container() -> None:
     image = {"image": "nginx:1", "reloadSignal": "HUP"}
-    one, changed, two = (spec(files=files, **image) for files in ({"/a": "1"}, {"/a": "2"}, {"/a": "1", "/b": "1"}))
-    assert run_fingerprint(one) == run_fingerprint(changed)
-    assert run_fingerprint(one) != run_fingerprint(two)
+    single, changed, two = (spec(files=files, **image) for files in ({"/a": "1"}, {"/a": "2"}, {"/a": "1", "/b": "1"}))
+    assert run_fingerprint(single) == run_fingerprint(changed)
+    assert run_fingerprint(single) != run_fingerprint(two)
 
 
-def test_the_template_that_gives_a_file_is_not_part_of_the_run() -> None:
+def test_moving_a_file_to_a_template_keeps_the_run_fingerprint() -> None:
     shared = expanded({"files": {"a": "1"}}).spec
     own = expanded({}, files={"a": "1"}).spec
     assert run_fingerprint(shared) == run_fingerprint(own)

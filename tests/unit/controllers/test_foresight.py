@@ -1,4 +1,4 @@
-"""A reservation's preview: candidates, reasons, gangs, whole nodes, and whom it would displace."""
+"""Reservation previews: candidates, failure reasons, gangs, whole nodes and preemption victims."""
 
 from __future__ import annotations
 
@@ -36,95 +36,108 @@ def store(tmp_path: Path) -> Iterator[Store]:
 
 def node(store: Store, name: str, count: int = 8, **labels: str) -> None:
     ids = [f"{name}-{at}" for at in range(count)]
-    cards = tuple(Device(one, "gpu", links={other: "NV" for other in ids if other != one}) for one in ids)
+    devices = tuple(
+        Device(device_id, "gpu", links={other: "NV" for other in ids if other != device_id}) for device_id in ids
+    )
     store.write(lambda tx: resources.create(tx, Ref("node", name), {"pool": "local"}, labels={**LABELS, **labels}))
     store.write(lambda tx: ledger.set_room(tx, name, "local", {"vcpu": (4000, 4000)}))
-    store.write(lambda tx: device_bookings.set_devices(tx, name, cards))
+    store.write(lambda tx: device_bookings.set_devices(tx, name, devices))
 
 
 def preview(store: Store, **spec: Any) -> dict[str, Any]:
-    """Everything that it writes would be seen by the next one."""
-    asked = {"pool": "local", "devices": [{"class": "gpu", "count": 8, "topology": "nvlink-all"}], **spec}
+    """Preview a reservation. Later previews in the same test see whatever this one stores."""
+    document = {"pool": "local", "devices": [{"class": "gpu", "count": 8, "topology": "nvlink-all"}], **spec}
     fleet = Fleet(store)
     fleet.hydrate()
     ref = Ref("reservation", "asked", "default")
 
-    def look(tx) -> dict[str, Any]:
-        found = resources.find(tx, ref) or resources.create(tx, ref, asked)
-        assert isinstance(found, Reservation)
-        return preview_reservation(tx, resources.replace(tx, found, document=asked), fleet, fleet.scratch())
+    def run_preview(tx) -> dict[str, Any]:
+        reservation = resources.find(tx, ref) or resources.create(tx, ref, document)
+        assert isinstance(reservation, Reservation)
+        return preview_reservation(tx, resources.replace(tx, reservation, document=document), fleet, fleet.scratch())
 
     before = fleet.view.revision
-    answer = store.write(look)
+    result = store.write(run_preview)
     assert fleet.view.revision == before
-    return answer
+    return result
 
 
 @pytest.mark.req("P139")
-def test_a_node_of_eight_linked_cards_scores_two_and_a_quarter(store: Store) -> None:
+def test_node_with_eight_linked_gpus_scores_two_and_a_quarter(store: Store) -> None:
     node(store, "a")
-    atoms = [f"a-{at}" for at in range(8)]
-    assert preview(store) == {"fits": True, "candidates": [{"node": "a", "atoms": atoms, "score": 2.25}]}
+    device_ids = [f"a-{at}" for at in range(8)]
+    assert preview(store) == {"fits": True, "candidates": [{"node": "a", "atoms": device_ids, "score": 2.25}]}
 
 
 @pytest.mark.req("P140")
-def test_at_most_ten_candidates_the_best_first(store: Store) -> None:
+def test_preview_lists_at_most_ten_candidates_best_first(store: Store) -> None:
     for number in range(12):
         node(store, f"n{number:02}", 12 - number)
-    found = preview(store, devices=[{"class": "gpu", "count": 1}])["candidates"]
-    assert [one["node"] for one in found] == [f"n{number:02}" for number in range(11, 1, -1)]
+    candidates = preview(store, devices=[{"class": "gpu", "count": 1}])["candidates"]
+    assert [candidate["node"] for candidate in candidates] == [f"n{number:02}" for number in range(11, 1, -1)]
 
 
 @pytest.mark.req("P141")
-def test_a_gang_shows_the_members_of_the_best_one(store: Store) -> None:
+def test_gang_preview_lists_the_members_of_the_best_placement(store: Store) -> None:
     for name, domain in (("a", "x"), ("b", "y"), ("c", "y")):
         node(store, name, **{"fabric.domain": domain})
-    found = preview(store, gang={"size": 2})["candidates"]
-    assert [(one["node"], len(one["atoms"])) for one in found] == [("b", 8), ("c", 8)]
+    candidates = preview(store, gang={"size": 2})["candidates"]
+    assert [(candidate["node"], len(candidate["atoms"])) for candidate in candidates] == [("b", 8), ("c", 8)]
     reason = preview(store, gang={"size": 4})
-    told = "3 of 4 members have a place; for the next: no node fits: 3 nodes have 0 gpu free, 8 needed"
-    assert reason == {"fits": False, "candidates": [], "reason": told}
+    message = "3 of 4 members have a place; for the next: no node fits: 3 nodes have 0 gpu free, 8 needed"
+    assert reason == {"fits": False, "candidates": [], "reason": message}
 
 
 @pytest.mark.req("P142")
-def test_a_node_binding_shows_the_nodes_that_it_could_take(store: Store) -> None:
+def test_node_binding_preview_lists_the_eligible_nodes(store: Store) -> None:
     node(store, "a", 2)
     node(store, "b", 2)
     store.write(lambda tx: ledger.block(tx, "b", "cordoned"))
-    found = preview(store, devices=[], binding="node")["candidates"]
-    assert [(one["node"], one["atoms"]) for one in found] == [("a", ["a-0", "a-1"]), ("b", ["b-0", "b-1"])]
+    candidates = preview(store, devices=[], binding="node")["candidates"]
+    assert [(candidate["node"], candidate["atoms"]) for candidate in candidates] == [
+        ("a", ["a-0", "a-1"]),
+        ("b", ["b-0", "b-1"]),
+    ]
 
 
 @pytest.mark.req("P143")
-def test_whom_it_would_displace_is_told_for_a_regular_one_only(store: Store) -> None:
+def test_preemption_victims_are_reported_only_for_a_non_preemptible_reservation(store: Store) -> None:
     node(store, "a")
     cheap = Ref("reservation", "cheap", "default")
 
     def book(tx) -> None:
-        made = resources.create(
+        reservation = resources.create(
             tx, cheap, {"pool": "local", "devices": [{"class": "gpu", "count": 1}], "preemptible": True}
         )
-        held = Allocation(
-            f"{made.uid}.1.0", made.uid, cheap, "0", "local", "a", 0, devices=(Booking("a-3"),), starts_at=1.0
+        allocation = Allocation(
+            f"{reservation.uid}.1.0",
+            reservation.uid,
+            cheap,
+            "0",
+            "local",
+            "a",
+            0,
+            devices=(Booking("a-3"),),
+            starts_at=1.0,
         )
-        ledger.reserve(tx, held)
+        ledger.reserve(tx, allocation)
 
     store.write(book)
-    told = preview(store, preempts=True)
-    assert told["preemptible"] == {"reservations": ["cheap"], "startsAt": rfc3339(1000.0)}
-    assert (told["fits"], told["candidates"]) == (False, [])
+    result = preview(store, preempts=True)
+    assert result["preemptible"] == {"reservations": ["cheap"], "startsAt": rfc3339(1000.0)}
+    assert (result["fits"], result["candidates"]) == (False, [])
     assert "preemptible" not in preview(store, preemptible=True)
     assert "preemptible" not in preview(store, devices=[{"class": "gpu", "count": 9}])
 
 
 @pytest.mark.parametrize("window", [{"end": 1.0}, {"start": 1.0, "durationSeconds": 5}])
-def test_one_whose_time_is_over_fits_nowhere(store: Store, window: dict[str, Any]) -> None:
+def test_reservation_whose_window_has_passed_does_not_fit(store: Store, window: dict[str, Any]) -> None:
     node(store, "a")
-    asked = {name: rfc3339(value) if name != "durationSeconds" else value for name, value in window.items()}
-    assert preview(store, **asked)["reason"] == "has ended: no place was found for it in time"
+    fields = {name: rfc3339(value) if name != "durationSeconds" else value for name, value in window.items()}
+    assert preview(store, **fields)["reason"] == "has ended: no place was found for it in time"
 
 
-def test_one_that_is_booked_sees_its_own_place_first(store: Store) -> None:
+def test_booked_reservation_previews_its_current_node(store: Store) -> None:
     for name in ("a", "b"):
         node(store, name)
     own = Allocation(
@@ -133,20 +146,20 @@ def test_one_that_is_booked_sees_its_own_place_first(store: Store) -> None:
     )  # fmt: skip
     fleet = Fleet(store)
 
-    def look(tx) -> Any:
+    def book(tx) -> Any:
         spec = {"pool": "local", "devices": [{"class": "gpu", "count": 4}]}
-        found = resources.create(tx, Ref("reservation", "asked", "default"), spec)
-        ledger.reserve(tx, replace(own, id=f"{found.uid}.1.0", uid=found.uid))
-        return found
+        reservation = resources.create(tx, Ref("reservation", "asked", "default"), spec)
+        ledger.reserve(tx, replace(own, id=f"{reservation.uid}.1.0", uid=reservation.uid))
+        return reservation
 
-    made = store.write(look)
+    booked = store.write(book)
     fleet.hydrate()
     with store.read() as tx:
-        found = preview_reservation(tx, made, fleet, fleet.scratch())["candidates"]
-    assert [(one["node"], len(one["atoms"])) for one in found] == [("b", 4)]
+        candidates = preview_reservation(tx, booked, fleet, fleet.scratch())["candidates"]
+    assert [(candidate["node"], len(candidate["atoms"])) for candidate in candidates] == [("b", 4)]
 
 
-def test_what_one_takes_is_gone_for_the_next(store: Store) -> None:
+def test_previews_in_one_batch_share_capacity(store: Store) -> None:
     node(store, "a", 4)
     fleet = Fleet(store)
     fleet.hydrate()
@@ -154,7 +167,7 @@ def test_what_one_takes_is_gone_for_the_next(store: Store) -> None:
 
     def look(tx) -> list[bool]:
         scratch = fleet.scratch()
-        made = [resources.create(tx, Ref("reservation", name, "default"), spec) for name in ("one", "two")]
-        return [preview_reservation(tx, one, fleet, scratch)["fits"] for one in made]
+        reservations = [resources.create(tx, Ref("reservation", name, "default"), spec) for name in ("one", "two")]
+        return [preview_reservation(tx, reservation, fleet, scratch)["fits"] for reservation in reservations]
 
     assert store.write(look) == [True, False]

@@ -1,4 +1,4 @@
-"""Git worktrees with a real git: what is seen, made and removed, and what nobody is asked or told."""
+"""Observing, creating and removing worktrees with a real git, without running hooks or leaking credentials."""
 
 from __future__ import annotations
 
@@ -41,17 +41,17 @@ def path(site: Site) -> str:
 
 @pytest.fixture
 def wrapped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A git that writes down what it is called with; it refuses to remove while there is a file `refuse` beside."""
+    """A git wrapper that logs its arguments, and fails `worktree remove` while a file named `refuse` is next to it."""
     folder = tmp_path / "bin"
     folder.mkdir()
-    words = {"log": folder / "log", "refuse": folder / "refuse", "path": os.environ["PATH"]}
-    (folder / "git").write_text(WRAPPER.format(**words))
+    values = {"log": folder / "log", "refuse": folder / "refuse", "path": os.environ["PATH"]}
+    (folder / "git").write_text(WRAPPER.format(**values))
     (folder / "git").chmod(stat.S_IRWXU)
     monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
     return folder
 
 
-def test_it_is_there_when_it_stands_at_the_commit_whole_and_unchanged(site: Site, path: str) -> None:
+def test_worktree_is_applied_only_if_it_is_a_clean_checkout_of_the_commit(site: Site, path: str) -> None:
     clone, first, second = str(site.clone), site.push(12, "first"), site.push(12, "second")
     assert observe(clone, path, first) == Absent()
     assert make(clone, path, first, ref=REF) == Applied(path)
@@ -65,7 +65,7 @@ def test_it_is_there_when_it_stands_at_the_commit_whole_and_unchanged(site: Site
 
 
 @pytest.mark.parametrize("other", ["a clone", "a folder in a clone", "a folder"])
-def test_what_lies_there_and_is_none_of_the_clones_is_none(site: Site, path: str, other: str) -> None:
+def test_directory_that_is_not_a_worktree_of_the_clone_is_replaced(site: Site, path: str, other: str) -> None:
     head = site.push(12, "first")
     make(str(site.clone), path, head, ref=REF)
     remove(str(site.clone), path)
@@ -84,20 +84,20 @@ def test_what_lies_there_and_is_none_of_the_clones_is_none(site: Site, path: str
     assert site.worktrees == [Path(path)]
 
 
-def test_a_commit_that_is_there_is_not_fetched_and_one_that_nobody_has_is_said(site: Site, path: str) -> None:
+def test_local_commit_is_not_fetched_and_unknown_commit_is_rejected(site: Site, path: str) -> None:
     head, clone = site.push(12, "first"), str(site.clone)
     assert make(clone, path, head, ref=REF) == Applied(path)
     site.origin.rename(site.origin.with_name("away.git"))
     assert make(clone, path, head, ref=REF) == Applied(path)
     site.origin.with_name("away.git").rename(site.origin)
-    told = make(clone, path, "0" * 40, ref=REF)
-    assert told == Rejected(f"origin has no commit {'0' * 40} behind {REF}", "NoCommit")
+    result = make(clone, path, "0" * 40, ref=REF)
+    assert result == Rejected(f"origin has no commit {'0' * 40} behind {REF}", "NoCommit")
 
 
-def test_the_clone_itself_stays_as_it_is(site: Site, path: str) -> None:
-    """Its configuration, its branches, what is checked out, and what was fetched last."""
+def test_clone_is_not_modified(site: Site, path: str) -> None:
+    """Covers its configuration, refs, working tree and FETCH_HEAD."""
 
-    def shown() -> list[str]:
+    def snapshot() -> list[str]:
         return [
             (site.clone / ".git" / "config").read_text(),
             git(site.clone, "for-each-ref"),
@@ -105,13 +105,13 @@ def test_the_clone_itself_stays_as_it_is(site: Site, path: str) -> None:
             str((site.clone / ".git" / "FETCH_HEAD").exists()),
         ]
 
-    before = shown()
+    before = snapshot()
     assert make(str(site.clone), path, site.push(12, "first"), ref=REF) == Applied(path)
-    assert shown() == before
+    assert snapshot() == before
 
 
 @pytest.mark.parametrize("left", ["all", "no folder", "no link", "a link elsewhere", "locked", "nothing"])
-def test_whatever_is_left_of_it_is_removed(site: Site, path: str, tmp_path: Path, left: str) -> None:
+def test_removal_cleans_up_a_worktree_in_any_state(site: Site, path: str, tmp_path: Path, left: str) -> None:
     clone = str(site.clone)
     make(clone, path, site.push(12, "first"), ref=REF)
     elsewhere = tmp_path / "elsewhere"
@@ -133,7 +133,7 @@ def test_whatever_is_left_of_it_is_removed(site: Site, path: str, tmp_path: Path
     assert elsewhere.exists() == ("where" in left or left == "no folder")
 
 
-def test_what_git_will_not_remove_is_told(site: Site, path: str, wrapped: Path) -> None:
+def test_failed_removal_reports_the_git_error(site: Site, path: str, wrapped: Path) -> None:
     clone = str(site.clone)
     make(clone, path, site.push(12, "first"), ref=REF)
     (wrapped / "refuse").touch()
@@ -151,7 +151,7 @@ def test_hooks_of_the_clone_are_not_run(site: Site, path: str, tmp_path: Path) -
     assert not (tmp_path / "ran").exists()
 
 
-def test_variables_that_lead_git_elsewhere_do_not(
+def test_git_environment_variables_are_ignored(
     site: Site, path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     head = site.push(12, "first")
@@ -161,26 +161,26 @@ def test_variables_that_lead_git_elsewhere_do_not(
 
 
 @pytest.mark.req("T57")
-def test_a_token_is_in_no_argument_and_in_no_file(site: Site, path: str, wrapped: Path) -> None:
+def test_token_appears_in_no_argument_or_config_file(site: Site, path: str, wrapped: Path) -> None:
     login = Login("https://forge.example", "sentinel-credential")
     assert make(str(site.clone), path, site.push(12, "first"), ref=REF, login=login) == Applied(path)
     assert "worktree\nadd\n" in (wrapped / "log").read_text()
-    told = [(wrapped / "log").read_text(), (site.clone / ".git" / "config").read_text()]
-    encoded = "eC1hY2Nlc3MtdG9rZW46"  # how what git sends begins
-    assert not any(word in text for text in told for word in ("sentinel", encoded, "extraHeader"))
+    texts = [(wrapped / "log").read_text(), (site.clone / ".git" / "config").read_text()]
+    encoded = "eC1hY2Nlc3MtdG9rZW46"  # the base64 prefix of the credentials
+    assert not any(word in text for text in texts for word in ("sentinel", encoded, "extraHeader"))
 
 
-def test_what_git_says_at_length_is_cut_and_names_no_user(site: Site, path: str) -> None:
-    """The remote is a port of this test on which nothing listens."""
+def test_long_git_error_is_truncated_and_omits_credentials(site: Site, path: str) -> None:
+    """The remote is a port that this test binds but does not listen on."""
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         remote = f"http://ada:sentinel@127.0.0.1:{bound.getsockname()[1]}/{'x' * 5000}"
         git(site.clone, "remote", "set-url", "origin", remote)
-        told = make(str(site.clone), path, site.push(12, "first"), ref=REF)
-    assert isinstance(told, Rejected)
-    assert (told.code, "sentinel" in told.error, len(told.error) < 800) == ("CannotFetch", False, True)
+        result = make(str(site.clone), path, site.push(12, "first"), ref=REF)
+    assert isinstance(result, Rejected)
+    assert (result.code, "sentinel" in result.error, len(result.error) < 800) == ("CannotFetch", False, True)
 
 
-def test_a_machine_without_git_says_so(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_git_is_reported(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path / "nothing"))
     assert clone_problem(str(site.clone)) == "git cannot be started: No such file or directory"

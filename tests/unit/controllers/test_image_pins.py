@@ -1,4 +1,4 @@
-"""An image digest belongs to a version: the owners' controllers, the history and undo over a real store."""
+"""Image digests are pinned per version: owner controllers, history and undo, against a real store."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def service(spec: dict[str, Any] | None = None, **job: Any) -> dict[str, Any]:
 
 
 class Site:
-    """Reconciles one owner after every step. The tests play its jobs."""
+    """Reconciles one owner after every step. The tests simulate its jobs."""
 
     def __init__(self, store: Store, clock: Clocked) -> None:
         self.store, self.clock, self.owner = store, clock, BUNDLE
@@ -96,8 +96,8 @@ class Site:
     def _step(self, write: Any) -> Site:
         self.clock.time += 1
         self.store.write(write)
-        controller = next(each for each in CONTROLLERS if each.kind == self.owner.kind)
-        for _ in range(2):  # the second reconcile sees the jobs that the first has written
+        controller = next(candidate for candidate in CONTROLLERS if candidate.kind == self.owner.kind)
+        for _ in range(2):  # the second reconcile sees the jobs that the first one wrote
             with self.store.read() as tx:
                 owner = resources.find(tx, self.owner)
                 if owner is None:
@@ -132,7 +132,7 @@ def test_a_new_version_resolves_the_tag_and_its_undo_does_not(site: Site) -> Non
     assert (site.requested(), site.history()) == ({"web": V1}, [[V1], [V2], [V1]])
 
 
-def test_an_undo_takes_the_digest_of_the_generation_that_it_names(site: Site) -> None:
+def test_undo_restores_the_digest_of_the_target_generation(site: Site) -> None:
     site.apply(BUNDLE, bundle()).ready("web", V1)
     site.apply(BUNDLE, bundle(spec={"restartedAt": LATER})).ready("web", V2)
     site.apply(BUNDLE, bundle(spec={"restartedAt": LATER}, env={"A": "1"})).ready("web", "sha256:3")
@@ -168,10 +168,10 @@ def test_restarting_a_sole_job_resolves_the_tag_again_even_after_an_undo(site: S
     assert site.ready("web", V2).apply(BUNDLE, bundle(2)).requested() == {"web": V2, "web-2": V2}
 
 
-def test_a_job_that_the_rollout_holds_keeps_the_digest_of_its_version(site: Site) -> None:
-    in_turn = {"update": {"canary": 1}}
-    site.apply(BUNDLE, bundle(2, in_turn)).ready("web", V1).ready("web-2", V1).ready("web", V1)
-    site.apply(BUNDLE, bundle(2, in_turn, env={"A": "1"})).ready("web", V2)
+def test_job_held_back_by_a_rollout_keeps_the_digest_of_its_version(site: Site) -> None:
+    canary = {"update": {"canary": 1}}
+    site.apply(BUNDLE, bundle(2, canary)).ready("web", V1).ready("web-2", V1).ready("web", V1)
+    site.apply(BUNDLE, bundle(2, canary, env={"A": "1"})).ready("web", V2)
     assert site.requested() == {"web": V2, "web-2": V1}
 
 

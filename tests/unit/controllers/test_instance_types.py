@@ -1,4 +1,4 @@
-"""Which instance types a tier launches from its catalog, in which order, and how it explains a refusal."""
+"""Instance type selection from a tier's catalog: filtering, ordering, and the explanation when no type fits."""
 
 from __future__ import annotations
 
@@ -25,8 +25,10 @@ CHEAP_GPU = 0.01
 
 
 def offered(name: str, vcpus: int, price: float | None, gpus: int = 0, **fields: Any) -> Offering:
-    cards = [GpuShape(model="T4", count=gpus)] if gpus else []
-    plain = offering_of(name, vcpus=vcpus, memory_mib=vcpus * 4096, gpus=cards, architecture="x86_64", flexible=False)
+    gpu_shapes = [GpuShape(model="T4", count=gpus)] if gpus else []
+    plain = offering_of(
+        name, vcpus=vcpus, memory_mib=vcpus * 4096, gpus=gpu_shapes, architecture="x86_64", flexible=False
+    )
     return plain.model_copy(update={"shape": plain.shape.model_copy(update={"price_per_hour": price}), **fields})
 
 
@@ -56,14 +58,14 @@ def names(tier: Tier) -> list[str]:
 
 
 def launched(tier: Tier, *sold_out: SoldOut, budget: float | None = None, **requirements: Any) -> str:
-    """The instance type that a job gets, or why it gets none."""
+    """The instance type launched for a job, or the reason why none is."""
     pool = PoolSpec.model_validate({"tiers": [tier], "limits": {"spendPerHour": budget}})
     policy = policy_of(pool, Scheduling(clouds=frozenset({"aws"})), supply=Supply({"cloud": CATALOG}, sold_out))
     fleet, spec = FleetView(), JobSpec.model_validate(a_job_spec(requirements=requirements))
     request = request_for(Ref("job", "b.primary.web", "default"), spec, (), fleet)
-    answer = place(request, fleet, policy).answer
-    if isinstance(answer, Provision):
-        return answer.shape.instance_type
+    result = place(request, fleet, policy).answer
+    if isinstance(result, Provision):
+        return result.shape.instance_type
     return no_machines(request, fleet, policy).partition(": ")[2]
 
 
@@ -78,7 +80,7 @@ def test_choose_first_tries_the_declared_types_and_then_each_pattern() -> None:
     assert names(tier) == ["own", "m.large", "m.xlarge", "g.large", "c.large"]
 
 
-def test_declared_sizes_and_prices_win() -> None:
+def test_declared_sizes_and_prices_override_the_catalog() -> None:
     declared = [
         {"instanceType": "m.large", "totalCapacity": 1, "totalCores": 1, "pricePerHour": 0.5},
         {"instanceType": "m.xlarge", "totalCapacity": 3, "totalCores": 3},
@@ -95,7 +97,7 @@ def test_declared_sizes_and_prices_win() -> None:
 
 
 @pytest.mark.parametrize(("memory", "instance_type"), [(7577, "m.large"), (7578, "m.xlarge")])
-def test_a_job_is_planned_on_the_usable_share_of_the_memory(memory: int, instance_type: str) -> None:
+def test_only_usable_memory_counts_when_selecting_a_type(memory: int, instance_type: str) -> None:
     assert launched(a_tier("m.*"), requiredMemoryMiB=memory) == instance_type
 
 

@@ -1,4 +1,4 @@
-"""An interruption: the drain that it makes, and how it ends."""
+"""The interruption controller: the drain that an interruption starts, and how an interruption ends."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def a_drain(uid: str = "d", phase: str = "migrating", **spec: Any) -> Drain:
 
 @dataclass
 class Stage:
-    """One interruption and the data that its controller reads. `run` makes one pass and applies its decision."""
+    """An interruption and its controller's inputs. `run` reconciles once and applies the decision."""
 
     interruption: Interruption
     node: Node | None = field(default_factory=a_node)
@@ -62,7 +62,7 @@ class Stage:
             here=self.here,
             living=self.living,
             holds_volumes=self.holds_volumes,
-            jobs={ref: self.jobs[ref] for ref in {*self.here, *(one.ref for one in known)} if ref in self.jobs},
+            jobs={ref: self.jobs[ref] for ref in {*self.here, *(job.ref for job in known)} if ref in self.jobs},
         )
         decision = InterruptionController().decide(self.interruption, view, Facts(now=self.now))
         assert InterruptionController().decide(self.interruption, view, Facts(now=self.now)) == decision
@@ -91,9 +91,9 @@ class Stage:
 
     @property
     def ready(self) -> tuple[str, str, str]:
-        found = conditions.find(self.interruption.status.conditions, "Ready")
-        assert found is not None
-        return found.status, found.reason, found.message
+        ready = conditions.find(self.interruption.status.conditions, "Ready")
+        assert ready is not None
+        return ready.status, ready.reason, ready.message
 
 
 def interrupted(**spec: Any) -> Stage:
@@ -115,14 +115,14 @@ def interrupted(**spec: Any) -> Stage:
         ({"kind": "rebalance", "deadline": rfc3339(NOW + 60)}, 30_000),
     ],
 )
-def test_a_notice_makes_a_forced_drain_that_ends_before_the_machine(spec: dict[str, str], timeout_ms: int):
+def test_notice_starts_a_forced_drain_that_ends_before_the_deadline(spec: dict[str, str], timeout_ms: int):
     [request] = drains_of(interrupted(**spec).run())
     assert isinstance(request, RequestDrain)
     assert (request.node, request.spec["timeoutMs"], request.spec["force"]) == ("node-a", timeout_ms, True)
 
 
 @pytest.mark.req("F287")
-def test_the_drain_gets_the_strategies_and_the_reason_of_the_notice():
+def test_drain_inherits_the_strategies_and_reason_of_the_notice():
     on = interrupted(strategies={"ch/primary/web": "overlap"}, reason="rehearsal", deadline=rfc3339(NOW + 120))
     [request] = drains_of(on.run())
     assert isinstance(request, RequestDrain)
@@ -144,7 +144,7 @@ def test_a_launched_instance_is_terminated_by_its_drain_unless_it_holds_volumes(
 
 
 @pytest.mark.req("F295", "F296", "F299", "F383")
-def test_a_notice_labels_its_node_and_has_one_event_and_one_drain():
+def test_notice_labels_the_node_and_creates_one_event_and_one_drain():
     on = interrupted(deadline=rfc3339(NOW + 120))
     decision = on.run()
     assert labels_of(decision) == (Label(Ref("node", "node-a"), "interruption", "spot-interruption"),)
@@ -162,7 +162,7 @@ def test_a_notice_labels_its_node_and_has_one_event_and_one_drain():
 
 
 @pytest.mark.parametrize(("rule", "reason", "closed"), [("cordon", "Cordoned", True), ("ignore", "Ignored", False)])
-def test_a_pool_may_only_cordon_nodes_for_recommendations_or_ignore_them(rule: str, reason: str, closed: bool):
+def test_pool_can_cordon_on_or_ignore_rebalance_recommendations(rule: str, reason: str, closed: bool):
     on = interrupted(kind="rebalance")
     on.rule = rule
     assert drains_of(on.run()) == ()
@@ -187,7 +187,7 @@ def test_a_job_has_left_only_when_its_old_instance_has_ended():
 
 
 @pytest.mark.req("F288")
-def test_the_jobs_that_left_are_told_apart():
+def test_moved_and_lost_jobs_are_counted_separately():
     on = interrupted(deadline=rfc3339(NOW + 120))
     on.here = (WEB, API)
     on.job(WEB)
@@ -212,7 +212,7 @@ def test_the_jobs_that_left_are_told_apart():
     assert (status.moved_jobs, status.lost_jobs, status.jobs) == (("ch/primary/web",), ("ch/primary/api",), ())
 
 
-def test_jobs_that_wait_on_a_lost_machine_count_as_lost_unless_it_returns():
+def test_jobs_on_a_lost_node_count_as_lost_until_it_returns():
     on = interrupted()
     on.here = (WEB,)
     on.job(WEB)
@@ -234,7 +234,7 @@ def lapsing() -> Stage:
     return on
 
 
-def test_a_notice_that_does_not_come_true_lapses_with_its_drain():
+def test_notice_lapses_and_cancels_its_drain_if_the_machine_is_not_reclaimed():
     on = lapsing()
     on.heard = NOW + 419
     assert on.run(419.5).requeue_after == 0.5
@@ -248,7 +248,7 @@ def test_a_notice_that_does_not_come_true_lapses_with_its_drain():
     assert (drains_of(again), again.events, labels_of(again), again.requeue_after) == ((), (), (), None)
 
 
-def test_the_drain_of_a_second_notice_ends_with_the_interruption_too():
+def test_lapse_also_cancels_the_drain_of_a_second_notice():
     on = lapsing()
     on.interruption = replace(on.interruption, generation=2)
     on.run()
@@ -258,7 +258,7 @@ def test_the_drain_of_a_second_notice_ends_with_the_interruption_too():
     assert len(drains_of(on.run(420))) == 1
 
 
-def test_an_interruption_that_was_over_is_in_force_again_after_a_change():
+def test_changing_a_lapsed_interruption_reactivates_it():
     on = lapsing()
     on.heard = NOW + 419
     on.run(420)
@@ -270,8 +270,8 @@ def test_an_interruption_that_was_over_is_in_force_again_after_a_change():
 
 
 @pytest.mark.parametrize("given", [{"heard": NOW + 100}, {"heard": NOW + 200, "started": NOW + 300}])
-def test_a_machine_that_was_not_heard_since_its_deadline_does_not_lapse(given: dict[str, float]):
-    """Neither by a server that was away: it has to hear the agent itself."""
+def test_notice_does_not_lapse_without_a_heartbeat_after_its_deadline(given: dict[str, float]):
+    """This also holds after server downtime: the server must receive a heartbeat from the agent first."""
     on = lapsing()
     for name, value in given.items():
         setattr(on, name, value)
@@ -281,7 +281,7 @@ def test_a_machine_that_was_not_heard_since_its_deadline_does_not_lapse(given: d
     assert on.run(5).requeue_after is None
 
 
-def test_a_drain_of_somebody_else_outlives_the_notice():
+def test_unrelated_drain_outlives_the_notice():
     before = interrupted(deadline=rfc3339(NOW + 120))
     before.drain = a_drain("earlier")
     before.run()
@@ -304,7 +304,7 @@ def test_a_withdrawn_interruption_frees_its_node_and_leaves_later_drains():
     assert (on.ready[:2], decision.finalizers) == (("True", "Withdrawn"), ())
 
 
-def test_a_deleted_interruption_takes_its_drain_along():
+def test_deleting_an_interruption_cancels_its_drain():
     on = lapsing()
     on.interruption = replace(on.interruption, deletion_timestamp=NOW)
     decision = on.run()

@@ -1,4 +1,4 @@
-"""A job that uses the addresses of others: it starts once it has all, and again on its node when one has changed."""
+"""A job that references other jobs' addresses waits for all of them, and restarts in place when one changes."""
 
 from __future__ import annotations
 
@@ -23,10 +23,14 @@ def up() -> Stage:
 
 
 def started(on: Stage) -> list[Any]:
-    return [(one.key, one.target, one.request["spec"]["command"]) for one in on.effects.values() if "start" in one.key]
+    return [
+        (effect.key, effect.target, effect.request["spec"]["command"])
+        for effect in on.effects.values()
+        if "start" in effect.key
+    ]
 
 
-def test_the_order_has_the_addresses_in_place_of_the_references() -> None:
+def test_start_command_substitutes_addresses_for_references() -> None:
     on = up()
     command = ["serve", "10.0.0.1:5432", "$${job.db.port}", "${node.address}:81"]
     assert started(on) == [("start/1/1", "node-a", command)]
@@ -34,18 +38,18 @@ def test_the_order_has_the_addresses_in_place_of_the_references() -> None:
     assert "peers" not in on.effects["start/1/1"].request["spec"]
 
 
-def test_a_job_holds_its_place_until_it_has_all_addresses() -> None:
+def test_job_holds_its_allocation_while_waiting_for_addresses() -> None:
     on = stage(command=COMMAND, peers={"db": []}).sibling("ch.primary.db", waits=True)
     on.settle()
-    waits = "is placed on node-a and waits for the address of db, which waits for a place"
-    assert on.said() == ("False", "Starting", waits)
+    message = "is placed on node-a and waits for the address of db, which waits for a place"
+    assert on.said() == ("False", "Starting", message)
     assert (on.job.status.phase, on.job.status.address, on.effects) == ("starting", "at-node-a", {})
     on.spec(peers={"db": [DB]}).settle()
     assert [effect.target for effect in on.effects.values()] == ["node-a"]
     assert len(on.allocations) == 1
 
 
-def test_the_reason_for_a_missing_address() -> None:
+def test_missing_address_is_explained() -> None:
     for key, text in (
         ("db", "db, which does not run"),
         ("shop/db", "shop/db, which has no place yet"),
@@ -56,9 +60,9 @@ def test_the_reason_for_a_missing_address() -> None:
         assert on.said() == ("False", "Starting", f"is placed on node-a and waits for the address of {text}")
 
 
-def test_a_new_address_restarts_the_job_on_its_node_and_counts_nowhere() -> None:
+def test_address_change_restarts_the_job_in_place_without_counting_a_restart() -> None:
     on = up()
-    on.node("node-0")  # the first by name, which an ordinary new run would prefer
+    on.node("node-0")  # sorts first, so a normal placement would prefer it
     on.spec(peers={"db": [MOVED], "web.all": [OWN]}).run()
     assert [event.message for event in on.events if event.type == "PeerMoved"] == [
         "restarted because db moved from node-a to node-b"
@@ -80,8 +84,8 @@ def test_a_move_to_the_same_address_restarts_nothing() -> None:
     assert (len(started(on)), on.job.status.phase) == (1, "running")
 
 
-def test_a_new_address_gives_no_job_another_try() -> None:
-    """Two jobs that crash and name each other would never be given up."""
+def test_address_change_does_not_reset_the_backoff() -> None:
+    """Otherwise two crashing jobs that reference each other would restart forever."""
     on = up()
     on.ended(code=1)
     before = on.job.status
@@ -91,7 +95,7 @@ def test_a_new_address_gives_no_job_another_try() -> None:
     assert on.job.status.consecutive_failures == 1
 
 
-def test_a_run_by_the_clock_ends_with_the_addresses_with_which_it_began() -> None:
+def test_cron_run_keeps_the_addresses_it_started_with() -> None:
     on = stage(schedule={"cron": "* * * * *"}, peers={"db": [DB]})
     on.run()
     assert on.job.status.schedule is not None

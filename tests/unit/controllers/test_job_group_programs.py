@@ -1,4 +1,4 @@
-"""Jobs that must share a node, where one of the nodes lacks the program of one of them."""
+"""Co-located jobs when a node lacks the executable of one group member."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.unit.controllers.test_job_recovery import lacks_program
 
 
 def beside_log(*nodes: str) -> Stage:
-    """A job without its program on node-a, where the other job of its group runs."""
+    """A job whose executable is missing on node-a, where the other member of its group is running."""
     on = stage(*nodes, coLocateWith=["log"])
     on.sibling("ch.primary.log", on="node-a", coLocateWith=["web"])
     on.siblings[0] = replace(on.siblings[0], node="node-a")
@@ -19,7 +19,7 @@ def beside_log(*nodes: str) -> Stage:
     return on
 
 
-def test_the_job_without_its_program_goes_to_another_node_and_calls_the_others() -> None:
+def test_job_with_a_missing_executable_moves_and_enqueues_its_group() -> None:
     on = beside_log("node-a", "node-b")
     assert on.job.status.node == "node-b"
     status = on.job.status
@@ -27,7 +27,7 @@ def test_the_job_without_its_program_goes_to_another_node_and_calls_the_others()
     assert Ref("job", "ch.primary.log", "default") in on.run().wake
 
 
-def test_the_next_node_must_have_room_for_the_whole_group() -> None:
+def test_next_node_must_fit_the_whole_group() -> None:
     on = stage(coLocateWith=["log"], requirements={"requiredCapacity": 2})
     on.sibling("ch.primary.log", on="node-a", coLocateWith=["web"], requirements={"requiredCapacity": 2})
     on.node("node-b", vcpu=3).run()
@@ -45,7 +45,7 @@ def running_beside(*, lacking: str, node: str | None, serves: bool = True) -> St
     return on
 
 
-def test_the_others_follow_once_it_runs_without_counting_a_restart() -> None:
+def test_group_follows_a_moved_member_without_counting_a_restart() -> None:
     on = running_beside(lacking="node-a", node="node-b")
     assert on.job.status.phase == "stopping"
     on.told("exited", "u-1.1.1", code=0).run()
@@ -54,12 +54,12 @@ def test_the_others_follow_once_it_runs_without_counting_a_restart() -> None:
     assert (on.job.status.restarts.last_hour, on.job.status.restarts.failed) == (0, 0)
 
 
-def test_nobody_is_interrupted_for_a_job_that_runs_nowhere() -> None:
+def test_group_does_not_follow_a_member_that_is_not_serving() -> None:
     assert running_beside(lacking="node-a", node=None, serves=False).job.status.phase == "running"
     assert running_beside(lacking="node-a", node="node-b", serves=False).job.status.phase == "running"
 
 
-def test_a_new_place_for_a_group_is_not_where_one_of_its_programs_is_missing() -> None:
+def test_group_placement_avoids_nodes_that_lack_a_members_executable() -> None:
     on = stage(coLocateWith=["log"]).sibling("ch.primary.log", waits=True, coLocateWith=["web"])
     on.siblings[0] = replace(on.siblings[0], lacking=frozenset({"node-a"}))
     on.run()

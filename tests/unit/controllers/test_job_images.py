@@ -1,4 +1,4 @@
-"""When a job with an image goes on to a changed spec, and on which node it may run."""
+"""Container jobs: when a spec change takes effect, and which nodes the job can run on."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def docked(*nodes: str, **spec: object) -> Stage:
 
 
 def pulls(on: Stage) -> dict[str, str]:
-    """The state of each pull, by its node."""
-    return {one.target: one.state for one in on.effects.values() if one.kind == "PullImage"}
+    """The state of each image pull, by node."""
+    return {effect.target: effect.state for effect in on.effects.values() if effect.kind == "PullImage"}
 
 
 def pull_on(on: Stage, node: str) -> str:
-    return next(key for key, one in on.effects.items() if one.kind == "PullImage" and one.target == node)
+    return next(key for key, effect in on.effects.items() if effect.kind == "PullImage" and effect.target == node)
 
 
 def holding(on: Stage, node: str, *images: str) -> Stage:
@@ -45,11 +45,11 @@ def test_the_old_image_runs_until_its_node_has_the_new_one() -> None:
     on.spec(image=NEW).run()
     assert (pulls(on), on.job.status.phase, on.job.status.kept) == ({home: "pending"}, "running", True)
     on.answer(pull_on(on, home), "pending", error="pulling nginx:1.27, 120 of 480 MB").run()
-    words = f"runs on {home} with its old spec: pulling nginx:1.27, 120 of 480 MB"
-    assert (on.said(), on.job.status.run_generation) == (("False", "Starting", words), 1)
-    assert not [one for one in on.effects.values() if one.kind == "StopJob"]
+    message = f"runs on {home} with its old spec: pulling nginx:1.27, 120 of 480 MB"
+    assert (on.said(), on.job.status.run_generation) == (("False", "Starting", message), 1)
+    assert not [effect for effect in on.effects.values() if effect.kind == "StopJob"]
     on.answer(pull_on(on, home), "applied").run()
-    assert [one.target for one in on.effects.values() if one.kind == "StopJob"] == [home]
+    assert [effect.target for effect in on.effects.values() if effect.kind == "StopJob"] == [home]
     on.told("exited", f"{on.job.uid}.1.1", code=0).run()
     begun(on)
     assert (on.job.status.node, on.job.status.run_generation, on.said()) == (
@@ -60,22 +60,22 @@ def test_the_old_image_runs_until_its_node_has_the_new_one() -> None:
     assert (on.job.status.kept, on.job.status.next_node) == (False, None)
 
 
-def test_an_image_that_is_there_needs_no_pull() -> None:
+def test_cached_image_is_not_pulled() -> None:
     on = docked().up()
     holding(on, on.job.status.node or "", NEW).spec(image=NEW).run()
     assert (pulls(on), on.job.status.run_generation) == ({}, 2)
 
 
-def test_the_registry_is_asked_again_if_the_job_wants_that() -> None:
+def test_pull_always_pulls_a_cached_image_once() -> None:
     on = docked().up()
     holding(on, on.job.status.node or "", NEW).spec(image=NEW, container={"pull": "always"}).run()
     assert list(pulls(on).values()) == ["pending"]
     on.answer(pull_on(on, on.job.status.node or ""), "applied").run()
     on.told("exited", f"{on.job.uid}.1.1", code=0).run()
-    assert on.effects["start/2/1"].request["pulled"], "it is not asked twice"
+    assert on.effects["start/2/1"].request["pulled"], "the start must not pull again"
 
 
-def test_a_tag_that_does_not_exist_interrupts_nothing_and_needs_a_person() -> None:
+def test_unknown_tag_stalls_the_update_and_keeps_the_old_instance() -> None:
     on = docked().up()
     home, first = on.job.status.node, on.instance_id
     on.spec(image=NEW).run()
@@ -101,7 +101,7 @@ def test_a_pull_that_succeeds_later_starts_the_new_run_on_its_node() -> None:
     assert (on.job.status.run_generation, on.said("Stalled")) == (2, None)
 
 
-def test_a_registry_that_fails_for_a_while_is_asked_again_and_no_other_node() -> None:
+def test_transient_pull_failure_is_retried_on_the_same_node() -> None:
     on = docked().up()
     on.spec(image=NEW).run()
     home = on.job.status.node or ""
@@ -109,7 +109,7 @@ def test_a_registry_that_fails_for_a_while_is_asked_again_and_no_other_node() ->
     assert (list(pulls(on)), on.said("Stalled")) == ([home], None)
 
 
-def test_an_image_is_pulled_elsewhere_if_its_node_goes_away() -> None:
+def test_image_is_pulled_on_another_node_if_the_target_stops_responding() -> None:
     on = docked("node-a").up()
     on.node("node-b", vcpu=8, labels=ENGINE).node("node-c", vcpu=8, labels=ENGINE)
     on.spec(image=NEW, requirements={"requiredCapacity": 6, "onRuntimeFailure": "avoidSpare"}).run()
@@ -118,7 +118,7 @@ def test_an_image_is_pulled_elsewhere_if_its_node_goes_away() -> None:
     assert set(pulls(on)) == {"node-b", "node-c"}
 
 
-def test_a_job_that_has_ended_waits_for_no_image() -> None:
+def test_exited_job_does_not_wait_for_the_pull() -> None:
     on = docked().up()
     on.spec(image=NEW).run()
     on.ended()
@@ -136,13 +136,13 @@ def test_the_new_run_goes_to_the_node_that_has_its_image() -> None:
     assert (on.job.status.node, chosen != "node-a") == (chosen, True)
 
 
-def test_a_job_without_an_image_is_restarted_at_once() -> None:
+def test_job_without_an_image_restarts_immediately() -> None:
     on = stage().up()
     on.spec(command=["other"]).run()
     assert on.job.status.run_generation == 2
 
 
-def test_nodes_that_cannot_get_the_image_are_named() -> None:
+def test_nodes_that_cannot_pull_the_image_are_reported() -> None:
     on = docked("node-a")
     on.run()
     on.answer("start/1/1", "rejected", code=NO_IMAGE, error=NONE_SUCH).run()
@@ -165,9 +165,7 @@ UNSHARED = "container.volumes: this node does not share /srv/x; start its agent 
         (NO_PROGRAM, "NoProgram", "Install what is missing on one of them"),
     ],
 )
-def test_nodes_that_do_not_share_a_folder_need_their_agents_started_with_it(
-    other: str, cause: str, remedy: str
-) -> None:
+def test_unshared_host_directory_stalls_the_job_and_suggests_a_fix(other: str, cause: str, remedy: str) -> None:
     on = docked(container={"volumes": {"/backup": "/srv/x"}})
     on.run()
     first = on.job.status.node
@@ -183,14 +181,14 @@ def test_nodes_that_do_not_share_a_folder_need_their_agents_started_with_it(
     )
 
 
-def test_a_container_that_ended_with_its_engine_has_not_failed() -> None:
+def test_engine_restart_does_not_count_as_a_failure() -> None:
     on = docked("node-a").up()
     on.ended(code=137, reason="container engine restarted")
     status = on.job.status
     assert (status.phase, status.attempt, status.restarts.failed, status.consecutive_failures) == ("starting", 2, 0, 0)
 
 
-def test_a_failed_container_starts_again_with_its_version_and_a_changed_job_with_that_of_the_tag() -> None:
+def test_restart_after_failure_keeps_the_digest_and_a_spec_change_resolves_the_tag() -> None:
     on = docked().up()
     on.told("ready", image_digest="sha256:7").run()
     on.ended().after(60).run()
@@ -201,7 +199,7 @@ def test_a_failed_container_starts_again_with_its_version_and_a_changed_job_with
     assert (on.job.status.image_digest, "imageDigest" in on.effects["start/2/1"].request) == (None, False)
 
 
-def test_a_bound_job_runs_on_its_node_only_and_says_why_it_waits() -> None:
+def test_bound_job_runs_only_on_its_node_and_reports_why_it_is_waiting() -> None:
     on = stage("node-a", "node-b", node="node-b").up()
     assert on.job.status.node == "node-b"
     on.ended()
@@ -210,13 +208,13 @@ def test_a_bound_job_runs_on_its_node_only_and_says_why_it_waits() -> None:
     assert on.job.blocker_for("NoFit") == "is unreachable"
 
 
-def test_a_job_that_is_bound_to_an_unknown_node_says_so() -> None:
+def test_binding_to_an_unknown_node_is_reported() -> None:
     on = stage("node-a", node="node-x")
     on.run()
     assert on.said() == ("False", "NoFit", "waits for a place: is bound to node-x, and there is no such node")
 
 
-def test_jobs_that_share_a_node_are_bound_together() -> None:
+def test_node_binding_applies_to_co_located_jobs() -> None:
     on = stage("node-a", "node-b", coLocateWith=["db"])
     on.sibling("ch.primary.db", node="node-b").run()
     assert on.job.status.node == "node-b"
@@ -225,7 +223,7 @@ def test_jobs_that_share_a_node_are_bound_together() -> None:
 DATA = {"container": {"volumes": {"/var/lib/db": "data"}}}
 
 
-def test_a_job_stays_with_its_volumes() -> None:
+def test_job_is_bound_to_the_node_that_holds_its_volumes() -> None:
     on = docked(**DATA).up()
     home = on.job.status.node or ""
     assert on.job.status.data_node == home
@@ -233,7 +231,7 @@ def test_a_job_stays_with_its_volumes() -> None:
     assert on.said() == ("False", "NoFit", f"waits for a place: is bound to {home}, which is unreachable")
 
 
-def test_a_node_that_is_given_up_takes_the_volumes_with_it() -> None:
+def test_job_starts_with_empty_volumes_after_its_node_is_declared_lost() -> None:
     on = docked(**DATA).up()
     home = on.job.status.node or ""
     on.ended().state(home, silent=True, lost=True, given_up=True).after(5)
@@ -244,7 +242,7 @@ def test_a_node_that_is_given_up_takes_the_volumes_with_it() -> None:
     ]
 
 
-def test_volumes_of_a_deleted_node_need_a_decision() -> None:
+def test_job_stalls_until_restarted_if_its_data_node_is_deleted() -> None:
     on = docked(**DATA).up()
     home = on.job.status.node or ""
     on.ended()
@@ -259,7 +257,7 @@ def test_volumes_of_a_deleted_node_need_a_decision() -> None:
 
 
 @pytest.mark.parametrize("volumes", [{"/logs": "/var/log"}, {}])
-def test_folders_of_a_node_bind_no_job(volumes: dict[str, str]) -> None:
+def test_host_directories_do_not_bind_a_job_to_its_node(volumes: dict[str, str]) -> None:
     on = docked(container={"volumes": volumes}).up()
     assert on.job.status.data_node is None
 

@@ -1,4 +1,4 @@
-"""A job from its first place to its end, pass by pass."""
+"""The job lifecycle from first placement to deletion, one reconcile at a time."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def stage(**spec: object) -> Stage:
     return Stage(a_job(**spec)).node("node-a").node("node-b")
 
 
-def test_a_place_is_claimed_and_the_start_ordered_in_one_decision() -> None:
+def test_allocation_and_start_command_are_one_decision() -> None:
     on = stage()
     decision = on.run()
     claim = decision.claims[0]
@@ -38,7 +38,7 @@ def test_a_place_is_claimed_and_the_start_ordered_in_one_decision() -> None:
 
 
 @pytest.mark.req("F380")
-def test_a_status_names_the_decision_that_placed_it_or_found_no_place() -> None:
+def test_status_references_the_latest_placement_event() -> None:
     on = stage()
     on.run()
     assert [event.type for event in on.cited] == ["PlacementDecision"]
@@ -51,13 +51,13 @@ def test_a_status_names_the_decision_that_placed_it_or_found_no_place() -> None:
 
 
 @pytest.mark.req("F176")
-def test_a_decision_to_place_is_told_with_its_ranking() -> None:
+def test_placement_event_includes_the_ranking() -> None:
     payload = stage().run().events[0].payload
     assert (payload["outcome"], payload["node"], payload["nodes"]) == ("placed", "node-a", 2)
     assert [entry["node"] for entry in payload["ranked"]] == ["node-a", "node-b"]
 
 
-def test_ready_is_what_the_agent_says_and_nothing_else() -> None:
+def test_readiness_comes_only_from_the_agents_report() -> None:
     on = stage()
     on.run()
     on.answer("start/1/1", "applied").run()
@@ -73,7 +73,7 @@ def test_ready_is_what_the_agent_says_and_nothing_else() -> None:
     assert on.settle().requeue_after is None
 
 
-def test_becoming_ready_is_told_once() -> None:
+def test_becoming_ready_emits_one_event() -> None:
     on = stage()
     on.run()
     on.answer("start/1/1", "applied").told("running").after(2).told("ready")
@@ -82,7 +82,7 @@ def test_becoming_ready_is_told_once() -> None:
     assert on.run().events == ()
 
 
-def test_becoming_ready_is_told_once_though_a_status_keeps_milliseconds() -> None:
+def test_becoming_ready_emits_one_event_despite_timestamp_rounding() -> None:
     on = stage()
     on.run()
     on.answer("start/1/1", "applied").told("running").after(2).told("ready", ready_at=on.now + 0.0004).run()
@@ -90,7 +90,7 @@ def test_becoming_ready_is_told_once_though_a_status_keeps_milliseconds() -> Non
     assert on.run().events == ()
 
 
-def test_a_place_that_was_lost_to_a_race_is_left_out() -> None:
+def test_node_is_excluded_after_an_allocation_conflict() -> None:
     on = stage()
     decision = on.decide(**{"node-a": "node-a has not enough free vcpu"})
     claim = decision.claims[0]
@@ -99,7 +99,7 @@ def test_a_place_that_was_lost_to_a_race_is_left_out() -> None:
 
 
 @pytest.mark.req("F381")
-def test_nowhere_to_go_is_told_in_the_placers_words() -> None:
+def test_unschedulable_job_reports_the_placers_message() -> None:
     on = stage(requirements={"requiredCapacity": 6})
     decision = on.run()
     sentence = "no node fits: 2 nodes have 4 vcpu free, 6 needed"
@@ -112,16 +112,16 @@ def test_nowhere_to_go_is_told_in_the_placers_words() -> None:
     assert decision.requeue_after == 30
 
 
-def test_what_a_plugin_does_not_admit_is_no_want_of_capacity() -> None:
+def test_plugin_rejection_is_not_reported_as_insufficient_capacity() -> None:
     on = stage()
     night = Scheduling((Plugin("hours", admit=lambda request: "only at night"),))
     decision = JobController().decide(on.job, replace(on.view(), scheduling=night), Facts(now=START))
-    told = [(event.message, event.payload["sentence"]) for event in decision.events]
-    assert told == [("notAdmitted", "hours: only at night")]
+    events = [(event.message, event.payload["sentence"]) for event in decision.events]
+    assert events == [("notAdmitted", "hours: only at night")]
 
 
 @pytest.mark.req("FA53")
-def test_every_plan_that_found_nothing_is_counted_once() -> None:
+def test_each_failed_placement_is_counted_once() -> None:
     on = stage(requirements={"requiredCapacity": 6})
     on.run()
     on.settle()
@@ -130,7 +130,7 @@ def test_every_plan_that_found_nothing_is_counted_once() -> None:
     assert (on.job.status.plans, on.job.status.waiting_since) == (2, START)
 
 
-def test_waiting_ends_with_a_place() -> None:
+def test_placement_clears_the_waiting_state() -> None:
     on = stage(requirements={"requiredCapacity": 6})
     on.run()
     on.node("node-c", vcpu=8).after(5).run()
@@ -139,7 +139,7 @@ def test_waiting_ends_with_a_place() -> None:
     assert on.said("Unschedulable") == ("False", "Placed", "node-c")
 
 
-def test_without_its_pool_a_job_waits_and_says_so() -> None:
+def test_job_with_a_missing_pool_is_unschedulable() -> None:
     on = Stage(pool=None)
     decision = on.run()
     problem = "pool local does not exist; create it, or name another pool in the bundle"
@@ -159,7 +159,7 @@ def test_a_manual_job_is_dormant_until_it_is_started() -> None:
 
 
 @pytest.mark.req("F62", "F63", "F64")
-def test_a_job_made_dormant_runs_on_and_does_not_come_back() -> None:
+def test_deactivated_job_keeps_running_but_is_not_restarted() -> None:
     on = stage().up()
     on.spec(active=False).settle()
     assert (on.said(), len(on.allocations)) == (("True", "Running", "runs on node-a"), 1)
@@ -169,7 +169,7 @@ def test_a_job_made_dormant_runs_on_and_does_not_come_back() -> None:
 
 
 @pytest.mark.req("F24", "F25")
-def test_no_place_is_looked_for_before_the_lead() -> None:
+def test_scheduled_job_is_not_placed_before_the_lead_time() -> None:
     tiers = [{"name": "local", "kind": "local-servers", "scaleOut": "fixed", "placementLeadMs": 60000}]
     on = stage(startDateTime="1970-01-12T13:56:40Z")
     on.pool = a_pool_resource(tiers=tiers)
@@ -183,7 +183,7 @@ def test_no_place_is_looked_for_before_the_lead() -> None:
     assert [e.key for e in decision.effects] == ["start/1/1"]
 
 
-def test_a_held_place_goes_back_if_the_job_is_stopped_before_its_time() -> None:
+def test_stopping_a_job_before_its_start_time_releases_its_allocation() -> None:
     tiers = [{"name": "local", "kind": "local-servers", "scaleOut": "fixed", "placementLeadMs": 60000}]
     on = stage(startDateTime="1970-01-12T13:56:40Z").after(540)
     on.pool = a_pool_resource(tiers=tiers)
@@ -192,7 +192,7 @@ def test_a_held_place_goes_back_if_the_job_is_stopped_before_its_time() -> None:
     assert (on.job.status.phase, on.allocations) == ("dormant", {})
 
 
-def test_exit_0_is_completed_and_gives_the_room_back() -> None:
+def test_exit_0_completes_the_job_and_releases_its_allocation() -> None:
     on = stage().up()
     on.told("exited", code=0, ran_seconds=90)
     decision = on.run()
@@ -201,7 +201,7 @@ def test_exit_0_is_completed_and_gives_the_room_back() -> None:
     assert (on.job.status.restarts.failed, on.settle().requeue_after) == (0, None)
 
 
-def test_exit_0_is_a_failure_where_it_should_run_always() -> None:
+def test_exit_0_is_a_failure_with_restart_on_always() -> None:
     on = stage(restartOn="always").up()
     on.ended(code=0)
     assert (on.job.status.phase, on.job.status.restarts.failed) == ("backoff", 1)
@@ -227,13 +227,13 @@ def test_a_changed_command_ends_the_old_instance_before_the_next_is_placed() -> 
     "change",
     [{"stopGraceSeconds": 5}, {"historyGeneration": 9}, {"priority": 3}, {"readiness": {"tcp": 1}}, {"pool": "other"}],
 )
-def test_what_an_instance_does_not_feel_does_not_restart_it(change: dict[str, object]) -> None:
+def test_change_that_does_not_affect_the_process_does_not_restart_it(change: dict[str, object]) -> None:
     on = stage().up()
     on.spec(**change)
     assert (on.settle().effects, on.job.status.run_generation) == ((), 1)
 
 
-def test_a_start_that_nobody_has_seen_is_withdrawn_by_a_change() -> None:
+def test_spec_change_cancels_an_undelivered_start() -> None:
     on = stage()
     on.run()
     on.spec(command=["other"])
@@ -266,7 +266,7 @@ def test_a_restart_has_its_cause_as_a_blocker() -> None:
     assert on.said() == ("False", "Recovering", f"is restarting: {on.job.blocker_for('Recovering')}")
 
 
-def test_a_start_of_unknown_outcome_says_what_settles_it() -> None:
+def test_start_with_an_unknown_outcome_explains_how_to_resolve_it() -> None:
     on = stage()
     on.run()
     on.answer("start/1/1", "indeterminate", error="the stream ended").run()
@@ -284,7 +284,7 @@ def test_a_start_of_unknown_outcome_says_what_settles_it() -> None:
     assert stalled.message.endswith(f"run {command} with `--adopt u-1.1.1` if it started, with `--absent` if not")
 
 
-def test_a_start_that_its_agent_forgot_is_a_failure_once_the_agent_is_there_to_be_asked() -> None:
+def test_start_unknown_to_the_agent_fails_once_the_agent_is_connected() -> None:
     on = stage()
     on.run()
     on.answer("start/1/1", "applied").after(61)
@@ -295,7 +295,7 @@ def test_a_start_that_its_agent_forgot_is_a_failure_once_the_agent_is_there_to_b
 
 
 @pytest.mark.req("F368")
-def test_deleting_stops_waits_and_lets_go() -> None:
+def test_deletion_stops_the_instance_before_releasing_its_allocation() -> None:
     on = stage().up()
     on.job = replace(on.job, deletion_timestamp=on.now)
     decision = on.run()
@@ -308,7 +308,7 @@ def test_deleting_stops_waits_and_lets_go() -> None:
     assert [e.type for e in decision.events] == ["JobDeleted"]
 
 
-def test_deleting_looks_again_until_an_agent_can_be_asked() -> None:
+def test_deletion_requeues_until_the_agent_is_connected() -> None:
     on = stage()
     on.run()
     on.answer("start/1/1", "applied")
@@ -320,7 +320,7 @@ def test_deleting_looks_again_until_an_agent_can_be_asked() -> None:
     assert on.gone
 
 
-def test_deleting_a_job_that_never_ran_is_one_pass() -> None:
+def test_deleting_a_job_that_never_ran_takes_one_reconcile() -> None:
     on = Stage()
     on.job = replace(on.job, deletion_timestamp=on.now)
     on.run()
@@ -328,7 +328,7 @@ def test_deleting_a_job_that_never_ran_is_one_pass() -> None:
 
 
 def test_a_server_restart_changes_nothing() -> None:
-    """At its start no agent is connected yet, and the clocks begin anew."""
+    """Right after a restart no agent is connected yet, and the timers start over."""
     on = stage().up()
     before = on.job
     on.state("node-a", connected=False).after(3600)
@@ -336,7 +336,7 @@ def test_a_server_restart_changes_nothing() -> None:
     assert (on.job, decision.effects, decision.claims) == (before, (), ())
 
 
-def test_a_backup_that_must_keep_away_looks_second() -> None:
+def test_backup_with_anti_affinity_is_placed_after_the_primary() -> None:
     on = stage(role="backup", index=1, forbid={"sameNode": "forbid"})
     on.sibling("ch.primary.web", waits=True, untried=True)
     decision = on.run()
@@ -346,7 +346,7 @@ def test_a_backup_that_must_keep_away_looks_second() -> None:
     assert on.job.status.node == "node-b"
 
 
-def test_a_first_place_wakes_the_backup_and_the_rest_of_the_group() -> None:
+def test_first_placement_enqueues_the_backup_and_the_rest_of_the_group() -> None:
     on = stage(coLocateWith=["log"])
     on.sibling("ch.primary.log", waits=True, coLocateWith=["web"])
     on.sibling("ch.backup.web", role="backup", index=1, waits=True, untried=True)
@@ -355,7 +355,7 @@ def test_a_first_place_wakes_the_backup_and_the_rest_of_the_group() -> None:
 
 
 @pytest.mark.req("F82", "F83")
-def test_the_first_of_a_group_finds_room_for_all_and_the_rest_follow() -> None:
+def test_first_job_of_a_group_picks_a_node_that_fits_all_members() -> None:
     on = Stage(a_job(coLocateWith=["log"])).node("node-a", vcpu=2).node("node-b", vcpu=4)
     on.sibling("ch.primary.log", waits=True, coLocateWith=["web"], requirements={"requiredCapacity": 2})
     on.run()

@@ -1,4 +1,4 @@
-"""The pass of a job that moves: orders, claims and words in each phase."""
+"""Reconciling a migrating job: commands, allocations and status messages in each phase."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ OLD, NEW = "u-1.1.1", "u-1.1.2"
 
 @pytest.fixture
 def moving() -> Stage:
-    """A job that runs on node-a, and a migration of it."""
+    """A job running on node-a, with a pending migration."""
     return stage("node-a", "node-b").up().migrate()
 
 
@@ -68,31 +68,31 @@ def test_the_new_instance_begins_only_once_the_old_one_has_ended(moving):
 
 
 @pytest.mark.parametrize(("code", "why"), [(0, "the job has completed"), (1, "the job has been given up")])
-def test_a_job_that_will_not_run_again_is_not_moved_and_says_why(code, why):
+def test_finished_job_is_not_moved_and_the_reason_is_reported(code, why):
     on = stage("node-a", "node-b", requirements={"maxRestartsPerHour": 0}).up().ended(code=code)
     on.migrate().run()
     assert why in [event.message.rpartition(": ")[2] for event in on.events]
 
 
 @pytest.mark.req("F383")
-def test_each_phase_of_a_move_and_its_end_are_told_once(moving):
-    told = []
+def test_each_migration_phase_emits_one_event(moving):
+    reported = []
 
-    def copy() -> None:
+    def reconcile_migration() -> None:
         decision = MigrationController().decide(moving.migrations[0], MigrationView(moving.job), Facts(moving.now))
         moving.migrations[0] = replace(moving.migrations[0], status=decision.status)
-        told.extend(event.payload.get("phase", event.type) for event in decision.events)
+        reported.extend(event.payload.get("phase", event.type) for event in decision.events)
 
     moving.run()
-    copy()
-    copy()
+    reconcile_migration()
+    reconcile_migration()
     moving.answer("prepare/1/2", "applied").told("prepared", NEW).run()
-    copy()
+    reconcile_migration()
     moving.told("exited", OLD, code=0).run()
     moving.answer("begin/1/2", "applied").told("running", NEW).run()
     moving.told("ready", NEW).run()
-    copy()
-    assert told == ["pending", "placing", "preparing", "stoppingSource", "startingTarget", "MigrationCompleted"]
+    reconcile_migration()
+    assert reported == ["pending", "placing", "preparing", "stoppingSource", "startingTarget", "MigrationCompleted"]
 
 
 @pytest.mark.req("F325")
@@ -112,7 +112,7 @@ def test_an_abort_before_the_point_of_no_return_leaves_the_old_instance_alone(mo
 
 
 @pytest.mark.req("F326")
-def test_an_abort_after_it_changes_nothing(moving):
+def test_abort_after_the_point_of_no_return_is_ignored(moving):
     prepared(moving)
     moving.migrations.clear()
     moving.migrate(abort={"reason": "too late"}).run()
@@ -120,7 +120,7 @@ def test_an_abort_after_it_changes_nothing(moving):
 
 
 @pytest.mark.req("F321", "F322")
-def test_a_target_that_is_not_prepared_in_time_is_given_up(moving):
+def test_move_is_aborted_if_the_target_is_not_prepared_in_time(moving):
     moving.run()
     moving.after(601).run()
     move = moving.job.status.move
@@ -129,7 +129,7 @@ def test_a_target_that_is_not_prepared_in_time_is_given_up(moving):
 
 
 @pytest.mark.req("F323", "FA31")
-def test_after_the_loss_of_both_the_job_starts_anew_without_counting_a_restart(moving):
+def test_losing_both_instances_starts_a_new_one_without_counting_a_restart(moving):
     prepared(moving)
     moving.told("exited", NEW, reason="node restarted").told("exited", OLD, code=0).run()
     assert phases(moving)[-1] == "lost"
@@ -139,7 +139,7 @@ def test_after_the_loss_of_both_the_job_starts_anew_without_counting_a_restart(m
 
 
 @pytest.mark.req("F331", "F332", "FA33")
-def test_a_target_that_is_refused_aborts_the_move_and_breaks_nothing(moving):
+def test_rejected_target_aborts_the_move_and_keeps_the_job_running(moving):
     moving.run()
     moving.answer("prepare/1/2", "rejected", code="JOB_REJECTED_INVALID_SPEC", error="runAs: unknown").run()
     assert phases(moving)[-1] == "aborted"
@@ -156,7 +156,7 @@ def test_a_move_whose_prepare_command_was_cancelled_reports_why_it_was_cancelled
     assert (moving.job.status.move.phase, moving.job.status.move.reason) == ("aborted", "changed my mind")
 
 
-def test_an_exit_of_the_old_instance_before_it_is_a_failure_like_any_other(moving):
+def test_old_instance_exiting_before_the_point_of_no_return_counts_as_a_failure(moving):
     moving.run()
     moving.answer("prepare/1/2", "applied").told("prepared", NEW).told("exited", OLD, code=1, ran_seconds=3.0).run()
     assert phases(moving)[-1] == "aborted"
@@ -181,7 +181,7 @@ def test_with_overlap_the_old_instance_stops_once_the_new_one_is_ready():
 
 
 @pytest.mark.req("F316", "F317", "F318", "F319")
-def test_a_handover_takes_what_both_instances_say_from_one_to_the_other():
+def test_handover_relays_payloads_between_the_instances():
     on = stage("node-a", "node-b").up().migrate(strategy="handover")
     on.run()
     assert on.effects["start/1/2"].request["takesOver"] is True
@@ -215,7 +215,7 @@ def test_a_paused_instance_resumes_once_the_target_has_ended():
 
 
 @pytest.mark.req("F307")
-def test_a_second_migration_is_refused(moving):
+def test_second_migration_is_rejected(moving):
     moving.run()
     moving.after(1).migrate("b81d07c4").run()
     moving.copied()
@@ -245,7 +245,7 @@ def test_a_job_is_prepared_while_the_pool_has_no_free_slot_and_holds_no_permit(m
     assert phases(moving)[-1] == "stoppingSource"
 
 
-def test_an_overlapping_move_takes_its_turn_only_once_its_machine_has_booted():
+def test_overlapping_move_takes_a_slot_only_after_its_target_has_booted():
     on = stage("node-a", "node-b").up().migrate(strategy="overlap")
     on.state("node-b", machine="m5.large of aws").run()
     assert (phases(on)[-1], on.slots, on.job.status.disruption) == ("preparing", {}, None)
@@ -253,28 +253,28 @@ def test_an_overlapping_move_takes_its_turn_only_once_its_machine_has_booted():
     assert (phases(on)[-1], on.effects["start/1/2"].target) == ("startingTarget", "node-b")
 
 
-def test_a_move_that_is_waiting_leaves_a_target_that_is_being_drained():
+def test_waiting_move_abandons_a_draining_target():
     on = stage("node-a", "node-b").up().migrate().peer(permit="move")
     prepared(on).node("node-c").fleet.put_node(replace(on.fleet.node("node-b"), no_schedule=("draining",)))
     on.run()
     assert (on.job.status.move.target_node, on.effects["stop/1/2"].target) == ("node-c", "node-b")
 
 
-def test_a_move_says_why_its_target_cannot_be_prepared(moving):
+def test_move_reports_why_its_target_cannot_be_prepared(moving):
     moving.run()
     moving.answer("prepare/1/2", "pending", error="secret s has no key k").run()
     assert moving.job.status.move.reason == "cannot start on node-b yet: secret s has no key k"
 
 
 @pytest.mark.req("F369")
-def test_a_refused_target_is_reported_like_any_refused_start(moving):
+def test_rejected_target_is_reported_like_any_rejected_start(moving):
     moving.run()
     moving.answer("prepare/1/2", "rejected", code="NO_PROGRAM", error="no such program").run()
     rejections = [event.message for event in moving.events if event.type == "JobRejected"]
     assert (phases(moving)[-1], rejections) == ("aborted", ["node-b: NO_PROGRAM: no such program"])
 
 
-def test_a_changed_spec_aborts_the_move_and_starts_the_job_anew(moving):
+def test_spec_change_aborts_the_move_and_restarts_the_job(moving):
     moving.run()
     moving.spec(command=["other"]).run()
     assert phases(moving)[-1] == "aborted"
@@ -282,7 +282,7 @@ def test_a_changed_spec_aborts_the_move_and_starts_the_job_anew(moving):
     assert moving.job.status.run_generation == 2
 
 
-def test_a_spec_that_changes_after_the_point_of_no_return_waits_and_the_job_is_not_ready_with_it():
+def test_spec_change_after_the_point_of_no_return_is_deferred_until_the_move_ends():
     on = stage("node-a", "node-b").up().migrate(strategy="overlap")
     on.run()
     on.answer("start/1/2", "applied").told("ready", NEW).run()
@@ -298,7 +298,7 @@ def test_a_spec_that_changes_after_the_point_of_no_return_waits_and_the_job_is_n
 LAST_READY = "it is the last ready job, and ch/backup/web is not ready; --force does not wait"
 
 
-def test_a_move_waits_for_the_other_replica_and_looks_again(moving):
+def test_move_requeues_while_waiting_for_the_other_replica(moving):
     assert moving.peer(ready=False).run().requeue_after == 5
     assert moving.job.status.move.reason == f"is waiting: {LAST_READY}"
     moving.after(60).run()
@@ -308,7 +308,7 @@ def test_a_move_waits_for_the_other_replica_and_looks_again(moving):
 
 
 def test_a_job_is_not_interrupted_while_its_other_replica_is_down(moving):
-    """After the time to find a place it gives up, so that no move is left that comes much later."""
+    """The move is aborted at the placement timeout, so that it cannot happen unexpectedly much later."""
     moving.peer(ready=False, phase="dropped").run()
     assert moving.job.status.move.reason == f"is waiting: {LAST_READY}"
     moving.after(29).run()
@@ -341,7 +341,7 @@ def test_a_move_holds_no_target_while_the_job_that_it_waits_for_is_unschedulable
     ],
     ids=["forced", "without a gap", "its machine is taken away"],
 )
-def test_a_job_moves_though_its_other_copy_is_down(spec, urgent):
+def test_forced_overlapping_or_urgent_move_proceeds_while_the_other_replica_is_down(spec, urgent):
     on = stage("node-a", "node-b").up().migrate(**spec)
     on.urgent = frozenset({"node-a"} if urgent else ())
     on.peer(ready=False).run()
@@ -356,7 +356,7 @@ def test_a_forced_move_needs_a_reason():
 
 
 @pytest.mark.req("F303")
-def test_a_pinned_target_without_room_is_no_place():
+def test_move_to_an_unschedulable_pinned_target_is_aborted():
     on = stage("node-a", "node-b", requirements={"requiredCapacity": 3}).up()
     on.fleet.put_node(replace(on.fleet.node("node-b"), no_schedule=("cordoned",)))
     on.migrate(targetNodeId="node-b").run()
@@ -373,7 +373,7 @@ def test_a_move_that_has_not_begun_ends_with_its_drain(moving):
     assert (moving.job.status.move.phase, moving.job.status.move.reason) == ("aborted", "the drain of node-a is over")
 
 
-def test_the_next_move_waits_until_an_aborted_one_is_cleared_away(moving):
+def test_next_move_waits_until_an_aborted_move_is_cleaned_up(moving):
     moving.run()
     first = moving.migrations.pop()
     moving.answer("prepare/1/2", "applied").told("prepared", NEW)
@@ -384,7 +384,7 @@ def test_the_next_move_waits_until_an_aborted_one_is_cleared_away(moving):
     assert moving.job.status.move.migration == "0a0b0c0d"
 
 
-def test_the_history_of_a_job_has_its_moves(moving):
+def test_move_is_recorded_in_the_jobs_events(moving):
     prepared(moving)
     moving.told("exited", OLD, code=0).run()
     moving.answer("begin/1/2", "applied").told("ready", NEW).run()
@@ -392,7 +392,7 @@ def test_the_history_of_a_job_has_its_moves(moving):
 
 
 @pytest.mark.req("FA19")
-def test_jobs_that_must_stay_together_leave_together():
+def test_co_located_jobs_move_together():
     on = stage("node-a", "node-b", coLocateWith=["log"])
     on.sibling("ch.primary.log", on="node-a", coLocateWith=["web"], requirements={"requiredCapacity": 3})
     on.up().migrate()
@@ -411,7 +411,7 @@ def test_jobs_that_must_stay_together_leave_together():
 
 
 def a_move(strategy: str, phase: str, *, ready: bool = True) -> Move:
-    """The move of a job that must be on the same node."""
+    """The move of a co-located job."""
     step = MoveStep(name=phase, started_at=0.0)
     return Move(migration="other", number=1, strategy=strategy, steps=(step,), source_node="node-a", ready=ready)
 
@@ -426,7 +426,7 @@ def grouped(strategy: str) -> Stage:
     return on
 
 
-def test_the_output_of_a_job_is_handed_over_once_the_jobs_that_go_with_it_are_ready():
+def test_handover_waits_until_co_located_jobs_are_ready():
     on = grouped("handover")
     on.answer("start/1/2", "applied").told("ready", NEW, handover="warm").run()
     assert phases(on)[-1] == "awaitingTarget"
@@ -437,7 +437,7 @@ def test_the_output_of_a_job_is_handed_over_once_the_jobs_that_go_with_it_are_re
     assert "pause/1" in on.effects
 
 
-def test_a_job_leaves_after_the_handover_of_the_job_that_goes_with_it():
+def test_move_waits_for_the_handover_of_a_co_located_job():
     on = grouped("overlap")
     on.siblings[0] = replace(on.siblings[0], move=a_move("handover", "cutover"))
     on.answer("start/1/2", "applied").told("ready", NEW).run()
@@ -448,7 +448,7 @@ def test_a_job_leaves_after_the_handover_of_the_job_that_goes_with_it():
 
 
 @pytest.mark.parametrize("mate", [{"node": "node-b"}, {"move": a_move("handover", "cutover")}])
-def test_a_job_cannot_stay_once_the_job_that_goes_with_it_leaves(mate):
+def test_move_cannot_be_aborted_once_a_co_located_job_is_leaving(mate):
     on = grouped("overlap")
     on.siblings[0] = replace(on.siblings[0], move=a_move("handover", "awaitingTarget"))
     on.answer("start/1/2", "applied").told("ready", NEW).run()
@@ -458,7 +458,7 @@ def test_a_job_cannot_stay_once_the_job_that_goes_with_it_leaves(mate):
     assert phases(on)[-1] != "aborted"
 
 
-def test_a_job_stays_if_the_job_that_goes_with_it_is_kept():
+def test_move_is_aborted_if_a_co_located_job_stays():
     on = grouped("handover")
     on.answer("start/1/2", "applied").told("ready", NEW, handover="warm").run()
     on.siblings[0] = replace(on.siblings[0], moves=False)
@@ -467,7 +467,7 @@ def test_a_job_stays_if_the_job_that_goes_with_it_is_kept():
 
 
 @pytest.mark.req("FA19")
-def test_a_node_must_have_room_for_the_whole_group():
+def test_target_must_fit_the_whole_group():
     on = stage("node-a", "node-b", coLocateWith=["log"])
     on.node("node-a", vcpu=6)
     on.sibling("ch.primary.log", on="node-a", coLocateWith=["web"], requirements={"requiredCapacity": 4})
@@ -477,7 +477,7 @@ def test_a_node_must_have_room_for_the_whole_group():
     assert "4 vcpu free, 5 needed" in on.job.status.move.reason
 
 
-def test_a_job_that_is_not_ready_in_time_has_moved_and_says_so(moving):
+def test_move_completes_and_reports_a_new_instance_that_is_not_ready_in_time(moving):
     prepared(moving)
     moving.told("exited", OLD, code=0).run()
     moving.answer("begin/1/2", "applied").told("running", NEW).after(121).run()
@@ -485,7 +485,7 @@ def test_a_job_that_is_not_ready_in_time_has_moved_and_says_so(moving):
     assert (move.phase, move.reason) == ("done", "it is not ready there yet")
 
 
-def test_a_full_target_that_was_asked_for_does_not_keep_a_job_on_a_node_that_is_drained():
+def test_unschedulable_pinned_target_does_not_block_a_drain():
     on = stage("node-a", "node-b", "node-c", requirements={"requiredCapacity": 3}).up()
     on.fleet.put_node(replace(on.fleet.node("node-b"), no_schedule=("cordoned",)))
     on.migrate(targetNodeId="node-b").run()
@@ -496,7 +496,7 @@ def test_a_full_target_that_was_asked_for_does_not_keep_a_job_on_a_node_that_is_
 
 
 @pytest.mark.req("F336", "F337")
-def test_a_second_move_begins_with_what_the_first_one_left(moving):
+def test_second_move_starts_from_the_target_of_the_first(moving):
     prepared(moving)
     moving.told("exited", OLD, code=0).run()
     moving.answer("begin/1/2", "applied").told("ready", NEW).run()
@@ -508,7 +508,7 @@ def test_a_second_move_begins_with_what_the_first_one_left(moving):
 
 
 @pytest.mark.req("FA32")
-def test_a_new_instance_that_is_ready_takes_the_place_of_an_old_one_that_died():
+def test_ready_new_instance_takes_over_from_a_crashed_old_one():
     on = stage("node-a", "node-b").up().migrate(strategy="overlap")
     on.run()
     on.answer("start/1/2", "applied").told("ready", NEW).told("exited", OLD, code=1, ran_seconds=9.0).run()
@@ -519,7 +519,7 @@ def test_a_new_instance_that_is_ready_takes_the_place_of_an_old_one_that_died():
 
 @pytest.mark.req("F222", "F304", "F311", "F312", "FA34")
 def test_only_an_exclusive_reservation_keeps_a_spare_from_a_moving_job():
-    for spare, override, found in (
+    for spare, override, placed in (
         (Spare(("other",), exclusive=True), False, False),
         (Spare(("other",), exclusive=True), True, True),
         (Spare(("other",)), False, True),
@@ -527,7 +527,7 @@ def test_only_an_exclusive_reservation_keeps_a_spare_from_a_moving_job():
         on = stage("node-a", onLaunch="avoidSpare").up()
         on.node("spare", spare=spare)
         on.migrate(overrideReservation=override).run()
-        assert (on.job.status.move.target_node == "spare") is found
+        assert (on.job.status.move.target_node == "spare") is placed
 
 
 @pytest.mark.req("FA29")
@@ -542,8 +542,8 @@ def test_only_an_exclusive_reservation_keeps_a_spare_from_a_moving_job():
 def test_the_phases_of_each_strategy(strategy, expected):
     on = stage("node-a", "node-b").up().migrate(strategy=strategy)
     on.run()
-    order = "prepare/1/2" if strategy == "stopThenStart" else "start/1/2"
-    on.answer(order, "applied").told("prepared" if strategy == "stopThenStart" else "running", NEW).run()
+    key = "prepare/1/2" if strategy == "stopThenStart" else "start/1/2"
+    on.answer(key, "applied").told("prepared" if strategy == "stopThenStart" else "running", NEW).run()
     if strategy == "handover":
         on.told("ready", NEW, handover="warm").run()
         on.answer("pause/1", "applied", ref="41").run()
@@ -558,8 +558,8 @@ def test_the_phases_of_each_strategy(strategy, expected):
 
 
 @pytest.mark.req("F308")
-def test_the_row_of_a_job_says_where_it_is_and_where_it_goes(moving):
-    """Until the old instance is ordered to stop, the place is its own; from then on that of the new one."""
+def test_job_status_shows_the_current_and_target_nodes(moving):
+    """The status describes the old instance until its stop command is sent, and the new instance after that."""
     places = []
     for step in (moving.run, lambda: prepared(moving)):
         step()
@@ -580,7 +580,7 @@ def test_the_row_of_a_job_says_where_it_is_and_where_it_goes(moving):
         ("handover", ("aborted", "the new instance did not connect to its socket and offer to take over in time")),
     ],
 )
-def test_only_a_handover_needs_the_help_of_the_job(strategy, outcome):
+def test_only_a_handover_needs_the_jobs_cooperation(strategy, outcome):
     on = stage("node-a", "node-b").up().migrate(strategy=strategy)
     on.run()
     if strategy == "stopThenStart":
@@ -597,6 +597,6 @@ def test_only_a_handover_needs_the_help_of_the_job(strategy, outcome):
 
 
 @pytest.mark.req("F301")
-def test_there_are_three_strategies():
+def test_unknown_strategy_is_rejected():
     with pytest.raises(Invalid, match=r"strategy: .*stopThenStart.*overlap.*handover"):
         parse(MigrationSpec, {"job": "a/primary/b", "strategy": "fast"})

@@ -1,4 +1,4 @@
-"""What becomes of a job whose node goes silent, is lost, or comes back."""
+"""What happens to a job when its node stops responding, is lost, or returns."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def lost(on: Stage, name: str = "node-a") -> Stage:
     return on.state(name, lost=True)
 
 
-def test_a_silent_node_makes_its_job_unknown_and_nothing_else() -> None:
+def test_silent_node_only_sets_readiness_to_unknown() -> None:
     on = silent(stage().up())
     decision = on.run()
     assert on.said() == ("Unknown", "NodeSilent", "runs on node-a, which has been silent since 13:46:40Z")
@@ -27,7 +27,7 @@ def test_a_silent_node_makes_its_job_unknown_and_nothing_else() -> None:
 
 
 @pytest.mark.req("F277", "F419", "FA7")
-def test_a_lost_node_has_its_job_placed_again_at_once() -> None:
+def test_job_on_a_lost_node_is_rescheduled_immediately() -> None:
     on = lost(stage().up())
     decision = on.run()
     assert [type(c) for c in decision.claims] == [Release, Reserve]
@@ -37,7 +37,7 @@ def test_a_lost_node_has_its_job_placed_again_at_once() -> None:
     assert [e.message for e in decision.events] == ["lost with node-a", "node-b of 2 nodes, tier local"]
 
 
-def test_a_job_that_waits_after_the_loss_of_its_node_says_so_and_not_how_it_ended_before() -> None:
+def test_backoff_after_node_loss_reports_the_loss_not_the_previous_exit() -> None:
     on = stage("node-a", "node-b").up()
     crash(on)
     on.settle()
@@ -45,14 +45,14 @@ def test_a_job_that_waits_after_the_loss_of_its_node_says_so_and_not_how_it_ende
     on.up()
     where = on.job.status.node
     lost(on.after(7), where).settle()
-    told = on.said()
-    assert told is not None
-    assert told[2].startswith(f"is restarting: lost with {where} after 7s, next start at ")
+    ready = on.said()
+    assert ready is not None
+    assert ready[2].startswith(f"is restarting: lost with {where} after 7s, next start at ")
     assert on.job.status.last_exit is not None
     assert (on.job.status.last_exit.node, on.job.status.last_exit.signal) == (where, None)
 
 
-def test_a_lost_node_that_comes_back_has_its_older_instance_stopped() -> None:
+def test_stale_instance_is_stopped_when_a_lost_node_returns() -> None:
     on = lost(stage().up())
     on.run()
     begun(on)
@@ -63,7 +63,7 @@ def test_a_lost_node_that_comes_back_has_its_older_instance_stopped() -> None:
     assert (on.said(), on.settle().effects) == (("True", "Running", "runs on node-b"), ())
 
 
-def test_with_no_place_elsewhere_the_return_of_the_node_is_waited_for() -> None:
+def test_job_that_fits_nowhere_else_resumes_when_its_lost_node_returns() -> None:
     on = lost(stage("node-a").up())
     decision = on.run()
     assert (decision.claims, on.job.status.attempt, on.job.status.phase) == ((), 1, "pending")
@@ -76,20 +76,20 @@ def test_with_no_place_elsewhere_the_return_of_the_node_is_waited_for() -> None:
     assert (on.job.status.attempt, on.job.status.restarts.lost, on.job.status.waiting_since) == (1, 0, None)
 
 
-def test_a_place_elsewhere_ends_that_wait() -> None:
+def test_job_stops_waiting_for_its_lost_node_when_another_node_fits() -> None:
     on = lost(stage("node-a").up())
     on.run()
     on.node("node-b").after(10).run()
     assert (on.job.status.node, on.job.status.attempt, on.job.status.restarts.lost) == ("node-b", 2, 1)
 
 
-def test_stop_is_given_up_when_its_node_is_lost_since_it_has_ended_there() -> None:
+def test_on_disconnect_stop_treats_the_instance_on_a_lost_node_as_ended() -> None:
     on = lost(stage("node-a", onDisconnect="stop").up())
     on.run()
     assert (on.job.status.attempt, on.allocations) == (2, {})
 
 
-def test_hold_waits_for_the_node_or_for_a_persons_word() -> None:
+def test_on_disconnect_hold_waits_for_the_node_or_an_operator() -> None:
     on = lost(stage(onDisconnect="hold").up())
     decision = on.settle()
     assert (decision.claims, on.job.status.attempt) == ((), 1)
@@ -110,7 +110,7 @@ def test_a_drop_job_lost_with_its_node_is_dropped() -> None:
     assert on.job.status.terminal == "Dropped: lost with node-a; onRuntimeFailure is drop"
 
 
-def test_a_start_on_its_way_to_a_lost_node_is_withdrawn() -> None:
+def test_pending_start_on_a_lost_node_is_cancelled() -> None:
     on = stage()
     on.run()
     lost(on)
@@ -120,7 +120,7 @@ def test_a_start_on_its_way_to_a_lost_node_is_withdrawn() -> None:
 
 
 @pytest.mark.req("F135")
-def test_a_second_loss_right_after_the_first_waits() -> None:
+def test_second_node_loss_in_quick_succession_backs_off() -> None:
     on = lost(stage("node-a", "node-b", "node-c").up())
     on.run()
     lost(begun(on).after(2), "node-b").run()
@@ -129,7 +129,7 @@ def test_a_second_loss_right_after_the_first_waits() -> None:
     assert on.job.status.node == "node-c"
 
 
-def test_a_changed_run_counts_its_attempts_from_one() -> None:
+def test_new_run_generation_resets_the_attempt_number() -> None:
     on = stage().up()
     crash(on)
     on.spec(command=["other"]).run()
@@ -137,7 +137,7 @@ def test_a_changed_run_counts_its_attempts_from_one() -> None:
     assert [e.key for e in on.run().effects] == ["start/2/1"]
 
 
-def test_a_job_that_keeps_failing_waits_also_after_a_loss() -> None:
+def test_failing_job_also_backs_off_after_node_loss() -> None:
     on = stage().up()
     crash(on)
     lost(on, "node-b").run()
@@ -145,7 +145,7 @@ def test_a_job_that_keeps_failing_waits_also_after_a_loss() -> None:
     assert on.allocations == {}
 
 
-def test_while_an_older_instance_lives_on_a_connected_node_no_other_is_started() -> None:
+def test_no_instance_starts_while_a_stale_one_is_running_on_a_connected_node() -> None:
     on = lost(stage().up())
     on.run()
     begun(on).ended()
@@ -156,7 +156,7 @@ def test_while_an_older_instance_lives_on_a_connected_node_no_other_is_started()
     assert [e.key for e in on.run().effects] == ["start/1/3"]
 
 
-def test_an_older_instance_that_comes_back_does_not_wake_a_completed_job() -> None:
+def test_returning_stale_instance_does_not_restart_a_completed_job() -> None:
     on = lost(stage().up())
     on.run()
     begun(on).ended(code=0)
@@ -165,7 +165,7 @@ def test_an_older_instance_that_comes_back_does_not_wake_a_completed_job() -> No
     assert (on.job.status.phase, on.said()) == ("completed", ("True", "Completed", "completed: exit 0 after 2.5s"))
 
 
-def test_a_refused_stop_is_repeated_after_a_while() -> None:
+def test_rejected_stop_is_retried_after_a_delay() -> None:
     on = stage().up()
     on.spec(command=["other"]).run()
     on.answer("stop/1/1", "rejected", error="busy")
@@ -173,19 +173,19 @@ def test_a_refused_stop_is_repeated_after_a_while() -> None:
     assert [e.key for e in on.after(5).run().effects] == ["stop/1/1/2"]
 
 
-def test_deleting_on_a_silent_node_waits_and_on_a_lost_one_does_not() -> None:
+def test_deletion_waits_for_a_silent_node_but_not_a_lost_one() -> None:
     on = stage().up()
     on.job = replace(on.job, deletion_timestamp=on.now)
     silent(on).settle()
-    way_out = "waits until the node counts as lost, or for `rmctl node lost node-a`"
-    assert on.said() == ("False", "Deleting", f"is being deleted: stops on node-a, which is silent; {way_out}")
-    assert on.job.blocker_for("Deleting") == f"stops on node-a, which is silent; {way_out}"
+    remedy = "waits until the node counts as lost, or for `rmctl node lost node-a`"
+    assert on.said() == ("False", "Deleting", f"is being deleted: stops on node-a, which is silent; {remedy}")
+    assert on.job.blocker_for("Deleting") == f"stops on node-a, which is silent; {remedy}"
     lost(on).run()
     assert (on.gone, on.allocations) == (True, {})
 
 
-def test_a_stop_that_nobody_will_answer_keeps_no_deletion_back() -> None:
-    """The node fell silent with the stop on its way; what ran there is given up, and so is the stop."""
+def test_unanswered_stop_on_a_lost_node_does_not_block_deletion() -> None:
+    """The node went silent with the stop in flight. Once it is lost, both the instance and the stop are abandoned."""
     on = stage().up()
     on.job = replace(on.job, deletion_timestamp=on.now)
     on.run()
@@ -194,7 +194,7 @@ def test_a_stop_that_nobody_will_answer_keeps_no_deletion_back() -> None:
     assert on.gone
 
 
-def test_deleting_a_held_job_of_a_lost_node_names_the_way_out() -> None:
+def test_deleting_a_held_job_on_a_lost_node_suggests_a_remedy() -> None:
     on = stage(onDisconnect="hold").up()
     on.job = replace(on.job, deletion_timestamp=on.now)
     lost(on).settle()
@@ -206,11 +206,11 @@ def test_deleting_a_held_job_of_a_lost_node_names_the_way_out() -> None:
 
 
 def under_stop(on: Stage) -> Stage:
-    """What runs was started under `replace`, and the rule is another now."""
+    """Switch to `onDisconnect: stop` while an instance started under `replace` is still running."""
     return on.spec(onDisconnect="stop")
 
 
-def test_an_instance_without_a_fence_is_not_replaced_once_the_rule_is_stop() -> None:
+def test_unfenced_instance_is_not_replaced_after_switching_to_stop() -> None:
     on = lost(under_stop(stage().up()))
     decision = on.settle()
     assert (decision.claims, on.job.status.attempt) == ((), 1)
@@ -226,7 +226,7 @@ def test_an_instance_without_a_fence_is_not_replaced_once_the_rule_is_stop() -> 
     assert (on.job.status.node, on.job.status.restarts.lost, on.job.status.blocker) == ("node-b", 1, None)
 
 
-def test_another_run_waits_for_an_older_one_without_a_fence() -> None:
+def test_new_run_waits_for_an_unfenced_old_instance() -> None:
     on = lost(under_stop(stage().up()).spec(command=["other"]))
     on.settle()
     assert on.said() == (
@@ -241,14 +241,14 @@ def test_another_run_waits_for_an_older_one_without_a_fence() -> None:
     assert [e.key for e in on.run().effects] == ["start/3/1"]
 
 
-def test_a_fence_that_was_given_at_the_start_counts_whatever_the_rule_is_now() -> None:
+def test_fence_set_at_start_applies_after_the_policy_changes() -> None:
     on = lost(stage(onDisconnect="stop").up().spec(onDisconnect="replace"))
     on.run()
     assert (on.job.status.node, on.job.status.attempt) == ("node-b", 2)
 
 
 @pytest.mark.parametrize("rule", ["stop", "hold"])
-def test_an_instance_given_up_under_replace_is_waited_for_once_the_rule_is_another(rule: str) -> None:
+def test_abandoned_instance_blocks_a_start_after_switching_from_replace(rule: str) -> None:
     on = lost(stage("node-a", "node-b", "node-c").up())
     on.run()
     begun(on).spec(onDisconnect=rule).ended()
@@ -261,7 +261,7 @@ def test_an_instance_given_up_under_replace_is_waited_for_once_the_rule_is_anoth
     assert [e.key for e in on.run().effects] == ["start/1/3"]
 
 
-def test_a_start_that_may_have_happened_unseen_is_waited_for_under_stop() -> None:
+def test_indeterminate_start_blocks_a_new_start_under_stop() -> None:
     on = stage("node-a", "node-b", "node-c")
     on.run()
     on.answer("start/1/1", "indeterminate")
@@ -273,7 +273,7 @@ def test_a_start_that_may_have_happened_unseen_is_waited_for_under_stop() -> Non
     assert [e.key for e in on.after(30).run().effects] == ["start/1/3"]
 
 
-def test_a_node_that_has_not_been_heard_since_the_start_is_used_only_if_no_other_has_room() -> None:
+def test_node_without_a_heartbeat_since_server_start_is_a_last_resort() -> None:
     def placed(vcpu: int) -> str | None:
         on = Stage(unheard=frozenset({"node-a"})).node("node-a").node("node-b", vcpu=vcpu)
         on.run()
@@ -283,7 +283,7 @@ def test_a_node_that_has_not_been_heard_since_the_start_is_used_only_if_no_other
 
 
 @pytest.mark.req("F386")
-def test_a_job_waits_for_the_first_agent_after_a_start_of_the_server() -> None:
+def test_job_waits_for_the_first_agent_after_server_start() -> None:
     on = Stage(agents_expected=True).node("node-a")
     assert on.run().requeue_after == pytest.approx(1)
     assert (on.job.status.phase, on.job.status.node) == ("pending", None)

@@ -1,4 +1,4 @@
-"""A job asks before it is disturbed, holds a permit until it is ready again, and keeps an instance that it needs."""
+"""Disruption permits: a job takes one before it is disrupted, and holds it until it is ready again."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_every_change_waits_for_the_permit_of_a_peer(cause):
 
 
 @pytest.mark.parametrize("cause", CHANGES)
-def test_a_run_to_completion_job_finishes_as_it_began(cause):
+def test_run_to_completion_job_is_not_disrupted_by_changes(cause):
     on = service(runToCompletion=True)
     on.spec(**CHANGES[cause]).settle()
     assert (disturbed(on), waits(on), on.said()[0]) == (False, "RunningToCompletion", "True")
@@ -119,19 +119,19 @@ def test_new_addresses_in_a_file_need_no_permit():
     assert (on.effects["files/1/1/2"].kind, permit(on)) == ("WriteFiles", None)
 
 
-def test_the_end_of_a_permit_enqueues_one_of_the_jobs_that_wait_alike():
+def test_releasing_a_permit_enqueues_one_of_each_set_of_equivalent_waiters():
     on = service().spec(command=["other"])
     on.run()
     busy = Deferral(cause="update", reason="Busy", message="")
     on.peer(PEER, deferred=busy).peer("ch.primary.web-3", deferred=busy).peer("ch.backup.web", deferred=busy)
     on.told("exited", OLD, code=0).run()
     assert on.run().wake == ()
-    woken = on.answer("start/2/1", "applied").told("ready").run().wake
-    assert [ref.name for ref in woken] == [PEER, "ch.backup.web"]
+    enqueued = on.answer("start/2/1", "applied").told("ready").run().wake
+    assert [ref.name for ref in enqueued] == [PEER, "ch.backup.web"]
 
 
 @pytest.mark.parametrize(("of_owner", "reason"), [(True, "LastReady"), (False, None)])
-def test_only_the_restart_of_a_single_job_may_take_the_last_ready_one(of_owner, reason):
+def test_only_a_single_job_restart_may_disrupt_the_last_ready_job(of_owner, reason):
     on = service().peer(PEER, ready=False)
     on.owner_restarted_at = START if of_owner else None
     on.spec(restartedAt=rfc3339(START)).run()
@@ -155,7 +155,7 @@ def test_a_forced_drain_stops_waiting_for_permits_in_the_last_third_of_its_timeo
     assert (disturbed(on), on.job.status.disruption.exempt) == (True, True)
 
 
-def test_a_job_that_a_drain_and_an_update_both_want_restarts_once_elsewhere():
+def test_job_that_is_drained_and_updated_restarts_once_on_another_node():
     on = drain(service(), "node-a").migrate().spec(command=["other"])
     on.run()
     on.told("exited", OLD, code=0).settle()

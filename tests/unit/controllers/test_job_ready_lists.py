@@ -46,7 +46,7 @@ def rendered(proxy: Stage, key: str) -> Any:
 
 
 def deliver(proxy: Stage) -> str:
-    """Apply the one write that is in progress, and return the file that the node gets."""
+    """Apply the only pending write, and return the file that the node receives."""
     (key,) = open_writes(proxy)
     proxy.answer(key, "applied").run()
     return str(rendered(proxy, key)[0].text)
@@ -56,7 +56,7 @@ def in_use(proxy: Stage) -> list[int | None]:
     return sorted(place.port for place in proxy.job.status.ready_lists.get("web", ()))
 
 
-def test_an_agent_gets_a_ready_list_as_plain_text_beside_a_plain_list() -> None:
+def test_agent_receives_a_ready_list_rendered_like_a_plain_list() -> None:
     files = upstream() | {"all": upstream(ready=False)["up"]}
     proxy = stage(reloadSignal="HUP", files=files, peers={"web.ready": [WEB_2], "web.all": [WEB, WEB_2]}).up()
     assert rendered(proxy, "start/1/1") == (
@@ -81,7 +81,7 @@ def test_an_address_is_in_use_until_the_signal_and_then_its_job_is_enqueued() ->
     assert in_use(relist(proxy, WEB, WEB_2)) == [81, 82]
 
 
-def test_a_list_that_changes_during_a_write_follows_it() -> None:
+def test_list_change_during_a_write_is_written_next() -> None:
     proxy = relist(relist(a_proxy(), WEB_2), WEB)
     assert [deliver(proxy), deliver(proxy)] == ["at-node-b:82;", "at-node-a:81;"]
 
@@ -89,7 +89,7 @@ def test_a_list_that_changes_during_a_write_follows_it() -> None:
 @pytest.mark.parametrize(
     "change", [{"requirements": TOO_BIG, "files": upstream("v2")}, {"active": False}], ids=["deferred", "stopped"]
 )
-def test_a_job_that_gets_no_other_reloads_gets_its_list_in_its_old_files(change: dict[str, Any]) -> None:
+def test_job_with_deferred_reloads_gets_its_list_rendered_into_the_old_files(change: dict[str, Any]) -> None:
     proxy = a_proxy().spec(**change)
     proxy.run()
     assert deliver(relist(proxy, WEB_2)) == "at-node-b:82;"
@@ -103,7 +103,7 @@ def test_new_files_wait_for_a_list_write_and_later_lists_keep_them() -> None:
     assert deliver(relist(proxy, WEB)) == "new 81;"
 
 
-def test_list_writes_stand_in_for_a_pruned_write_of_new_files() -> None:
+def test_list_writes_substitute_for_a_pruned_file_write() -> None:
     proxy = a_proxy()
     proxy.spec(files=upstream("v2")).run()
     deliver(proxy)
@@ -113,7 +113,7 @@ def test_list_writes_stand_in_for_a_pruned_write_of_new_files() -> None:
     assert open_writes(proxy) == []
 
 
-def test_a_refused_list_stalls_the_job_and_is_not_repeated() -> None:
+def test_rejected_list_stalls_the_job_and_is_not_retried() -> None:
     proxy = relist(a_proxy(), WEB_2)
     proxy.answer(*open_writes(proxy), "rejected", code="JOB_REJECTED_NO_PROGRAM", error="up is a directory").settle()
     problem = "up is a directory. Correct that; `rmctl restart ch/primary/proxy` starts with the new ones"
@@ -176,7 +176,7 @@ ORDERED_STOPS: dict[str, Callable[[Stage], object]] = {
 
 
 @pytest.mark.parametrize("cause", ORDERED_STOPS)
-def test_a_stop_follows_the_signal_after_the_reload_time(cause: str) -> None:
+def test_stop_waits_for_the_signal_and_the_reload_delay(cause: str) -> None:
     proxy = a_proxy()
     web = a_web(command=["run", "${job.db.address}"], peers={"db": [{"job": "ch/primary/db", "address": "old"}]})
     ORDERED_STOPS[cause](listed_by(proxy, web))
@@ -190,7 +190,7 @@ def test_a_stop_follows_the_signal_after_the_reload_time(cause: str) -> None:
     assert "ReloadTimedOut" not in [event.type for event in web.events]
 
 
-def test_a_stop_says_what_it_is_waiting_for_and_times_out() -> None:
+def test_stop_reports_what_it_is_waiting_for_and_times_out() -> None:
     web = listed_by(a_proxy(), a_web())
     update(web)
     waiting = "stops on node-a, then restarts; the stop is waiting for ch/primary/proxy to reload without its address"
@@ -204,7 +204,7 @@ def test_a_stop_says_what_it_is_waiting_for_and_times_out() -> None:
     )
 
 
-def test_the_timeout_starts_over_with_the_server() -> None:
+def test_timeout_resets_after_a_server_restart() -> None:
     web = listed_by(a_proxy(), a_web())
     update(web)
     web.server_started_at = web.after(60).now

@@ -1,4 +1,4 @@
-"""What becomes of a job whose instance ends, is refused, or whose node goes silent."""
+"""Job recovery after an instance exits, a start is rejected, or a node stops responding."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.job_stage import START, Stage, a_job, a_pool_resource, begun,
 REFUSAL = "JOB_REJECTED_NO_CAPACITY"
 
 
-def test_a_failure_is_counted_and_the_room_kept_until_the_next_start() -> None:
+def test_failure_is_counted_and_the_allocation_is_held_until_the_next_start() -> None:
     on = stage().up()
     on.told("exited", code=3, ran_seconds=2.5)
     decision = on.run()
@@ -33,7 +33,7 @@ def test_a_failure_is_counted_and_the_room_kept_until_the_next_start() -> None:
 
 
 @pytest.mark.req("F124", "F125", "FA15")
-def test_the_first_recovery_goes_elsewhere_and_swaps_the_claims_in_one_decision() -> None:
+def test_first_recovery_uses_another_node_and_swaps_allocations_in_one_decision() -> None:
     on = stage().up().ended()
     decision = on.after(5).run()
     release, reserve = decision.claims
@@ -45,8 +45,8 @@ def test_the_first_recovery_goes_elsewhere_and_swaps_the_claims_in_one_decision(
 
 
 @pytest.mark.req("F157")
-def test_the_failed_node_gets_the_job_back_if_no_other_can_take_it() -> None:
-    """On a full fleet the room of the dead instance is what the next one needs."""
+def test_job_restarts_on_the_same_node_if_no_other_fits() -> None:
+    """On a full fleet, the next instance needs the capacity of the dead one."""
     on = Stage(a_job(requirements={"requiredCapacity": 4})).node("node-a").up().ended()
     on.after(5).run()
     assert on.job.status.node == "node-a"
@@ -61,18 +61,18 @@ def test_later_recoveries_may_use_the_node_again() -> None:
 
 
 @pytest.mark.req("F135", "F136")
-def test_starts_are_spaced_wider_while_a_job_keeps_failing() -> None:
+def test_backoff_grows_while_a_job_keeps_failing() -> None:
     on = stage(requirements={"maxRestartsPerHour": 50}).up()
     assert [crash(on) for _ in range(7)] == [5, 10, 20, 40, 60, 60, 60]
 
 
 @pytest.mark.req("F135")
-def test_ten_minutes_of_running_bring_the_shortest_spacing_back() -> None:
+def test_backoff_resets_after_ten_minutes_of_running() -> None:
     on = stage(requirements={"maxRestartsPerHour": 50}).up()
     assert [crash(on), crash(on), crash(on, ran=600.0), crash(on)] == [5, 10, 5, 10]
 
 
-def test_from_the_second_failure_in_a_row_on_it_is_a_crash_loop() -> None:
+def test_two_consecutive_failures_are_a_crash_loop() -> None:
     on = stage().up()
     crash(on)
     assert on.condition("CrashLooping") is None
@@ -89,7 +89,7 @@ def test_from_the_second_failure_in_a_row_on_it_is_a_crash_loop() -> None:
 
 
 @pytest.mark.req("F129", "F131", "F139", "FA9")
-def test_the_failure_past_the_ceiling_is_the_last() -> None:
+def test_job_fails_permanently_when_it_exceeds_the_restart_limit() -> None:
     on = stage(requirements={"maxRestartsPerHour": 2}).up()
     crash(on)
     on.ended()
@@ -99,20 +99,20 @@ def test_the_failure_past_the_ceiling_is_the_last() -> None:
     begun(on)
     on.told("exited", code=1, ran_seconds=2.5)
     decision = on.run()
-    words = "exit 1; all 2 restarts of the last hour are used (13:46:45Z, 13:46:55Z)"
-    assert on.job.status.terminal == f"RestartCeiling: {words}"
+    message = "exit 1; all 2 restarts of the last hour are used (13:46:45Z, 13:46:55Z)"
+    assert on.job.status.terminal == f"RestartCeiling: {message}"
     assert (on.job.status.phase, on.allocations) == ("dropped", {})
-    assert on.said() == ("False", "Dropped", f"is given up: {words}")
+    assert on.said() == ("False", "Dropped", f"is given up: {message}")
     assert on.said("Stalled") == (
         "True",
         "RestartCeiling",
-        f"{words}. Fix the cause, then re-apply the bundle or run `rmctl restart bundle/ch`",
+        f"{message}. Fix the cause, then re-apply the bundle or run `rmctl restart bundle/ch`",
     )
     assert [e.type for e in decision.events] == ["JobUpdated"]
 
 
 @pytest.mark.req("F148")
-def test_nothing_follows_a_verdict() -> None:
+def test_permanently_failed_job_is_not_restarted() -> None:
     on = stage(requirements={"maxRestartsPerHour": 0}).up().ended()
     on.settle()
     on.after(100)
@@ -121,7 +121,7 @@ def test_nothing_follows_a_verdict() -> None:
 
 
 @pytest.mark.req("F144", "FA10", "F370")
-def test_a_job_that_is_not_essential_is_dropped_at_its_ceiling() -> None:
+def test_non_essential_job_is_dropped_at_its_restart_limit() -> None:
     on = stage(requirements={"maxRestartsPerHour": 0, "essential": False}).up()
     on.told("exited", code=1)
     assert [(e.type, e.message) for e in on.run().events] == [
@@ -131,7 +131,7 @@ def test_a_job_that_is_not_essential_is_dropped_at_its_ceiling() -> None:
 
 
 @pytest.mark.req("F132")
-def test_a_restart_of_more_than_an_hour_ago_counts_no_longer() -> None:
+def test_restart_older_than_an_hour_does_not_count() -> None:
     on = stage(requirements={"maxRestartsPerHour": 1}).up()
     crash(on)
     on.after(3601)
@@ -139,7 +139,7 @@ def test_a_restart_of_more_than_an_hour_ago_counts_no_longer() -> None:
     assert (on.job.status.restarts.last_hour, on.job.status.restarts.failed) == (1, 2)
 
 
-def test_counts_of_the_hour_age_by_themselves() -> None:
+def test_hourly_restart_count_expires_automatically() -> None:
     on = stage().up()
     crash(on)
     decision = on.settle()
@@ -152,7 +152,9 @@ def test_counts_of_the_hour_age_by_themselves() -> None:
 @pytest.mark.parametrize(
     ("own", "policy", "flat", "ceiling"), [(1, 2, 3, 1), (None, 2, 3, 2), (None, None, 3, 3), (None, None, None, 6)]
 )
-def test_the_ceiling_is_the_nearest_word(own: int | None, policy: int | None, flat: int | None, ceiling: int) -> None:
+def test_most_specific_restart_limit_applies(
+    own: int | None, policy: int | None, flat: int | None, ceiling: int
+) -> None:
     on = stage(requirements={} if own is None else {"maxRestartsPerHour": own})
     fields = {} if flat is None else {"maxRestartsPerHour": flat}
     policies = {} if policy is None else {"failurePolicies": {"avoidSpare": {"maxRestartsPerHour": policy}}}
@@ -172,7 +174,7 @@ def test_a_drop_job_is_never_placed_again_and_never_counted() -> None:
 
 
 @pytest.mark.req("F145", "F146", "FA10", "F370", "F422")
-def test_an_invalid_spec_is_final_at_its_first_refusal_in_the_agents_words() -> None:
+def test_invalid_spec_rejection_is_terminal_and_reports_the_agents_error() -> None:
     on = stage()
     on.run()
     on.answer("start/1/1", "rejected", code="JOB_REJECTED_INVALID_SPEC", error="workingDir is a file")
@@ -187,7 +189,7 @@ def test_an_invalid_spec_is_final_at_its_first_refusal_in_the_agents_words() -> 
 
 
 @pytest.mark.req("FA14", "F369")
-def test_another_refusal_is_tried_elsewhere_after_five_seconds_and_not_counted() -> None:
+def test_other_rejections_are_retried_elsewhere_after_five_seconds_and_not_counted() -> None:
     on = stage()
     on.run()
     on.answer("start/1/1", "rejected", code=REFUSAL, error="0.5 of 2 vcpu free")
@@ -205,7 +207,7 @@ def test_another_refusal_is_tried_elsewhere_after_five_seconds_and_not_counted()
     assert (on.job.status.node, on.job.status.attempt, on.job.status.restarts.at) == ("node-b", 2, ())
 
 
-def test_the_only_node_is_asked_again_after_a_refusal() -> None:
+def test_only_node_is_retried_after_a_rejection() -> None:
     on = stage("node-a")
     on.run()
     on.answer("start/1/1", "rejected", code=REFUSAL, error="no room").run()
@@ -221,7 +223,7 @@ def test_the_only_node_is_asked_again_after_a_refusal() -> None:
 
 
 @pytest.mark.req("F78", "F77")
-def test_a_changed_bundle_forgives_without_restarting_what_runs() -> None:
+def test_bundle_change_resets_restart_history_without_restarting_the_job() -> None:
     on = stage(requirements={"maxRestartsPerHour": 1}).up()
     crash(on)
     on.spec(historyGeneration=2).settle()
@@ -230,20 +232,20 @@ def test_a_changed_bundle_forgives_without_restarting_what_runs() -> None:
 
 
 @pytest.mark.req("F77")
-def test_a_changed_bundle_takes_a_verdict_back() -> None:
+def test_bundle_change_clears_a_terminal_failure() -> None:
     on = stage(requirements={"maxRestartsPerHour": 0}).up().ended()
     on.spec(historyGeneration=2).run()
     assert (on.job.status.terminal, on.job.status.phase) == (None, "starting")
 
 
-def test_a_restart_takes_a_verdict_back_and_begins_another_run() -> None:
+def test_restart_clears_a_terminal_failure_and_starts_a_new_run() -> None:
     on = stage(requirements={"maxRestartsPerHour": 0}).up().ended()
     on.spec(restartedAt="1970-01-12T13:50:00Z")
     assert [e.key for e in on.run().effects] == ["start/2/1"]
 
 
 @pytest.mark.req("F143", "F147", "FA11")
-def test_under_a_broken_bundle_nothing_is_placed_and_what_runs_stays() -> None:
+def test_broken_bundle_stops_placement_but_keeps_running_jobs() -> None:
     on = stage().up()
     on.spec(placingStopped=True)
     assert (on.settle().effects, on.said()) == ((), ("True", "Running", "runs on node-a"))
@@ -254,7 +256,7 @@ def test_under_a_broken_bundle_nothing_is_placed_and_what_runs_stays() -> None:
 
 
 @pytest.mark.req("F148", "F422")
-def test_a_broken_bundle_voids_a_start_that_was_due() -> None:
+def test_broken_bundle_cancels_a_pending_restart() -> None:
     on = stage().up().ended()
     on.spec(placingStopped=True).settle()
     assert (on.job.status.next_start_at, on.allocations) == (None, {})
@@ -262,7 +264,7 @@ def test_a_broken_bundle_voids_a_start_that_was_due() -> None:
     assert on.said() == ("False", "Broken", "is not placed: bundle/ch is broken. `rmctl why bundle/ch` names the cause")
 
 
-def test_a_node_that_refused_a_start_is_looked_at() -> None:
+def test_rejected_start_enqueues_the_node() -> None:
     on = stage()
     on.run()
     on.answer("start/1/1", "rejected", code=REFUSAL, error="no room")
@@ -270,21 +272,21 @@ def test_a_node_that_refused_a_start_is_looked_at() -> None:
 
 
 @pytest.mark.req("F134")
-def test_a_spare_that_takes_the_job_leaves_its_history() -> None:
-    """It was not launched for this job."""
+def test_recovery_on_a_spare_keeps_the_restart_history() -> None:
+    """The history is kept because the spare was not launched for this job."""
     on = stage("node-a", requirements={"onRuntimeFailure": "preferSpare"}).up()
     on.ended()
-    made = on.job.status.restarts
+    restarts = on.job.status.restarts
     on.node("node-s", spare=Spare()).after(5).run()
     begun(on)
     assert on.job.status.node == "node-s"
     assert on.job.status.restarts.at == (on.now,)
-    assert on.job.status.restarts.failed == made.failed == 1
+    assert on.job.status.restarts.failed == restarts.failed == 1
 
 
 @pytest.mark.req("F137")
-def test_a_job_that_waits_for_its_next_start_holds_up_no_other() -> None:
-    """Both on one fleet, of one bundle: the second recovers in its own time."""
+def test_backoff_of_one_job_does_not_delay_another() -> None:
+    """The two jobs share a fleet and a bundle, but back off independently."""
     first = stage().up()
     second = Stage(a_job(name="ch.primary.side", uid="u-2", jobName="side"), fleet=first.fleet, nodes=first.nodes)
     second.sibling("ch.primary.web", on=None)
@@ -304,7 +306,7 @@ MISSING = "tool: No such file or directory"
 
 
 def lacks_program(on: Stage) -> str:
-    """Let the node of the ordered start refuse it, wait for the next plan, and return the node."""
+    """Reject the pending start with NO_PROGRAM, advance to the next placement, and return the rejecting node."""
     status = on.job.status
     assert status.node is not None
     on.answer(f"start/{status.run_generation}/{status.attempt}", "rejected", code=NO_PROGRAM, error=MISSING)
@@ -314,7 +316,7 @@ def lacks_program(on: Stage) -> str:
 
 
 @pytest.mark.req("FA14")
-def test_a_service_returns_to_its_node_if_the_next_one_lacks_its_program() -> None:
+def test_service_returns_to_its_node_if_the_next_node_lacks_its_executable() -> None:
     on = stage().up()
     home = on.job.status.node
     on.ended()
@@ -326,7 +328,7 @@ def test_a_service_returns_to_its_node_if_the_next_one_lacks_its_program() -> No
 
 
 @pytest.mark.req("FA14")
-def test_a_program_that_every_node_lacks_needs_a_person_and_is_tried_again_after_five_minutes() -> None:
+def test_executable_missing_on_every_node_stalls_the_job_and_is_retried_after_five_minutes() -> None:
     on = stage()
     on.run()
     assert {lacks_program(on), lacks_program(on)} == {"node-a", "node-b"}
@@ -343,7 +345,7 @@ def test_a_program_that_every_node_lacks_needs_a_person_and_is_tried_again_after
     assert (on.job.status.phase, on.said("Stalled"), on.job.status.restarts.failed) == ("running", None, 0)
 
 
-def test_a_job_waits_for_the_node_that_has_its_program_while_that_is_full() -> None:
+def test_job_waits_for_a_full_node_that_has_its_executable() -> None:
     on = stage().sibling("ch.primary.big", on="node-b", requirements={"requiredCapacity": 4})
     on.run()
     assert lacks_program(on) == "node-a"
@@ -353,8 +355,8 @@ def test_a_job_waits_for_the_node_that_has_its_program_while_that_is_full() -> N
     assert (ready[1], MISSING in ready[2]) == ("NoFit", True)
 
 
-def test_a_change_of_the_clock_expires_no_restart_and_delays_no_start() -> None:
-    """The clock is a day ahead for a while. Each change makes one pass over the job."""
+def test_clock_jump_neither_expires_restarts_nor_delays_a_start() -> None:
+    """The clock jumps a day ahead and then back. Each jump triggers one reconcile."""
     day = 86_400
     on = stage(requirements={"maxRestartsPerHour": 2}).up()
     crash(on)
@@ -371,7 +373,7 @@ def test_a_change_of_the_clock_expires_no_restart_and_delays_no_start() -> None:
     assert (on.job.status.terminal or "").startswith("RestartCeiling")
 
 
-def test_restarts_expire_an_hour_after_a_change_of_the_clock() -> None:
+def test_restarts_expire_an_hour_after_a_clock_jump() -> None:
     on = stage().up()
     crash(on)
     on.clock_set_at = on.now + 86_400

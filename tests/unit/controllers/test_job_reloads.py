@@ -1,4 +1,4 @@
-"""Changed files of a running job: written beside it, once at a time, and followed by its signal."""
+"""Reloading a running job: changed files are written one version at a time, then the reload signal is sent."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ def served(**spec: Any) -> Stage:
 
 
 def writes(on: Stage) -> dict[str, str]:
-    return {key: one.state for key, one in on.effects.items() if one.kind == "WriteFiles"}
+    return {key: effect.state for key, effect in on.effects.items() if effect.kind == "WriteFiles"}
 
 
 def told(on: Stage) -> list[str]:
     return [event.message for event in on.events if event.type == "FilesWritten"]
 
 
-def test_changed_files_are_written_and_the_instance_goes_on() -> None:
+def test_changed_files_are_written_without_a_restart() -> None:
     on = served()
     first = on.instance_id
     on.spec(files=files(a="2")).run()
     assert writes(on) == {"files/1/1/2": "pending"}
-    order = on.effects["files/1/1/2"]
-    assert order.request == {
+    command = on.effects["files/1/1/2"]
+    assert command.request == {
         "project": "default",
         "job": "ch.primary.web",
         "jobUid": on.job.uid,
@@ -37,8 +37,8 @@ def test_changed_files_are_written_and_the_instance_goes_on() -> None:
         "files": files(a="2"),
         "signal": "HUP",
     }
-    words = "runs on node-a with its old files: the new ones are being written"
-    assert (on.said(), on.job.status.kept) == (("False", "Reloading", words), True)
+    message = "runs on node-a with its old files: the new ones are being written"
+    assert (on.said(), on.job.status.kept) == (("False", "Reloading", message), True)
 
     on.answer("files/1/1/2", "pending", error="no space for files").run()
     assert on.said() == ("False", "Reloading", "runs on node-a with its old files: no space for files")
@@ -54,7 +54,7 @@ def test_changed_files_are_written_and_the_instance_goes_on() -> None:
     assert list(writes(on)) == ["files/1/1/2"]
 
 
-def test_a_text_that_comes_back_is_written_again() -> None:
+def test_reverted_content_is_written_again() -> None:
     on = served()
     for generation, text in ((2, "2"), (3, "1")):
         on.spec(files=files(a=text)).run()
@@ -62,7 +62,7 @@ def test_a_text_that_comes_back_is_written_again() -> None:
     assert (len(writes(on)), len(told(on))) == (2, 2)
 
 
-def test_an_older_text_never_replaces_a_newer_one() -> None:
+def test_older_content_never_overwrites_newer_content() -> None:
     on = served()
     on.spec(files=files(a="2")).run()
     decision = on.spec(files=files(a="3")).decide()
@@ -72,8 +72,8 @@ def test_an_older_text_never_replaces_a_newer_one() -> None:
     assert writes(on) == {"files/1/1/2": "rejected", "files/1/1/3": "pending"}
 
 
-def test_a_write_that_may_have_happened_is_followed_by_one_with_the_present_text() -> None:
-    """The node may have the changed file although its answer was lost."""
+def test_write_with_an_unknown_outcome_is_followed_by_the_current_content() -> None:
+    """The node may have written the file even though its response was lost."""
     on = served()
     on.spec(files=files(a="2")).run()
     on.answer("files/1/1/2", "rejected", code="cancelled")
@@ -81,7 +81,7 @@ def test_a_write_that_may_have_happened_is_followed_by_one_with_the_present_text
     assert writes(on)["files/1/1/3"] == "pending"
 
 
-def test_a_refused_write_needs_a_person_and_interrupts_nothing() -> None:
+def test_rejected_write_stalls_the_job_without_interrupting_it() -> None:
     on = served()
     on.spec(files=files(a="2")).run()
     on.answer("files/1/1/2", "rejected", code="JOB_REJECTED_NO_PROGRAM", error='files: "a" is a folder on this node')
@@ -93,7 +93,7 @@ def test_a_refused_write_needs_a_person_and_interrupts_nothing() -> None:
     assert len(writes(on)) == 1
 
 
-def test_an_instance_that_is_not_ready_gets_no_signal_yet() -> None:
+def test_signal_is_deferred_until_the_instance_is_ready() -> None:
     on = stage("node-a", reloadSignal="HUP", files=files(a="1"))
     on.run()
     on.spec(files=files(a="2")).run()
@@ -118,4 +118,4 @@ def test_the_next_instance_starts_with_the_changed_files() -> None:
 def test_without_a_signal_a_changed_file_restarts() -> None:
     on = stage("node-a", files=files(a="1")).up()
     on.spec(files=files(a="2")).run()
-    assert (writes(on), [one.kind for one in on.effects.values()]) == ({}, ["StartJob", "StopJob"])
+    assert (writes(on), [effect.kind for effect in on.effects.values()]) == ({}, ["StartJob", "StopJob"])

@@ -1,4 +1,4 @@
-"""What a job's pass sees of the nodes that hold something of it."""
+"""The job controller's view of the nodes that hold a job's instances or allocations."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SINCE = 1000.0
         ("lost", False, 1001.0, True, True, False),
     ],
 )
-def test_a_node_is_back_when_it_is_heard_and_an_open_stream_alone_says_nothing(
+def test_node_recovers_on_a_heartbeat_not_on_an_open_stream(
     phase: NodePhase, connected: bool, heard: float, silent: bool, lost: bool, within_reach: bool
 ) -> None:
     since = SINCE if phase in ("silent", "lost") else None
@@ -36,7 +36,7 @@ def test_a_node_is_back_when_it_is_heard_and_an_open_stream_alone_says_nothing(
     assert (state.silent, state.lost, state.connected) == (silent, lost, within_reach)
 
 
-def test_a_node_that_is_registered_no_longer_is_given_up() -> None:
+def test_unregistered_node_counts_as_permanently_lost() -> None:
     assert JobView().node("n") == NodeState("n", silent=True, lost=True, given_up=True, connected=False)
 
 
@@ -52,7 +52,7 @@ def test_a_node_that_is_registered_no_longer_is_given_up() -> None:
         ("completed", 0, False, True),
     ],
 )
-def test_a_move_waits_for_a_job_of_the_other_copy_only_if_that_is_about_to_be_ready(phase, plans, ready, serves):
+def test_move_waits_for_the_other_replica_only_if_it_is_about_to_be_ready(phase, plans, ready, serves):
     conditions = (condition("Ready", ready, "Any"),)
     status = JobStatus(phase=phase, plans=plans, conditions=conditions)
     assert _sibling(a_job(status), 0.0, moves=False).serves == serves

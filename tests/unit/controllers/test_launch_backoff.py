@@ -1,4 +1,4 @@
-"""What a failed launch closes, and for how long."""
+"""Backoff after a failed launch: its scope and duration."""
 
 from __future__ import annotations
 
@@ -58,11 +58,13 @@ def fail(pool: PoolSpec, code: str, seconds: float = 0, *known: SoldOut, tier: s
         ("aws", "UNREACHABLE", [""], "", 180),
     ],
 )
-def test_a_failure_closes_what_it_concerns(kind: str, code: str, types: list[str], place: str, seconds: int) -> None:
+def test_backoff_scope_and_duration_depend_on_the_error(
+    kind: str, code: str, types: list[str], place: str, seconds: int
+) -> None:
     assert closed(fail(a_pool("one", "two", kind=kind), code)) == [("one", name, place, seconds) for name in types]
 
 
-def test_a_backoff_lasts_until_the_other_options_have_had_their_turn() -> None:
+def test_backoff_lasts_long_enough_to_try_the_other_options() -> None:
     assert closed(fail(a_pool("one"), "NO_CAPACITY", 10)) == [("one", "m6i.xlarge", "a", 180 + 11 * 10)]
     assert closed(fail(a_pool("one"), "BOOT_TIMEOUT", 600)) == [("one", "", "a", 300 + 600)]
 
@@ -85,7 +87,7 @@ def test_a_tier_is_skipped_once_its_failures_add_up_and_again_at_each_later_fail
         (("one", "two", "three"), 1200, {"one": 24, "two": 12}),
     ],
 )
-def test_the_tier_that_has_wasted_less_time_gets_the_next_turn(
+def test_tier_that_has_wasted_less_time_is_tried_next(
     tiers: tuple[str, ...], first_wasted: int, skips: dict[str, int]
 ) -> None:
     earlier = SoldOut("local", "one", "m6i.large", "a", NOW + 100, "", "TERMINATED", wasted_seconds=first_wasted)
@@ -111,7 +113,9 @@ def test_a_failure_never_shortens_a_backoff() -> None:
         ({"attempts": 0}, 600, [], True),  # the server is paused
     ],
 )
-def test_when_an_open_launch_is_given_up(effect: dict[str, Any], age: int, codes: list[str], withdrawn: bool) -> None:
+def test_pending_launch_is_abandoned_after_its_timeout(
+    effect: dict[str, Any], age: int, codes: list[str], withdrawn: bool
+) -> None:
     pool = a_pool("one")
     node = launched(pool)
     record = EffectRecord("n", "run/1", node.ref, "RunMachine", "aws", node.name, 1, "", {}, "pending", 0, NOW)

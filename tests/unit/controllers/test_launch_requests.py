@@ -35,7 +35,7 @@ def request(provider: str, **instance: Any) -> MachineRequest:
         ("VM.GPU.A10.1", None, (30, 235_000), (0, 0)),
     ],
 )
-def test_a_flexible_shape_gets_the_smallest_valid_size_that_leaves_the_declared_memory(
+def test_flexible_shape_gets_the_smallest_valid_size_with_enough_usable_memory(
     instance_type: str, flexible: bool | None, declared: tuple[float, int], requested: tuple[int, int]
 ) -> None:
     shape = {**SHAPE, "instanceType": instance_type, "totalCapacity": declared[0], "memoryMiB": declared[1]}

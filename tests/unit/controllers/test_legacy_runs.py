@@ -1,4 +1,4 @@
-"""The command of an older `rmctl run` client runs to completion too."""
+"""Bundles submitted by older `rmctl run` clients also run to completion."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When the machine of a node ends, and what becomes of the jobs on it."""
+"""When a node's cloud instance is terminated, and what happens to its jobs."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ def a_machine(status: NodeStatus | None = None, **spec: Any) -> Node:
 
 
 def an_order(state: Any = "applied", key: str = "run/1") -> dict[str, EffectRecord]:
-    owner, found = Ref("node", "node-a"), "eu/i-1" if state == "applied" else None
-    made = EffectRecord("n", key, owner, "RunMachine", "aws", "node-a", 1, "", {}, state, 1, NOW, found)
-    return {key: made}
+    owner, provider_id = Ref("node", "node-a"), "eu/i-1" if state == "applied" else None
+    record = EffectRecord("n", key, owner, "RunMachine", "aws", "node-a", 1, "", {}, state, 1, NOW, provider_id)
+    return {key: record}
 
 
-def decide(node: Node, now: float = NOW, **seen: Any) -> Decision:
+def decide(node: Node, now: float = NOW, **view_fields: Any) -> Decision:
     pool = a_pool_resource(tiers=[{**TIER, "candidateInstanceTypes": [SHAPE], "machine": {"image": "ami-1"}}])
-    return NodeController().decide(node, NodeView(**{"pool": pool, "effects": an_order(), **seen}), Facts(now))
+    return NodeController().decide(node, NodeView(**{"pool": pool, "effects": an_order(), **view_fields}), Facts(now))
 
 
 def status_of(decision: Decision) -> NodeStatus:
@@ -58,7 +58,7 @@ def deleted(node: Node) -> Node:
 
 
 @pytest.mark.req("F279", "FA54")
-def test_an_empty_machine_whose_node_is_deleted_ends_at_once_and_is_not_cordoned() -> None:
+def test_deleting_an_empty_node_terminates_its_instance_without_a_cordon() -> None:
     decision = decide(deleted(a_machine()), facts=facts())
     assert (ended(decision), decision.guards) == (["eu/i-1"], (Vacant("node-a"),))
     assert [event.type for event in decision.events] == ["NodeTerminated"]
@@ -67,20 +67,20 @@ def test_an_empty_machine_whose_node_is_deleted_ends_at_once_and_is_not_cordoned
     assert reasons == {"terminating"}
 
 
-def test_a_machine_with_jobs_whose_node_is_deleted_is_drained_first() -> None:
+def test_deleting_a_node_with_jobs_drains_it_first() -> None:
     decision = decide(deleted(a_machine()), facts=facts(), allocations=[a_claim()])
     assert ended(decision) == []
     assert drains_of(decision) == (RequestDrain("node-a", {"force": True, "reason": "the node is deleted"}),)
     assert decision.requeue_after is not None
 
 
-def test_jobs_leave_a_machine_that_boots_while_its_node_is_deleted() -> None:
+def test_deleting_a_booting_node_releases_its_jobs() -> None:
     status = status_of(decide(deleted(a_machine()), allocations=[a_claim()]))
     assert status.machine is not None
     assert status.machine.problem == "the node is being deleted"
 
 
-def test_a_node_whose_machine_was_refused_takes_no_jobs_and_stays_until_the_last_has_left() -> None:
+def test_node_with_a_rejected_launch_is_blocked_and_removed_once_empty() -> None:
     refused = an_order("rejected")
     waits = decide(a_machine(), effects=refused, allocations=[a_claim()])
     assert blocks_of(waits) == (Block("node-a", "unreachable", ""),)
@@ -96,12 +96,12 @@ def test_a_node_whose_machine_was_refused_takes_no_jobs_and_stays_until_the_last
         ("LATER", 2, "Unreachable"),
         ("UNKNOWN", 3, "Unreachable"),
         ("CREDENTIALS", 2, "BadCredentials"),
-        ("UNKNOWN", 1, None),  # one lost answer
+        ("UNKNOWN", 1, None),  # a single lost response
         ("PROTECTED", 2, "TerminateFailed"),
         (None, 9, None),  # too new to be listed
     ],
 )
-def test_an_order_that_its_provider_does_not_carry_out_is_told_to_the_pool(code, attempts, reason) -> None:
+def test_failing_terminate_call_is_reported_to_the_pool(code, attempts, reason) -> None:
     end = an_order("pending", "terminate/1")["terminate/1"]
     late = {"terminate/1": replace(end, code=code, attempts=attempts, error="its answer")}
     node = a_machine(NodeStatus(phase="running", zone="z", machine=MachineStatus(ordered_at=NOW)))
@@ -115,29 +115,29 @@ def test_an_order_that_its_provider_does_not_carry_out_is_told_to_the_pool(code,
 
 
 @pytest.mark.req("F33")
-def test_the_machine_of_a_lost_node_is_kept_as_long_as_the_settings_say() -> None:
+def test_instance_of_a_lost_node_is_retained_for_the_configured_time() -> None:
     lost = a_machine(NodeStatus(phase="lost", silent_since=NOW, lost_at=NOW))
-    seen = {"facts": facts(NOW - 100, connected=False), "kept_seconds": 120.0}
-    waits = decide(lost, NOW + 119, **seen)
+    view_fields = {"facts": facts(NOW - 100, connected=False), "kept_seconds": 120.0}
+    waits = decide(lost, NOW + 119, **view_fields)
     assert (ended(waits), waits.requeue_after) == ([], 1.0)
     ready = conditions.find(status_of(waits).conditions, "Ready")
     assert ready is not None
     assert ready.message.endswith("is terminated if it stays away, or at once by `rmctl delete node/node-a`")
-    decision = decide(lost, NOW + 120, **seen)
+    decision = decide(lost, NOW + 120, **view_fields)
     assert ended(decision) == ["eu/i-1"]
     assert status_of(decision).terminate == Terminate(issued_at=NOW + 120, reason="lost for 2m")
 
 
 @pytest.mark.req("F376")
-def test_a_node_whose_machine_has_ended_by_itself_is_lost_and_goes() -> None:
-    told = replace(a_machine(), annotations={ENDED_ANNOTATION: rfc3339(NOW)})
+def test_node_whose_instance_ended_externally_is_lost_and_removed() -> None:
+    annotated = replace(a_machine(), annotations={ENDED_ANNOTATION: rfc3339(NOW)})
     silent = {"facts": facts(NOW - 20, connected=False)}
-    lost = decide(told, allocations=[a_claim()], **silent)
+    lost = decide(annotated, allocations=[a_claim()], **silent)
     assert (status_of(lost).phase, ended(lost)) == ("lost", [])
-    vacated = decide(replace(told, status=status_of(lost)), **silent)
+    vacated = decide(replace(annotated, status=status_of(lost)), **silent)
     assert [event.type for event in (*lost.events, *vacated.events)] == ["NodeStopped"]
     assert status_of(vacated).terminate == Terminate(issued_at=NOW, reason="taken away by its provider")
-    booting = decide(replace(told, status=NodeStatus(phase="booting")))
+    booting = decide(replace(annotated, status=NodeStatus(phase="booting")))
     assert status_of(booting).terminate == Terminate(issued_at=NOW, reason="eu/i-1 ended before its agent connected")
 
 
@@ -152,7 +152,7 @@ def test_a_node_whose_machine_has_ended_by_itself_is_lost_and_goes() -> None:
         ({"phase": "booting", "machine": MachineStatus(ordered_at=NOW - 901, booting_since=NOW - 901)}, {}, None),
     ],
 )
-def test_each_machine_that_is_terminated_has_one_event_as_soon_as_that_is_ordered(phase, seen, reason) -> None:
+def test_termination_emits_one_event_when_it_is_requested(phase, seen, reason) -> None:
     if "drain" in seen:
         spec = {"node": "node-a", "reason": seen["drain"]}
         status = DrainStatus(phase="terminating", observed_generation=1)
@@ -168,19 +168,19 @@ def test_each_machine_that_is_terminated_has_one_event_as_soon_as_that_is_ordere
     assert (ended(again), again.events) == (["eu/i-1"], ())
 
 
-def test_machines_that_are_terminated_are_not_taken_for_a_mass_failure() -> None:
+def test_terminated_instances_do_not_count_as_a_mass_failure() -> None:
     end = Terminate(issued_at=NOW, reason="no jobs")
-    silent = [a_machine(NodeStatus(phase="silent", terminate=one)) for one in (end, end, None)]
+    silent = [a_machine(NodeStatus(phase="silent", terminate=terminate)) for terminate in (end, end, None)]
     assert len(mass_failure(silent, NOW).names) == 1
 
 
-def test_an_idle_machine_of_a_tier_that_was_removed_is_given_back() -> None:
+def test_idle_instance_of_a_removed_tier_is_terminated() -> None:
     idle = a_machine(NodeStatus(phase="running", idle_since=NOW - 600), tier="removed")
     assert drains_of(decide(idle, facts=facts())) == (RequestDrain("node-a", {"reason": "no jobs"}),)
 
 
 @pytest.mark.req("FA61")
-def test_a_drained_machine_that_registered_itself_is_released_and_comes_back() -> None:
+def test_drained_self_registered_node_is_released_and_can_return() -> None:
     node = a_machine(provider="agent")
     spec = {"node": "node-a"}
     done = Drain(Ref("drain", "node-a"), "d", 1, 1, DrainSpec.model_validate(spec), DrainStatus(phase="done"), spec)

@@ -1,4 +1,4 @@
-"""A job that fits nowhere gets a machine of its own pool: ordered with its room, awaited, and given up in time."""
+"""Launching a cloud instance for an unschedulable job: allocation, provisioning and timeouts."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def elastic(**tier) -> Stage:
 
 
 @pytest.mark.req("F9", "F29")
-def test_a_job_without_a_place_orders_a_machine_and_takes_its_room_on_it():
+def test_unschedulable_job_launches_an_instance_and_allocates_capacity_on_it():
     on = elastic()
     decision = on.run()
     (machine,) = on.machines.values()
@@ -55,17 +55,17 @@ def test_a_job_without_a_place_orders_a_machine_and_takes_its_room_on_it():
 
 
 @pytest.mark.req("FA43")
-def test_a_machine_carries_its_pool_beside_its_tier_whose_name_another_pool_may_use():
-    found = []
+def test_instance_records_its_pool_because_tier_names_are_not_unique():
+    launched = []
     for name in ("local", "other"):
         on = elastic()
         on.pool = replace(on.pool, ref=Ref("pool", name))
         on.run()
-        found += [(machine.spec["pool"], machine.spec["tier"]) for machine in on.machines.values()]
-    assert found == [("local", "spot"), ("other", "spot")]
+        launched += [(machine.spec["pool"], machine.spec["tier"]) for machine in on.machines.values()]
+    assert launched == [("local", "spot"), ("other", "spot")]
 
 
-def test_a_pass_that_is_repeated_orders_the_same_machine():
+def test_repeated_reconcile_launches_the_same_instance():
     first, second = elastic(), elastic()
     first.run()
     second.run()
@@ -75,7 +75,7 @@ def test_a_pass_that_is_repeated_orders_the_same_machine():
 @pytest.mark.parametrize(
     ("tier", "start"), [("Spot Tier/ü", "spot-tier-"), ("ü", ""), ("a" * 63, "a" * 54 + "-"), ("a--b", "a--b-")]
 )
-def test_a_machine_has_a_valid_name_whatever_its_tier_is_called(tier, start):
+def test_node_name_is_valid_for_any_tier_name(tier, start):
     on = elastic(name=tier)
     on.run()
     (machine,) = on.machines.values()
@@ -83,7 +83,7 @@ def test_a_machine_has_a_valid_name_whatever_its_tier_is_called(tier, start):
     assert label_problem(machine.node) is None
 
 
-def test_without_access_to_the_cloud_the_job_says_so():
+def test_job_is_unschedulable_if_the_provider_is_not_configured():
     on = elastic()
     on.scheduling = Scheduling(clouds=frozenset({"oci"}))
     on.run()
@@ -91,14 +91,14 @@ def test_without_access_to_the_cloud_the_job_says_so():
     assert on.said()[1] == "NoFit"
 
 
-def test_a_place_that_is_sold_out_is_left_out():
+def test_zone_with_insufficient_capacity_is_skipped():
     on = elastic()
     on.sold_out.append(SoldOut("local", "spot", "m5.large", "a", NOW + 180))
     on.run()
     assert [machine.spec["zone"] for machine in on.machines.values()] == ["b"]
 
 
-def test_a_job_whose_machine_would_exceed_the_budget_says_so_and_buys_a_cheaper_one():
+def test_job_reports_an_exceeded_budget_and_launches_a_cheaper_type():
     on = elastic()
     on.pool = a_pool_resource(tiers=[TIER], limits={"spendPerHour": 0.25})
     on.spent = 0.2
@@ -115,7 +115,7 @@ def test_a_job_whose_machine_would_exceed_the_budget_says_so_and_buys_a_cheaper_
     assert [machine.spec["instanceType"] for machine in on.machines.values()] == ["t3.small"]
 
 
-def test_a_machine_of_oci_gets_a_zone_and_the_subnet_which_spans_them():
+def test_oci_instance_gets_a_zone_and_the_regional_subnet():
     on = elastic(kind="oci", machine={"image": "i", "subnets": ["net"]})
     on.scheduling = Scheduling(clouds=frozenset({"oci"}))
     on.sold_out.append(SoldOut("local", "spot", "m5.large", "a", NOW + 180))
@@ -123,16 +123,16 @@ def test_a_machine_of_oci_gets_a_zone_and_the_subnet_which_spans_them():
     (machine,) = on.machines.values()
     assert (machine.spec["zone"], machine.spec["subnet"]) == ("b", "net")
     refused = {"run/1": record("run/1", "rejected", code="NO_CAPACITY")}
-    assert [one.place for one in sold_out_of(decided(a_machine(provider="oci", zone="b", subnet="net"), refused))] == [
-        "b"
-    ]
+    assert [
+        backoff.place for backoff in sold_out_of(decided(a_machine(provider="oci", zone="b", subnet="net"), refused))
+    ] == ["b"]
 
 
 GPU_SHAPE = {**SHAPE, "instanceType": "g4dn.xlarge", "gpus": [{"model": "T4", "count": 2}]}
 
 
 def with_gpus() -> Stage:
-    """A job that needs two GPUs, and has its place on a machine that has yet to come."""
+    """A job that needs two GPUs and is placed on an instance that is still provisioning."""
     on = elastic(candidateInstanceTypes=[SHAPE, GPU_SHAPE])
     gpus = [{"class": "gpu", "count": 2, "selector": "gpuModel = T4"}]
     on.spec(requirements={"requiredCapacity": 1, "onRuntimeFailure": "avoidSpare", "devices": gpus})
@@ -141,7 +141,7 @@ def with_gpus() -> Stage:
     return on
 
 
-def test_a_job_that_needs_devices_orders_a_machine_whose_type_has_them_and_starts_on_those_that_came():
+def test_gpu_job_launches_a_gpu_instance_and_starts_on_the_reported_devices():
     on = with_gpus()
     (machine,) = on.machines.values()
     assert machine.spec["instanceType"] == "g4dn.xlarge"
@@ -155,7 +155,7 @@ def test_a_job_that_needs_devices_orders_a_machine_whose_type_has_them_and_start
     assert len(on.machines) == 1
 
 
-def test_a_machine_that_comes_with_fewer_devices_loses_its_job_which_tells_why():
+def test_job_leaves_an_instance_with_too_few_devices_and_reports_why():
     on = with_gpus()
     (machine,) = on.machines.values()
     on.arrive(machine.node, Device("GPU-a", "gpu", {"gpuModel": "T4"}))
@@ -179,24 +179,24 @@ def test_a_machine_that_comes_with_fewer_devices_loses_its_job_which_tells_why()
         ([a_claim()], {"memory_mib": 7700}, None),
     ],
 )
-def test_a_type_that_declares_more_than_its_machine_has_for_a_job_rests_in_every_zone(claims, has, reason):
+def test_type_with_overstated_capacity_is_avoided_in_every_zone(claims, has, reason):
     shape = {**SHAPE, "totalCapacity": 4, "totalCores": 4}
     pool = a_pool_resource(tiers=[{**TIER, "candidateInstanceTypes": [shape]}])
     started = {"run/1": record("run/1", "applied", external_ref="eu/i-1")}
     waits = NodeView(pool=pool, effects=started, allocations=claims or [a_claim(3000)])
     booting = a_machine(NodeController().decide(a_machine(), waits, Facts(NOW)).status)
-    came = replace(waits, facts=replace(facts(NOW, **has), node="spot-1"), allocations=claims)
-    found = NodeController().decide(booting, came, Facts(NOW))
-    rest = () if reason is None else (SoldOut("local", "spot", "m5.large", "", NOW + 3600, reason),)
-    assert sold_out_of(found) == rest
-    assert sold_out_of(NodeController().decide(a_machine(found.status), came, Facts(NOW + 1))) == ()
+    booted = replace(waits, facts=replace(facts(NOW, **has), node="spot-1"), allocations=claims)
+    decision = NodeController().decide(booting, booted, Facts(NOW))
+    backoffs = () if reason is None else (SoldOut("local", "spot", "m5.large", "", NOW + 3600, reason),)
+    assert sold_out_of(decision) == backoffs
+    assert sold_out_of(NodeController().decide(a_machine(decision.status), booted, Facts(NOW + 1))) == ()
     on = elastic()
-    on.sold_out += rest
+    on.sold_out += backoffs
     on.run()
     assert len(on.machines) == (reason is None)
 
 
-def test_a_tier_that_is_full_or_sold_out_says_so():
+def test_full_tier_and_insufficient_capacity_are_reported():
     on = elastic(maxNodes=0)
     on.run()
     full = "the pool has no nodes; tier spot starts no machine: it has 0 of at most 0 nodes"
@@ -204,11 +204,11 @@ def test_a_tier_that_is_full_or_sold_out_says_so():
     on = elastic(zones=["a"])
     on.sold_out.append(SoldOut("local", "spot", "m5.large", "a", 1_000_180.0, "InsufficientInstanceCapacity"))
     on.run()
-    gone = "m5.large is being avoided until 1970-01-12T13:49:40Z: InsufficientInstanceCapacity"
-    assert on.said("Unschedulable")[2] == f"the pool has no nodes; tier spot starts no machine: {gone}"
+    avoided = "m5.large is being avoided until 1970-01-12T13:49:40Z: InsufficientInstanceCapacity"
+    assert on.said("Unschedulable")[2] == f"the pool has no nodes; tier spot starts no machine: {avoided}"
 
 
-def test_a_node_whose_machine_is_late_takes_no_jobs_until_it_comes():
+def test_node_is_blocked_when_its_instance_is_late():
     started = {"run/1": record("run/1", "applied", external_ref="eu/i-1")}
     early = decided(a_machine(), started, NOW + 1)
     assert blocks_of(early) == ()
@@ -218,7 +218,7 @@ def test_a_node_whose_machine_is_late_takes_no_jobs_until_it_comes():
 
 
 @pytest.mark.req("F27")
-def test_a_machine_that_does_not_come_in_time_loses_its_job_which_orders_another():
+def test_job_launches_another_instance_after_a_boot_timeout():
     on = elastic()
     on.run()
     (name,) = on.machines
@@ -246,35 +246,35 @@ def record(key: str, state: str, **fields) -> EffectRecord:
 
 
 @pytest.mark.req("F371")
-def test_the_node_orders_its_machine_once_and_waits_for_it():
+def test_node_launches_its_instance_once_and_waits_for_it():
     node = a_machine()
     decision = decided(node, {})
-    (order,) = decision.effects
-    assert (order.kind, order.key, order.request["zone"], order.request["image"]) == (
+    (launch,) = decision.effects
+    assert (launch.kind, launch.key, launch.request["zone"], launch.request["image"]) == (
         "RunMachine",
         "run/1",
         "a",
         "ami-1",
     )
-    assert "{joinToken}" in order.request["userData"]
+    assert "{joinToken}" in launch.request["userData"]
     node = replace(node, status=decision.status)
     booting = decided(node, {"run/1": record("run/1", "applied", external_ref="eu/i-1")}, NOW + 5)
     assert (booting.status.phase, booting.status.provider_id, booting.effects) == ("booting", "eu/i-1", ())
     assert [event.type for event in booting.events] == ["NodeStarting"]
 
 
-def test_a_machine_whose_tier_names_no_region_starts_in_that_of_the_settings():
+def test_tier_without_a_region_launches_in_the_default_region():
     view = NodeView(pool=a_pool_resource(tiers=[TIER]), agents="tls://server:7443", region="eu-west-1")
     for named, region in ((None, "eu-west-1"), ("eu-central-1", "eu-central-1")):
-        (order,) = NodeController().decide(a_machine(region=named), view, Facts(NOW)).effects
-        assert order.request["region"] == region
+        (launch,) = NodeController().decide(a_machine(region=named), view, Facts(NOW)).effects
+        assert launch.request["region"] == region
 
 
-def test_a_refused_machine_is_removed_and_its_place_left_out():
-    found = decided(a_machine(), {"run/1": record("run/1", "rejected", code="NO_CAPACITY", error="none left")})
-    assert found.remove
-    assert [(place.place, place.until) for place in sold_out_of(found)] == [("a", NOW + 180)]
-    assert "none left" in found.status.machine.problem
+def test_rejected_launch_removes_the_node_and_backs_off_the_zone():
+    decision = decided(a_machine(), {"run/1": record("run/1", "rejected", code="NO_CAPACITY", error="none left")})
+    assert decision.remove
+    assert [(place.place, place.until) for place in sold_out_of(decision)] == [("a", NOW + 180)]
+    assert "none left" in decision.status.machine.problem
 
 
 @pytest.mark.req("F28")
@@ -292,7 +292,7 @@ def test_a_machine_whose_agent_never_connects_is_terminated():
     assert "terminated then" in ready.message
 
 
-def test_the_machine_of_a_lost_node_is_given_back_after_an_hour():
+def test_instance_of_a_lost_node_is_terminated_after_an_hour():
     status = NodeStatus(phase="lost", silent_since=NOW, lost_at=NOW, provider_id="eu/i-1")
     started = {"run/1": record("run/1", "applied", external_ref="eu/i-1")}
     heard = replace(facts(NOW - 60, connected=False), node="spot-1")
@@ -303,8 +303,8 @@ def test_the_machine_of_a_lost_node_is_given_back_after_an_hour():
 
 
 @pytest.mark.req("F279")
-def test_a_deleted_node_ends_its_machine_without_a_cordon_or_a_drain_once_it_is_empty():
-    """A job that came at the same moment keeps the machine, which takes no other one."""
+def test_deleted_node_terminates_its_instance_once_empty_without_a_cordon_or_drain():
+    """A job placed concurrently with the deletion keeps the instance alive, but the node accepts no new jobs."""
     node = replace(a_machine(NodeStatus(phase="running", provider_id="eu/i-1")), deletion_timestamp=NOW)
     started = {"run/1": record("run/1", "applied", external_ref="eu/i-1")}
     view = NodeView(pool=a_pool_resource(tiers=[TIER]), effects=started, facts=replace(facts(NOW), node="spot-1"))
@@ -315,8 +315,8 @@ def test_a_deleted_node_ends_its_machine_without_a_cordon_or_a_drain_once_it_is_
     assert (drains_of(empty), node.spec.cordoned) == ((), False)
 
 
-def test_nobody_waits_for_the_return_of_a_terminated_machine():
-    """Jobs that a forced drain has ended may have the rule to wait for their node."""
+def test_terminated_instance_is_lost_permanently():
+    """Jobs stopped by a forced drain may be configured to wait for their node to return."""
     ended = {
         "run/1": record("run/1", "applied", external_ref="eu/i-1"),
         "terminate/1": record("terminate/1", "applied", external_ref="eu/i-1"),
@@ -327,14 +327,14 @@ def test_nobody_waits_for_the_return_of_a_terminated_machine():
     )
     for effects, given_up in (({"run/1": ended["run/1"]}, False), (ended, True)):
         view = NodeView(pool=a_pool_resource(tiers=[TIER]), effects=effects, facts=heard, allocations=[a_claim()])
-        found = NodeController().decide(a_machine(status), view, Facts(NOW)).status
-        assert (found.phase, found.given_up) == ("lost", given_up)
+        new_status = NodeController().decide(a_machine(status), view, Facts(NOW)).status
+        assert (new_status.phase, new_status.given_up) == ("lost", given_up)
 
 
 @pytest.mark.req("F133", "F134", "FA8")
 @pytest.mark.parametrize(("spare", "left"), [(None, 0), (Spare(), 2)])
-def test_restarts_before_a_machine_came_for_the_job_do_not_count_any_more(spare, left):
-    """The machine of a hot spare was not ordered for the job. Lifetime counts stay."""
+def test_launching_an_instance_for_a_job_resets_its_hourly_restart_count(spare, left):
+    """A hot spare was not launched for the job, so it resets nothing. Lifetime counts are never reset."""
     on = elastic()
     on.run()
     restarts = Restarts(at=(on.now - 20, on.now - 10), failed=2)
@@ -348,7 +348,7 @@ def test_restarts_before_a_machine_came_for_the_job_do_not_count_any_more(spare,
     assert (on.job.status.restarts.last_hour, on.job.status.restarts.failed) == (left, 2)
 
 
-def test_instances_that_never_come_do_not_count_against_the_job():
+def test_rejected_launches_do_not_count_against_the_job():
     on = elastic()
     on.run()
     for _ in range(7):
@@ -359,7 +359,7 @@ def test_instances_that_never_come_do_not_count_against_the_job():
 
 
 @pytest.mark.req("F309", "F310")
-def test_a_move_may_order_a_machine():
+def test_move_can_launch_an_instance():
     own = {"name": "local", "kind": "local-servers", "scaleOut": "fixed"}
     on = elastic()
     on.pool = a_pool_resource(tiers=[own, TIER])

@@ -1,4 +1,4 @@
-"""Orders for machines: the token that makes one of them, and the script that starts its agent."""
+"""Launch requests: the idempotency token and the messages for rejected launches."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ def token(effect: str = "u:run/1", **fields: Any) -> str:
         {"user_data": "#!/bin/sh"},
     ],
 )
-def test_the_token_changes_with_everything_that_is_sent(fields: dict[str, Any]) -> None:
-    """A provider refuses a token that it knows from another request."""
+def test_token_depends_on_every_request_field(fields: dict[str, Any]) -> None:
+    """A provider rejects a token that was already used for a different request."""
     assert token(**fields) != token() == token()
     assert (len(token()), token().isascii()) == (64, True)
 
 
-def test_every_refusal_says_what_to_do() -> None:
-    assert [code for code, words in REFUSALS.items() if ": " not in words] == []
+def test_every_rejection_message_suggests_a_fix() -> None:
+    assert [code for code, message in REFUSALS.items() if ": " not in message] == []

@@ -1,4 +1,4 @@
-"""An entry with `count` makes several jobs, which differ in name, number and ports."""
+"""An entry with `count` expands to several jobs that differ in name, member number and ports."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.support.job_stage import stage
 PORTS = "spec.jobs[0].requirements.requiredHostPorts"
 
 
-def ports(*given: str, **more: Any) -> dict[str, Any]:
-    return {"requirements": {"requiredHostPorts": list(given), **more}}
+def ports(*host_ports: str, **more: Any) -> dict[str, Any]:
+    return {"requirements": {"requiredHostPorts": list(host_ports), **more}}
 
 
 def made(*entries: dict[str, Any], **fields: Any) -> tuple[Expected, ...]:
@@ -26,7 +26,7 @@ def made(*entries: dict[str, Any], **fields: Any) -> tuple[Expected, ...]:
 
 
 def specs(*entries: dict[str, Any], **fields: Any) -> dict[str, JobSpec]:
-    return {one.key.wire.removeprefix("ch.primary."): one.spec for one in made(*entries, **fields)}
+    return {job.key.wire.removeprefix("ch.primary."): job.spec for job in made(*entries, **fields)}
 
 
 def problem(*entries: dict[str, Any], **fields: Any) -> str:
@@ -50,8 +50,8 @@ def test_the_first_job_keeps_the_name_of_its_entry(entries: list[dict[str, Any]]
     assert list(specs(*entries)) == names
 
 
-def test_each_copy_has_every_member() -> None:
-    names = [one.key.wire for one in made(a_job_entry(count=2), resiliencePolicy={})]
+def test_each_replica_has_every_member() -> None:
+    names = [job.key.wire for job in made(a_job_entry(count=2), resiliencePolicy={})]
     assert names == ["ch.primary.web", "ch.primary.web-2", "ch.backup.web", "ch.backup.web-2"]
 
 
@@ -66,12 +66,12 @@ def test_each_copy_has_every_member() -> None:
         ("0080+/udp", "82/udp"),
     ],
 )
-def test_ports_count_up_only_if_they_say_so(given: str, third: str) -> None:
+def test_only_ports_with_a_plus_are_incremented(given: str, third: str) -> None:
     entry = a_job_entry(image="nginx:1.27", count=3, **ports(given))
     assert specs(entry)["web-3"].requirements.required_host_ports == (third,)
 
 
-def test_a_job_gets_its_own_port_in_texts_and_probes() -> None:
+def test_member_port_is_substituted_in_command_env_and_probes() -> None:
     entry = a_job_entry(
         command=["serve", "${port}", "$${port}", "${param.x}"], env={"URL": "http://here:${port}/"}, count=2,
         readiness={"tcp": 8101}, liveness={"http": "http://localhost:${port}/"}, **ports("8101+/tcp", "9000/udp"),
@@ -84,40 +84,40 @@ def test_a_job_gets_its_own_port_in_texts_and_probes() -> None:
     assert (second.readiness.tcp, second.liveness.http) == (8102, "http://localhost:8102/")
 
 
-def test_a_count_restarts_no_job_that_runs() -> None:
+def test_adding_a_count_does_not_restart_the_running_job() -> None:
     before = specs(a_job_entry(**ports("8101/tcp")))["web"]
     after = specs(a_job_entry(count=5, **ports("8101+/tcp")))["web"]
     assert run_fingerprint(before) == run_fingerprint(after)
 
 
-def test_no_member_is_essential_unless_the_entry_says_so() -> None:
-    assert [one.requirements.essential for one in specs(a_job_entry(count=2)).values()] == [False, False]
-    said = specs(a_job_entry(count=2, requirements={"essential": True}))
-    assert [one.requirements.essential for one in said.values()] == [True, True]
+def test_members_are_not_essential_by_default() -> None:
+    assert [spec.requirements.essential for spec in specs(a_job_entry(count=2)).values()] == [False, False]
+    explicit = specs(a_job_entry(count=2, requirements={"essential": True}))
+    assert [spec.requirements.essential for spec in explicit.values()] == [True, True]
     assert specs(a_job_entry(count=1))["web"].requirements.essential
 
 
-def test_the_members_of_a_template_that_counts_ports() -> None:
+def test_template_ports_are_incremented_per_member() -> None:
     needs = ports("8101+/tcp", requiredCapacity=1, onRuntimeFailure="avoidSpare")
     template = TemplateSpec.model_validate({"command": ["serve", "${port}"], **needs})
-    found = expand("ch", parse(BundleSpec, a_bundle({"jobName": "web", "count": 2})), {"web": template})
-    assert [(one.spec.command, one.labels["rmctl/template"]) for one in found] == [
+    jobs = expand("ch", parse(BundleSpec, a_bundle({"jobName": "web", "count": 2})), {"web": template})
+    assert [(job.spec.command, job.labels["rmctl/template"]) for job in jobs] == [
         (("serve", "8101"), "web"),
         (("serve", "8102"), "web"),
     ]
 
 
-def test_a_rule_that_names_an_entry_means_all_of_its_jobs() -> None:
-    found = specs(a_job_entry("a", count=2), a_job_entry("b", count=2, separateFrom=["a"]))
-    assert (found["a-2"].separate_from, found["b"].separate_from) == (("b", "b-2"), ("a", "a-2"))
-    assert found["a-2"].co_locate_with == ()
-    found = specs(a_job_entry("a", count=2), a_job_entry("b", coLocateWith=["a"]))
-    assert [one.co_locate_with for one in found.values()] == [("a-2", "b"), ("a", "b"), ("a", "a-2")]
+def test_affinity_rule_for_an_entry_applies_to_all_its_members() -> None:
+    jobs = specs(a_job_entry("a", count=2), a_job_entry("b", count=2, separateFrom=["a"]))
+    assert (jobs["a-2"].separate_from, jobs["b"].separate_from) == (("b", "b-2"), ("a", "a-2"))
+    assert jobs["a-2"].co_locate_with == ()
+    jobs = specs(a_job_entry("a", count=2), a_job_entry("b", coLocateWith=["a"]))
+    assert [spec.co_locate_with for spec in jobs.values()] == [("a-2", "b"), ("a", "b"), ("a", "a-2")]
 
 
-def test_members_that_must_not_share_a_node() -> None:
-    found = specs(a_job_entry(count=3, separateFrom=["web"]))
-    assert [one.separate_from for one in found.values()] == [("web-2", "web-3"), ("web", "web-3"), ("web", "web-2")]
+def test_entry_separated_from_itself_separates_its_members() -> None:
+    jobs = specs(a_job_entry(count=3, separateFrom=["web"]))
+    assert [spec.separate_from for spec in jobs.values()] == [("web-2", "web-3"), ("web", "web-3"), ("web", "web-2")]
     assert specs(a_job_entry(count=1, separateFrom=["web"]))["web"].separate_from == ()
 
 
@@ -158,21 +158,21 @@ def test_members_that_must_not_share_a_node() -> None:
         ),
     ],
 )
-def test_refusals(entries: list[dict[str, Any]], message: str) -> None:
+def test_invalid_entries_are_rejected(entries: list[dict[str, Any]], message: str) -> None:
     assert problem(*entries) == message
 
 
-def test_members_that_want_one_port_are_told_how_to_count_up() -> None:
+def test_port_conflict_between_members_suggests_incrementing_ports() -> None:
     ports_of_all = {"requirements": {"requiredHostPorts": ["8101/tcp"]}}
     on = stage("node-a", member=3, jobName="web-3", **ports_of_all)
     on.sibling("ch.primary.web", on="node-a", **ports_of_all)
     on.run()
-    told = on.said()
-    assert told is not None
-    assert told[2].endswith("; 8101/tcp is taken on 1 node by other jobs of its entry: write 8101+ instead")
+    ready = on.said()
+    assert ready is not None
+    assert ready[2].endswith("; 8101/tcp is taken on 1 node by other jobs of its entry: write 8101+ instead")
 
 
-def test_a_member_prefers_the_node_with_the_fewest_others() -> None:
+def test_member_prefers_the_node_with_the_fewest_other_members() -> None:
     on = stage("node-a", "node-b", "node-c", member=4, jobName="web-4")
     for name, node in (("web", "node-a"), ("web-2", "node-b"), ("web-3", "node-a")):
         on.sibling(f"ch.primary.{name}", on=node, member=int(name[4:] or 1))

@@ -1,4 +1,4 @@
-"""The reason why a move waits reaches its migration, which `rmctl migrate` and the pages read."""
+"""The reason a move is waiting is propagated to its migration, which `rmctl migrate` and the web UI read."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.job_stage import stage
 MIGRATION = Ref("migration", "3f9c1e2a", "default")
 
 
-def test_a_new_reason_wakes_the_migration_and_an_old_one_does_not():
+def test_migration_is_enqueued_only_when_the_reason_changes():
     on = stage("node-a", "node-b").up().migrate()
     on.slots["b"] = MoveSlot("b", Ref("job", "other.primary.web", "default"), "other", "primary", "local", taken=True)
     on.run()

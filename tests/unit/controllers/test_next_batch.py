@@ -24,7 +24,7 @@ def test_the_first_batch_must_pass_and_later_ones_need_only_be_ready() -> None:
     assert stage.progress == RolloutProgress(target=stage.version.target)
 
 
-def test_a_job_that_was_unready_meanwhile_has_to_pass_again() -> None:
+def test_min_ready_time_restarts_when_a_job_becomes_unready() -> None:
     stage = RolloutStage.of("a b", Policy(min_ready_seconds=30)).change()
     stage.run()
     stage.ready("a").after(20).down("a").run()
@@ -47,7 +47,7 @@ def test_a_crash_halts_the_rollout_even_after_the_job_has_passed_and_recovered()
     assert stage.set("a", failure=None).after(3600).run() == ()
 
 
-def test_a_halt_ends_once_no_job_is_left_to_protect_and_all_have_passed() -> None:
+def test_halt_clears_once_every_job_is_updated_and_healthy() -> None:
     stage = RolloutStage.of("a").change()
     stage.run()
     stage.crash("a").run()
@@ -86,7 +86,7 @@ def test_a_change_of_another_group_does_not_release_a_version_that_has_crashed()
     assert stage.change("web").run() == ("c", "a")
 
 
-def test_jobs_that_are_down_change_together_unless_the_version_is_in_doubt() -> None:
+def test_down_jobs_are_updated_together_unless_the_version_is_unproven() -> None:
     stage = RolloutStage.of("a b c d").crash("a").crash("b").change()
     assert stage.run() == ("a", "b")
     assert stage.down("c").run() == ()
@@ -169,7 +169,7 @@ def test_a_stuck_job_halts_until_it_recovers() -> None:
     assert stage.set("a", stuck="").run() == ("c",)
 
 
-def test_each_failed_fix_of_a_node_service_goes_to_the_node_that_is_broken_already() -> None:
+def test_each_failed_node_service_fix_goes_to_the_already_broken_node() -> None:
     stage = RolloutStage.of("a b c", NODES)
     for _ in range(3):
         assert stage.change().run() == ("a",)
@@ -178,7 +178,7 @@ def test_each_failed_fix_of_a_node_service_goes_to_the_node_that_is_broken_alrea
     assert stage.ready("a").run() == ("b",)
 
 
-def test_a_node_on_which_the_first_version_never_ran_does_not_hold_up_the_second() -> None:
+def test_node_that_never_ran_the_first_version_does_not_block_the_second() -> None:
     stage = RolloutStage.of("a b c", NODES, state="missing")
     stage.run()
     stage.down("a").ready("b").ready("c").run()

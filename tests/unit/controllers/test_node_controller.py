@@ -1,4 +1,4 @@
-"""A node: running, silent, lost, back; what it has and whether it is open."""
+"""The node controller: phases (running, silent, lost), capacity and schedulability."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.decisions import blocks_of, rooms_of
 
 
 @pytest.mark.req("F371")
-def test_a_connected_node_runs_and_is_open() -> None:
+def test_connected_node_is_running_and_schedulable() -> None:
     on = NodeStage(claims=[a_claim()])
     decision = on.run()
     status = on.node.status
@@ -30,7 +30,7 @@ def test_a_connected_node_runs_and_is_open() -> None:
     assert on.run().events == ()
 
 
-def test_jobs_of_equal_names_in_two_projects_count_as_two() -> None:
+def test_jobs_with_the_same_name_in_two_projects_are_counted_separately() -> None:
     other = replace(a_claim(), id="v.1.1", uid="v", owner=JOB._replace(project="team-b"))
     on = NodeStage(claims=[a_claim(), other])
     on.run()
@@ -52,7 +52,7 @@ def test_amounts_are_total_cap_reserved_and_free() -> None:
 
 @pytest.mark.req("F200", "F201", "F416")
 @pytest.mark.parametrize(("told", "cap"), [(1.0, 4), (0.5, 2), (0, 4), (-1, 4), (4, 4), (float("nan"), 4)])
-def test_a_cap_that_is_no_fraction_is_all_of_it(told: float, cap: float) -> None:
+def test_out_of_range_utilization_cap_means_full_capacity(told: float, cap: float) -> None:
     on = NodeStage(facts=facts(utilization_cap=told))
     on.run()
     assert on.node.status.capacity["vcpu"].cap == cap
@@ -66,7 +66,7 @@ def test_a_node_that_shrank_has_nothing_free() -> None:
 
 
 @pytest.mark.req("F178")
-def test_a_node_that_was_never_heard_of_says_how_to_bring_it() -> None:
+def test_node_that_never_connected_suggests_the_join_command() -> None:
     on = NodeStage(facts=None)
     decision = on.run()
     assert (on.node.status.phase, rooms_of(decision), decision.requeue_after) == ("booting", (), None)
@@ -78,12 +78,12 @@ def test_a_node_that_was_never_heard_of_says_how_to_bring_it() -> None:
     assert on.said("Schedulable") == ("False", "NoInventory", "has not reported its capacity yet")
 
 
-def test_a_node_whose_agent_cannot_work_is_not_ready_and_takes_no_new_jobs() -> None:
+def test_node_with_a_failed_agent_is_not_ready_or_schedulable() -> None:
     on = NodeStage(facts=facts(problem="the folder of its agent, /srv/a, is gone"))
     on.run()
-    way_out = "Stop the agent, and start it anew with the command of `rmctl node join node-a`"
-    words = f"cannot run jobs: the folder of its agent, /srv/a, is gone. {way_out}"
-    assert on.said() == ("False", "AgentFailed", words)
+    remedy = "Stop the agent, and start it anew with the command of `rmctl node join node-a`"
+    message = f"cannot run jobs: the folder of its agent, /srv/a, is gone. {remedy}"
+    assert on.said() == ("False", "AgentFailed", message)
     assert on.said("Schedulable") == ("False", "AgentFailed", "takes no new jobs: its agent cannot start any")
     assert [row.reason for row in on.rows] == ["not ready"]
     on.facts = facts()
@@ -92,7 +92,7 @@ def test_a_node_whose_agent_cannot_work_is_not_ready_and_takes_no_new_jobs() -> 
 
 
 @pytest.mark.req("F371", "F372")
-def test_silent_then_lost_then_back() -> None:
+def test_node_goes_silent_then_lost_then_recovers() -> None:
     on = NodeStage(claims=[a_claim()])
     on.run()
     assert on.at(14.9).requeue_after == pytest.approx(0.1)
@@ -105,8 +105,8 @@ def test_silent_then_lost_then_back() -> None:
     assert (blocks_of(on.at(59)), on.node.status.phase) == ((), "silent")
     decision = on.at(60)
     assert (on.node.status.phase, on.node.status.lost_at, decision.requeue_after) == ("lost", NOW + 60, None)
-    way_out = "Restart the agent, or run `rmctl node lost node-a` if the node will not return"
-    assert on.said() == ("False", "Lost", f"is lost: its agent sends no heartbeats. {way_out}")
+    remedy = "Restart the agent, or run `rmctl node lost node-a` if the node will not return"
+    assert on.said() == ("False", "Lost", f"is lost: its agent sends no heartbeats. {remedy}")
     assert (decision.wake, [e.type for e in decision.events]) == ((Ref("pool", "local"), JOB), ["NodeStopped"])
     on.facts = facts(NOW + 70)
     decision = on.at(71)
@@ -116,8 +116,8 @@ def test_silent_then_lost_then_back() -> None:
     assert decision.wake == (Ref("pool", "local"), JOB)
 
 
-def test_a_healthy_node_rests_and_one_that_may_be_silent_soon_does_not() -> None:
-    """One look a second finds the silent among all nodes (controllers/fleet/silence.py)."""
+def test_healthy_node_is_requeued_early_only_when_it_is_about_to_go_silent() -> None:
+    """A separate once-per-second scan detects silent nodes (controllers/fleet/silence.py)."""
     on = NodeStage(facts=replace(facts(), silent_seconds=15))
     assert on.run().requeue_after == 300
     assert on.at(13.5).requeue_after == 300
@@ -126,21 +126,21 @@ def test_a_healthy_node_rests_and_one_that_may_be_silent_soon_does_not() -> None
     assert on.at(14.5).requeue_after == 15
 
 
-def test_a_node_of_a_pool_that_became_more_patient_watches_for_itself_once_it_was_told_to_be_silent() -> None:
+def test_node_schedules_its_own_check_after_the_pool_raises_the_silence_timeout() -> None:
     on = NodeStage(facts=replace(facts(), silent_seconds=15), pool={"disconnect": {"silentSeconds": 30}})
     on.run()
     assert on.at(15.5).requeue_after == 14.5
     assert on.node.status.phase == "running"
 
 
-def test_a_silence_that_is_seen_a_little_late_is_no_longer_for_it() -> None:
+def test_late_detection_does_not_extend_the_lost_timeout() -> None:
     on = NodeStage()
     on.run()
     decision = on.at(15.9)
     assert (on.node.status.silent_since, decision.requeue_after) == (NOW + 15, pytest.approx(44.1))
 
 
-def test_pools_set_their_own_limits() -> None:
+def test_heartbeat_timeouts_are_configurable_per_pool() -> None:
     on = NodeStage(pool={"disconnect": {"silentSeconds": 2, "lostSeconds": 5}})
     on.run()
     on.at(2)
@@ -149,8 +149,8 @@ def test_pools_set_their_own_limits() -> None:
     assert on.node.status.phase == "lost"
 
 
-def test_a_pool_that_became_less_patient_waits_for_a_node_as_long_as_it_promised() -> None:
-    """The fences there were told so, and nobody can tell them better while the node is away."""
+def test_lowered_lost_timeout_does_not_apply_until_the_agent_knows_it() -> None:
+    """The node's fences use the old timeout, and cannot be updated while it is unreachable."""
     on = NodeStage(
         facts=replace(facts(), lost_seconds=60), pool={"disconnect": {"silentSeconds": 2, "lostSeconds": 25}}
     )
@@ -162,7 +162,7 @@ def test_a_pool_that_became_less_patient_waits_for_a_node_as_long_as_it_promised
     assert on.node.status.phase == "lost"
 
 
-def test_a_pool_that_became_less_patient_calls_nobody_silent_between_two_heartbeats_as_it_asked_for() -> None:
+def test_lowered_silence_timeout_does_not_apply_until_the_agent_knows_it() -> None:
     on = NodeStage(
         facts=replace(facts(), silent_seconds=15), pool={"disconnect": {"silentSeconds": 2, "lostSeconds": 25}}
     )
@@ -173,8 +173,8 @@ def test_a_pool_that_became_less_patient_calls_nobody_silent_between_two_heartbe
     assert on.node.status.phase == "silent"
 
 
-def test_a_node_is_seen_silent_for_a_while_before_it_is_lost_whatever_the_clock_does() -> None:
-    """A jump of the clock makes every node look old at once; the agents get the time to speak."""
+def test_clock_jump_makes_a_node_silent_but_not_lost() -> None:
+    """A clock jump makes every heartbeat look stale, so the agents get time to send a new one."""
     on = NodeStage()
     on.run()
     decision = on.at(5000)
@@ -184,7 +184,7 @@ def test_a_node_is_seen_silent_for_a_while_before_it_is_lost_whatever_the_clock_
     assert on.node.status.phase == "running"
 
 
-def test_nothing_is_silent_or_lost_before_the_server_has_been_up_that_long() -> None:
+def test_heartbeat_timeouts_count_from_server_start() -> None:
     on = NodeStage(started=NOW + 100)
     on.run()
     on.at(114)
@@ -198,8 +198,8 @@ def test_nothing_is_silent_or_lost_before_the_server_has_been_up_that_long() -> 
 
 
 @pytest.mark.parametrize(("after", "phase"), [(15, "silent"), (60, "lost")])
-def test_a_server_restart_teaches_nothing_about_a_silent_node(after: float, phase: str) -> None:
-    """A start counts every heartbeat from then on, and nobody is connected yet."""
+def test_server_restart_does_not_change_the_phase_of_an_unresponsive_node(after: float, phase: str) -> None:
+    """At startup every heartbeat time is reset to the start time, and no agent is connected yet."""
     on = NodeStage()
     for seconds in (0, 15, after):
         on.at(seconds)
@@ -226,12 +226,14 @@ def test_the_brake_keeps_silent_nodes_from_being_lost() -> None:
     ("nodes", "silent", "exceeded"),
     [(10, 3, True), (10, 2, False), (15, 3, False), (16, 4, True), (3, 3, True), (2, 2, False), (20, 4, False)],
 )
-def test_the_brake_needs_more_than_a_fifth_and_three(nodes: int, silent: int, exceeded: bool) -> None:
+def test_brake_needs_at_least_three_nodes_and_more_than_a_fifth_of_the_pool(
+    nodes: int, silent: int, exceeded: bool
+) -> None:
     rules = PoolSpec.model_validate(a_pool()).brake
     assert Silence(nodes, tuple(str(n) for n in range(silent))).exceeds(rules) is exceeded
 
 
-def test_a_persons_word_makes_a_silent_node_lost_for_good() -> None:
+def test_operator_can_declare_a_silent_node_lost_despite_the_brake() -> None:
     on = NodeStage(others=Silence(10, ("b", "c")))
     for seconds in (0, 15):
         on.at(seconds)
@@ -245,7 +247,7 @@ def test_a_persons_word_makes_a_silent_node_lost_for_good() -> None:
     assert (on.node.status.phase, on.node.status.given_up) == ("running", False)
 
 
-def test_a_persons_word_counts_at_once_though_the_stream_of_a_silent_node_still_looks_open() -> None:
+def test_declaring_a_node_lost_applies_immediately_even_if_its_stream_looks_open() -> None:
     on = NodeStage()
     for seconds in (0, 15):
         on.at(seconds)
@@ -258,7 +260,7 @@ def test_a_persons_word_counts_at_once_though_the_stream_of_a_silent_node_still_
 
 
 @pytest.mark.parametrize("word", ["1970-01-12T13:46:00Z", "yesterday", ""])
-def test_a_word_from_before_the_last_heartbeat_or_no_time_at_all_is_void(word: str) -> None:
+def test_stale_or_malformed_lost_annotation_is_ignored(word: str) -> None:
     on = NodeStage()
     for seconds in (0, 15):
         on.at(seconds)
@@ -268,7 +270,7 @@ def test_a_word_from_before_the_last_heartbeat_or_no_time_at_all_is_void(word: s
 
 
 @pytest.mark.req("F246", "F247", "F248")
-def test_a_cordon_is_told_with_its_reason_and_the_way_back() -> None:
+def test_cordon_reports_its_reason_and_the_uncordon_command() -> None:
     on = NodeStage(a_node(cordoned=True, cordonReason="kernel update"))
     decision = on.run()
     assert on.said("Schedulable") == (
@@ -280,7 +282,7 @@ def test_a_cordon_is_told_with_its_reason_and_the_way_back() -> None:
     assert (blocks_of(decision), [(r.reason, r.by) for r in on.node.status.no_schedule]) == ((), [("cordoned", "spec")])
 
 
-def test_a_dedicated_node_is_closed_to_others() -> None:
+def test_dedicated_node_is_unschedulable_for_other_jobs() -> None:
     on = NodeStage(a_node(taints=[{"key": "dedicated", "value": "acme"}]))
     assert blocks_of(on.run()) == (Block("node-a", "dedicated=acme"),)
     assert on.said("Schedulable") == ("False", "Dedicated", "takes only jobs of acme")
@@ -288,7 +290,7 @@ def test_a_dedicated_node_is_closed_to_others() -> None:
     assert blocks_of(on.run()) == (Unblock("node-a", "dedicated=acme"),)
 
 
-def test_rows_keep_the_instant_they_began() -> None:
+def test_no_schedule_entries_keep_their_start_time() -> None:
     on = NodeStage()
     on.run()
     on.at(15)
@@ -296,14 +298,14 @@ def test_rows_keep_the_instant_they_began() -> None:
     assert [(r.reason, r.since) for r in on.node.status.no_schedule] == [("unreachable", NOW + 15)]
 
 
-def test_a_machine_of_a_cloud_is_ordered() -> None:
+def test_cloud_node_launches_its_instance() -> None:
     instance = {"shape": {"instanceType": "m", "totalCapacity": 2, "totalCores": 2}, "machine": {"image": "ami-1"}}
     on = NodeStage(a_node(provider="aws", instance=instance), facts=None)
     assert [effect.kind for effect in on.run().effects] == ["RunMachine"]
     assert on.said() == ("False", "Provisioning", "its machine is ordered")
 
 
-def test_rows_that_others_wrote_are_told_with_their_own_and_close_the_node() -> None:
+def test_no_schedule_entries_from_other_controllers_are_reported() -> None:
     on = NodeStage(rows=[NoSchedule(reason="draining", by="drain/node-a", since=NOW - 5)])
     assert blocks_of(on.run()) == ()
     assert on.node.status.no_schedule == (NoSchedule(reason="draining", by="drain/node-a", since=NOW - 5),)
@@ -324,7 +326,7 @@ def test_rows_that_others_wrote_are_told_with_their_own_and_close_the_node() -> 
 
 
 @pytest.mark.req("F192")
-def test_a_spare_that_took_a_job_is_an_ordinary_node_for_good() -> None:
+def test_spare_stays_consumed_after_its_job_leaves() -> None:
     on = NodeStage(a_node(spare={"reservedFor": ["live"]}))
     on.run()
     assert on.node.status.spare == SpareStatus(consumed=False, warmth=1)
@@ -342,7 +344,7 @@ SINGLE = "ch/primary/web"
 
 
 @pytest.mark.req("F98", "F100")
-def test_a_machine_that_was_taken_for_one_job_goes_with_it_once() -> None:
+def test_single_use_instance_is_terminated_once_when_its_job_leaves() -> None:
     on = NodeStage(a_node(provider="aws"), claims=[a_claim()], single_use=(SINGLE,), provider_id="eu/i-1")
     assert on.run().effects == ()
     on.claims, on.single_use = [], ()
@@ -360,7 +362,7 @@ def test_a_machine_that_was_taken_for_one_job_goes_with_it_once() -> None:
 
 
 @pytest.mark.req("F99")
-def test_a_machine_that_registered_itself_is_never_ended() -> None:
+def test_self_registered_node_is_never_terminated() -> None:
     on = NodeStage(claims=[a_claim()], single_use=(SINGLE,))
     on.run()
     on.claims, on.single_use = [], ()
@@ -370,8 +372,8 @@ def test_a_machine_that_registered_itself_is_never_ended() -> None:
 
 
 @pytest.mark.req("F101", "FA17")
-def test_the_machine_waits_for_the_last_of_the_group() -> None:
-    """However the job left: its peers may still be there."""
+def test_single_use_instance_waits_for_the_last_job_of_the_group() -> None:
+    """Regardless of why the job left, its peers may still be running on the node."""
     peer = replace(a_claim(), id="v.1.1", owner=Ref("job", "ch.primary.side", "default"))
     on = NodeStage(a_node(provider="aws"), claims=[a_claim(), peer], single_use=(SINGLE,), provider_id="eu/i-1")
     on.run()
@@ -381,7 +383,7 @@ def test_the_machine_waits_for_the_last_of_the_group() -> None:
     assert [effect.kind for effect in on.run().effects] == ["TerminateMachine"]
 
 
-def test_a_machine_of_many_jobs_stays_when_they_have_left() -> None:
+def test_shared_instance_is_not_terminated_when_its_jobs_leave() -> None:
     on = NodeStage(a_node(provider="aws"), claims=[a_claim()])
     on.run()
     on.claims = []

@@ -1,4 +1,4 @@
-"""A node that refuses starts, or ends whatever starts on it, gets no new jobs for a while."""
+"""A node that rejects starts, or whose jobs fail right after starting, is temporarily unschedulable."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def types(decision: Decision) -> list[str]:
 
 
 @pytest.mark.req("F398")
-def test_one_refusal_marks_nothing_and_is_told() -> None:
+def test_single_rejection_is_recorded_but_leaves_the_node_healthy() -> None:
     on = NodeStage(health=seen(refused(1)))
     on.at(2)
     assert (on.node.status.unhealthy, on.said("Unhealthy")) == (None, None)
@@ -56,7 +56,7 @@ def test_one_refusal_marks_nothing_and_is_told() -> None:
 
 
 @pytest.mark.req("F399", "F401", "S14", "F377")
-def test_three_refusals_within_five_seconds_keep_new_jobs_away() -> None:
+def test_three_rejections_within_five_seconds_mark_the_node_unhealthy() -> None:
     on = NodeStage(health=seen(refused(1, 3, 6)))
     decision = on.at(6)
     assert blocks_of(decision) == (Block("node-a", "unhealthy"),)
@@ -71,15 +71,15 @@ def test_three_refusals_within_five_seconds_keep_new_jobs_away() -> None:
 
 
 @pytest.mark.req("F400")
-def test_refusals_further_apart_do_not_count_together() -> None:
+def test_rejections_outside_the_window_do_not_add_up() -> None:
     on = NodeStage(health=seen(refused(1, 4, 6.5, 9.1)))
     on.at(10)
     assert on.node.status.unhealthy is None
-    assert [one.at for one in on.node.status.rejections] == [NOW + 4, NOW + 6.5, NOW + 9.1]
+    assert [rejection.at for rejection in on.node.status.rejections] == [NOW + 4, NOW + 6.5, NOW + 9.1]
 
 
 @pytest.mark.req("F44", "F45", "F46")
-def test_a_pool_sets_its_own_numbers() -> None:
+def test_health_thresholds_are_configurable_per_pool() -> None:
     rules = {"rejectionEscalationCount": 2, "rejectionBackoffMs": 1000, "unhealthyCooldownMs": 7000}
     on = NodeStage(health=seen(refused(1, 1.9)), pool={"health": rules})
     assert on.at(2).requeue_after == pytest.approx(6.9)
@@ -89,7 +89,7 @@ def test_a_pool_sets_its_own_numbers() -> None:
 
 
 @pytest.mark.req("F402", "F404", "F377")
-def test_a_job_that_begins_to_run_there_brings_it_back() -> None:
+def test_node_recovers_when_a_job_starts_running_on_it() -> None:
     on = NodeStage(health=seen(refused(1, 2, 3)))
     on.at(3)
     on.health = seen(refused(1, 2, 3), last_run=NOW + 2)
@@ -104,7 +104,7 @@ def test_a_job_that_begins_to_run_there_brings_it_back() -> None:
 
 
 @pytest.mark.req("F403", "F404")
-def test_ten_minutes_bring_it_back_and_what_was_refused_before_counts_no_more() -> None:
+def test_node_recovers_after_ten_minutes_and_earlier_rejections_no_longer_count() -> None:
     on = NodeStage(health=seen(refused(1, 2, 3)))
     on.at(3)
     assert types(on.at(602)) == []
@@ -114,30 +114,30 @@ def test_ten_minutes_bring_it_back_and_what_was_refused_before_counts_no_more() 
     assert on.node.status.unhealthy is None
 
 
-def test_a_server_that_was_away_for_the_whole_cool_down_marks_nothing() -> None:
+def test_rejections_older_than_the_cooldown_are_ignored_after_server_downtime() -> None:
     on = NodeStage(health=seen(refused(1, 2, 3)))
     on.at(700)
     assert on.node.status.unhealthy is None
 
 
 @pytest.mark.req("S14")
-def test_a_node_whose_jobs_end_at_once_and_run_elsewhere_swallows_no_more() -> None:
+def test_node_is_a_black_hole_if_its_jobs_fail_immediately_but_run_elsewhere() -> None:
     ends = [an_end(job, after) for job, after in (("a", 1), ("b", 2), ("c", 3))]
     on = NodeStage(health=seen(ended=ends))
     assert on.at(3).requeue_after == 5
     assert on.node.status.unhealthy is None
     on.health = seen(ended=ends, elsewhere=frozenset("abc"))
     assert blocks_of(on.at(8)) == (Block("node-a", "unhealthy"),)
-    said = on.said("Unhealthy")
-    assert said is not None
-    assert said[:2] == ("True", "BlackHole")
+    unhealthy = on.said("Unhealthy")
+    assert unhealthy is not None
+    assert unhealthy[:2] == ("True", "BlackHole")
     jobs = "a/primary/web, b/primary/web, c/primary/web"
-    assert f"3 jobs failed right after their start here, and run on other nodes: {jobs}" in said[2]
+    assert f"3 jobs failed right after their start here, and run on other nodes: {jobs}" in unhealthy[2]
     on.health = replace(on.health, last_ready=NOW + 13)
     assert blocks_of(on.at(14)) == (Unblock("node-a", "unhealthy"),)
 
 
-def test_jobs_that_end_at_once_everywhere_are_not_the_nodes_fault() -> None:
+def test_jobs_that_fail_immediately_everywhere_do_not_mark_the_node_unhealthy() -> None:
     ends = [an_end(job, 1) for job in "abc"]
     on = NodeStage(health=seen(ended=ends, elsewhere=frozenset("ab")))
     on.at(3)
@@ -149,7 +149,7 @@ def test_jobs_that_end_at_once_everywhere_are_not_the_nodes_fault() -> None:
 
 
 @pytest.mark.req("FA16")
-def test_refusals_of_all_jobs_count_but_those_of_an_invalid_spec_and_what_was_withdrawn(tmp_path) -> None:  # type: ignore[no-untyped-def]
+def test_rejections_count_except_for_job_errors_and_cancellations(tmp_path) -> None:  # type: ignore[no-untyped-def]
     store = Store.open(tmp_path, Clocked(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     answers = [
@@ -163,13 +163,13 @@ def test_refusals_of_all_jobs_count_but_those_of_an_invalid_spec_and_what_was_wi
     ]
     for number, answer in enumerate(answers):
 
-        def order(tx, number=number):
+        def record_start(tx, number=number):
             name = Ref("job", f"b{number}.primary.web", "default")
             spec = {"pool": "local", "bundle": f"b{number}", "role": "primary", "index": 0, **a_job_entry()}
             job = resources.create(tx, name, spec)
             effects.record(tx, job, Effect("StartJob", "start/1/1", "agents", {}, target="node-a"))
 
-        store.write(order)
+        store.write(record_start)
         (claim,) = store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=lambda: "t"))
         store.write(lambda tx, claim=claim, answer=answer: effects.answer(tx, claim, answer))
     with store.read() as tx:
@@ -180,8 +180,8 @@ def test_refusals_of_all_jobs_count_but_those_of_an_invalid_spec_and_what_was_wi
     store.close()
 
 
-def test_a_pass_sees_refusals_ends_and_rows_as_the_store_has_them(tmp_path) -> None:  # type: ignore[no-untyped-def]
-    """An end that was asked for, one after a while and one that was ready before are no sign of anything."""
+def test_observe_reads_early_exits_and_blocks_from_the_store(tmp_path) -> None:  # type: ignore[no-untyped-def]
+    """A requested stop, a late exit, and an exit after becoming ready do not count against the node."""
     store = Store.open(tmp_path, Clocked(), WATCHES)
     clock = Clocked().now()
     ends = [
@@ -195,39 +195,39 @@ def test_a_pass_sees_refusals_ends_and_rows_as_the_store_has_them(tmp_path) -> N
     ]
     elsewhere = replace(an_end("a", 0), id="a.1.2", node="node-b", state="ready", at=clock)
 
-    def told(tx):
+    def populate(tx):
         resources.create(tx, POOL, a_pool())
         resources.create(tx, Ref("node", "node-a"), {"pool": "local"})
         ledger.block(tx, "node-a", "draining", "drain/node-a")
-        for one in (*ends, elsewhere):
-            nodes.put_instance(tx, one)
+        for instance in (*ends, elsewhere):
+            nodes.put_instance(tx, instance)
 
-    store.write(told)
+    store.write(populate)
     with store.read() as tx:
         view = _observed(store, tx)
-    assert [one.uid for one in view.health.ended] == ["a", "f", "g"]
+    assert [instance.uid for instance in view.health.ended] == ["a", "f", "g"]
     assert view.health.elsewhere == frozenset("a")
     assert [(row.reason, row.by) for row in view.blocks] == [("draining", "drain/node-a")]
     store.close()
 
 
-def test_what_lives_on_an_unhealthy_node_is_what_may_bring_it_back(tmp_path) -> None:  # type: ignore[no-untyped-def]
+def test_observe_reads_running_instances_only_for_an_unhealthy_node(tmp_path) -> None:  # type: ignore[no-untyped-def]
     store = Store.open(tmp_path, Clocked(), WATCHES)
     ref = Ref("node", "node-a")
-    ill = NodeStatus(unhealthy=Unhealthy(since=NOW, reason="Rejections", message="refused 3 starts"))
-    living = replace(an_end("a", 0), state="running", code=None, started_at=NOW + 3)
+    unhealthy = NodeStatus(unhealthy=Unhealthy(since=NOW, reason="Rejections", message="refused 3 starts"))
+    running = replace(an_end("a", 0), state="running", code=None, started_at=NOW + 3)
     ready = replace(an_end("b", 0), state="ready", code=None, started_at=NOW + 1, ready_at=NOW + 2)
 
-    def told(tx):
+    def populate(tx):
         resources.create(tx, POOL, a_pool())
         resources.create(tx, ref, {"pool": "local"})
-        for one in (living, ready):
-            nodes.put_instance(tx, one)
+        for instance in (running, ready):
+            nodes.put_instance(tx, instance)
 
-    store.write(told)
+    store.write(populate)
     with store.read() as tx:
         assert _observed(store, tx).health == HealthReport()
-    store.write(lambda tx: resources.replace_status(tx, resources.get(tx, ref), ill))
+    store.write(lambda tx: resources.replace_status(tx, resources.get(tx, ref), unhealthy))
     with store.read() as tx:
         assert _observed(store, tx).health == HealthReport(last_run=NOW + 3, last_ready=NOW + 2)
     store.close()

@@ -1,4 +1,4 @@
-"""A node service gives each node its job, and lets a change reach one node after the other."""
+"""A node service runs one job on each node, and rolls out changes node by node."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NOW = 1_000_000.0
 
 @dataclass
 class Stage:
-    """A service, its jobs and the nodes that it selects. `run` makes one pass and applies its decision."""
+    """A node service, its jobs and the nodes it selects. `run` reconciles once and applies the decision."""
 
     nodes: dict[str, Node] = field(default_factory=dict)
     jobs: dict[str, Job] = field(default_factory=dict)
@@ -37,7 +37,7 @@ class Stage:
 
     @classmethod
     def of(cls, *nodes: str, **fields: Any) -> Stage:
-        """With the job on every node ready."""
+        """Build a stage whose job is ready on every node."""
         stage = cls()
         for node in nodes:
             stage.join(node)
@@ -102,12 +102,12 @@ class Stage:
         blocker = Blocker(reason="NoFit", message="has port 9100/tcp in use")
         return self.report(node, condition("Ready", False, "NoFit", why), phase="pending", blocker=blocker)
 
-    def report(self, node: str, *found: Any, **fields: Any) -> Stage:
-        """The job has seen its present spec."""
+    def report(self, node: str, *job_conditions: Any, **fields: Any) -> Stage:
+        """Set the job's status, as observed at its current spec."""
         name = f"ship.primary.{node}"
         job = self.jobs[name]
-        seen = {"observed_generation": job.generation, "run_fingerprint": run_fingerprint(job.spec)}
-        self.jobs[name] = replace(job, status=JobStatus(conditions=found, **seen, **fields))
+        observed = {"observed_generation": job.generation, "run_fingerprint": run_fingerprint(job.spec)}
+        self.jobs[name] = replace(job, status=JobStatus(conditions=job_conditions, **observed, **fields))
         return self
 
     def commands(self) -> dict[str, str]:
@@ -115,14 +115,14 @@ class Stage:
         return {job.spec.job_name: (job.spec.command or ("",))[-1] for job in self.jobs.values()}
 
     def says(self, type_: str = "Ready") -> tuple[str, str, str] | None:
-        found = conditions.find(self.status.conditions, type_)
-        return None if found is None else (found.status, found.reason, found.message)
+        current = conditions.find(self.status.conditions, type_)
+        return None if current is None else (current.status, current.reason, current.message)
 
 
-def test_each_node_gets_the_job_bound_to_it():
+def test_each_node_gets_a_job_bound_to_it():
     stage = Stage().join("a").change()
-    (made,) = stage.run().children
-    assert isinstance(made, Apply)
+    (child,) = stage.run().children
+    assert isinstance(child, Apply)
     job = stage.jobs["ship.primary.a"]
     assert (job.spec.node, job.spec.pool, job.spec.node_service, job.spec.restart_on) == ("a", "local", True, "always")
     assert job.labels["rmctl/bundle"] == "ship"
@@ -132,7 +132,7 @@ def test_each_node_gets_the_job_bound_to_it():
     assert (stage.status.desired, stage.status.running, stage.status.updated) == (1, 1, 1)
 
 
-def test_a_job_leaves_with_its_node():
+def test_job_is_deleted_with_its_node():
     stage = Stage.of("a", "b")
     del stage.nodes["b"]
     assert stage.run().children == (Delete(Ref("job", "ship.primary.b", "default")),)
@@ -145,7 +145,7 @@ def test_a_lost_node_does_not_count_and_keeps_its_job():
     assert stage.says() == ("True", "AllRunning", "runs on 1 node")
 
 
-def test_a_node_on_which_it_was_stopped_does_not_count():
+def test_node_with_a_stopped_job_does_not_count():
     stage = Stage.of("a", "b").report("b", condition("Ready", True, "Dormant", "is stopped"), phase="dormant")
     stage.run()
     assert stage.says() == ("True", "AllRunning", "runs on 1 node, and is stopped on 1")
@@ -155,11 +155,11 @@ def test_a_node_without_the_job_is_named_with_the_reason():
     stage = Stage.of("a", "b", "c").waits("b")
     stage.run()
     assert stage.says() == ("False", "Starting", "2 of 3 nodes; b: has port 9100/tcp in use")
-    assert [(one.node, one.reason) for one in stage.status.waiting] == [("b", "has port 9100/tcp in use")]
+    assert [(entry.node, entry.reason) for entry in stage.status.waiting] == [("b", "has port 9100/tcp in use")]
 
 
 @pytest.mark.parametrize("most", [1, 2])
-def test_a_change_reaches_so_many_nodes_at_a_time(most):
+def test_rollout_updates_max_unavailable_nodes_at_a_time(most):
     stage = Stage.of("a", "b", "c", "d").change("new", update={"maxUnavailable": most})
     decision = stage.run()
     assert decision.events == (Event("RolloutStarted", f"a new version for 4 nodes, {most} at a time"),)
@@ -176,14 +176,14 @@ def test_a_change_reaches_so_many_nodes_at_a_time(most):
     assert (stage.says(), stage.says("Stalled")) == (("True", "AllRunning", "runs on 4 nodes"), None)
 
 
-def test_nodes_on_which_nothing_runs_are_changed_at_once():
+def test_nodes_without_a_running_job_are_updated_immediately():
     stage = Stage.of("a", "b", "c").waits("b").waits("c").change("new")
     stage.run()
     assert set(stage.commands().values()) == {"new"}
 
 
 @pytest.mark.parametrize("trouble", ["waits", "fails"])
-def test_a_node_that_was_down_before_does_not_keep_a_change_from_the_others(trouble):
+def test_node_that_was_already_down_does_not_block_the_rollout(trouble):
     stage = Stage.of("a", "b", "c")
     getattr(stage, trouble)("a").change("new").run()
     assert stage.commands() == {"a": "new", "b": "new", "c": "ship"}
@@ -191,7 +191,7 @@ def test_a_node_that_was_down_before_does_not_keep_a_change_from_the_others(trou
     assert set(stage.commands().values()) == {"new"}
 
 
-def test_a_node_that_is_lost_during_a_change_does_not_hold_it_up():
+def test_node_lost_during_a_rollout_does_not_block_it():
     stage = Stage.of("a", "b").change("new")
     stage.run()
     stage.join("a", "lost").run()
@@ -206,16 +206,16 @@ def test_a_second_version_that_fails_everywhere_is_stalled_too():
     assert stage.says() == ("False", "RolloutFailed", "failed on a: exit 3 after 2s")
 
 
-def test_the_first_node_that_fails_stops_the_change_for_good():
+def test_first_failure_halts_the_rollout_until_the_spec_changes():
     stage = Stage.of("a", "b", "c").change("bad")
     stage.run()
     decision = stage.fails("a").run()
     assert decision.events == (Event("RolloutFailed", "a: exit 3 after 2s", "Warning"),)
-    way_out = (
+    remedy = (
         "Apply a fix, go back with `rmctl undo node-service/ship`, "
         "or continue anyway with `rmctl promote node-service/ship`"
     )
-    assert stage.says("Stalled") == ("True", "RolloutFailed", f"a: exit 3 after 2s. {way_out}")
+    assert stage.says("Stalled") == ("True", "RolloutFailed", f"a: exit 3 after 2s. {remedy}")
     assert stage.says() == ("False", "RolloutFailed", "failed on a: exit 3 after 2s; 2 nodes left as before")
     assert stage.ready("a").run().children == ()
     assert stage.commands() == {"a": "bad", "b": "ship", "c": "ship"}
@@ -223,7 +223,7 @@ def test_the_first_node_that_fails_stops_the_change_for_good():
     assert (stage.commands()["a"], stage.says("Stalled")) == ("ship", None)
 
 
-def test_a_node_that_joins_after_a_failed_change_gets_the_present_version():
+def test_node_that_joins_after_a_failed_rollout_gets_the_current_version():
     stage = Stage.of("a", "b").change("bad")
     stage.run()
     stage.fails("a").run()
@@ -240,7 +240,7 @@ def test_a_first_version_that_fails_everywhere_is_stalled_until_it_runs():
     assert (stage.says(), stage.says("Stalled")) == (("True", "AllRunning", "runs on 2 nodes"), None)
 
 
-def test_a_failure_outside_of_a_change_stalls_nothing():
+def test_failure_outside_a_rollout_does_not_stall_the_service():
     stage = Stage.of("a", "b").fails("a")
     stage.run()
     assert (stage.says("Stalled"), stage.status.running) == (None, 1)
@@ -265,19 +265,19 @@ def test_a_template_gives_the_job_its_defaults():
 def test_a_service_without_a_command_is_stalled_and_keeps_its_jobs():
     stage = Stage.of("a").change(job={"requirements": {"requiredCapacity": 1}})
     assert stage.run().children == ()
-    found = stage.says("Stalled")
-    assert found is not None
-    assert found[2].startswith('spec.job.command: required (no template "ship" gives one). Fix the cause')
+    stalled = stage.says("Stalled")
+    assert stalled is not None
+    assert stalled[2].startswith('spec.job.command: required (no template "ship" gives one). Fix the cause')
 
 
-def test_its_jobs_are_deleted_first():
+def test_deletion_removes_the_jobs_before_the_finalizer():
     stage = Stage.of("a")
     stage.deleted = True
     assert stage.run().children == (Delete(Ref("job", "ship.primary.a", "default")),)
     assert stage.run().finalizers == ()
 
 
-def test_the_version_label_is_that_of_earlier_releases():
+def test_version_label_matches_earlier_releases():
     stage = Stage.of("a", update={"canary": 1, "minReadySeconds": 5, "onFailure": "undo", "readyTimeoutSeconds": 9})
     assert stage.jobs["ship.primary.a"].labels["rmctl/version"] == "0d931d9e7b180a8b"
 
@@ -293,7 +293,7 @@ def test_a_rollout_that_an_older_release_began_continues_or_stays_halted(failed,
     assert (stage.commands(), stage.status.rollout.failed) == ({"a": "new", "b": on_b}, failed)
 
 
-def test_a_canary_pauses_the_change():
+def test_canary_pauses_the_rollout():
     stage = Stage.of("a", "b", "c").change("new", update={"canary": 1})
     stage.run()
     assert stage.ready("a").run().children == ()

@@ -1,4 +1,4 @@
-"""Both placers: their three answers, the order of the line, and what a batch leaves to others."""
+"""The inline and pool-lease placers: results, backlog order and batch limits."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ POLICY = policy_of(PoolSpec.model_validate(a_pool()))
 
 
 def one(name: str, **spec) -> Reservation:
-    made = a_reservation(**{"devices": [{"class": "gpu", "count": 1}], **spec})
-    return replace(made, ref=Ref("reservation", name, "default"), uid=name)
+    reservation = a_reservation(**{"devices": [{"class": "gpu", "count": 1}], **spec})
+    return replace(reservation, ref=Ref("reservation", name, "default"), uid=name)
 
 
 def context(*nodes, line=(), excluded=None, **scheduling) -> PlacerContext:
@@ -39,13 +39,13 @@ def context(*nodes, line=(), excluded=None, **scheduling) -> PlacerContext:
 
 
 @pytest.mark.req("P11")
-def test_the_placer_is_inline_unless_told_otherwise() -> None:
+def test_default_placer_is_inline() -> None:
     assert Scheduling().placer == "inline"
     assert {name: placer.id for name, placer in PLACERS.items()} == {"inline": "inline", "pool-lease": "pool-lease"}
 
 
 @pytest.mark.req("P1", "P3")
-def test_the_inline_placer_places_or_says_why_not_and_queues_nobody() -> None:
+def test_inline_placer_ignores_the_backlog() -> None:
     line = [one("older"), one("me")]
     placed = Inline().place(one("me"), context(a_node("a"), line=line))
     assert isinstance(placed, Placed)
@@ -54,71 +54,71 @@ def test_the_inline_placer_places_or_says_why_not_and_queues_nobody() -> None:
 
 
 @pytest.mark.req("P14")
-def test_the_first_looks_after_the_line_the_oldest_first() -> None:
+def test_pool_lease_places_the_whole_backlog_oldest_first() -> None:
     line = [one(name) for name in ("first", "second", "third")]
-    answer = PoolLease().place(line[0], context(a_node("a", count=2), line=line))
-    assert isinstance(answer, Placed)
-    assert [(claim.allocation.uid, claim.allocation.devices[0].device) for claim in answer.claims] == [
+    result = PoolLease().place(line[0], context(a_node("a", count=2), line=line))
+    assert isinstance(result, Placed)
+    assert [(claim.allocation.uid, claim.allocation.devices[0].device) for claim in result.claims] == [
         ("first", "gpu-00"),
         ("second", "gpu-01"),
     ]
-    assert [ref.name for ref in answer.wake] == ["second"]
+    assert [ref.name for ref in result.wake] == ["second"]
 
 
-def test_one_that_has_no_place_holds_nobody_up() -> None:
+def test_unschedulable_reservation_does_not_block_the_backlog() -> None:
     line = [one("big", devices=[{"class": "gpu", "count": 9}]), one("small")]
-    answer = PoolLease().place(line[0], context(a_node("a"), line=line))
-    assert isinstance(answer, Pending)
-    assert (answer.reason, [claim.allocation.uid for claim in answer.claims]) == (
+    result = PoolLease().place(line[0], context(a_node("a"), line=line))
+    assert isinstance(result, Pending)
+    assert (result.reason, [claim.allocation.uid for claim in result.claims]) == (
         "no node fits: 1 node has 8 gpu free, 9 needed",
         ["small"],
     )
 
 
 @pytest.mark.req("P15", "P12")
-def test_a_batch_takes_at_most_so_many_and_wakes_the_next() -> None:
+def test_batch_is_limited_and_enqueues_the_next_reservation() -> None:
     line = [one(f"r{number:02}") for number in range(65)]
     nodes = [a_node(f"n{number}") for number in range(9)]
-    answer = PoolLease().place(line[0], context(*nodes, line=line))
-    assert isinstance(answer, Placed)
-    assert (len(answer.claims), answer.wake[-1].name) == (64, "r64")
+    result = PoolLease().place(line[0], context(*nodes, line=line))
+    assert isinstance(result, Placed)
+    assert (len(result.claims), result.wake[-1].name) == (64, "r64")
     fewer = PoolLease().place(line[0], context(*nodes, line=line, max_batch=2))
     assert isinstance(fewer, Placed)
     assert ([claim.allocation.uid for claim in fewer.claims], fewer.wake[-1].name) == (["r00", "r01"], "r02")
 
 
 @pytest.mark.parametrize("most", [1, 2, 64])
-def test_whoever_stands_behind_some_without_a_place_gets_its_own(most: int) -> None:
+def test_reservation_behind_unschedulable_ones_is_placed(most: int) -> None:
     line = [one(f"big{at}", devices=[{"class": "gpu", "count": 9}]) for at in range(3)] + [one("small")]
-    answer = PoolLease().place(line[3], context(a_node("a"), line=line, max_batch=most))
-    assert isinstance(answer, Placed)
-    assert [claim.allocation.uid for claim in answer.claims] == ["small"]
-    nobody = PoolLease().place(line[2], context(a_node("a", count=0), line=line, max_batch=most))
-    assert isinstance(nobody, Pending)
-    assert (nobody.claims, nobody.wake) == ((), ()), "who wakes others without a place for them wakes them for ever"
+    result = PoolLease().place(line[3], context(a_node("a"), line=line, max_batch=most))
+    assert isinstance(result, Placed)
+    assert [claim.allocation.uid for claim in result.claims] == ["small"]
+    unplaced = PoolLease().place(line[2], context(a_node("a", count=0), line=line, max_batch=most))
+    assert isinstance(unplaced, Pending)
+    assert (unplaced.claims, unplaced.wake) == ((), ()), "unschedulable reservations would enqueue each other forever"
 
 
-def test_the_oldest_takes_its_room_first_whoever_looks() -> None:
+def test_oldest_reservation_gets_capacity_first_regardless_of_which_is_reconciled() -> None:
     line = [one("old"), one("new")]
-    answer = PoolLease().place(line[1], context(a_node("a", count=1), line=line))
-    assert isinstance(answer, Pending)
-    assert [claim.allocation.uid for claim in answer.claims] == ["old"]
+    result = PoolLease().place(line[1], context(a_node("a", count=1), line=line))
+    assert isinstance(result, Pending)
+    assert [claim.allocation.uid for claim in result.claims] == ["old"]
 
 
 @pytest.mark.req("P17")
-def test_a_node_that_was_lost_to_others_is_left_out() -> None:
+def test_node_is_excluded_after_a_conflict() -> None:
     lost = {"a": "device gpu-0 of a is already booked"}
-    answer = PoolLease().place(one("me"), context(a_node("a"), a_node("b"), excluded=lost))
-    assert isinstance(answer, Placed)
-    assert answer.allocations[0].node == "b"
+    result = PoolLease().place(one("me"), context(a_node("a"), a_node("b"), excluded=lost))
+    assert isinstance(result, Placed)
+    assert result.allocations[0].node == "b"
 
 
 @pytest.mark.req("P18")
-def test_a_gang_is_placed_inline_by_either() -> None:
+def test_pool_lease_places_a_gang_inline() -> None:
     member = one("me", gang={"size": 2})
-    answer = PoolLease().place(member, context(a_node("a"), line=[one("older"), member]))
-    assert isinstance(answer, Placed)
-    assert len(answer.allocations) == 2
+    result = PoolLease().place(member, context(a_node("a"), line=[one("older"), member]))
+    assert isinstance(result, Placed)
+    assert len(result.allocations) == 2
 
 
 @pytest.mark.parametrize(
@@ -128,13 +128,13 @@ def test_a_gang_is_placed_inline_by_either() -> None:
         pytest.param("inline", marks=pytest.mark.req("P45")),
     ],
 )
-def test_in_an_archived_pool_a_reservation_waits_and_says_so(placer: str) -> None:
+def test_reservation_in_an_archived_pool_is_pending(placer: str) -> None:
     archived = replace(context(a_node("a"), line=[one("me")]), policy=replace(POLICY, archived=True))
     assert PLACERS[placer].place(one("me"), archived) == Pending("the pool is archived")
 
 
 @pytest.mark.req("P9", "P10")
-def test_the_same_context_gives_the_same_answer() -> None:
+def test_placement_is_deterministic() -> None:
     line = [one(name) for name in ("first", "second")]
     for placer in PLACERS.values():
         nodes = [a_node(name) for name in "abc"]

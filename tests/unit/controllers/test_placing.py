@@ -1,4 +1,4 @@
-"""What the placer is asked for a job."""
+"""Building the placement request for a job, and the placement policy for a pool."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ def asked(mates: list[Mate] | None = None, fleet: FleetView | None = None, **spe
 
 def mate(name: str, **spec: Any) -> Mate:
     _, role, job = name.split(".")
-    made = a_job(name=name, **{"role": role, "index": int(role == "backup"), "jobName": job, **spec})
-    return Mate(made.ref, made.spec)
+    resource = a_job(name=name, **{"role": role, "index": int(role == "backup"), "jobName": job, **spec})
+    return Mate(resource.ref, resource.spec)
 
 
 def a_fleet(**owners: str) -> FleetView:
-    """Nodes a and b in zones za and zb, and who claims which: `ch_primary_web="a"`."""
+    """Nodes a and b in zones za and zb. Each keyword allocates a job on a node: `ch_primary_web="a"`."""
     on = Stage()
     for name in ("a", "b"):
         on.node(name, zone=f"z{name}")
@@ -66,7 +66,7 @@ def test_the_images_of_a_job_are_compared_by_their_short_references() -> None:
     assert asked(images=["docker.io/library/nginx", "nginx:1.27"]).images == {"nginx:latest", "nginx:1.27"}
 
 
-def test_the_first_of_a_group_asks_for_all_of_it() -> None:
+def test_first_job_of_a_group_requests_capacity_for_all_members() -> None:
     needs = {"requiredCapacity": 2, "requiredHostPorts": ["1/tcp"], "requiredCapabilities": ["gpu"]}
     mates = [
         mate("ch.primary.log", requirements=needs, exclusive=True),
@@ -79,14 +79,14 @@ def test_the_first_of_a_group_asks_for_all_of_it() -> None:
     assert (request.together, request.exclusive) == ({"default/ch.primary.log"}, True)
 
 
-def test_the_rest_of_a_group_asks_for_itself() -> None:
+def test_later_job_of_a_group_requests_only_its_own_capacity() -> None:
     mates = [mate("ch.primary.log", requirements={"requiredCapacity": 2})]
     request = asked(mates, a_fleet(ch_primary_log="a"), coLocateWith=["log"])
     assert (request.room, request.group_ports) == (Amounts(1000), ())
 
 
 @pytest.mark.req("F81")
-def test_rules_are_about_the_same_copy() -> None:
+def test_affinity_rules_apply_within_one_replica() -> None:
     request = asked([mate("ch.backup.log"), mate("ch.primary.log")], separateFrom=["log"])
     assert request.separate == {"default/ch.primary.log"}
     assert request.peers == {"default/ch.primary.log"}
@@ -102,7 +102,7 @@ def test_rules_are_about_the_same_copy() -> None:
         ({"sameCloud": "forbid"}, Forbid(clouds=frozenset({"local-servers"}))),
     ],
 )
-def test_a_backup_keeps_away_from_every_node_of_the_primary(flags: dict[str, str], forbid: Forbid) -> None:
+def test_backup_avoids_every_node_of_the_primary(flags: dict[str, str], forbid: Forbid) -> None:
     mates = [mate("ch.primary.web"), mate("ch.primary.log")]
     fleet = a_fleet(ch_primary_web="a", ch_primary_log="b")
     assert asked(mates, fleet, role="backup", index=1, forbid=flags).forbid == forbid
@@ -125,7 +125,7 @@ def test_the_zone_rule_is_passed_on(given: dict[str, str], rule: str) -> None:
         (True, "avoidSpare", "preferSpare", "prefer"),
     ],
 )
-def test_the_launch_rule_holds_until_the_job_has_once_run(ran: bool, launch: str, policy: str, preference: str) -> None:
+def test_launch_policy_applies_until_the_job_has_run_once(ran: bool, launch: str, policy: str, preference: str) -> None:
     job = a_job(onLaunch=launch, requirements={"onRuntimeFailure": policy})
     assert request_for(job.ref, job.spec, [], FleetView(), ever_ran=ran).spare == preference
 
@@ -136,7 +136,7 @@ def test_an_override_of_reservations_is_passed_on() -> None:
 
 
 @pytest.mark.req("F151", "F157", "FA15")
-def test_the_question_of_a_failed_job_leaves_its_node_out_with_a_second_chance() -> None:
+def test_request_of_a_failed_job_excludes_its_node_with_a_second_chance() -> None:
     status = JobStatus(
         excluded_node="a", excluded_cause="failed", excluded_reason="recovering from this node", ever_ran=True
     )
@@ -146,12 +146,12 @@ def test_the_question_of_a_failed_job_leaves_its_node_out_with_a_second_chance()
 
 
 @pytest.mark.req("FA14")
-def test_the_question_of_a_refused_job_leaves_the_refusing_node_out_without_one() -> None:
+def test_request_of_a_rejected_job_excludes_the_node_without_a_second_chance() -> None:
     status = JobStatus(excluded_node="a", excluded_cause="refused", excluded_reason="refused the start: no room")
     assert placement_request(a_job(), status, JobView(), FleetView()).second_chance == frozenset()
 
 
-def test_what_would_be_given_back_is_not_in_the_way() -> None:
+def test_fleet_view_can_temporarily_hide_allocations() -> None:
     fleet = a_fleet(ch_primary_web="a")
     with fleet.without(["ch.primary.web.1.1"]) as less:
         assert less.nodes_of("default/ch.primary.web") == ()
@@ -191,7 +191,7 @@ def test_a_pool_becomes_a_policy_tier_by_tier() -> None:
         ({"levels": [["booted"], {"binpack": 2}], "topN": 3}, ("booted", "packing")),
     ],
 )
-def test_a_pools_ranking_is_the_policys(ranking: Any, names: tuple[str, ...]) -> None:
+def test_policy_uses_the_pools_ranking(ranking: Any, names: tuple[str, ...]) -> None:
     assert policy_of(PoolSpec.model_validate(a_pool(ranking=ranking))).ranking.names == names
 
 
@@ -203,7 +203,7 @@ def test_a_pools_ranking_is_the_policys(ranking: Any, names: tuple[str, ...]) ->
         ([["heat"]], LEXICOGRAPHIC.names),
     ],
 )
-def test_what_a_plugin_has_brought_and_brings_no_more_is_passed_over(levels: Any, names: tuple[str, ...]) -> None:
+def test_ranking_ignores_the_criteria_of_a_removed_plugin(levels: Any, names: tuple[str, ...]) -> None:
     pool = PoolSpec.model_validate(a_pool(ranking={"levels": levels}))
     assert (policy_of(pool).ranking.names, PLAIN.strangers(pool)) == (names, ("heat",))
 
@@ -216,7 +216,7 @@ def test_a_model_restricts_a_whole_gpu_too() -> None:
 
 
 @pytest.mark.req("F104")
-def test_a_full_backup_pool_is_not_left() -> None:
+def test_backup_does_not_overflow_into_another_pool() -> None:
     on = Stage(a_job(role="backup", index=1, pool="far")).node("node-a")
     on.fleet.put_node(NodeView(name="node-f", pool="far", tier="local", capacity=Amounts(500, 1), labels=ITS_OWN))
     on.run()
@@ -224,7 +224,7 @@ def test_a_full_backup_pool_is_not_left() -> None:
 
 
 @pytest.mark.req("F119")
-def test_a_launch_takes_a_spare_only_where_nothing_else_survives() -> None:
+def test_launch_uses_a_spare_only_if_no_other_node_fits() -> None:
     on = Stage(a_job()).node("spare", spare=Spare()).node("zz-ordinary")
     on.run()
     assert on.job.status.node == "zz-ordinary"
@@ -249,7 +249,7 @@ def test_a_spare_reserved_for_a_template_is_its_first_choice_and_open_to_others(
 
 @pytest.mark.req("F122", "F222")
 @pytest.mark.parametrize(("template", "node"), [("live", "spare"), ("vod", None), (None, None)])
-def test_a_spare_reserved_for_others_is_none_for_this_job(template: str | None, node: str | None) -> None:
+def test_exclusive_spare_accepts_only_jobs_of_its_template(template: str | None, node: str | None) -> None:
     on = Stage(a_job(**({"template": template} if template else {}))).node("spare", spare=RESERVED)
     on.run()
     assert on.job.status.node == node
@@ -257,7 +257,7 @@ def test_a_spare_reserved_for_others_is_none_for_this_job(template: str | None, 
 
 @pytest.mark.req("F123", "F222")
 def test_the_override_lifts_the_reservation_and_nothing_else() -> None:
-    """Other filters hold, and a launch still prefers what is no spare."""
+    """The other filters still apply, and a launch still prefers a regular node."""
     on = Stage(a_job(overrideReservation=True)).node("spare", spare=RESERVED)
     on.run()
     assert on.job.status.node == "spare"
@@ -270,21 +270,21 @@ def test_the_override_lifts_the_reservation_and_nothing_else() -> None:
 
 
 @pytest.mark.req("FA18")
-def test_one_member_that_wants_the_node_for_itself_holds_it_for_its_group() -> None:
-    """Its peers need not say so, and may differ in singleUse."""
+def test_one_exclusive_member_makes_the_whole_group_exclusive() -> None:
+    """The other members need not set `exclusive`, and may differ in `singleUse`."""
     entries = [
         a_job_entry("web", exclusive=True, singleUse=True, coLocateWith=["log"]),
         a_job_entry("log"),
     ]
-    made = expand("ch", BundleSpec.model_validate(a_bundle(*entries)), {})
-    refs = {one.key.job: Mate(Ref("job", one.key.wire, "default"), one.spec) for one in made}
+    jobs = expand("ch", BundleSpec.model_validate(a_bundle(*entries)), {})
+    refs = {job.key.job: Mate(Ref("job", job.key.wire, "default"), job.spec) for job in jobs}
     for name, other in (("web", "log"), ("log", "web")):
         assert request_for(refs[name].ref, refs[name].spec, [refs[other]], FleetView()).exclusive
-    assert [one.spec.single_use for one in made] == [True, False]
+    assert [job.spec.single_use for job in jobs] == [True, False]
 
 
 @pytest.mark.req("P56")
-def test_every_job_asks_for_the_driver_that_starts_it() -> None:
+def test_every_job_requires_its_driver() -> None:
     assert asked().labels == COMMAND
     container = {"rmctl/driver.container": "*"}
     assert asked(command=None, image="registry/encoder:1").labels == container
@@ -293,11 +293,11 @@ def test_every_job_asks_for_the_driver_that_starts_it() -> None:
 
 
 @pytest.mark.req("P57")
-def test_a_node_without_an_engine_is_passed_over_and_the_sentence_says_what_helps() -> None:
+def test_node_without_a_container_engine_is_rejected_with_a_hint() -> None:
     on = Stage(a_job(image="registry/encoder:1")).node("node-a")
     on.run()
-    said = "no node runs containers (1 node): install Docker or Podman on one, and enable its socket"
-    assert on.said("Unschedulable") == ("True", "NoFit", said)
+    message = "no node runs containers (1 node): install Docker or Podman on one, and enable its socket"
+    assert on.said("Unschedulable") == ("True", "NoFit", message)
     on.node("node-b", labels={"rmctl/driver.container": ("27", "system")})
     on.now += 60
     on.run()

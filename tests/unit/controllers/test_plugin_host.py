@@ -1,4 +1,4 @@
-"""Plugins in a process of their own: what they say counts as before, one that does not come back costs its nodes."""
+"""Placement plugins in a child process: results match in-process calls, and a hung rule affects only its nodes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.support.placement_worlds import LOCAL, a_claim, a_fleet, a_node, a_re
 
 PATIENT = Limits(answer_seconds=60, load_seconds=60, reload_seconds=60)
 HASTY = replace(PATIENT, answer_seconds=1)
-"""For rules that never come back."""
+"""A short timeout, for rules that hang."""
 FLEET = a_fleet(a_node("a"), a_node("b"))
 HEAD = """
 import os, re, signal, socket, sys, time
@@ -44,7 +44,7 @@ GONE = "did not answer within 1s, and is not called for 1m"
 
 
 class House:
-    """One host over one file, whose clock stands still."""
+    """A plugin host for a single file, with a manual clock."""
 
     def __init__(self, folder: Path, text: str, limits: Limits) -> None:
         self.path = folder / "plugin.py"
@@ -67,7 +67,7 @@ class House:
         return plan(a_request(**fields), fleet, under(self.plugins))
 
     def told(self, **fields: Any) -> dict[str, str]:
-        return {one.node: one.text for one in self.plan(**fields).rejections}
+        return {rejection.node: rejection.text for rejection in self.plan(**fields).rejections}
 
 
 def under(plugins: tuple[Plugin, ...]) -> PoolPolicy:
@@ -77,15 +77,15 @@ def under(plugins: tuple[Plugin, ...]) -> PoolPolicy:
 
 @pytest.fixture
 def house(tmp_path: Path) -> Iterator[Callable[..., House]]:
-    made: list[House] = []
+    harnesses: list[House] = []
 
     def build(text: str, limits: Limits = PATIENT) -> House:
-        made.append(House(tmp_path, text, limits))
-        return made[-1].load()
+        harnesses.append(House(tmp_path, text, limits))
+        return harnesses[-1].load()
 
     yield build
-    for one in made:
-        one.host.close()
+    for harness in harnesses:
+        harness.host.close()
 
 
 def a_filter(body: str) -> str:
@@ -96,7 +96,7 @@ p = Plugin("p", filters={{"f": rule}})
 """
 
 
-def test_what_plugins_say_there_counts_as_if_they_were_here(house):
+def test_hosted_plugins_give_the_same_results_as_in_process_plugins(house):
     text = """
 def in_order(request, node, able, wanted):
     return able[-wanted:]
@@ -110,8 +110,8 @@ p = Plugin(
     admit=lambda request: "not tonight" if request.bundle == "night" else None,
 )
 """
-    there = house(text)
-    here = load(sources([str(there.path)]))
+    hosted = house(text)
+    in_process = load(sources([str(hosted.path)]))
     racks = {"rack": "r1"}
     fleet = a_fleet(
         *(a_gpu_node(name, 4, labels=racks, gpuModel="H100") for name in "abce"),
@@ -120,8 +120,8 @@ p = Plugin(
         claims=[a_claim("f"), a_claim("a", devices=(("gpu-03", 1000),))],
     )
     for request in (a_request(devices=(gpus(2),)), a_request(), a_request(bundle="night")):
-        assert plan(request, fleet, under(there.plugins)) == plan(request, fleet, under(here))
-    assert [one.id for one in there.plan(fleet, devices=(gpus(2),)).answer.devices] == ["gpu-02", "gpu-03"]
+        assert plan(request, fleet, under(hosted.plugins)) == plan(request, fleet, under(in_process))
+    assert [device.id for device in hosted.plan(fleet, devices=(gpus(2),)).answer.devices] == ["gpu-02", "gpu-03"]
 
 
 @pytest.mark.parametrize(
@@ -130,9 +130,9 @@ p = Plugin(
     ids=["sleep", "sum", "regex", "loop"],
 )
 @pytest.mark.slow
-def test_a_rule_that_does_not_come_back_costs_its_nodes_and_no_others(house, body):
-    """Each rule before it speaks for itself, and each other one too once there is a new child."""
-    asked = house(
+def test_hung_rule_rejects_only_its_own_nodes(house, body):
+    """Earlier rules still give their own results, and so do the others once the child is restarted."""
+    harness = house(
         f"""
 def slow(request, node):
     if node.name != "c":
@@ -143,12 +143,12 @@ third = Plugin("third", filters={{"third": lambda r, node: None}}, scorers=(Scor
 """,
         HASTY,
     )
-    child = asked.pid
-    assert asked.plan(a_fleet(a_node("c"))).rejections[0].text == "is refused by first: is c"
-    assert asked.told() == {"a": f"is refused by slow: {GONE}", "b": f"is refused by slow: {GONE}"}
-    assert asked.plan(a_fleet(a_node("c"))).rejections[0].text == "is refused by first: is c"
+    child = harness.pid
+    assert harness.plan(a_fleet(a_node("c"))).rejections[0].text == "is refused by first: is c"
+    assert harness.told() == {"a": f"is refused by slow: {GONE}", "b": f"is refused by slow: {GONE}"}
+    assert harness.plan(a_fleet(a_node("c"))).rejections[0].text == "is refused by first: is c"
     assert gone(child)
-    assert asked.pid != child
+    assert harness.pid != child
 
 
 @pytest.mark.parametrize(
@@ -164,7 +164,7 @@ third = Plugin("third", filters={{"third": lambda r, node: None}}, scorers=(Scor
         ("while True: len('x')", "did not come to an end"),
     ],
 )
-def test_whatever_else_a_rule_does_is_its_nodes_reason(house, body, said):
+def test_rule_failure_becomes_the_rejection_reason(house, body, said):
     assert house(a_filter(body)).told() == {"a": f"is refused by f: {said}", "b": f"is refused by f: {said}"}
 
 
@@ -173,82 +173,84 @@ def test_plugins_run_on_a_python_without_memfd_create(house, monkeypatch):
     assert house(a_filter("return 'no'")).told()["a"] == "is refused by f: no"
 
 
-def test_what_a_rule_prints_goes_to_the_log_and_not_all_of_it(house):
-    with structlog.testing.capture_logs() as told:
-        asked = house(a_filter("print('looked at', node.name); print('y' * 1_000_000, file=sys.stderr)"))
-        assert isinstance(asked.plan().answer, Placed)
-        child = asked.host._child
-        asked.host.close()
+def test_rule_output_is_logged_and_truncated(house):
+    with structlog.testing.capture_logs() as logs:
+        harness = house(a_filter("print('looked at', node.name); print('y' * 1_000_000, file=sys.stderr)"))
+        assert isinstance(harness.plan().answer, Placed)
+        child = harness.host._child
+        harness.host.close()
         child._output_reader.join()
-    printed = [one["text"] for one in told if one["event"] == "a plugin printed"]
+    printed = [entry["text"] for entry in logs if entry["event"] == "a plugin printed"]
     assert printed[:2] == ["looked at a", "y" * 300]
     assert len(printed) == 200
 
 
-def test_a_rule_is_asked_again_after_a_while(house, tmp_path):
+def test_hung_rule_is_retried_after_a_cooldown(house, tmp_path):
     flag = tmp_path / "stuck"
     flag.touch()
-    asked = house(a_filter(f"Path({str(flag)!r}).exists() and time.sleep(1e6)"), HASTY)
-    assert set(asked.told().values()) == {f"is refused by f: {GONE}"}
+    harness = house(a_filter(f"Path({str(flag)!r}).exists() and time.sleep(1e6)"), HASTY)
+    assert set(harness.told().values()) == {f"is refused by f: {GONE}"}
     flag.unlink()
-    asked.now += 59
-    assert set(asked.told().values()) == {f"is refused by f: {GONE}"}
-    asked.now += 1
-    assert isinstance(asked.plan().answer, Placed)
+    harness.now += 59
+    assert set(harness.told().values()) == {f"is refused by f: {GONE}"}
+    harness.now += 1
+    assert isinstance(harness.plan().answer, Placed)
 
 
-def test_a_rule_rests_in_the_pool_where_it_hung_and_in_all_once_those_are_three(house):
-    asked = house(a_filter("request.pool == 'good' or time.sleep(1e6)"), HASTY)
+def test_hung_rule_is_suspended_per_pool_and_globally_after_three_pools(house):
+    harness = house(a_filter("request.pool == 'good' or time.sleep(1e6)"), HASTY)
     pools = {pool: a_fleet(a_node(f"{pool}-1", pool=pool)) for pool in ("one", "two", "three", "good")}
 
     def placed(pool: str) -> bool:
-        return asked.plan(pools[pool], pool=pool).placed
+        return harness.plan(pools[pool], pool=pool).placed
 
     assert [placed(pool) for pool in ("one", "good", "two", "good", "three", "good")] == [False, True] * 2 + [False] * 2
 
 
-def test_rules_that_together_take_too_long_over_one_plan_rest(house):
-    asked = house(a_filter("return None"), replace(PATIENT, plan_seconds=5))
+def test_rules_that_together_exceed_the_plan_timeout_are_suspended(house):
+    harness = house(a_filter("return None"), replace(PATIENT, plan_seconds=5))
     ticks = iter(range(1000))
-    asked.host._monotonic = lambda: next(ticks) * 2.0
-    said = "is refused by f: and the other plugins took more than 5s for one job, and is not called for 1m"
-    assert asked.plan(a_fleet(*map(a_node, "abcd"))).rejections[-1].text == said
+    harness.host._monotonic = lambda: next(ticks) * 2.0
+    message = "is refused by f: and the other plugins took more than 5s for one job, and is not called for 1m"
+    assert harness.plan(a_fleet(*map(a_node, "abcd"))).rejections[-1].text == message
 
 
-def test_a_scorer_that_does_not_come_back_is_named(house):
-    asked = house(
+def test_hung_scorer_is_named(house):
+    harness = house(
         'p = Plugin("p", scorers=(Scorer("s", lambda r, node: node.name == "a" and time.sleep(9e9)),))', HASTY
     )
-    assert asked.told() == {"a": f"is refused by s: {GONE}", "b": f"is refused by s: {GONE}"}
+    assert harness.told() == {"a": f"is refused by s: {GONE}", "b": f"is refused by s: {GONE}"}
 
 
-def test_a_picker_that_does_not_come_back_is_named(house):
-    asked = house('p = Plugin("p", pickers={"gpu": lambda *_: time.sleep(1e6)})', HASTY)
+def test_hung_picker_is_named(house):
+    harness = house('p = Plugin("p", pickers={"gpu": lambda *_: time.sleep(1e6)})', HASTY)
     fleet = a_fleet(a_gpu_node("a", 4), a_gpu_node("b", 2))
-    done = asked.plan(fleet, devices=(gpus(2),))
-    assert [one.text for one in done.rejections] == [f"is refused by the picker for gpu: {GONE}"]
-    assert done.answer.node == "b"  # there is nothing to choose there
+    result = harness.plan(fleet, devices=(gpus(2),))
+    assert [rejection.text for rejection in result.rejections] == [f"is refused by the picker for gpu: {GONE}"]
+    assert result.answer.node == "b"  # exactly two GPUs, so the picker is not called
 
 
-def test_a_picker_that_picks_no_valid_set_costs_its_node(house):
-    asked = house('p = Plugin("p", pickers={"gpu": lambda *_: [["gpu-00"]]})')
-    done = asked.plan(a_fleet(a_gpu_node("a", 4)), devices=(gpus(2),))
-    assert [one.text for one in done.rejections] == ["is refused by the picker for gpu: returned no valid set"]
+def test_invalid_picker_result_rejects_the_node(house):
+    harness = house('p = Plugin("p", pickers={"gpu": lambda *_: [["gpu-00"]]})')
+    result = harness.plan(a_fleet(a_gpu_node("a", 4)), devices=(gpus(2),))
+    assert [rejection.text for rejection in result.rejections] == [
+        "is refused by the picker for gpu: returned no valid set"
+    ]
 
 
-def test_a_word_on_admission_that_does_not_come_is_told(house):
-    asked = house('p = Plugin("p", admit=lambda request: request.bundle == "ch" and time.sleep(1e6) or None)', HASTY)
-    assert asked.plan().answer.reason == f"p: {GONE}"
-    assert asked.plan(bundle="other").answer.reason == f"p: {GONE}"
+def test_hung_admission_check_is_reported(house):
+    harness = house('p = Plugin("p", admit=lambda request: request.bundle == "ch" and time.sleep(1e6) or None)', HASTY)
+    assert harness.plan().answer.reason == f"p: {GONE}"
+    assert harness.plan(bundle="other").answer.reason == f"p: {GONE}"
 
 
-def test_a_file_that_is_another_one_by_now_is_not_taken_for_the_first(house):
-    asked = house(a_filter("os._exit(1)"))
-    asked.told()
-    asked.path.write_text(HEAD + 'p = Plugin("p", filters={"g": lambda request, node: None})')
-    asked.now += 60
-    said = "is refused by f: has changed; restart the server to load it, and is not called for 1m"
-    assert asked.told() == {"a": said, "b": said}
+def test_changed_plugin_file_is_not_loaded_by_a_new_child(house):
+    harness = house(a_filter("os._exit(1)"))
+    harness.told()
+    harness.path.write_text(HEAD + 'p = Plugin("p", filters={"g": lambda request, node: None})')
+    harness.now += 60
+    message = "is refused by f: has changed; restart the server to load it, and is not called for 1m"
+    assert harness.told() == {"a": message, "b": message}
 
 
 @pytest.mark.parametrize(
@@ -268,18 +270,18 @@ def test_a_file_that_cannot_be_loaded_is_named(tmp_path, text, said):
     broken.host.close()
 
 
-def test_a_server_that_can_start_no_process_says_so(house):
-    asked = house(a_filter("os._exit(1)"))
-    asked.told()
-    asked.now += 60
+def test_failure_to_spawn_the_child_is_reported(house):
+    harness = house(a_filter("os._exit(1)"))
+    harness.told()
+    harness.now += 60
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     open_files = len(list(Path("/proc/self/fd").iterdir()))
     resource.setrlimit(resource.RLIMIT_NOFILE, (open_files, hard))
     try:
-        told = asked.told()
+        rejections = harness.told()
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    assert told == {
+    assert rejections == {
         "a": "is refused by f: has no process: Too many open files",
         "b": "is refused by f: has no process: Too many open files",
     }
@@ -298,51 +300,51 @@ def kind(descriptor):
 """
 
 
-def test_the_child_has_its_own_line_and_nothing_of_the_servers(house):
+def test_child_inherits_no_server_file_descriptors(house):
     with socket.create_server(("127.0.0.1", 0)) as listening:
         os.set_inheritable(listening.fileno(), True)
-        told = house(a_filter("return ' '.join(sorted(map(kind, os.listdir('/proc/self/fd'))))") + KIND).told()
-    assert told["a"] == "is refused by f:  /dev/null /memfd pipe pipe pipe socket"
+        rejections = house(a_filter("return ' '.join(sorted(map(kind, os.listdir('/proc/self/fd'))))") + KIND).told()
+    assert rejections["a"] == "is refused by f:  /dev/null /memfd pipe pipe pipe socket"
 
 
-def test_a_host_that_is_closed_ends_a_rule_wherever_it_is(house, tmp_path):
-    door = tmp_path / "door"
-    os.mkfifo(door)
-    asked = house(
-        a_filter(f"Path({str(door)!r}).write_text('in'); sum(range(10**12))"), replace(PATIENT, answer_seconds=1e6)
+def test_closing_the_host_interrupts_a_running_rule(house, tmp_path):
+    fifo = tmp_path / "door"
+    os.mkfifo(fifo)
+    harness = house(
+        a_filter(f"Path({str(fifo)!r}).write_text('in'); sum(range(10**12))"), replace(PATIENT, answer_seconds=1e6)
     )
-    child, raised = asked.pid, []
+    child, raised = harness.pid, []
 
     def planned() -> None:
         try:
-            asked.plan()
+            harness.plan()
         except Stopped as stopped:
             raised.append(stopped)
 
     thread = threading.Thread(target=planned)
     thread.start()
-    assert door.read_text() == "in"
-    asked.host.close()
+    assert fifo.read_text() == "in"
+    harness.host.close()
     thread.join()
     assert len(raised) == 1
     assert gone(child)
     with pytest.raises(Stopped):
-        asked.plan()
+        harness.plan()
 
 
-def test_a_server_that_is_killed_takes_its_child_along(tmp_path):
-    """Though the rule holds up every thread of the child."""
-    door = tmp_path / "door"
-    os.mkfifo(door)
+def test_child_exits_when_the_server_is_killed(tmp_path):
+    """This holds even though the rule blocks every thread in the child."""
+    fifo = tmp_path / "door"
+    os.mkfifo(fifo)
     path = tmp_path / "plugin.py"
-    path.write_text(HEAD + a_filter(f"Path({str(door)!r}).write_text(str(os.getpid())); sum(range(10**12))"))
+    path.write_text(HEAD + a_filter(f"Path({str(fifo)!r}).write_text(str(os.getpid())); sum(range(10**12))"))
     server = f"""
 from tests.unit.controllers.test_plugin_host import *
 host = PluginHost([{str(path)!r}], lambda: 0.0, replace(PATIENT, answer_seconds=1e6))
 plan(a_request(), FLEET, under(host.load()))
 """
     with subprocess.Popen([sys.executable, "-c", server]) as popen:
-        child = os.pidfd_open(int(door.read_text()))
+        child = os.pidfd_open(int(fifo.read_text()))
         popen.kill()
     select.select([child], [], [])
     os.close(child)
@@ -365,10 +367,10 @@ plan(a_request(), FLEET, under(host.load()))
         (admission, {}),
     ],
 )
-def test_what_is_no_answer_is_not_taken_for_one(read, said):
+def test_malformed_response_is_rejected(read, said):
     with pytest.raises(MalformedMessage):
         read(said)
 
 
-def test_a_reason_is_bounded_on_this_side_too():
+def test_host_also_truncates_the_reason():
     assert parse_answer({"refused": "f", "why": "x\n" * 1000}).why == ("x\\n" * 100)[:299] + "…"

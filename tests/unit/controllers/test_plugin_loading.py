@@ -1,4 +1,4 @@
-"""Plugins of the placer as they are found, and what keeps one from being used."""
+"""Discovering and validating placement plugins."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def a_file(folder: Path, text: str = RACKS) -> str:
 
 
 def an_entry_point(folder: Path, target: str, text: str = RACKS) -> None:
-    """As an installed package has it."""
+    """Lay out an entry point the way an installed package does."""
     (folder / "racks_of_ours.py").write_text(text)
     (folder / "racks_of_ours-1.dist-info").mkdir()
     (folder / "racks_of_ours-1.dist-info" / "METADATA").write_text(
@@ -39,10 +39,10 @@ def refusal(*files: str) -> str:
     return str(refused.value)
 
 
-def test_a_file_gives_the_plugins_that_stand_in_it(tmp_path: Path) -> None:
-    heard: list[int] = []
-    assert [plugin.id for plugin in load(sources([a_file(tmp_path)]), heard.append)] == ["racks"]
-    assert heard == [0]
+def test_plugins_defined_in_a_file_are_loaded(tmp_path: Path) -> None:
+    progress: list[int] = []
+    assert [plugin.id for plugin in load(sources([a_file(tmp_path)]), progress.append)] == ["racks"]
+    assert progress == [0]
 
 
 @pytest.mark.parametrize(
@@ -65,9 +65,9 @@ def test_a_file_gives_the_plugins_that_stand_in_it(tmp_path: Path) -> None:
     ],
 )
 def test_a_file_that_cannot_be_used_is_named(tmp_path: Path, text: str | None, said: str) -> None:
-    told = refusal(str(tmp_path / "none.py") if text is None else a_file(tmp_path, text))
-    assert told.startswith("settings.placement.plugins")
-    assert said in told
+    message = refusal(str(tmp_path / "none.py") if text is None else a_file(tmp_path, text))
+    assert message.startswith("settings.placement.plugins")
+    assert said in message
 
 
 @pytest.mark.parametrize(
@@ -77,16 +77,14 @@ def test_a_file_that_cannot_be_used_is_named(tmp_path: Path, text: str | None, s
         ("nowhere:racks", "ModuleNotFoundError: No module named 'nowhere'"),
     ],
 )
-def test_an_entry_point_that_leads_nowhere_is_named(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, target: str, said: str
-) -> None:
+def test_broken_entry_point_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, target: str, said: str) -> None:
     an_entry_point(tmp_path, target)
     monkeypatch.syspath_prepend(str(tmp_path))
     assert refusal() == f"settings.placement.plugins: entry point ours: {said}"
     sys.modules.pop("racks_of_ours", None)
 
 
-def test_an_entry_point_to_what_is_no_plugin_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_entry_point_that_is_not_a_plugin_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     an_entry_point(tmp_path, "racks_of_ours:racks", "racks = 5")
     monkeypatch.syspath_prepend(str(tmp_path))
     assert refusal() == "settings.placement.plugins: entry point ours is not a Plugin"
@@ -107,9 +105,7 @@ def test_an_entry_point_to_what_is_no_plugin_is_named(tmp_path: Path, monkeypatc
         ("True", "True"),
     ],
 )
-def test_a_scorer_whose_weight_counts_for_nothing_is_refused_by_its_plugins_name(
-    tmp_path: Path, weight: str, said: str
-) -> None:
+def test_invalid_scorer_weight_is_rejected_with_the_plugin_name(tmp_path: Path, weight: str, said: str) -> None:
     assert refusal(a_file(tmp_path, RACKS.replace("0.5", weight))) == (
         'settings.placement.plugins: plugin "racks": the weight of its scorer "rack-a" must be a number from 0.001 to'
         f" 1000000, not {said}"

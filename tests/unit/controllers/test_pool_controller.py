@@ -1,4 +1,4 @@
-"""A pool: what its nodes add up to, and what is short."""
+"""The pool controller: capacity totals, shortages and provider health."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ CLOUD = {
 
 def a_node(name: str, cap: float = 4, phase: NodePhase = "running", **status: Any) -> Node:
     capacity = {"vcpu": Amount(total=4, cap=cap, reserved=0, free=cap)}
-    stated = NodeStatus(phase=phase, capacity=capacity, **status)
-    return Node(Ref("node", name), name, 1, 1, NodeSpec(pool="local"), stated)
+    node_status = NodeStatus(phase=phase, capacity=capacity, **status)
+    return Node(Ref("node", name), name, 1, 1, NodeSpec(pool="local"), node_status)
 
 
 def a_claim(milli: int) -> Allocation:
@@ -47,12 +47,12 @@ def decide(pool: Pool | None = None, now: float = NOW, **view: Any) -> tuple[Poo
 
 
 def said(pool: Pool, type_: str = "Ready") -> tuple[str, str, str] | None:
-    found = conditions.find(pool.status.conditions, type_)
-    return None if found is None else (found.status, found.reason, found.message)
+    condition = conditions.find(pool.status.conditions, type_)
+    return None if condition is None else (condition.status, condition.reason, condition.message)
 
 
 @pytest.mark.req("F343", "FA58")
-def test_gauges_are_what_nodes_may_give_and_jobs_claim() -> None:
+def test_gauges_report_allocatable_and_claimed_capacity() -> None:
     pool, _ = decide(nodes=[a_node("a", 3), a_node("b", 1)], claimed=2.0, waiting_jobs=1)
     status = pool.status
     assert (status.node_count, status.total_capacity, status.claimed_capacity) == (2, 4, 2)
@@ -63,7 +63,7 @@ def test_gauges_are_what_nodes_may_give_and_jobs_claim() -> None:
 
 
 @pytest.mark.req("F30", "FA43")
-def test_a_node_that_names_no_tier_counts_to_the_fixed_one() -> None:
+def test_node_without_a_tier_counts_toward_the_fixed_tier() -> None:
     tiers = [CLOUD, {"name": "racks", "kind": "local-servers", "scaleOut": "fixed"}]
     spec = PoolSpec.model_validate(a_pool(tiers=tiers))
     named = a_node("b")
@@ -72,7 +72,7 @@ def test_a_node_that_names_no_tier_counts_to_the_fixed_one() -> None:
     assert [(tier.name, tier.nodes) for tier in pool.status.tiers] == [("spot", 1), ("racks", 1)]
 
 
-def test_a_pool_that_had_waiting_jobs_says_when_it_has_none() -> None:
+def test_capacity_shortage_clears_when_no_jobs_are_waiting() -> None:
     pool, _ = decide(nodes=[a_node("a")], waiting_jobs=2)
     assert said(pool, "CapacityShort") == ("True", "NoFit", "2 jobs wait")
     pool, _ = decide(pool, nodes=[a_node("a")])
@@ -81,7 +81,7 @@ def test_a_pool_that_had_waiting_jobs_says_when_it_has_none() -> None:
     assert said(fresh, "CapacityShort") is None
 
 
-def test_an_empty_pool_says_how_to_fill_it() -> None:
+def test_empty_pool_suggests_the_join_command() -> None:
     pool, _ = decide()
     assert pool.status.used_capacity_fraction == 0
     assert said(pool) == (
@@ -91,7 +91,7 @@ def test_an_empty_pool_says_how_to_fill_it() -> None:
     )
 
 
-def test_a_tier_whose_cloud_is_not_connected_says_so() -> None:
+def test_tier_with_an_unconfigured_provider_is_reported() -> None:
     spec = PoolSpec.model_validate(a_pool(tiers=[CLOUD]))
     pool, _ = decide(Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus()), waiting_jobs=1)
     later = "; tier spot has no machines: the settings of the server have no [aws]"
@@ -110,28 +110,28 @@ def test_a_tier_whose_cloud_is_not_connected_says_so() -> None:
         ({}, {"spendPerHour": 0.3}, {"costs": {"spot": TierCost(0.2, 1)}}, "SpendCeiling"),
     ],
 )
-def test_an_elastic_pool_is_ready_without_machines_and_tells_why_it_buys_none(tier, limits, view, reason) -> None:
+def test_empty_elastic_pool_is_ready_and_reports_why_it_cannot_launch(tier, limits, view, reason) -> None:
     priced = [{**CLOUD["candidateInstanceTypes"][0], "pricePerHour": 0.2}]
     tiers = [{**CLOUD, "candidateInstanceTypes": priced, **tier}]
     spec = PoolSpec.model_validate(a_pool(tiers=tiers, limits=limits))
     pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
-    found, _ = decide(pool, waiting_jobs=1, clouds=frozenset({"aws"}), **view)
-    ready, short = said(found), said(found, "CapacityShort")
+    updated, _ = decide(pool, waiting_jobs=1, clouds=frozenset({"aws"}), **view)
+    ready, short = said(updated), said(updated, "CapacityShort")
     assert ready is not None
     assert short is not None
     assert ready[:2] == ("True", "HasCapacity")
     assert short[:2] == ("True", reason)
-    spend = None if found.status.spend is None else (found.status.spend.per_hour, found.status.spend.unpriced)
+    spend = None if updated.status.spend is None else (updated.status.spend.per_hour, updated.status.spend.unpriced)
     assert spend == ((0.2, 1) if reason == "SpendCeiling" else None)
 
 
-def test_places_that_refuse_a_type_for_one_reason_are_named_together() -> None:
+def test_zones_with_the_same_launch_error_are_reported_together() -> None:
     spec = PoolSpec.model_validate(a_pool(tiers=[{**CLOUD, "zones": ["a", "b", "c"]}]))
     pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
     refused = [SoldOut("local", "spot", "m5.xlarge", zone, NOW + 60, "no capacity") for zone in ("a", "b")]
-    found, _ = decide(pool, waiting_jobs=1, clouds=frozenset({"aws"}), sold_out=refused)
-    told = "1 job waits; tier spot is avoiding m5.xlarge in a and b until 1970-01-12T13:47:40Z: no capacity"
-    assert said(found, "CapacityShort") == ("True", "NoFit", told)
+    updated, _ = decide(pool, waiting_jobs=1, clouds=frozenset({"aws"}), sold_out=refused)
+    message = "1 job waits; tier spot is avoiding m5.xlarge in a and b until 1970-01-12T13:47:40Z: no capacity"
+    assert said(updated, "CapacityShort") == ("True", "NoFit", message)
 
 
 RECOVERED = ("False", "Recovered", "no provider is refusing or delaying this pool's calls")
@@ -147,29 +147,27 @@ def closed(code: str, *zones: str, instance_type: str = "m5.xlarge") -> list[Sol
         (closed("CREDENTIALS", "a"), "BadCredentials", "aws is refusing the server's credentials: its answer"),
         (closed("NO_CAPACITY", "a", "b"), "OutOfStock", "aws has insufficient capacity: tier spot: its answer"),
         (closed("QUOTA", "a") + closed("NO_CAPACITY", "b"), "OutOfStock", None),
-        (closed("NO_CAPACITY", "a"), None, None),  # the other zone may have some
-        (closed("INVALID", "a", "b"), None, None),  # the fault is in the pool
+        (closed("NO_CAPACITY", "a"), None, None),  # the other zone may have capacity
+        (closed("INVALID", "a", "b"), None, None),  # the pool's spec is at fault
     ],
 )
-def test_a_provider_is_degraded_while_it_has_no_machine_for_a_tier_or_refuses_the_server(
-    refused, reason, words
-) -> None:
+def test_provider_is_degraded_while_a_tier_has_no_capacity_or_credentials_are_rejected(refused, reason, words) -> None:
     spec = PoolSpec.model_validate(a_pool(tiers=[{**CLOUD, "zones": ["a", "b"]}]))
     pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
-    found, decision = decide(pool, clouds=frozenset({"aws"}), sold_out=refused)
-    state, ready = said(found, "ProviderDegraded"), said(found)
+    updated, decision = decide(pool, clouds=frozenset({"aws"}), sold_out=refused)
+    state, ready = said(updated, "ProviderDegraded"), said(updated)
     assert (state and state[:2]) == (reason and ("True", reason))
     assert ready is not None
     if words:
         assert state == ("True", reason, words)
         assert ready[2].endswith(f"; {words}")
     assert decision.requeue_after == 60
-    after, _ = decide(found, clouds=frozenset({"aws"}), now=NOW + 3600)
+    after, _ = decide(updated, clouds=frozenset({"aws"}), now=NOW + 3600)
     assert said(after, "ProviderDegraded") == (RECOVERED if reason else None)
 
 
-def test_refused_credentials_count_until_an_order_succeeds_or_none_was_tried_for_an_hour() -> None:
-    """The refused place is asked again after five minutes: meanwhile nothing shows that the credentials are good."""
+def test_bad_credentials_are_reported_until_a_launch_succeeds_or_an_hour_passes() -> None:
+    """The backoff expires after five minutes, but that does not prove that the credentials are valid."""
     spec = PoolSpec.model_validate(a_pool(tiers=[CLOUD]))
     refused = SoldOut("local", "spot", "m5.xlarge", "a", NOW + 300, "its answer", "CREDENTIALS")
     pool, _ = decide(Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus()), sold_out=[refused])
@@ -190,41 +188,45 @@ def test_refused_credentials_count_until_an_order_succeeds_or_none_was_tried_for
         assert said(decide(again, now=now)[0], "ProviderDegraded") == state
 
 
-def test_the_gravest_trouble_of_any_machine_is_the_reason_and_all_are_told() -> None:
-    found, _ = decide(
+def test_most_severe_provider_problem_is_the_reason_and_all_are_listed() -> None:
+    pool, _ = decide(
         nodes=[
             a_node("a", machine=MachineStatus(ordered_at=NOW, trouble=Trouble(reason="Throttled", message="slow"))),
             a_node("b", machine=MachineStatus(ordered_at=NOW, trouble=Trouble(reason="Unreachable", message="down"))),
         ]
     )
-    words = "agent is not responding: down; agent is throttling the server's calls: slow"
-    assert said(found, "ProviderDegraded") == ("True", "Unreachable", words)
+    message = "agent is not responding: down; agent is throttling the server's calls: slow"
+    assert said(pool, "ProviderDegraded") == ("True", "Unreachable", message)
 
 
-def test_the_brake_is_a_condition_that_is_taken_back() -> None:
+def test_brake_condition_is_set_and_cleared() -> None:
     silent = [a_node(name, phase="silent") for name in "abc"]
-    well = [a_node(str(n)) for n in range(7)]
-    pool, decision = decide(nodes=[*silent, *well])
-    told = "3 of 10 nodes of pool local are silent: none counts as lost until fewer are. Check what these nodes share"
-    assert (said(pool, "RemediationHeld"), decision.requeue_after) == (("True", "MassLoss", told), 60)
-    pool, decision = decide(pool, nodes=[*silent[:2], *well])
+    healthy = [a_node(str(n)) for n in range(7)]
+    pool, decision = decide(nodes=[*silent, *healthy])
+    message = (
+        "3 of 10 nodes of pool local are silent: none counts as lost until fewer are. Check what these nodes share"
+    )
+    assert (said(pool, "RemediationHeld"), decision.requeue_after) == (("True", "MassLoss", message), 60)
+    pool, decision = decide(pool, nodes=[*silent[:2], *healthy])
     assert said(pool, "RemediationHeld") == ("False", "NodesBack", "lost and unhealthy nodes are replaced")
     assert decision.requeue_after is None
 
 
 @pytest.mark.req("S14")
 def test_many_unhealthy_nodes_raise_an_alarm() -> None:
-    ill = Unhealthy(since=NOW, reason="Rejections", message="refused 3 starts")
-    out = [a_node(name, unhealthy=ill) for name in "abcdef"]
-    well = [a_node(str(number)) for number in range(4)]
-    pool, _ = decide(nodes=[*out, *well])
-    told = "6 of 10 nodes of pool local are unhealthy: none is replaced until fewer are. Check what these nodes share"
-    assert said(pool, "RemediationHeld") == ("True", "MassLoss", told)
-    pool, _ = decide(pool, nodes=[*out[:2], *well, *well])
+    unhealthy = Unhealthy(since=NOW, reason="Rejections", message="refused 3 starts")
+    out = [a_node(name, unhealthy=unhealthy) for name in "abcdef"]
+    healthy = [a_node(str(number)) for number in range(4)]
+    pool, _ = decide(nodes=[*out, *healthy])
+    message = (
+        "6 of 10 nodes of pool local are unhealthy: none is replaced until fewer are. Check what these nodes share"
+    )
+    assert said(pool, "RemediationHeld") == ("True", "MassLoss", message)
+    pool, _ = decide(pool, nodes=[*out[:2], *healthy, *healthy])
     assert said(pool, "RemediationHeld") == ("False", "NodesBack", "lost and unhealthy nodes are replaced")
 
 
-def test_nodes_lost_long_ago_or_given_up_hold_nothing() -> None:
+def test_nodes_lost_long_ago_or_declared_lost_do_not_engage_the_brake() -> None:
     old = [a_node(name, phase="lost", lost_at=NOW - 601) for name in "ab"]
     given_up = [a_node("c", phase="lost", lost_at=NOW, given_up=True)]
     pool, _ = decide(nodes=[*old, *given_up, a_node("d", phase="silent")])
@@ -234,19 +236,19 @@ def test_nodes_lost_long_ago_or_given_up_hold_nothing() -> None:
     assert said(pool, "RemediationHeld") is not None
 
 
-def test_deciding_on_its_own_status_changes_nothing() -> None:
+def test_decide_is_idempotent() -> None:
     nodes = [a_node("a")]
     pool, first = decide(nodes=nodes, waiting_jobs=1)
     assert decide(pool, nodes=nodes, waiting_jobs=1)[1] == first
 
 
-def test_a_criterion_that_nothing_brings_is_named() -> None:
+def test_unknown_ranking_criterion_is_reported() -> None:
     pool, _ = decide(nodes=[a_node("a")], strangers=("heat",))
-    told = '1 node, 0 of 4 vcpu claimed; its ranking names "heat", which no plugin provides, so that it is ignored'
-    assert said(pool) == ("True", "HasCapacity", told)
+    message = '1 node, 0 of 4 vcpu claimed; its ranking names "heat", which no plugin provides, so that it is ignored'
+    assert said(pool) == ("True", "HasCapacity", message)
 
 
-def test_a_tier_without_a_machine_says_why_it_launches_nothing() -> None:
+def test_tier_without_an_image_reports_why_it_cannot_launch() -> None:
     spec = PoolSpec.model_validate(a_pool(tiers=[{**CLOUD, "machine": None}]))
     pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
     pool, _ = decide(pool, waiting_jobs=1, clouds=frozenset({"aws"}))

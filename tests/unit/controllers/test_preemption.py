@@ -1,4 +1,4 @@
-"""Reservations that preempt others: who leaves, when the room changes hands, and what each of them says."""
+"""Reservation preemption: victim selection, capacity handover and status messages."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ FULL = "no node fits: 1 node has 0 gpu free, 2 needed"
 
 @pytest.fixture
 def make(tmp_path: Path) -> Iterator[Make]:
-    made: list[ReservationWorld] = []
+    worlds: list[ReservationWorld] = []
 
-    def one(scheduling: Scheduling = Scheduling(), **nodes: int) -> ReservationWorld:  # noqa: B008
-        made.append(ReservationWorld(tmp_path / str(len(made)), scheduling, **nodes))
-        return made[-1]
+    def make_world(scheduling: Scheduling = Scheduling(), **nodes: int) -> ReservationWorld:  # noqa: B008
+        worlds.append(ReservationWorld(tmp_path / str(len(worlds)), scheduling, **nodes))
+        return worlds[-1]
 
-    yield one
-    for world in made:
+    yield make_world
+    for world in worlds:
         with world.store.read() as tx:
-            found = [finding for finding in capacity_audit.audit(tx) if finding.kind in ("ledger", "over")]
+            findings = [finding for finding in capacity_audit.audit(tx) if finding.kind in ("ledger", "over")]
         world.close()
-        assert found == []
+        assert findings == []
 
 
 def crowded(make: Make, **scheduling) -> ReservationWorld:
@@ -49,7 +49,7 @@ def crowded(make: Make, **scheduling) -> ReservationWorld:
 
 
 @pytest.mark.parametrize("placer", ["inline", "pool-lease"])
-def test_the_room_changes_hands_once_the_last_job_has_stopped(make: Make, placer: str) -> None:
+def test_capacity_is_handed_over_once_the_last_job_has_stopped(make: Make, placer: str) -> None:
     world = crowded(make, placer=placer)
     world.reserve("urgent", 2, preempts=True)
     world.run_due()
@@ -57,8 +57,8 @@ def test_the_room_changes_hands_once_the_last_job_has_stopped(make: Make, placer
     stopping = "2 jobs of reservation spot must stop"
     assert world.says("urgent") == ("False", "Preempting", f"takes its place on a soon: {stopping} first")
     assert world.says("urgent", "Booked") == ("False", "Preempting", f"{stopping} on a first")
-    said = f"is preempted by reservation urgent and waits for a place: {FULL}"
-    assert world.says("spot") == ("False", "NoFit", said)
+    message = f"is preempted by reservation urgent and waits for a place: {FULL}"
+    assert world.says("spot") == ("False", "NoFit", message)
     assert world.says("spot", "Preempted") == ("True", "StrongerReservation", "by reservation urgent")
     assert "Preempted by reservation urgent" in world.events("spot")
     assert "PlacementDecision booked on a; preempts reservation spot" in world.events("urgent")
@@ -71,7 +71,7 @@ def test_the_room_changes_hands_once_the_last_job_has_stopped(make: Make, placer
     assert (world.places("urgent"), world.places("spot")) == (["a-0", "a-1"], [])
 
 
-def test_a_reservation_that_is_not_preemptible_never_leaves(make: Make) -> None:
+def test_non_preemptible_reservation_is_never_preempted(make: Make) -> None:
     world = make(a=2)
     world.reserve("firm", 2)
     world.settle()
@@ -81,7 +81,7 @@ def test_a_reservation_that_is_not_preemptible_never_leaves(make: Make) -> None:
     assert world.says("urgent") == ("False", "NoFit", f"waits for a place: {FULL}")
 
 
-def test_a_victim_that_stops_being_preemptible_keeps_its_place(make: Make) -> None:
+def test_victim_that_becomes_non_preemptible_keeps_its_booking(make: Make) -> None:
     world = make(a=2)
     world.reserve("spot", 2, preemptible=True)
     world.settle()
@@ -94,18 +94,18 @@ def test_a_victim_that_stops_being_preemptible_keeps_its_place(make: Make) -> No
 
 
 def agree(world: ReservationWorld) -> None:
-    """Run passes until the victim has agreed, and no further."""
+    """Reconcile until the victim has acknowledged the preemption, and no further."""
     while not world.find("spot").status.preempted_by:
         assert world.run_one()
     assert world.places("spot") == ["a-0", "a-1"]
 
 
-def test_a_victim_keeps_its_place_if_the_stronger_one_goes_away_first(make: Make) -> None:
+def test_victim_keeps_its_booking_if_the_preemptor_is_deleted_first(make: Make) -> None:
     world = crowded(make)
     world.reserve("urgent", 2, preempts=True)
     agree(world)
-    told = "is active on a until it makes room for reservation urgent"
-    assert world.says("spot") == ("True", "Active", told)
+    message = "is active on a until it makes room for reservation urgent"
+    assert world.says("spot") == ("True", "Active", message)
     world.delete("urgent")
     world.run_due()
     assert (world.places("spot"), world.leaving()) == (["a-0", "a-1"], [])
@@ -113,7 +113,7 @@ def test_a_victim_keeps_its_place_if_the_stronger_one_goes_away_first(make: Make
 
 
 @pytest.mark.parametrize("change", ["deleted", "smaller"])
-def test_a_victim_is_booked_anew_if_the_room_is_not_needed_after_all(make: Make, change: str) -> None:
+def test_victim_is_rebooked_if_the_capacity_is_no_longer_needed(make: Make, change: str) -> None:
     world = crowded(make)
     world.reserve("urgent", 2, preempts=True)
     world.run_due()
@@ -128,7 +128,7 @@ def test_a_victim_is_booked_anew_if_the_room_is_not_needed_after_all(make: Make,
     assert (world.says("spot"), world.says("spot", "Preempted")) == (("True", "Active", "is active on a"), None)
 
 
-def test_a_victim_moves_at_once_if_there_is_another_place(make: Make) -> None:
+def test_victim_moves_immediately_if_another_node_fits(make: Make) -> None:
     world = make(a=2)
     world.reserve("spot", 1, preemptible=True)
     world.settle()
@@ -141,14 +141,14 @@ def test_a_victim_moves_at_once_if_there_is_another_place(make: Make) -> None:
     assert (world.leaving(), world.says("urgent")[1]) == (["one"], "Preempting")
 
 
-def test_two_stronger_ones_share_the_room_of_one_victim_and_spare_the_others(make: Make) -> None:
+def test_two_preemptors_share_the_capacity_of_one_victim(make: Make) -> None:
     world = make(a=2, b=2)
     for name in ("old", "spot"):
         world.reserve(name, 2, preemptible=True)
         world.settle()
     devices = world.places("spot")
-    for card in devices:
-        assert world.job(f"on-{card}", "spot", card)
+    for device in devices:
+        assert world.job(f"on-{device}", "spot", device)
     for name in ("first", "second"):
         world.reserve(name, 1, preempts=True)
     world.settle()
@@ -179,8 +179,8 @@ def test_whole_nodes_preempt_and_are_preempted(make: Make, weak, strong) -> None
     world = make(a=2)
     world.reserve("spot", preemptible=True, **weak)
     world.settle()
-    card = world.places("spot")[0]
-    assert world.job("one", "spot", card)
+    device = world.places("spot")[0]
+    assert world.job("one", "spot", device)
     world.reserve("urgent", preempts=True, **strong)
     world.run_due()
     assert (world.says("urgent")[1], world.leaving(), world.places("spot")) == ("Preempting", ["one"], [])
@@ -188,7 +188,7 @@ def test_whole_nodes_preempt_and_are_preempted(make: Make, weak, strong) -> None
     assert world.says("urgent")[1] == "Active"
 
 
-def test_a_gang_preempts_as_many_as_it_needs_and_a_preempted_gang_leaves_as_a_whole(make: Make) -> None:
+def test_gang_preempts_only_what_it_needs_and_is_preempted_as_a_whole(make: Make) -> None:
     world = make(a=2, b=2, c=2)
     world.reserve("old", 2, preemptible=True)
     world.settle()
@@ -203,7 +203,7 @@ def test_a_gang_preempts_as_many_as_it_needs_and_a_preempted_gang_leaves_as_a_wh
     assert (len(world.places("all")), world.places("old"), len(world.places("one"))) == (4, [], 2)
 
 
-def test_a_reservation_for_later_leaves_its_victim_the_time_until_then(make: Make) -> None:
+def test_victim_keeps_its_booking_until_a_future_preemptor_starts(make: Make) -> None:
     world = crowded(make)
     start = rfc3339(START + 3600)
     world.reserve("tonight", 2, preempts=True, start=start, durationSeconds=600)
@@ -212,7 +212,7 @@ def test_a_reservation_for_later_leaves_its_victim_the_time_until_then(make: Mak
     assert (world.places("spot"), world.leaving()) == (["a-0", "a-1"], [])
     then = f"then makes room for reservation tonight; has no other place yet: {FULL}"
     assert world.says("spot") == ("True", "Active", f"is active on a until {start}, {then}")
-    assert sorted(one.ends_at for one in world.claims()) == [*[START + 3600] * 3, START + 4200]
+    assert sorted(claim.ends_at for claim in world.claims()) == [*[START + 3600] * 3, START + 4200]
     world.settle(3600)
     assert world.leaving() == ["one", "two"]
     assert world.places("spot") == []
@@ -221,17 +221,19 @@ def test_a_reservation_for_later_leaves_its_victim_the_time_until_then(make: Mak
     assert (world.says("tonight")[1], world.places("spot")) == ("Expired", ["a-0", "a-1"])
 
 
-def test_a_victim_gets_its_whole_time_back_if_the_later_one_is_deleted(make: Make) -> None:
+def test_victims_window_is_restored_if_the_future_preemptor_is_deleted(make: Make) -> None:
     world = crowded(make)
     world.reserve("tonight", 2, preempts=True, start=rfc3339(START + 3600), durationSeconds=600)
     world.settle()
     world.delete("tonight")
     world.settle()
     assert world.says("spot") == ("True", "Active", "is active on a")
-    assert [one.ends_at for one in world.claims()] == [None, None, None], "its jobs stay, too"
+    assert [claim.ends_at for claim in world.claims()] == [None, None, None], (
+        "the victim's jobs must keep their allocations too"
+    )
 
 
-def test_a_reservation_that_grows_preempts_and_keeps_its_place_meanwhile(make: Make) -> None:
+def test_growing_reservation_keeps_its_booking_while_it_preempts(make: Make) -> None:
     world = make(a=3)
     world.reserve("urgent", 1, preempts=True)
     world.settle()
@@ -245,8 +247,8 @@ def test_a_reservation_that_grows_preempts_and_keeps_its_place_meanwhile(make: M
     assert world.says("urgent")[1] == "Active"
 
 
-def test_nobody_is_preempted_without_having_agreed(make: Make) -> None:
-    """Whatever a pass has decided from an older snapshot."""
+def test_commit_rejects_a_preemption_that_the_victim_has_not_acknowledged(make: Make) -> None:
+    """This guards against a decision made from a stale snapshot."""
     world = make(a=2)
     world.reserve("spot", 2, preemptible=True)
     world.settle()
@@ -257,14 +259,14 @@ def test_nobody_is_preempted_without_having_agreed(make: Make) -> None:
     assert world.places("spot") == ["a-0", "a-1"]
 
 
-def test_a_paused_reservation_is_left_alone(make: Make) -> None:
+def test_paused_reservation_is_not_preempted(make: Make) -> None:
     world = make(a=2)
     world.reserve("spot", 2, preemptible=True)
     world.settle()
 
     def pause(tx) -> None:
-        found = resources.get(tx, world.ref("spot"))
-        resources.replace(tx, found, document=found.document, annotations={PAUSED: "maintenance"})
+        reservation = resources.get(tx, world.ref("spot"))
+        resources.replace(tx, reservation, document=reservation.document, annotations={PAUSED: "maintenance"})
 
     world.store.write(pause)
     world.reserve("urgent", 2, preempts=True)

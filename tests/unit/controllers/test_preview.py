@@ -1,4 +1,4 @@
-"""Where jobs would go: a dropped one stays down, until its bundle changes."""
+"""Placement previews: where jobs would run, which instances would be launched, and at what cost."""
 
 from __future__ import annotations
 
@@ -45,9 +45,9 @@ def store(tmp_path: Path) -> Iterator[Store]:
 def test_a_job_that_was_dropped_stays_down_until_its_bundle_changes(store: Store) -> None:
     def drop(tx) -> None:
         bundle = resources.get(tx, BUNDLE)
-        (made,) = expand(BUNDLE.name, bundle.spec, {})
-        document = made.spec.model_dump(mode="json", by_alias=True, exclude_none=True)
-        job = resources.create(tx, Ref("job", made.key.wire, "default"), document, owner=bundle.uid)
+        (expected,) = expand(BUNDLE.name, bundle.spec, {})
+        document = expected.spec.model_dump(mode="json", by_alias=True, exclude_none=True)
+        job = resources.create(tx, Ref("job", expected.key.wire, "default"), document, owner=bundle.uid)
         status = JobStatus(phase="dropped", terminal="JobDropped: exit 3", history_generation=bundle.generation)
         resources.replace_status(tx, job, status)
 
@@ -59,7 +59,7 @@ def test_a_job_that_was_dropped_stays_down_until_its_bundle_changes(store: Store
         with store.read() as tx:
             bundle = resources.get(tx, BUNDLE)
             assert isinstance(bundle, Bundle)
-            return [one.answer for one in preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))]
+            return [placement.answer for placement in preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))]
 
     assert answers() == ["dropped"]
     other = a_bundle(a_job_entry("web"), a_job_entry("more"), pool=POOL.name)
@@ -67,12 +67,12 @@ def test_a_job_that_was_dropped_stays_down_until_its_bundle_changes(store: Store
     assert answers() == ["unschedulable"] * 2, "its pool has no node"
 
 
-def test_why_asks_what_the_pass_asked(store: Store) -> None:
-    """A node that a job recovers from is asked once more, so that what speaks against it then is the reason."""
+def test_explain_uses_the_same_request_as_the_reconcile(store: Store) -> None:
+    """The node that a job is recovering from is evaluated again, and its rejection becomes the reason."""
 
     def waits(tx) -> None:
-        (made,) = expand(BUNDLE.name, resources.get(tx, BUNDLE).spec, {})
-        document = made.spec.model_dump(mode="json", by_alias=True, exclude_none=True)
+        (expected,) = expand(BUNDLE.name, resources.get(tx, BUNDLE).spec, {})
+        document = expected.spec.model_dump(mode="json", by_alias=True, exclude_none=True)
         job = resources.create(tx, JOB, document)
         resources.replace_status(
             tx, job, JobStatus(phase="pending", ever_ran=True, excluded_node="a", excluded_reason=RECOVERING)
@@ -88,10 +88,10 @@ def test_why_asks_what_the_pass_asked(store: Store) -> None:
     with store.read() as tx:
         job = resources.get(tx, JOB)
         assert isinstance(job, Job)
-        told = explain(tx, job, fleet, 0.0)
-    assert told is not None
-    assert told.sentence == "no node fits: 1 node is cordoned"
-    assert told.command == "rmctl node join a-1 --capacity 1 --pool local"
+        explanation = explain(tx, job, fleet, 0.0)
+    assert explanation is not None
+    assert explanation.sentence == "no node fits: 1 node is cordoned"
+    assert explanation.command == "rmctl node join a-1 --capacity 1 --pool local"
 
 
 CLOUD = {
@@ -108,8 +108,8 @@ CLOUD = {
 }
 
 
-def test_a_plan_counts_shared_machines_once_and_stops_at_the_budget(store: Store) -> None:
-    """Three small jobs need two machines. A large one needs a type without a price, and the budget allows no third."""
+def test_plan_counts_shared_instances_once_and_stops_at_the_budget(store: Store) -> None:
+    """Three small jobs need two instances. The rest get an unpriced type, as the budget allows no third small one."""
     jobs = [a_job_entry(name, requirements={"requiredCapacity": 1}) for name in ("a", "b", "c")]
     jobs.append(a_job_entry("large", requirements={"requiredCapacity": 3}))
     jobs += [a_job_entry(name, requirements={"requiredCapacity": 2}) for name in ("d", "e")]
@@ -126,7 +126,7 @@ def test_a_plan_counts_shared_machines_once_and_stops_at_the_budget(store: Store
     with store.read() as tx:
         bundle = resources.get(tx, BUNDLE)
         assert isinstance(bundle, Bundle)
-        found = preview(tx, bundle, fleet, planned)
+        placements = preview(tx, bundle, fleet, planned)
     small = {"pool": "local", "tier": "spot", "provider": "aws", "region": "eu-central-1", "launchMode": "spot"}
     large = {**small, "instanceType": "m5.xlarge", "pricePerHour": None}
     small |= {"instanceType": "m5.large", "pricePerHour": 0.1}
@@ -137,7 +137,7 @@ def test_a_plan_counts_shared_machines_once_and_stops_at_the_budget(store: Store
         {"name": "new machine 4", **large, "jobs": ["ch/primary/d", "ch/primary/e"]},
     ]
     assert planned.spend() == [{"pool": "local", "perHour": 0, "planned": 0.2, "unpriced": 2, "ceiling": 0.25}]
-    assert {one.answer for one in found} == {"provision"}
+    assert {placement.answer for placement in placements} == {"provision"}
 
 
 @pytest.mark.parametrize(
@@ -147,23 +147,23 @@ def test_a_plan_counts_shared_machines_once_and_stops_at_the_budget(store: Store
         ({"spendPerHour": 0.2}, 2, "m5.large costs 0.1 per hour, and the pool spends 0.2 of at most 0.2"),
     ],
 )
-def test_a_plan_of_a_spare_pool_names_its_machines_and_their_price(store: Store, limits, bought, obstacle) -> None:
+def test_spare_pool_plan_lists_its_instances_and_their_price(store: Store, limits, bought, obstacle) -> None:
     shape = {"instanceType": "m5.large", "region": "eu-central-1"}
     document = {"pool": POOL.name, "targetCount": 12, "shape": shape}
 
     def change(tx) -> SparePool:
         resources.replace(tx, resources.get(tx, POOL), document=a_pool(tiers=[CLOUD], limits=limits))
-        made = resources.create(tx, Ref("spare-pool", POOL.name), document)
-        assert isinstance(made, SparePool)
-        return made
+        spare_pool = resources.create(tx, Ref("spare-pool", POOL.name), document)
+        assert isinstance(spare_pool, SparePool)
+        return spare_pool
 
     spares = store.write(change)
     fleet = Fleet(store, Scheduling(clouds=frozenset({"aws"})))
     fleet.hydrate()
     planned = PlannedFleet(fleet.scratch())
     with store.read() as tx:
-        said = buy_spares(tx, spares, fleet, planned)
-    assert said.startswith(obstacle)
+        message = buy_spares(tx, spares, fleet, planned)
+    assert message.startswith(obstacle)
     assert (len(planned.machines()), planned.spend()[0]["planned"]) == (bought, round(bought * 0.1, 4))
     assert planned.machines()[0] == {
         "name": "new machine 1",
@@ -183,7 +183,7 @@ def tier_of_the_pool(store: Store) -> str:
         return resources.get(tx, POOL).spec.tiers[0].name
 
 
-def test_a_plan_names_every_node_of_which_one_is_drawn(store: Store) -> None:
+def test_plan_lists_every_node_in_a_random_tie_break(store: Store) -> None:
     def more(tx) -> None:
         resources.replace(tx, resources.get(tx, POOL), document=a_pool(ranking="weighted"))
         for name in ("a", "b"):
@@ -196,12 +196,12 @@ def test_a_plan_names_every_node_of_which_one_is_drawn(store: Store) -> None:
     with store.read() as tx:
         bundle = resources.get(tx, BUNDLE)
         assert isinstance(bundle, Bundle)
-        (one,) = preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))
-    assert (one.node, one.drawn) == ("a", ("a", "b"))
+        (placement,) = preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))
+    assert (placement.node, placement.drawn) == ("a", ("a", "b"))
 
 
-def test_a_job_by_the_clock_is_planned_with_its_next_times_and_takes_no_room(store: Store) -> None:
-    """The clock of the tests begins in January 1970."""
+def test_cron_job_plan_lists_its_next_runs_and_uses_no_capacity(store: Store) -> None:
+    """The test clock starts in January 1970."""
     nightly = a_job_entry("dump", schedule={"cron": "0 3 * * *"}, requirements={"requiredCapacity": 4})
     huge = a_job_entry("huge", schedule={"cron": "0 4 * * mon"}, requirements={"requiredCapacity": 40})
     web = a_job_entry("web", requirements={"requiredCapacity": 4})
@@ -217,17 +217,21 @@ def test_a_job_by_the_clock_is_planned_with_its_next_times_and_takes_no_room(sto
     with store.read() as tx:
         bundle, now = resources.get(tx, BUNDLE), tx.now
         assert isinstance(bundle, Bundle)
-        found = preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))
+        placements = preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))
     times = [next_time("0 3 * * *", "UTC", now + day * 86_400) for day in range(3)]
-    assert [(one.node, one.answer) for one in found] == [("a", "scheduled"), (None, "unschedulable"), ("a", "placed")]
-    assert (found[0].times, found[0].sentence) == (
+    assert [(placement.node, placement.answer) for placement in placements] == [
+        ("a", "scheduled"),
+        (None, "unschedulable"),
+        ("a", "placed"),
+    ]
+    assert (placements[0].times, placements[0].sentence) == (
         tuple(times),
         f"runs at {listed(times, 'UTC')}; would fit on a now",
     )
-    assert "has no place now: no node fits" in found[1].sentence
+    assert "has no place now: no node fits" in placements[1].sentence
 
 
-def test_a_plan_warns_of_a_machine_that_may_come_after_the_run_was_given_up(store: Store) -> None:
+def test_plan_warns_if_provisioning_may_outlast_the_start_deadline(store: Store) -> None:
     nightly = a_job_entry("dump", schedule={"cron": "0 3 * * *", "startWithinSeconds": 60})
 
     def change(tx) -> None:
@@ -240,18 +244,18 @@ def test_a_plan_warns_of_a_machine_that_may_come_after_the_run_was_given_up(stor
     with store.read() as tx:
         bundle = resources.get(tx, BUNDLE)
         assert isinstance(bundle, Bundle)
-        (found,) = preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))
+        (placement,) = preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))
     warning = "would get a new machine now; that may take 10m, but startWithinSeconds is 60"
-    assert (found.answer, found.sentence.partition("; ")[2]) == ("scheduled", warning)
+    assert (placement.answer, placement.sentence.partition("; ")[2]) == ("scheduled", warning)
 
 
 def test_a_plan_names_the_image_that_a_node_has_to_pull(store: Store) -> None:
     fleet = Fleet(store)
     fleet.hydrate()
     engine = {"rmctl/driver.container": ("1", "system"), "rmctl/driver.process": ("1", "system")}
-    room, tier = Amounts(8000, 8, 8192), tier_of_the_pool(store)
-    held = frozenset({"nginx:1.26"})
-    fleet.view.put_node(NodeView(name="a", pool=POOL.name, tier=tier, capacity=room, labels=engine, images=held))
+    capacity, tier = Amounts(8000, 8, 8192), tier_of_the_pool(store)
+    cached = frozenset({"nginx:1.26"})
+    fleet.view.put_node(NodeView(name="a", pool=POOL.name, tier=tier, capacity=capacity, labels=engine, images=cached))
     pulls = {}
     for image in ("nginx:1.26", "nginx:1.27"):
         document = a_bundle({**a_job_entry("web"), "image": image}, pool=POOL.name)
@@ -259,8 +263,8 @@ def test_a_plan_names_the_image_that_a_node_has_to_pull(store: Store) -> None:
         with store.read() as tx:
             bundle = resources.get(tx, BUNDLE)
             assert isinstance(bundle, Bundle)
-            (found,) = preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))
-        pulls[image] = (found.answer, found.pulls)
+            (placement,) = preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))
+        pulls[image] = (placement.answer, placement.pulls)
     assert pulls == {"nginx:1.26": ("placed", ""), "nginx:1.27": ("placed", "nginx:1.27")}
 
 
@@ -273,5 +277,5 @@ def test_identical_unschedulable_jobs_share_one_search_for_advice(store: Store, 
         "rmctl.controllers.planning.preview.would_fit", lambda asked, *_: searched.append(asked.job) or ()
     )
     with store.read() as tx:
-        found = preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))
-    assert (searched, [one.missing for one in found]) == (["web", "db"], [(), (), (), ("ssd",)])
+        placements = preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))
+    assert (searched, [placement.missing for placement in placements]) == (["web", "db"], [(), (), (), ("ssd",)])

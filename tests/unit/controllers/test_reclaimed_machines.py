@@ -1,4 +1,4 @@
-"""Machines that their provider takes away: what their node and their pool say, and that they hold up no others."""
+"""Reclaimed instances: node and pool conditions, and their exemption from the mass-failure brake."""
 
 from __future__ import annotations
 
@@ -39,9 +39,7 @@ def a_notice(outcome: Any = None, **spec: Any) -> Interruption:
         (a_notice(kind="rebalance"), ("True", "Rebalance", "may be taken away by its provider soon")),
     ],
 )
-def test_a_node_says_when_its_machine_goes_and_that_it_has_not_gone(
-    notice: Interruption, said: tuple[str, str, str]
-) -> None:
+def test_node_reports_a_pending_reclaim_and_a_lapsed_notice(notice: Interruption, said: tuple[str, str, str]) -> None:
     on = NodeStage()
     on.run()
     assert on.said("Interrupted") is None
@@ -57,14 +55,14 @@ def test_a_node_says_when_its_machine_goes_and_that_it_has_not_gone(
     assert on.said("Interrupted") == over
 
 
-def test_the_interruption_is_woken_when_its_node_is_lost() -> None:
+def test_interruption_is_enqueued_when_its_node_is_lost() -> None:
     on = NodeStage(interruption=a_notice())
     on.run()
     assert on.at(1).wake == ()
     assert Ref("interruption", "node-a") in on.at(60).wake
 
 
-def test_machines_that_are_taken_away_together_count_as_lost_in_spite_of_the_brake() -> None:
+def test_reclaimed_instances_are_lost_despite_the_brake() -> None:
     on = NodeStage(others=Silence(10, ("b", "c", "d")))
     on.run()
     on.at(15)
@@ -93,8 +91,8 @@ def test_a_pool_counts_the_reclaims_of_the_last_hour() -> None:
         return decision.requeue_after
 
     def churn() -> tuple[str, str] | None:
-        found = conditions.find(pool.status.conditions, "Churn")
-        return None if found is None else (found.status, found.message)
+        condition = conditions.find(pool.status.conditions, "Churn")
+        return None if condition is None else (condition.status, condition.message)
 
     assert (run(NOW, a_lost_node("other", NOW)), churn()) == (None, None)
     assert run(NOW, a_lost_node("a", NOW, labels=TAKEN)) == 3600

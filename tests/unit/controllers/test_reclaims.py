@@ -1,4 +1,4 @@
-"""Jobs on machines that their provider takes away: such losses neither count nor wait."""
+"""Jobs on reclaimed instances restart without backoff, and the loss does not count as a failure."""
 
 from __future__ import annotations
 
@@ -11,10 +11,7 @@ from tests.support.job_stage import Stage, begun, crash, stage
 
 
 def reclaim(on: Stage) -> JobStatus:
-    """Take away the machine on which the job runs, and return the status from right after the loss.
-
-    The machine comes back empty.
-    """
+    """Reclaim the job's node, and return the job's status right after the loss. The node then returns empty."""
     node, instance = on.job.status.node, on.instance_id
     assert node is not None
     on.interrupted = frozenset({node})
@@ -32,7 +29,7 @@ def counts(status: JobStatus) -> tuple[int, int, int, int]:
 
 
 @pytest.mark.req("F149", "F290", "F291", "F428")
-def test_twenty_reclaims_in_an_hour_break_nothing_and_the_next_failure_waits_five_seconds():
+def test_twenty_reclaims_in_an_hour_affect_neither_the_restart_limit_nor_the_backoff():
     on = stage().up()
     for number in range(1, 21):
         status = reclaim(on.after(60))
@@ -41,7 +38,7 @@ def test_twenty_reclaims_in_an_hour_break_nothing_and_the_next_failure_waits_fiv
     assert counts(on.job.status) == (1, 1, 0, 20)
 
 
-def test_a_loss_with_an_interrupted_machine_says_so():
+def test_last_exit_reports_the_reclaim():
     status = reclaim(stage().up())
     assert status.last_exit is not None
     assert status.last_exit.reason == "lost with node-a, whose machine was taken away"
@@ -56,14 +53,14 @@ def test_a_job_with_drop_is_dropped_with_its_machine():
 
 
 @pytest.mark.req("FA27")
-def test_a_failure_of_the_job_itself_counts_on_an_interrupted_machine_too():
+def test_job_crash_on_an_interrupted_node_counts_as_a_failure():
     on = stage().up()
     on.interrupted = frozenset({"node-a"})
     assert crash(on) == 5
     assert counts(on.job.status) == (1, 1, 0, 0)
 
 
-def test_an_instance_that_ended_with_the_restart_of_an_interrupted_machine_does_not_count():
+def test_exit_caused_by_a_reboot_of_an_interrupted_node_counts_as_a_reclaim():
     on = stage().up()
     on.interrupted = frozenset({"node-a"})
     on.ended(code=None, reason="node restarted")

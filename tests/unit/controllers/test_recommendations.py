@@ -1,4 +1,4 @@
-"""Repeated rebalance recommendations: the pool reports them, and the next machine comes from another tier."""
+"""Repeated rebalance recommendations are reported by the pool and move launches to another tier."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Cloud:
         return decision
 
     def state(self) -> tuple[str | None, list[str]]:
-        """The message of Churn while it is True, and the tiers that launch nothing."""
+        """The Churn message if the condition is True, and the tiers that are being avoided."""
         with self.store.read() as tx:
             churn = conditions.find(resources.get(tx, POOL).status.conditions, "Churn")
             avoided = [place.tier for place in machines.sold_out_places(tx, POOL.name)]
@@ -64,9 +64,9 @@ class Cloud:
 
 @pytest.fixture
 def cloud(tmp_path: Path) -> Iterator[Cloud]:
-    made = Cloud(tmp_path)
-    yield made
-    made.store.close()
+    cloud = Cloud(tmp_path)
+    yield cloud
+    cloud.store.close()
 
 
 @pytest.mark.parametrize(("tiers", "avoided"), [(("spot", "od"), ["spot"]), (("spot",), [])])

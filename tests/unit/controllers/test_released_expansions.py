@@ -1,4 +1,4 @@
-"""Specs stored by a released version expand to the jobs that it made of them, so an upgrade restarts nothing."""
+"""Specs stored by an earlier release expand to the same jobs, so an upgrade restarts nothing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a bundle stands for is worked out once, and anew for whatever it depends on."""
+"""Bundle expansions are cached until their inputs change."""
 
 from __future__ import annotations
 
@@ -22,35 +22,35 @@ def a_known_bundle(uid: str = "b", jobs: int = 8, **fields: object) -> Bundle:
     )
 
 
-def test_the_same_bundle_is_worked_out_once() -> None:
-    known, bundle = ExpansionCache(), a_known_bundle()
-    first = known.expanded(bundle, {})
+def test_unchanged_bundle_is_expanded_once() -> None:
+    cache, bundle = ExpansionCache(), a_known_bundle()
+    first = cache.expanded(bundle, {})
     assert first == expand("ch", bundle.spec, {})
-    assert known.expanded(replace(bundle, resource_version=2, status=BundleStatus(replica_count=1)), {}) is first
+    assert cache.expanded(replace(bundle, resource_version=2, status=BundleStatus(replica_count=1)), {}) is first
 
 
-def test_another_spec_and_another_template_are_worked_out_anew() -> None:
-    known = ExpansionCache()
-    known.expanded(a_known_bundle(), {})
+def test_spec_or_template_change_invalidates_the_cache() -> None:
+    cache = ExpansionCache()
+    cache.expanded(a_known_bundle(), {})
     changed = a_known_bundle(command=["new"])
-    assert known.expanded(changed, {})[0].spec.command == ("new",)
+    assert cache.expanded(changed, {})[0].spec.command == ("new",)
     templates = {"j0": TemplateSpec.model_validate({"workingDir": "in"})}
-    assert known.expanded(changed, templates)[0].spec.working_dir == "in"
-    assert known.expanded(changed, {})[0].spec.working_dir == "."
+    assert cache.expanded(changed, templates)[0].spec.working_dir == "in"
+    assert cache.expanded(changed, {})[0].spec.working_dir == "."
 
 
-def test_a_spec_that_makes_no_jobs_says_so_each_time() -> None:
-    known, bundle = ExpansionCache(), a_known_bundle(template="none")
+def test_invalid_spec_raises_on_every_call() -> None:
+    cache, bundle = ExpansionCache(), a_known_bundle(template="none")
     for _ in range(2):
         with pytest.raises(Invalid):
-            known.expanded(bundle, {})
+            cache.expanded(bundle, {})
 
 
-def test_only_so_many_are_remembered() -> None:
-    known = ExpansionCache()
-    first = known.expanded(a_known_bundle("0", jobs=1), {})
+def test_cache_size_is_bounded() -> None:
+    cache = ExpansionCache()
+    first = cache.expanded(a_known_bundle("0", jobs=1), {})
     for number in range(1, MOST_REMEMBERED + 1):
-        known.expanded(a_known_bundle(str(number), jobs=1), {})
-    again = known.expanded(a_known_bundle("0", jobs=1), {})
+        cache.expanded(a_known_bundle(str(number), jobs=1), {})
+    again = cache.expanded(a_known_bundle("0", jobs=1), {})
     assert again == first
     assert again is not first

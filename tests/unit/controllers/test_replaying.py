@@ -1,4 +1,4 @@
-"""Decisions made again: from devices, claims and revisions as the fleet view showed them, whatever came since."""
+"""Replaying placement decisions against the devices, allocations and revisions that they originally saw."""
 
 from __future__ import annotations
 
@@ -48,26 +48,28 @@ def store(tmp_path: Path) -> Iterator[Store]:
 
 
 def a_node(tx, name: str) -> None:
-    made = resources.create(tx, Ref("node", name), {"pool": "local"}, labels=DRIVER)
-    room = Amount(total=4, cap=4, reserved=0, free=4)
-    capacity = {"vcpu": room, "cores": room, "memory": Amount(total=64, cap=64, reserved=0, free=64)}
-    resources.replace_status(tx, made, NodeStatus(boot_id="boot", capacity=capacity))
+    node = resources.create(tx, Ref("node", name), {"pool": "local"}, labels=DRIVER)
+    amount = Amount(total=4, cap=4, reserved=0, free=4)
+    capacity = {"vcpu": amount, "cores": amount, "memory": Amount(total=64, cap=64, reserved=0, free=64)}
+    resources.replace_status(tx, node, NodeStatus(boot_id="boot", capacity=capacity))
     ledger.set_room(tx, name, "local", {"vcpu": (4000, 4000), "cores": (4, 4), "memory": (64, 64)})
     device_bookings.set_devices(tx, name, CARDS)
     nodes.put_facts(tx, NodeFacts(name, "boot", Inventory(4000, 4, 64), tx.now, 1, connected=True))
 
 
 def decided(store: Store, fleet: Fleet, **requirements: object) -> int:
-    """The job is planned, and what is told of it is stored; the event's id."""
+    """Place the job, store the placement event, and return the event's id."""
     store.write(lambda tx: resources.create(tx, JOB, a_job_spec(requirements=requirements)))
     with store.read() as tx, fleet.planning():
         job, pool = resources.get(tx, JOB), resources.get(tx, POOL)
         assert isinstance(job, Job)
         assert isinstance(pool, Pool)
         view = JobView(pool=pool, fleet=fleet.view, scheduling=fleet.scheduling)
-        made = JobController().decide(job, view, Facts(now=tx.now, seed=5, seen=fleet.seen()))
-    (event,) = [one for one in made.events if one.type in ("PlacementDecision", "PlacementFailed")]
-    number: int = store.write(lambda tx: stored(tx, made.status, event))
+        decision = JobController().decide(job, view, Facts(now=tx.now, seed=5, seen=fleet.seen()))
+    (event,) = [
+        candidate for candidate in decision.events if candidate.type in ("PlacementDecision", "PlacementFailed")
+    ]
+    number: int = store.write(lambda tx: stored(tx, decision.status, event))
     return number
 
 
@@ -80,37 +82,37 @@ def stored(tx, status, event: Event) -> int:
 
 def again(store: Store, fleet: Fleet, number: int) -> Replay:
     with store.read() as tx:
-        found = replay(tx, number, fleet)
-    assert found is not None
-    return found
+        result = replay(tx, number, fleet)
+    assert result is not None
+    return result
 
 
 @pytest.fixture
 def fleet(store: Store) -> Fleet:
-    made = Fleet(store)
-    made.hydrate()
-    return made
+    fleet = Fleet(store)
+    fleet.hydrate()
+    return fleet
 
 
 @pytest.mark.req("P10")
-def test_devices_count_as_they_did_then(store: Store, fleet: Fleet) -> None:
+def test_replay_uses_the_device_state_at_decision_time(store: Store, fleet: Fleet) -> None:
     store.write(lambda tx: device_bookings.mark_unhealthy(tx, "a", ["gpu-0", "gpu-1"]))
     number = decided(store, fleet, **PAIR)
     store.write(lambda tx: device_bookings.set_devices(tx, "a", CARDS))
     store.write(lambda tx: device_bookings.set_devices(tx, "b", ()))
-    found = again(store, fleet, number)
-    assert (found.decided["node"], found.equal) == ("b", True), found.replayed
+    result = again(store, fleet, number)
+    assert (result.decided["node"], result.equal) == ("b", True), result.replayed
 
 
-def test_under_other_plugins_or_weights_a_decision_that_comes_out_otherwise_is_not_called_unequal(store: Store) -> None:
+def test_replay_under_different_plugins_or_weights_is_inconclusive(store: Store) -> None:
     racks = Plugin("racks", scorers=(Scorer("rack-a", lambda request, node: float(node.name == "b")),))
     settings = (Scheduling(), Scheduling((racks,)), Scheduling((racks,), {"rack-a": 2.0}))
-    fleets = [Fleet(store, one) for one in settings]
-    for one in fleets:
-        one.hydrate()
+    fleets = [Fleet(store, scheduling) for scheduling in settings]
+    for fleet in fleets:
+        fleet.hydrate()
     number = decided(store, fleets[1])
-    told = [(found.equal, found.reason) for found in (again(store, one, number) for one in fleets)]
-    assert told == [
+    outcomes = [(result.equal, result.reason) for result in (again(store, fleet, number) for fleet in fleets)]
+    assert outcomes == [
         (None, "the placement settings have changed: plugin racks was removed"),
         (True, ""),
         (None, "the placement settings have changed: placement.weights has changed"),
@@ -118,7 +120,7 @@ def test_under_other_plugins_or_weights_a_decision_that_comes_out_otherwise_is_n
     assert again(store, fleets[1], number).decided["node"] == "b"
 
 
-def test_what_came_after_the_view_and_before_the_commit_counts_not(store: Store, fleet: Fleet) -> None:
+def test_replay_ignores_changes_between_the_snapshot_and_the_commit(store: Store, fleet: Fleet) -> None:
     before = fleet.seen()
     store.write(lambda tx: resources.create(tx, Ref("node", "0"), {"pool": "local"}, labels=DRIVER))
     assert fleet.seen()["revision"] > before["revision"]
@@ -129,7 +131,7 @@ def test_what_came_after_the_view_and_before_the_commit_counts_not(store: Store,
     assert again(store, fleet, number).equal is True
 
 
-def test_claims_that_older_servers_showed_before_they_were_stored_count(
+def test_replay_includes_uncommitted_claims_recorded_by_older_servers(
     store: Store, fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = Ref("job", "o.primary.web", "default")
