@@ -144,21 +144,21 @@ def test_replay_includes_uncommitted_claims_recorded_by_older_servers(
     fleet.view.put_claim(claim)
     number = decided(store, fleet)
     fleet.view.drop_claim("x")
-    found = again(store, fleet, number)
-    assert (found.decided["node"], found.equal) == ("b", True), found.replayed
+    result = again(store, fleet, number)
+    assert (result.decided["node"], result.equal) == ("b", True), result.replayed
 
 
-def test_a_reservation_counts_in_its_window_and_for_its_holder(store: Store, fleet: Fleet) -> None:
+def test_replay_respects_the_window_and_holder_of_a_reservation(store: Store, fleet: Fleet) -> None:
     night = Ref("reservation", "night", "default")
 
     def book(tx) -> None:
         spec = {"pool": "local", "devices": [{"class": "gpu", "count": 2}], "holder": "ch"}
-        made = resources.create(tx, night, spec)
+        reservation = resources.create(tx, night, spec)
         held = Held(node="b", devices=(HeldDevice(id="gpu-1"), HeldDevice(id="gpu-2")))
         status = ReservationStatus(phase="active", allocations=(held,), start=tx.now - 5, end=tx.now + 500)
-        resources.replace_status(tx, made, status)
-        atoms = (Booking("gpu-1"), Booking("gpu-2"))
-        claim = Allocation(f"{made.uid}.1.0", made.uid, night, "0", "local", "b", 0, devices=atoms,
+        resources.replace_status(tx, reservation, status)
+        bookings = (Booking("gpu-1"), Booking("gpu-2"))
+        claim = Allocation(f"{reservation.uid}.1.0", reservation.uid, night, "0", "local", "b", 0, devices=bookings,
                            starts_at=tx.now - 5, ends_at=tx.now + 500, holder="default/ch")  # fmt: skip
         ledger.reserve(tx, claim)
 
@@ -168,6 +168,6 @@ def test_a_reservation_counts_in_its_window_and_for_its_holder(store: Store, fle
         status = resources.get(tx, JOB).status
     assert isinstance(status, JobStatus)
     store.write(lambda tx: ledger.release(tx, ledger.list_allocations(tx)[0].id))
-    found = again(store, fleet, number)
+    result = again(store, fleet, number)
     assert status.reservation is not None
-    assert (found.decided["node"], status.devices, found.equal) == ("b", ("gpu-1", "gpu-2"), True), found.replayed
+    assert (result.decided["node"], status.devices, result.equal) == ("b", ("gpu-1", "gpu-2"), True), result.replayed

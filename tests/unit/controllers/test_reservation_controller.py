@@ -1,4 +1,4 @@
-"""A reservation: booked, waiting, active, expired; gangs, whole nodes, and whom it would have to displace."""
+"""The reservation controller: lifecycle phases, gangs, whole nodes and preemption."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ LIMITS = {"rmctl/cap.devices.limits": "1"}
 
 def a_reservation(**spec: Any) -> Reservation:
     document = {"pool": "local", **({} if spec.keys() & {"amounts", "wholeNode"} else {"devices": GPUS}), **spec}
-    made = ReservationSpec.model_validate(document)
-    return Reservation(Ref("reservation", "big", "default"), "r", 1, 1, made, ReservationStatus(), document)
+    parsed = ReservationSpec.model_validate(document)
+    return Reservation(Ref("reservation", "big", "default"), "r", 1, 1, parsed, ReservationStatus(), document)
 
 
 def a_node(name: str, **fields: Any):
@@ -68,9 +68,9 @@ class Stage:
         assert ReservationController().decide(self.reservation, view, Facts(now=self.now)) == decision
         for change in decision.claims:
             match change:
-                case Reserve(allocation=one):
-                    self.allocations[one.id] = one
-                    self.fleet.put_claim(claim_of(one))
+                case Reserve(allocation=allocation):
+                    self.allocations[allocation.id] = allocation
+                    self.fleet.put_claim(claim_of(allocation))
                 case Release(allocation_id=name):
                     self.allocations.pop(name, None)
                     self.fleet.drop_claim(name)
@@ -81,8 +81,8 @@ class Stage:
         return decision
 
     def said(self, type_: str = "Ready") -> tuple[str, str, str] | None:
-        found = conditions.find(self.reservation.status.conditions, type_)
-        return None if found is None else (found.status, found.reason, found.message)
+        condition = conditions.find(self.reservation.status.conditions, type_)
+        return None if condition is None else (condition.status, condition.reason, condition.message)
 
     @property
     def status(self) -> ReservationStatus:
@@ -96,7 +96,7 @@ def stage(*nodes, **spec: Any) -> Stage:
     return on
 
 
-def test_it_books_the_cards_from_now_on_and_is_active() -> None:
+def test_reservation_without_a_start_is_active_immediately() -> None:
     on = stage(durationSeconds=3600)
     decision = on.run()
     assert on.said() == ("True", "Active", f"is active on a until {rfc3339(NOW + 3600)}")
@@ -107,17 +107,17 @@ def test_it_books_the_cards_from_now_on_and_is_active() -> None:
     assert on.run().claims == ()
 
 
-def test_one_for_tomorrow_is_booked_today_and_becomes_active_then() -> None:
+def test_future_reservation_is_booked_now_and_activates_at_its_start() -> None:
     on = stage(start=rfc3339(NOW + 100), durationSeconds=50)
     on.run()
-    told = f"is booked on a from {rfc3339(NOW + 100)} until {rfc3339(NOW + 150)}"
-    assert (on.status.phase, on.said()) == ("booked", ("False", "NotYet", told))
+    message = f"is booked on a from {rfc3339(NOW + 100)} until {rfc3339(NOW + 150)}"
+    assert (on.status.phase, on.said()) == ("booked", ("False", "NotYet", message))
     on.now = NOW + 100
     on.run()
     assert (on.status.phase, on.status.start, on.status.end) == ("active", NOW + 100, NOW + 150)
 
 
-def test_at_its_end_it_gives_everything_back() -> None:
+def test_expiry_releases_all_allocations() -> None:
     on = stage(durationSeconds=10)
     on.run()
     on.now = NOW + 10
@@ -128,7 +128,7 @@ def test_at_its_end_it_gives_everything_back() -> None:
 
 
 @pytest.mark.req("P135", "P133")
-def test_without_room_it_waits_and_says_the_sentence() -> None:
+def test_unschedulable_reservation_reports_the_placers_message() -> None:
     on = stage(a_node("a", count=4))
     decision = on.run()
     sentence = "no node fits: 1 node has 4 gpu free, 8 needed"
@@ -138,7 +138,7 @@ def test_without_room_it_waits_and_says_the_sentence() -> None:
     assert on.run().events == ()
 
 
-def test_one_that_never_had_a_place_expires_too() -> None:
+def test_reservation_that_was_never_booked_also_expires() -> None:
     on = stage(a_node("a", count=4), end=rfc3339(NOW + 20))
     on.run()
     on.now = NOW + 20
@@ -147,7 +147,7 @@ def test_one_that_never_had_a_place_expires_too() -> None:
     assert on.said() == ("False", "Expired", "has ended: no place was found for it in time")
 
 
-def test_once_its_pool_is_archived_it_waits_and_what_was_booked_stays() -> None:
+def test_archived_pool_keeps_existing_bookings_and_accepts_no_new_ones() -> None:
     on = stage()
     on.archived = True
     on.run()
@@ -159,7 +159,7 @@ def test_once_its_pool_is_archived_it_waits_and_what_was_booked_stays() -> None:
     assert (booked.status.phase, len(booked.allocations)) == ("active", 1)
 
 
-def test_without_its_pool_it_waits() -> None:
+def test_reservation_with_a_missing_pool_is_unschedulable() -> None:
     on = stage()
     on.pool = False
     on.run()
@@ -171,20 +171,20 @@ def test_without_its_pool_it_waits() -> None:
 
 
 @pytest.mark.req("P65")
-def test_two_windows_that_only_touch_share_the_cards() -> None:
+def test_adjacent_windows_can_book_the_same_gpus() -> None:
     on = stage(start=rfc3339(NOW + 100), durationSeconds=100)
-    cards = tuple((f"gpu-{n:02}", 1000) for n in range(8))
-    on.fleet.put_claim(a_claim("a", devices=cards, start=NOW, end=NOW + 100))
+    devices = tuple((f"gpu-{n:02}", 1000) for n in range(8))
+    on.fleet.put_claim(a_claim("a", devices=devices, start=NOW, end=NOW + 100))
     on.run()
     assert on.status.phase == "booked"
     late = stage(start=rfc3339(NOW + 99), durationSeconds=100)
-    late.fleet.put_claim(a_claim("a", devices=cards, start=NOW, end=NOW + 100))
+    late.fleet.put_claim(a_claim("a", devices=devices, start=NOW, end=NOW + 100))
     late.run()
     assert late.status.phase == "pending"
 
 
 @pytest.mark.req("P58", "P62")
-def test_devices_of_a_host_need_a_host_that_limits_devices() -> None:
+def test_host_binding_requires_the_device_limits_capability() -> None:
     on = stage(a_gpu_node("a"))
     on.fleet.put_node(replace(a_gpu_node("a"), pool="local"))
     on.run()
@@ -192,7 +192,7 @@ def test_devices_of_a_host_need_a_host_that_limits_devices() -> None:
 
 
 @pytest.mark.req("P59", "P61")
-def test_a_kubernetes_binding_needs_a_host_that_serves_it() -> None:
+def test_kubernetes_binding_requires_the_kubernetes_capability() -> None:
     on = stage(binding="kubernetes")
     on.run()
     assert "lacks capability binding.kubernetes" in str(on.said("Unschedulable"))
@@ -202,16 +202,16 @@ def test_a_kubernetes_binding_needs_a_host_that_serves_it() -> None:
 
 
 @pytest.mark.req("P60", "P31", "P32", "P33")
-def test_a_node_binding_takes_the_whole_node_whatever_closes_it() -> None:
-    closed = replace(a_gpu_node("a", no_schedule=("cordoned",)), pool="local")
-    on = stage(closed, binding="node", devices=[])
+def test_node_binding_takes_the_whole_node_even_if_it_is_cordoned() -> None:
+    cordoned = replace(a_gpu_node("a", no_schedule=("cordoned",)), pool="local")
+    on = stage(cordoned, binding="node", devices=[])
     decision = on.run()
     (claim,) = (change.allocation for change in decision.claims if isinstance(change, Reserve))
     assert (claim.lease, claim.exclusive, claim.capacity_milli, len(claim.devices)) == (True, True, 64_000, 8)
 
 
 @pytest.mark.req("P31")
-def test_a_lease_honours_a_foreign_dedication() -> None:
+def test_lease_respects_dedication_to_another_tenant() -> None:
     node = replace(a_gpu_node("a", no_schedule=("cordoned", "dedicated=acme")), pool="local")
     on = stage(node, wholeNode=True, tenant="zen")
     on.run()
@@ -237,7 +237,7 @@ def test_a_gang_is_booked_whole_or_not_at_all() -> None:
     assert sorted(held.node for held in on.status.allocations) == ["a", "b", "c"]
 
 
-def test_a_changed_spec_keeps_what_it_had_until_it_has_its_new_place() -> None:
+def test_changed_reservation_keeps_its_booking_until_the_new_spec_fits() -> None:
     on = stage(a_node("a"), a_node("b", count=4))
     on.run()
     more = a_reservation(devices=[{"class": "gpu", "count": 9}])
@@ -254,7 +254,7 @@ def test_a_changed_spec_keeps_what_it_had_until_it_has_its_new_place() -> None:
     assert len(on.status.allocations[0].devices) == 2
 
 
-def test_deleting_gives_everything_back() -> None:
+def test_deletion_releases_all_allocations() -> None:
     on = stage()
     on.run()
     on.reservation = replace(on.reservation, deletion_timestamp=NOW)
@@ -263,11 +263,13 @@ def test_deleting_gives_everything_back() -> None:
 
 
 @pytest.mark.req("P143")
-def test_the_reservations_to_preempt_are_named_and_woken_and_keep_their_place_until_they_agree() -> None:
+def test_victims_are_enqueued_and_keep_their_bookings_until_they_acknowledge() -> None:
     on = stage(a_node("a"), a_node("b"), preempts=True)
     others = []
-    for node, atoms in (("a", (0,)), ("b", (0, 1))):
-        on.fleet.put_claim(a_claim(node, allocation=f"spot-{node}", devices=tuple((f"gpu-0{n}", 1000) for n in atoms)))
+    for node, indexes in (("a", (0,)), ("b", (0, 1))):
+        on.fleet.put_claim(
+            a_claim(node, allocation=f"spot-{node}", devices=tuple((f"gpu-0{n}", 1000) for n in indexes))
+        )
         others.append(Preemptible(f"u-{node}", Ref("reservation", f"cheap-{node}", "default"), (f"spot-{node}",)))
     on.occupied = Occupied(tuple(others))
     decision = on.run()
@@ -282,7 +284,7 @@ def test_the_reservations_to_preempt_are_named_and_woken_and_keep_their_place_un
 WEB = Ref("job", "ch.primary.web", "default")
 
 
-def test_its_holders_jobs_hear_when_it_begins_and_when_it_is_booked_anew() -> None:
+def test_holders_jobs_are_enqueued_on_activation_and_rebooking() -> None:
     on = stage(start=rfc3339(NOW + 100), durationSeconds=50, holder="ch")
     on.holder_jobs = (WEB,)
     assert on.run().wake == ()
@@ -290,7 +292,7 @@ def test_its_holders_jobs_hear_when_it_begins_and_when_it_is_booked_anew() -> No
     assert [on.run().wake, on.run().wake] == [(WEB,), ()]
     on.reservation = changed_to(on.reservation, durationSeconds=80)
     assert on.run().wake == (WEB,)
-    assert [one.holder for one in on.allocations.values()] == ["default/ch"]
+    assert [claim.holder for claim in on.allocations.values()] == ["default/ch"]
 
 
 def changed_to(reservation: Reservation, **spec: Any) -> Reservation:
@@ -298,7 +300,7 @@ def changed_to(reservation: Reservation, **spec: Any) -> Reservation:
     return replace(reservation, generation=2, spec=ReservationSpec.model_validate(document), document=document)
 
 
-def test_one_that_jobs_are_in_can_be_made_longer() -> None:
+def test_reservation_in_use_can_be_extended() -> None:
     on = stage(durationSeconds=50, holder="ch")
     on.run()
     (own,) = on.allocations.values()
@@ -310,21 +312,21 @@ def test_one_that_jobs_are_in_can_be_made_longer() -> None:
 
 
 @pytest.mark.req("P34", "P18")
-def test_a_leased_node_that_goes_is_replaced_whatever_closes_the_next_to_others_but_a_foreign_dedication() -> None:
+def test_removed_leased_node_is_replaced_by_any_node_not_dedicated_to_another_tenant() -> None:
     on = stage(a_node("a"), wholeNode=True)
     on.run()
     on.fleet.remove_node("a")
     on.fleet.put_node(a_node("b", no_schedule=("dedicated=zen",)))
     on.run()
     assert on.said("Booked") == ("False", "NoFit", "no node fits: 1 node is dedicated to tenant zen")
-    assert (on.status.phase, [one.node for one in on.status.allocations]) == ("active", ["a"])
+    assert (on.status.phase, [held.node for held in on.status.allocations]) == ("active", ["a"])
     on.fleet.put_node(a_node("c", no_schedule=("unreachable", "cordoned")))
     on.run()
     assert on.said("Booked") == ("True", "Guaranteed", "c")
-    assert [one.node for one in on.allocations.values()] == ["c"]
+    assert [claim.node for claim in on.allocations.values()] == ["c"]
 
 
-def test_one_of_a_device_that_turned_sick_is_booked_on_others_once_there_are_some() -> None:
+def test_reservation_with_an_unhealthy_device_is_rebooked_when_devices_are_available() -> None:
     on = stage(devices=[{"class": "gpu", "count": 4}])
     on.run()
     on.fleet.put_node(a_node("a", count=3))
@@ -337,7 +339,7 @@ def test_one_of_a_device_that_turned_sick_is_booked_on_others_once_there_are_som
     assert (on.said("Booked"), on.status.allocations[0].node) == (("True", "Guaranteed", "b"), "b")
 
 
-def test_one_that_has_begun_keeps_its_begin_wherever_it_is_booked_anew() -> None:
+def test_rebooking_keeps_the_original_start_time() -> None:
     on = stage(durationSeconds=100, devices=[{"class": "gpu", "count": 4}])
     on.run()
     on.now = NOW + 40
@@ -357,23 +359,23 @@ def test_one_that_has_begun_keeps_its_begin_wherever_it_is_booked_anew() -> None
     assert on.said() == ("True", "Expired", "has ended")
 
 
-def test_a_changed_one_stays_where_it_is_as_long_as_it_fits_there() -> None:
+def test_changed_reservation_stays_on_its_node_if_it_still_fits() -> None:
     on = stage(a_node("b"), devices=[{"class": "gpu", "count": 4}])
     on.run()
     on.fleet.put_node(a_node("a"))
     on.fleet.put_claim(a_claim("else", "a", devices=(("gpu-00", 1000), ("gpu-01", 1000))))
     on.reservation = changed_to(on.reservation, durationSeconds=500)
     on.run()
-    assert [one.node for one in on.status.allocations] == ["b"]
+    assert [held.node for held in on.status.allocations] == ["b"]
     on.reservation = replace(changed_to(on.reservation, devices=[{"class": "gpu", "count": 5}]), generation=3)
     on.run()
-    assert [(one.node, len(one.devices)) for one in on.status.allocations] == [("b", 5)]
+    assert [(held.node, len(held.devices)) for held in on.status.allocations] == [("b", 5)]
 
 
 @pytest.mark.parametrize(
     ("count", "kept"), [(1, ["gpu-02"]), (2, ["gpu-02", "gpu-03"]), (3, ["gpu-00", "gpu-02", "gpu-03"])]
 )
-def test_a_smaller_one_keeps_the_cards_that_its_jobs_use(count: int, kept: list[str]) -> None:
+def test_shrinking_keeps_the_gpus_in_use(count: int, kept: list[str]) -> None:
     on = stage(devices=[{"class": "gpu", "count": 4}], holder="ch")
     on.run()
     (own,) = on.allocations.values()
@@ -381,48 +383,48 @@ def test_a_smaller_one_keeps_the_cards_that_its_jobs_use(count: int, kept: list[
     on.fleet.put_claim(claim_of(user))
     on.reservation = changed_to(on.reservation, devices=[{"class": "gpu", "count": count}])
     on.run()
-    assert [one.id for one in on.status.allocations[0].devices] == kept
+    assert [device.id for device in on.status.allocations[0].devices] == kept
 
 
-def test_a_smaller_gang_keeps_the_members_whose_jobs_run() -> None:
+def test_shrinking_a_gang_keeps_the_members_with_running_jobs() -> None:
     on = stage(a_node("a"), a_node("b"), gang={"size": 2}, holder="ch")
     on.run()
-    busy = next(one for one in on.allocations.values() if one.node == "b")
+    busy = next(claim for claim in on.allocations.values() if claim.node == "b")
     on.fleet.put_claim(claim_of(replace(busy, id="u-1.1.1", uid="u-1", owner=WEB, inside="r", holder=None)))
     document = {name: value for name, value in on.reservation.document.items() if name != "gang"}
     on.reservation = replace(
         on.reservation, generation=2, spec=ReservationSpec.model_validate(document), document=document
     )
     on.run()
-    assert [one.node for one in on.status.allocations] == ["b"]
+    assert [held.node for held in on.status.allocations] == ["b"]
 
 
-def test_a_waiting_gang_is_told_how_many_members_have_a_place() -> None:
+def test_pending_gang_reports_how_many_members_fit() -> None:
     on = stage(a_node("a"), gang={"size": 3}, devices=[{"class": "gpu", "count": 4}])
     on.run()
-    told = "2 of 3 members have a place; for the next: no node fits: 1 node has 0 gpu free, 4 needed"
-    assert on.said("Booked") == ("False", "NoFit", told)
+    message = "2 of 3 members have a place; for the next: no node fits: 1 node has 0 gpu free, 4 needed"
+    assert on.said("Booked") == ("False", "NoFit", message)
 
 
-def test_a_change_that_waits_goes_on_waiting_when_what_it_had_is_over() -> None:
+def test_pending_change_keeps_waiting_after_the_old_booking_expires() -> None:
     on = stage(end=rfc3339(NOW + 30))
     on.run()
-    cards = tuple((f"gpu-0{at}", 1000) for at in range(8))
+    devices = tuple((f"gpu-0{at}", 1000) for at in range(8))
     window = {"start": NOW + 30, "end": NOW + 600, "reservation": "r2"}
-    on.fleet.put_claim(a_claim("a", "next", ask=0, allocation="x2", devices=cards, **window))
+    on.fleet.put_claim(a_claim("a", "next", ask=0, allocation="x2", devices=devices, **window))
     on.reservation = changed_to(on.reservation, end=rfc3339(NOW + 600))
     on.now = NOW + 10
     decision = on.run()
-    said = "no node fits: 1 node has 0 gpu free, 8 needed"
-    kept = f"keeps its place on a until {rfc3339(NOW + 30)}"
-    assert on.said() == ("False", "NoFit", f"waits for a place: {said}; {kept}")
+    reason = "no node fits: 1 node has 0 gpu free, 8 needed"
+    suffix = f"keeps its place on a until {rfc3339(NOW + 30)}"
+    assert on.said() == ("False", "NoFit", f"waits for a place: {reason}; {suffix}")
     assert (on.said("Booked"), decision.requeue_after) == (("True", "Guaranteed", "a"), 20)
     on.now = NOW + 30
     on.run()
     assert (on.allocations, on.status.phase, on.said()) == (
         {},
         "pending",
-        ("False", "NoFit", f"waits for a place: {said}"),
+        ("False", "NoFit", f"waits for a place: {reason}"),
     )
     on.fleet.drop_claim("x2")
     on.now = NOW + 100
@@ -431,11 +433,11 @@ def test_a_change_that_waits_goes_on_waiting_when_what_it_had_is_over() -> None:
 
 
 @pytest.mark.parametrize("spec", [{}, {"wholeNode": True}])
-def test_one_on_a_lost_node_is_booked_on_another_that_has_room(spec: dict[str, Any]) -> None:
+def test_reservation_on_a_lost_node_is_rebooked_on_another_node(spec: dict[str, Any]) -> None:
     on = stage(a_node("a"), **spec)
     on.run()
     on.fleet.put_node(a_node("a", no_schedule=("unreachable",)))
-    assert on.run().claims == (), "a silent one may come back at any moment"
+    assert on.run().claims == (), "a silent node may still return"
     on.lost = ("a",)
     on.run()
     assert (on.said("Booked") or ("",))[0] == "False"

@@ -1,4 +1,4 @@
-"""Jobs that take their room from a reservation: whose they are, when they may, and that they leave at its end."""
+"""Jobs that run inside a reservation: eligibility, the booking window, and eviction when it ends."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ def booked(node: str = "node-a", *, holder: str | None = "default/ch", name: str
 
 def with_cards(*reserved: Allocation, count: int = 4, **job) -> Stage:
     on = Stage(a_job(requirements={"devices": PAIR}, **job)).node("node-a", board=cards(count))
-    for one in reserved:
-        on.fleet.put_claim(claim_of(one))
+    for allocation in reserved:
+        on.fleet.put_claim(claim_of(allocation))
     return on
 
 
@@ -51,21 +51,21 @@ def stored_claim(on: Stage) -> Allocation:
 LAST = booked(devices=devices("gpu-02", "gpu-03"))
 
 
-def test_its_holders_job_gets_the_booked_devices_for_as_long_as_they_are_booked() -> None:
+def test_holders_job_gets_the_booked_devices_until_the_reservation_ends() -> None:
     on = with_cards(LAST)
     decision = on.run()
     claim = stored_claim(on)
-    assert [one.device for one in claim.devices] == ["gpu-02", "gpu-03"]
+    assert [booking.device for booking in claim.devices] == ["gpu-02", "gpu-03"]
     assert (claim.inside, claim.starts_at, claim.ends_at) == ("r-night", START, START + 100)
     assert on.job.status.reservation is not None
     assert (on.job.status.reservation.name, on.job.status.reservation.until) == ("night", START + 100)
     assert decision.events[0].message == "node-a of 1 node, tier local, in its reservation night"
-    told = f"node-a of 1 nodes, tier local, in its reservation night until {rfc3339(START + 100)}"
-    assert decision.events[0].payload["sentence"] == told
+    message = f"node-a of 1 nodes, tier local, in its reservation night until {rfc3339(START + 100)}"
+    assert decision.events[0].payload["sentence"] == message
 
 
 @pytest.mark.parametrize("holder", ["default/o", "other/ch", None, "default/ch.primary.else"])
-def test_others_never_do(holder: str | None) -> None:
+def test_other_jobs_cannot_use_the_booked_devices(holder: str | None) -> None:
     mine = booked(holder=holder, devices=devices("gpu-00", "gpu-01", "gpu-02"))
     on = with_cards(mine)
     on.run()
@@ -78,7 +78,7 @@ def test_one_job_of_a_bundle_can_be_the_holder() -> None:
     assert stored_claim(on).inside == "r-night"
 
 
-def test_two_jobs_share_it_and_the_third_goes_where_there_is_room_for_all() -> None:
+def test_two_jobs_share_a_reservation_and_the_third_uses_unreserved_capacity() -> None:
     half = booked(devices=devices("gpu-03"))
     asks = {"requiredGpuCapacity": 0.5}
     fleet = with_cards(half).fleet
@@ -91,7 +91,7 @@ def test_two_jobs_share_it_and_the_third_goes_where_there_is_room_for_all() -> N
     assert inside == [("r-night", "gpu-03"), ("r-night", "gpu-03"), (None, "gpu-00")]
 
 
-def test_amounts_are_taken_from_what_is_booked_and_the_rest_of_the_node_stays_free_for_others() -> None:
+def test_job_in_a_reservation_uses_no_unreserved_capacity() -> None:
     on = stage()
     on.fleet.put_claim(claim_of(booked("node-a", capacity_milli=3000)))
     on.run()
@@ -101,41 +101,41 @@ def test_amounts_are_taken_from_what_is_booked_and_the_rest_of_the_node_stays_fr
     assert node.free.capacity_milli == 1000
 
 
-def test_a_whole_node_is_its_holders_alone() -> None:
+def test_leased_node_accepts_only_its_holders_jobs() -> None:
     lease = booked("node-a", capacity_milli=4000, cores=4, memory_mib=4096, exclusive=True, lease=True)
     on, other = stage(), Stage(a_job(bundle="o", name="o.primary.web"))
-    for one in (on, other):
-        one.node("node-a")
-        one.fleet.put_claim(claim_of(lease))
-        one.run()
+    for candidate in (on, other):
+        candidate.node("node-a")
+        candidate.fleet.put_claim(claim_of(lease))
+        candidate.run()
     assert stored_claim(on).inside == "r-night"
     assert other.allocations == {}
 
 
-def test_before_its_begin_it_waits_and_is_told_when_that_is() -> None:
+def test_job_waits_for_its_reservation_and_reports_the_start_time() -> None:
     night = booked(devices=devices("gpu-00", "gpu-01", "gpu-02"), starts_at=START + 50)
     on = with_cards(night)
     on.run()
     begins = f"its reservation night begins at {rfc3339(START + 50)}"
-    told = f"no node fits: 1 node has 1 gpu free, 2 needed; {begins}"
-    assert on.said("Unschedulable") == ("True", "NoFit", told)
-    asked = placement_request(on.job, on.job.status, on.view(), on.fleet, now=START)
+    message = f"no node fits: 1 node has 1 gpu free, 2 needed; {begins}"
+    assert on.said("Unschedulable") == ("True", "NoFit", message)
+    request = placement_request(on.job, on.job.status, on.view(), on.fleet, now=START)
     assert on.pool is not None
-    (first, *_) = would_fit(asked, on.fleet, policy_of(on.pool.spec))
+    (first, *_) = would_fit(request, on.fleet, policy_of(on.pool.spec))
     assert first.text == f"its reservation night had begun, at {rfc3339(START + 50)} (it would run on node-a)"
     on.now = START + 50
     on.run()
     assert stored_claim(on).inside == "r-night"
 
 
-def test_room_of_a_reservation_to_come_is_not_free_for_a_job_that_has_no_end() -> None:
+def test_open_ended_job_cannot_use_the_capacity_of_a_future_reservation() -> None:
     on = Stage().node("node-a")
     on.fleet.put_claim(claim_of(booked("node-a", holder=None, capacity_milli=3500, starts_at=START + 50)))
     on.run()
     assert on.said("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 0.5 vcpu free, 1 needed")
 
 
-def test_at_its_end_the_job_stops_and_looks_for_a_place_like_any_other() -> None:
+def test_job_is_stopped_and_rescheduled_when_its_reservation_ends() -> None:
     on = with_cards(LAST)
     on.up()
     assert on.run().requeue_after == pytest.approx(100, abs=0.01)
@@ -147,25 +147,25 @@ def test_at_its_end_the_job_stops_and_looks_for_a_place_like_any_other() -> None
     assert on.run().events == ()
     node = on.fleet.node("node-a")
     assert node is not None
-    asked = placement_request(on.job, on.job.status, on.view(), on.fleet, now=on.now)
-    assert node.over(asked).free_units == (1000, 1000, 0, 0)
+    request = placement_request(on.job, on.job.status, on.view(), on.fleet, now=on.now)
+    assert node.over(request).free_units == (1000, 1000, 0, 0)
 
 
-def test_whoever_waited_for_its_room_looks_before_the_job_that_leaves() -> None:
+def test_waiting_jobs_are_placed_before_a_job_that_left_its_reservation() -> None:
     on = with_cards(LAST)
     on.up()
     on.now = START + 100
     on.fleet.drop_claim(LAST.id)
     on.run()
     on.told("exited", "u-1.1.1", code=0, ran_seconds=1.0).run()
-    said = "waits for a place: it has left its reservation; jobs already waiting are placed first"
-    assert (on.allocations, on.said()) == ({}, ("False", "Starting", said))
+    message = "waits for a place: it has left its reservation; jobs already waiting are placed first"
+    assert (on.allocations, on.said()) == ({}, ("False", "Starting", message))
     on.now = START + 101
     on.run()
-    assert [one.inside for one in on.allocations.values()] == [None]
+    assert [claim.inside for claim in on.allocations.values()] == [None]
 
 
-def test_a_job_in_it_may_go_where_its_tenant_may() -> None:
+def test_job_inherits_the_tenant_of_its_reservation() -> None:
     tenant = "acme"
     on = Stage().node("node-a", no_schedule=(f"dedicated={tenant}",))
     on.run()
@@ -175,7 +175,7 @@ def test_a_job_in_it_may_go_where_its_tenant_may() -> None:
     assert (stored_claim(on).inside, stored_claim(on).tenant) == ("r-night", tenant)
 
 
-def test_a_backup_that_is_to_keep_away_goes_into_the_reservation_last() -> None:
+def test_backup_anti_affinity_takes_precedence_over_the_reservation() -> None:
     spec = {"role": "backup", "forbid": {"sameNode": "forbid"}, "requirements": {"devices": PAIR}}
     job = a_job(name="ch.backup.web", **spec)
     on = Stage(job).node("node-a", board=cards(4)).node("node-b", board=cards(4))
@@ -185,12 +185,12 @@ def test_a_backup_that_is_to_keep_away_goes_into_the_reservation_last() -> None:
     assert (stored_claim(on).node, stored_claim(on).inside) == ("node-b", None)
 
 
-def test_the_sentence_of_one_without_an_end_names_none() -> None:
+def test_message_for_an_open_ended_reservation_has_no_end_time() -> None:
     on = with_cards(replace(LAST, ends_at=None))
-    asked = placement_request(on.job, on.job.status, on.view(), on.fleet, now=START)
+    request = placement_request(on.job, on.job.status, on.view(), on.fleet, now=START)
     assert on.pool is not None
-    made = plan(asked, on.fleet, policy_of(on.pool.spec))
-    assert sentence(made) == "node-a of 1 nodes, tier local, in its reservation night"
+    result = plan(request, on.fleet, policy_of(on.pool.spec))
+    assert sentence(result) == "node-a of 1 nodes, tier local, in its reservation night"
 
 
 @pytest.mark.parametrize(
@@ -204,22 +204,22 @@ def test_the_sentence_of_one_without_an_end_names_none() -> None:
         (None, None),
     ],
 )
-def test_the_holder_is_a_bundle_or_a_job_or_a_note(told: str | None, holder: str | None) -> None:
+def test_holder_is_a_bundle_a_job_or_free_text(told: str | None, holder: str | None) -> None:
     spec = ReservationSpec.model_validate({"pool": "p", "amounts": {"cores": 1}, "holder": told})
     assert holder_of("p", spec) == holder
 
 
-def test_one_that_does_not_fit_in_its_reservation_is_told_why() -> None:
+def test_job_that_does_not_fit_its_reservation_reports_why() -> None:
     on = with_cards(booked(devices=devices("gpu-00", "gpu-01", "gpu-02")))
     for name in ("gpu-00", "gpu-01"):
         on.fleet.put_claim(claim_of(replace(booked(devices=devices(name), name="late", holder=None), id=name)))
     on.run()
-    said = on.said("Unschedulable")
-    assert said is not None
-    assert said[2].endswith("; in its reservation night, node-a has 1 gpu free, 2 needed")
+    condition = on.said("Unschedulable")
+    assert condition is not None
+    assert condition[2].endswith("; in its reservation night, node-a has 1 gpu free, 2 needed")
 
 
-def test_the_reservation_that_it_runs_in_is_named_with_its_end() -> None:
+def test_ready_message_names_the_reservation_and_its_end() -> None:
     on = with_cards(booked(devices=devices("gpu-00", "gpu-01"), ends_at=START + 100))
     on.up()
     assert on.said("Ready") == (

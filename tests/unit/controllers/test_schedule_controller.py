@@ -1,4 +1,4 @@
-"""Schedules: what is woken when, and what is said of the next time."""
+"""The schedule controller: which resources it enqueues and when, and how it reports the next run."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def a_schedule(status: ScheduleStatus | None = None, generation: int = 1, cron: 
 
 
 class There:
-    """A reader that finds these."""
+    """A fake reader that finds only the given refs."""
 
     def __init__(self, *refs: Ref) -> None:
         self.refs = refs
@@ -38,20 +38,20 @@ class There:
         return ref if ref in self.refs else None
 
 
-def decided(schedule: Schedule, now: float, *there: Ref) -> Any:
+def decided(schedule: Schedule, now: float, *existing: Ref) -> Any:
     controller = ScheduleController()
-    return controller.decide(schedule, controller.observe(schedule, There(*there)), Facts(now=now))  # type: ignore[arg-type]
+    return controller.decide(schedule, controller.observe(schedule, There(*existing)), Facts(now=now))  # type: ignore[arg-type]
 
 
 @pytest.mark.req("T53")
-def test_the_first_pass_only_plans() -> None:
+def test_first_reconcile_only_computes_the_next_run() -> None:
     decision = decided(a_schedule(), NOON + 60, JOB, SITE)
     assert (decision.wake, decision.requeue_after, decision.status.next_run_at) == ((), 3540.0, NOON + 3600)
     assert decision.status.conditions[0].message == "runs at 2027-06-01T13:00:00Z, and reconciles 2 resources"
 
 
 @pytest.mark.req("T53")
-def test_at_its_instant_it_wakes_what_is_there_and_plans_the_next() -> None:
+def test_due_schedule_enqueues_existing_targets_and_computes_the_next_run() -> None:
     planned = ScheduleStatus(observed_generation=1, next_run_at=NOON)
     decision = decided(a_schedule(planned), NOON, SITE)
     assert (decision.wake, decision.status.last_run_at, decision.status.next_run_at) == ((SITE,), NOON, NOON + 3600)
@@ -59,14 +59,14 @@ def test_at_its_instant_it_wakes_what_is_there_and_plans_the_next() -> None:
 
 
 @pytest.mark.req("T53")
-def test_instants_that_passed_unseen_are_made_good_once() -> None:
+def test_missed_runs_are_caught_up_once() -> None:
     planned = ScheduleStatus(observed_generation=1, next_run_at=NOON - 5 * 3600)
     decision = decided(a_schedule(planned), NOON + 60, JOB, SITE)
     assert (decision.wake, decision.status.next_run_at) == ((JOB, SITE), NOON + 3600)
 
 
 @pytest.mark.req("T53")
-def test_woken_early_it_wakes_nobody_and_another_cron_is_planned_anew() -> None:
+def test_early_reconcile_enqueues_nothing_and_a_cron_change_reschedules() -> None:
     planned = ScheduleStatus(observed_generation=1, next_run_at=NOON + 3600)
     assert decided(a_schedule(planned), NOON + 60, JOB).wake == ()
     moved = replace(a_schedule(planned, generation=2, cron="30 * * * *"))
@@ -87,7 +87,7 @@ def test_woken_early_it_wakes_nobody_and_another_cron_is_planned_anew() -> None:
         ),
     ],
 )
-def test_what_no_schedule_may_say(spec: dict[str, Any], told: str) -> None:
+def test_invalid_schedule_is_rejected(spec: dict[str, Any], told: str) -> None:
     with pytest.raises(Invalid) as refused:
         parse(ScheduleSpec, spec)
     assert told in str(refused.value)
@@ -108,5 +108,7 @@ def test_what_no_schedule_may_say(spec: dict[str, Any], told: str) -> None:
         ("${a}", {"a": "\ud800"}, None),
     ],
 )
-def test_a_key_is_filled_from_plain_values_only(template: str, document: dict[str, Any], expected: str | None) -> None:
+def test_key_template_accepts_only_strings_and_numbers(
+    template: str, document: dict[str, Any], expected: str | None
+) -> None:
     assert filled(template, document) == expected

@@ -1,4 +1,4 @@
-"""A spare pulls the images of the templates for which it is kept: which ones, when, and what it says meanwhile."""
+"""A spare prefetches the images of its templates, and reports progress in a condition."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def pulled(image: str, state: Any = "pending", number: int = 1, **fields: Any) -
 
 
 @pytest.mark.req("F218")
-def test_a_spare_pulls_the_images_that_it_lacks_and_each_of_them_once():
+def test_spare_pulls_each_missing_image_once():
     on = a_spare(facts=facts(images=(WEB,)))
     assert on.run().effects == (pull(API),)
     assert on.said("ImagesPrefetched") == ("False", "Pulling", "pulls 1 of 2 images")
@@ -42,7 +42,7 @@ def test_a_spare_pulls_the_images_that_it_lacks_and_each_of_them_once():
     assert on.run().effects == ()
 
 
-def test_a_spare_pulls_two_images_at_a_time_and_a_failed_one_keeps_no_other_waiting():
+def test_spare_pulls_two_images_at_a_time_and_a_failed_pull_frees_its_slot():
     on = a_spare(images=("a:1", "b:1", "c:1", "d:1"))
     assert on.run().effects == (pull("a:1"), pull("b:1"))
     on.effects = pulled("a:1") | pulled("b:1")
@@ -75,7 +75,7 @@ def test_images_count_once_the_node_has_reported_them():
     ],
     ids=["and is tried again", "for good"],
 )
-def test_a_pull_that_fails_is_told_once_and_the_spare_stays_cold(failed: dict[str, EffectRecord]):
+def test_failed_pull_emits_one_event_and_the_spare_stays_cold(failed: dict[str, EffectRecord]):
     on = a_spare(facts=facts(images=(WEB,)), effects=failed)
     [_, event] = on.run().events
     assert on.said("ImagesPrefetched") == ("False", "PullFailed", f"lacks 1 of 2 images: {GONE}")
@@ -110,13 +110,13 @@ def test_a_pull_that_has_ended_is_repeated_after_an_hour(last: dict[str, EffectR
     ],
     ids=["of another template", "has a job", "no spare", "deleted"],
 )
-def test_pulls_that_are_not_wanted_any_more_are_cancelled(change: dict[str, Any]):
+def test_unneeded_pulls_are_cancelled(change: dict[str, Any]):
     fields = {"facts": facts(images=(WEB,)), "effects": pulled(API) | pulled("old:1", "applied")} | change
     decision = a_spare(**fields).run()
     assert (decision.effects, decision.cancel) == ((), (pull(API).key,))
 
 
-def test_a_silent_spare_pulls_nothing_new_and_keeps_what_it_has_begun():
+def test_silent_spare_neither_starts_nor_cancels_pulls():
     on = a_spare(effects=pulled(WEB))
     decision = on.at(20)
     assert (on.node.status.phase, decision.effects, decision.cancel) == ("silent", (), ())

@@ -1,4 +1,4 @@
-"""A spare pool keeps so many idle machines ready: it orders those that it lacks, and ends those that are too many."""
+"""A spare pool maintains a target number of idle nodes: it launches missing spares and drains surplus ones."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ENCODE = frozenset({"encode:1", "tools:2"})
 
 
 def ready(count: int = 2, **fields) -> SpareStage:
-    """All spares have booted."""
+    """A spare pool whose spares have all booted."""
     on = SpareStage(**{"spec": {"targetCount": count}, **fields})
     on.run()
     on.boot_all()
@@ -23,11 +23,11 @@ def ready(count: int = 2, **fields) -> SpareStage:
 
 
 @pytest.mark.req("F230", "F235", "F236", "F237", "F383")
-def test_missing_spares_are_ordered_from_the_first_elastic_tier():
+def test_missing_spares_are_launched_in_the_first_elastic_tier():
     on = SpareStage({"warmFor": ["encode"], "reservedFor": ["encode"], "exclusive": True})
     decision = on.run()
     tag = {"warmFor": ["encode"], "reservedFor": ["encode"], "exclusive": True}
-    assert [(one.tier, one.spec["spare"], one.spec["region"]) for one in machines_of(decision)] == [
+    assert [(machine.tier, machine.spec["spare"], machine.spec["region"]) for machine in machines_of(decision)] == [
         ("spot", tag, "eu-central-1")
     ] * 2
     assert decision.events == (Event("SpareUnderflow", "0 of 2 spares", "Warning"),)
@@ -35,7 +35,7 @@ def test_missing_spares_are_ordered_from_the_first_elastic_tier():
 
 
 @pytest.mark.req("F238")
-def test_spares_on_their_way_count():
+def test_provisioning_spares_count_toward_the_target():
     on = SpareStage()
     on.run()
     decision = on.run()
@@ -43,7 +43,7 @@ def test_spares_on_their_way_count():
     assert (on.status.effective, on.status.prospective) == (2, 2)
 
 
-def test_the_target_is_met_once_they_have_booted():
+def test_target_is_met_once_the_spares_have_booted():
     on = ready()
     assert on.said() == ("True", "AtTarget", "has 2 of 2 spares")
     assert on.said("Underflow") == ("False", "AtTarget", "2 of 2 spares")
@@ -63,7 +63,7 @@ def test_a_spare_that_takes_a_job_is_replaced_and_stays_an_ordinary_node():
     on.boot_all()
     decision = on.run()
     assert (machines_of(decision), drains_of(decision)) == ((), ())
-    assert taken not in [one.name for one in on.status.nodes]
+    assert taken not in [spare.name for spare in on.status.nodes]
     on.now += 3601
     on.run()
     assert on.status.consumed_last_hour == 0
@@ -71,13 +71,13 @@ def test_a_spare_that_takes_a_job_is_replaced_and_stays_an_ordinary_node():
 
 @pytest.mark.req("FA35", "FA40")
 @pytest.mark.parametrize("reason", ["cordoned", "draining", "unhealthy"])
-def test_a_spare_that_takes_no_jobs_does_not_count(reason):
+def test_unschedulable_spare_does_not_count(reason):
     on = ready()
-    closed, *_ = on.machines
-    on.closed[closed] = {reason}
+    blocked, *_ = on.machines
+    on.closed[blocked] = {reason}
     assert len(machines_of(on.run())) == 1
     on.spec["targetCount"] = 0
-    assert closed not in [drain.node for drain in drains_of(on.run())]
+    assert blocked not in [drain.node for drain in drains_of(on.run())]
 
 
 def test_a_silent_spare_counts_until_it_is_lost():
@@ -93,23 +93,23 @@ def test_a_silent_spare_counts_until_it_is_lost():
 @pytest.mark.req("F219", "F231", "F241")
 def test_the_coldest_spares_above_the_target_are_drained():
     on = ready(3, images=ENCODE)
-    cold, warm, luke = on.machines
+    cold, warm, lukewarm = on.machines
     on.change(warm, images=("encode:1", "tools:2"))
-    on.change(luke, images=("encode:1",))
+    on.change(lukewarm, images=("encode:1",))
     on.run()
-    assert {one.name: one.warmth for one in on.status.nodes} == {cold: 0, warm: 1, luke: 0.5}
+    assert {spare.name: spare.warmth for spare in on.status.nodes} == {cold: 0, warm: 1, lukewarm: 0.5}
     assert on.status.warm == 1
     on.spec = {"targetCount": 1}
     decision = on.run()
     reason = {"reason": "2 spares too many in pool cloud"}
-    assert drains_of(decision) == (RequestDrain(cold, reason), RequestDrain(luke, reason))
-    assert decision.guards == (Unconsumed(cold), Unconsumed(luke))
+    assert drains_of(decision) == (RequestDrain(cold, reason), RequestDrain(lukewarm, reason))
+    assert decision.guards == (Unconsumed(cold), Unconsumed(lukewarm))
     assert on.said() == ("True", "AtTarget", "has 1 of 1 spare")
     assert drains_of(on.run()) == ()
 
 
 @pytest.mark.req("F242", "FA38")
-def test_of_equally_cold_spares_the_one_that_was_idle_for_longest_goes():
+def test_longest_idle_spare_is_drained_first_among_equally_cold_ones():
     on = ready(3)
     first, second, third = on.machines
     on.change(second, idle_since=NOW - 50)
@@ -123,13 +123,13 @@ def test_a_spare_that_has_not_booted_is_the_coldest():
     on = ready(1)
     on.now += 100
     on.spec = {"targetCount": 2}
-    (coming,) = (one.node for one in machines_of(on.run()))
+    (provisioning,) = (machine.node for machine in machines_of(on.run()))
     on.spec = {"targetCount": 1}
-    assert [drain.node for drain in drains_of(on.run())] == [coming]
+    assert [drain.node for drain in drains_of(on.run())] == [provisioning]
 
 
 @pytest.mark.req("FA38")
-def test_a_registered_node_is_no_spare_any_more_but_never_ended():
+def test_surplus_self_registered_spare_is_untagged_not_terminated():
     on = SpareStage({"targetCount": 0}, tier=None)
     on.add("rack-1", pool="cloud", spare={"warmFor": ["encode"]})
     decision = on.run()
@@ -137,9 +137,9 @@ def test_a_registered_node_is_no_spare_any_more_but_never_ended():
 
 
 @pytest.mark.req("F239", "F240", "F423")
-def test_after_a_machine_that_did_not_come_none_is_ordered_for_a_minute():
+def test_failed_launch_backs_off_for_a_minute():
     on = SpareStage({"targetCount": 1})
-    (refused,) = (one.node for one in machines_of(on.run()))
+    (refused,) = (machine.node for machine in machines_of(on.run()))
     on.remove(refused)
     decision = on.run()
     assert (machines_of(decision), decision.requeue_after) == ((), 60)
@@ -150,13 +150,13 @@ def test_after_a_machine_that_did_not_come_none_is_ordered_for_a_minute():
     on.now += 59
     assert machines_of(on.run()) == ()
     on.now += 1
-    (again,) = (one.node for one in machines_of(on.run()))
+    (again,) = (machine.node for machine in machines_of(on.run()))
     assert again != refused
     assert on.status.next_attempt_at is None
 
 
 @pytest.mark.req("F235")
-def test_refused_orders_do_not_report_the_same_shortage_again():
+def test_rejected_launches_do_not_report_the_same_shortage_again():
     on = SpareStage({"targetCount": 1})
     events = []
     for _ in range(3):
@@ -167,7 +167,7 @@ def test_refused_orders_do_not_report_the_same_shortage_again():
     assert events == [Event("SpareUnderflow", "0 of 1 spare", "Warning")]
 
 
-def test_a_machine_that_is_given_up_while_it_boots_did_not_come_either():
+def test_instance_terminated_while_booting_counts_as_a_failed_launch():
     on = SpareStage({"targetCount": 1})
     on.run()
     on.change(*on.machines, phase="terminated")
@@ -175,24 +175,24 @@ def test_a_machine_that_is_given_up_while_it_boots_did_not_come_either():
     assert on.status.next_attempt_at == NOW + 60
 
 
-def test_a_place_that_is_sold_out_is_asked_again_once_it_may_have_one():
+def test_launch_is_retried_when_the_insufficient_capacity_backoff_expires():
     on = SpareStage(sold_out=[SoldOut("cloud", "spot", "m5.large", "", NOW + 20, "no capacity")])
     decision = on.run()
     assert (machines_of(decision), decision.requeue_after) == ((), 20)
-    words = "m5.large is being avoided until 1970-01-12T13:47:00Z: no capacity"
-    assert on.said() == ("False", "BackingOff", f"has 0 of 2 spares; {words}")
+    message = "m5.large is being avoided until 1970-01-12T13:47:00Z: no capacity"
+    assert on.said() == ("False", "BackingOff", f"has 0 of 2 spares; {message}")
     assert on.said("Stalled") is None
 
 
 @pytest.mark.req("F244")
-def test_a_pool_without_an_elastic_tier_reports_the_shortage_once_and_orders_nothing():
+def test_pool_without_an_elastic_tier_reports_the_shortage_once_and_launches_nothing():
     on = SpareStage(tier=None)
     decision = on.run()
     assert machines_of(decision) == ()
     assert decision.events == (Event("SpareUnderflow", "0 of 2 spares", "Warning"),)
-    words = "pool cloud starts no machines: give it an elastic tier, or lower targetCount"
-    assert on.said() == ("False", "Underflow", f"has 0 of 2 spares; {words}")
-    assert on.said("Stalled") == ("True", "NoElasticTier", words)
+    message = "pool cloud starts no machines: give it an elastic tier, or lower targetCount"
+    assert on.said() == ("False", "Underflow", f"has 0 of 2 spares; {message}")
+    assert on.said("Stalled") == ("True", "NoElasticTier", message)
     assert on.run().events == ()
 
 
@@ -215,27 +215,27 @@ LIMITS = {
 
 @pytest.mark.req("F245")
 @pytest.mark.parametrize("case", LIMITS)
-def test_the_limits_of_the_pool_hold_for_spares(case):
-    fields, reason, words = LIMITS[case]
+def test_pool_limits_apply_to_spares(case):
+    fields, reason, message = LIMITS[case]
     on = SpareStage(**fields)
     assert len(machines_of(on.run())) == 1
     on.boot_all()
     assert machines_of(on.run()) == ()
-    assert on.said("Stalled") == ("True", reason, words)
+    assert on.said("Stalled") == ("True", reason, message)
     assert on.said("Underflow") == ("True", reason, "1 of 2 spares")
 
 
-def test_a_server_without_access_to_the_cloud_orders_nothing():
+def test_nothing_is_launched_if_the_provider_is_not_configured():
     on = SpareStage(clouds=frozenset())
     assert machines_of(on.run()) == ()
     assert on.said("Stalled") == ("True", "NoAccess", "tier spot: the settings of the server have no [aws]")
 
 
-def test_a_type_that_the_tier_has_lost_is_named():
+def test_instance_type_removed_from_the_tier_is_reported():
     on = SpareStage({"shape": {"instanceType": "m4.large", "region": "eu-central-1"}})
     on.run()
-    words = "tier spot offers no m4.large any more: change shape.instanceType"
-    assert on.said("Stalled") == ("True", "InvalidShape", words)
+    message = "tier spot offers no m4.large any more: change shape.instanceType"
+    assert on.said("Stalled") == ("True", "InvalidShape", message)
 
 
 def test_a_large_target_is_reached_in_steps():
@@ -262,7 +262,7 @@ def test_only_the_fields_that_were_changed_are_written_to_live_spares():
 
 
 @pytest.mark.req("FA39")
-def test_another_shape_is_for_new_spares_only():
+def test_shape_change_applies_only_to_new_spares():
     on = ready(1, tier={"candidateInstanceTypes": [{"instanceType": "big", "totalCapacity": 8, "totalCores": 8}]})
     assert on.machines == []
     on.spec = {"targetCount": 1, "shape": {"instanceType": "big", "region": "eu-central-1"}}
@@ -272,10 +272,10 @@ def test_another_shape_is_for_new_spares_only():
     on.spec = {"targetCount": 1}
     decision = on.run()
     assert (machines_of(decision), drains_of(decision), spares_of(decision)) == ((), (), ())
-    assert [(one.field, one.before["instanceType"]) for one in on.status.last_diff] == [("shape", "big")]
+    assert [(change.field, change.before["instanceType"]) for change in on.status.last_diff] == [("shape", "big")]
 
 
-def test_spares_that_are_ended_soon_after_their_order_again_and_again_are_flapping():
+def test_repeatedly_terminating_new_spares_is_reported_as_flapping():
     on = ready(1)
     for target in (3, 1, 2, 1, 2):
         on.spec = {"targetCount": target}
@@ -284,8 +284,10 @@ def test_spares_that_are_ended_soon_after_their_order_again_and_again_are_flappi
         assert on.said("Flapping") is None
     on.spec = {"targetCount": 1}
     on.run()
-    words = "3 times within an hour, spares were ended soon after their order: a targetCount of 3 would have kept them"
-    assert on.said("Flapping") == ("True", "ReplacedTooOften", words)
+    message = (
+        "3 times within an hour, spares were ended soon after their order: a targetCount of 3 would have kept them"
+    )
+    assert on.said("Flapping") == ("True", "ReplacedTooOften", message)
     assert on.status.suggested_target == 3
     on.now += 3600
     on.run()
@@ -294,7 +296,7 @@ def test_spares_that_are_ended_soon_after_their_order_again_and_again_are_flappi
 
 
 @pytest.mark.req("F228", "F229")
-def test_a_deleted_spare_pool_ends_its_spares_and_leaves_those_alone_that_took_a_job():
+def test_deleting_a_spare_pool_terminates_only_unconsumed_spares():
     on = ready(3)
     taken, cordoned, idle = on.machines
     on.take(taken)
@@ -317,7 +319,7 @@ def test_a_spare_pool_is_reconciled_once_a_minute():
     assert ready().run().requeue_after == 60
 
 
-def test_a_tier_without_a_machine_launches_no_spares():
+def test_tier_without_an_image_launches_no_spares():
     on = SpareStage(tier={"machine": None})
     assert machines_of(on.run()) == ()
     message = "tier spot of pool cloud launches nothing: machine.image is not set"

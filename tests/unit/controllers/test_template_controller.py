@@ -1,4 +1,4 @@
-"""A template is valid as it was stored, and ready once its users have rolled it out."""
+"""A stored template is always valid, and is ready once the bundles that use it have rolled it out."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def a_template(status: TemplateStatus | None = None, generation: int = 1) -> Tem
     return Template(Ref("template", "encode", "default"), "t", generation, 1, spec, status or TemplateStatus())
 
 
-def test_a_template_is_valid_as_it_was_taken() -> None:
+def test_unused_template_is_ready() -> None:
     decision = TemplateController().decide(a_template(), (), Facts(now=0))
     assert decision.wake == ()
     assert decision.status == TemplateStatus(
@@ -34,7 +34,7 @@ def a_user(name: str, generation: int, rollout: Rollout) -> Bundle:
     return Bundle(Ref("bundle", name, "default"), name, 1, 1, spec, status)
 
 
-def test_a_template_waits_for_its_users_and_is_woken_by_the_one_it_awaits_or_by_a_halt() -> None:
+def test_template_waits_for_its_users_and_is_enqueued_by_the_awaited_one_or_a_halt() -> None:
     rolling = Rollout(groups={"web": GroupProgress(version="v")})
     users = [a_user("a", 2, rolling), a_user("b", 1, Rollout()), a_user("c", 2, Rollout())]
     status = TemplateController().decide(a_template(generation=2), users, Facts(now=0)).status

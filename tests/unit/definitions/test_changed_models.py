@@ -1,4 +1,4 @@
-"""Resources that were stored under other models than the definition has today."""
+"""Resources stored under an earlier version of a definition's spec or status model."""
 
 from __future__ import annotations
 
@@ -64,9 +64,9 @@ def lets_go(ctx: Any, resource: Any) -> Result:
 
 
 def changed(trial: Trial, **models: Any) -> None:
-    """The definition's file is written anew."""
-    wanted = {"spec": Before, "status": Told, **models}
-    trial._runners._definition = resource_manager("gadget", **wanted)(lets_go)
+    """Replace the definition, as if its file had been edited."""
+    merged = {"spec": Before, "status": Told, **models}
+    trial._runners._definition = resource_manager("gadget", **merged)(lets_go)
 
 
 @pytest.fixture
@@ -91,7 +91,7 @@ def trial() -> Any:
     ],
     ids=["less", "less inside", "more", "another type", "renamed", "initial", "not even initial"],
 )
-def test_what_was_stored_under_other_models_can_go(trial: Trial, models: dict[str, Any], status: str) -> None:
+def test_resource_stored_under_an_older_model_can_be_deleted(trial: Trial, models: dict[str, Any], status: str) -> None:
     changed(trial, **models)
     trial.delete("g")
     trial.run()
@@ -100,7 +100,7 @@ def test_what_was_stored_under_other_models_can_go(trial: Trial, models: dict[st
 
 
 @pytest.mark.req("T48")
-def test_a_field_that_the_model_has_no_more_is_passed_over(trial: Trial) -> None:
+def test_field_removed_from_the_model_is_ignored(trial: Trial) -> None:
     changed(trial, spec=NestedLess)
     trial.wake("g")
     trial.run()
@@ -108,7 +108,7 @@ def test_a_field_that_the_model_has_no_more_is_passed_over(trial: Trial) -> None
 
 
 @pytest.mark.req("T48")
-def test_a_field_that_does_not_fit_fails_the_pass_of_what_stays(trial: Trial) -> None:
+def test_field_with_an_incompatible_type_fails_the_reconcile(trial: Trial) -> None:
     changed(trial, spec=Other)
     trial.wake("g")
     trial.run()

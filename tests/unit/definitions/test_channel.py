@@ -1,4 +1,4 @@
-"""The line between a server and its processes: the other side may be gone, or there and deaf."""
+"""The channel between the server and its child processes, including a peer that stops reading."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import pytest
 from rmctl.controllers.definitions.ipc.channel import Channel, SendTimeout
 
 
-def test_who_takes_nothing_in_is_not_waited_for() -> None:
+def test_send_times_out_if_the_peer_does_not_read() -> None:
     mine, theirs = socket.socketpair()
     with mine, theirs, pytest.raises(SendTimeout):
         Channel(mine, patience=0.05).send({"text": "x" * 4_000_000})
 
 
-def test_what_is_taken_in_is_received_whole() -> None:
+def test_large_message_is_received_intact() -> None:
     mine, theirs = socket.socketpair()
     with mine, theirs:
         Channel(mine, patience=30).send({"text": "x" * 10_000})

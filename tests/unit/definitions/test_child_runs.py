@@ -1,4 +1,4 @@
-"""Child runs as a resource asks for them: one a key, found again, ended by who was asked, gone with the parent."""
+"""Child runs of a resource: one run per key, retries, completion, and deletion with the parent."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ Input = Callable[[Any], dict[str, Any]]
 
 
 def a_site(
-    *, key: str = "build", workflow: str = "build", given: Input = lambda one: {"branch": one.spec.branch}
+    *, key: str = "build", workflow: str = "build", given: Input = lambda resource: {"branch": resource.spec.branch}
 ) -> Trial:
-    """A resource that wants one thing built, and says how that goes."""
+    """A resource that requests one build, and reports the build's state in its Ready condition."""
 
     def reconcile(ctx: Any, resource: Any) -> Any:
         if resource.deleting:
@@ -54,7 +54,7 @@ def ready(trial: Trial) -> str:
 
 
 @pytest.mark.req("T41", "T42", "CW1")
-def test_ten_passes_find_the_one_run_that_was_recorded_before_anybody_ran_it() -> None:
+def test_repeated_reconciles_find_the_same_pending_run() -> None:
     with a_site() as trial:
         for _ in range(10):
             trial.wake("s")
@@ -71,7 +71,7 @@ def test_ten_passes_find_the_one_run_that_was_recorded_before_anybody_ran_it() -
 
 
 @pytest.mark.req("T41", "CW6")
-def test_another_input_under_the_same_key_is_an_error_that_names_both() -> None:
+def test_different_input_under_the_same_key_is_an_error() -> None:
     with a_site() as trial:
         trial.apply("s", {"branch": "other"})
         trial.run()
@@ -103,7 +103,7 @@ def test_a_definition_cancels_the_runs_that_it_no_longer_needs() -> None:
 
 
 @pytest.mark.req("T41")
-def test_an_async_reconcile_awaits_it() -> None:
+def test_async_reconcile_can_await_ensure() -> None:
     async def reconcile(ctx: Any, _resource: Any) -> Any:
         run = await ctx.workflows.ensure(key="k", workflow="build", input={})
         return ctx.settled({"got": run.state})
@@ -116,18 +116,18 @@ def test_an_async_reconcile_awaits_it() -> None:
         assert seen.status["got"] == "pending"
 
 
-def test_an_async_run_that_forgets_to_await_a_step_fails_and_says_so() -> None:
+def test_async_run_fails_if_a_step_is_not_awaited() -> None:
     async def build(ctx: Any, _given: Any) -> None:
         ctx.step("compile", lambda: "done")
 
-    asked: list[Any] = []
-    said = execute(workflow("build")(build), {"input": {}}, asked.append, Clock(), Cancellation())
+    requests: list[Any] = []
+    outcome = execute(workflow("build")(build), {"input": {}}, requests.append, Clock(), Cancellation())
     why = "NotAwaited: ctx.step of compile was not awaited: write await before it"
-    assert (said, asked) == ({"failed": why}, [])
+    assert (outcome, requests) == ({"failed": why}, [])
 
 
 @pytest.mark.req("T43", "T44")
-def test_an_end_wakes_the_parent_which_reads_the_result() -> None:
+def test_finished_run_enqueues_the_parent_which_reads_the_result() -> None:
     with a_site() as trial:
         assert trial.run() == 0
         trial.finish("s", "build", {"url": "x"})
@@ -138,18 +138,18 @@ def test_an_end_wakes_the_parent_which_reads_the_result() -> None:
 
 
 @pytest.mark.req("T43", "CW4")
-def test_a_failed_run_stays_failed_until_it_is_asked_for_under_another_key() -> None:
+def test_failed_run_is_not_retried_under_the_same_key() -> None:
     with a_site() as trial:
         trial.fail("s", "build", "tests are red")
         trial.run()
         trial.wake("s")
         trial.run()
         assert ready(trial) == "True/Failed"
-        assert [(one.attempt, one.state, one.error) for one in trial.runs("s")] == [(1, "failed", "tests are red")]
+        assert [(run.attempt, run.state, run.error) for run in trial.runs("s")] == [(1, "failed", "tests are red")]
 
 
 @pytest.mark.req("T43")
-def test_only_an_interrupted_run_gets_another_attempt_with_an_id_of_its_own() -> None:
+def test_interrupted_run_is_retried_with_a_new_id() -> None:
     with a_site() as trial:
         trial.interrupt("s", "build")
         trial.run()
@@ -159,8 +159,8 @@ def test_only_an_interrupted_run_gets_another_attempt_with_an_id_of_its_own() ->
 
 
 @pytest.mark.req("T43", "T45")
-def test_the_attempt_after_an_interrupted_one_has_all_that_it_had_come_to() -> None:
-    """What is done, what failed, and what only a person can judge."""
+def test_retry_of_an_interrupted_run_inherits_its_steps() -> None:
+    """This covers completed steps, failed steps, and manual steps with an unknown outcome."""
     with a_site() as trial:
         run = begun(trial)
         trial.interrupt("s", "build")
@@ -173,7 +173,7 @@ def test_the_attempt_after_an_interrupted_one_has_all_that_it_had_come_to() -> N
 
 
 @pytest.mark.req("T45")
-def test_the_fork_of_a_cancelled_run_repeats_no_manual_step_on_a_guess() -> None:
+def test_fork_of_a_cancelled_run_does_not_repeat_an_unresolved_manual_step() -> None:
     with a_site() as trial:
         run = begun(trial)
         trial._store.write(lambda tx: workflow_runs.cancel(tx, run, "enough"))
@@ -184,12 +184,12 @@ def test_the_fork_of_a_cancelled_run_repeats_no_manual_step_on_a_guess() -> None
 
 
 @pytest.mark.req("T45")
-def test_of_a_manual_step_that_may_have_happened_a_person_must_say_whether_it_did() -> None:
+def test_resuming_requires_the_outcome_of_an_unresolved_manual_step() -> None:
     with a_site() as trial:
         run = begun(trial)
 
-        def resume(**said: Any) -> str:
-            body = {"run": run.run_id, "do": "resume", **said}
+        def resume(**fields: Any) -> str:
+            body = {"run": run.run_id, "do": "resume", **fields}
             return str(trial._store.write(lambda tx: control_run(tx, body, "looked", "me"))["state"])
 
         trial._store.write(lambda tx: workflow_steps.wait(tx, run, "push"))
@@ -202,15 +202,15 @@ def test_of_a_manual_step_that_may_have_happened_a_person_must_say_whether_it_di
         assert resume() == "pending"
 
 
-def test_a_run_that_is_not_over_is_listed_before_newer_ones_that_are_and_found_by_the_start_of_its_id() -> None:
+def test_list_keeps_unfinished_runs_within_its_limit_and_filters_by_id_prefix() -> None:
     with a_site() as trial:
         (waits,) = trial.runs("s")
         for number in range(3):
             trial.clock.advance(1)
             trial._store.write(lambda tx, n=number: workflow_runs.put(tx, over(waits, n)))
         with trial._store.read() as tx:
-            found, beyond = workflow_runs.list_all(tx, limit=2)
-            assert ([one.run_id for one in found], beyond) == (["over-2", waits.run_id], 2)
+            runs, omitted = workflow_runs.list_all(tx, limit=2)
+            assert ([run.run_id for run in runs], omitted) == (["over-2", waits.run_id], 2)
             assert workflow_runs.list_all(tx, begins=waits.run_id[:8]) == ((waits,), 0)
             assert workflow_runs.list_all(tx, begins="_") == ((), 0)
             assert workflow_runs.list_all(tx, project="other") == ((), 0)
@@ -222,7 +222,7 @@ def over(run: RunRecord, number: int) -> RunRecord:
 
 
 @pytest.mark.req("T46")
-def test_no_run_is_forked_for_a_resource_that_goes() -> None:
+def test_run_of_a_deleted_resource_cannot_be_forked() -> None:
     with a_site() as trial:
         run = begun(trial)
         trial.delete("s")
@@ -233,14 +233,14 @@ def test_no_run_is_forked_for_a_resource_that_goes() -> None:
         assert trial.get("s") is None
 
 
-def test_the_doctor_names_why_runs_have_no_worker() -> None:
+def test_doctor_reports_why_runs_have_no_worker() -> None:
     with a_site() as trial:
         (run,) = trial.runs("s")
         for _ in range(2):
             trial._store.write(lambda tx: workflow_runs.record_obstacle(tx, run.run_id, "file is not a database"))
         with trial._store.read() as tx:
-            found = [one for one in database(diagnosis.content(tx)) if one.what == "child runs"]
-        assert found == [Finding("FAIL", "child runs", "1 in progress without a worker: file is not a database")]
+            findings = [finding for finding in database(diagnosis.content(tx)) if finding.what == "child runs"]
+        assert findings == [Finding("FAIL", "child runs", "1 in progress without a worker: file is not a database")]
         assert trial.run() == 1
         trial._store.write(lambda tx: workflow_runs.begin(tx, run.run_id, "store"))
         with trial._store.read() as tx:
@@ -250,42 +250,42 @@ def test_the_doctor_names_why_runs_have_no_worker() -> None:
 def test_why_names_the_child_run_and_what_it_waits_for() -> None:
     with a_site() as trial:
 
-        def told() -> tuple[str, str]:
+        def explanation() -> tuple[str, str]:
             with trial._store.read() as tx:
                 reasons = build_report(tx, resources.get(tx, Ref("site", "s", "default")))
-            (section,) = (one for one in reasons.sections if one.title == "Child runs")
+            (section,) = (candidate for candidate in reasons.sections if candidate.title == "Child runs")
             return section.rows[0][-1], reasons.steps[0]
 
-        assert told()[0] == "starts next"
+        assert explanation()[0] == "starts next"
         trial._store.write(lambda tx: pauses.hold_effects(tx, "restored", "me"))
-        assert told()[0] == "the server is paused: restored"
+        assert explanation()[0] == "the server is paused: restored"
         trial._store.write(pauses.resume_effects)
         run = begun(trial)
-        assert told()[0] == "runs in process 1"
+        assert explanation()[0] == "runs in process 1"
         trial._store.write(lambda tx: workflow_steps.wait(tx, run, "push"))
-        assert told() == (
+        assert explanation() == (
             "waits for a person to record the outcome of a step: push",
             f"rmctl runs resume {run.run_id[:8]} --value JSON --reason WHY",
         )
 
 
-def test_why_tells_a_checkpoint_from_a_step_of_unknown_outcome() -> None:
+def test_why_distinguishes_a_checkpoint_from_a_step_of_unknown_outcome() -> None:
     with a_site() as trial:
         run = begun(trial)
         trial._store.write(lambda tx: workflow_steps.checkpoint(tx, run, "approval"))
         with trial._store.read() as tx:
             reasons = build_report(tx, resources.get(tx, Ref("site", "s", "default")))
-        (section,) = (one for one in reasons.sections if one.title == "Child runs")
+        (section,) = (candidate for candidate in reasons.sections if candidate.title == "Child runs")
         assert section.rows[0][-1] == "waits for a person to resume it from the checkpoint: approval"
         assert reasons.steps[0] == f"rmctl runs resume {run.run_id[:8]} --reason WHY"
 
 
 def begun(trial: Trial) -> RunRecord:
     """A run in the middle of a manual step, with one step done and one failed before it."""
-    (asked,) = trial.runs("s")
+    (pending,) = trial.runs("s")
 
     def write(tx: Tx) -> RunRecord:
-        run = workflow_runs.begin(tx, asked.run_id, "store")
+        run = workflow_runs.begin(tx, pending.run_id, "store")
         assert run is not None
         for name in ("a", "b", "push"):
             workflow_steps.begin(tx, run, name, manual=name == "push")
@@ -298,30 +298,30 @@ def begun(trial: Trial) -> RunRecord:
 
 def steps(trial: Trial, run: RunRecord) -> list[tuple[str, str, Any]]:
     with trial._store.read() as tx:
-        return [(one.name, one.state, one.result) for one in workflow_steps.list_of(tx, run.run_id)]
+        return [(step.name, step.state, step.result) for step in workflow_steps.list_of(tx, run.run_id)]
 
 
 @pytest.mark.req("T44")
-def test_a_completion_that_names_the_wrong_thing_is_ignored_and_told() -> None:
+def test_mismatched_completion_is_ignored_and_emits_an_event() -> None:
     with a_site() as trial:
         trial.interrupt("s", "build")
         trial.run()
         old, new = trial.runs("s")
 
-        def say(**said: Any) -> str | None:
+        def complete(**overrides: Any) -> str | None:
             known = {"uid": new.uid, "key": new.key, "run_id": new.run_id, "attempt": 2, "state": "succeeded"}
-            return trial._store.write(lambda tx: workflow_runs.complete(tx, Completion(**{**known, **said})))
+            return trial._store.write(lambda tx: workflow_runs.complete(tx, Completion(**{**known, **overrides})))
 
-        assert say(run_id="nobody") == "no such run"
-        assert say(attempt=1) == "it is for another request or attempt"
-        assert say(key="other") == "it is for another request or attempt"
-        assert say(run_id=old.run_id, attempt=1) == "attempt 2 has replaced it"
-        assert say(result=1) is None
-        assert say(result=1) == "it has been reported already"
-        assert say(state="failed") == "the run is already succeeded"
-        told = [one for one in trial.events("s") if one.startswith("WorkflowCompletionIgnored")]
-        assert len(told) == 5
-        assert [one.state for one in trial.runs("s")] == ["interrupted", "succeeded"]
+        assert complete(run_id="nobody") == "no such run"
+        assert complete(attempt=1) == "it is for another request or attempt"
+        assert complete(key="other") == "it is for another request or attempt"
+        assert complete(run_id=old.run_id, attempt=1) == "attempt 2 has replaced it"
+        assert complete(result=1) is None
+        assert complete(result=1) == "it has been reported already"
+        assert complete(state="failed") == "the run is already succeeded"
+        ignored = [event for event in trial.events("s") if event.startswith("WorkflowCompletionIgnored")]
+        assert len(ignored) == 5
+        assert [run.state for run in trial.runs("s")] == ["interrupted", "succeeded"]
         trial.run()
         assert trial.events("s")[0].startswith("WorkflowCompletionIgnored")
 
@@ -336,7 +336,7 @@ def test_a_key_has_1_to_512_characters_without_control_characters(key: str, take
         assert any("key: expected 1 to 512 characters" in event for event in trial.events("s")) is not taken
 
 
-def test_an_input_that_is_nested_too_deep_is_refused() -> None:
+def test_deeply_nested_input_is_rejected() -> None:
     def given(_one: Any) -> dict[str, Any]:
         value: dict[str, Any] = {}
         for _ in range(64):
@@ -349,7 +349,7 @@ def test_an_input_that_is_nested_too_deep_is_refused() -> None:
 
 
 @pytest.mark.req("CW5")
-def test_a_workflow_that_nobody_could_run_fails_the_pass_and_records_nothing() -> None:
+def test_unknown_workflow_fails_the_reconcile_and_records_no_run() -> None:
     with a_site() as trial:
         trial._passes._has_workflow = lambda _name, _project: False
         trial.apply("s", {"branch": "x"})
@@ -359,7 +359,7 @@ def test_a_workflow_that_nobody_could_run_fails_the_pass_and_records_nothing() -
 
 
 @pytest.mark.req("T46")
-def test_deleting_the_parent_cancels_what_is_under_way_and_then_lets_it_go() -> None:
+def test_deleting_the_parent_cancels_its_runs_first() -> None:
     with a_site() as trial:
         run = trial.runs("s")[0]
         trial.delete("s")
@@ -367,24 +367,24 @@ def test_deleting_the_parent_cancels_what_is_under_way_and_then_lets_it_go() -> 
         trial.run()
         assert trial.get("s") is None
         with trial._store.read() as tx:
-            found = workflow_runs.by_id(tx, run.run_id)
-        assert found is not None
-        assert (found.state, found.error) == ("failed", "cancelled: site/s is being deleted")
+            cancelled = workflow_runs.by_id(tx, run.run_id)
+        assert cancelled is not None
+        assert (cancelled.state, cancelled.error) == ("failed", "cancelled: site/s is being deleted")
 
 
 @pytest.mark.req("T46", "T2")
-def test_a_resource_of_the_same_name_inherits_no_run() -> None:
+def test_recreated_resource_inherits_no_runs() -> None:
     with a_site() as trial:
         trial.delete("s")
         trial.run()
         trial.apply("s", {"branch": "other"})
         trial.run()
-        assert [one.input for one in trial.runs("s")] == [{"branch": "other"}]
+        assert [run.input for run in trial.runs("s")] == [{"branch": "other"}]
 
 
 @pytest.mark.req("T43")
-def test_attempts_that_keep_being_interrupted_wait_longer_and_longer() -> None:
-    """A workflow whose file is broken is no storm of attempts, and is tried again for as long as it takes."""
+def test_repeatedly_interrupted_attempts_back_off() -> None:
+    """A broken workflow file must not cause a retry storm, but is retried indefinitely."""
     with a_site() as trial:
 
         def interrupted(seconds: int) -> int:

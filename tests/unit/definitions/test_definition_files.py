@@ -1,4 +1,4 @@
-"""Definition files: what is found where, and which are refused with the reason."""
+"""Discovering, loading and validating definition files."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def put(folder: Path, name: str, text: str | None = None) -> Path:
 
 
 @pytest.mark.req("T47", "CC6")
-def test_a_project_sees_its_own_files_before_those_of_the_user(tmp_path: Path) -> None:
+def test_project_files_take_precedence_over_user_files(tmp_path: Path) -> None:
     user, project = tmp_path / "user", tmp_path / "acme"
     mine = put(user / "resource-managers", "gadget")
     shared = put(user / "resource-managers", "lamp")
@@ -52,33 +52,33 @@ def test_a_project_sees_its_own_files_before_those_of_the_user(tmp_path: Path) -
 
 @pytest.mark.req("T47", "CC6")
 @pytest.mark.parametrize("name", ["Gadget", "9lives", "a_b", "bundle", "pools", "queue", "x" * 64])
-def test_a_file_named_for_no_kind_or_for_one_of_rmctl_itself_is_refused(tmp_path: Path, name: str) -> None:
+def test_file_with_an_invalid_or_reserved_kind_name_is_rejected(tmp_path: Path, name: str) -> None:
     path = put(tmp_path / "resource-managers", name, "")
-    found = Folders(tmp_path).find_files("default")
-    assert (dict(found.files), list(found.refused)) == ({}, [path])
+    listing = Folders(tmp_path).find_files("default")
+    assert (dict(listing.files), list(listing.refused)) == ({}, [path])
 
 
 @pytest.fixture
 def folders(tmp_path: Path) -> Iterator[Folders]:
-    """Looked through for every word that nobody knows, as in a server that runs."""
-    found = Folders(tmp_path)
-    seeker = Definitions(found, RunnerPool(Limits(), None, lambda: 0.0)).refresh
+    """Directories that are rescanned whenever an unknown kind is looked up, as in a running server."""
+    search_path = Folders(tmp_path)
+    seeker = Definitions(search_path, RunnerPool(Limits(), None, lambda: 0.0)).refresh
     registry.SEEKERS.append(seeker)
-    yield found
+    yield search_path
     registry.SEEKERS.remove(seeker)
 
 
 @pytest.mark.req("T47", "CC6")
-def test_a_file_that_comes_later_is_found_by_whoever_asks_for_its_kind(folders: Folders, tmp_path: Path) -> None:
+def test_file_added_later_is_found_when_its_kind_is_looked_up(folders: Folders, tmp_path: Path) -> None:
     assert registry.kind_named("latecomer") is None
     put(tmp_path / "resource-managers", "latecomer")
-    found = registry.kind_named("latecomers")
-    assert found is not None
-    assert (found.name, folders.kinds()) == ("latecomer", {"latecomer"})
+    kind = registry.kind_named("latecomers")
+    assert kind is not None
+    assert (kind.name, folders.kinds()) == ("latecomer", {"latecomer"})
 
 
 @pytest.mark.req("T47", "CC6")
-def test_a_file_with_a_name_that_is_taken_harms_nobody(folders: Folders, tmp_path: Path) -> None:
+def test_file_with_a_reserved_name_is_not_registered(folders: Folders, tmp_path: Path) -> None:
     path = put(tmp_path / "resource-managers", "metrics")
     assert (registry.kind_named("metrics"), folders.paths()) == (None, frozenset())
     assert folders.find_files("default").refused == {
@@ -87,17 +87,17 @@ def test_a_file_with_a_name_that_is_taken_harms_nobody(folders: Folders, tmp_pat
 
 
 @pytest.mark.req("T47", "CC6")
-def test_files_without_the_suffix_are_nobodys_business(tmp_path: Path) -> None:
+def test_files_without_the_suffix_are_ignored(tmp_path: Path) -> None:
     folder = tmp_path / "resource-managers"
     folder.mkdir()
     (folder / "notes.py").write_text("")
     (folder / "gadget.resource_manager.py.bak").write_text("")
-    found = Folders(tmp_path).find_files("default")
-    assert (dict(found.files), dict(found.refused)) == ({}, {})
+    listing = Folders(tmp_path).find_files("default")
+    assert (dict(listing.files), dict(listing.refused)) == ({}, {})
 
 
 @pytest.mark.req("T47", "CC3")
-def test_a_file_exports_one_definition_of_its_own_name(tmp_path: Path) -> None:
+def test_file_exports_one_definition_matching_its_name(tmp_path: Path) -> None:
     definition = load(put(tmp_path, "gadget"))
     assert (definition.name, definition.deadline, definition.is_async) == ("gadget", 60.0, False)
 
@@ -116,7 +116,7 @@ def test_a_file_exports_one_definition_of_its_own_name(tmp_path: Path) -> None:
     ],
     ids=["none", "two", "another's name", "syntax", "raises", "exits", "long"],
 )
-def test_any_other_file_is_refused_with_the_reason(tmp_path: Path, text: str, why: str) -> None:
+def test_invalid_file_is_rejected_with_the_reason(tmp_path: Path, text: str, why: str) -> None:
     path = put(tmp_path, "gadget", text)
     with pytest.raises(Unusable) as refused:
         load(path)
@@ -125,7 +125,7 @@ def test_any_other_file_is_refused_with_the_reason(tmp_path: Path, text: str, wh
 
 
 @pytest.mark.req("T47")
-def test_what_is_no_plain_file_is_refused_and_waited_for_by_nobody(tmp_path: Path) -> None:
+def test_non_regular_file_is_rejected_without_blocking(tmp_path: Path) -> None:
     pipe, folder = (tmp_path / f"{name}.resource_manager.py" for name in ("pipe", "folder"))
     os.mkfifo(pipe)
     folder.mkdir()
@@ -137,7 +137,7 @@ def test_what_is_no_plain_file_is_refused_and_waited_for_by_nobody(tmp_path: Pat
 
 
 @pytest.mark.req("T48")
-def test_what_was_hashed_is_what_runs(tmp_path: Path) -> None:
+def test_load_fails_if_the_file_changed_since_it_was_hashed(tmp_path: Path) -> None:
     path = put(tmp_path, "gadget")
     digest = source(path).digest
     assert load(path, digest).name == "gadget"
@@ -146,7 +146,7 @@ def test_what_was_hashed_is_what_runs(tmp_path: Path) -> None:
         load(path, digest)
 
 
-def test_definitions_share_the_modules_beside_them(tmp_path: Path) -> None:
+def test_definitions_can_import_sibling_modules(tmp_path: Path) -> None:
     shared = tmp_path / "shared_bits.py"
     paths = [put(tmp_path, name, "from shared_bits import SECONDS\n" + MINIMAL.format(name=name)) for name in "ab"]
     digests = []
@@ -161,14 +161,14 @@ def test_definitions_share_the_modules_beside_them(tmp_path: Path) -> None:
 
 
 class SavingPool(RunnerPool):
-    """The file is saved whenever a runner is about to load it."""
+    """Modifies the file whenever a runner is about to load it."""
 
     def take(self, path: Path, _digest: str, _project: str = "") -> Any:
         path.write_text(path.read_text() + "#")
         raise Unusable("changed since it was hashed")
 
 
-def test_a_spec_is_checked_again_if_the_file_is_saved_meanwhile(tmp_path: Path) -> None:
+def test_spec_is_validated_again_if_the_file_changes_concurrently(tmp_path: Path) -> None:
     put(tmp_path / "resource-managers", "gadget")
     definitions = Definitions(Folders(tmp_path), SavingPool(Limits(), None, lambda: 0.0))
     for _ in range(2):
@@ -206,7 +206,7 @@ def test_a_spec_is_checked_again_if_the_file_is_saved_meanwhile(tmp_path: Path) 
         ),
     ],
 )
-def test_a_definition_that_cannot_be_says_so_when_it_is_made(tmp_path: Path, asked: str, why: str) -> None:
+def test_invalid_definition_arguments_are_rejected_at_load_time(tmp_path: Path, asked: str, why: str) -> None:
     path = put(tmp_path, "gadget", MINIMAL.format(name="gadget").replace('"gadget", spec=S', asked))
     with pytest.raises(Unusable, match=why):
         load(path)
@@ -228,7 +228,7 @@ def test_a_definition_that_cannot_be_says_so_when_it_is_made(tmp_path: Path, ask
     ],
     ids=["no arguments", "three", "yields", "yields async", "class"],
 )
-def test_a_reconcile_that_cannot_be_called_says_so_before_any_pass(
+def test_reconcile_with_a_wrong_signature_is_rejected_at_load_time(
     tmp_path: Path, head: str, body: str, why: str
 ) -> None:
     text = MINIMAL.format(name="gadget").replace("def reconcile(ctx, resource):", head)
@@ -238,10 +238,10 @@ def test_a_reconcile_that_cannot_be_called_says_so_before_any_pass(
     assert "line 7: ValueError: reconcile: " in str(refused.value)
 
 
-def test_the_kind_that_comes_with_rmctl_has_a_short_name() -> None:
-    made = registry.define("pull-request")
-    assert registry.kind_named("pr") is made
-    assert made.short == ("pr",)
+def test_bundled_kind_has_a_short_name() -> None:
+    kind = registry.define("pull-request")
+    assert registry.kind_named("pr") is kind
+    assert kind.short == ("pr",)
 
 
 def test_a_missing_extra_is_named_with_the_command_that_installs_it(tmp_path: Path) -> None:
@@ -251,12 +251,12 @@ def test_a_missing_extra_is_named_with_the_command_that_installs_it(tmp_path: Pa
         load(path)
 
 
-def test_only_the_names_of_the_first_kinds_are_reserved(tmp_path: Path) -> None:
+def test_only_the_original_built_in_kind_names_are_reserved(tmp_path: Path) -> None:
     for name in ("pool", "jobs", "bd", "alert", "drain", "custom-drain"):
         put(tmp_path / "resource-managers", name)
-    found = Folders(tmp_path).find_files("default")
-    assert {kind: path.name.partition(".")[0] for kind, path in found.files.items()} == {
+    listing = Folders(tmp_path).find_files("default")
+    assert {kind: path.name.partition(".")[0] for kind, path in listing.files.items()} == {
         "custom-alert": "alert",
         "custom-drain": "custom-drain",
     }
-    assert sorted(path.name.partition(".")[0] for path in found.refused) == ["bd", "drain", "jobs", "pool"]
+    assert sorted(path.name.partition(".")[0] for path in listing.refused) == ["bd", "drain", "jobs", "pool"]

@@ -1,4 +1,4 @@
-"""Passes of definitions on the real queue and store, with a clock that stands still."""
+"""Reconciling custom definitions against the real queue and store, with a manual clock."""
 
 from __future__ import annotations
 
@@ -50,22 +50,22 @@ def gadget(reconcile: Callable[..., Any], **more: Any) -> Trial:
 
 
 def returning(*results: Any) -> Callable[..., Any]:
-    """The results of one pass after the other; the last one for ever."""
+    """A reconcile function that returns each result in turn, and then repeats the last."""
     left = list(results)
 
     def reconcile(ctx: Any, resource: Any) -> Any:
-        given = left.pop(0) if len(left) > 1 else left[0]
-        return given(ctx, resource) if callable(given) else given
+        result = left.pop(0) if len(left) > 1 else left[0]
+        return result(ctx, resource) if callable(result) else result
 
     return reconcile
 
 
 @pytest.mark.req("T54", "CC5")
-def test_a_plain_reconcile_and_an_async_one_do_the_same() -> None:
+def test_sync_and_async_reconciles_behave_the_same() -> None:
     def plain(ctx: Any, resource: Any) -> Result:
         ctx.event("Looked", f"size {resource.spec.size}")
-        made = ctx.effects.ensure(key="k", kind="make", request={}, observe=lambda: None, apply=lambda: "ref-1")
-        return ctx.settled(GadgetStatus(seen=resource.spec.size), conditions=[ctx.condition_true("Ready", made.ref)])
+        effect = ctx.effects.ensure(key="k", kind="make", request={}, observe=lambda: None, apply=lambda: "ref-1")
+        return ctx.settled(GadgetStatus(seen=resource.spec.size), conditions=[ctx.condition_true("Ready", effect.ref)])
 
     async def asynchronous(ctx: Any, resource: Any) -> Result:
         async def apply() -> str:
@@ -73,8 +73,8 @@ def test_a_plain_reconcile_and_an_async_one_do_the_same() -> None:
             return "ref-1"
 
         ctx.event("Looked", f"size {resource.spec.size}")
-        made = await ctx.effects.ensure(key="k", kind="make", request={}, observe=lambda: None, apply=apply)
-        return ctx.settled(GadgetStatus(seen=resource.spec.size), conditions=[ctx.condition_true("Ready", made.ref)])
+        effect = await ctx.effects.ensure(key="k", kind="make", request={}, observe=lambda: None, apply=apply)
+        return ctx.settled(GadgetStatus(seen=resource.spec.size), conditions=[ctx.condition_true("Ready", effect.ref)])
 
     for reconcile in (plain, asynchronous):
         with gadget(reconcile) as trial:
@@ -82,8 +82,8 @@ def test_a_plain_reconcile_and_an_async_one_do_the_same() -> None:
             seen = trial.get("g")
             assert seen is not None
             assert (seen.ready, seen.status["seen"], seen.condition("Ready")) == (True, 1, "True/ref-1")
-            told = [event.partition(":")[0] for event in trial.events("g")]
-            assert told == ["Looked", "EffectApplied", "EffectPending", "ResourceCreated"]
+            event_types = [event.partition(":")[0] for event in trial.events("g")]
+            assert event_types == ["Looked", "EffectApplied", "EffectPending", "ResourceCreated"]
 
 
 FORGETFUL = """
@@ -113,7 +113,7 @@ EFFECT = "ctx.effects.ensure of k was not awaited (gadget.resource_manager.py:10
     ],
     ids=["forgotten", "used", "the second one", "a task nobody awaits", "a workflow"],
 )
-def test_a_pass_that_forgets_to_await_fails_and_says_where(tmp_path: Path, body: str, why: str) -> None:
+def test_missing_await_fails_the_reconcile_and_reports_the_line(tmp_path: Path, body: str, why: str) -> None:
     path = tmp_path / "gadget.resource_manager.py"
     path.write_text(FORGETFUL.replace("BODY", body))
     with Trial(path) as trial:
@@ -121,18 +121,18 @@ def test_a_pass_that_forgets_to_await_fails_and_says_where(tmp_path: Path, body:
         assert f"ReconcileFailed: NotAwaited: {why}" in tells(trial)
 
 
-def test_what_outlives_a_pass_does_nothing_in_its_name_nor_in_that_of_another() -> None:
-    """It asks again when the next pass is under way."""
-    kept: list[Any] = []
+def test_context_cannot_be_used_after_its_reconcile_ends() -> None:
+    """The stale context is used while the next reconcile is running."""
+    contexts: list[Any] = []
 
     def reconcile(ctx: Any, _resource: Any) -> Result:
-        kept.append(ctx)
-        if len(kept) > 1:
+        contexts.append(ctx)
+        if len(contexts) > 1:
             with pytest.raises(EndPass):
-                ensured(kept[0])
+                ensured(contexts[0])
             with pytest.raises(EndPass):
-                kept[0].workflows.ensure(key="w", workflow="build", input={})
-        return ctx.settled({"seen": len(kept)})
+                contexts[0].workflows.ensure(key="w", workflow="build", input={})
+        return ctx.settled({"seen": len(contexts)})
 
     with gadget(reconcile) as trial:
         trial.run()
@@ -143,19 +143,19 @@ def test_what_outlives_a_pass_does_nothing_in_its_name_nor_in_that_of_another() 
         assert (seen.status["seen"], trial.effects("other"), trial.runs("other")) == (2, (), ())
 
 
-def test_what_is_awaited_together_is_awaited() -> None:
+def test_effects_can_be_awaited_with_gather() -> None:
     async def reconcile(ctx: Any, _resource: Any) -> Result:
         await asyncio.gather(*(ensured(ctx, key=key) for key in "abc"))
         return ctx.settled({"seen": 3})
 
     with gadget(reconcile) as trial:
         trial.run()
-        assert [one.state for one in trial.effects("g")] == ["applied"] * 3
+        assert [effect.state for effect in trial.effects("g")] == ["applied"] * 3
         assert trial.get("g").status["seen"] == 3
 
 
 @pytest.mark.req("T54", "CC5")
-def test_the_three_results() -> None:
+def test_requeue_requeue_after_and_settled() -> None:
     times: list[float] = []
 
     def reconcile(ctx: Any, _resource: Any) -> Result:
@@ -170,13 +170,13 @@ def test_the_three_results() -> None:
 
 
 @pytest.mark.req("CC5")
-def test_helpers_make_conditions_and_refuse_a_delay_that_is_none() -> None:
-    made = [
+def test_helpers_build_conditions_and_reject_a_negative_delay() -> None:
+    conditions = [
         condition_true("A", "Yes", "m"),
         condition_false("A", "No"),
         condition_unknown("A", "Maybe"),
     ]
-    assert [(one.status, one.reason, one.message) for one in made] == [
+    assert [(condition.status, condition.reason, condition.message) for condition in conditions] == [
         ("True", "Yes", "m"), ("False", "No", ""), ("Unknown", "Maybe", ""),
     ]  # fmt: skip
     with gadget(lambda ctx, _: ctx.requeue_after(-1)) as trial:
@@ -185,7 +185,7 @@ def test_helpers_make_conditions_and_refuse_a_delay_that_is_none() -> None:
 
 
 @pytest.mark.req("T9", "CC2")
-def test_an_omitted_status_stays_and_a_null_one_empties_it() -> None:
+def test_omitted_status_is_kept_and_none_clears_it() -> None:
     kept = [lambda ctx, _: ctx.requeue({"seen": 3, "colour": "red"}), lambda ctx, _: ctx.settled(KEEP)]
     with gadget(returning(*kept)) as trial:
         trial.run()
@@ -201,13 +201,13 @@ def test_an_omitted_status_stays_and_a_null_one_empties_it() -> None:
 
 
 @pytest.mark.req("CC1", "T8")
-def test_conditions_merge_by_type_and_an_older_generation_is_not_believed() -> None:
-    passes = [
+def test_conditions_merge_by_type_and_go_stale_with_a_new_generation() -> None:
+    results = [
         lambda ctx, _: ctx.settled(conditions=[condition_true("Ready", "Fine"), condition_true("Warm", "Yes")]),
         lambda ctx, _: ctx.settled(conditions=[condition_false("Ready", "Cold")]),
         lambda ctx, _: ctx.settled(),
     ]
-    with gadget(returning(*passes)) as trial:
+    with gadget(returning(*results)) as trial:
         trial.run()
         trial.wake("g")
         trial.run()
@@ -258,7 +258,7 @@ def test_conditions_merge_by_type_and_an_older_generation_is_not_believed() -> N
         "raises",
     ],
 )
-def test_what_is_no_result_costs_its_key_a_backoff_and_writes_nothing(given: Any, why: str) -> None:
+def test_invalid_result_backs_off_and_writes_nothing(given: Any, why: str) -> None:
     with gadget(returning(given)) as trial:
         assert trial.run() == 1
         seen = trial.get("g")
@@ -270,7 +270,7 @@ def test_what_is_no_result_costs_its_key_a_backoff_and_writes_nothing(given: Any
         assert trial.run_for(1.2) == 1
 
 
-def test_a_definition_that_runs_and_fails_is_not_called_unusable_any_more() -> None:
+def test_failing_reconcile_clears_the_unusable_condition() -> None:
     unusable = Result(conditions=(condition_true("Stalled", "DefinitionUnusable", "line 3: no"),))
     with gadget(returning(unusable, lambda *_: 1 / 0)) as trial:
         trial.run()
@@ -278,11 +278,11 @@ def test_a_definition_that_runs_and_fails_is_not_called_unusable_any_more() -> N
         trial.run_for(10)
         seen = trial.get("g")
         assert seen is not None
-        assert [seen.condition(one) for one in ("Ready", "Stalled")] == ["False/ReconcileFailed", ""]
+        assert [seen.condition(type_) for type_ in ("Ready", "Stalled")] == ["False/ReconcileFailed", ""]
 
 
 def tells(trial: Trial) -> str:
-    """The newest event, after one pass that failed."""
+    """Run one reconcile that must fail, and return the newest event."""
     trial.run()
     seen = trial.get("g")
     assert seen is not None
@@ -314,15 +314,17 @@ def tells(trial: Trial) -> str:
         ),
     ],
 )
-def test_a_wrong_call_fails_the_pass_and_says_what_was_expected(wrong: Callable[[Any], Any], why: str) -> None:
+def test_invalid_context_call_fails_the_reconcile_and_reports_what_was_expected(
+    wrong: Callable[[Any], Any], why: str
+) -> None:
     with gadget(lambda ctx, _: wrong(ctx)) as trial:
         assert why in tells(trial)
         assert trial.effects("g") == ()
 
 
-def ensured(ctx: Any, **given: Any) -> Any:
-    wanted = {"key": "k", "kind": "make", "request": {}, **given}
-    return ctx.effects.ensure(**wanted, observe=lambda: None, apply=lambda: "x")
+def ensured(ctx: Any, **overrides: Any) -> Any:
+    arguments = {"key": "k", "kind": "make", "request": {}, **overrides}
+    return ctx.effects.ensure(**arguments, observe=lambda: None, apply=lambda: "x")
 
 
 @pytest.mark.req("T53")
@@ -335,57 +337,57 @@ def ensured(ctx: Any, **given: Any) -> Any:
     ],
     ids=["text", "many", "raises"],
 )
-def test_a_watch_that_names_no_files_fails_the_pass(watch: Any, why: str) -> None:
+def test_invalid_watch_fails_the_reconcile(watch: Any, why: str) -> None:
     with gadget(lambda ctx, _: ctx.settled(), watch=watch) as trial:
         assert why in tells(trial)
 
 
-def test_what_a_model_refuses_is_one_line() -> None:
+def test_validation_error_is_reported_on_one_line() -> None:
     with gadget(lambda ctx, _: ctx.settled({"seen": "no", "shade": 1})) as trial:
-        told = tells(trial)
-        assert told.startswith("ReconcileFailed: GadgetStatus: seen: Input should be a valid integer")
-        assert told.endswith("(and 1 more)")
-        assert "\n" not in told
+        event = tells(trial)
+        assert event.startswith("ReconcileFailed: GadgetStatus: seen: Input should be a valid integer")
+        assert event.endswith("(and 1 more)")
+        assert "\n" not in event
 
 
 @pytest.mark.req("T57")
-def test_a_message_without_end_is_cut_before_every_list_shows_it() -> None:
+def test_long_condition_message_is_truncated() -> None:
     with gadget(lambda ctx, _: ctx.settled(conditions=[condition_true("Ready", "Fine", "m" * 100_000)])) as trial:
         trial.run()
         seen = trial.get("g")
         assert seen is not None
-        assert [len(one.message) for one in seen.conditions] == [8193]
+        assert [len(condition.message) for condition in seen.conditions] == [8193]
 
 
 @pytest.mark.req("T23")
-def test_a_status_of_more_than_a_mebibyte_fails_the_pass() -> None:
+def test_status_larger_than_a_mebibyte_fails_the_reconcile() -> None:
     with gadget(lambda ctx, _: ctx.settled({"colour": "x" * 1_048_576})) as trial:
         trial.run()
         assert "status is over its limit of 1048576 bytes" in trial.events("g")[0]
 
 
 @pytest.mark.req("CF6", "T39")
-def test_a_pass_makes_one_effect_and_the_next_pass_goes_on() -> None:
-    made: list[str] = []
-    passes: list[int] = []
+def test_each_reconcile_applies_one_effect() -> None:
+    applied: list[str] = []
+    reconciles: list[int] = []
 
     def reconcile(ctx: Any, _resource: Any) -> Result:
-        passes.append(len(made))
+        reconciles.append(len(applied))
         for key in ("a", "b", "c"):
             ctx.effects.ensure(
-                key=key, kind="make", request={}, observe=lambda: None, apply=lambda key=key: made.append(key)
+                key=key, kind="make", request={}, observe=lambda: None, apply=lambda key=key: applied.append(key)
             )
         return ctx.settled(conditions=[condition_true("Ready", "Made")])
 
     with gadget(reconcile) as trial:
         trial.run()
-        assert made == ["a", "b", "c"]
-        assert passes == [0, 1, 2, 3]
-        assert [one.state for one in trial.effects("g")] == ["applied"] * 3
+        assert applied == ["a", "b", "c"]
+        assert reconciles == [0, 1, 2, 3]
+        assert [effect.state for effect in trial.effects("g")] == ["applied"] * 3
 
 
 @pytest.mark.req("CF1", "CF3", "T33")
-def test_a_process_that_dies_after_the_deed_finds_it_and_does_not_repeat_it() -> None:
+def test_effect_is_recovered_not_repeated_after_a_crash() -> None:
     world: list[str] = []
 
     def reconcile(ctx: Any, resource: Any) -> Result:
@@ -402,14 +404,14 @@ def test_a_process_that_dies_after_the_deed_finds_it_and_does_not_repeat_it() ->
     with gadget(reconcile) as trial:
         with trial.crash_after("make:1"):
             trial.run()
-        assert [(one.state, one.attempts) for one in trial.effects("g")] == [("pending", 1)]
+        assert [(effect.state, effect.attempts) for effect in trial.effects("g")] == [("pending", 1)]
         trial.run_for(5)
         assert world == ["thing"]
-        assert [(one.state, one.external_ref) for one in trial.effects("g")] == [("applied", "thing")]
+        assert [(effect.state, effect.external_ref) for effect in trial.effects("g")] == [("applied", "thing")]
         assert trial.events("g")[0] == "EffectRecovered: make make:1: found as thing"
 
 
-def test_a_test_that_lets_nobody_die_is_told() -> None:
+def test_trial_reports_unknown_effect_and_run_keys() -> None:
     with gadget(lambda ctx, _: ensured(ctx) and ctx.settled()) as trial:
         with pytest.raises(AssertionError, match="no effect with the key make was applied"), trial.crash_after("make"):
             trial.run()
@@ -418,7 +420,7 @@ def test_a_test_that_lets_nobody_die_is_told() -> None:
 
 
 @pytest.mark.req("CF3", "T34")
-def test_a_process_that_dies_before_the_deed_does_it_once() -> None:
+def test_effect_that_fails_before_taking_place_is_applied_once() -> None:
     world: list[str] = []
     dies = [True]
 
@@ -429,10 +431,10 @@ def test_a_process_that_dies_before_the_deed_does_it_once() -> None:
         return "thing"
 
     def reconcile(ctx: Any, _resource: Any) -> Result:
-        made = ctx.effects.ensure(
+        effect = ctx.effects.ensure(
             key="k", kind="make", request={}, observe=lambda: world[0] if world else None, apply=apply
         )
-        return ctx.settled({"colour": made.state})
+        return ctx.settled({"colour": effect.state})
 
     with gadget(reconcile) as trial:
         trial.run_for(5)
@@ -440,12 +442,12 @@ def test_a_process_that_dies_before_the_deed_does_it_once() -> None:
         seen = trial.get("g")
         assert seen is not None
         assert seen.status["colour"] == "applied"
-        assert [one.attempts for one in trial.effects("g")] == [2]
+        assert [effect.attempts for effect in trial.effects("g")] == [2]
         assert "EffectIndeterminate: make k: ConnectionError: the line is down" in trial.events("g")
 
 
 @pytest.mark.req("CF5", "T34")
-def test_an_observe_that_raises_leaves_the_record_and_fails_the_pass() -> None:
+def test_observe_error_keeps_the_record_and_fails_the_reconcile() -> None:
     def observe() -> None:
         raise TimeoutError("no answer")
 
@@ -455,7 +457,7 @@ def test_an_observe_that_raises_leaves_the_record_and_fails_the_pass() -> None:
 
     with gadget(reconcile) as trial:
         trial.run_for(5)
-        assert [one.state for one in trial.effects("g")] == ["indeterminate"]
+        assert [effect.state for effect in trial.effects("g")] == ["indeterminate"]
         kinds = [event.partition(":")[0] for event in trial.events("g")]
         assert kinds[:3] == ["ReconcileFailed", "EffectObserveFailed", "EffectIndeterminate"]
 
@@ -468,16 +470,16 @@ def test_an_observe_that_raises_leaves_the_record_and_fails_the_pass() -> None:
     ],
     ids=["raises", "wrong type"],
 )
-def test_a_resource_whose_effect_cannot_be_observed_says_so(seen: Callable[[], Any], why: str) -> None:
+def test_unobservable_effect_is_reported_in_the_ready_condition(seen: Callable[[], Any], why: str) -> None:
     def reconcile(ctx: Any, _resource: Any) -> Result:
         ctx.effects.ensure(key="k", kind="make", request={}, observe=seen, apply=lambda: Unknown("lost"))
         return ctx.settled()
 
     with gadget(reconcile) as trial:
         trial.run_for(60)
-        found = trial.get("g")
-        assert found is not None
-        assert (found.condition("Ready"), found.conditions[0].message) == (
+        resource = trial.get("g")
+        assert resource is not None
+        assert (resource.condition("Ready"), resource.conditions[0].message) == (
             "False/EffectUnknown",
             f"make k: observe failed: {why}",
         )
@@ -493,14 +495,14 @@ def test_a_resource_whose_effect_cannot_be_observed_says_so(seen: Callable[[], A
     ],
     ids=["raises", "unknown", "deferred"],
 )
-def test_an_effect_that_is_not_at_its_end_ends_the_pass_and_nothing_is_ready(
+def test_unfinished_effect_ends_the_reconcile_and_the_resource_is_not_ready(
     answers: Any, reason: str, message: str, times: list[float]
 ) -> None:
-    asked: list[float] = []
+    calls: list[float] = []
 
     def reconcile(ctx: Any, _resource: Any) -> Result:
         def apply() -> Any:
-            asked.append(ctx.clock.now())
+            calls.append(ctx.clock.now())
             if answers == "raises":
                 raise ConnectionError("refused")
             return answers
@@ -514,37 +516,37 @@ def test_an_effect_that_is_not_at_its_end_ends_the_pass_and_nothing_is_ready(
         seen = trial.get("g")
         assert seen is not None
         assert (seen.ready, seen.condition("Ready")) == (False, reason)
-        assert message in [one.message for one in seen.conditions]
+        assert message in [condition.message for condition in seen.conditions]
         trial.wake("g")
         trial.run_for(times[-1])
-        assert asked == [began + at for at in times]
+        assert calls == [began + at for at in times]
 
 
 @pytest.mark.req("T35", "CF4")
-def test_the_answers_that_apply_may_give() -> None:
-    answers = [Deferred("throttled", 20.0), Rejected("not allowed", "forbidden"), Applied("never")]
-    asked: list[float] = []
+def test_deferred_effect_is_retried_and_a_rejected_one_is_final() -> None:
+    results = [Deferred("throttled", 20.0), Rejected("not allowed", "forbidden"), Applied("never")]
+    calls: list[float] = []
 
     def reconcile(ctx: Any, _resource: Any) -> Result:
         def apply() -> Any:
-            asked.append(ctx.clock.now())
-            return answers[len(asked) - 1]
+            calls.append(ctx.clock.now())
+            return results[len(calls) - 1]
 
-        made = ctx.effects.ensure(key="k", kind="make", request={}, observe=lambda: None, apply=apply)
-        return ctx.settled({"colour": f"{made.state} {made.error}"})
+        effect = ctx.effects.ensure(key="k", kind="make", request={}, observe=lambda: None, apply=apply)
+        return ctx.settled({"colour": f"{effect.state} {effect.error}"})
 
     with gadget(reconcile) as trial:
         began = trial.clock.time
         trial.run()
-        assert [(one.state, one.error) for one in trial.effects("g")] == [("pending", "throttled")]
+        assert [(effect.state, effect.error) for effect in trial.effects("g")] == [("pending", "throttled")]
         trial.run_for(60)
-        assert asked == [began, began + 20]
+        assert calls == [began, began + 20]
         seen = trial.get("g")
         assert seen is not None
         assert seen.status["colour"] == "rejected not allowed"
         trial.wake("g")
         trial.run()
-        assert len(asked) == 2
+        assert len(calls) == 2
 
 
 @pytest.mark.req("T31")
@@ -553,10 +555,12 @@ def test_the_answers_that_apply_may_give() -> None:
     [({"request": {"n": 1}}, {"request": {"n": 2}}), ({"kind": "make"}, {"kind": "break"})],
     ids=["request", "kind"],
 )
-def test_a_key_that_stands_for_something_else_fails_the_pass(first: dict[str, Any], second: dict[str, Any]) -> None:
+def test_reusing_a_key_for_a_different_effect_fails_the_reconcile(
+    first: dict[str, Any], second: dict[str, Any]
+) -> None:
     def reconcile(ctx: Any, resource: Any) -> Result:
-        asked = first if resource.metadata.generation == 1 else second
-        ctx.effects.ensure(**{"key": "k", "kind": "make", "request": {}, **asked}, observe=None, apply=lambda: "x")
+        arguments = first if resource.metadata.generation == 1 else second
+        ctx.effects.ensure(**{"key": "k", "kind": "make", "request": {}, **arguments}, observe=None, apply=lambda: "x")
         return ctx.settled()
 
     with gadget(reconcile) as trial:
@@ -592,7 +596,7 @@ def test_a_finalizer_keeps_the_resource_until_its_definition_has_cleaned_up() ->
 
 
 @pytest.mark.req("T11", "T34")
-def test_an_effect_that_nobody_asks_for_any_more_keeps_the_resource_and_the_way_out_is_said() -> None:
+def test_orphaned_effect_blocks_deletion_and_the_message_suggests_a_remedy() -> None:
     def reconcile(ctx: Any, resource: Any) -> Result:
         if not resource.deleting:
             ctx.effects.ensure(
@@ -608,13 +612,13 @@ def test_an_effect_that_nobody_asks_for_any_more_keeps_the_resource_and_the_way_
         assert seen is not None
         assert (seen.condition("Ready"), seen.condition("Stalled")) == ("False/Deleting", "True/EffectUnknown")
         (effect,) = trial.effects("g")
-        told = next(one.message for one in seen.conditions if one.type == "Ready")
-        assert f"rmctl effects resolve '{effect.id}' --adopt REF" in told
-        assert "rmctl delete gadget/g --force" in told
+        message = next(condition.message for condition in seen.conditions if condition.type == "Ready")
+        assert f"rmctl effects resolve '{effect.id}' --adopt REF" in message
+        assert "rmctl delete gadget/g --force" in message
 
 
 @pytest.mark.req("T48")
-def test_a_spec_is_judged_by_the_definitions_own_model_and_the_first_status_is_its_own() -> None:
+def test_definitions_model_validates_the_spec_and_sets_the_initial_status() -> None:
     def first(spec: GadgetSpec) -> dict[str, int]:
         return {"seen": spec.size * 10}
 
@@ -635,7 +639,7 @@ def test_a_spec_is_judged_by_the_definitions_own_model_and_the_first_status_is_i
         assert seen.status["seen"] == 40
 
 
-def test_a_model_that_raises_is_not_taken_for_an_initial_status() -> None:
+def test_validator_exception_is_blamed_on_the_spec_not_the_initial_status() -> None:
     class Fragile(Spec):
         @field_validator("size", check_fields=False)
         @classmethod
@@ -650,7 +654,7 @@ def test_a_model_that_raises_is_not_taken_for_an_initial_status() -> None:
 
 
 class SavedMeanwhile(ThreadRunners):
-    """The file is saved after it was hashed for the first pass, and before it is loaded."""
+    """Simulates a file that changes between being hashed and being loaded for the first reconcile."""
 
     digest = "old"
 
@@ -664,7 +668,7 @@ class SavedMeanwhile(ThreadRunners):
         return super().take(path, digest, project)
 
 
-def test_a_file_that_is_saved_during_a_pass_is_not_called_unusable() -> None:
+def test_file_saved_during_a_reconcile_is_not_reported_as_unusable() -> None:
     with gadget(returning(Result(conditions=(condition_true("Ready", "Fine"),)))) as trial:
         runners = SavedMeanwhile(trial.definition, trial.clock)
         passes = DefinitionPasses(trial._store, trial.clock, runners, runners)
@@ -675,20 +679,20 @@ def test_a_file_that_is_saved_during_a_pass_is_not_called_unusable() -> None:
         assert seen.condition("Ready") == "True/Fine"
 
 
-def test_conditions_without_end_fail_the_pass() -> None:
+def test_too_many_conditions_fail_the_reconcile() -> None:
     many = Result(conditions=tuple(condition_true(f"C{number}", "Fine") for number in range(101)))
     with gadget(returning(many)) as trial:
         assert tells(trial) == "ReconcileFailed: at most 100 conditions"
 
 
 @pytest.mark.parametrize("name", ["observedGeneration", "conditions", "workflowRun"])
-def test_an_initial_status_with_a_field_of_the_runtimes_is_refused(name: str) -> None:
+def test_reserved_field_in_the_initial_status_is_rejected(name: str) -> None:
     definition = resource_manager("gadget", spec=GadgetSpec, initial_status=lambda _: {name: 9})(returning(Result()))
     with Trial(definition) as trial, pytest.raises(Invalid, match=f"status.{name} is reserved: the runtime sets it"):
         trial.apply("g", {})
 
 
-def test_a_status_field_that_is_the_runtimes_is_refused() -> None:
+def test_reserved_status_field_is_rejected() -> None:
     definition = resource_manager("gadget", spec=GadgetSpec)(lambda ctx, _: ctx.settled({"conditions": []}))
     with Trial(definition) as trial:
         trial.apply("g", {})

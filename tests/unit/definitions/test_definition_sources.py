@@ -1,4 +1,4 @@
-"""What wakes a settled resource of a definition: time that has passed, and a file that changed."""
+"""Event sources that enqueue a settled custom resource: timers and watched files."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ class ClockSpec(Spec):
 
 
 def a_clock(**sources: Any) -> Trial:
-    """Its passes note when they ran."""
+    """A trial with one resource whose reconcile settles immediately."""
     trial = Trial(resource_manager("clock", spec=ClockSpec, **sources)(lambda ctx, _: ctx.settled()))
     trial.apply("c", {})
     return trial
 
 
 @pytest.mark.req("T53")
-def test_polling_comes_round_with_jitter() -> None:
+def test_polling_interval_has_jitter() -> None:
     with a_clock(every=100) as trial:
         trial.run()
         gaps = []
@@ -45,8 +45,8 @@ def test_polling_comes_round_with_jitter() -> None:
 
 
 @pytest.mark.req("T53")
-def test_cron_keeps_to_the_clocks_of_its_zone_through_the_end_of_summer_time() -> None:
-    """02:30 comes twice that night in Berlin, and means one pass."""
+def test_cron_follows_its_time_zone_across_the_end_of_daylight_saving_time() -> None:
+    """02:30 occurs twice that night in Berlin, but triggers only one reconcile."""
     seen: list[str] = []
 
     def reconcile(ctx: Any, _resource: Any) -> Any:
@@ -71,13 +71,13 @@ def test_cron_keeps_to_the_clocks_of_its_zone_through_the_end_of_summer_time() -
         ({"cron": "0 0 * * *", "time_zone": "Mars/Olympus"}, "is not a time zone"),
     ],
 )
-def test_a_source_that_can_never_come_is_refused(sources: dict[str, Any], why: str) -> None:
+def test_invalid_event_source_is_rejected(sources: dict[str, Any], why: str) -> None:
     with pytest.raises(ValueError, match=why):
         resource_manager("clock", spec=ClockSpec, **sources)
 
 
 @pytest.mark.req("T53")
-def test_a_file_that_changed_since_before_the_pass_wakes_its_user_once(tmp_path: Path) -> None:
+def test_each_change_to_a_watched_file_enqueues_the_resource_once(tmp_path: Path) -> None:
     clock = Clocked()
     store = Store.open(tmp_path / "data", clock, WATCHES, synchronous="OFF")
     used, ref = tmp_path / "used", Ref("clock", "c", "default")
@@ -88,26 +88,26 @@ def test_a_file_that_changed_since_before_the_pass_wakes_its_user_once(tmp_path:
     store.write(lambda tx: resources.create(tx, ref, {}))
     store.write(lambda tx: queue.remove(tx, ref))
 
-    def woken() -> int:
+    def enqueue_count() -> int:
         with store.read() as tx:
             return sum(row.wakes for row in queue.list_all(tx))
 
     watch.check_files()
-    assert woken() == 0
+    assert enqueue_count() == 0
     used.write_text("two, longer")
     watch.check_files()
     watch.check_files()
-    assert woken() == 1
+    assert enqueue_count() == 1
     (tmp_path / "none").touch()
     watch.check_files()
-    assert woken() == 2
+    assert enqueue_count() == 2
     used.unlink()
     watch.check_files()
-    assert woken() == 3
+    assert enqueue_count() == 3
     store.close()
 
 
-def test_a_module_beside_a_definition_wakes_the_resources_of_its_kind(tmp_path: Path) -> None:
+def test_new_sibling_module_enqueues_the_resources_of_the_kind(tmp_path: Path) -> None:
     clock = Clocked()
     store = Store.open(tmp_path / "data", clock, WATCHES, synchronous="OFF")
     folder, ref = tmp_path / "resource-managers", Ref("clock", "c", "default")
@@ -128,10 +128,10 @@ def test_a_module_beside_a_definition_wakes_the_resources_of_its_kind(tmp_path: 
 
 
 @pytest.mark.req("T53")
-def test_a_relative_path_is_meant_from_where_the_definition_runs(
+def test_relative_watch_path_is_resolved_in_the_runners_working_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The server, which looks for changes, is somewhere else."""
+    """The server, which polls for changes, has a different working directory."""
     monkeypatch.chdir(tmp_path)
     with a_clock(watch=lambda resource: [resource.spec.path]) as trial:
         trial.apply("c", {"path": "used"})
@@ -140,7 +140,7 @@ def test_a_relative_path_is_meant_from_where_the_definition_runs(
 
 
 @pytest.mark.req("T53")
-def test_a_definition_names_the_files_and_they_are_looked_at_before_its_pass(tmp_path: Path) -> None:
+def test_watched_files_are_checked_before_the_reconcile_runs(tmp_path: Path) -> None:
     file = tmp_path / "used"
 
     def reconcile(ctx: Any, _resource: Any) -> Any:
@@ -151,7 +151,7 @@ def test_a_definition_names_the_files_and_they_are_looked_at_before_its_pass(tmp
         trial.apply("c", {"path": str(file)})
         trial.run()
         assert trial._passes.watched == {Ref("clock", "c", "default"): {file: None}}
-    definition = resource_manager("clock", spec=ClockSpec, watch=lambda one: [one.spec.path])(reconcile)
+    definition = resource_manager("clock", spec=ClockSpec, watch=lambda resource: [resource.spec.path])(reconcile)
     with Trial(definition) as trial:
         trial.apply("c", {"path": str(file)})
         trial.run()

@@ -1,4 +1,4 @@
-"""Turns: a kind whose passes hang leaves runners to the others, and one that never settles is paced."""
+"""Runner quotas: a kind whose reconciles hang cannot starve other kinds, and a spinning key is throttled."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WORKERS = 4
 
 
 class Line:
-    """Keys of definitions that are due, and the turns that are taken at them."""
+    """A work queue of custom resource keys, claimed through a `RunnerQuota`."""
 
     def __init__(self) -> None:
         self.clock = Clock()
@@ -37,13 +37,13 @@ class Line:
     def take(self, limit: int = WORKERS) -> list[str]:
         taken = self.store.write(lambda tx: self.turns.claim(tx, limit, self.ready, queue.Lease(self.clock.token)))
         self.ready += taken
-        return [one.ref.kind for one in taken]
+        return [claim.ref.kind for claim in taken]
 
     def begun(self) -> ExitStack:
-        """What was taken is at work until the stack is closed."""
+        """Mark the claimed keys as running until the returned stack is closed."""
         stack = ExitStack()
-        for one in self.ready:
-            stack.enter_context(self.turns.track(one))
+        for claim in self.ready:
+            stack.enter_context(self.turns.track(claim))
         self.ready = []
         return stack
 
@@ -54,13 +54,13 @@ class Line:
 
 @pytest.fixture
 def line() -> Iterator[Line]:
-    made = Line()
-    yield made
-    made.store.close()
+    harness = Line()
+    yield harness
+    harness.store.close()
 
 
 @pytest.mark.req("T27")
-def test_one_kind_leaves_a_runner_to_the_others(line: Line) -> None:
+def test_one_kind_cannot_take_every_runner(line: Line) -> None:
     line.due("busy", 6)
     line.due("good", 1)
     assert line.take() == ["busy", "busy", "busy", "good"]
@@ -70,7 +70,7 @@ def test_one_kind_leaves_a_runner_to_the_others(line: Line) -> None:
 
 @pytest.mark.req("T27")
 def test_keys_that_miss_their_deadline_share_half_of_the_runners(line: Line) -> None:
-    """Their kinds' other keys wait for nobody, and come back as often as they like."""
+    """Other keys of the same kinds are not limited."""
     for kind in ("a", "b"):
         line.due(kind, 2)
         for number in range(2):
@@ -84,11 +84,11 @@ def test_keys_that_miss_their_deadline_share_half_of_the_runners(line: Line) -> 
     assert line.take(2) == ["b"]
     line.turns.clear_missed_deadline(Ref("b", "b-1", "default"))
     assert line.take(2) == ["b"]
-    assert [one.ref.name for one in line.ready] == ["a-0", "a-1", "b-well", "b-1"]
+    assert [claim.ref.name for claim in line.ready] == ["a-0", "a-1", "b-well", "b-1"]
 
 
 @pytest.mark.req("T27")
-def test_kinds_in_a_long_pass_leave_as_many_runners_to_the_others(line: Line) -> None:
+def test_long_running_reconciles_free_their_runners_for_other_kinds(line: Line) -> None:
     line.due("a", 6)
     line.due("b", 6)
     assert line.take() == ["a", "a", "a", "b"]
@@ -101,25 +101,25 @@ def test_kinds_in_a_long_pass_leave_as_many_runners_to_the_others(line: Line) ->
         assert line.next_due() is None
 
 
-def test_what_is_at_work_counts_as_what_is_ready_does(line: Line) -> None:
+def test_running_reconciles_count_against_the_quota(line: Line) -> None:
     line.due("busy", 5)
     assert line.take(2) == ["busy", "busy"]
-    one, two = line.ready
+    first, second = line.ready
     line.ready = []
-    with line.turns.track(one), line.turns.track(two):
+    with line.turns.track(first), line.turns.track(second):
         assert line.take() == ["busy"]
     line.ready = []
     assert line.take() == ["busy", "busy"]
 
 
-def spinning(made: list[str], settles_after: int) -> Any:
+def spinning(reconciles: list[str], settles_after: int) -> Any:
     class SpinSpec(Spec):
         size: int = 1
 
     @resource_manager("spin", spec=SpinSpec)
     def reconcile(ctx: Any, _resource: Any) -> Result:
-        made.append("pass")
-        if len(made) > settles_after:
+        reconciles.append("pass")
+        if len(reconciles) > settles_after:
             return ctx.settled(conditions=[condition_true("Ready", "Fine")])
         return ctx.requeue()
 
@@ -127,43 +127,43 @@ def spinning(made: list[str], settles_after: int) -> Any:
 
 
 @pytest.mark.req("T22", "T55")
-def test_a_key_that_never_settles_is_paced_and_says_so_once() -> None:
-    made: list[str] = []
-    with Trial(spinning(made, settles_after=10_000)) as trial:
+def test_spinning_key_is_throttled_and_reported_once() -> None:
+    reconciles: list[str] = []
+    with Trial(spinning(reconciles, settles_after=10_000)) as trial:
         trial.apply("s", {})
         assert trial.run() == MAX_IMMEDIATE_REQUEUES + 1
         assert trial.run_for(600) < 30
-        told = [one for one in trial.events("s") if one.startswith("ReconcileSpinning: ")]
-        assert len(told) == 1
-        assert "check that reconcile settles" in told[0]
+        warnings = [event for event in trial.events("s") if event.startswith("ReconcileSpinning: ")]
+        assert len(warnings) == 1
+        assert "check that reconcile settles" in warnings[0]
 
 
-def test_a_key_that_settles_in_the_end_is_not_paced_the_next_time() -> None:
-    made: list[str] = []
-    with Trial(spinning(made, settles_after=MAX_IMMEDIATE_REQUEUES - 1)) as trial:
+def test_settling_resets_the_immediate_requeue_count() -> None:
+    reconciles: list[str] = []
+    with Trial(spinning(reconciles, settles_after=MAX_IMMEDIATE_REQUEUES - 1)) as trial:
         trial.apply("s", {})
         assert trial.run() == MAX_IMMEDIATE_REQUEUES
-        made.clear()
+        reconciles.clear()
         trial.wake("s")
         assert trial.run() == MAX_IMMEDIATE_REQUEUES
-        assert not [one for one in trial.events("s") if "Spinning" in one]
+        assert not [event for event in trial.events("s") if "Spinning" in event]
 
 
 @pytest.mark.req("T39")
-def test_an_effect_whose_key_changes_with_every_pass_is_found_out() -> None:
+def test_effect_key_that_changes_on_every_reconcile_is_detected() -> None:
     class SpinSpec(Spec):
         size: int = 1
 
-    deeds: list[str] = []
+    applied: list[str] = []
 
     @resource_manager("spin", spec=SpinSpec)
     def reconcile(ctx: Any, _resource: Any) -> Result:
-        key = f"deed:{len(deeds)}"
-        ctx.effects.ensure(key=key, kind="do", request={}, observe=lambda: None, apply=lambda: deeds.append(key))
+        key = f"deed:{len(applied)}"
+        ctx.effects.ensure(key=key, kind="do", request={}, observe=lambda: None, apply=lambda: applied.append(key))
         return ctx.settled(conditions=[condition_true("Ready", "Fine")])
 
     with Trial(reconcile) as trial:
         trial.apply("s", {})
         trial.run_for(600)
-        assert len(deeds) < MAX_IMMEDIATE_REQUEUES + 30
-        assert [one for one in trial.events("s") if "the keys of its effects stay the same" in one]
+        assert len(applied) < MAX_IMMEDIATE_REQUEUES + 30
+        assert [event for event in trial.events("s") if "the keys of its effects stay the same" in event]

@@ -1,4 +1,4 @@
-"""What a definition was trusted with, in every shape in which programs print and send it."""
+"""Masking a definition's secrets in every encoding that programs commonly print or send."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SECRET = """s3ntinel-T\u00f6k"en'/\\value+123"""
 
 
 def heard(message: Document, *secrets: str) -> Document | None:
-    """What the server's end makes of what a runner says."""
+    """Send a message as a runner would, and return what the server receives."""
     mine, theirs = socket.socketpair()
     with mine, theirs:
         Channel(theirs).send(message)
@@ -33,17 +33,17 @@ def heard(message: Document, *secrets: str) -> Document | None:
      lambda text: str(KeyError(text)), lambda text: str(text.encode().decode())],
     ids=["plain", "repr", "ascii", "json", "path", "query", "form", "error", "again"],
 )  # fmt: skip
-def test_no_shape_of_a_secret_is_left(shape: Callable[[str], str]) -> None:
-    told = heard({"failed": f"with {shape(SECRET)} in it", "status": {shape(SECRET): [shape(SECRET)]}}, SECRET)
-    text = json.dumps(told, ensure_ascii=False)
+def test_secret_is_masked_in_every_encoding(shape: Callable[[str], str]) -> None:
+    message = heard({"failed": f"with {shape(SECRET)} in it", "status": {shape(SECRET): [shape(SECRET)]}}, SECRET)
+    text = json.dumps(message, ensure_ascii=False)
     assert "***" in text
     assert [part for part in ("s3ntinel", "value", "123") if part in text] == []
 
 
 @pytest.mark.req("T57")
 @pytest.mark.parametrize("secret", ["applied", "status", "reason", "unknown", "failed", "events", "conditions"])
-def test_a_value_that_reads_like_a_word_of_the_protocol_breaks_nothing(secret: str) -> None:
-    """It is masked wherever it does not stand alone."""
+def test_secret_equal_to_a_protocol_keyword_does_not_corrupt_the_message(secret: str) -> None:
+    """The secret is masked only where it is part of a longer string."""
     message = {
         "ask": {"effect": "answered", "key": "k", "state": "applied"},
         "status": {"status": f"it is {secret}"},
@@ -51,8 +51,8 @@ def test_a_value_that_reads_like_a_word_of_the_protocol_breaks_nothing(secret: s
         "events": [{"reason": "unknown"}],
         "conditions": [],
     }
-    wanted = {**message, "status": {"status": "it is ***"}, "failed": "***!"}
-    assert heard(message, secret) == wanted
+    expected = {**message, "status": {"status": "it is ***"}, "failed": "***!"}
+    assert heard(message, secret) == expected
 
 
 @pytest.mark.req("T57", "S19")
@@ -73,22 +73,22 @@ def test_a_value_that_reads_like_a_word_of_the_protocol_breaks_nothing(secret: s
     ],
 )
 @pytest.mark.parametrize("secret", [SECRET, SECRET.replace('"', ""), SECRET.replace("'", ""), PLAIN])
-def test_what_programs_make_of_a_secret_is_masked_whole(secret: str, spell: Callable[[str], str]) -> None:
-    said = mask([secret])(spell(f"a {secret} z"))
-    wanted = spell("a * z").replace("%2A", "*").replace("*", "***")
-    assert said.replace('"', "'") == wanted.replace('"', "'")  # which of the two repr chooses
+def test_escaped_secret_is_masked_completely(secret: str, spell: Callable[[str], str]) -> None:
+    masked = mask([secret])(spell(f"a {secret} z"))
+    expected = spell("a * z").replace("%2A", "*").replace("*", "***")
+    assert masked.replace('"', "'") == expected.replace('"', "'")  # repr may choose either quote character
 
 
 @pytest.mark.req("T57", "S19")
 @pytest.mark.parametrize("encode", [base64.b64encode, base64.urlsafe_b64encode])
 @pytest.mark.parametrize("user", ["", "u", "us", "user:"])
 @pytest.mark.parametrize("secret", [SECRET, PLAIN])
-def test_a_secret_among_others_in_base64_is_masked(secret: str, user: str, encode: Callable[[bytes], bytes]) -> None:
-    """What is left is of its neighbours, and a digit on each side that holds some of their bits."""
-    said = mask([secret])(encode(f"{user}{secret} z".encode()).decode()).rstrip("=")
-    before, after = said.split("***")
+def test_secret_embedded_in_base64_is_masked(secret: str, user: str, encode: Callable[[bytes], bytes]) -> None:
+    """Only the surrounding bytes remain, plus one character on each side that encodes some of their bits."""
+    masked = mask([secret])(encode(f"{user}{secret} z".encode()).decode()).rstrip("=")
+    before, after = masked.split("***")
     assert (len(before), len(after) in (3, 4)) == (-(-len(user) * 4 // 3), True)
 
 
-def test_what_is_as_short_as_a_word_is_left() -> None:
+def test_very_short_secrets_are_not_masked() -> None:
     assert mask(["ef", "token"])("an efficient token") == "an efficient token"

@@ -1,4 +1,4 @@
-"""The kind `pull-request` against a forge that is only remembered: the seed's story, told pass by pass."""
+"""The `pull-request` kind against an in-memory forge, one reconcile at a time."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ def forge() -> Remembered:
 
 @pytest.fixture
 def trial(forge: Remembered) -> Iterator[Trial]:
-    with a_trial(forge) as made:
-        yield made
+    with a_trial(forge) as trial:
+        yield trial
 
 
 def ready(trial: Trial) -> str:
@@ -32,7 +32,7 @@ def ready(trial: Trial) -> str:
 
 
 @pytest.mark.req("CA1", "T54")
-def test_ten_wakes_are_one_repair_and_exactly_one_merge_at_the_agreed_head(trial: Trial, forge: Remembered) -> None:
+def test_repeated_reconciles_start_one_repair_and_merge_the_expected_head_once(trial: Trial, forge: Remembered) -> None:
     forge.made = Checks(failed=("test",))
     trial.apply(KEY, SPEC)
     for _ in range(10):
@@ -51,16 +51,14 @@ def test_ten_wakes_are_one_repair_and_exactly_one_merge_at_the_agreed_head(trial
     assert forge.merges == [f"squash {OLD}"]
     assert len(trial.runs(KEY)) == 1
     assert ready(trial) == "True/Merged"
-    assert [(one.kind, one.state, one.request["expectedHeadSha"]) for one in trial.effects(KEY)] == [
+    assert [(effect.kind, effect.state, effect.request["expectedHeadSha"]) for effect in trial.effects(KEY)] == [
         ("github-merge", "applied", OLD)
     ]
     assert trial.run_for(3600) == 0
 
 
 @pytest.mark.req("CA2")
-def test_a_head_that_moved_is_not_merged_and_says_so_until_the_new_one_is_agreed_on(
-    trial: Trial, forge: Remembered
-) -> None:
+def test_changed_head_is_not_merged_until_the_spec_expects_it(trial: Trial, forge: Remembered) -> None:
     forge.pull = replace(forge.pull, head_sha=NEW)
     trial.apply(KEY, SPEC)
     trial.run()
@@ -79,13 +77,11 @@ def test_a_head_that_moved_is_not_merged_and_says_so_until_the_new_one_is_agreed
 
 
 @pytest.mark.req("CA2")
-def test_a_head_that_moves_between_the_look_and_the_merge_is_refused_by_the_forge(
-    trial: Trial, forge: Remembered
-) -> None:
-    looked = forge.pull
+def test_forge_rejects_the_merge_if_the_head_changes_after_it_was_read(trial: Trial, forge: Remembered) -> None:
+    original = forge.pull
 
     async def approvals(*_: Any) -> int:
-        forge.pull = replace(looked, head_sha=NEW)
+        forge.pull = replace(original, head_sha=NEW)
         return 0
 
     forge.approvals = approvals  # type: ignore[method-assign]
@@ -97,17 +93,17 @@ def test_a_head_that_moves_between_the_look_and_the_merge_is_refused_by_the_forg
 
 
 @pytest.mark.req("CA1", "T33")
-def test_a_merge_whose_answer_was_lost_is_found_and_not_repeated(trial: Trial, forge: Remembered) -> None:
+def test_merge_with_a_lost_response_is_recovered_not_repeated(trial: Trial, forge: Remembered) -> None:
     trial.apply(KEY, SPEC)
     with trial.crash_after(f"merge:1:{OLD}:acme/site:12:0"):
         trial.run()
     trial.run_for(60)
     assert forge.merges == [f"squash {OLD}"]
     assert ready(trial) == "True/Merged"
-    assert [(one.state, one.external_ref) for one in trial.effects(KEY)] == [("applied", "c" * 40)]
+    assert [(effect.state, effect.external_ref) for effect in trial.effects(KEY)] == [("applied", "c" * 40)]
 
 
-def test_what_it_waits_for_is_said_and_looked_at_again(trial: Trial, forge: Remembered) -> None:
+def test_pending_checks_approvals_and_rate_limits_are_reported_and_polled(trial: Trial, forge: Remembered) -> None:
     forge.made = Checks(pending=("test",))
     trial.apply(KEY, {**SPEC, "requireApprovals": 1, "pollSeconds": 10})
     trial.run()
@@ -131,14 +127,14 @@ def test_a_required_check_that_does_not_exist_is_named(trial: Trial, forge: Reme
     trial.run()
     seen = trial.get(KEY)
     assert seen is not None
-    (message,) = [one.message for one in seen.conditions if one.type == "Ready"]
+    (message,) = [condition.message for condition in seen.conditions if condition.type == "Ready"]
     assert message == (
         "waiting for test, ci/jenkins; there is no check run ci/jenkins yet, and commit statuses do not count"
     )
 
 
-def test_a_repair_waits_for_the_checks_that_still_run(trial: Trial, forge: Remembered) -> None:
-    """GitHub refuses to run a job again while others of its workflow run are running."""
+def test_repair_waits_for_running_checks(trial: Trial, forge: Remembered) -> None:
+    """GitHub does not rerun a job while other jobs of the same workflow run are in progress."""
     forge.made = Checks(failed=("test",), pending=("build",))
     trial.apply(KEY, SPEC)
     trial.run_for(60)
@@ -150,7 +146,7 @@ def test_a_repair_waits_for_the_checks_that_still_run(trial: Trial, forge: Remem
     assert (ready(trial), len(trial.runs(KEY))) == ("False/Repairing", 1)
 
 
-def test_repairs_that_do_not_help_come_to_an_end(trial: Trial, forge: Remembered) -> None:
+def test_repairs_stop_at_max_repairs(trial: Trial, forge: Remembered) -> None:
     forge.made = Checks(failed=("test",))
     trial.apply(KEY, {**SPEC, "maxRepairs": 2})
     for number in (1, 2):
@@ -162,7 +158,7 @@ def test_repairs_that_do_not_help_come_to_an_end(trial: Trial, forge: Remembered
 
 
 @pytest.mark.parametrize("change", [{"pollSeconds": 2}, {"workflow": "other"}, {"credential": "OTHER"}])
-def test_a_spec_that_changes_starts_no_second_repair_beside_the_first(
+def test_spec_change_does_not_start_a_concurrent_repair(
     trial: Trial, forge: Remembered, change: dict[str, Any]
 ) -> None:
     forge.made = Checks(failed=("test",))
@@ -180,7 +176,7 @@ def test_a_spec_that_changes_starts_no_second_repair_beside_the_first(
     assert any(event == "ChecksFailed: failed: test" for event in trial.events(KEY))
 
 
-def test_a_repair_that_there_is_no_file_for_is_said(trial: Trial, forge: Remembered) -> None:
+def test_missing_repair_workflow_is_reported(trial: Trial, forge: Remembered) -> None:
     trial._passes._has_workflow = lambda _name, _project: False
     forge.made = Checks(failed=("test",))
     trial.apply(KEY, SPEC)
@@ -191,7 +187,9 @@ def test_a_repair_that_there_is_no_file_for_is_said(trial: Trial, forge: Remembe
 @pytest.mark.parametrize(
     ("change", "reason"), [({"closed": True}, "False/Closed"), ({"mergeable": False}, "False/Conflict")]
 )
-def test_what_only_a_person_can_help_with(trial: Trial, forge: Remembered, change: dict[str, Any], reason: str) -> None:
+def test_closed_or_conflicting_pull_request_is_not_merged(
+    trial: Trial, forge: Remembered, change: dict[str, Any], reason: str
+) -> None:
     forge.pull = replace(forge.pull, **change)
     trial.apply(KEY, SPEC)
     trial.run()
@@ -202,12 +200,12 @@ def test_what_only_a_person_can_help_with(trial: Trial, forge: Remembered, chang
 @pytest.mark.parametrize(
     "wrong", [{"repository": "x"}, {"number": 0}, {"expectedHeadSha": "abc"}, {"mergeMethod": "x"}]
 )
-def test_a_spec_that_names_no_pull_request_is_refused(trial: Trial, wrong: dict[str, Any]) -> None:
+def test_invalid_spec_is_rejected(trial: Trial, wrong: dict[str, Any]) -> None:
     with pytest.raises(Invalid, match=f"spec.{next(iter(wrong))}"):
         trial.apply(KEY, {**SPEC, **wrong})
 
 
-def test_a_merge_that_nobody_knows_of_is_asked_about_less_and_less_often(trial: Trial, forge: Remembered) -> None:
+def test_merge_with_an_unknown_outcome_is_retried_with_backoff(trial: Trial, forge: Remembered) -> None:
     forge.answers = [Unknown("502")]
     trial.apply(KEY, {**SPEC, "pollSeconds": 1})
     trial.run_for(120)
@@ -219,37 +217,37 @@ def test_a_merge_that_nobody_knows_of_is_asked_about_less_and_less_often(trial: 
 
 
 @pytest.mark.parametrize(("closed", "method"), [(False, "squash"), (True, "squash"), (False, "merge")])
-def test_nothing_is_merged_any_more_once_deletion_was_asked_for(
+def test_nothing_is_merged_after_deletion_is_requested(
     trial: Trial, forge: Remembered, closed: bool, method: str
 ) -> None:
-    """Nor is the resource kept by a merge that certainly did not happen."""
+    """A merge that is known not to have happened does not block the deletion either."""
     forge.answers = [Unknown("502")]
     trial.apply(KEY, SPEC)
     trial.run()
-    forge.answers, asked = [], len(forge.merges)
+    forge.answers, attempts = [], len(forge.merges)
     forge.pull = replace(forge.pull, closed=closed)
     trial.apply(KEY, {**SPEC, "mergeMethod": method})
     trial.delete(KEY)
     trial.run_for(120)
     assert trial.get(KEY) is None
-    assert (len(forge.merges), forge.pull.merged) == (asked, False)
+    assert (len(forge.merges), forge.pull.merged) == (attempts, False)
 
 
-def test_a_merge_of_an_older_spec_gets_its_end(trial: Trial, forge: Remembered) -> None:
+def test_pending_merge_from_an_older_spec_is_resolved(trial: Trial, forge: Remembered) -> None:
     forge.answers = [Unknown("502")]
     trial.apply(KEY, SPEC)
     trial.run()
     forge.answers = []
     trial.apply(KEY, {**SPEC, "mergeMethod": "merge"})
     trial.run_for(60)
-    assert [one.state for one in trial.effects(KEY)] == ["rejected", "applied"]
+    assert [effect.state for effect in trial.effects(KEY)] == ["rejected", "applied"]
     assert forge.merges[-1] == f"merge {OLD}"
 
 
 @pytest.mark.parametrize(
     "refused", ["409: Head branch was modified", "405: Base branch was modified. Review and try the merge again."]
 )
-def test_a_refusal_that_goes_away_is_no_end(trial: Trial, forge: Remembered, refused: str) -> None:
+def test_transient_merge_rejection_is_retried(trial: Trial, forge: Remembered, refused: str) -> None:
     forge.answers = [Rejected(refused, "MergeRejected")]
     trial.apply(KEY, {**SPEC, "pollSeconds": 10})
     trial.run()
@@ -260,7 +258,7 @@ def test_a_refusal_that_goes_away_is_no_end(trial: Trial, forge: Remembered, ref
 
 
 @pytest.mark.parametrize("refused", ["405: 2 approvals are required", "403: Resource not accessible", "404: Not Found"])
-def test_a_merge_that_needs_a_person_is_tried_again_every_five_minutes(
+def test_merge_that_needs_intervention_is_retried_every_five_minutes(
     trial: Trial, forge: Remembered, refused: str
 ) -> None:
     forge.answers = [Rejected(refused, "MergeRejected")]
@@ -275,7 +273,7 @@ def test_a_merge_that_needs_a_person_is_tried_again_every_five_minutes(
     assert (ready(trial), len(forge.merges)) == ("True/Merged", 4)
 
 
-def test_what_a_person_has_helped_with_is_seen(trial: Trial, forge: Remembered) -> None:
+def test_reopened_pull_request_is_merged(trial: Trial, forge: Remembered) -> None:
     forge.pull = replace(forge.pull, closed=True)
     trial.apply(KEY, SPEC)
     trial.run()

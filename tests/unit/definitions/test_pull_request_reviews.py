@@ -1,4 +1,4 @@
-"""The review of a pull request: one a head, after its checks, and only a plain yes lets it be merged."""
+"""Pull request reviews: one per head, started after the checks pass, and only an explicit approval allows a merge."""
 
 from __future__ import annotations
 
@@ -23,25 +23,27 @@ def forge() -> Remembered:
 
 @pytest.fixture
 def trial(forge: Remembered) -> Iterator[Trial]:
-    with a_trial(forge) as made:
-        yield made
+    with a_trial(forge) as trial:
+        yield trial
 
 
 def told(trial: Trial) -> tuple[str, str]:
-    """Ready with its reason, and what it says."""
+    """The Ready condition as ("status/reason", message)."""
     seen = trial.get(KEY)
     assert seen is not None
-    return seen.condition("Ready"), next(one.message for one in seen.conditions if one.type == "Ready")
+    return seen.condition("Ready"), next(
+        condition.message for condition in seen.conditions if condition.type == "Ready"
+    )
 
 
-def test_ten_wakes_are_one_review_which_the_merge_waits_for(trial: Trial, forge: Remembered) -> None:
+def test_repeated_reconciles_start_one_review_which_blocks_the_merge(trial: Trial, forge: Remembered) -> None:
     trial.apply(KEY, REVIEWED)
     for _ in range(10):
         trial.wake(KEY)
         trial.run()
     (run,) = trial.runs(KEY)
-    given = {"repository": "acme/site", "number": 12, "headSha": OLD, "credential": "GITHUB_TOKEN"}
-    assert (run.workflow, run.key, run.input) == ("read-it", REVIEW, given)
+    expected_input = {"repository": "acme/site", "number": 12, "headSha": OLD, "credential": "GITHUB_TOKEN"}
+    assert (run.workflow, run.key, run.input) == ("read-it", REVIEW, expected_input)
     assert (told(trial), forge.merges) == (("False/Reviewing", "read-it is pending"), [])
     trial.finish(KEY, REVIEW, {"approved": True})
     trial.run()
@@ -61,7 +63,7 @@ def test_ten_wakes_are_one_review_which_the_merge_waits_for(trial: Trial, forge:
     ],
     ids=["no", "silent", "text", "number", "nothing", "list", "long"],
 )
-def test_whatever_is_no_plain_yes_keeps_it_from_being_merged(
+def test_anything_but_an_explicit_approval_blocks_the_merge(
     trial: Trial, forge: Remembered, result: Any, words: str
 ) -> None:
     trial.apply(KEY, REVIEWED)
@@ -73,7 +75,7 @@ def test_whatever_is_no_plain_yes_keeps_it_from_being_merged(
     assert (forge.merges, len(trial.runs(KEY))) == ([], 1)
 
 
-def test_a_review_that_failed_is_no_yes(trial: Trial, forge: Remembered) -> None:
+def test_failed_review_blocks_the_merge(trial: Trial, forge: Remembered) -> None:
     trial.apply(KEY, REVIEWED)
     trial.run()
     trial.fail(KEY, REVIEW, "out of paper")
@@ -82,7 +84,7 @@ def test_a_review_that_failed_is_no_yes(trial: Trial, forge: Remembered) -> None
     assert (forge.merges, len(trial.runs(KEY))) == ([], 1)
 
 
-def test_a_new_spec_is_reviewed_anew_and_so_is_a_new_head(trial: Trial, forge: Remembered) -> None:
+def test_new_spec_or_head_is_reviewed_again(trial: Trial, forge: Remembered) -> None:
     trial.apply(KEY, REVIEWED)
     trial.run()
     trial.finish(KEY, REVIEW, {"approved": False})
@@ -94,7 +96,7 @@ def test_a_new_spec_is_reviewed_anew_and_so_is_a_new_head(trial: Trial, forge: R
     forge.pull = replace(forge.pull, head_sha=NEW)
     trial.apply(KEY, {**REVIEWED, "expectedHeadSha": NEW})
     trial.run()
-    assert [(one.workflow, one.input["headSha"]) for one in trial.runs(KEY)] == [
+    assert [(run.workflow, run.input["headSha"]) for run in trial.runs(KEY)] == [
         ("read-it", OLD), ("read-it-again", OLD), ("read-it", NEW),
     ]  # fmt: skip
     trial.finish(KEY, f"review:3:{NEW}", {"approved": True})
@@ -102,7 +104,7 @@ def test_a_new_spec_is_reviewed_anew_and_so_is_a_new_head(trial: Trial, forge: R
     assert (told(trial)[0], forge.merges) == ("True/Merged", [f"squash {NEW}"])
 
 
-def test_a_yes_to_an_older_head_is_none_to_the_new_one(trial: Trial, forge: Remembered) -> None:
+def test_approval_of_an_older_head_does_not_cover_the_new_head(trial: Trial, forge: Remembered) -> None:
     trial.apply(KEY, REVIEWED)
     trial.run()
     forge.pull = replace(forge.pull, head_sha=NEW)
@@ -114,19 +116,19 @@ def test_a_yes_to_an_older_head_is_none_to_the_new_one(trial: Trial, forge: Reme
     assert (told(trial)[0], forge.merges) == ("False/Reviewing", [])
 
 
-def test_a_spec_that_changes_starts_no_second_review_beside_the_first(trial: Trial) -> None:
+def test_spec_change_does_not_start_a_concurrent_review(trial: Trial) -> None:
     trial.apply(KEY, REVIEWED)
     trial.run()
     trial.apply(KEY, {**REVIEWED, "pollSeconds": 2})
     trial.run_for(60)
-    assert [one.key for one in trial.runs(KEY)] == [REVIEW]
+    assert [run.key for run in trial.runs(KEY)] == [REVIEW]
     assert told(trial)[1] == f"waiting for {REVIEW} to end; its review"
     trial.finish(KEY, REVIEW, {"approved": True})
     trial.run()
-    assert [one.key for one in trial.runs(KEY)] == [REVIEW, f"review:2:{OLD}"]
+    assert [run.key for run in trial.runs(KEY)] == [REVIEW, f"review:2:{OLD}"]
 
 
-def test_a_review_begins_after_the_checks_and_beside_the_approvals(trial: Trial, forge: Remembered) -> None:
+def test_review_waits_for_checks_but_not_for_approvals(trial: Trial, forge: Remembered) -> None:
     forge.made = Checks(pending=("test",))
     trial.apply(KEY, {**REVIEWED, "requireApprovals": 1})
     trial.run()
@@ -142,8 +144,8 @@ def test_a_review_begins_after_the_checks_and_beside_the_approvals(trial: Trial,
     assert told(trial)[0] == "True/Merged"
 
 
-def test_a_repair_waits_for_the_review_that_is_under_way(trial: Trial, forge: Remembered) -> None:
-    """A check may turn red while somebody reads."""
+def test_repair_waits_for_a_running_review(trial: Trial, forge: Remembered) -> None:
+    """A check can fail while a review is in progress."""
     trial.apply(KEY, REVIEWED)
     trial.run()
     forge.made = Checks(failed=("test",))
@@ -151,14 +153,14 @@ def test_a_repair_waits_for_the_review_that_is_under_way(trial: Trial, forge: Re
     assert (told(trial)[0], len(trial.runs(KEY))) == ("False/Repairing", 1)
     trial.finish(KEY, REVIEW, {"approved": True})
     trial.run()
-    assert [one.workflow for one in trial.runs(KEY)] == ["read-it", "repair-pull-request"]
+    assert [run.workflow for run in trial.runs(KEY)] == ["read-it", "repair-pull-request"]
     forge.made = Checks(passed=("test",))
     trial.finish(KEY, f"repair:acme/site:12:{OLD}:1")
     trial.run_for(60)
     assert (told(trial)[0], len(trial.runs(KEY))) == ("True/Merged", 2)
 
 
-def test_a_review_that_there_is_no_file_for_is_said(trial: Trial) -> None:
+def test_missing_review_workflow_is_reported(trial: Trial) -> None:
     trial._passes._has_workflow = lambda _name, _project: False
     trial.apply(KEY, REVIEWED)
     trial.run()

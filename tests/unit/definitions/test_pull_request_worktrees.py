@@ -1,4 +1,4 @@
-"""The worktree of a pull request, with a real git: made for each run, moved along, and gone in the end."""
+"""A pull request's worktree, with a real git: reset for each run, moved to each new head, and finally removed."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ def forge() -> Remembered:
 
 @pytest.fixture
 def trial(forge: Remembered) -> Iterator[Trial]:
-    with a_trial(forge) as made:
-        yield made
+    with a_trial(forge) as trial:
+        yield trial
 
 
 class Story:
-    """A pull request with a clone, of which a review is asked."""
+    """A pull request with a local clone and a required review."""
 
     def __init__(self, trial: Trial, forge: Remembered, site: Site) -> None:
         self.trial, self.forge, self.site = trial, forge, site
@@ -63,7 +63,7 @@ class Story:
     def words(self) -> str:
         seen = self.trial.get(KEY)
         assert seen is not None
-        return next(one.message for one in seen.conditions if one.type == "Ready")
+        return next(condition.message for condition in seen.conditions if condition.type == "Ready")
 
     @property
     def finalizers(self) -> tuple[str, ...]:
@@ -72,13 +72,13 @@ class Story:
 
     @property
     def folder(self) -> Path:
-        """Of the run that was asked for last."""
+        """The worktree of the most recent run."""
         return Path(self.trial.runs(KEY)[-1].input["worktree"])
 
     @property
     def effects(self) -> list[tuple[str, str]]:
-        """Kind and state, by kind."""
-        return sorted((one.kind, one.state) for one in self.trial.effects(KEY))
+        """Each effect's kind and state, sorted by kind."""
+        return sorted((effect.kind, effect.state) for effect in self.trial.effects(KEY))
 
     def end(self, *, approved: bool = True) -> None:
         self.trial.finish(KEY, self.trial.runs(KEY)[-1].key, {"approved": approved})
@@ -90,7 +90,7 @@ def story(trial: Trial, forge: Remembered, site: Site) -> Story:
     return Story(trial, forge, site)
 
 
-def test_a_review_finds_the_head_in_a_worktree_which_is_gone_once_it_is_merged(story: Story, site: Site) -> None:
+def test_review_gets_a_worktree_at_the_head_which_is_removed_after_the_merge(story: Story, site: Site) -> None:
     story.apply()
     assert ((story.folder / PAGE).read_text(), git(story.folder, "rev-parse", "HEAD")) == ("first", story.head)
     assert (story.folder.parent, site.worktrees) == (site.clone.parent / "site.worktrees", [story.folder])
@@ -104,7 +104,7 @@ def test_a_review_finds_the_head_in_a_worktree_which_is_gone_once_it_is_merged(s
     assert story.trial.run_for(3600) == 0
 
 
-def test_the_finalizer_is_there_before_the_worktree(story: Story, site: Site) -> None:
+def test_finalizer_is_added_before_the_worktree_is_created(story: Story, site: Site) -> None:
     story.trial.apply(KEY, {**SPEC, "expectedHeadSha": story.head, "review": "r", "checkout": str(site.clone)})
     while story.finalizers == ():
         assert (story.trial.run(passes=1), site.worktrees) == (1, [])
@@ -112,7 +112,7 @@ def test_the_finalizer_is_there_before_the_worktree(story: Story, site: Site) ->
     assert len(site.worktrees) == 1
 
 
-def test_it_moves_along_to_a_new_head_whatever_was_left_in_it(story: Story, site: Site) -> None:
+def test_dirty_worktree_is_reset_to_a_new_head(story: Story, site: Site) -> None:
     story.apply()
     before = story.folder
     (before / PAGE).write_text("changed")
@@ -125,8 +125,8 @@ def test_it_moves_along_to_a_new_head_whatever_was_left_in_it(story: Story, site
     assert (before / PAGE).read_text() == "second"
 
 
-def test_each_run_finds_it_as_the_head_is(story: Story, forge: Remembered) -> None:
-    """A repair that changed files and failed leaves nothing to its successor, and nothing to a review."""
+def test_each_run_gets_a_clean_worktree(story: Story, forge: Remembered) -> None:
+    """Changes left by a failed repair must not reach the next repair or the review."""
     forge.made = Checks(failed=("test",))
     story.apply(maxRepairs=5)
     for _ in range(2):
@@ -137,11 +137,11 @@ def test_each_run_finds_it_as_the_head_is(story: Story, forge: Remembered) -> No
     forge.made = Checks(passed=("test",))
     story.trial.fail(KEY, story.trial.runs(KEY)[-1].key, "no idea")
     story.trial.run_for(60)
-    assert [one.workflow for one in story.trial.runs(KEY)] == [*["repair-pull-request"] * 3, "read-it"]
+    assert [run.workflow for run in story.trial.runs(KEY)] == [*["repair-pull-request"] * 3, "read-it"]
     assert (story.folder / PAGE).read_text() == "first"
 
 
-def test_a_run_under_way_keeps_its_worktree_though_the_head_moves(story: Story, site: Site) -> None:
+def test_active_run_keeps_its_worktree_when_the_head_changes(story: Story, site: Site) -> None:
     story.apply()
     story.push("second")
     story.apply()
@@ -152,7 +152,7 @@ def test_a_run_under_way_keeps_its_worktree_though_the_head_moves(story: Story, 
     assert ((story.folder / PAGE).read_text(), len(story.trial.runs(KEY))) == ("second", 2)
 
 
-def test_somebody_elses_merge_waits_for_no_run_but_the_worktree_does(story: Story, forge: Remembered) -> None:
+def test_worktree_outlives_an_external_merge_until_the_run_ends(story: Story, forge: Remembered) -> None:
     story.apply()
     forge.pull = replace(forge.pull, merged=True, merge_sha="c" * 40)
     story.trial.run_for(60)
@@ -164,24 +164,22 @@ def test_somebody_elses_merge_waits_for_no_run_but_the_worktree_does(story: Stor
 
 @pytest.mark.req("T33", "T34")
 @pytest.mark.parametrize("harm", ["none", "half"])
-def test_one_that_was_made_and_not_noted_is_found_and_a_half_made_one_is_made_anew(
-    story: Story, site: Site, harm: str
-) -> None:
+def test_unrecorded_worktree_is_adopted_if_complete_and_recreated_if_not(story: Story, site: Site, harm: str) -> None:
     with story.trial.crash_after(f"worktree:1:0:{story.head}:review:1:{story.head}"):
         story.apply()
     (folder,) = site.worktrees
     assert story.effects[0][1] != "applied"
-    made = folder.stat().st_ino, (folder / PAGE).stat().st_mtime_ns
+    before = folder.stat().st_ino, (folder / PAGE).stat().st_mtime_ns
     if harm == "half":
         (folder / PAGE).unlink()
     story.trial.run_for(60)
-    again = folder.stat().st_ino, (folder / PAGE).stat().st_mtime_ns
-    assert (again == made, (folder / PAGE).read_text()) == (harm == "none", "first")
+    after = folder.stat().st_ino, (folder / PAGE).stat().st_mtime_ns
+    assert (after == before, (folder / PAGE).read_text()) == (harm == "none", "first")
     assert (story.effects, len(story.trial.runs(KEY))) == ([("git-worktree", "applied")], 1)
 
 
 @pytest.mark.req("T33")
-def test_one_that_was_removed_and_not_noted_is_not_asked_for_twice(story: Story, site: Site) -> None:
+def test_unrecorded_removal_is_recovered_not_repeated(story: Story, site: Site) -> None:
     story.apply()
     with story.trial.crash_after("worktree-removal:1:0"):
         story.end()
@@ -190,11 +188,11 @@ def test_one_that_was_removed_and_not_noted_is_not_asked_for_twice(story: Story,
     assert (story.ready, story.finalizers, story.effects[1]) == (
         "True/Merged", (), ("git-worktree-removal", "applied"),
     )  # fmt: skip
-    assert any(one.startswith("EffectRecovered: git-worktree-removal") for one in story.trial.events(KEY))
+    assert any(event.startswith("EffectRecovered: git-worktree-removal") for event in story.trial.events(KEY))
 
 
 @pytest.mark.parametrize("harm", ["none", "missing", "dirty", "no longer one", "a file"])
-def test_a_deletion_takes_it_along(story: Story, site: Site, harm: str) -> None:
+def test_deletion_removes_the_worktree(story: Story, site: Site, harm: str) -> None:
     story.apply()
     folder = story.folder
     if harm != "none":
@@ -211,7 +209,7 @@ def test_a_deletion_takes_it_along(story: Story, site: Site, harm: str) -> None:
     assert (site.worktrees, folder.exists(), site.clone.exists()) == ([], False, True)
 
 
-def test_a_deletion_cancels_the_run_before_it_takes_the_worktree_away(story: Story) -> None:
+def test_deletion_cancels_the_run_before_removing_the_worktree(story: Story) -> None:
     story.apply()
     (run,) = story.trial.runs(KEY)
     story.trial.delete(KEY)
@@ -223,7 +221,7 @@ def test_a_deletion_cancels_the_run_before_it_takes_the_worktree_away(story: Sto
     assert (story.trial.get(KEY), Path(run.input["worktree"]).exists()) == (None, False)
 
 
-def test_a_deletion_between_making_it_and_noting_that_leaves_nothing(story: Story, site: Site) -> None:
+def test_deletion_removes_an_unrecorded_worktree(story: Story, site: Site) -> None:
     with story.trial.crash_after(f"worktree:1:0:{story.head}:review:1:{story.head}"):
         story.apply()
     assert len(site.worktrees) == 1
@@ -233,7 +231,7 @@ def test_a_deletion_between_making_it_and_noting_that_leaves_nothing(story: Stor
 
 
 @pytest.mark.parametrize("harm", ["removed", "no repository"])
-def test_a_clone_that_is_gone_keeps_nothing_from_being_deleted(story: Story, site: Site, harm: str) -> None:
+def test_missing_clone_does_not_block_cleanup(story: Story, site: Site, harm: str) -> None:
     story.apply()
     folder = story.folder
     shutil.rmtree(site.clone)
@@ -242,13 +240,13 @@ def test_a_clone_that_is_gone_keeps_nothing_from_being_deleted(story: Story, sit
     story.end()
     seen = story.trial.get(KEY)
     assert seen is not None
-    (gone,) = (one for one in seen.conditions if one.type == "WorktreeRemoved")
+    (gone,) = (condition for condition in seen.conditions if condition.type == "WorktreeRemoved")
     assert (gone.status, gone.reason, str(site.clone) in gone.message) == ("True", "CloneGone", True)
-    assert any(one.startswith(f"CloneGone: {site.clone}: ") for one in story.trial.events(KEY))
+    assert any(event.startswith(f"CloneGone: {site.clone}: ") for event in story.trial.events(KEY))
     assert (story.ready, story.finalizers, folder.exists()) == ("True/Merged", (), False)
 
 
-def test_what_is_no_clone_is_refused_by_its_field_until_it_is_one(story: Story, site: Site, tmp_path: Path) -> None:
+def test_unusable_checkout_is_reported_until_it_becomes_a_clone(story: Story, site: Site, tmp_path: Path) -> None:
     other = tmp_path / "other"
     story.apply(checkout=str(other))
     assert story.ready == "False/CheckoutUnusable"
@@ -264,12 +262,12 @@ def test_what_is_no_clone_is_refused_by_its_field_until_it_is_one(story: Story, 
 
 
 @pytest.mark.parametrize("wrong", ["site", "../site", "/srv/../site", "/", "", "/srv/a\nb"])
-def test_a_checkout_that_can_be_no_folder_is_refused_when_it_is_written(trial: Trial, wrong: str) -> None:
+def test_invalid_checkout_path_is_rejected_on_write(trial: Trial, wrong: str) -> None:
     with pytest.raises(Invalid, match=r"spec\.checkout: expected the absolute path of a clone"):
         trial.apply(KEY, {**SPEC, "checkout": wrong})
 
 
-def test_a_head_that_cannot_be_fetched_is_said_and_tried_again(story: Story, site: Site) -> None:
+def test_fetch_failure_is_reported_and_retried(story: Story, site: Site) -> None:
     away = site.origin.with_name("away.git")
     site.origin.rename(away)
     story.apply()
@@ -297,8 +295,8 @@ def test_a_clone_with_several_remotes_needs_one_called_origin(story: Story, site
     assert "has no remote origin to fetch refs/pull/12/head from; its remotes: fork, upstream" in story.words
 
 
-def test_a_wrong_checkout_is_mended_by_another(story: Story, site: Site, tmp_path: Path) -> None:
-    """Though a repair is named for its head alone, and the first clone could give no worktree."""
+def test_changing_the_checkout_recovers_from_an_unusable_clone(story: Story, site: Site, tmp_path: Path) -> None:
+    """This works even though the repair's key depends only on the head, and the first clone had no worktree."""
     other = tmp_path / "other"
     git(tmp_path, "clone", "--quiet", "--no-local", str(site.origin), str(other))
     git(other, "remote", "set-url", "origin", str(tmp_path / "nowhere"))
@@ -311,7 +309,9 @@ def test_a_wrong_checkout_is_mended_by_another(story: Story, site: Site, tmp_pat
     assert not (tmp_path / "other.worktrees").exists()
 
 
-def test_it_moves_to_another_clone_and_goes_where_none_is_named(story: Story, site: Site, tmp_path: Path) -> None:
+def test_worktree_follows_the_checkout_and_is_removed_when_it_is_unset(
+    story: Story, site: Site, tmp_path: Path
+) -> None:
     other = tmp_path / "other"
     git(tmp_path, "clone", "--quiet", str(site.origin), str(other))
     story.apply()
@@ -324,8 +324,8 @@ def test_it_moves_to_another_clone_and_goes_where_none_is_named(story: Story, si
     assert "worktree" not in story.trial.runs(KEY)[-1].input
 
 
-def test_two_pull_requests_of_one_clone_and_one_twice_are_in_nobodys_way(story: Story, site: Site) -> None:
-    """Nor is a worktree that somebody made by hand, on a disk that is not there."""
+def test_resources_sharing_a_clone_get_separate_worktrees(story: Story, site: Site) -> None:
+    """A manually created worktree whose directory is missing, as on an unmounted disk, is not pruned."""
     by_hand = site.clone.with_name("by-hand")
     git(site.clone, "worktree", "add", "--quiet", str(by_hand))
     shutil.rmtree(by_hand)
@@ -337,9 +337,9 @@ def test_two_pull_requests_of_one_clone_and_one_twice_are_in_nobodys_way(story: 
         story.trial.apply(key, {**spec, "number": 13})
         story.trial.run()
     theirs = [Path(story.trial.runs(key)[-1].input["worktree"]) for key in ("acme/site#13", "again")]
-    assert [(one / PAGE).read_text() for one in (story.folder, *theirs)] == ["first", "other", "other"]
+    assert [(path / PAGE).read_text() for path in (story.folder, *theirs)] == ["first", "other", "other"]
     assert len({story.folder, *theirs}) == 3
     story.trial.delete("again")
     story.trial.run_for(60)
     assert sorted(site.worktrees) == sorted([by_hand, story.folder, theirs[0]])
-    assert all(one.exists() for one in (story.folder, theirs[0]))
+    assert all(path.exists() for path in (story.folder, theirs[0]))

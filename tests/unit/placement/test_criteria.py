@@ -1,4 +1,4 @@
-"""The criteria, and their order in the lexicographic ranking."""
+"""The ranking criteria and their precedence in the lexicographic ranking."""
 
 import pytest
 
@@ -40,12 +40,12 @@ ORDER = {
 
 @pytest.mark.req("F180", "F182", "F183", "F184", "F185", "F186", "F193", "F194", "F195", "F196", "FA3", "FA4")
 @pytest.mark.parametrize(("request_", "worse", "better"), ORDER.values(), ids=ORDER)
-def test_the_better_node_wins_although_its_name_comes_last(request_, worse, better):
+def test_better_node_wins_regardless_of_name_order(request_, worse, better):
     assert winner(request_, a_node("a", **worse), a_node("b", **better)) == "b"
 
 
 @pytest.mark.req("F189", "F190")
-def test_lookalikes_go_by_name():
+def test_ties_are_broken_by_name():
     assert winner(a_request(), a_node("n10"), a_node("n2"), a_node("n1")) == "n1"
 
 
@@ -64,7 +64,7 @@ def test_binpack_takes_the_fuller_node_and_spread_the_emptier(policy, node):
         (vcpu(1), vcpu(4, 8), vcpu(1, 8), 0.5),
     ],
 )
-def test_fullness_is_the_mean_over_what_is_asked(ask, has, used, share):
+def test_packing_score_is_the_mean_over_the_requested_resources(ask, has, used, share):
     fleet = a_fleet(a_node("a", has), claims=[a_claim("a", ask=used)])
     request = a_request(ask=ask)
     assert packing(request, fleet.node("a"), context_of(request, fleet, ONE_TIER.tiers[0])) == share * SCALE
@@ -76,10 +76,10 @@ def test_fullness_is_the_mean_over_what_is_asked(ask, has, used, share):
     [("soft", [], "b"), ("soft", [a_claim("a")], "a"), ("off", [], "a")],
     ids=["the zone of a peer", "packing comes before the zone", "zones do not count"],
 )
-def test_the_zone_of_a_peer_ranks_last(same_zone, others, node):
-    beside = a_request(same_zone=same_zone, peers=["ch/primary/origin"])
+def test_peer_zone_is_the_lowest_priority_criterion(same_zone, others, node):
+    request = a_request(same_zone=same_zone, peers=["ch/primary/origin"])
     nodes = [a_node("a", zone="z1"), a_node("b", zone="z2"), a_node("c", zone="z2")]
-    assert winner(beside, *nodes, claims=[a_claim("c", "ch/primary/origin", ask=4), *others]) == node
+    assert winner(request, *nodes, claims=[a_claim("c", "ch/primary/origin", ask=4), *others]) == node
 
 
 @pytest.mark.req("F191", "F192")
@@ -88,7 +88,7 @@ def test_the_zone_of_a_peer_ranks_last(same_zone, others, node):
     [(Spare(("encode",)), [a_claim("b", ask=0.5)]), (Spare(("encode",), consumed=True), [])],
     ids=["carries a job", "has carried one"],
 )
-def test_a_spare_that_was_taken_is_an_ordinary_node(tag, claims):
+def test_consumed_spare_ranks_like_an_ordinary_node(tag, claims):
     nodes = [a_node("a"), a_node("b", spare=tag)]
     spread = [SPREAD] * 3
     requests = (a_request(template="encode"), a_request(spare="prefer"), a_request(spare="avoid"))
@@ -119,11 +119,11 @@ FORBID = Forbid(frozenset({"a"}), frozenset({"z-a", "z-b"}), frozenset({"local-s
         ("primary", FORBID, "a", ()),
     ],
 )
-def test_the_flags_that_a_place_breaks(role, forbid, node, flags):
+def test_violations_lists_the_anti_affinity_rules_that_a_node_breaks(role, forbid, node, flags):
     assert violations(a_request(f"ch/{role}/encode", forbid=forbid), a_node(node)) == flags
 
 
 @pytest.mark.req("F112", "F181", "F411")
-def test_fewer_broken_flags_win_over_everything_else():
+def test_fewer_violations_outrank_every_other_criterion():
     backup = a_request("ch/backup/encode", forbid=FORBID, images=IMAGES)
     assert winner(backup, a_node("a", **WARM), a_node("b", **WARM), a_node("c", booted=False)) == "c"

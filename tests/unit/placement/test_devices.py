@@ -1,4 +1,4 @@
-"""Devices: which atoms are candidates, which are taken, and what is said when there are too few."""
+"""Device placement: which devices are candidates, which are chosen, and how a shortage is explained."""
 
 from __future__ import annotations
 
@@ -30,19 +30,19 @@ SPREAD = PoolPolicy(tiers=(TierPolicy(name="local", packing="spread"),))
 
 
 def asked(*asks, policy=ONE_TIER, nodes=(), claims=(), **fields):
-    """The atoms that a job gets, or the sentence that it gets none."""
-    answer = plan(a_request(devices=asks, **fields), a_fleet(*nodes, claims=claims), policy).answer
-    return [atom.id for atom in answer.devices] if isinstance(answer, Placed) else answer.reason
+    """The ids of the devices assigned to a job, or the reason why it is unschedulable."""
+    result = plan(a_request(devices=asks, **fields), a_fleet(*nodes, claims=claims), policy).answer
+    return [device.id for device in result.devices] if isinstance(result, Placed) else result.reason
 
 
-def holds(node, *atoms, units=1000, **fields):
-    return a_claim(node, devices=tuple((f"gpu-{at:02}", units) for at in atoms), **fields)
+def holds(node, *indexes, units=1000, **fields):
+    return a_claim(node, devices=tuple((f"gpu-{at:02}", units) for at in indexes), **fields)
 
 
 @pytest.mark.req("P64")
-def test_each_condition_alone_removes_an_atom():
-    """Class, window, health, bookability and selector; only the last atom has nothing against it."""
-    atoms = [
+def test_each_filter_alone_excludes_a_device():
+    """The filters are class, window, health, bookability and selector. Only the last device passes them all."""
+    devices = [
         Atom("a", "nic", (("model", "x"),)),
         Atom("b", "gpu", (("model", "x"),)),
         Atom("c", "gpu", (("model", "x"),), healthy=False),
@@ -50,15 +50,15 @@ def test_each_condition_alone_removes_an_atom():
         Atom("e", "gpu", (("model", "y"),)),
         Atom("f", "gpu", (("model", "x"),)),
     ]
-    node = a_node("a", board=node_devices(atoms))
+    node = a_node("a", board=node_devices(devices))
     busy = a_claim("a", devices=(("b", 1000),))
     assert asked(gpus(1, "model = x"), nodes=[node], claims=[busy]) == ["f"]
-    told = asked(gpus(2, "model = x"), nodes=[node], claims=[busy])
-    assert told == "no node fits: 1 node has 1 gpu free where model = x, 2 needed (2 free in all)"
+    result = asked(gpus(2, "model = x"), nodes=[node], claims=[busy])
+    assert result == "no node fits: 1 node has 1 gpu free where model = x, 2 needed (2 free in all)"
 
 
 @pytest.mark.req("PA4", "P133")
-def test_the_free_are_counted_of_those_asked():
+def test_shortage_message_reports_free_and_needed_counts():
     nodes = [
         a_gpu_node("a", 4, sick=(0, 1, 2)),
         a_gpu_node("b", 8, sick=range(7)),
@@ -80,24 +80,24 @@ def test_the_free_are_counted_of_those_asked():
         ((0, None), False),
     ],
 )
-def test_free_is_judged_over_the_whole_half_open_window(window, free):
+def test_device_must_be_free_for_the_whole_half_open_window(window, free):
     booked = holds("a", 0, start=100.0, end=200.0)
     start, end = window
-    told = asked(gpus(), nodes=[a_gpu_node("a", 1)], claims=[booked], start=start, end=end)
-    assert (told == ["gpu-00"]) is free
+    result = asked(gpus(), nodes=[a_gpu_node("a", 1)], claims=[booked], start=start, end=end)
+    assert (result == ["gpu-00"]) is free
 
 
 @pytest.mark.req("P67", "PA8")
-def test_an_attribute_comes_before_a_node_label_of_the_same_key():
+def test_device_attribute_overrides_a_node_label_with_the_same_key():
     node = a_gpu_node("a", 1, labels={"rack": "label", "tray": "label"}, rack="attribute")
     assert asked(gpus(1, "rack = attribute, tray = label"), nodes=[node]) == ["gpu-00"]
     assert "has 0 gpu free where rack = label, 1 needed" in asked(gpus(1, "rack = label"), nodes=[node])
 
 
 @pytest.mark.req("P84")
-def test_the_known_attributes_and_labels_select():
-    given = {"gpuProduct": "H100-SXM5-80GB", "gpuModel": "H100", "vramGiB": "80", "numaNode": "1"}
-    given |= {"architecture": "hopper", "computeCapability": "9.0", "migCapable": "true"}
+def test_well_known_attributes_and_labels_are_selectable():
+    attributes = {"gpuProduct": "H100-SXM5-80GB", "gpuModel": "H100", "vramGiB": "80", "numaNode": "1"}
+    attributes |= {"architecture": "hopper", "computeCapability": "9.0", "migCapable": "true"}
     labels = {
         "gpu.product": "H100",
         "gpu.model": "h",
@@ -105,21 +105,21 @@ def test_the_known_attributes_and_labels_select():
         "mig.capable": "true",
         "fabric.domain": "f1",
     }
-    node = a_gpu_node("a", 1, labels=labels, **given)
-    text = ", ".join(f"{key} = {value}" for key, value in {**given, **labels}.items())
+    node = a_gpu_node("a", 1, labels=labels, **attributes)
+    text = ", ".join(f"{key} = {value}" for key, value in {**attributes, **labels}.items())
     assert asked(gpus(1, f"{text}, computeCapability >= 8.9, cuda.driver.major > 11"), nodes=[node]) == ["gpu-00"]
 
 
 @pytest.mark.req("P85")
-def test_with_as_many_as_are_asked_all_are_taken_and_still_judged():
+def test_topology_is_checked_even_if_all_devices_are_requested():
     node = a_gpu_node("a", 4, links={(0, 1): "NV1", (2, 3): "NV1", (0, 2): "SYS"})
     assert asked(gpus(4), nodes=[node]) == ["gpu-00", "gpu-01", "gpu-02", "gpu-03"]
-    told = asked(gpus(4, topology="nvlink-all"), nodes=[node])
-    assert told == "no node fits: 1 node has no free set of 4 gpu joined by NVLink"
+    result = asked(gpus(4, topology="nvlink-all"), nodes=[node])
+    assert result == "no node fits: 1 node has no free set of 4 gpu joined by NVLink"
 
 
 @pytest.mark.req("P88")
-def test_a_complete_set_comes_before_fewer_numa_nodes():
+def test_nvlink_takes_precedence_over_numa_locality():
     links = {(0, 1): "PIX", (0, 2): "NV1", (0, 3): "SYS", (1, 2): "SYS", (1, 3): "SYS", (2, 3): "SYS"}
     assert asked(gpus(2), nodes=[a_gpu_node("a", 4, links=links, numa=(0, 0, 1, 1))]) == ["gpu-00", "gpu-02"]
 
@@ -130,12 +130,12 @@ def test_among_equal_links_the_fewest_numa_nodes_win():
 
 
 @pytest.mark.req("PA13", "PD8", "PA26")
-def test_what_is_left_of_a_tie_goes_to_the_lowest_ids():
+def test_remaining_ties_go_to_the_lowest_ids():
     assert asked(gpus(3), nodes=[a_gpu_node("a", 8)]) == ["gpu-00", "gpu-01", "gpu-02"]
 
 
 @pytest.mark.parametrize("ask", [gpus(1), Ask("gpu", 1, 500)])
-def test_a_single_card_leaves_linked_pairs_whole(ask):
+def test_single_gpu_request_avoids_splitting_a_linked_pair(ask):
     pairs = dict.fromkeys(combinations(range(4), 2), "SYS") | {(0, 1): "NV4", (2, 3): "NV4"}
     node = a_gpu_node("a", 4, links=pairs)
     assert asked(ask, nodes=[node], claims=[holds("a", 3)]) == ["gpu-02"]
@@ -153,21 +153,21 @@ def test_links_rank_as_published(better, worse):
 
 
 @pytest.mark.req("P94")
-def test_parts_of_one_card_are_as_near_as_can_be():
+def test_partitions_of_one_gpu_count_as_fully_linked():
     node = a_gpu_node("a", 4, links="SYS", parents={1: "card-1", 3: "card-1", 0: "card-0", 2: "card-2"})
     assert asked(gpus(2, topology="nvlink-all"), nodes=[node]) == ["gpu-01", "gpu-03"]
 
 
 @pytest.mark.req("P95")
-def test_a_pick_below_nv_is_refused_where_all_must_be_linked():
+def test_nvlink_all_rejects_slower_links():
     linked, apart = a_gpu_node("b", 2, links="NV18"), a_gpu_node("a", 2, links="PIX")
     assert asked(gpus(2, topology="nvlink-all"), nodes=[apart, linked]) == ["gpu-00", "gpu-01"]
     assert "1 node has no free set of 2 gpu joined by NVLink" in asked(gpus(2, topology="nvlink-all"), nodes=[apart])
 
 
-def test_a_node_that_reports_no_links_is_refused_for_that():
-    told = asked(gpus(2, topology="nvlink-all"), nodes=[a_gpu_node("a", 2, links="?")])
-    assert told.endswith("has no free set of 2 gpu joined by NVLink: it reports no links between them")
+def test_missing_link_information_is_named_in_the_rejection():
+    result = asked(gpus(2, topology="nvlink-all"), nodes=[a_gpu_node("a", 2, links="?")])
+    assert result.endswith("has no free set of 2 gpu joined by NVLink: it reports no links between them")
     slow = asked(gpus(2, topology="nvlink-all"), nodes=[a_gpu_node("a", 2, links="SYS")])
     assert slow.endswith("has no free set of 2 gpu joined by NVLink")
 
@@ -176,25 +176,25 @@ ALL = {"topology": "nvlink-all"}
 PATH = {(0, 1): "NV4", (0, 2): "NV4", (1, 3): "NV4"}
 
 
-def test_asks_that_must_be_linked_find_their_sets_together():
-    """The best for the first alone, 0 and 1, leaves none to the second."""
+def test_multiple_nvlink_requests_are_solved_together():
+    """The best set for the first request alone, GPUs 0 and 1, would leave no linked pair for the second."""
     node = a_gpu_node("a", 4, links=PATH)
     assert asked(gpus(2, **ALL), gpus(2, **ALL), nodes=[node]) == ["gpu-00", "gpu-02", "gpu-01", "gpu-03"]
     assert asked(gpus(2, **ALL), group_devices=(gpus(2, **ALL),), nodes=[node]) == ["gpu-00", "gpu-02"]
-    told = asked(gpus(2, **ALL), gpus(2, **ALL), gpus(1), nodes=[a_gpu_node("a", 5, links={**PATH, (3, 4): "NV4"})])
-    assert told == ["gpu-00", "gpu-01", "gpu-03", "gpu-04", "gpu-02"]
+    result = asked(gpus(2, **ALL), gpus(2, **ALL), gpus(1), nodes=[a_gpu_node("a", 5, links={**PATH, (3, 4): "NV4"})])
+    assert result == ["gpu-00", "gpu-01", "gpu-03", "gpu-04", "gpu-02"]
 
 
-def test_linked_sets_that_are_in_each_others_way_are_told_so():
+def test_conflicting_nvlink_requests_are_explained():
     node = a_gpu_node("a", 4, links={(0, 1): "NV4", (0, 2): "NV4", (0, 3): "NV4"})
-    told = asked(gpus(2, **ALL), gpus(2, **ALL), nodes=[node])
-    assert told.endswith("1 node has no free set of 2 gpu joined by NVLink beside the other requested devices")
+    result = asked(gpus(2, **ALL), gpus(2, **ALL), nodes=[node])
+    assert result.endswith("1 node has no free set of 2 gpu joined by NVLink beside the other requested devices")
     assert asked(gpus(2, **ALL), gpus(3, **ALL), nodes=[a_gpu_node("a", 5, links=PATH)]).endswith(
         "3 gpu joined by NVLink"
     )
 
 
-def test_linked_sets_leave_the_others_what_only_they_can_use():
+def test_nvlink_sets_avoid_a_device_that_another_request_needs():
     node = a_node(
         "a",
         board=node_devices(
@@ -206,12 +206,12 @@ def test_linked_sets_leave_the_others_what_only_they_can_use():
 
 
 @pytest.mark.req("P96")
-def test_one_card_is_never_refused_for_its_links():
+def test_single_gpu_always_satisfies_nvlink_all():
     assert asked(gpus(1, topology="nvlink-all"), nodes=[a_gpu_node("a", 2, links="?")]) == ["gpu-00"]
 
 
 @pytest.mark.req("P97", "P99")
-def test_what_is_not_known_stays_so_and_completes_nothing():
+def test_unknown_link_does_not_count_as_nvlink():
     links = dict.fromkeys(combinations(range(3), 2), "NV4") | {(1, 2): "?"}
     node = a_gpu_node("a", 3, links=links)
     assert asked(gpus(2, topology="nvlink-all"), nodes=[node]) == ["gpu-00", "gpu-01"]
@@ -219,8 +219,8 @@ def test_what_is_not_known_stays_so_and_completes_nothing():
 
 
 def score_of(ask, node):
-    done = plan(a_request(devices=(ask,)), a_fleet(node), PoolPolicy(tiers=(LOCAL,), ranking=TOPOLOGY))
-    return done.ranked[0].key[0] / SCALE / 1000
+    result = plan(a_request(devices=(ask,)), a_fleet(node), PoolPolicy(tiers=(LOCAL,), ranking=TOPOLOGY))
+    return result.ranked[0].key[0] / SCALE / 1000
 
 
 TOPOLOGY = WEIGHTED._replace(levels=((("topology", 1000),),))
@@ -228,18 +228,18 @@ TOPOLOGY = WEIGHTED._replace(levels=((("topology", 1000),),))
 
 @pytest.mark.req("P98", "PA15", "PA16", "PD9")
 def test_the_topology_score_follows_the_worst_link_and_is_neutral_without_one():
-    words = ("NV4", "PIX", "PXB", "PHB", "NODE", "SYS", "?")
-    told = [round(score_of(gpus(2), a_gpu_node("a", 2, links=word)), 3) for word in words]
-    assert told == [1, 0.8, 0.6, 0.4, 0.2, 0, 0.5]
+    link_types = ("NV4", "PIX", "PXB", "PHB", "NODE", "SYS", "?")
+    scores = [round(score_of(gpus(2), a_gpu_node("a", 2, links=link)), 3) for link in link_types]
+    assert scores == [1, 0.8, 0.6, 0.4, 0.2, 0, 0.5]
     assert score_of(gpus(1), a_gpu_node("a", 2, links="SYS")) == 0.5
     partly = dict.fromkeys(combinations(range(3), 2), "NV4") | {(0, 1): "?"}
     assert score_of(gpus(3), a_gpu_node("a", 3, links=partly)) == 0.5
 
 
-def test_eight_linked_cards_of_eight_score_two_and_a_quarter():
+def test_eight_of_eight_linked_gpus_score_two_and_a_quarter():
     policy = PoolPolicy(tiers=(LOCAL,), ranking=WEIGHTED)
-    done = plan(a_request(devices=(gpus(8),), ask=Amounts()), a_fleet(a_gpu_node("a", 8)), policy)
-    assert done.ranked[0].key == (2250 * SCALE,)
+    result = plan(a_request(devices=(gpus(8),), ask=Amounts()), a_fleet(a_gpu_node("a", 8)), policy)
+    assert result.ranked[0].key == (2250 * SCALE,)
 
 
 @pytest.mark.req("P8", "P6")
@@ -256,37 +256,37 @@ def test_eight_linked_cards_of_eight_score_two_and_a_quarter():
         Ask(""),
     ],
 )
-def test_a_count_is_a_whole_number_of_at_least_one(ask):
+def test_invalid_device_request_is_rejected(ask):
     with pytest.raises(InvalidRequest, match=r"devices\[0\]"):
         a_request(devices=(ask,))
 
 
-def test_devices_alone_are_something_to_ask_for():
+def test_request_may_consist_of_devices_only():
     assert asked(gpus(), ask=Amounts(), nodes=[a_gpu_node("a", 1)]) == ["gpu-00"]
 
 
 @pytest.mark.req("F204", "F207", "F208")
-def test_two_shares_never_overbook_one_card():
+def test_two_shares_never_overbook_a_gpu():
     first = holds("a", 0, units=600)
-    told = asked(Ask("gpu", 1, 600), nodes=[a_gpu_node("a", 1)], claims=[first])
-    assert told == "no node fits: 1 node has 0.4 gpu free, 0.6 needed"
+    result = asked(Ask("gpu", 1, 600), nodes=[a_gpu_node("a", 1)], claims=[first])
+    assert result == "no node fits: 1 node has 0.4 gpu free, 0.6 needed"
     assert asked(Ask("gpu", 1, 400), nodes=[a_gpu_node("a", 1)], claims=[first]) == ["gpu-00"]
 
 
 @pytest.mark.req("F209")
-def test_one_share_never_straddles_two_cards():
+def test_share_never_spans_two_gpus():
     halves = [holds("a", 0, units=500), holds("a", 1, units=500, allocation="b")]
     assert "has 0.5 gpu free, 0.8 needed" in asked(Ask("gpu", 1, 800), nodes=[a_gpu_node("a", 2)], claims=halves)
 
 
 @pytest.mark.req("F205", "F165")
-def test_a_model_restricts_the_cards_of_a_share():
+def test_model_selector_applies_to_a_share():
     nodes = [a_gpu_node("a", 1, gpuModel="L4"), a_node("b", board=cards(1, gpuModel="T4", name="t4"))]
     assert asked(Ask("gpu", 1, 500, parse_devices("gpuModel = T4")), nodes=nodes) == ["t4-00"]
 
 
 @pytest.mark.req("F206", "FA57")
-def test_a_share_goes_to_the_fullest_card_that_fits_or_the_emptiest_then_the_first():
+def test_share_goes_to_the_fullest_gpu_that_fits_or_the_emptiest_when_spreading():
     used = [
         holds("a", 1, units=300),
         holds("a", 2, units=600, allocation="b"),
@@ -297,40 +297,40 @@ def test_a_share_goes_to_the_fullest_card_that_fits_or_the_emptiest_then_the_fir
     assert asked(Ask("gpu", 1, 500), nodes=[node], claims=used, policy=SPREAD) == ["gpu-00"]
 
 
-def test_a_share_leaves_no_card_for_one_that_wants_it_whole():
+def test_partly_booked_gpu_is_unavailable_to_a_whole_gpu_request():
     assert asked(gpus(1), nodes=[a_gpu_node("a", 2)], claims=[holds("a", 0, units=1)]) == ["gpu-01"]
 
 
-def test_one_sick_card_leaves_the_others():
+def test_unhealthy_gpu_does_not_affect_the_others():
     assert asked(gpus(2), nodes=[a_gpu_node("a", 3, sick=(1,))]) == ["gpu-00", "gpu-02"]
 
 
-def test_a_selector_that_matches_little_is_told_with_what_there_is_without_it():
+def test_selector_shortage_also_reports_the_unfiltered_count():
     node = a_gpu_node("a", 4, gpuModel="H100")
-    told = asked(gpus(2, "gpuModel = H200"), nodes=[node])
-    assert told == "no node fits: 1 node has 0 gpu free where gpuModel = H200, 2 needed (4 free in all)"
-    told = asked(Ask("gpu", 1, 500, parse_devices("gpumodel = H100")), nodes=[node], claims=[holds("a", 0)])
-    assert told == "no node fits: 1 node has 0 gpu free where gpumodel = H100, 0.5 needed (1 free in all)"
+    result = asked(gpus(2, "gpuModel = H200"), nodes=[node])
+    assert result == "no node fits: 1 node has 0 gpu free where gpuModel = H200, 2 needed (4 free in all)"
+    result = asked(Ask("gpu", 1, 500, parse_devices("gpumodel = H100")), nodes=[node], claims=[holds("a", 0)])
+    assert result == "no node fits: 1 node has 0 gpu free where gpumodel = H100, 0.5 needed (1 free in all)"
     long = asked(gpus(1, f"gpuModel in (x, {'y' * 5000})"), nodes=[node])
     assert len(long) < 300
 
 
-def test_asks_that_compete_find_their_places():
-    """The first could take any card, and the only one that the second can use is left to it."""
-    atoms = [Atom("a", "gpu", (("model", "x"),)), Atom("b", "gpu", (("model", "y"),))]
-    node = a_node("a", board=node_devices(atoms))
+def test_competing_requests_are_all_satisfied():
+    """The first request could use either GPU, so it leaves the only matching GPU to the second."""
+    devices = [Atom("a", "gpu", (("model", "x"),)), Atom("b", "gpu", (("model", "y"),))]
+    node = a_node("a", board=node_devices(devices))
     assert asked(gpus(1), gpus(1, "model = x"), nodes=[node]) == ["b", "a"]
-    told = asked(gpus(1, "model = x"), gpus(1, "model = x"), nodes=[node])
-    assert told == "no node fits: 1 node has 0 gpu free, 1 needed"
+    result = asked(gpus(1, "model = x"), gpus(1, "model = x"), nodes=[node])
+    assert result == "no node fits: 1 node has 0 gpu free, 1 needed"
 
 
-def test_only_the_own_devices_are_taken_and_the_group_has_room():
+def test_job_books_only_its_own_devices_but_the_whole_group_must_fit():
     node = a_gpu_node("a", 4)
     assert asked(gpus(2), group_devices=(gpus(2),), nodes=[node]) == ["gpu-00", "gpu-01"]
     assert "has 1 gpu free, 2 needed" in asked(gpus(2), group_devices=(gpus(2),), nodes=[a_gpu_node("a", 3)])
 
 
-def test_what_a_claim_books_of_a_card_that_is_gone_counts_nowhere():
+def test_booking_of_a_missing_gpu_is_ignored():
     assert asked(gpus(2), nodes=[a_gpu_node("a", 2)], claims=[holds("a", 7)]) == ["gpu-00", "gpu-01"]
 
 
@@ -344,31 +344,33 @@ def test_what_a_claim_books_of_a_card_that_is_gone_counts_nowhere():
     ],
 )
 def test_beyond_sixteen_candidates_a_set_is_grown_from_every_seed(links, numa, chosen):
-    """By the worst link to the set; ties stay on the seed's NUMA node."""
+    """Devices are added by their worst link to the set. Ties prefer the seed's NUMA node."""
     every = dict.fromkeys(combinations(range(20), 2), "SYS") | links
     layout = cards(20, links=every, numa=numa).layout
     assert pick_atoms(layout, (1 << 20) - 1, 3) == chosen
 
 
 def grown(layout, mask, count, limits, seed):
-    """One atom at a time, in the plainest way."""
-    some = [seed]
-    while len(some) < count:
-        able = [
-            atom for atom in bits(mask) if atom not in some and keeps_limits(sum(1 << a for a in (*some, atom)), limits)
+    """Reference implementation: grow the set one device at a time."""
+    chosen = [seed]
+    while len(chosen) < count:
+        candidates = [
+            atom
+            for atom in bits(mask)
+            if atom not in chosen and keeps_limits(sum(1 << a for a in (*chosen, atom)), limits)
         ]
-        if not able:
+        if not candidates:
             return None
-        nearest = {atom: min(layout.links[atom][other] for other in some) for atom in able}
-        some.append(min(able, key=lambda at: (-nearest[at], layout.numa[at] != layout.numa[seed], at)))
-    return tuple(sorted(some))
+        nearest = {atom: min(layout.links[atom][other] for other in chosen) for atom in candidates}
+        chosen.append(min(candidates, key=lambda at: (-nearest[at], layout.numa[at] != layout.numa[seed], at)))
+    return tuple(sorted(chosen))
 
 
-def test_a_set_is_grown_as_the_plainest_way_grows_it():
+def test_greedy_search_matches_the_reference_implementation():
     draw = Random(7)
     for _ in range(40):
-        words = draw.choice((("SYS",), ("NV4", "SYS"), ("NV1", "PIX", "PHB", "?")))
-        links = {pair: draw.choice(words) for pair in combinations(range(20), 2)}
+        link_types = draw.choice((("SYS",), ("NV4", "SYS"), ("NV1", "PIX", "PHB", "?")))
+        links = {pair: draw.choice(link_types) for pair in combinations(range(20), 2)}
         layout = cards(20, links=links, numa=[draw.choice((0, 1, None)) for _ in range(20)]).layout
         mask, count = (1 << 20) - 1 - (1 << draw.randrange(20)), draw.randint(2, 9)
         limits = tuple((draw.getrandbits(20), draw.randint(0, 6)) for _ in range(draw.choice((0, 1, 3))))
@@ -379,18 +381,18 @@ def test_a_set_is_grown_as_the_plainest_way_grows_it():
             assert pick_atoms(layout, mask, count, limits) == best
 
 
-def test_many_atoms_are_no_matter_of_minutes():
+def test_large_device_count_is_handled_quickly():
     layout = cards(512, links="?", numa=[at % 2 for at in range(512)]).layout
     assert pick_atoms(layout, (1 << 512) - 1, 200) == tuple(at for at in range(512) if layout.numa[at] == 0)[:200]
 
 
 @pytest.mark.req("PA14")
 def test_up_to_sixteen_candidates_the_pick_is_the_best_of_all_sets():
-    """A case where growing one atom at a time ends below the optimum."""
-    words = ("SYS", "NODE", "PHB", "PXB", "PIX", "NV1")
+    """Includes a case where the greedy search misses the optimum."""
+    link_types = ("SYS", "NODE", "PHB", "PXB", "PIX", "NV1")
     for seed in range(40):
         drawn = {
-            pair: words[(seed * 7 + pair[0] * 13 + pair[1] * 31 + pair[0] * pair[1] * (seed + 3)) % 6]
+            pair: link_types[(seed * 7 + pair[0] * 13 + pair[1] * 31 + pair[0] * pair[1] * (seed + 3)) % 6]
             for pair in combinations(range(8), 2)
         }
         layout = cards(8, links=drawn, numa=(0, 0, 0, 0, 1, 1, 1, 1)).layout
@@ -401,18 +403,18 @@ def test_up_to_sixteen_candidates_the_pick_is_the_best_of_all_sets():
         assert pick_atoms(layout, 255, 4) == best
 
 
-def test_the_limit_of_the_exact_search_is_sixteen():
+def test_exact_search_limit_is_sixteen():
     assert EXACT == 16
 
 
-def test_machines_of_one_type_share_their_tables():
-    one, two = cards(8, name="x"), cards(8, name="y")
-    assert one != two
-    assert one.layout is two.layout
-    assert one == cards(8, name="x")
+def test_identical_machines_share_their_layout():
+    first, second = cards(8, name="x"), cards(8, name="y")
+    assert first != second
+    assert first.layout is second.layout
+    assert first == cards(8, name="x")
 
 
-def test_a_claim_on_a_node_without_devices_costs_nothing():
+def test_device_booking_on_a_node_without_devices_is_ignored():
     assert (
         asked(nodes=[a_node("a")], claims=[Claim("c", "a", "default/x.primary.y", Amounts(1), devices=(("g", 1000),))])
         == []
