@@ -123,8 +123,8 @@ def test_notice_starts_a_forced_drain_that_ends_before_the_deadline(spec: dict[s
 
 @pytest.mark.req("F287")
 def test_drain_inherits_the_strategies_and_reason_of_the_notice():
-    on = interrupted(strategies={"ch/primary/web": "overlap"}, reason="rehearsal", deadline=rfc3339(NOW + 120))
-    [request] = drains_of(on.run())
+    env = interrupted(strategies={"ch/primary/web": "overlap"}, reason="rehearsal", deadline=rfc3339(NOW + 120))
+    [request] = drains_of(env.run())
     assert isinstance(request, RequestDrain)
     assert request.spec == {
         "timeoutMs": 90_000,
@@ -137,148 +137,148 @@ def test_drain_inherits_the_strategies_and_reason_of_the_notice():
 
 @pytest.mark.parametrize(("holds_volumes", "when_empty"), [(False, "terminate"), (True, "keep")])
 def test_a_launched_instance_is_terminated_by_its_drain_unless_it_holds_volumes(holds_volumes: bool, when_empty: str):
-    on = replace(interrupted(kind="rebalance"), node=a_node(provider="aws"), holds_volumes=holds_volumes)
-    [request] = drains_of(on.run())
+    env = replace(interrupted(kind="rebalance"), node=a_node(provider="aws"), holds_volumes=holds_volumes)
+    [request] = drains_of(env.run())
     assert isinstance(request, RequestDrain)
     assert request.spec["whenEmpty"] == when_empty
 
 
 @pytest.mark.req("F295", "F296", "F299", "F383")
 def test_notice_labels_the_node_and_creates_one_event_and_one_drain():
-    on = interrupted(deadline=rfc3339(NOW + 120))
-    decision = on.run()
+    env = interrupted(deadline=rfc3339(NOW + 120))
+    decision = env.run()
     assert labels_of(decision) == (Label(Ref("node", "node-a"), "interruption", "spot-interruption"),)
     assert [event.type for event in decision.events] == ["NodeInterrupted"]
-    again = on.run(1)
+    again = env.run(1)
     assert (labels_of(again), again.events, drains_of(again), blocks_of(again)) == ((), (), (), ())
-    status = on.interruption.status
+    status = env.interruption.status
     assert (status.node_id, status.kind, status.deadline, status.noticed_at, status.lapses_at) == (
         "node-a", "spot-interruption", NOW + 120, NOW, NOW + 420,
     )  # fmt: skip
     assert status.drain is not None
     assert (status.drain.uid, status.drain.phase) == ("d", "migrating")
-    on.interruption = replace(on.interruption, generation=2)
-    assert [event.type for event in on.run(1).events] == ["NodeInterrupted"]
+    env.interruption = replace(env.interruption, generation=2)
+    assert [event.type for event in env.run(1).events] == ["NodeInterrupted"]
 
 
 @pytest.mark.parametrize(("rule", "reason", "closed"), [("cordon", "Cordoned", True), ("ignore", "Ignored", False)])
 def test_pool_can_cordon_on_or_ignore_rebalance_recommendations(rule: str, reason: str, closed: bool):
-    on = interrupted(kind="rebalance")
-    on.rule = rule
-    assert drains_of(on.run()) == ()
-    assert (on.ready[:2], [row.by for row in on.rows]) == (("True", reason), ["interruption/node-a"] * closed)
+    env = interrupted(kind="rebalance")
+    env.rule = rule
+    assert drains_of(env.run()) == ()
+    assert (env.ready[:2], [row.by for row in env.rows]) == (("True", reason), ["interruption/node-a"] * closed)
     spot = interrupted()
     spot.rule = rule
     assert len(drains_of(spot.run())) == 1
 
 
 def test_a_job_has_left_only_when_its_old_instance_has_ended():
-    on = interrupted(deadline=rfc3339(NOW + 120))
-    on.here = (WEB,)
-    on.job(WEB)
-    on.run()
-    on.here, on.living = (), frozenset({on.jobs[WEB].uid})
-    on.job(WEB, node="node-b")
-    on.run()
-    assert on.ready == ("False", "Draining", "1 job left on node-a")
-    on.living = frozenset()
-    on.run()
-    assert on.ready == ("True", "Moved", "no job is left on node-a: 1 job moved")
+    env = interrupted(deadline=rfc3339(NOW + 120))
+    env.here = (WEB,)
+    env.job(WEB)
+    env.run()
+    env.here, env.living = (), frozenset({env.jobs[WEB].uid})
+    env.job(WEB, node="node-b")
+    env.run()
+    assert env.ready == ("False", "Draining", "1 job left on node-a")
+    env.living = frozenset()
+    env.run()
+    assert env.ready == ("True", "Moved", "no job is left on node-a: 1 job moved")
 
 
 @pytest.mark.req("F288")
 def test_moved_and_lost_jobs_are_counted_separately():
-    on = interrupted(deadline=rfc3339(NOW + 120))
-    on.here = (WEB, API)
-    on.job(WEB)
-    on.job(API)
-    on.run()
-    assert on.run().requeue_after == 5
-    assert on.ready == ("False", "Draining", "2 jobs left on node-a")
-    on.here = (API,)
-    on.job(WEB, node="node-b")
-    on.run()
-    assert on.ready == ("False", "Draining", "1 job left on node-a, 1 job moved")
-    on.job(API, phase="stopping", restarts=Restarts(reclaimed=1))
-    on.run()
-    assert on.ready == ("False", "Draining", "1 job left on node-a, 1 job moved")
-    on.here = ()
-    on.job(API, phase="pending", node=None, restarts=Restarts(reclaimed=1))
-    assert on.run().requeue_after == 5
-    on.drain = a_drain(phase="done")
-    assert on.run().requeue_after == 420
-    assert on.ready == ("True", "Moved", "no job is left on node-a: 1 job moved, 1 job lost")
-    status = on.interruption.status
+    env = interrupted(deadline=rfc3339(NOW + 120))
+    env.here = (WEB, API)
+    env.job(WEB)
+    env.job(API)
+    env.run()
+    assert env.run().requeue_after == 5
+    assert env.ready == ("False", "Draining", "2 jobs left on node-a")
+    env.here = (API,)
+    env.job(WEB, node="node-b")
+    env.run()
+    assert env.ready == ("False", "Draining", "1 job left on node-a, 1 job moved")
+    env.job(API, phase="stopping", restarts=Restarts(reclaimed=1))
+    env.run()
+    assert env.ready == ("False", "Draining", "1 job left on node-a, 1 job moved")
+    env.here = ()
+    env.job(API, phase="pending", node=None, restarts=Restarts(reclaimed=1))
+    assert env.run().requeue_after == 5
+    env.drain = a_drain(phase="done")
+    assert env.run().requeue_after == 420
+    assert env.ready == ("True", "Moved", "no job is left on node-a: 1 job moved, 1 job lost")
+    status = env.interruption.status
     assert (status.moved_jobs, status.lost_jobs, status.jobs) == (("ch/primary/web",), ("ch/primary/api",), ())
 
 
 def test_jobs_on_a_lost_node_count_as_lost_until_it_returns():
-    on = interrupted()
-    on.here = (WEB,)
-    on.job(WEB)
-    on.run()
-    on.phase("lost")
-    assert on.run().requeue_after is None
-    assert on.ready == ("True", "NodeGone", "node-a has gone: 1 job lost")
-    on.phase("running")
-    on.run()
-    assert on.ready == ("False", "Draining", "1 job left on node-a")
+    env = interrupted()
+    env.here = (WEB,)
+    env.job(WEB)
+    env.run()
+    env.phase("lost")
+    assert env.run().requeue_after is None
+    assert env.ready == ("True", "NodeGone", "node-a has gone: 1 job lost")
+    env.phase("running")
+    env.run()
+    assert env.ready == ("False", "Draining", "1 job left on node-a")
 
 
 def lapsing() -> Stage:
-    on = interrupted(deadline=rfc3339(NOW + 120))
-    on.run()
-    on.drain = a_drain(phase="done")
-    on.run()
-    on.rows.append(NoSchedule(reason="draining", by="drain/node-a", since=NOW))
-    return on
+    env = interrupted(deadline=rfc3339(NOW + 120))
+    env.run()
+    env.drain = a_drain(phase="done")
+    env.run()
+    env.rows.append(NoSchedule(reason="draining", by="drain/node-a", since=NOW))
+    return env
 
 
 def test_notice_lapses_and_cancels_its_drain_if_the_machine_is_not_reclaimed():
-    on = lapsing()
-    on.heard = NOW + 419
-    assert on.run(419.5).requeue_after == 0.5
-    decision = on.run(0.5)
+    env = lapsing()
+    env.heard = NOW + 419
+    assert env.run(419.5).requeue_after == 0.5
+    decision = env.run(0.5)
     assert drains_of(decision) == (
         CancelDrain("node-a", "interruption/node-a: the machine was not taken away, so its node takes jobs again"),
     )
-    assert (on.rows, labels_of(decision)) == ([], (Label(Ref("node", "node-a"), "interruption", None),))
-    assert (on.ready[:2], on.interruption.status.outcome) == (("True", "Lapsed"), "lapsed")
-    again = on.run(1)
+    assert (env.rows, labels_of(decision)) == ([], (Label(Ref("node", "node-a"), "interruption", None),))
+    assert (env.ready[:2], env.interruption.status.outcome) == (("True", "Lapsed"), "lapsed")
+    again = env.run(1)
     assert (drains_of(again), again.events, labels_of(again), again.requeue_after) == ((), (), (), None)
 
 
 def test_lapse_also_cancels_the_drain_of_a_second_notice():
-    on = lapsing()
-    on.interruption = replace(on.interruption, generation=2)
-    on.run()
-    on.drain = a_drain("second")
-    on.run()
-    on.heard = NOW + 419
-    assert len(drains_of(on.run(420))) == 1
+    env = lapsing()
+    env.interruption = replace(env.interruption, generation=2)
+    env.run()
+    env.drain = a_drain("second")
+    env.run()
+    env.heard = NOW + 419
+    assert len(drains_of(env.run(420))) == 1
 
 
 def test_changing_a_lapsed_interruption_reactivates_it():
-    on = lapsing()
-    on.heard = NOW + 419
-    on.run(420)
-    assert not on.interruption.in_force
-    on.interruption = replace(on.interruption, generation=2, spec=InterruptionSpec(node="node-a"))
-    assert on.interruption.in_force
-    decision = on.run(1)
+    env = lapsing()
+    env.heard = NOW + 419
+    env.run(420)
+    assert not env.interruption.in_force
+    env.interruption = replace(env.interruption, generation=2, spec=InterruptionSpec(node="node-a"))
+    assert env.interruption.in_force
+    decision = env.run(1)
     assert (len(drains_of(decision)), len(labels_of(decision)), len(decision.events)) == (1, 1, 1)
 
 
 @pytest.mark.parametrize("given", [{"heard": NOW + 100}, {"heard": NOW + 200, "started": NOW + 300}])
 def test_notice_does_not_lapse_without_a_heartbeat_after_its_deadline(given: dict[str, float]):
     """This also holds after server downtime: the server must receive a heartbeat from the agent first."""
-    on = lapsing()
+    env = lapsing()
     for name, value in given.items():
-        setattr(on, name, value)
-    assert on.run(420).requeue_after == 5
-    assert on.interruption.status.outcome is None
-    on.phase("lost")
-    assert on.run(5).requeue_after is None
+        setattr(env, name, value)
+    assert env.run(420).requeue_after == 5
+    assert env.interruption.status.outcome is None
+    env.phase("lost")
+    assert env.run(5).requeue_after is None
 
 
 def test_unrelated_drain_outlives_the_notice():
@@ -287,33 +287,33 @@ def test_unrelated_drain_outlives_the_notice():
     before.run()
     after = lapsing()
     after.drain = a_drain("later")
-    for on in (before, after):
-        on.heard = NOW + 419
-        assert drains_of(on.run(420)) == ()
-        assert on.interruption.status.outcome == "lapsed"
-        assert [row.by for row in on.rows] == ["drain/node-a"] * (on is after)
+    for env in (before, after):
+        env.heard = NOW + 419
+        assert drains_of(env.run(420)) == ()
+        assert env.interruption.status.outcome == "lapsed"
+        assert [row.by for row in env.rows] == ["drain/node-a"] * (env is after)
 
 
 @pytest.mark.req("F294")
 def test_a_withdrawn_interruption_frees_its_node_and_leaves_later_drains():
-    on = lapsing()
-    withdrawn = on.interruption.status.model_copy(update={"outcome": "withdrawn"})
-    on.interruption = replace(on.interruption, status=withdrawn)
-    decision = on.run()
+    env = lapsing()
+    withdrawn = env.interruption.status.model_copy(update={"outcome": "withdrawn"})
+    env.interruption = replace(env.interruption, status=withdrawn)
+    decision = env.run()
     assert (drains_of(decision), blocks_of(decision)) == ((), (Unblock("node-a", "draining", "interruption/node-a"),))
-    assert (on.ready[:2], decision.finalizers) == (("True", "Withdrawn"), ())
+    assert (env.ready[:2], decision.finalizers) == (("True", "Withdrawn"), ())
 
 
 def test_deleting_an_interruption_cancels_its_drain():
-    on = lapsing()
-    on.interruption = replace(on.interruption, deletion_timestamp=NOW)
-    decision = on.run()
-    assert (len(drains_of(decision)), on.rows, decision.finalizers) == (1, [], ())
+    env = lapsing()
+    env.interruption = replace(env.interruption, deletion_timestamp=NOW)
+    decision = env.run()
+    assert (len(drains_of(decision)), env.rows, decision.finalizers) == (1, [], ())
 
 
 def test_an_interruption_ends_with_its_node():
-    on = interrupted()
-    on.run()
-    on.node = None
-    on.run()
-    assert (on.ready[:2], on.interruption.status.outcome) == (("True", "NodeGone"), "nodeGone")
+    env = interrupted()
+    env.run()
+    env.node = None
+    env.run()
+    assert (env.ready[:2], env.interruption.status.outcome) == (("True", "NodeGone"), "nodeGone")

@@ -22,31 +22,31 @@ def up() -> Stage:
     return stage(command=COMMAND, peers={"db": [DB], "web.all": [OWN]}).up()
 
 
-def started(on: Stage) -> list[Any]:
+def started(env: Stage) -> list[Any]:
     return [
         (effect.key, effect.target, effect.request["spec"]["command"])
-        for effect in on.effects.values()
+        for effect in env.effects.values()
         if "start" in effect.key
     ]
 
 
 def test_start_command_substitutes_addresses_for_references() -> None:
-    on = up()
+    env = up()
     command = ["serve", "10.0.0.1:5432", "$${job.db.port}", "${node.address}:81"]
-    assert started(on) == [("start/1/1", "node-a", command)]
-    assert on.job.status.peers == {"db": "10.0.0.1:5432", "web.all": "${node.address}:81"}
-    assert "peers" not in on.effects["start/1/1"].request["spec"]
+    assert started(env) == [("start/1/1", "node-a", command)]
+    assert env.job.status.peers == {"db": "10.0.0.1:5432", "web.all": "${node.address}:81"}
+    assert "peers" not in env.effects["start/1/1"].request["spec"]
 
 
 def test_job_holds_its_allocation_while_waiting_for_addresses() -> None:
-    on = stage(command=COMMAND, peers={"db": []}).sibling("ch.primary.db", waits=True)
-    on.settle()
+    env = stage(command=COMMAND, peers={"db": []}).sibling("ch.primary.db", waits=True)
+    env.settle()
     message = "is placed on node-a and waits for the address of db, which waits for a place"
-    assert on.said() == ("False", "Starting", message)
-    assert (on.job.status.phase, on.job.status.address, on.effects) == ("starting", "at-node-a", {})
-    on.spec(peers={"db": [DB]}).settle()
-    assert [effect.target for effect in on.effects.values()] == ["node-a"]
-    assert len(on.allocations) == 1
+    assert env.said() == ("False", "Starting", message)
+    assert (env.job.status.phase, env.job.status.address, env.effects) == ("starting", "at-node-a", {})
+    env.spec(peers={"db": [DB]}).settle()
+    assert [effect.target for effect in env.effects.values()] == ["node-a"]
+    assert len(env.allocations) == 1
 
 
 def test_missing_address_is_explained() -> None:
@@ -55,53 +55,53 @@ def test_missing_address_is_explained() -> None:
         ("shop/db", "shop/db, which has no place yet"),
         ("db.all", "db, which does not run"),
     ):
-        on = stage(peers={key: []})
-        on.settle()
-        assert on.said() == ("False", "Starting", f"is placed on node-a and waits for the address of {text}")
+        env = stage(peers={key: []})
+        env.settle()
+        assert env.said() == ("False", "Starting", f"is placed on node-a and waits for the address of {text}")
 
 
 def test_address_change_restarts_the_job_in_place_without_counting_a_restart() -> None:
-    on = up()
-    on.node("node-0")  # sorts first, so a normal placement would prefer it
-    on.spec(peers={"db": [MOVED], "web.all": [OWN]}).run()
-    assert [event.message for event in on.events if event.type == "PeerMoved"] == [
+    env = up()
+    env.node("node-0")  # sorts first, so a normal placement would prefer it
+    env.spec(peers={"db": [MOVED], "web.all": [OWN]}).run()
+    assert [event.message for event in env.events if event.type == "PeerMoved"] == [
         "restarted because db moved from node-a to node-b"
     ]
-    assert on.job.status.phase == "stopping"
-    on.told("exited", "u-1.1.1", code=0).run()
-    assert started(on)[1][:2] == ("start/1/2", "node-a")
-    assert started(on)[1][2][1] == "10.0.0.2:5432"
-    begun(on)
-    assert on.job.status.restarts.failed == on.job.status.restarts.last_hour == 0
-    assert on.job.status.peers["db"] == "10.0.0.2:5432"
-    on.settle()
-    assert len(started(on)) == 2
+    assert env.job.status.phase == "stopping"
+    env.told("exited", "u-1.1.1", code=0).run()
+    assert started(env)[1][:2] == ("start/1/2", "node-a")
+    assert started(env)[1][2][1] == "10.0.0.2:5432"
+    begun(env)
+    assert env.job.status.restarts.failed == env.job.status.restarts.last_hour == 0
+    assert env.job.status.peers["db"] == "10.0.0.2:5432"
+    env.settle()
+    assert len(started(env)) == 2
 
 
 def test_a_move_to_the_same_address_restarts_nothing() -> None:
-    on = up()
-    on.spec(peers={"db": [MOVED | {"address": "10.0.0.1"}], "web.all": [OWN]}).settle()
-    assert (len(started(on)), on.job.status.phase) == (1, "running")
+    env = up()
+    env.spec(peers={"db": [MOVED | {"address": "10.0.0.1"}], "web.all": [OWN]}).settle()
+    assert (len(started(env)), env.job.status.phase) == (1, "running")
 
 
 def test_address_change_does_not_reset_the_backoff() -> None:
     """Otherwise two crashing jobs that reference each other would restart forever."""
-    on = up()
-    on.ended(code=1)
-    before = on.job.status
+    env = up()
+    env.ended(code=1)
+    before = env.job.status
     assert before.phase == "backoff"
-    on.spec(peers={"db": [MOVED], "web.all": [OWN]}).run()
-    assert (on.job.status.restarts, on.job.status.next_start_at) == (before.restarts, before.next_start_at)
-    assert on.job.status.consecutive_failures == 1
+    env.spec(peers={"db": [MOVED], "web.all": [OWN]}).run()
+    assert (env.job.status.restarts, env.job.status.next_start_at) == (before.restarts, before.next_start_at)
+    assert env.job.status.consecutive_failures == 1
 
 
 def test_cron_run_keeps_the_addresses_it_started_with() -> None:
-    on = stage(schedule={"cron": "* * * * *"}, peers={"db": [DB]})
-    on.run()
-    assert on.job.status.schedule is not None
-    assert on.job.status.schedule.next_run_time is not None
-    on.now = on.job.status.schedule.next_run_time
-    on.run()
-    begun(on)
-    on.spec(peers={"db": [MOVED]}).run()
-    assert (on.job.status.phase, on.job.status.peers) == ("running", {"db": "10.0.0.1:5432"})
+    env = stage(schedule={"cron": "* * * * *"}, peers={"db": [DB]})
+    env.run()
+    assert env.job.status.schedule is not None
+    assert env.job.status.schedule.next_run_time is not None
+    env.now = env.job.status.schedule.next_run_time
+    env.run()
+    begun(env)
+    env.spec(peers={"db": [MOVED]}).run()
+    assert (env.job.status.phase, env.job.status.peers) == ("running", {"db": "10.0.0.1:5432"})

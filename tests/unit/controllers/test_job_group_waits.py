@@ -6,9 +6,9 @@ from tests.support.job_stage import Stage, a_job
 
 
 def test_failed_placement_enqueues_only_members_that_have_not_tried_yet() -> None:
-    on = Stage(job=a_job(coLocateWith=["log", "web2"], requirements={"requiredCapacity": 64})).node("node-a")
-    on.sibling("ch.primary.log", waits=True, untried=True, coLocateWith=["web"])
-    on.sibling("ch.primary.web2", waits=True, coLocateWith=["web"])
-    decision = on.run()
+    env = Stage(job=a_job(coLocateWith=["log", "web2"], requirements={"requiredCapacity": 64})).node("node-a")
+    env.sibling("ch.primary.log", waits=True, untried=True, coLocateWith=["web"])
+    env.sibling("ch.primary.web2", waits=True, coLocateWith=["web"])
+    decision = env.run()
     assert decision.status.phase == "pending"
     assert [ref.name for ref in decision.wake if ref.kind == "job"] == ["ch.primary.log"]

@@ -16,139 +16,139 @@ NONE_SUCH = "nginx:1.27: its registry has no such image"
 
 def docked(*nodes: str, **spec: object) -> Stage:
     """A job whose nodes have a container engine."""
-    on = Stage(a_job(**{"image": OLD, "command": None, **spec}))
+    env = Stage(a_job(**{"image": OLD, "command": None, **spec}))
     for name in nodes or ("node-a", "node-b"):
-        on.node(name, labels=ENGINE)
-    return on
+        env.node(name, labels=ENGINE)
+    return env
 
 
-def pulls(on: Stage) -> dict[str, str]:
+def pulls(env: Stage) -> dict[str, str]:
     """The state of each image pull, by node."""
-    return {effect.target: effect.state for effect in on.effects.values() if effect.kind == "PullImage"}
+    return {effect.target: effect.state for effect in env.effects.values() if effect.kind == "PullImage"}
 
 
-def pull_on(on: Stage, node: str) -> str:
-    return next(key for key, effect in on.effects.items() if effect.kind == "PullImage" and effect.target == node)
+def pull_on(env: Stage, node: str) -> str:
+    return next(key for key, effect in env.effects.items() if effect.kind == "PullImage" and effect.target == node)
 
 
-def holding(on: Stage, node: str, *images: str) -> Stage:
-    view = on.fleet.node(node)
+def holding(env: Stage, node: str, *images: str) -> Stage:
+    view = env.fleet.node(node)
     assert view is not None
-    on.fleet.put_node(replace(view, images=frozenset(images)))
-    return on
+    env.fleet.put_node(replace(view, images=frozenset(images)))
+    return env
 
 
 def test_the_old_image_runs_until_its_node_has_the_new_one() -> None:
-    on = docked().up()
-    home = on.job.status.node
+    env = docked().up()
+    home = env.job.status.node
     assert home is not None
-    on.spec(image=NEW).run()
-    assert (pulls(on), on.job.status.phase, on.job.status.kept) == ({home: "pending"}, "running", True)
-    on.answer(pull_on(on, home), "pending", error="pulling nginx:1.27, 120 of 480 MB").run()
+    env.spec(image=NEW).run()
+    assert (pulls(env), env.job.status.phase, env.job.status.kept) == ({home: "pending"}, "running", True)
+    env.answer(pull_on(env, home), "pending", error="pulling nginx:1.27, 120 of 480 MB").run()
     message = f"runs on {home} with its old spec: pulling nginx:1.27, 120 of 480 MB"
-    assert (on.said(), on.job.status.run_generation) == (("False", "Starting", message), 1)
-    assert not [effect for effect in on.effects.values() if effect.kind == "StopJob"]
-    on.answer(pull_on(on, home), "applied").run()
-    assert [effect.target for effect in on.effects.values() if effect.kind == "StopJob"] == [home]
-    on.told("exited", f"{on.job.uid}.1.1", code=0).run()
-    begun(on)
-    assert (on.job.status.node, on.job.status.run_generation, on.said()) == (
+    assert (env.said(), env.job.status.run_generation) == (("False", "Starting", message), 1)
+    assert not [effect for effect in env.effects.values() if effect.kind == "StopJob"]
+    env.answer(pull_on(env, home), "applied").run()
+    assert [effect.target for effect in env.effects.values() if effect.kind == "StopJob"] == [home]
+    env.told("exited", f"{env.job.uid}.1.1", code=0).run()
+    begun(env)
+    assert (env.job.status.node, env.job.status.run_generation, env.said()) == (
         home,
         2,
         ("True", "Running", f"runs on {home}"),
     )
-    assert (on.job.status.kept, on.job.status.next_node) == (False, None)
+    assert (env.job.status.kept, env.job.status.next_node) == (False, None)
 
 
 def test_cached_image_is_not_pulled() -> None:
-    on = docked().up()
-    holding(on, on.job.status.node or "", NEW).spec(image=NEW).run()
-    assert (pulls(on), on.job.status.run_generation) == ({}, 2)
+    env = docked().up()
+    holding(env, env.job.status.node or "", NEW).spec(image=NEW).run()
+    assert (pulls(env), env.job.status.run_generation) == ({}, 2)
 
 
 def test_pull_always_pulls_a_cached_image_once() -> None:
-    on = docked().up()
-    holding(on, on.job.status.node or "", NEW).spec(image=NEW, container={"pull": "always"}).run()
-    assert list(pulls(on).values()) == ["pending"]
-    on.answer(pull_on(on, on.job.status.node or ""), "applied").run()
-    on.told("exited", f"{on.job.uid}.1.1", code=0).run()
-    assert on.effects["start/2/1"].request["pulled"], "the start must not pull again"
+    env = docked().up()
+    holding(env, env.job.status.node or "", NEW).spec(image=NEW, container={"pull": "always"}).run()
+    assert list(pulls(env).values()) == ["pending"]
+    env.answer(pull_on(env, env.job.status.node or ""), "applied").run()
+    env.told("exited", f"{env.job.uid}.1.1", code=0).run()
+    assert env.effects["start/2/1"].request["pulled"], "the start must not pull again"
 
 
 def test_unknown_tag_stalls_the_update_and_keeps_the_old_instance() -> None:
-    on = docked().up()
-    home, first = on.job.status.node, on.instance_id
-    on.spec(image=NEW).run()
+    env = docked().up()
+    home, first = env.job.status.node, env.instance_id
+    env.spec(image=NEW).run()
     for _ in range(2):
-        node = next(name for name in pulls(on) if on.effects[pull_on(on, name)].code is None)
-        on.answer(pull_on(on, node), "pending", code="PULL_REFUSED", error=NONE_SUCH).run()
+        node = next(name for name in pulls(env) if env.effects[pull_on(env, name)].code is None)
+        env.answer(pull_on(env, node), "pending", code="PULL_REFUSED", error=NONE_SUCH).run()
     problem = f"{NONE_SUCH} on {home}, {'node-b' if home == 'node-a' else 'node-a'}. Correct that; "
     problem += "`rmctl restart ch/primary/web` tries again at once"
-    assert on.said() == ("False", "NoImage", f"runs on {home} with its old spec: {problem}")
-    assert on.said("Stalled") == ("True", "NoImage", problem)
-    assert on.job.blocker_for("NoImage") == f"{NONE_SUCH} on {home}, {'node-b' if home == 'node-a' else 'node-a'}"
-    assert (on.instance_id, on.job.status.kept) == (first, True)
-    on.spec(image=OLD).run()
-    assert (on.instance_id, on.said()) == (first, ("True", "Running", f"runs on {home}"))
-    assert set(pulls(on).values()) == {"rejected"}
+    assert env.said() == ("False", "NoImage", f"runs on {home} with its old spec: {problem}")
+    assert env.said("Stalled") == ("True", "NoImage", problem)
+    assert env.job.blocker_for("NoImage") == f"{NONE_SUCH} on {home}, {'node-b' if home == 'node-a' else 'node-a'}"
+    assert (env.instance_id, env.job.status.kept) == (first, True)
+    env.spec(image=OLD).run()
+    assert (env.instance_id, env.said()) == (first, ("True", "Running", f"runs on {home}"))
+    assert set(pulls(env).values()) == {"rejected"}
 
 
 def test_a_pull_that_succeeds_later_starts_the_new_run_on_its_node() -> None:
-    on = docked("node-a").up()
-    on.spec(image=NEW).run()
-    on.answer(pull_on(on, "node-a"), "pending", code="PULL_REFUSED", error=NONE_SUCH).run()
-    on.answer(pull_on(on, "node-a"), "applied").run()
-    assert (on.job.status.run_generation, on.said("Stalled")) == (2, None)
+    env = docked("node-a").up()
+    env.spec(image=NEW).run()
+    env.answer(pull_on(env, "node-a"), "pending", code="PULL_REFUSED", error=NONE_SUCH).run()
+    env.answer(pull_on(env, "node-a"), "applied").run()
+    assert (env.job.status.run_generation, env.said("Stalled")) == (2, None)
 
 
 def test_transient_pull_failure_is_retried_on_the_same_node() -> None:
-    on = docked().up()
-    on.spec(image=NEW).run()
-    home = on.job.status.node or ""
-    on.answer(pull_on(on, home), "pending", code="PULL_FAILED", error="nginx:1.27: 503").run()
-    assert (list(pulls(on)), on.said("Stalled")) == ([home], None)
+    env = docked().up()
+    env.spec(image=NEW).run()
+    home = env.job.status.node or ""
+    env.answer(pull_on(env, home), "pending", code="PULL_FAILED", error="nginx:1.27: 503").run()
+    assert (list(pulls(env)), env.said("Stalled")) == ([home], None)
 
 
 def test_image_is_pulled_on_another_node_if_the_target_stops_responding() -> None:
-    on = docked("node-a").up()
-    on.node("node-b", vcpu=8, labels=ENGINE).node("node-c", vcpu=8, labels=ENGINE)
-    on.spec(image=NEW, requirements={"requiredCapacity": 6, "onRuntimeFailure": "avoidSpare"}).run()
-    (first,) = pulls(on)
-    on.state(first, silent=True).run()
-    assert set(pulls(on)) == {"node-b", "node-c"}
+    env = docked("node-a").up()
+    env.node("node-b", vcpu=8, labels=ENGINE).node("node-c", vcpu=8, labels=ENGINE)
+    env.spec(image=NEW, requirements={"requiredCapacity": 6, "onRuntimeFailure": "avoidSpare"}).run()
+    (first,) = pulls(env)
+    env.state(first, silent=True).run()
+    assert set(pulls(env)) == {"node-b", "node-c"}
 
 
 def test_exited_job_does_not_wait_for_the_pull() -> None:
-    on = docked().up()
-    on.spec(image=NEW).run()
-    on.ended()
-    assert (on.job.status.run_generation, set(pulls(on).values())) == (2, {"rejected"})
+    env = docked().up()
+    env.spec(image=NEW).run()
+    env.ended()
+    assert (env.job.status.run_generation, set(pulls(env).values())) == (2, {"rejected"})
 
 
 def test_the_new_run_goes_to_the_node_that_has_its_image() -> None:
     """The old node is too small for the new spec."""
-    on = docked("node-a").up()
-    on.node("node-b", vcpu=8, labels=ENGINE).node("node-c", vcpu=8, labels=ENGINE)
-    on.spec(image=NEW, requirements={"requiredCapacity": 6, "onRuntimeFailure": "avoidSpare"}).run()
-    (chosen,) = pulls(on)
-    on.answer(pull_on(on, chosen), "applied").run()
-    on.told("exited", f"{on.job.uid}.1.1", code=0).run()
-    assert (on.job.status.node, chosen != "node-a") == (chosen, True)
+    env = docked("node-a").up()
+    env.node("node-b", vcpu=8, labels=ENGINE).node("node-c", vcpu=8, labels=ENGINE)
+    env.spec(image=NEW, requirements={"requiredCapacity": 6, "onRuntimeFailure": "avoidSpare"}).run()
+    (chosen,) = pulls(env)
+    env.answer(pull_on(env, chosen), "applied").run()
+    env.told("exited", f"{env.job.uid}.1.1", code=0).run()
+    assert (env.job.status.node, chosen != "node-a") == (chosen, True)
 
 
 def test_job_without_an_image_restarts_immediately() -> None:
-    on = stage().up()
-    on.spec(command=["other"]).run()
-    assert on.job.status.run_generation == 2
+    env = stage().up()
+    env.spec(command=["other"]).run()
+    assert env.job.status.run_generation == 2
 
 
 def test_nodes_that_cannot_pull_the_image_are_reported() -> None:
-    on = docked("node-a")
-    on.run()
-    on.answer("start/1/1", "rejected", code=NO_IMAGE, error=NONE_SUCH).run()
-    on.after(5).run()
+    env = docked("node-a")
+    env.run()
+    env.answer("start/1/1", "rejected", code=NO_IMAGE, error=NONE_SUCH).run()
+    env.after(5).run()
     problem = f"{NONE_SUCH} on node-a. Correct that; `rmctl restart ch/primary/web` tries again at once"
-    assert (on.said(), on.said("Stalled")) == (
+    assert (env.said(), env.said("Stalled")) == (
         ("False", "NoImage", f"cannot start: {problem}"),
         ("True", "NoImage", problem),
     )
@@ -166,110 +166,110 @@ UNSHARED = "container.volumes: this node does not share /srv/x; start its agent 
     ],
 )
 def test_unshared_host_directory_stalls_the_job_and_suggests_a_fix(other: str, cause: str, remedy: str) -> None:
-    on = docked(container={"volumes": {"/backup": "/srv/x"}})
-    on.run()
-    first = on.job.status.node
-    on.answer("start/1/1", "rejected", code=NOT_SHARED, error=UNSHARED).run()
-    on.after(5).run()
-    second = on.job.status.node
-    on.answer("start/1/2", "rejected", code=other, error=UNSHARED).run()
-    on.after(5).run()
+    env = docked(container={"volumes": {"/backup": "/srv/x"}})
+    env.run()
+    first = env.job.status.node
+    env.answer("start/1/1", "rejected", code=NOT_SHARED, error=UNSHARED).run()
+    env.after(5).run()
+    second = env.job.status.node
+    env.answer("start/1/2", "rejected", code=other, error=UNSHARED).run()
+    env.after(5).run()
     problem = f"{UNSHARED} on {first}, {second}. {remedy}; `rmctl restart ch/primary/web` tries again at once"
-    assert (on.said(), on.said("Stalled")) == (
+    assert (env.said(), env.said("Stalled")) == (
         ("False", cause, f"cannot start: {problem}"),
         ("True", cause, problem),
     )
 
 
 def test_engine_restart_does_not_count_as_a_failure() -> None:
-    on = docked("node-a").up()
-    on.ended(code=137, reason="container engine restarted")
-    status = on.job.status
+    env = docked("node-a").up()
+    env.ended(code=137, reason="container engine restarted")
+    status = env.job.status
     assert (status.phase, status.attempt, status.restarts.failed, status.consecutive_failures) == ("starting", 2, 0, 0)
 
 
 def test_restart_after_failure_keeps_the_digest_and_a_spec_change_resolves_the_tag() -> None:
-    on = docked().up()
-    on.told("ready", image_digest="sha256:7").run()
-    on.ended().after(60).run()
-    assert on.effects["start/1/2"].request["imageDigest"] == on.job.status.image_digest == "sha256:7"
-    begun(on)
-    on.spec(env={"A": "b"}).run()
-    on.told("exited", f"{on.job.uid}.1.2", code=0).run()
-    assert (on.job.status.image_digest, "imageDigest" in on.effects["start/2/1"].request) == (None, False)
+    env = docked().up()
+    env.told("ready", image_digest="sha256:7").run()
+    env.ended().after(60).run()
+    assert env.effects["start/1/2"].request["imageDigest"] == env.job.status.image_digest == "sha256:7"
+    begun(env)
+    env.spec(env={"A": "b"}).run()
+    env.told("exited", f"{env.job.uid}.1.2", code=0).run()
+    assert (env.job.status.image_digest, "imageDigest" in env.effects["start/2/1"].request) == (None, False)
 
 
 def test_bound_job_runs_only_on_its_node_and_reports_why_it_is_waiting() -> None:
-    on = stage("node-a", "node-b", node="node-b").up()
-    assert on.job.status.node == "node-b"
-    on.ended()
-    on.state("node-b", silent=True).after(5).run()
-    assert on.said() == ("False", "NoFit", "waits for a place: is bound to node-b, which is unreachable")
-    assert on.job.blocker_for("NoFit") == "is unreachable"
+    env = stage("node-a", "node-b", node="node-b").up()
+    assert env.job.status.node == "node-b"
+    env.ended()
+    env.state("node-b", silent=True).after(5).run()
+    assert env.said() == ("False", "NoFit", "waits for a place: is bound to node-b, which is unreachable")
+    assert env.job.blocker_for("NoFit") == "is unreachable"
 
 
 def test_binding_to_an_unknown_node_is_reported() -> None:
-    on = stage("node-a", node="node-x")
-    on.run()
-    assert on.said() == ("False", "NoFit", "waits for a place: is bound to node-x, and there is no such node")
+    env = stage("node-a", node="node-x")
+    env.run()
+    assert env.said() == ("False", "NoFit", "waits for a place: is bound to node-x, and there is no such node")
 
 
 def test_node_binding_applies_to_co_located_jobs() -> None:
-    on = stage("node-a", "node-b", coLocateWith=["db"])
-    on.sibling("ch.primary.db", node="node-b").run()
-    assert on.job.status.node == "node-b"
+    env = stage("node-a", "node-b", coLocateWith=["db"])
+    env.sibling("ch.primary.db", node="node-b").run()
+    assert env.job.status.node == "node-b"
 
 
 DATA = {"container": {"volumes": {"/var/lib/db": "data"}}}
 
 
 def test_job_is_bound_to_the_node_that_holds_its_volumes() -> None:
-    on = docked(**DATA).up()
-    home = on.job.status.node or ""
-    assert on.job.status.data_node == home
-    on.ended().state(home, silent=True).after(5).run()
-    assert on.said() == ("False", "NoFit", f"waits for a place: is bound to {home}, which is unreachable")
+    env = docked(**DATA).up()
+    home = env.job.status.node or ""
+    assert env.job.status.data_node == home
+    env.ended().state(home, silent=True).after(5).run()
+    assert env.said() == ("False", "NoFit", f"waits for a place: is bound to {home}, which is unreachable")
 
 
 def test_job_starts_with_empty_volumes_after_its_node_is_declared_lost() -> None:
-    on = docked(**DATA).up()
-    home = on.job.status.node or ""
-    on.ended().state(home, silent=True, lost=True, given_up=True).after(5)
-    decision = on.run()
-    assert on.job.status.node not in (home, None)
+    env = docked(**DATA).up()
+    home = env.job.status.node or ""
+    env.ended().state(home, silent=True, lost=True, given_up=True).after(5)
+    decision = env.run()
+    assert env.job.status.node not in (home, None)
     assert f"begins with empty volumes: its data was on {home}, which was given up" in [
         e.message for e in decision.events
     ]
 
 
 def test_job_stalls_until_restarted_if_its_data_node_is_deleted() -> None:
-    on = docked(**DATA).up()
-    home = on.job.status.node or ""
-    on.ended()
-    on.fleet.remove_node(home)
-    del on.nodes[home]
-    on.after(5).run()
+    env = docked(**DATA).up()
+    home = env.job.status.node or ""
+    env.ended()
+    env.fleet.remove_node(home)
+    del env.nodes[home]
+    env.after(5).run()
     lost = f"its data was on {home}, which does not exist any more; "
     lost += "`rmctl restart ch/primary/web` starts it with empty volumes"
-    assert on.said("Stalled") == ("True", "DataLost", lost)
-    on.spec(restartedAt="2026-01-01T00:00:00Z").run()
-    assert (on.job.status.node in (home, None), on.job.status.data_node) == (False, None)
+    assert env.said("Stalled") == ("True", "DataLost", lost)
+    env.spec(restartedAt="2026-01-01T00:00:00Z").run()
+    assert (env.job.status.node in (home, None), env.job.status.data_node) == (False, None)
 
 
 @pytest.mark.parametrize("volumes", [{"/logs": "/var/log"}, {}])
 def test_host_directories_do_not_bind_a_job_to_its_node(volumes: dict[str, str]) -> None:
-    on = docked(container={"volumes": volumes}).up()
-    assert on.job.status.data_node is None
+    env = docked(container={"volumes": volumes}).up()
+    assert env.job.status.data_node is None
 
 
 def test_the_digest_of_a_version_is_pulled_and_started_but_is_not_in_the_agents_spec() -> None:
-    on = docked(container={"pull": "always"}).up()
-    on.spec(imageDigest="sha256:7").run()
-    assert (pulls(on), on.job.status.run_generation, on.job.status.phase) == ({}, 1, "running")
-    on.spec(env={"A": "b"}, imageDigest="sha256:8").run()
-    pull = pull_on(on, on.job.status.node or "")
-    assert on.effects[pull].request == {"image": "nginx@sha256:8", "project": on.job.project}
-    on.answer(pull, "applied").run()
-    on.told("exited", f"{on.job.uid}.1.1", code=0).run()
-    start = on.effects["start/3/1"].request
+    env = docked(container={"pull": "always"}).up()
+    env.spec(imageDigest="sha256:7").run()
+    assert (pulls(env), env.job.status.run_generation, env.job.status.phase) == ({}, 1, "running")
+    env.spec(env={"A": "b"}, imageDigest="sha256:8").run()
+    pull = pull_on(env, env.job.status.node or "")
+    assert env.effects[pull].request == {"image": "nginx@sha256:8", "project": env.job.project}
+    env.answer(pull, "applied").run()
+    env.told("exited", f"{env.job.uid}.1.1", code=0).run()
+    start = env.effects["start/3/1"].request
     assert (start["imageDigest"], "imageDigest" in start["spec"]) == ("sha256:8", False)

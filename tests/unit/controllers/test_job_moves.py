@@ -26,15 +26,15 @@ def moving() -> Stage:
     return stage("node-a", "node-b").up().migrate()
 
 
-def phases(on: Stage) -> list[str]:
-    assert on.job.status.move is not None
-    return [step.name for step in on.job.status.move.steps]
+def phases(env: Stage) -> list[str]:
+    assert env.job.status.move is not None
+    return [step.name for step in env.job.status.move.steps]
 
 
-def prepared(on: Stage) -> Stage:
-    on.run()
-    on.answer("prepare/1/2", "applied").told("prepared", NEW).run()
-    return on
+def prepared(env: Stage) -> Stage:
+    env.run()
+    env.answer("prepare/1/2", "applied").told("prepared", NEW).run()
+    return env
 
 
 @pytest.mark.req("F302", "F313")
@@ -69,9 +69,9 @@ def test_the_new_instance_begins_only_once_the_old_one_has_ended(moving):
 
 @pytest.mark.parametrize(("code", "why"), [(0, "the job has completed"), (1, "the job has been given up")])
 def test_finished_job_is_not_moved_and_the_reason_is_reported(code, why):
-    on = stage("node-a", "node-b", requirements={"maxRestartsPerHour": 0}).up().ended(code=code)
-    on.migrate().run()
-    assert why in [event.message.rpartition(": ")[2] for event in on.events]
+    env = stage("node-a", "node-b", requirements={"maxRestartsPerHour": 0}).up().ended(code=code)
+    env.migrate().run()
+    assert why in [event.message.rpartition(": ")[2] for event in env.events]
 
 
 @pytest.mark.req("F383")
@@ -166,52 +166,52 @@ def test_old_instance_exiting_before_the_point_of_no_return_counts_as_a_failure(
 
 @pytest.mark.req("F315")
 def test_with_overlap_the_old_instance_stops_once_the_new_one_is_ready():
-    on = stage("node-a", "node-b").up().migrate(strategy="overlap")
-    on.run()
-    assert phases(on) == ["pending", "placing", "preparing", "startingTarget"]
-    on.answer("start/1/2", "applied").told("running", NEW).run()
-    assert "stop/1/1" not in on.effects
-    on.told("ready", NEW).run()
-    assert phases(on)[-1] == "stoppingSource"
-    assert "stop/1/1" in on.effects
-    assert on.said() == ("True", "Moving", "runs on node-b, and the old instance on node-a stops")
-    on.told("exited", OLD, code=0).run()
-    assert phases(on)[-1] == "done"
-    assert list(on.allocations) == [NEW]
+    env = stage("node-a", "node-b").up().migrate(strategy="overlap")
+    env.run()
+    assert phases(env) == ["pending", "placing", "preparing", "startingTarget"]
+    env.answer("start/1/2", "applied").told("running", NEW).run()
+    assert "stop/1/1" not in env.effects
+    env.told("ready", NEW).run()
+    assert phases(env)[-1] == "stoppingSource"
+    assert "stop/1/1" in env.effects
+    assert env.said() == ("True", "Moving", "runs on node-b, and the old instance on node-a stops")
+    env.told("exited", OLD, code=0).run()
+    assert phases(env)[-1] == "done"
+    assert list(env.allocations) == [NEW]
 
 
 @pytest.mark.req("F316", "F317", "F318", "F319")
 def test_handover_relays_payloads_between_the_instances():
-    on = stage("node-a", "node-b").up().migrate(strategy="handover")
-    on.run()
-    assert on.effects["start/1/2"].request["takesOver"] is True
-    on.answer("start/1/2", "applied").told("running", NEW).run()
-    assert phases(on)[-1] == "awaitingTarget"
-    on.told("ready", NEW, handover="warm").run()
-    assert on.effects["pause/1"].request["payload"] == "warm"
-    assert "apply/1" not in on.effects
-    on.answer("pause/1", "applied", ref="41").run()
-    assert (on.effects["apply/1"].request["payload"], on.effects["apply/1"].target) == ("41", "node-b")
-    assert "stop/1/1" not in on.effects
-    on.answer("apply/1", "applied").run()
-    assert "stop/1/1" in on.effects
+    env = stage("node-a", "node-b").up().migrate(strategy="handover")
+    env.run()
+    assert env.effects["start/1/2"].request["takesOver"] is True
+    env.answer("start/1/2", "applied").told("running", NEW).run()
+    assert phases(env)[-1] == "awaitingTarget"
+    env.told("ready", NEW, handover="warm").run()
+    assert env.effects["pause/1"].request["payload"] == "warm"
+    assert "apply/1" not in env.effects
+    env.answer("pause/1", "applied", ref="41").run()
+    assert (env.effects["apply/1"].request["payload"], env.effects["apply/1"].target) == ("41", "node-b")
+    assert "stop/1/1" not in env.effects
+    env.answer("apply/1", "applied").run()
+    assert "stop/1/1" in env.effects
 
 
 @pytest.mark.req("FA30")
 def test_a_paused_instance_resumes_once_the_target_has_ended():
-    on = stage("node-a", "node-b").up().migrate(strategy="handover")
-    on.run()
-    on.answer("start/1/2", "applied").told("ready", NEW, handover="warm").run()
-    on.answer("pause/1", "applied", ref="41").run()
-    on.after(31).run()
-    assert phases(on)[-1] == "aborted"
-    assert "resume/1" not in on.effects
-    assert on.effects["apply/1"].code == "cancelled"
-    on.told("exited", NEW, reason="stopped").copied().run()
-    assert on.effects["resume/1"].target == "node-a"
-    assert on.job.status.move is not None
-    on.answer("resume/1", "applied").run()
-    assert on.job.status.move is None
+    env = stage("node-a", "node-b").up().migrate(strategy="handover")
+    env.run()
+    env.answer("start/1/2", "applied").told("ready", NEW, handover="warm").run()
+    env.answer("pause/1", "applied", ref="41").run()
+    env.after(31).run()
+    assert phases(env)[-1] == "aborted"
+    assert "resume/1" not in env.effects
+    assert env.effects["apply/1"].code == "cancelled"
+    env.told("exited", NEW, reason="stopped").copied().run()
+    assert env.effects["resume/1"].target == "node-a"
+    assert env.job.status.move is not None
+    env.answer("resume/1", "applied").run()
+    assert env.job.status.move is None
 
 
 @pytest.mark.req("F307")
@@ -246,18 +246,18 @@ def test_a_job_is_prepared_while_the_pool_has_no_free_slot_and_holds_no_permit(m
 
 
 def test_overlapping_move_takes_a_slot_only_after_its_target_has_booted():
-    on = stage("node-a", "node-b").up().migrate(strategy="overlap")
-    on.state("node-b", machine="m5.large of aws").run()
-    assert (phases(on)[-1], on.slots, on.job.status.disruption) == ("preparing", {}, None)
-    on.state("node-b", machine="").run()
-    assert (phases(on)[-1], on.effects["start/1/2"].target) == ("startingTarget", "node-b")
+    env = stage("node-a", "node-b").up().migrate(strategy="overlap")
+    env.state("node-b", machine="m5.large of aws").run()
+    assert (phases(env)[-1], env.slots, env.job.status.disruption) == ("preparing", {}, None)
+    env.state("node-b", machine="").run()
+    assert (phases(env)[-1], env.effects["start/1/2"].target) == ("startingTarget", "node-b")
 
 
 def test_waiting_move_abandons_a_draining_target():
-    on = stage("node-a", "node-b").up().migrate().peer(permit="move")
-    prepared(on).node("node-c").fleet.put_node(replace(on.fleet.node("node-b"), no_schedule=("draining",)))
-    on.run()
-    assert (on.job.status.move.target_node, on.effects["stop/1/2"].target) == ("node-c", "node-b")
+    env = stage("node-a", "node-b").up().migrate().peer(permit="move")
+    prepared(env).node("node-c").fleet.put_node(replace(env.fleet.node("node-b"), no_schedule=("draining",)))
+    env.run()
+    assert (env.job.status.move.target_node, env.effects["stop/1/2"].target) == ("node-c", "node-b")
 
 
 def test_move_reports_why_its_target_cannot_be_prepared(moving):
@@ -283,16 +283,16 @@ def test_spec_change_aborts_the_move_and_restarts_the_job(moving):
 
 
 def test_spec_change_after_the_point_of_no_return_is_deferred_until_the_move_ends():
-    on = stage("node-a", "node-b").up().migrate(strategy="overlap")
-    on.run()
-    on.answer("start/1/2", "applied").told("ready", NEW).run()
-    on.spec(command=["other"]).run()
-    assert phases(on)[-1] == "stoppingSource"
-    assert on.said() == ("False", "Stopping", "runs on node-b with its old spec: it restarts after its move")
-    on.told("exited", OLD, code=0).run()
-    assert phases(on)[-1] == "done"
-    assert "stop/1/2" in on.effects
-    assert on.job.status.run_generation == 2
+    env = stage("node-a", "node-b").up().migrate(strategy="overlap")
+    env.run()
+    env.answer("start/1/2", "applied").told("ready", NEW).run()
+    env.spec(command=["other"]).run()
+    assert phases(env)[-1] == "stoppingSource"
+    assert env.said() == ("False", "Stopping", "runs on node-b with its old spec: it restarts after its move")
+    env.told("exited", OLD, code=0).run()
+    assert phases(env)[-1] == "done"
+    assert "stop/1/2" in env.effects
+    assert env.job.status.run_generation == 2
 
 
 LAST_READY = "it is the last ready job, and ch/backup/web is not ready; --force does not wait"
@@ -342,12 +342,12 @@ def test_a_move_holds_no_target_while_the_job_that_it_waits_for_is_unschedulable
     ids=["forced", "without a gap", "its machine is taken away"],
 )
 def test_forced_overlapping_or_urgent_move_proceeds_while_the_other_replica_is_down(spec, urgent):
-    on = stage("node-a", "node-b").up().migrate(**spec)
-    on.urgent = frozenset({"node-a"} if urgent else ())
-    on.peer(ready=False).run()
-    if "prepare/1/2" in on.effects:
-        prepared(on)
-    assert phases(on)[-1] in ("stoppingSource", "startingTarget")
+    env = stage("node-a", "node-b").up().migrate(**spec)
+    env.urgent = frozenset({"node-a"} if urgent else ())
+    env.peer(ready=False).run()
+    if "prepare/1/2" in env.effects:
+        prepared(env)
+    assert phases(env)[-1] in ("stoppingSource", "startingTarget")
 
 
 def test_a_forced_move_needs_a_reason():
@@ -357,13 +357,13 @@ def test_a_forced_move_needs_a_reason():
 
 @pytest.mark.req("F303")
 def test_move_to_an_unschedulable_pinned_target_is_aborted():
-    on = stage("node-a", "node-b", requirements={"requiredCapacity": 3}).up()
-    on.fleet.put_node(replace(on.fleet.node("node-b"), no_schedule=("cordoned",)))
-    on.migrate(targetNodeId="node-b").run()
-    assert phases(on) == ["pending", "placing"]
-    assert "node-b is cordoned" in on.job.status.move.reason
-    on.after(31).run()
-    assert phases(on)[-1] == "aborted"
+    env = stage("node-a", "node-b", requirements={"requiredCapacity": 3}).up()
+    env.fleet.put_node(replace(env.fleet.node("node-b"), no_schedule=("cordoned",)))
+    env.migrate(targetNodeId="node-b").run()
+    assert phases(env) == ["pending", "placing"]
+    assert "node-b is cordoned" in env.job.status.move.reason
+    env.after(31).run()
+    assert phases(env)[-1] == "aborted"
 
 
 def test_a_move_that_has_not_begun_ends_with_its_drain(moving):
@@ -393,21 +393,21 @@ def test_move_is_recorded_in_the_jobs_events(moving):
 
 @pytest.mark.req("FA19")
 def test_co_located_jobs_move_together():
-    on = stage("node-a", "node-b", coLocateWith=["log"])
-    on.sibling("ch.primary.log", on="node-a", coLocateWith=["web"], requirements={"requiredCapacity": 3})
-    on.up().migrate()
-    on.siblings[0] = replace(on.siblings[0], node="node-a")
-    on.run()
-    assert on.job.status.move.reason.startswith("waits for a place: must stay on one node with ch/primary/log")
-    on.siblings[0] = replace(on.siblings[0], moves=True)
-    on.run()
-    assert phases(on)[-1] == "preparing"
-    on.answer("prepare/1/2", "applied").told("prepared", NEW).run()
-    assert phases(on)[-1] == "preparing"
-    assert "stop/1/1" not in on.effects
-    on.siblings[0] = replace(on.siblings[0], move=a_move("stopThenStart", "preparing"))
-    on.run()
-    assert phases(on)[-1] == "stoppingSource"
+    env = stage("node-a", "node-b", coLocateWith=["log"])
+    env.sibling("ch.primary.log", on="node-a", coLocateWith=["web"], requirements={"requiredCapacity": 3})
+    env.up().migrate()
+    env.siblings[0] = replace(env.siblings[0], node="node-a")
+    env.run()
+    assert env.job.status.move.reason.startswith("waits for a place: must stay on one node with ch/primary/log")
+    env.siblings[0] = replace(env.siblings[0], moves=True)
+    env.run()
+    assert phases(env)[-1] == "preparing"
+    env.answer("prepare/1/2", "applied").told("prepared", NEW).run()
+    assert phases(env)[-1] == "preparing"
+    assert "stop/1/1" not in env.effects
+    env.siblings[0] = replace(env.siblings[0], move=a_move("stopThenStart", "preparing"))
+    env.run()
+    assert phases(env)[-1] == "stoppingSource"
 
 
 def a_move(strategy: str, phase: str, *, ready: bool = True) -> Move:
@@ -418,63 +418,63 @@ def a_move(strategy: str, phase: str, *, ready: bool = True) -> Move:
 
 def grouped(strategy: str) -> Stage:
     """A job that moves together with `log`."""
-    on = stage("node-a", "node-b", coLocateWith=["log"])
-    on.sibling("ch.primary.log", on="node-a", coLocateWith=["web"])
-    on.up().migrate(strategy=strategy)
-    on.siblings[0] = replace(on.siblings[0], node="node-a", moves=True)
-    on.run()
-    return on
+    env = stage("node-a", "node-b", coLocateWith=["log"])
+    env.sibling("ch.primary.log", on="node-a", coLocateWith=["web"])
+    env.up().migrate(strategy=strategy)
+    env.siblings[0] = replace(env.siblings[0], node="node-a", moves=True)
+    env.run()
+    return env
 
 
 def test_handover_waits_until_co_located_jobs_are_ready():
-    on = grouped("handover")
-    on.answer("start/1/2", "applied").told("ready", NEW, handover="warm").run()
-    assert phases(on)[-1] == "awaitingTarget"
-    assert "pause/1" not in on.effects
-    on.siblings[0] = replace(on.siblings[0], move=a_move("overlap", "startingTarget"))
-    on.run()
-    assert phases(on)[-1] == "cutover"
-    assert "pause/1" in on.effects
+    env = grouped("handover")
+    env.answer("start/1/2", "applied").told("ready", NEW, handover="warm").run()
+    assert phases(env)[-1] == "awaitingTarget"
+    assert "pause/1" not in env.effects
+    env.siblings[0] = replace(env.siblings[0], move=a_move("overlap", "startingTarget"))
+    env.run()
+    assert phases(env)[-1] == "cutover"
+    assert "pause/1" in env.effects
 
 
 def test_move_waits_for_the_handover_of_a_co_located_job():
-    on = grouped("overlap")
-    on.siblings[0] = replace(on.siblings[0], move=a_move("handover", "cutover"))
-    on.answer("start/1/2", "applied").told("ready", NEW).run()
-    assert phases(on)[-1] == "startingTarget"
-    on.siblings[0] = replace(on.siblings[0], node="node-b")
-    on.run()
-    assert phases(on)[-1] == "stoppingSource"
+    env = grouped("overlap")
+    env.siblings[0] = replace(env.siblings[0], move=a_move("handover", "cutover"))
+    env.answer("start/1/2", "applied").told("ready", NEW).run()
+    assert phases(env)[-1] == "startingTarget"
+    env.siblings[0] = replace(env.siblings[0], node="node-b")
+    env.run()
+    assert phases(env)[-1] == "stoppingSource"
 
 
 @pytest.mark.parametrize("mate", [{"node": "node-b"}, {"move": a_move("handover", "cutover")}])
 def test_move_cannot_be_aborted_once_a_co_located_job_is_leaving(mate):
-    on = grouped("overlap")
-    on.siblings[0] = replace(on.siblings[0], move=a_move("handover", "awaitingTarget"))
-    on.answer("start/1/2", "applied").told("ready", NEW).run()
-    on.siblings[0] = replace(on.siblings[0], **mate)
-    on.migrations.clear()
-    on.migrate(abort={"reason": "too late"}).run()
-    assert phases(on)[-1] != "aborted"
+    env = grouped("overlap")
+    env.siblings[0] = replace(env.siblings[0], move=a_move("handover", "awaitingTarget"))
+    env.answer("start/1/2", "applied").told("ready", NEW).run()
+    env.siblings[0] = replace(env.siblings[0], **mate)
+    env.migrations.clear()
+    env.migrate(abort={"reason": "too late"}).run()
+    assert phases(env)[-1] != "aborted"
 
 
 def test_move_is_aborted_if_a_co_located_job_stays():
-    on = grouped("handover")
-    on.answer("start/1/2", "applied").told("ready", NEW, handover="warm").run()
-    on.siblings[0] = replace(on.siblings[0], moves=False)
-    on.run()
-    assert phases(on)[-1] == "aborted"
+    env = grouped("handover")
+    env.answer("start/1/2", "applied").told("ready", NEW, handover="warm").run()
+    env.siblings[0] = replace(env.siblings[0], moves=False)
+    env.run()
+    assert phases(env)[-1] == "aborted"
 
 
 @pytest.mark.req("FA19")
 def test_target_must_fit_the_whole_group():
-    on = stage("node-a", "node-b", coLocateWith=["log"])
-    on.node("node-a", vcpu=6)
-    on.sibling("ch.primary.log", on="node-a", coLocateWith=["web"], requirements={"requiredCapacity": 4})
-    on.up().migrate()
-    on.siblings[0] = replace(on.siblings[0], node="node-a", moves=True)
-    on.run()
-    assert "4 vcpu free, 5 needed" in on.job.status.move.reason
+    env = stage("node-a", "node-b", coLocateWith=["log"])
+    env.node("node-a", vcpu=6)
+    env.sibling("ch.primary.log", on="node-a", coLocateWith=["web"], requirements={"requiredCapacity": 4})
+    env.up().migrate()
+    env.siblings[0] = replace(env.siblings[0], node="node-a", moves=True)
+    env.run()
+    assert "4 vcpu free, 5 needed" in env.job.status.move.reason
 
 
 def test_move_completes_and_reports_a_new_instance_that_is_not_ready_in_time(moving):
@@ -486,13 +486,13 @@ def test_move_completes_and_reports_a_new_instance_that_is_not_ready_in_time(mov
 
 
 def test_unschedulable_pinned_target_does_not_block_a_drain():
-    on = stage("node-a", "node-b", "node-c", requirements={"requiredCapacity": 3}).up()
-    on.fleet.put_node(replace(on.fleet.node("node-b"), no_schedule=("cordoned",)))
-    on.migrate(targetNodeId="node-b").run()
-    assert phases(on)[-1] == "placing"
-    on.fleet.put_node(replace(on.fleet.node("node-a"), no_schedule=("draining",)))
-    on.run()
-    assert on.job.status.move.target_node == "node-c"
+    env = stage("node-a", "node-b", "node-c", requirements={"requiredCapacity": 3}).up()
+    env.fleet.put_node(replace(env.fleet.node("node-b"), no_schedule=("cordoned",)))
+    env.migrate(targetNodeId="node-b").run()
+    assert phases(env)[-1] == "placing"
+    env.fleet.put_node(replace(env.fleet.node("node-a"), no_schedule=("draining",)))
+    env.run()
+    assert env.job.status.move.target_node == "node-c"
 
 
 @pytest.mark.req("F336", "F337")
@@ -509,12 +509,12 @@ def test_second_move_starts_from_the_target_of_the_first(moving):
 
 @pytest.mark.req("FA32")
 def test_ready_new_instance_takes_over_from_a_crashed_old_one():
-    on = stage("node-a", "node-b").up().migrate(strategy="overlap")
-    on.run()
-    on.answer("start/1/2", "applied").told("ready", NEW).told("exited", OLD, code=1, ran_seconds=9.0).run()
-    status = on.job.status
-    assert (phases(on)[-1], status.node, status.restarts.failed) == ("done", "node-b", 0)
-    assert list(on.allocations) == [NEW]
+    env = stage("node-a", "node-b").up().migrate(strategy="overlap")
+    env.run()
+    env.answer("start/1/2", "applied").told("ready", NEW).told("exited", OLD, code=1, ran_seconds=9.0).run()
+    status = env.job.status
+    assert (phases(env)[-1], status.node, status.restarts.failed) == ("done", "node-b", 0)
+    assert list(env.allocations) == [NEW]
 
 
 @pytest.mark.req("F222", "F304", "F311", "F312", "FA34")
@@ -524,10 +524,10 @@ def test_only_an_exclusive_reservation_keeps_a_spare_from_a_moving_job():
         (Spare(("other",), exclusive=True), True, True),
         (Spare(("other",)), False, True),
     ):
-        on = stage("node-a", onLaunch="avoidSpare").up()
-        on.node("spare", spare=spare)
-        on.migrate(overrideReservation=override).run()
-        assert (on.job.status.move.target_node == "spare") is placed
+        env = stage("node-a", onLaunch="avoidSpare").up()
+        env.node("spare", spare=spare)
+        env.migrate(overrideReservation=override).run()
+        assert (env.job.status.move.target_node == "spare") is placed
 
 
 @pytest.mark.req("FA29")
@@ -540,21 +540,21 @@ def test_only_an_exclusive_reservation_keeps_a_spare_from_a_moving_job():
     ],
 )
 def test_the_phases_of_each_strategy(strategy, expected):
-    on = stage("node-a", "node-b").up().migrate(strategy=strategy)
-    on.run()
+    env = stage("node-a", "node-b").up().migrate(strategy=strategy)
+    env.run()
     key = "prepare/1/2" if strategy == "stopThenStart" else "start/1/2"
-    on.answer(key, "applied").told("prepared" if strategy == "stopThenStart" else "running", NEW).run()
+    env.answer(key, "applied").told("prepared" if strategy == "stopThenStart" else "running", NEW).run()
     if strategy == "handover":
-        on.told("ready", NEW, handover="warm").run()
-        on.answer("pause/1", "applied", ref="41").run()
-        on.answer("apply/1", "applied")
+        env.told("ready", NEW, handover="warm").run()
+        env.answer("pause/1", "applied", ref="41").run()
+        env.answer("apply/1", "applied")
     elif strategy == "overlap":
-        on.told("ready", NEW)
-    on.run()
-    on.told("exited", OLD, code=0).run()
+        env.told("ready", NEW)
+    env.run()
+    env.told("exited", OLD, code=0).run()
     if strategy == "stopThenStart":
-        on.answer("begin/1/2", "applied").told("ready", NEW).run()
-    assert phases(on) == expected.split()
+        env.answer("begin/1/2", "applied").told("ready", NEW).run()
+    assert phases(env) == expected.split()
 
 
 @pytest.mark.req("F308")
@@ -581,19 +581,19 @@ def test_job_status_shows_the_current_and_target_nodes(moving):
     ],
 )
 def test_only_a_handover_needs_the_jobs_cooperation(strategy, outcome):
-    on = stage("node-a", "node-b").up().migrate(strategy=strategy)
-    on.run()
+    env = stage("node-a", "node-b").up().migrate(strategy=strategy)
+    env.run()
     if strategy == "stopThenStart":
-        prepared(on).told("exited", OLD, code=0).run()
-        on.answer("begin/1/2", "applied")
+        prepared(env).told("exited", OLD, code=0).run()
+        env.answer("begin/1/2", "applied")
     else:
-        on.answer("start/1/2", "applied")
-    on.told("ready", NEW).run()
+        env.answer("start/1/2", "applied")
+    env.told("ready", NEW).run()
     if strategy == "overlap":
-        on.told("exited", OLD, code=0).run()
-    on.after(600).run()
-    assert on.job.status.move is not None
-    assert (on.job.status.move.phase, on.job.status.move.reason) == outcome
+        env.told("exited", OLD, code=0).run()
+    env.after(600).run()
+    assert env.job.status.move is not None
+    assert (env.job.status.move.phase, env.job.status.move.reason) == outcome
 
 
 @pytest.mark.req("F301")

@@ -43,25 +43,25 @@ def elastic(**tier) -> Stage:
 
 @pytest.mark.req("F9", "F29")
 def test_unschedulable_job_launches_an_instance_and_allocates_capacity_on_it():
-    on = elastic()
-    decision = on.run()
-    (machine,) = on.machines.values()
+    env = elastic()
+    decision = env.run()
+    (machine,) = env.machines.values()
     assert (machine.tier, machine.spec["instanceType"], machine.spec["zone"]) == ("spot", "m5.large", "a")
     assert machine.amounts == {"vcpu": 2000, "cores": 2, "memory": 8192}
-    assert [claim.node for claim in on.allocations.values()] == [machine.node]
+    assert [claim.node for claim in env.allocations.values()] == [machine.node]
     assert decision.effects[0].target == machine.node
-    on.run()
-    assert on.said() == ("False", "Provisioning", f"waits for {machine.node}: m5.large of aws is being started")
+    env.run()
+    assert env.said() == ("False", "Provisioning", f"waits for {machine.node}: m5.large of aws is being started")
 
 
 @pytest.mark.req("FA43")
 def test_instance_records_its_pool_because_tier_names_are_not_unique():
     launched = []
     for name in ("local", "other"):
-        on = elastic()
-        on.pool = replace(on.pool, ref=Ref("pool", name))
-        on.run()
-        launched += [(machine.spec["pool"], machine.spec["tier"]) for machine in on.machines.values()]
+        env = elastic()
+        env.pool = replace(env.pool, ref=Ref("pool", name))
+        env.run()
+        launched += [(machine.spec["pool"], machine.spec["tier"]) for machine in env.machines.values()]
     assert launched == [("local", "spot"), ("other", "spot")]
 
 
@@ -76,51 +76,53 @@ def test_repeated_reconcile_launches_the_same_instance():
     ("tier", "start"), [("Spot Tier/ü", "spot-tier-"), ("ü", ""), ("a" * 63, "a" * 54 + "-"), ("a--b", "a--b-")]
 )
 def test_node_name_is_valid_for_any_tier_name(tier, start):
-    on = elastic(name=tier)
-    on.run()
-    (machine,) = on.machines.values()
+    env = elastic(name=tier)
+    env.run()
+    (machine,) = env.machines.values()
     assert machine.node[:-8] == start
     assert label_problem(machine.node) is None
 
 
 def test_job_is_unschedulable_if_the_provider_is_not_configured():
-    on = elastic()
-    on.scheduling = Scheduling(clouds=frozenset({"oci"}))
-    on.run()
-    assert not on.machines
-    assert on.said()[1] == "NoFit"
+    env = elastic()
+    env.scheduling = Scheduling(clouds=frozenset({"oci"}))
+    env.run()
+    assert not env.machines
+    assert env.said()[1] == "NoFit"
 
 
 def test_zone_with_insufficient_capacity_is_skipped():
-    on = elastic()
-    on.sold_out.append(SoldOut("local", "spot", "m5.large", "a", NOW + 180))
-    on.run()
-    assert [machine.spec["zone"] for machine in on.machines.values()] == ["b"]
+    env = elastic()
+    env.sold_out.append(SoldOut("local", "spot", "m5.large", "a", NOW + 180))
+    env.run()
+    assert [machine.spec["zone"] for machine in env.machines.values()] == ["b"]
 
 
 def test_job_reports_an_exceeded_budget_and_launches_a_cheaper_type():
-    on = elastic()
-    on.pool = a_pool_resource(tiers=[TIER], limits={"spendPerHour": 0.25})
-    on.spent = 0.2
-    on.run()
-    assert not on.machines
+    env = elastic()
+    env.pool = a_pool_resource(tiers=[TIER], limits={"spendPerHour": 0.25})
+    env.spent = 0.2
+    env.run()
+    assert not env.machines
     why = (
         "the pool has no nodes; tier spot starts no machine: "
         "m5.large costs 0.1 per hour, and the pool spends 0.2 of at most 0.25"
     )
-    assert on.said("Unschedulable") == ("True", "SpendCeiling", why)
+    assert env.said("Unschedulable") == ("True", "SpendCeiling", why)
     small = {**SHAPE, "instanceType": "t3.small", "pricePerHour": 0.05}
-    on.pool = a_pool_resource(tiers=[{**TIER, "candidateInstanceTypes": [SHAPE, small]}], limits={"spendPerHour": 0.25})
-    on.after(31).run()
-    assert [machine.spec["instanceType"] for machine in on.machines.values()] == ["t3.small"]
+    env.pool = a_pool_resource(
+        tiers=[{**TIER, "candidateInstanceTypes": [SHAPE, small]}], limits={"spendPerHour": 0.25}
+    )
+    env.after(31).run()
+    assert [machine.spec["instanceType"] for machine in env.machines.values()] == ["t3.small"]
 
 
 def test_oci_instance_gets_a_zone_and_the_regional_subnet():
-    on = elastic(kind="oci", machine={"image": "i", "subnets": ["net"]})
-    on.scheduling = Scheduling(clouds=frozenset({"oci"}))
-    on.sold_out.append(SoldOut("local", "spot", "m5.large", "a", NOW + 180))
-    on.run()
-    (machine,) = on.machines.values()
+    env = elastic(kind="oci", machine={"image": "i", "subnets": ["net"]})
+    env.scheduling = Scheduling(clouds=frozenset({"oci"}))
+    env.sold_out.append(SoldOut("local", "spot", "m5.large", "a", NOW + 180))
+    env.run()
+    (machine,) = env.machines.values()
     assert (machine.spec["zone"], machine.spec["subnet"]) == ("b", "net")
     refused = {"run/1": record("run/1", "rejected", code="NO_CAPACITY")}
     assert [
@@ -133,35 +135,35 @@ GPU_SHAPE = {**SHAPE, "instanceType": "g4dn.xlarge", "gpus": [{"model": "T4", "c
 
 def with_gpus() -> Stage:
     """A job that needs two GPUs and is placed on an instance that is still provisioning."""
-    on = elastic(candidateInstanceTypes=[SHAPE, GPU_SHAPE])
+    env = elastic(candidateInstanceTypes=[SHAPE, GPU_SHAPE])
     gpus = [{"class": "gpu", "count": 2, "selector": "gpuModel = T4"}]
-    on.spec(requirements={"requiredCapacity": 1, "onRuntimeFailure": "avoidSpare", "devices": gpus})
-    on.run()
-    on.run()
-    return on
+    env.spec(requirements={"requiredCapacity": 1, "onRuntimeFailure": "avoidSpare", "devices": gpus})
+    env.run()
+    env.run()
+    return env
 
 
 def test_gpu_job_launches_a_gpu_instance_and_starts_on_the_reported_devices():
-    on = with_gpus()
-    (machine,) = on.machines.values()
+    env = with_gpus()
+    (machine,) = env.machines.values()
     assert machine.spec["instanceType"] == "g4dn.xlarge"
-    assert (on.effects, on.job.status.devices) == ({}, ())
-    assert on.said() == ("False", "Provisioning", f"waits for {machine.node}: m5.large of aws is being started")
-    on.arrive(machine.node, *(Device(name, "gpu", {"gpuModel": "T4"}) for name in ("GPU-a", "GPU-b")))
-    on.run()
-    (start,) = on.effects.values()
+    assert (env.effects, env.job.status.devices) == ({}, ())
+    assert env.said() == ("False", "Provisioning", f"waits for {machine.node}: m5.large of aws is being started")
+    env.arrive(machine.node, *(Device(name, "gpu", {"gpuModel": "T4"}) for name in ("GPU-a", "GPU-b")))
+    env.run()
+    (start,) = env.effects.values()
     assert (start.target, start.request["devices"]) == (machine.node, ["GPU-a", "GPU-b"])
-    assert [claim.node for claim in on.allocations.values()] == [machine.node]
-    assert len(on.machines) == 1
+    assert [claim.node for claim in env.allocations.values()] == [machine.node]
+    assert len(env.machines) == 1
 
 
 def test_job_leaves_an_instance_with_too_few_devices_and_reports_why():
-    on = with_gpus()
-    (machine,) = on.machines.values()
-    on.arrive(machine.node, Device("GPU-a", "gpu", {"gpuModel": "T4"}))
-    decision = on.run()
+    env = with_gpus()
+    (machine,) = env.machines.values()
+    env.arrive(machine.node, Device("GPU-a", "gpu", {"gpuModel": "T4"}))
+    decision = env.run()
     assert f"leaves {machine.node}: it has 1 gpu free, 2 needed" in [event.message for event in decision.events]
-    assert [claim.node for claim in on.allocations.values()] == list(on.machines)[1:]
+    assert [claim.node for claim in env.allocations.values()] == list(env.machines)[1:]
 
 
 @pytest.mark.parametrize(
@@ -190,22 +192,22 @@ def test_type_with_overstated_capacity_is_avoided_in_every_zone(claims, has, rea
     backoffs = () if reason is None else (SoldOut("local", "spot", "m5.large", "", NOW + 3600, reason),)
     assert sold_out_of(decision) == backoffs
     assert sold_out_of(NodeController().decide(a_machine(decision.status), booted, Facts(NOW + 1))) == ()
-    on = elastic()
-    on.sold_out += backoffs
-    on.run()
-    assert len(on.machines) == (reason is None)
+    env = elastic()
+    env.sold_out += backoffs
+    env.run()
+    assert len(env.machines) == (reason is None)
 
 
 def test_full_tier_and_insufficient_capacity_are_reported():
-    on = elastic(maxNodes=0)
-    on.run()
+    env = elastic(maxNodes=0)
+    env.run()
     full = "the pool has no nodes; tier spot starts no machine: it has 0 of at most 0 nodes"
-    assert on.said("Unschedulable") == ("True", "NoFit", full)
-    on = elastic(zones=["a"])
-    on.sold_out.append(SoldOut("local", "spot", "m5.large", "a", 1_000_180.0, "InsufficientInstanceCapacity"))
-    on.run()
+    assert env.said("Unschedulable") == ("True", "NoFit", full)
+    env = elastic(zones=["a"])
+    env.sold_out.append(SoldOut("local", "spot", "m5.large", "a", 1_000_180.0, "InsufficientInstanceCapacity"))
+    env.run()
     avoided = "m5.large is being avoided until 1970-01-12T13:49:40Z: InsufficientInstanceCapacity"
-    assert on.said("Unschedulable")[2] == f"the pool has no nodes; tier spot starts no machine: {avoided}"
+    assert env.said("Unschedulable")[2] == f"the pool has no nodes; tier spot starts no machine: {avoided}"
 
 
 def test_node_is_blocked_when_its_instance_is_late():
@@ -219,14 +221,14 @@ def test_node_is_blocked_when_its_instance_is_late():
 
 @pytest.mark.req("F27")
 def test_job_launches_another_instance_after_a_boot_timeout():
-    on = elastic()
-    on.run()
-    (name,) = on.machines
-    on.fail_machine(name)
-    on.run()
-    on.run()
-    assert len(on.machines) == 2
-    assert on.job.status.restarts.last_hour == 0
+    env = elastic()
+    env.run()
+    (name,) = env.machines
+    env.fail_machine(name)
+    env.run()
+    env.run()
+    assert len(env.machines) == 2
+    assert env.job.status.restarts.last_hour == 0
 
 
 def a_machine(status: NodeStatus | None = None, **spec) -> Node:
@@ -335,40 +337,40 @@ def test_terminated_instance_is_lost_permanently():
 @pytest.mark.parametrize(("spare", "left"), [(None, 0), (Spare(), 2)])
 def test_launching_an_instance_for_a_job_resets_its_hourly_restart_count(spare, left):
     """A hot spare was not launched for the job, so it resets nothing. Lifetime counts are never reset."""
-    on = elastic()
-    on.run()
-    restarts = Restarts(at=(on.now - 20, on.now - 10), failed=2)
-    on.job = replace(on.job, status=on.job.status.model_copy(update={"restarts": restarts}))
-    on.run()
-    assert (on.said()[1], len(on.job.status.restarts.at)) == ("Provisioning", 2)
-    (name,) = on.machines
-    on.arrive(name)
-    on.fleet.put_node(replace(on.fleet.node(name), spare=spare))
-    begun(on)
-    assert (on.job.status.restarts.last_hour, on.job.status.restarts.failed) == (left, 2)
+    env = elastic()
+    env.run()
+    restarts = Restarts(at=(env.now - 20, env.now - 10), failed=2)
+    env.job = replace(env.job, status=env.job.status.model_copy(update={"restarts": restarts}))
+    env.run()
+    assert (env.said()[1], len(env.job.status.restarts.at)) == ("Provisioning", 2)
+    (name,) = env.machines
+    env.arrive(name)
+    env.fleet.put_node(replace(env.fleet.node(name), spare=spare))
+    begun(env)
+    assert (env.job.status.restarts.last_hour, env.job.status.restarts.failed) == (left, 2)
 
 
 def test_rejected_launches_do_not_count_against_the_job():
-    on = elastic()
-    on.run()
+    env = elastic()
+    env.run()
     for _ in range(7):
-        on.fail_machine(list(on.machines)[-1], "refused")
-        on.run()
-        on.run()
-    assert (len(on.machines), on.job.status.machines_at) == (8, ())
+        env.fail_machine(list(env.machines)[-1], "refused")
+        env.run()
+        env.run()
+    assert (len(env.machines), env.job.status.machines_at) == (8, ())
 
 
 @pytest.mark.req("F309", "F310")
 def test_move_can_launch_an_instance():
     own = {"name": "local", "kind": "local-servers", "scaleOut": "fixed"}
-    on = elastic()
-    on.pool = a_pool_resource(tiers=[own, TIER])
-    on.node("node-a").up().migrate()
-    on.run()
-    (machine,) = on.machines.values()
-    assert on.job.status.move.target_node == machine.node
-    assert on.effects["prepare/1/2"].target == machine.node
-    on.fail_machine(machine.node)
-    on.run()
-    assert (on.job.status.move.phase, on.job.status.move.target_node) == ("preparing", list(on.machines)[1])
-    assert on.said()[:2] == ("True", "Moving")
+    env = elastic()
+    env.pool = a_pool_resource(tiers=[own, TIER])
+    env.node("node-a").up().migrate()
+    env.run()
+    (machine,) = env.machines.values()
+    assert env.job.status.move.target_node == machine.node
+    assert env.effects["prepare/1/2"].target == machine.node
+    env.fail_machine(machine.node)
+    env.run()
+    assert (env.job.status.move.phase, env.job.status.move.target_node) == ("preparing", list(env.machines)[1])
+    assert env.said()[:2] == ("True", "Moving")

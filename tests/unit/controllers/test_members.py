@@ -164,23 +164,23 @@ def test_invalid_entries_are_rejected(entries: list[dict[str, Any]], message: st
 
 def test_port_conflict_between_members_suggests_incrementing_ports() -> None:
     ports_of_all = {"requirements": {"requiredHostPorts": ["8101/tcp"]}}
-    on = stage("node-a", member=3, jobName="web-3", **ports_of_all)
-    on.sibling("ch.primary.web", on="node-a", **ports_of_all)
-    on.run()
-    ready = on.said()
+    env = stage("node-a", member=3, jobName="web-3", **ports_of_all)
+    env.sibling("ch.primary.web", on="node-a", **ports_of_all)
+    env.run()
+    ready = env.said()
     assert ready is not None
     assert ready[2].endswith("; 8101/tcp is taken on 1 node by other jobs of its entry: write 8101+ instead")
 
 
 def test_member_prefers_the_node_with_the_fewest_other_members() -> None:
-    on = stage("node-a", "node-b", "node-c", member=4, jobName="web-4")
+    env = stage("node-a", "node-b", "node-c", member=4, jobName="web-4")
     for name, node in (("web", "node-a"), ("web-2", "node-b"), ("web-3", "node-a")):
-        on.sibling(f"ch.primary.{name}", on=node, member=int(name[4:] or 1))
-    on.sibling("ch.primary.db", on="node-c")
-    on.run()
-    assert on.job.status.node == "node-c"
-    on = stage("node-a", "node-b", member=4, jobName="web-4")
+        env.sibling(f"ch.primary.{name}", on=node, member=int(name[4:] or 1))
+    env.sibling("ch.primary.db", on="node-c")
+    env.run()
+    assert env.job.status.node == "node-c"
+    env = stage("node-a", "node-b", member=4, jobName="web-4")
     for name, node in (("web", "node-a"), ("web-2", "node-b"), ("web-3", "node-a")):
-        on.sibling(f"ch.primary.{name}", on=node, member=int(name[4:] or 1))
-    on.run()
-    assert on.job.status.node == "node-b"
+        env.sibling(f"ch.primary.{name}", on=node, member=int(name[4:] or 1))
+    env.run()
+    assert env.job.status.node == "node-b"

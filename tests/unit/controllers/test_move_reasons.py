@@ -10,10 +10,10 @@ MIGRATION = Ref("migration", "3f9c1e2a", "default")
 
 
 def test_migration_is_enqueued_only_when_the_reason_changes():
-    on = stage("node-a", "node-b").up().migrate()
-    on.slots["b"] = MoveSlot("b", Ref("job", "other.primary.web", "default"), "other", "primary", "local", taken=True)
-    on.run()
-    assert MIGRATION in on.answer("prepare/1/2", "applied").told("prepared", "u-1.1.2").run().wake
-    assert MIGRATION not in on.run().wake
-    on.slots.clear()
-    assert MIGRATION in on.run().wake
+    env = stage("node-a", "node-b").up().migrate()
+    env.slots["b"] = MoveSlot("b", Ref("job", "other.primary.web", "default"), "other", "primary", "local", taken=True)
+    env.run()
+    assert MIGRATION in env.answer("prepare/1/2", "applied").told("prepared", "u-1.1.2").run().wake
+    assert MIGRATION not in env.run().wake
+    env.slots.clear()
+    assert MIGRATION in env.run().wake

@@ -18,33 +18,33 @@ from tests.support.decisions import blocks_of, rooms_of
 
 @pytest.mark.req("F371")
 def test_connected_node_is_running_and_schedulable() -> None:
-    on = NodeStage(claims=[a_claim()])
-    decision = on.run()
-    status = on.node.status
+    env = NodeStage(claims=[a_claim()])
+    decision = env.run()
+    status = env.node.status
     assert (status.phase, status.address, status.zone, status.boot_id) == ("running", "10.0.0.1", "z", "boot-1")
-    assert on.said() == ("True", "Connected", "is connected, 1.5 of 4 vcpu claimed, 1 job")
-    assert on.said("Schedulable") == ("True", "Open", "takes new jobs")
+    assert env.said() == ("True", "Connected", "is connected, 1.5 of 4 vcpu claimed, 1 job")
+    assert env.said("Schedulable") == ("True", "Open", "takes new jobs")
     assert (status.jobs, status.ports, status.last_heartbeat) == (("ch/primary/web",), ("8101/tcp",), None)
     assert (decision.requeue_after, blocks_of(decision)) == (15, ())
     assert [e.type for e in decision.events] == ["NodeStarted"]
-    assert on.run().events == ()
+    assert env.run().events == ()
 
 
 def test_jobs_with_the_same_name_in_two_projects_are_counted_separately() -> None:
     other = replace(a_claim(), id="v.1.1", uid="v", owner=JOB._replace(project="team-b"))
-    on = NodeStage(claims=[a_claim(), other])
-    on.run()
-    assert on.node.status.jobs == ("ch/primary/web", "ch/primary/web")
-    assert on.said() == ("True", "Connected", "is connected, 3 of 4 vcpu claimed, 2 jobs")
+    env = NodeStage(claims=[a_claim(), other])
+    env.run()
+    assert env.node.status.jobs == ("ch/primary/web", "ch/primary/web")
+    assert env.said() == ("True", "Connected", "is connected, 3 of 4 vcpu claimed, 2 jobs")
 
 
 @pytest.mark.req("F198", "F199", "F202", "F203")
 def test_amounts_are_total_cap_reserved_and_free() -> None:
-    on = NodeStage(a_node(utilizationCap=0.75), claims=[a_claim()])
-    decision = on.run()
-    vcpu = on.node.status.capacity["vcpu"]
+    env = NodeStage(a_node(utilizationCap=0.75), claims=[a_claim()])
+    decision = env.run()
+    vcpu = env.node.status.capacity["vcpu"]
     assert (vcpu.total, vcpu.cap, vcpu.reserved, vcpu.free) == (4, 3, 1.5, 1.5)
-    memory = on.node.status.capacity["memory"]
+    memory = env.node.status.capacity["memory"]
     assert (memory.total, memory.cap, memory.reserved, memory.free) == (8192, 8192, 100, 8092)
     amounts = {"vcpu": (4000, 3000), "cores": (4, 4), "memory": (8192, 8192)}
     assert rooms_of(decision) == (Room("node-a", "local", amounts),)
@@ -53,64 +53,64 @@ def test_amounts_are_total_cap_reserved_and_free() -> None:
 @pytest.mark.req("F200", "F201", "F416")
 @pytest.mark.parametrize(("told", "cap"), [(1.0, 4), (0.5, 2), (0, 4), (-1, 4), (4, 4), (float("nan"), 4)])
 def test_out_of_range_utilization_cap_means_full_capacity(told: float, cap: float) -> None:
-    on = NodeStage(facts=facts(utilization_cap=told))
-    on.run()
-    assert on.node.status.capacity["vcpu"].cap == cap
+    env = NodeStage(facts=facts(utilization_cap=told))
+    env.run()
+    assert env.node.status.capacity["vcpu"].cap == cap
 
 
 def test_a_node_that_shrank_has_nothing_free() -> None:
-    on = NodeStage(claims=[a_claim(6000)])
-    on.run()
-    assert on.node.status.capacity["vcpu"].free == 0
-    assert on.said("Schedulable") == ("False", "Overclaimed", "has less capacity than its jobs claim: 6 of 4 vcpu")
+    env = NodeStage(claims=[a_claim(6000)])
+    env.run()
+    assert env.node.status.capacity["vcpu"].free == 0
+    assert env.said("Schedulable") == ("False", "Overclaimed", "has less capacity than its jobs claim: 6 of 4 vcpu")
 
 
 @pytest.mark.req("F178")
 def test_node_that_never_connected_suggests_the_join_command() -> None:
-    on = NodeStage(facts=None)
-    decision = on.run()
-    assert (on.node.status.phase, rooms_of(decision), decision.requeue_after) == ("booting", (), None)
-    assert on.said() == (
+    env = NodeStage(facts=None)
+    decision = env.run()
+    assert (env.node.status.phase, rooms_of(decision), decision.requeue_after) == ("booting", (), None)
+    assert env.said() == (
         "False",
         "NoInventory",
         "has never connected: `rmctl node join node-a` prints the command to run there",
     )
-    assert on.said("Schedulable") == ("False", "NoInventory", "has not reported its capacity yet")
+    assert env.said("Schedulable") == ("False", "NoInventory", "has not reported its capacity yet")
 
 
 def test_node_with_a_failed_agent_is_not_ready_or_schedulable() -> None:
-    on = NodeStage(facts=facts(problem="the folder of its agent, /srv/a, is gone"))
-    on.run()
+    env = NodeStage(facts=facts(problem="the folder of its agent, /srv/a, is gone"))
+    env.run()
     remedy = "Stop the agent, and start it anew with the command of `rmctl node join node-a`"
     message = f"cannot run jobs: the folder of its agent, /srv/a, is gone. {remedy}"
-    assert on.said() == ("False", "AgentFailed", message)
-    assert on.said("Schedulable") == ("False", "AgentFailed", "takes no new jobs: its agent cannot start any")
-    assert [row.reason for row in on.rows] == ["not ready"]
-    on.facts = facts()
-    on.run()
-    assert (on.said("Schedulable"), on.rows) == (("True", "Open", "takes new jobs"), [])
+    assert env.said() == ("False", "AgentFailed", message)
+    assert env.said("Schedulable") == ("False", "AgentFailed", "takes no new jobs: its agent cannot start any")
+    assert [row.reason for row in env.rows] == ["not ready"]
+    env.facts = facts()
+    env.run()
+    assert (env.said("Schedulable"), env.rows) == (("True", "Open", "takes new jobs"), [])
 
 
 @pytest.mark.req("F371", "F372")
 def test_node_goes_silent_then_lost_then_recovers() -> None:
-    on = NodeStage(claims=[a_claim()])
-    on.run()
-    assert on.at(14.9).requeue_after == pytest.approx(0.1)
-    decision = on.at(15)
-    assert (on.node.status.phase, decision.requeue_after) == ("silent", 45)
-    assert on.said() == ("Unknown", "Silent", "is silent; counts as lost after 1m without a heartbeat")
-    assert on.said("Schedulable") == ("False", "Unreachable", "is unreachable: its agent sends no heartbeats")
+    env = NodeStage(claims=[a_claim()])
+    env.run()
+    assert env.at(14.9).requeue_after == pytest.approx(0.1)
+    decision = env.at(15)
+    assert (env.node.status.phase, decision.requeue_after) == ("silent", 45)
+    assert env.said() == ("Unknown", "Silent", "is silent; counts as lost after 1m without a heartbeat")
+    assert env.said("Schedulable") == ("False", "Unreachable", "is unreachable: its agent sends no heartbeats")
     assert blocks_of(decision) == (Block("node-a", "unreachable"),)
     assert (decision.wake, [e.type for e in decision.events]) == ((Ref("pool", "local"), JOB), ["NodeStopping"])
-    assert (blocks_of(on.at(59)), on.node.status.phase) == ((), "silent")
-    decision = on.at(60)
-    assert (on.node.status.phase, on.node.status.lost_at, decision.requeue_after) == ("lost", NOW + 60, None)
+    assert (blocks_of(env.at(59)), env.node.status.phase) == ((), "silent")
+    decision = env.at(60)
+    assert (env.node.status.phase, env.node.status.lost_at, decision.requeue_after) == ("lost", NOW + 60, None)
     remedy = "Restart the agent, or run `rmctl node lost node-a` if the node will not return"
-    assert on.said() == ("False", "Lost", f"is lost: its agent sends no heartbeats. {remedy}")
+    assert env.said() == ("False", "Lost", f"is lost: its agent sends no heartbeats. {remedy}")
     assert (decision.wake, [e.type for e in decision.events]) == ((Ref("pool", "local"), JOB), ["NodeStopped"])
-    on.facts = facts(NOW + 70)
-    decision = on.at(71)
-    status = on.node.status
+    env.facts = facts(NOW + 70)
+    decision = env.at(71)
+    status = env.node.status
     assert (status.phase, status.silent_since, status.lost_at) == ("running", None, None)
     assert blocks_of(decision) == (Unblock("node-a", "unreachable"),)
     assert decision.wake == (Ref("pool", "local"), JOB)
@@ -118,108 +118,108 @@ def test_node_goes_silent_then_lost_then_recovers() -> None:
 
 def test_healthy_node_is_requeued_early_only_when_it_is_about_to_go_silent() -> None:
     """A separate once-per-second scan detects silent nodes (controllers/fleet/silence.py)."""
-    on = NodeStage(facts=replace(facts(), silent_seconds=15))
-    assert on.run().requeue_after == 300
-    assert on.at(13.5).requeue_after == 300
-    assert on.at(14.5).requeue_after == pytest.approx(0.5)
-    on.facts = replace(facts(NOW + 14.5, connected=False), silent_seconds=15)
-    assert on.at(14.5).requeue_after == 15
+    env = NodeStage(facts=replace(facts(), silent_seconds=15))
+    assert env.run().requeue_after == 300
+    assert env.at(13.5).requeue_after == 300
+    assert env.at(14.5).requeue_after == pytest.approx(0.5)
+    env.facts = replace(facts(NOW + 14.5, connected=False), silent_seconds=15)
+    assert env.at(14.5).requeue_after == 15
 
 
 def test_node_schedules_its_own_check_after_the_pool_raises_the_silence_timeout() -> None:
-    on = NodeStage(facts=replace(facts(), silent_seconds=15), pool={"disconnect": {"silentSeconds": 30}})
-    on.run()
-    assert on.at(15.5).requeue_after == 14.5
-    assert on.node.status.phase == "running"
+    env = NodeStage(facts=replace(facts(), silent_seconds=15), pool={"disconnect": {"silentSeconds": 30}})
+    env.run()
+    assert env.at(15.5).requeue_after == 14.5
+    assert env.node.status.phase == "running"
 
 
 def test_late_detection_does_not_extend_the_lost_timeout() -> None:
-    on = NodeStage()
-    on.run()
-    decision = on.at(15.9)
-    assert (on.node.status.silent_since, decision.requeue_after) == (NOW + 15, pytest.approx(44.1))
+    env = NodeStage()
+    env.run()
+    decision = env.at(15.9)
+    assert (env.node.status.silent_since, decision.requeue_after) == (NOW + 15, pytest.approx(44.1))
 
 
 def test_heartbeat_timeouts_are_configurable_per_pool() -> None:
-    on = NodeStage(pool={"disconnect": {"silentSeconds": 2, "lostSeconds": 5}})
-    on.run()
-    on.at(2)
-    assert on.node.status.phase == "silent"
-    on.at(5)
-    assert on.node.status.phase == "lost"
+    env = NodeStage(pool={"disconnect": {"silentSeconds": 2, "lostSeconds": 5}})
+    env.run()
+    env.at(2)
+    assert env.node.status.phase == "silent"
+    env.at(5)
+    assert env.node.status.phase == "lost"
 
 
 def test_lowered_lost_timeout_does_not_apply_until_the_agent_knows_it() -> None:
     """The node's fences use the old timeout, and cannot be updated while it is unreachable."""
-    on = NodeStage(
+    env = NodeStage(
         facts=replace(facts(), lost_seconds=60), pool={"disconnect": {"silentSeconds": 2, "lostSeconds": 25}}
     )
-    on.run()
-    on.at(2)
-    assert on.at(59).requeue_after == 1
-    assert on.said("Ready") == ("Unknown", "Silent", "is silent; counts as lost after 1m without a heartbeat")
-    on.at(60)
-    assert on.node.status.phase == "lost"
+    env.run()
+    env.at(2)
+    assert env.at(59).requeue_after == 1
+    assert env.said("Ready") == ("Unknown", "Silent", "is silent; counts as lost after 1m without a heartbeat")
+    env.at(60)
+    assert env.node.status.phase == "lost"
 
 
 def test_lowered_silence_timeout_does_not_apply_until_the_agent_knows_it() -> None:
-    on = NodeStage(
+    env = NodeStage(
         facts=replace(facts(), silent_seconds=15), pool={"disconnect": {"silentSeconds": 2, "lostSeconds": 25}}
     )
-    on.run()
-    assert on.at(14).requeue_after == 1
-    assert on.node.status.phase == "running"
-    on.at(15)
-    assert on.node.status.phase == "silent"
+    env.run()
+    assert env.at(14).requeue_after == 1
+    assert env.node.status.phase == "running"
+    env.at(15)
+    assert env.node.status.phase == "silent"
 
 
 def test_clock_jump_makes_a_node_silent_but_not_lost() -> None:
     """A clock jump makes every heartbeat look stale, so the agents get time to send a new one."""
-    on = NodeStage()
-    on.run()
-    decision = on.at(5000)
-    assert (on.node.status.phase, decision.requeue_after) == ("silent", 45)
-    on.facts = facts(NOW + 5003)
-    on.at(5004)
-    assert on.node.status.phase == "running"
+    env = NodeStage()
+    env.run()
+    decision = env.at(5000)
+    assert (env.node.status.phase, decision.requeue_after) == ("silent", 45)
+    env.facts = facts(NOW + 5003)
+    env.at(5004)
+    assert env.node.status.phase == "running"
 
 
 def test_heartbeat_timeouts_count_from_server_start() -> None:
-    on = NodeStage(started=NOW + 100)
-    on.run()
-    on.at(114)
-    assert on.node.status.phase == "running"
-    on.at(115)
-    assert on.node.status.phase == "silent"
-    on.at(159)
-    assert on.node.status.phase == "silent"
-    on.at(160)
-    assert on.node.status.phase == "lost"
+    env = NodeStage(started=NOW + 100)
+    env.run()
+    env.at(114)
+    assert env.node.status.phase == "running"
+    env.at(115)
+    assert env.node.status.phase == "silent"
+    env.at(159)
+    assert env.node.status.phase == "silent"
+    env.at(160)
+    assert env.node.status.phase == "lost"
 
 
 @pytest.mark.parametrize(("after", "phase"), [(15, "silent"), (60, "lost")])
 def test_server_restart_does_not_change_the_phase_of_an_unresponsive_node(after: float, phase: str) -> None:
     """At startup every heartbeat time is reset to the start time, and no agent is connected yet."""
-    on = NodeStage()
+    env = NodeStage()
     for seconds in (0, 15, after):
-        on.at(seconds)
-    on.started = NOW + after + 1
-    on.facts = facts(on.started, connected=False)
-    decision = on.at(after + 2)
-    assert (on.node.status.phase, decision.events, decision.wake) == (phase, (), ())
+        env.at(seconds)
+    env.started = NOW + after + 1
+    env.facts = facts(env.started, connected=False)
+    decision = env.at(after + 2)
+    assert (env.node.status.phase, decision.events, decision.wake) == (phase, (), ())
 
 
 def test_the_brake_keeps_silent_nodes_from_being_lost() -> None:
-    on = NodeStage(others=Silence(10, ("b", "c")))
-    on.run()
-    on.at(15)
-    decision = on.at(60)
-    assert (on.node.status.phase, decision.requeue_after) == ("silent", 5)
+    env = NodeStage(others=Silence(10, ("b", "c")))
+    env.run()
+    env.at(15)
+    decision = env.at(60)
+    assert (env.node.status.phase, decision.requeue_after) == ("silent", 5)
     cause = "3 of 10 nodes of pool local are silent. Check what these nodes share"
-    assert on.said() == ("Unknown", "Silent", f"is silent, and does not count as lost while {cause}")
-    on.others = Silence(10, ("b",))
-    on.at(65)
-    assert on.node.status.phase == "lost"
+    assert env.said() == ("Unknown", "Silent", f"is silent, and does not count as lost while {cause}")
+    env.others = Silence(10, ("b",))
+    env.at(65)
+    assert env.node.status.phase == "lost"
 
 
 @pytest.mark.parametrize(
@@ -234,91 +234,94 @@ def test_brake_needs_at_least_three_nodes_and_more_than_a_fifth_of_the_pool(
 
 
 def test_operator_can_declare_a_silent_node_lost_despite_the_brake() -> None:
-    on = NodeStage(others=Silence(10, ("b", "c")))
+    env = NodeStage(others=Silence(10, ("b", "c")))
     for seconds in (0, 15):
-        on.at(seconds)
-    on.facts = facts(connected=False)
-    on.node = replace(on.node, annotations={"rmctl/lost": "1970-01-12T13:47:00Z"})
-    on.at(25)
-    assert (on.node.status.phase, on.node.status.given_up) == ("lost", True)
-    assert on.said() == ("False", "Lost", "is lost, and was given up")
-    on.facts = facts(NOW + 90)
-    on.at(91)
-    assert (on.node.status.phase, on.node.status.given_up) == ("running", False)
+        env.at(seconds)
+    env.facts = facts(connected=False)
+    env.node = replace(env.node, annotations={"rmctl/lost": "1970-01-12T13:47:00Z"})
+    env.at(25)
+    assert (env.node.status.phase, env.node.status.given_up) == ("lost", True)
+    assert env.said() == ("False", "Lost", "is lost, and was given up")
+    env.facts = facts(NOW + 90)
+    env.at(91)
+    assert (env.node.status.phase, env.node.status.given_up) == ("running", False)
 
 
 def test_declaring_a_node_lost_applies_immediately_even_if_its_stream_looks_open() -> None:
-    on = NodeStage()
+    env = NodeStage()
     for seconds in (0, 15):
-        on.at(seconds)
-    on.node = replace(on.node, annotations={"rmctl/lost": "1970-01-12T13:47:00Z"})
-    on.at(20)
-    assert (on.node.status.phase, on.node.status.given_up) == ("lost", True)
-    on.facts = facts(NOW + 25)
-    on.at(25)
-    assert (on.node.status.phase, on.node.status.given_up) == ("running", False)
+        env.at(seconds)
+    env.node = replace(env.node, annotations={"rmctl/lost": "1970-01-12T13:47:00Z"})
+    env.at(20)
+    assert (env.node.status.phase, env.node.status.given_up) == ("lost", True)
+    env.facts = facts(NOW + 25)
+    env.at(25)
+    assert (env.node.status.phase, env.node.status.given_up) == ("running", False)
 
 
 @pytest.mark.parametrize("word", ["1970-01-12T13:46:00Z", "yesterday", ""])
 def test_stale_or_malformed_lost_annotation_is_ignored(word: str) -> None:
-    on = NodeStage()
+    env = NodeStage()
     for seconds in (0, 15):
-        on.at(seconds)
-    on.node = replace(on.node, annotations={"rmctl/lost": word})
-    on.at(25)
-    assert on.node.status.phase == "silent"
+        env.at(seconds)
+    env.node = replace(env.node, annotations={"rmctl/lost": word})
+    env.at(25)
+    assert env.node.status.phase == "silent"
 
 
 @pytest.mark.req("F246", "F247", "F248")
 def test_cordon_reports_its_reason_and_the_uncordon_command() -> None:
-    on = NodeStage(a_node(cordoned=True, cordonReason="kernel update"))
-    decision = on.run()
-    assert on.said("Schedulable") == (
+    env = NodeStage(a_node(cordoned=True, cordonReason="kernel update"))
+    decision = env.run()
+    assert env.said("Schedulable") == (
         "False",
         "Cordoned",
         "is cordoned: kernel update. `rmctl uncordon node-a` allows new jobs",
     )
-    assert on.said() == ("True", "Connected", "is connected, 0 of 4 vcpu claimed, 0 jobs")
-    assert (blocks_of(decision), [(r.reason, r.by) for r in on.node.status.no_schedule]) == ((), [("cordoned", "spec")])
+    assert env.said() == ("True", "Connected", "is connected, 0 of 4 vcpu claimed, 0 jobs")
+    assert (blocks_of(decision), [(r.reason, r.by) for r in env.node.status.no_schedule]) == (
+        (),
+        [("cordoned", "spec")],
+    )
 
 
 def test_dedicated_node_is_unschedulable_for_other_jobs() -> None:
-    on = NodeStage(a_node(taints=[{"key": "dedicated", "value": "acme"}]))
-    assert blocks_of(on.run()) == (Block("node-a", "dedicated=acme"),)
-    assert on.said("Schedulable") == ("False", "Dedicated", "takes only jobs of acme")
-    on.node = replace(a_node(), status=on.node.status)
-    assert blocks_of(on.run()) == (Unblock("node-a", "dedicated=acme"),)
+    env = NodeStage(a_node(taints=[{"key": "dedicated", "value": "acme"}]))
+    assert blocks_of(env.run()) == (Block("node-a", "dedicated=acme"),)
+    assert env.said("Schedulable") == ("False", "Dedicated", "takes only jobs of acme")
+    env.node = replace(a_node(), status=env.node.status)
+    assert blocks_of(env.run()) == (Unblock("node-a", "dedicated=acme"),)
 
 
 def test_no_schedule_entries_keep_their_start_time() -> None:
-    on = NodeStage()
-    on.run()
-    on.at(15)
-    on.at(30)
-    assert [(r.reason, r.since) for r in on.node.status.no_schedule] == [("unreachable", NOW + 15)]
+    env = NodeStage()
+    env.run()
+    env.at(15)
+    env.at(30)
+    assert [(r.reason, r.since) for r in env.node.status.no_schedule] == [("unreachable", NOW + 15)]
 
 
 def test_cloud_node_launches_its_instance() -> None:
     instance = {"shape": {"instanceType": "m", "totalCapacity": 2, "totalCores": 2}, "machine": {"image": "ami-1"}}
-    on = NodeStage(a_node(provider="aws", instance=instance), facts=None)
-    assert [effect.kind for effect in on.run().effects] == ["RunMachine"]
-    assert on.said() == ("False", "Provisioning", "its machine is ordered")
+    env = NodeStage(a_node(provider="aws", instance=instance), facts=None)
+    assert [effect.kind for effect in env.run().effects] == ["RunMachine"]
+    assert env.said() == ("False", "Provisioning", "its machine is ordered")
 
 
 def test_no_schedule_entries_from_other_controllers_are_reported() -> None:
-    on = NodeStage(rows=[NoSchedule(reason="draining", by="drain/node-a", since=NOW - 5)])
-    assert blocks_of(on.run()) == ()
-    assert on.node.status.no_schedule == (NoSchedule(reason="draining", by="drain/node-a", since=NOW - 5),)
-    assert on.said("Schedulable") == (
+    env = NodeStage(rows=[NoSchedule(reason="draining", by="drain/node-a", since=NOW - 5)])
+    assert blocks_of(env.run()) == ()
+    assert env.node.status.no_schedule == (NoSchedule(reason="draining", by="drain/node-a", since=NOW - 5),)
+    assert env.said("Schedulable") == (
         "False",
         "Draining",
         "takes no new jobs because of drain/node-a. `rmctl uncordon node-a` ends that",
     )
-    on.rows.append(NoSchedule(reason="cordoned", by="interruption/node-a", since=NOW))
-    on.node = replace(on.node, spec=on.node.spec.model_copy(update={"cordoned": True}))
-    on.rows.append(NoSchedule(reason="cordoned", by="spec", since=NOW))
-    on.run()
-    assert [(row.reason, row.by) for row in on.node.status.no_schedule] == [
+    env.rows.append(NoSchedule(reason="cordoned", by="interruption/node-a", since=NOW))
+    env.node = replace(env.node, spec=env.node.spec.model_copy(update={"cordoned": True}))
+    env.rows.append(NoSchedule(reason="cordoned", by="spec", since=NOW))
+    env.run()
+    assert [(row.reason, row.by) for row in env.node.status.no_schedule] == [
         ("cordoned", "spec"),
         ("cordoned", "interruption/node-a"),
         ("draining", "drain/node-a"),
@@ -327,17 +330,17 @@ def test_no_schedule_entries_from_other_controllers_are_reported() -> None:
 
 @pytest.mark.req("F192")
 def test_spare_stays_consumed_after_its_job_leaves() -> None:
-    on = NodeStage(a_node(spare={"reservedFor": ["live"]}))
-    on.run()
-    assert on.node.status.spare == SpareStatus(consumed=False, warmth=1)
-    on.claims = [a_claim()]
-    on.run()
-    on.claims = []
-    on.run()
-    assert on.node.status.spare == SpareStatus(consumed=True, warmth=1)
-    on.node = replace(a_node(), status=on.node.status)
-    on.run()
-    assert on.node.status.spare is None
+    env = NodeStage(a_node(spare={"reservedFor": ["live"]}))
+    env.run()
+    assert env.node.status.spare == SpareStatus(consumed=False, warmth=1)
+    env.claims = [a_claim()]
+    env.run()
+    env.claims = []
+    env.run()
+    assert env.node.status.spare == SpareStatus(consumed=True, warmth=1)
+    env.node = replace(a_node(), status=env.node.status)
+    env.run()
+    assert env.node.status.spare is None
 
 
 SINGLE = "ch/primary/web"
@@ -345,10 +348,10 @@ SINGLE = "ch/primary/web"
 
 @pytest.mark.req("F98", "F100")
 def test_single_use_instance_is_terminated_once_when_its_job_leaves() -> None:
-    on = NodeStage(a_node(provider="aws"), claims=[a_claim()], single_use=(SINGLE,), provider_id="eu/i-1")
-    assert on.run().effects == ()
-    on.claims, on.single_use = [], ()
-    decision = on.at(5)
+    env = NodeStage(a_node(provider="aws"), claims=[a_claim()], single_use=(SINGLE,), provider_id="eu/i-1")
+    assert env.run().effects == ()
+    env.claims, env.single_use = [], ()
+    decision = env.at(5)
     assert [(effect.kind, effect.provider, effect.target) for effect in decision.effects] == [
         ("TerminateMachine", "aws", "node-a")
     ]
@@ -356,35 +359,35 @@ def test_single_use_instance_is_terminated_once_when_its_job_leaves() -> None:
         ("NodeTerminated", "termination requested: singleUse: ch/primary/web has left")
     ]
     assert blocks_of(decision) == (Block("node-a", "terminating"),)
-    assert on.said("Schedulable") == ("False", "Terminating", "its machine is being terminated")
-    again = on.at(6)
+    assert env.said("Schedulable") == ("False", "Terminating", "its machine is being terminated")
+    again = env.at(6)
     assert (again.effects, again.events) == (decision.effects, ())
 
 
 @pytest.mark.req("F99")
 def test_self_registered_node_is_never_terminated() -> None:
-    on = NodeStage(claims=[a_claim()], single_use=(SINGLE,))
-    on.run()
-    on.claims, on.single_use = [], ()
-    decision = on.run()
-    assert (decision.effects, blocks_of(decision), on.node.status.terminate) == ((), (), None)
-    assert on.said("Schedulable") == ("True", "Open", "takes new jobs")
+    env = NodeStage(claims=[a_claim()], single_use=(SINGLE,))
+    env.run()
+    env.claims, env.single_use = [], ()
+    decision = env.run()
+    assert (decision.effects, blocks_of(decision), env.node.status.terminate) == ((), (), None)
+    assert env.said("Schedulable") == ("True", "Open", "takes new jobs")
 
 
 @pytest.mark.req("F101", "FA17")
 def test_single_use_instance_waits_for_the_last_job_of_the_group() -> None:
     """Regardless of why the job left, its peers may still be running on the node."""
     peer = replace(a_claim(), id="v.1.1", owner=Ref("job", "ch.primary.side", "default"))
-    on = NodeStage(a_node(provider="aws"), claims=[a_claim(), peer], single_use=(SINGLE,), provider_id="eu/i-1")
-    on.run()
-    on.claims, on.single_use = [peer], ()
-    assert (on.run().effects, on.node.status.terminate) == ((), None)
-    on.claims = []
-    assert [effect.kind for effect in on.run().effects] == ["TerminateMachine"]
+    env = NodeStage(a_node(provider="aws"), claims=[a_claim(), peer], single_use=(SINGLE,), provider_id="eu/i-1")
+    env.run()
+    env.claims, env.single_use = [peer], ()
+    assert (env.run().effects, env.node.status.terminate) == ((), None)
+    env.claims = []
+    assert [effect.kind for effect in env.run().effects] == ["TerminateMachine"]
 
 
 def test_shared_instance_is_not_terminated_when_its_jobs_leave() -> None:
-    on = NodeStage(a_node(provider="aws"), claims=[a_claim()])
-    on.run()
-    on.claims = []
-    assert on.run().effects == ()
+    env = NodeStage(a_node(provider="aws"), claims=[a_claim()])
+    env.run()
+    env.claims = []
+    assert env.run().effects == ()

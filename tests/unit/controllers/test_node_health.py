@@ -49,103 +49,103 @@ def types(decision: Decision) -> list[str]:
 
 @pytest.mark.req("F398")
 def test_single_rejection_is_recorded_but_leaves_the_node_healthy() -> None:
-    on = NodeStage(health=seen(refused(1)))
-    on.at(2)
-    assert (on.node.status.unhealthy, on.said("Unhealthy")) == (None, None)
-    assert on.node.status.rejections == tuple(refused(1))
+    env = NodeStage(health=seen(refused(1)))
+    env.at(2)
+    assert (env.node.status.unhealthy, env.said("Unhealthy")) == (None, None)
+    assert env.node.status.rejections == tuple(refused(1))
 
 
 @pytest.mark.req("F399", "F401", "S14", "F377")
 def test_three_rejections_within_five_seconds_mark_the_node_unhealthy() -> None:
-    on = NodeStage(health=seen(refused(1, 3, 6)))
-    decision = on.at(6)
+    env = NodeStage(health=seen(refused(1, 3, 6)))
+    decision = env.at(6)
     assert blocks_of(decision) == (Block("node-a", "unhealthy"),)
     assert types(decision) == ["NodeUnhealthy"]
     assert decision.wake == (Ref("pool", "local"),)
     until = "The node takes no new jobs until one runs here, or until 1970-01-12T13:56:46Z"
-    assert on.said("Unhealthy") == ("True", "Rejections", f"refused 3 starts within 5s: {NO_ROOM}. {until}")
-    assert on.said("Schedulable") == ("False", "Unhealthy", "is unhealthy, and takes no new jobs for now")
-    assert on.said() == ("True", "Connected", "is connected, 0 of 4 vcpu claimed, 0 jobs")
+    assert env.said("Unhealthy") == ("True", "Rejections", f"refused 3 starts within 5s: {NO_ROOM}. {until}")
+    assert env.said("Schedulable") == ("False", "Unhealthy", "is unhealthy, and takes no new jobs for now")
+    assert env.said() == ("True", "Connected", "is connected, 0 of 4 vcpu claimed, 0 jobs")
     assert decision.requeue_after is not None
-    assert on.at(7).events == ()
+    assert env.at(7).events == ()
 
 
 @pytest.mark.req("F400")
 def test_rejections_outside_the_window_do_not_add_up() -> None:
-    on = NodeStage(health=seen(refused(1, 4, 6.5, 9.1)))
-    on.at(10)
-    assert on.node.status.unhealthy is None
-    assert [rejection.at for rejection in on.node.status.rejections] == [NOW + 4, NOW + 6.5, NOW + 9.1]
+    env = NodeStage(health=seen(refused(1, 4, 6.5, 9.1)))
+    env.at(10)
+    assert env.node.status.unhealthy is None
+    assert [rejection.at for rejection in env.node.status.rejections] == [NOW + 4, NOW + 6.5, NOW + 9.1]
 
 
 @pytest.mark.req("F44", "F45", "F46")
 def test_health_thresholds_are_configurable_per_pool() -> None:
     rules = {"rejectionEscalationCount": 2, "rejectionBackoffMs": 1000, "unhealthyCooldownMs": 7000}
-    on = NodeStage(health=seen(refused(1, 1.9)), pool={"health": rules})
-    assert on.at(2).requeue_after == pytest.approx(6.9)
-    assert on.node.status.unhealthy is not None
-    on.at(8.9)
-    assert on.node.status.unhealthy is None
+    env = NodeStage(health=seen(refused(1, 1.9)), pool={"health": rules})
+    assert env.at(2).requeue_after == pytest.approx(6.9)
+    assert env.node.status.unhealthy is not None
+    env.at(8.9)
+    assert env.node.status.unhealthy is None
 
 
 @pytest.mark.req("F402", "F404", "F377")
 def test_node_recovers_when_a_job_starts_running_on_it() -> None:
-    on = NodeStage(health=seen(refused(1, 2, 3)))
-    on.at(3)
-    on.health = seen(refused(1, 2, 3), last_run=NOW + 2)
-    assert types(on.at(4)) == []
-    on.health = seen(refused(1, 2, 3), last_run=NOW + 12)
-    decision = on.at(13)
+    env = NodeStage(health=seen(refused(1, 2, 3)))
+    env.at(3)
+    env.health = seen(refused(1, 2, 3), last_run=NOW + 2)
+    assert types(env.at(4)) == []
+    env.health = seen(refused(1, 2, 3), last_run=NOW + 12)
+    decision = env.at(13)
     assert (blocks_of(decision), types(decision)) == ((Unblock("node-a", "unhealthy"),), ["NodeHealthy"])
-    assert on.said("Unhealthy") == ("False", "Healthy", "takes jobs again")
-    on.health = seen(refused(1, 2, 3))
-    assert types(on.at(14)) == []
-    assert on.node.status.unhealthy is None
+    assert env.said("Unhealthy") == ("False", "Healthy", "takes jobs again")
+    env.health = seen(refused(1, 2, 3))
+    assert types(env.at(14)) == []
+    assert env.node.status.unhealthy is None
 
 
 @pytest.mark.req("F403", "F404")
 def test_node_recovers_after_ten_minutes_and_earlier_rejections_no_longer_count() -> None:
-    on = NodeStage(health=seen(refused(1, 2, 3)))
-    on.at(3)
-    assert types(on.at(602)) == []
-    assert types(on.at(603)) == ["NodeHealthy"]
-    on.health = seen(refused(1, 2, 3, 604))
-    on.at(604)
-    assert on.node.status.unhealthy is None
+    env = NodeStage(health=seen(refused(1, 2, 3)))
+    env.at(3)
+    assert types(env.at(602)) == []
+    assert types(env.at(603)) == ["NodeHealthy"]
+    env.health = seen(refused(1, 2, 3, 604))
+    env.at(604)
+    assert env.node.status.unhealthy is None
 
 
 def test_rejections_older_than_the_cooldown_are_ignored_after_server_downtime() -> None:
-    on = NodeStage(health=seen(refused(1, 2, 3)))
-    on.at(700)
-    assert on.node.status.unhealthy is None
+    env = NodeStage(health=seen(refused(1, 2, 3)))
+    env.at(700)
+    assert env.node.status.unhealthy is None
 
 
 @pytest.mark.req("S14")
 def test_node_is_a_black_hole_if_its_jobs_fail_immediately_but_run_elsewhere() -> None:
     ends = [an_end(job, after) for job, after in (("a", 1), ("b", 2), ("c", 3))]
-    on = NodeStage(health=seen(ended=ends))
-    assert on.at(3).requeue_after == 5
-    assert on.node.status.unhealthy is None
-    on.health = seen(ended=ends, elsewhere=frozenset("abc"))
-    assert blocks_of(on.at(8)) == (Block("node-a", "unhealthy"),)
-    unhealthy = on.said("Unhealthy")
+    env = NodeStage(health=seen(ended=ends))
+    assert env.at(3).requeue_after == 5
+    assert env.node.status.unhealthy is None
+    env.health = seen(ended=ends, elsewhere=frozenset("abc"))
+    assert blocks_of(env.at(8)) == (Block("node-a", "unhealthy"),)
+    unhealthy = env.said("Unhealthy")
     assert unhealthy is not None
     assert unhealthy[:2] == ("True", "BlackHole")
     jobs = "a/primary/web, b/primary/web, c/primary/web"
     assert f"3 jobs failed right after their start here, and run on other nodes: {jobs}" in unhealthy[2]
-    on.health = replace(on.health, last_ready=NOW + 13)
-    assert blocks_of(on.at(14)) == (Unblock("node-a", "unhealthy"),)
+    env.health = replace(env.health, last_ready=NOW + 13)
+    assert blocks_of(env.at(14)) == (Unblock("node-a", "unhealthy"),)
 
 
 def test_jobs_that_fail_immediately_everywhere_do_not_mark_the_node_unhealthy() -> None:
     ends = [an_end(job, 1) for job in "abc"]
-    on = NodeStage(health=seen(ended=ends, elsewhere=frozenset("ab")))
-    on.at(3)
-    assert on.node.status.unhealthy is None
+    env = NodeStage(health=seen(ended=ends, elsewhere=frozenset("ab")))
+    env.at(3)
+    assert env.node.status.unhealthy is None
     once = [an_end("a", after) for after in (1, 2, 3)]
-    on = NodeStage(health=seen(ended=once, elsewhere=frozenset("a")))
-    on.at(3)
-    assert on.node.status.unhealthy is None
+    env = NodeStage(health=seen(ended=once, elsewhere=frozenset("a")))
+    env.at(3)
+    assert env.node.status.unhealthy is None
 
 
 @pytest.mark.req("FA16")

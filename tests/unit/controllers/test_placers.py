@@ -46,17 +46,17 @@ def test_default_placer_is_inline() -> None:
 
 @pytest.mark.req("P1", "P3")
 def test_inline_placer_ignores_the_backlog() -> None:
-    line = [one("older"), one("me")]
-    placed = Inline().place(one("me"), context(a_node("a"), line=line))
+    backlog = [one("older"), one("me")]
+    placed = Inline().place(one("me"), context(a_node("a"), line=backlog))
     assert isinstance(placed, Placed)
     assert [claim.allocation for claim in placed.claims] == list(placed.allocations)
-    assert Inline().place(one("me"), context(line=line)) == Pending("the pool has no nodes")
+    assert Inline().place(one("me"), context(line=backlog)) == Pending("the pool has no nodes")
 
 
 @pytest.mark.req("P14")
 def test_pool_lease_places_the_whole_backlog_oldest_first() -> None:
-    line = [one(name) for name in ("first", "second", "third")]
-    result = PoolLease().place(line[0], context(a_node("a", count=2), line=line))
+    backlog = [one(name) for name in ("first", "second", "third")]
+    result = PoolLease().place(backlog[0], context(a_node("a", count=2), line=backlog))
     assert isinstance(result, Placed)
     assert [(claim.allocation.uid, claim.allocation.devices[0].device) for claim in result.claims] == [
         ("first", "gpu-00"),
@@ -66,8 +66,8 @@ def test_pool_lease_places_the_whole_backlog_oldest_first() -> None:
 
 
 def test_unschedulable_reservation_does_not_block_the_backlog() -> None:
-    line = [one("big", devices=[{"class": "gpu", "count": 9}]), one("small")]
-    result = PoolLease().place(line[0], context(a_node("a"), line=line))
+    backlog = [one("big", devices=[{"class": "gpu", "count": 9}]), one("small")]
+    result = PoolLease().place(backlog[0], context(a_node("a"), line=backlog))
     assert isinstance(result, Pending)
     assert (result.reason, [claim.allocation.uid for claim in result.claims]) == (
         "no node fits: 1 node has 8 gpu free, 9 needed",
@@ -77,30 +77,30 @@ def test_unschedulable_reservation_does_not_block_the_backlog() -> None:
 
 @pytest.mark.req("P15", "P12")
 def test_batch_is_limited_and_enqueues_the_next_reservation() -> None:
-    line = [one(f"r{number:02}") for number in range(65)]
+    backlog = [one(f"r{number:02}") for number in range(65)]
     nodes = [a_node(f"n{number}") for number in range(9)]
-    result = PoolLease().place(line[0], context(*nodes, line=line))
+    result = PoolLease().place(backlog[0], context(*nodes, line=backlog))
     assert isinstance(result, Placed)
     assert (len(result.claims), result.wake[-1].name) == (64, "r64")
-    fewer = PoolLease().place(line[0], context(*nodes, line=line, max_batch=2))
+    fewer = PoolLease().place(backlog[0], context(*nodes, line=backlog, max_batch=2))
     assert isinstance(fewer, Placed)
     assert ([claim.allocation.uid for claim in fewer.claims], fewer.wake[-1].name) == (["r00", "r01"], "r02")
 
 
 @pytest.mark.parametrize("most", [1, 2, 64])
 def test_reservation_behind_unschedulable_ones_is_placed(most: int) -> None:
-    line = [one(f"big{at}", devices=[{"class": "gpu", "count": 9}]) for at in range(3)] + [one("small")]
-    result = PoolLease().place(line[3], context(a_node("a"), line=line, max_batch=most))
+    backlog = [one(f"big{at}", devices=[{"class": "gpu", "count": 9}]) for at in range(3)] + [one("small")]
+    result = PoolLease().place(backlog[3], context(a_node("a"), line=backlog, max_batch=most))
     assert isinstance(result, Placed)
     assert [claim.allocation.uid for claim in result.claims] == ["small"]
-    unplaced = PoolLease().place(line[2], context(a_node("a", count=0), line=line, max_batch=most))
+    unplaced = PoolLease().place(backlog[2], context(a_node("a", count=0), line=backlog, max_batch=most))
     assert isinstance(unplaced, Pending)
     assert (unplaced.claims, unplaced.wake) == ((), ()), "unschedulable reservations would enqueue each other forever"
 
 
 def test_oldest_reservation_gets_capacity_first_regardless_of_which_is_reconciled() -> None:
-    line = [one("old"), one("new")]
-    result = PoolLease().place(line[1], context(a_node("a", count=1), line=line))
+    backlog = [one("old"), one("new")]
+    result = PoolLease().place(backlog[1], context(a_node("a", count=1), line=backlog))
     assert isinstance(result, Pending)
     assert [claim.allocation.uid for claim in result.claims] == ["old"]
 
@@ -135,7 +135,9 @@ def test_reservation_in_an_archived_pool_is_pending(placer: str) -> None:
 
 @pytest.mark.req("P9", "P10")
 def test_placement_is_deterministic() -> None:
-    line = [one(name) for name in ("first", "second")]
+    backlog = [one(name) for name in ("first", "second")]
     for placer in PLACERS.values():
         nodes = [a_node(name) for name in "abc"]
-        assert placer.place(line[0], context(*nodes, line=line)) == placer.place(line[0], context(*nodes, line=line))
+        assert placer.place(backlog[0], context(*nodes, line=backlog)) == placer.place(
+            backlog[0], context(*nodes, line=backlog)
+        )

@@ -38,12 +38,12 @@ def mate(name: str, **spec: Any) -> Mate:
 
 def a_fleet(**owners: str) -> FleetView:
     """Nodes a and b in zones za and zb. Each keyword allocates a job on a node: `ch_primary_web="a"`."""
-    on = Stage()
+    env = Stage()
     for name in ("a", "b"):
-        on.node(name, zone=f"z{name}")
+        env.node(name, zone=f"z{name}")
     for owner, node in owners.items():
-        on.sibling(owner.replace("_", "."), on=node)
-    return on.fleet
+        env.sibling(owner.replace("_", "."), on=node)
+    return env.fleet
 
 
 @pytest.mark.req("F67", "F68", "F69", "F70")
@@ -217,20 +217,20 @@ def test_a_model_restricts_a_whole_gpu_too() -> None:
 
 @pytest.mark.req("F104")
 def test_backup_does_not_overflow_into_another_pool() -> None:
-    on = Stage(a_job(role="backup", index=1, pool="far")).node("node-a")
-    on.fleet.put_node(NodeView(name="node-f", pool="far", tier="local", capacity=Amounts(500, 1), labels=ITS_OWN))
-    on.run()
-    assert on.said("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 0.5 vcpu free, 1 needed")
+    env = Stage(a_job(role="backup", index=1, pool="far")).node("node-a")
+    env.fleet.put_node(NodeView(name="node-f", pool="far", tier="local", capacity=Amounts(500, 1), labels=ITS_OWN))
+    env.run()
+    assert env.said("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 0.5 vcpu free, 1 needed")
 
 
 @pytest.mark.req("F119")
 def test_launch_uses_a_spare_only_if_no_other_node_fits() -> None:
-    on = Stage(a_job()).node("spare", spare=Spare()).node("zz-ordinary")
-    on.run()
-    assert on.job.status.node == "zz-ordinary"
-    on = Stage(a_job(requirements={"requiredCapacity": 2})).node("spare", spare=Spare()).node("zz-ordinary", vcpu=1)
-    on.run()
-    assert on.job.status.node == "spare"
+    env = Stage(a_job()).node("spare", spare=Spare()).node("zz-ordinary")
+    env.run()
+    assert env.job.status.node == "zz-ordinary"
+    env = Stage(a_job(requirements={"requiredCapacity": 2})).node("spare", spare=Spare()).node("zz-ordinary", vcpu=1)
+    env.run()
+    assert env.job.status.node == "spare"
 
 
 RESERVED = Spare(("live",), exclusive=True)
@@ -239,34 +239,34 @@ RESERVED = Spare(("live",), exclusive=True)
 @pytest.mark.req("F221")
 def test_a_spare_reserved_for_a_template_is_its_first_choice_and_open_to_others() -> None:
     meant = Spare(("live",))
-    on = Stage(a_job(template="live", onLaunch="allowSpare")).node("any", spare=Spare()).node("meant", spare=meant)
-    on.run()
-    assert on.job.status.node == "meant"
-    on = Stage(a_job(template="vod")).node("meant", spare=meant)
-    on.run()
-    assert on.job.status.node == "meant"
+    env = Stage(a_job(template="live", onLaunch="allowSpare")).node("any", spare=Spare()).node("meant", spare=meant)
+    env.run()
+    assert env.job.status.node == "meant"
+    env = Stage(a_job(template="vod")).node("meant", spare=meant)
+    env.run()
+    assert env.job.status.node == "meant"
 
 
 @pytest.mark.req("F122", "F222")
 @pytest.mark.parametrize(("template", "node"), [("live", "spare"), ("vod", None), (None, None)])
 def test_exclusive_spare_accepts_only_jobs_of_its_template(template: str | None, node: str | None) -> None:
-    on = Stage(a_job(**({"template": template} if template else {}))).node("spare", spare=RESERVED)
-    on.run()
-    assert on.job.status.node == node
+    env = Stage(a_job(**({"template": template} if template else {}))).node("spare", spare=RESERVED)
+    env.run()
+    assert env.job.status.node == node
 
 
 @pytest.mark.req("F123", "F222")
 def test_the_override_lifts_the_reservation_and_nothing_else() -> None:
     """The other filters still apply, and a launch still prefers a regular node."""
-    on = Stage(a_job(overrideReservation=True)).node("spare", spare=RESERVED)
-    on.run()
-    assert on.job.status.node == "spare"
-    on = Stage(a_job(overrideReservation=True)).node("spare", spare=RESERVED).node("zz-ordinary")
-    on.run()
-    assert on.job.status.node == "zz-ordinary"
-    on = Stage(a_job(overrideReservation=True, requirements={"requiredCapacity": 5})).node("spare", spare=RESERVED)
-    on.run()
-    assert on.job.status.node is None
+    env = Stage(a_job(overrideReservation=True)).node("spare", spare=RESERVED)
+    env.run()
+    assert env.job.status.node == "spare"
+    env = Stage(a_job(overrideReservation=True)).node("spare", spare=RESERVED).node("zz-ordinary")
+    env.run()
+    assert env.job.status.node == "zz-ordinary"
+    env = Stage(a_job(overrideReservation=True, requirements={"requiredCapacity": 5})).node("spare", spare=RESERVED)
+    env.run()
+    assert env.job.status.node is None
 
 
 @pytest.mark.req("FA18")
@@ -294,11 +294,11 @@ def test_every_job_requires_its_driver() -> None:
 
 @pytest.mark.req("P57")
 def test_node_without_a_container_engine_is_rejected_with_a_hint() -> None:
-    on = Stage(a_job(image="registry/encoder:1")).node("node-a")
-    on.run()
+    env = Stage(a_job(image="registry/encoder:1")).node("node-a")
+    env.run()
     message = "no node runs containers (1 node): install Docker or Podman on one, and enable its socket"
-    assert on.said("Unschedulable") == ("True", "NoFit", message)
-    on.node("node-b", labels={"rmctl/driver.container": ("27", "system")})
-    on.now += 60
-    on.run()
-    assert on.job.status.node == "node-b"
+    assert env.said("Unschedulable") == ("True", "NoFit", message)
+    env.node("node-b", labels={"rmctl/driver.container": ("27", "system")})
+    env.now += 60
+    env.run()
+    assert env.job.status.node == "node-b"

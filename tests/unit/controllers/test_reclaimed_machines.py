@@ -40,38 +40,38 @@ def a_notice(outcome: Any = None, **spec: Any) -> Interruption:
     ],
 )
 def test_node_reports_a_pending_reclaim_and_a_lapsed_notice(notice: Interruption, said: tuple[str, str, str]) -> None:
-    on = NodeStage()
-    on.run()
-    assert on.said("Interrupted") is None
-    on.interruption = notice
-    on.run()
-    assert on.said("Interrupted") == said
-    on.interruption = a_notice("lapsed")
-    on.run()
+    env = NodeStage()
+    env.run()
+    assert env.said("Interrupted") is None
+    env.interruption = notice
+    env.run()
+    assert env.said("Interrupted") == said
+    env.interruption = a_notice("lapsed")
+    env.run()
     over = ("False", "Lapsed", "was not taken away by its provider")
-    assert on.said("Interrupted") == over
-    on.interruption = None
-    on.run()
-    assert on.said("Interrupted") == over
+    assert env.said("Interrupted") == over
+    env.interruption = None
+    env.run()
+    assert env.said("Interrupted") == over
 
 
 def test_interruption_is_enqueued_when_its_node_is_lost() -> None:
-    on = NodeStage(interruption=a_notice())
-    on.run()
-    assert on.at(1).wake == ()
-    assert Ref("interruption", "node-a") in on.at(60).wake
+    env = NodeStage(interruption=a_notice())
+    env.run()
+    assert env.at(1).wake == ()
+    assert Ref("interruption", "node-a") in env.at(60).wake
 
 
 def test_reclaimed_instances_are_lost_despite_the_brake() -> None:
-    on = NodeStage(others=Silence(10, ("b", "c", "d")))
-    on.run()
-    on.at(15)
-    on.at(60)
-    assert on.node.status.phase == "silent"
-    on.node = replace(on.node, labels=TAKEN)
-    on.run()
-    assert on.node.status.phase == "lost"
-    assert mass_failure([on.node], on.now).names == ()
+    env = NodeStage(others=Silence(10, ("b", "c", "d")))
+    env.run()
+    env.at(15)
+    env.at(60)
+    assert env.node.status.phase == "silent"
+    env.node = replace(env.node, labels=TAKEN)
+    env.run()
+    assert env.node.status.phase == "lost"
+    assert mass_failure([env.node], env.now).names == ()
 
 
 def a_lost_node(name: str, at: float, **fields: Any) -> Node:

@@ -90,68 +90,68 @@ class Stage:
 
 
 def stage(*nodes, **spec: Any) -> Stage:
-    on = Stage(a_reservation(**spec))
+    env = Stage(a_reservation(**spec))
     for node in nodes or (a_node("a"),):
-        on.fleet.put_node(node)
-    return on
+        env.fleet.put_node(node)
+    return env
 
 
 def test_reservation_without_a_start_is_active_immediately() -> None:
-    on = stage(durationSeconds=3600)
-    decision = on.run()
-    assert on.said() == ("True", "Active", f"is active on a until {rfc3339(NOW + 3600)}")
-    assert on.said("Booked") == ("True", "Guaranteed", "a")
-    (held,) = on.status.allocations
-    assert (held.node, len(held.devices), on.status.phase) == ("a", 8, "active")
-    assert (decision.requeue_after, on.reservation.finalizers) == (3600, ("rmctl/bookings",))
-    assert on.run().claims == ()
+    env = stage(durationSeconds=3600)
+    decision = env.run()
+    assert env.said() == ("True", "Active", f"is active on a until {rfc3339(NOW + 3600)}")
+    assert env.said("Booked") == ("True", "Guaranteed", "a")
+    (held,) = env.status.allocations
+    assert (held.node, len(held.devices), env.status.phase) == ("a", 8, "active")
+    assert (decision.requeue_after, env.reservation.finalizers) == (3600, ("rmctl/bookings",))
+    assert env.run().claims == ()
 
 
 def test_future_reservation_is_booked_now_and_activates_at_its_start() -> None:
-    on = stage(start=rfc3339(NOW + 100), durationSeconds=50)
-    on.run()
+    env = stage(start=rfc3339(NOW + 100), durationSeconds=50)
+    env.run()
     message = f"is booked on a from {rfc3339(NOW + 100)} until {rfc3339(NOW + 150)}"
-    assert (on.status.phase, on.said()) == ("booked", ("False", "NotYet", message))
-    on.now = NOW + 100
-    on.run()
-    assert (on.status.phase, on.status.start, on.status.end) == ("active", NOW + 100, NOW + 150)
+    assert (env.status.phase, env.said()) == ("booked", ("False", "NotYet", message))
+    env.now = NOW + 100
+    env.run()
+    assert (env.status.phase, env.status.start, env.status.end) == ("active", NOW + 100, NOW + 150)
 
 
 def test_expiry_releases_all_allocations() -> None:
-    on = stage(durationSeconds=10)
-    on.run()
-    on.now = NOW + 10
-    on.run()
-    assert (on.allocations, on.status.phase, on.said()) == ({}, "expired", ("True", "Expired", "has ended"))
-    assert on.reservation.finalizers == ()
-    assert on.run().claims == ()
+    env = stage(durationSeconds=10)
+    env.run()
+    env.now = NOW + 10
+    env.run()
+    assert (env.allocations, env.status.phase, env.said()) == ({}, "expired", ("True", "Expired", "has ended"))
+    assert env.reservation.finalizers == ()
+    assert env.run().claims == ()
 
 
 @pytest.mark.req("P135", "P133")
 def test_unschedulable_reservation_reports_the_placers_message() -> None:
-    on = stage(a_node("a", count=4))
-    decision = on.run()
+    env = stage(a_node("a", count=4))
+    decision = env.run()
     sentence = "no node fits: 1 node has 4 gpu free, 8 needed"
-    assert on.said("Unschedulable") == ("True", "NoFit", sentence)
-    assert on.said() == ("False", "NoFit", f"waits for a place: {sentence}")
+    assert env.said("Unschedulable") == ("True", "NoFit", sentence)
+    assert env.said() == ("False", "NoFit", f"waits for a place: {sentence}")
     assert [event.type for event in decision.events] == ["PlacementFailed"]
-    assert on.run().events == ()
+    assert env.run().events == ()
 
 
 def test_reservation_that_was_never_booked_also_expires() -> None:
-    on = stage(a_node("a", count=4), end=rfc3339(NOW + 20))
-    on.run()
-    on.now = NOW + 20
-    on.run()
-    on.run()
-    assert on.said() == ("False", "Expired", "has ended: no place was found for it in time")
+    env = stage(a_node("a", count=4), end=rfc3339(NOW + 20))
+    env.run()
+    env.now = NOW + 20
+    env.run()
+    env.run()
+    assert env.said() == ("False", "Expired", "has ended: no place was found for it in time")
 
 
 def test_archived_pool_keeps_existing_bookings_and_accepts_no_new_ones() -> None:
-    on = stage()
-    on.archived = True
-    on.run()
-    assert on.said("Unschedulable") == ("True", "NoFit", "the pool is archived")
+    env = stage()
+    env.archived = True
+    env.run()
+    assert env.said("Unschedulable") == ("True", "NoFit", "the pool is archived")
     booked = stage()
     booked.run()
     booked.archived = True
@@ -160,10 +160,10 @@ def test_archived_pool_keeps_existing_bookings_and_accepts_no_new_ones() -> None
 
 
 def test_reservation_with_a_missing_pool_is_unschedulable() -> None:
-    on = stage()
-    on.pool = False
-    on.run()
-    assert on.said("Unschedulable") == (
+    env = stage()
+    env.pool = False
+    env.run()
+    assert env.said("Unschedulable") == (
         "True",
         "NoPool",
         "pool local does not exist; create it, or name another pool in the reservation",
@@ -172,11 +172,11 @@ def test_reservation_with_a_missing_pool_is_unschedulable() -> None:
 
 @pytest.mark.req("P65")
 def test_adjacent_windows_can_book_the_same_gpus() -> None:
-    on = stage(start=rfc3339(NOW + 100), durationSeconds=100)
+    env = stage(start=rfc3339(NOW + 100), durationSeconds=100)
     devices = tuple((f"gpu-{n:02}", 1000) for n in range(8))
-    on.fleet.put_claim(a_claim("a", devices=devices, start=NOW, end=NOW + 100))
-    on.run()
-    assert on.status.phase == "booked"
+    env.fleet.put_claim(a_claim("a", devices=devices, start=NOW, end=NOW + 100))
+    env.run()
+    assert env.status.phase == "booked"
     late = stage(start=rfc3339(NOW + 99), durationSeconds=100)
     late.fleet.put_claim(a_claim("a", devices=devices, start=NOW, end=NOW + 100))
     late.run()
@@ -185,17 +185,17 @@ def test_adjacent_windows_can_book_the_same_gpus() -> None:
 
 @pytest.mark.req("P58", "P62")
 def test_host_binding_requires_the_device_limits_capability() -> None:
-    on = stage(a_gpu_node("a"))
-    on.fleet.put_node(replace(a_gpu_node("a"), pool="local"))
-    on.run()
-    assert on.said("Unschedulable") == ("True", "NoFit", "no node fits: 1 node lacks capability devices.limits")
+    env = stage(a_gpu_node("a"))
+    env.fleet.put_node(replace(a_gpu_node("a"), pool="local"))
+    env.run()
+    assert env.said("Unschedulable") == ("True", "NoFit", "no node fits: 1 node lacks capability devices.limits")
 
 
 @pytest.mark.req("P59", "P61")
 def test_kubernetes_binding_requires_the_kubernetes_capability() -> None:
-    on = stage(binding="kubernetes")
-    on.run()
-    assert "lacks capability binding.kubernetes" in str(on.said("Unschedulable"))
+    env = stage(binding="kubernetes")
+    env.run()
+    assert "lacks capability binding.kubernetes" in str(env.said("Unschedulable"))
     able = stage(a_node("a", labels={"rmctl/cap.binding.kubernetes": "1"}), binding="kubernetes")
     able.run()
     assert able.status.phase == "active"
@@ -204,8 +204,8 @@ def test_kubernetes_binding_requires_the_kubernetes_capability() -> None:
 @pytest.mark.req("P60", "P31", "P32", "P33")
 def test_node_binding_takes_the_whole_node_even_if_it_is_cordoned() -> None:
     cordoned = replace(a_gpu_node("a", no_schedule=("cordoned",)), pool="local")
-    on = stage(cordoned, binding="node", devices=[])
-    decision = on.run()
+    env = stage(cordoned, binding="node", devices=[])
+    decision = env.run()
     (claim,) = (change.allocation for change in decision.claims if isinstance(change, Reserve))
     assert (claim.lease, claim.exclusive, claim.capacity_milli, len(claim.devices)) == (True, True, 64_000, 8)
 
@@ -213,86 +213,86 @@ def test_node_binding_takes_the_whole_node_even_if_it_is_cordoned() -> None:
 @pytest.mark.req("P31")
 def test_lease_respects_dedication_to_another_tenant() -> None:
     node = replace(a_gpu_node("a", no_schedule=("cordoned", "dedicated=acme")), pool="local")
-    on = stage(node, wholeNode=True, tenant="zen")
-    on.run()
-    assert "1 node is dedicated to tenant acme" in str(on.said("Unschedulable"))
+    env = stage(node, wholeNode=True, tenant="zen")
+    env.run()
+    assert "1 node is dedicated to tenant acme" in str(env.said("Unschedulable"))
     mine = stage(node, wholeNode=True, tenant="acme")
     mine.run()
     assert mine.status.phase == "active"
 
 
 def test_a_lease_needs_an_empty_node() -> None:
-    on = stage(wholeNode=True)
-    on.fleet.put_claim(a_claim("a"))
-    on.run()
-    assert "is in use by other jobs, exclusive use needed" in str(on.said("Unschedulable"))
+    env = stage(wholeNode=True)
+    env.fleet.put_claim(a_claim("a"))
+    env.run()
+    assert "is in use by other jobs, exclusive use needed" in str(env.said("Unschedulable"))
 
 
 def test_a_gang_is_booked_whole_or_not_at_all() -> None:
-    on = stage(a_node("a"), a_node("b"), gang={"size": 3})
-    on.run()
-    assert (on.allocations, on.status.phase) == ({}, "pending")
-    on.fleet.put_node(a_node("c"))
-    on.run()
-    assert sorted(held.node for held in on.status.allocations) == ["a", "b", "c"]
+    env = stage(a_node("a"), a_node("b"), gang={"size": 3})
+    env.run()
+    assert (env.allocations, env.status.phase) == ({}, "pending")
+    env.fleet.put_node(a_node("c"))
+    env.run()
+    assert sorted(held.node for held in env.status.allocations) == ["a", "b", "c"]
 
 
 def test_changed_reservation_keeps_its_booking_until_the_new_spec_fits() -> None:
-    on = stage(a_node("a"), a_node("b", count=4))
-    on.run()
+    env = stage(a_node("a"), a_node("b", count=4))
+    env.run()
     more = a_reservation(devices=[{"class": "gpu", "count": 9}])
-    on.reservation = replace(on.reservation, spec=more.spec, generation=2)
-    on.run()
-    assert (on.said("Booked"), len(on.allocations)) == (
+    env.reservation = replace(env.reservation, spec=more.spec, generation=2)
+    env.run()
+    assert (env.said("Booked"), len(env.allocations)) == (
         ("True", "Guaranteed", "a"),
         1,
     )
     less = a_reservation(devices=[{"class": "gpu", "count": 2}])
-    on.reservation = replace(on.reservation, spec=less.spec, generation=3)
-    on.run()
-    assert list(on.allocations) == ["r.3.0"]
-    assert len(on.status.allocations[0].devices) == 2
+    env.reservation = replace(env.reservation, spec=less.spec, generation=3)
+    env.run()
+    assert list(env.allocations) == ["r.3.0"]
+    assert len(env.status.allocations[0].devices) == 2
 
 
 def test_deletion_releases_all_allocations() -> None:
-    on = stage()
-    on.run()
-    on.reservation = replace(on.reservation, deletion_timestamp=NOW)
-    assert on.run().finalizers == ()
-    assert on.allocations == {}
+    env = stage()
+    env.run()
+    env.reservation = replace(env.reservation, deletion_timestamp=NOW)
+    assert env.run().finalizers == ()
+    assert env.allocations == {}
 
 
 @pytest.mark.req("P143")
 def test_victims_are_enqueued_and_keep_their_bookings_until_they_acknowledge() -> None:
-    on = stage(a_node("a"), a_node("b"), preempts=True)
+    env = stage(a_node("a"), a_node("b"), preempts=True)
     others = []
     for node, indexes in (("a", (0,)), ("b", (0, 1))):
-        on.fleet.put_claim(
+        env.fleet.put_claim(
             a_claim(node, allocation=f"spot-{node}", devices=tuple((f"gpu-0{n}", 1000) for n in indexes))
         )
         others.append(Preemptible(f"u-{node}", Ref("reservation", f"cheap-{node}", "default"), (f"spot-{node}",)))
-    on.occupied = Occupied(tuple(others))
-    decision = on.run()
-    assert (on.status.victims, on.status.starts_at) == (("cheap-b",), NOW)
+    env.occupied = Occupied(tuple(others))
+    decision = env.run()
+    assert (env.status.victims, env.status.starts_at) == (("cheap-b",), NOW)
     assert decision.wake == (Ref("reservation", "cheap-b", "default"),)
     sentence = "no node fits: 1 node has 6 gpu free, 8 needed; 1 node has 7 gpu free, 8 needed"
-    assert on.said() == ("False", "NoFit", f"waits for a place: {sentence}; preempts reservation cheap-b")
-    assert set(on.allocations) == set()
-    assert on.fleet.claim("spot-b") is not None
+    assert env.said() == ("False", "NoFit", f"waits for a place: {sentence}; preempts reservation cheap-b")
+    assert set(env.allocations) == set()
+    assert env.fleet.claim("spot-b") is not None
 
 
 WEB = Ref("job", "ch.primary.web", "default")
 
 
 def test_holders_jobs_are_enqueued_on_activation_and_rebooking() -> None:
-    on = stage(start=rfc3339(NOW + 100), durationSeconds=50, holder="ch")
-    on.holder_jobs = (WEB,)
-    assert on.run().wake == ()
-    on.now = NOW + 100
-    assert [on.run().wake, on.run().wake] == [(WEB,), ()]
-    on.reservation = changed_to(on.reservation, durationSeconds=80)
-    assert on.run().wake == (WEB,)
-    assert [claim.holder for claim in on.allocations.values()] == ["default/ch"]
+    env = stage(start=rfc3339(NOW + 100), durationSeconds=50, holder="ch")
+    env.holder_jobs = (WEB,)
+    assert env.run().wake == ()
+    env.now = NOW + 100
+    assert [env.run().wake, env.run().wake] == [(WEB,), ()]
+    env.reservation = changed_to(env.reservation, durationSeconds=80)
+    assert env.run().wake == (WEB,)
+    assert [claim.holder for claim in env.allocations.values()] == ["default/ch"]
 
 
 def changed_to(reservation: Reservation, **spec: Any) -> Reservation:
@@ -301,146 +301,146 @@ def changed_to(reservation: Reservation, **spec: Any) -> Reservation:
 
 
 def test_reservation_in_use_can_be_extended() -> None:
-    on = stage(durationSeconds=50, holder="ch")
-    on.run()
-    (own,) = on.allocations.values()
+    env = stage(durationSeconds=50, holder="ch")
+    env.run()
+    (own,) = env.allocations.values()
     user = replace(own, id="u-1.1.1", uid="u-1", owner=WEB, inside="r", holder=None)
-    on.fleet.put_claim(claim_of(user))
-    on.reservation = changed_to(on.reservation, durationSeconds=500)
-    on.run()
-    assert (on.status.phase, on.status.end, on.said("Booked")) == ("active", NOW + 500, ("True", "Guaranteed", "a"))
+    env.fleet.put_claim(claim_of(user))
+    env.reservation = changed_to(env.reservation, durationSeconds=500)
+    env.run()
+    assert (env.status.phase, env.status.end, env.said("Booked")) == ("active", NOW + 500, ("True", "Guaranteed", "a"))
 
 
 @pytest.mark.req("P34", "P18")
 def test_removed_leased_node_is_replaced_by_any_node_not_dedicated_to_another_tenant() -> None:
-    on = stage(a_node("a"), wholeNode=True)
-    on.run()
-    on.fleet.remove_node("a")
-    on.fleet.put_node(a_node("b", no_schedule=("dedicated=zen",)))
-    on.run()
-    assert on.said("Booked") == ("False", "NoFit", "no node fits: 1 node is dedicated to tenant zen")
-    assert (on.status.phase, [held.node for held in on.status.allocations]) == ("active", ["a"])
-    on.fleet.put_node(a_node("c", no_schedule=("unreachable", "cordoned")))
-    on.run()
-    assert on.said("Booked") == ("True", "Guaranteed", "c")
-    assert [claim.node for claim in on.allocations.values()] == ["c"]
+    env = stage(a_node("a"), wholeNode=True)
+    env.run()
+    env.fleet.remove_node("a")
+    env.fleet.put_node(a_node("b", no_schedule=("dedicated=zen",)))
+    env.run()
+    assert env.said("Booked") == ("False", "NoFit", "no node fits: 1 node is dedicated to tenant zen")
+    assert (env.status.phase, [held.node for held in env.status.allocations]) == ("active", ["a"])
+    env.fleet.put_node(a_node("c", no_schedule=("unreachable", "cordoned")))
+    env.run()
+    assert env.said("Booked") == ("True", "Guaranteed", "c")
+    assert [claim.node for claim in env.allocations.values()] == ["c"]
 
 
 def test_reservation_with_an_unhealthy_device_is_rebooked_when_devices_are_available() -> None:
-    on = stage(devices=[{"class": "gpu", "count": 4}])
-    on.run()
-    on.fleet.put_node(a_node("a", count=3))
-    assert on.run().claims == ()
-    assert (on.status.phase, on.said("Booked")) == (
+    env = stage(devices=[{"class": "gpu", "count": 4}])
+    env.run()
+    env.fleet.put_node(a_node("a", count=3))
+    assert env.run().claims == ()
+    assert (env.status.phase, env.said("Booked")) == (
         "active", ("False", "NoFit", "no node fits: 1 node has 3 gpu free, 4 needed"),
     )  # fmt: skip
-    on.fleet.put_node(a_node("b", count=4))
-    on.run()
-    assert (on.said("Booked"), on.status.allocations[0].node) == (("True", "Guaranteed", "b"), "b")
+    env.fleet.put_node(a_node("b", count=4))
+    env.run()
+    assert (env.said("Booked"), env.status.allocations[0].node) == (("True", "Guaranteed", "b"), "b")
 
 
 def test_rebooking_keeps_the_original_start_time() -> None:
-    on = stage(durationSeconds=100, devices=[{"class": "gpu", "count": 4}])
-    on.run()
-    on.now = NOW + 40
-    on.reservation = changed_to(on.reservation, holder="ch")
-    on.run()
-    assert (on.status.start, on.status.end) == (NOW, NOW + 100)
-    on.fleet.put_node(a_node("a", count=3))
-    on.now = NOW + 50
-    on.run()
-    assert on.said("Booked") == ("False", "NoFit", "no node fits: 1 node has 3 gpu free, 4 needed")
-    on.fleet.put_node(a_node("b"))
-    on.now = NOW + 60
-    on.run()
-    assert (on.said("Booked"), on.status.start, on.status.end) == (("True", "Guaranteed", "b"), NOW, NOW + 100)
-    on.reservation = replace(changed_to(on.reservation, durationSeconds=30), generation=3)
-    on.run()
-    assert on.said() == ("True", "Expired", "has ended")
+    env = stage(durationSeconds=100, devices=[{"class": "gpu", "count": 4}])
+    env.run()
+    env.now = NOW + 40
+    env.reservation = changed_to(env.reservation, holder="ch")
+    env.run()
+    assert (env.status.start, env.status.end) == (NOW, NOW + 100)
+    env.fleet.put_node(a_node("a", count=3))
+    env.now = NOW + 50
+    env.run()
+    assert env.said("Booked") == ("False", "NoFit", "no node fits: 1 node has 3 gpu free, 4 needed")
+    env.fleet.put_node(a_node("b"))
+    env.now = NOW + 60
+    env.run()
+    assert (env.said("Booked"), env.status.start, env.status.end) == (("True", "Guaranteed", "b"), NOW, NOW + 100)
+    env.reservation = replace(changed_to(env.reservation, durationSeconds=30), generation=3)
+    env.run()
+    assert env.said() == ("True", "Expired", "has ended")
 
 
 def test_changed_reservation_stays_on_its_node_if_it_still_fits() -> None:
-    on = stage(a_node("b"), devices=[{"class": "gpu", "count": 4}])
-    on.run()
-    on.fleet.put_node(a_node("a"))
-    on.fleet.put_claim(a_claim("else", "a", devices=(("gpu-00", 1000), ("gpu-01", 1000))))
-    on.reservation = changed_to(on.reservation, durationSeconds=500)
-    on.run()
-    assert [held.node for held in on.status.allocations] == ["b"]
-    on.reservation = replace(changed_to(on.reservation, devices=[{"class": "gpu", "count": 5}]), generation=3)
-    on.run()
-    assert [(held.node, len(held.devices)) for held in on.status.allocations] == [("b", 5)]
+    env = stage(a_node("b"), devices=[{"class": "gpu", "count": 4}])
+    env.run()
+    env.fleet.put_node(a_node("a"))
+    env.fleet.put_claim(a_claim("else", "a", devices=(("gpu-00", 1000), ("gpu-01", 1000))))
+    env.reservation = changed_to(env.reservation, durationSeconds=500)
+    env.run()
+    assert [held.node for held in env.status.allocations] == ["b"]
+    env.reservation = replace(changed_to(env.reservation, devices=[{"class": "gpu", "count": 5}]), generation=3)
+    env.run()
+    assert [(held.node, len(held.devices)) for held in env.status.allocations] == [("b", 5)]
 
 
 @pytest.mark.parametrize(
     ("count", "kept"), [(1, ["gpu-02"]), (2, ["gpu-02", "gpu-03"]), (3, ["gpu-00", "gpu-02", "gpu-03"])]
 )
 def test_shrinking_keeps_the_gpus_in_use(count: int, kept: list[str]) -> None:
-    on = stage(devices=[{"class": "gpu", "count": 4}], holder="ch")
-    on.run()
-    (own,) = on.allocations.values()
+    env = stage(devices=[{"class": "gpu", "count": 4}], holder="ch")
+    env.run()
+    (own,) = env.allocations.values()
     user = replace(own, id="u-1.1.1", uid="u-1", owner=WEB, inside="r", holder=None, devices=own.devices[2:])
-    on.fleet.put_claim(claim_of(user))
-    on.reservation = changed_to(on.reservation, devices=[{"class": "gpu", "count": count}])
-    on.run()
-    assert [device.id for device in on.status.allocations[0].devices] == kept
+    env.fleet.put_claim(claim_of(user))
+    env.reservation = changed_to(env.reservation, devices=[{"class": "gpu", "count": count}])
+    env.run()
+    assert [device.id for device in env.status.allocations[0].devices] == kept
 
 
 def test_shrinking_a_gang_keeps_the_members_with_running_jobs() -> None:
-    on = stage(a_node("a"), a_node("b"), gang={"size": 2}, holder="ch")
-    on.run()
-    busy = next(claim for claim in on.allocations.values() if claim.node == "b")
-    on.fleet.put_claim(claim_of(replace(busy, id="u-1.1.1", uid="u-1", owner=WEB, inside="r", holder=None)))
-    document = {name: value for name, value in on.reservation.document.items() if name != "gang"}
-    on.reservation = replace(
-        on.reservation, generation=2, spec=ReservationSpec.model_validate(document), document=document
+    env = stage(a_node("a"), a_node("b"), gang={"size": 2}, holder="ch")
+    env.run()
+    busy = next(claim for claim in env.allocations.values() if claim.node == "b")
+    env.fleet.put_claim(claim_of(replace(busy, id="u-1.1.1", uid="u-1", owner=WEB, inside="r", holder=None)))
+    document = {name: value for name, value in env.reservation.document.items() if name != "gang"}
+    env.reservation = replace(
+        env.reservation, generation=2, spec=ReservationSpec.model_validate(document), document=document
     )
-    on.run()
-    assert [held.node for held in on.status.allocations] == ["b"]
+    env.run()
+    assert [held.node for held in env.status.allocations] == ["b"]
 
 
 def test_pending_gang_reports_how_many_members_fit() -> None:
-    on = stage(a_node("a"), gang={"size": 3}, devices=[{"class": "gpu", "count": 4}])
-    on.run()
+    env = stage(a_node("a"), gang={"size": 3}, devices=[{"class": "gpu", "count": 4}])
+    env.run()
     message = "2 of 3 members have a place; for the next: no node fits: 1 node has 0 gpu free, 4 needed"
-    assert on.said("Booked") == ("False", "NoFit", message)
+    assert env.said("Booked") == ("False", "NoFit", message)
 
 
 def test_pending_change_keeps_waiting_after_the_old_booking_expires() -> None:
-    on = stage(end=rfc3339(NOW + 30))
-    on.run()
+    env = stage(end=rfc3339(NOW + 30))
+    env.run()
     devices = tuple((f"gpu-0{at}", 1000) for at in range(8))
     window = {"start": NOW + 30, "end": NOW + 600, "reservation": "r2"}
-    on.fleet.put_claim(a_claim("a", "next", ask=0, allocation="x2", devices=devices, **window))
-    on.reservation = changed_to(on.reservation, end=rfc3339(NOW + 600))
-    on.now = NOW + 10
-    decision = on.run()
+    env.fleet.put_claim(a_claim("a", "next", ask=0, allocation="x2", devices=devices, **window))
+    env.reservation = changed_to(env.reservation, end=rfc3339(NOW + 600))
+    env.now = NOW + 10
+    decision = env.run()
     reason = "no node fits: 1 node has 0 gpu free, 8 needed"
     suffix = f"keeps its place on a until {rfc3339(NOW + 30)}"
-    assert on.said() == ("False", "NoFit", f"waits for a place: {reason}; {suffix}")
-    assert (on.said("Booked"), decision.requeue_after) == (("True", "Guaranteed", "a"), 20)
-    on.now = NOW + 30
-    on.run()
-    assert (on.allocations, on.status.phase, on.said()) == (
+    assert env.said() == ("False", "NoFit", f"waits for a place: {reason}; {suffix}")
+    assert (env.said("Booked"), decision.requeue_after) == (("True", "Guaranteed", "a"), 20)
+    env.now = NOW + 30
+    env.run()
+    assert (env.allocations, env.status.phase, env.said()) == (
         {},
         "pending",
         ("False", "NoFit", f"waits for a place: {reason}"),
     )
-    on.fleet.drop_claim("x2")
-    on.now = NOW + 100
-    on.run()
-    assert (on.status.phase, on.status.start, on.status.end) == ("active", NOW, NOW + 600)
+    env.fleet.drop_claim("x2")
+    env.now = NOW + 100
+    env.run()
+    assert (env.status.phase, env.status.start, env.status.end) == ("active", NOW, NOW + 600)
 
 
 @pytest.mark.parametrize("spec", [{}, {"wholeNode": True}])
 def test_reservation_on_a_lost_node_is_rebooked_on_another_node(spec: dict[str, Any]) -> None:
-    on = stage(a_node("a"), **spec)
-    on.run()
-    on.fleet.put_node(a_node("a", no_schedule=("unreachable",)))
-    assert on.run().claims == (), "a silent node may still return"
-    on.lost = ("a",)
-    on.run()
-    assert (on.said("Booked") or ("",))[0] == "False"
-    on.fleet.put_node(a_node("b"))
-    on.run()
-    assert (on.said("Booked"), next(iter(on.allocations.values())).node) == (("True", "Guaranteed", "b"), "b")
+    env = stage(a_node("a"), **spec)
+    env.run()
+    env.fleet.put_node(a_node("a", no_schedule=("unreachable",)))
+    assert env.run().claims == (), "a silent node may still return"
+    env.lost = ("a",)
+    env.run()
+    assert (env.said("Booked") or ("",))[0] == "False"
+    env.fleet.put_node(a_node("b"))
+    env.run()
+    assert (env.said("Booked"), next(iter(env.allocations.values())).node) == (("True", "Guaranteed", "b"), "b")

@@ -33,18 +33,18 @@ def booked(node: str = "node-a", *, holder: str | None = "default/ch", name: str
 
 
 def with_cards(*reserved: Allocation, count: int = 4, **job) -> Stage:
-    on = Stage(a_job(requirements={"devices": PAIR}, **job)).node("node-a", board=cards(count))
+    env = Stage(a_job(requirements={"devices": PAIR}, **job)).node("node-a", board=cards(count))
     for allocation in reserved:
-        on.fleet.put_claim(claim_of(allocation))
-    return on
+        env.fleet.put_claim(claim_of(allocation))
+    return env
 
 
 def devices(*ids: str) -> tuple[Booking, ...]:
     return tuple(map(Booking, ids))
 
 
-def stored_claim(on: Stage) -> Allocation:
-    (claim,) = on.allocations.values()
+def stored_claim(env: Stage) -> Allocation:
+    (claim,) = env.allocations.values()
     return claim
 
 
@@ -52,13 +52,13 @@ LAST = booked(devices=devices("gpu-02", "gpu-03"))
 
 
 def test_holders_job_gets_the_booked_devices_until_the_reservation_ends() -> None:
-    on = with_cards(LAST)
-    decision = on.run()
-    claim = stored_claim(on)
+    env = with_cards(LAST)
+    decision = env.run()
+    claim = stored_claim(env)
     assert [booking.device for booking in claim.devices] == ["gpu-02", "gpu-03"]
     assert (claim.inside, claim.starts_at, claim.ends_at) == ("r-night", START, START + 100)
-    assert on.job.status.reservation is not None
-    assert (on.job.status.reservation.name, on.job.status.reservation.until) == ("night", START + 100)
+    assert env.job.status.reservation is not None
+    assert (env.job.status.reservation.name, env.job.status.reservation.until) == ("night", START + 100)
     assert decision.events[0].message == "node-a of 1 node, tier local, in its reservation night"
     message = f"node-a of 1 nodes, tier local, in its reservation night until {rfc3339(START + 100)}"
     assert decision.events[0].payload["sentence"] == message
@@ -67,15 +67,15 @@ def test_holders_job_gets_the_booked_devices_until_the_reservation_ends() -> Non
 @pytest.mark.parametrize("holder", ["default/o", "other/ch", None, "default/ch.primary.else"])
 def test_other_jobs_cannot_use_the_booked_devices(holder: str | None) -> None:
     mine = booked(holder=holder, devices=devices("gpu-00", "gpu-01", "gpu-02"))
-    on = with_cards(mine)
-    on.run()
-    assert on.said("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 1 gpu free, 2 needed")
+    env = with_cards(mine)
+    env.run()
+    assert env.said("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 1 gpu free, 2 needed")
 
 
 def test_one_job_of_a_bundle_can_be_the_holder() -> None:
-    on = with_cards(replace(LAST, holder="default/ch.primary.web"))
-    on.run()
-    assert stored_claim(on).inside == "r-night"
+    env = with_cards(replace(LAST, holder="default/ch.primary.web"))
+    env.run()
+    assert stored_claim(env).inside == "r-night"
 
 
 def test_two_jobs_share_a_reservation_and_the_third_uses_unreserved_capacity() -> None:
@@ -85,111 +85,111 @@ def test_two_jobs_share_a_reservation_and_the_third_uses_unreserved_capacity() -
     inside = []
     for name in ("a", "b", "c"):
         job = a_job(requirements=asks, name=f"ch.primary.{name}", uid=f"u-{name}", jobName=name)
-        on = replace(Stage(job).node("node-a"), fleet=fleet)
-        on.run()
-        inside.append((stored_claim(on).inside, stored_claim(on).devices[0].device))
+        env = replace(Stage(job).node("node-a"), fleet=fleet)
+        env.run()
+        inside.append((stored_claim(env).inside, stored_claim(env).devices[0].device))
     assert inside == [("r-night", "gpu-03"), ("r-night", "gpu-03"), (None, "gpu-00")]
 
 
 def test_job_in_a_reservation_uses_no_unreserved_capacity() -> None:
-    on = stage()
-    on.fleet.put_claim(claim_of(booked("node-a", capacity_milli=3000)))
-    on.run()
-    assert stored_claim(on).inside == "r-night"
-    node = on.fleet.node("node-a")
+    env = stage()
+    env.fleet.put_claim(claim_of(booked("node-a", capacity_milli=3000)))
+    env.run()
+    assert stored_claim(env).inside == "r-night"
+    node = env.fleet.node("node-a")
     assert node is not None
     assert node.free.capacity_milli == 1000
 
 
 def test_leased_node_accepts_only_its_holders_jobs() -> None:
     lease = booked("node-a", capacity_milli=4000, cores=4, memory_mib=4096, exclusive=True, lease=True)
-    on, other = stage(), Stage(a_job(bundle="o", name="o.primary.web"))
-    for candidate in (on, other):
+    env, other = stage(), Stage(a_job(bundle="o", name="o.primary.web"))
+    for candidate in (env, other):
         candidate.node("node-a")
         candidate.fleet.put_claim(claim_of(lease))
         candidate.run()
-    assert stored_claim(on).inside == "r-night"
+    assert stored_claim(env).inside == "r-night"
     assert other.allocations == {}
 
 
 def test_job_waits_for_its_reservation_and_reports_the_start_time() -> None:
     night = booked(devices=devices("gpu-00", "gpu-01", "gpu-02"), starts_at=START + 50)
-    on = with_cards(night)
-    on.run()
+    env = with_cards(night)
+    env.run()
     begins = f"its reservation night begins at {rfc3339(START + 50)}"
     message = f"no node fits: 1 node has 1 gpu free, 2 needed; {begins}"
-    assert on.said("Unschedulable") == ("True", "NoFit", message)
-    request = placement_request(on.job, on.job.status, on.view(), on.fleet, now=START)
-    assert on.pool is not None
-    (first, *_) = would_fit(request, on.fleet, policy_of(on.pool.spec))
+    assert env.said("Unschedulable") == ("True", "NoFit", message)
+    request = placement_request(env.job, env.job.status, env.view(), env.fleet, now=START)
+    assert env.pool is not None
+    (first, *_) = would_fit(request, env.fleet, policy_of(env.pool.spec))
     assert first.text == f"its reservation night had begun, at {rfc3339(START + 50)} (it would run on node-a)"
-    on.now = START + 50
-    on.run()
-    assert stored_claim(on).inside == "r-night"
+    env.now = START + 50
+    env.run()
+    assert stored_claim(env).inside == "r-night"
 
 
 def test_open_ended_job_cannot_use_the_capacity_of_a_future_reservation() -> None:
-    on = Stage().node("node-a")
-    on.fleet.put_claim(claim_of(booked("node-a", holder=None, capacity_milli=3500, starts_at=START + 50)))
-    on.run()
-    assert on.said("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 0.5 vcpu free, 1 needed")
+    env = Stage().node("node-a")
+    env.fleet.put_claim(claim_of(booked("node-a", holder=None, capacity_milli=3500, starts_at=START + 50)))
+    env.run()
+    assert env.said("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 0.5 vcpu free, 1 needed")
 
 
 def test_job_is_stopped_and_rescheduled_when_its_reservation_ends() -> None:
-    on = with_cards(LAST)
-    on.up()
-    assert on.run().requeue_after == pytest.approx(100, abs=0.01)
-    on.now = START + 100
-    on.fleet.drop_claim(LAST.id)
-    decision = on.run()
+    env = with_cards(LAST)
+    env.up()
+    assert env.run().requeue_after == pytest.approx(100, abs=0.01)
+    env.now = START + 100
+    env.fleet.drop_claim(LAST.id)
+    decision = env.run()
     assert [event.message for event in decision.events] == ["its reservation has ended; it leaves node-a"]
-    assert ("stop/1/1" in on.effects, on.job.status.phase) == (True, "stopping")
-    assert on.run().events == ()
-    node = on.fleet.node("node-a")
+    assert ("stop/1/1" in env.effects, env.job.status.phase) == (True, "stopping")
+    assert env.run().events == ()
+    node = env.fleet.node("node-a")
     assert node is not None
-    request = placement_request(on.job, on.job.status, on.view(), on.fleet, now=on.now)
+    request = placement_request(env.job, env.job.status, env.view(), env.fleet, now=env.now)
     assert node.over(request).free_units == (1000, 1000, 0, 0)
 
 
 def test_waiting_jobs_are_placed_before_a_job_that_left_its_reservation() -> None:
-    on = with_cards(LAST)
-    on.up()
-    on.now = START + 100
-    on.fleet.drop_claim(LAST.id)
-    on.run()
-    on.told("exited", "u-1.1.1", code=0, ran_seconds=1.0).run()
+    env = with_cards(LAST)
+    env.up()
+    env.now = START + 100
+    env.fleet.drop_claim(LAST.id)
+    env.run()
+    env.told("exited", "u-1.1.1", code=0, ran_seconds=1.0).run()
     message = "waits for a place: it has left its reservation; jobs already waiting are placed first"
-    assert (on.allocations, on.said()) == ({}, ("False", "Starting", message))
-    on.now = START + 101
-    on.run()
-    assert [claim.inside for claim in on.allocations.values()] == [None]
+    assert (env.allocations, env.said()) == ({}, ("False", "Starting", message))
+    env.now = START + 101
+    env.run()
+    assert [claim.inside for claim in env.allocations.values()] == [None]
 
 
 def test_job_inherits_the_tenant_of_its_reservation() -> None:
     tenant = "acme"
-    on = Stage().node("node-a", no_schedule=(f"dedicated={tenant}",))
-    on.run()
-    assert on.allocations == {}
-    on.fleet.put_claim(claim_of(booked("node-a", capacity_milli=2000, tenant=tenant)))
-    on.run()
-    assert (stored_claim(on).inside, stored_claim(on).tenant) == ("r-night", tenant)
+    env = Stage().node("node-a", no_schedule=(f"dedicated={tenant}",))
+    env.run()
+    assert env.allocations == {}
+    env.fleet.put_claim(claim_of(booked("node-a", capacity_milli=2000, tenant=tenant)))
+    env.run()
+    assert (stored_claim(env).inside, stored_claim(env).tenant) == ("r-night", tenant)
 
 
 def test_backup_anti_affinity_takes_precedence_over_the_reservation() -> None:
     spec = {"role": "backup", "forbid": {"sameNode": "forbid"}, "requirements": {"devices": PAIR}}
     job = a_job(name="ch.backup.web", **spec)
-    on = Stage(job).node("node-a", board=cards(4)).node("node-b", board=cards(4))
-    on.fleet.put_claim(claim_of(LAST))
-    on.sibling("ch.primary.web", on="node-a")
-    on.run()
-    assert (stored_claim(on).node, stored_claim(on).inside) == ("node-b", None)
+    env = Stage(job).node("node-a", board=cards(4)).node("node-b", board=cards(4))
+    env.fleet.put_claim(claim_of(LAST))
+    env.sibling("ch.primary.web", on="node-a")
+    env.run()
+    assert (stored_claim(env).node, stored_claim(env).inside) == ("node-b", None)
 
 
 def test_message_for_an_open_ended_reservation_has_no_end_time() -> None:
-    on = with_cards(replace(LAST, ends_at=None))
-    request = placement_request(on.job, on.job.status, on.view(), on.fleet, now=START)
-    assert on.pool is not None
-    result = plan(request, on.fleet, policy_of(on.pool.spec))
+    env = with_cards(replace(LAST, ends_at=None))
+    request = placement_request(env.job, env.job.status, env.view(), env.fleet, now=START)
+    assert env.pool is not None
+    result = plan(request, env.fleet, policy_of(env.pool.spec))
     assert sentence(result) == "node-a of 1 nodes, tier local, in its reservation night"
 
 
@@ -210,19 +210,19 @@ def test_holder_is_a_bundle_a_job_or_free_text(told: str | None, holder: str | N
 
 
 def test_job_that_does_not_fit_its_reservation_reports_why() -> None:
-    on = with_cards(booked(devices=devices("gpu-00", "gpu-01", "gpu-02")))
+    env = with_cards(booked(devices=devices("gpu-00", "gpu-01", "gpu-02")))
     for name in ("gpu-00", "gpu-01"):
-        on.fleet.put_claim(claim_of(replace(booked(devices=devices(name), name="late", holder=None), id=name)))
-    on.run()
-    condition = on.said("Unschedulable")
+        env.fleet.put_claim(claim_of(replace(booked(devices=devices(name), name="late", holder=None), id=name)))
+    env.run()
+    condition = env.said("Unschedulable")
     assert condition is not None
     assert condition[2].endswith("; in its reservation night, node-a has 1 gpu free, 2 needed")
 
 
 def test_ready_message_names_the_reservation_and_its_end() -> None:
-    on = with_cards(booked(devices=devices("gpu-00", "gpu-01"), ends_at=START + 100))
-    on.up()
-    assert on.said("Ready") == (
+    env = with_cards(booked(devices=devices("gpu-00", "gpu-01"), ends_at=START + 100))
+    env.up()
+    assert env.said("Ready") == (
         "True",
         "Running",
         f"runs on node-a in its reservation night until {rfc3339(START + 100)}",

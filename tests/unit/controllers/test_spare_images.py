@@ -35,35 +35,35 @@ def pulled(image: str, state: Any = "pending", number: int = 1, **fields: Any) -
 
 @pytest.mark.req("F218")
 def test_spare_pulls_each_missing_image_once():
-    on = a_spare(facts=facts(images=(WEB,)))
-    assert on.run().effects == (pull(API),)
-    assert on.said("ImagesPrefetched") == ("False", "Pulling", "pulls 1 of 2 images")
-    on.effects = pulled(API, error=f"pulling {API}, 120 of 480 MB")
-    assert on.run().effects == ()
+    env = a_spare(facts=facts(images=(WEB,)))
+    assert env.run().effects == (pull(API),)
+    assert env.said("ImagesPrefetched") == ("False", "Pulling", "pulls 1 of 2 images")
+    env.effects = pulled(API, error=f"pulling {API}, 120 of 480 MB")
+    assert env.run().effects == ()
 
 
 def test_spare_pulls_two_images_at_a_time_and_a_failed_pull_frees_its_slot():
-    on = a_spare(images=("a:1", "b:1", "c:1", "d:1"))
-    assert on.run().effects == (pull("a:1"), pull("b:1"))
-    on.effects = pulled("a:1") | pulled("b:1")
-    assert on.run().effects == ()
-    on.effects = pulled("a:1", error="a:1: its registry has no such image", code="PULL_FAILED") | pulled("b:1")
-    assert on.run().effects == (pull("c:1"),)
+    env = a_spare(images=("a:1", "b:1", "c:1", "d:1"))
+    assert env.run().effects == (pull("a:1"), pull("b:1"))
+    env.effects = pulled("a:1") | pulled("b:1")
+    assert env.run().effects == ()
+    env.effects = pulled("a:1", error="a:1: its registry has no such image", code="PULL_FAILED") | pulled("b:1")
+    assert env.run().effects == (pull("c:1"),)
 
 
 @pytest.mark.req("F219", "F382")
 def test_images_count_once_the_node_has_reported_them():
-    on = a_spare(effects=pulled(WEB, "applied", completed_at=NOW) | pulled(API))
-    assert [event.type for event in on.run().events] == ["NodeStarted"]
-    on.facts = facts(images=(API, WEB, "other:1"))
-    [event] = on.run().events
-    assert on.said("ImagesPrefetched") == ("True", "AllHeld", "holds 2 images for the jobs to come")
+    env = a_spare(effects=pulled(WEB, "applied", completed_at=NOW) | pulled(API))
+    assert [event.type for event in env.run().events] == ["NodeStarted"]
+    env.facts = facts(images=(API, WEB, "other:1"))
+    [event] = env.run().events
+    assert env.said("ImagesPrefetched") == ("True", "AllHeld", "holds 2 images for the jobs to come")
     assert (event.type, event.severity, event.message) == (
         "ImagesPrefetched",
         "Normal",
         "holds 2 images for the jobs to come",
     )
-    assert (on.run().events, on.node.status.images) == ((), (WEB, "other:1", API))
+    assert (env.run().events, env.node.status.images) == ((), (WEB, "other:1", API))
 
 
 @pytest.mark.req("F382")
@@ -76,11 +76,11 @@ def test_images_count_once_the_node_has_reported_them():
     ids=["and is tried again", "for good"],
 )
 def test_failed_pull_emits_one_event_and_the_spare_stays_cold(failed: dict[str, EffectRecord]):
-    on = a_spare(facts=facts(images=(WEB,)), effects=failed)
-    [_, event] = on.run().events
-    assert on.said("ImagesPrefetched") == ("False", "PullFailed", f"lacks 1 of 2 images: {GONE}")
+    env = a_spare(facts=facts(images=(WEB,)), effects=failed)
+    [_, event] = env.run().events
+    assert env.said("ImagesPrefetched") == ("False", "PullFailed", f"lacks 1 of 2 images: {GONE}")
     assert (event.type, event.severity) == ("ImagesPrefetched", "Warning")
-    assert (on.run().events, on.run().effects) == ((), ())
+    assert (env.run().events, env.run().effects) == ((), ())
 
 
 @pytest.mark.parametrize(
@@ -93,11 +93,11 @@ def test_failed_pull_emits_one_event_and_the_spare_stays_cold(failed: dict[str, 
     ids=["removed since", "refused", "not wanted for a while"],
 )
 def test_a_pull_that_has_ended_is_repeated_after_an_hour(last: dict[str, EffectRecord], again: float):
-    on = a_spare(facts=facts(NOW + again, images=(WEB,)), effects=last)
+    env = a_spare(facts=facts(NOW + again, images=(WEB,)), effects=last)
     if again:
-        early = on.at(again - 10)
+        early = env.at(again - 10)
         assert (early.effects, early.requeue_after) == ((), 10)
-    assert on.at(again).effects == (pull(API, 2),)
+    assert env.at(again).effects == (pull(API, 2),)
 
 
 @pytest.mark.parametrize(
@@ -117,6 +117,6 @@ def test_unneeded_pulls_are_cancelled(change: dict[str, Any]):
 
 
 def test_silent_spare_neither_starts_nor_cancels_pulls():
-    on = a_spare(effects=pulled(WEB))
-    decision = on.at(20)
-    assert (on.node.status.phase, decision.effects, decision.cancel) == ("silent", (), ())
+    env = a_spare(effects=pulled(WEB))
+    decision = env.at(20)
+    assert (env.node.status.phase, decision.effects, decision.cancel) == ("silent", (), ())

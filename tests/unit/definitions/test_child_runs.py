@@ -48,9 +48,9 @@ def a_site(
 
 
 def ready(trial: Trial) -> str:
-    seen = trial.get("s")
-    assert seen is not None
-    return seen.condition("Ready")
+    stored = trial.get("s")
+    assert stored is not None
+    return stored.condition("Ready")
 
 
 @pytest.mark.req("T41", "T42", "CW1")
@@ -61,9 +61,9 @@ def test_repeated_reconciles_find_the_same_pending_run() -> None:
             trial.run()
         (run,) = trial.runs("s")
         assert (run.key, run.attempt, run.state, run.input) == ("build", 1, "pending", {"branch": "main"})
-        seen = trial.get("s")
-        assert seen is not None
-        assert seen.status["workflowRun"] == {
+        stored = trial.get("s")
+        assert stored is not None
+        assert stored.status["workflowRun"] == {
             "requestId": "build", "runId": run.run_id, "state": "pending", "attempt": 1,
         }  # fmt: skip
         with trial._store.read() as tx:
@@ -111,9 +111,9 @@ def test_async_reconcile_can_await_ensure() -> None:
     with Trial(resource_manager("site", spec=SiteSpec)(reconcile)) as trial:
         trial.apply("s", {})
         trial.run()
-        seen = trial.get("s")
-        assert seen is not None
-        assert seen.status["got"] == "pending"
+        stored = trial.get("s")
+        assert stored is not None
+        assert stored.status["got"] == "pending"
 
 
 def test_async_run_fails_if_a_step_is_not_awaited() -> None:
@@ -132,9 +132,9 @@ def test_finished_run_enqueues_the_parent_which_reads_the_result() -> None:
         assert trial.run() == 0
         trial.finish("s", "build", {"url": "x"})
         assert trial.run() == 1
-        seen = trial.get("s")
-        assert seen is not None
-        assert (ready(trial), seen.status["got"]) == ("True/Succeeded", {"url": "x"})
+        stored = trial.get("s")
+        assert stored is not None
+        assert (ready(trial), stored.status["got"]) == ("True/Succeeded", {"url": "x"})
 
 
 @pytest.mark.req("T43", "CW4")

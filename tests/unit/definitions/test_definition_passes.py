@@ -79,9 +79,9 @@ def test_sync_and_async_reconciles_behave_the_same() -> None:
     for reconcile in (plain, asynchronous):
         with gadget(reconcile) as trial:
             assert trial.run() == 2
-            seen = trial.get("g")
-            assert seen is not None
-            assert (seen.ready, seen.status["seen"], seen.condition("Ready")) == (True, 1, "True/ref-1")
+            stored = trial.get("g")
+            assert stored is not None
+            assert (stored.ready, stored.status["seen"], stored.condition("Ready")) == (True, 1, "True/ref-1")
             event_types = [event.partition(":")[0] for event in trial.events("g")]
             assert event_types == ["Looked", "EffectApplied", "EffectPending", "ResourceCreated"]
 
@@ -138,9 +138,9 @@ def test_context_cannot_be_used_after_its_reconcile_ends() -> None:
         trial.run()
         trial.apply("other", {"size": 1})
         trial.run()
-        seen = trial.get("other")
-        assert seen is not None
-        assert (seen.status["seen"], trial.effects("other"), trial.runs("other")) == (2, (), ())
+        stored = trial.get("other")
+        assert stored is not None
+        assert (stored.status["seen"], trial.effects("other"), trial.runs("other")) == (2, (), ())
 
 
 def test_effects_can_be_awaited_with_gather() -> None:
@@ -186,18 +186,18 @@ def test_helpers_build_conditions_and_reject_a_negative_delay() -> None:
 
 @pytest.mark.req("T9", "CC2")
 def test_omitted_status_is_kept_and_none_clears_it() -> None:
-    kept = [lambda ctx, _: ctx.requeue({"seen": 3, "colour": "red"}), lambda ctx, _: ctx.settled(KEEP)]
-    with gadget(returning(*kept)) as trial:
+    results = [lambda ctx, _: ctx.requeue({"seen": 3, "colour": "red"}), lambda ctx, _: ctx.settled(KEEP)]
+    with gadget(returning(*results)) as trial:
         trial.run()
-        seen = trial.get("g")
-        assert seen is not None
-        assert (seen.status["seen"], seen.status["colour"]) == (3, "red")
+        stored = trial.get("g")
+        assert stored is not None
+        assert (stored.status["seen"], stored.status["colour"]) == (3, "red")
     emptied = [lambda ctx, _: ctx.requeue({"seen": 3}), lambda ctx, _: ctx.settled(None)]
     with gadget(returning(*emptied)) as trial:
         trial.run()
-        seen = trial.get("g")
-        assert seen is not None
-        assert sorted(seen.status) == ["conditions", "observedGeneration"]
+        stored = trial.get("g")
+        assert stored is not None
+        assert sorted(stored.status) == ["conditions", "observedGeneration"]
 
 
 @pytest.mark.req("CC1", "T8")
@@ -211,14 +211,14 @@ def test_conditions_merge_by_type_and_go_stale_with_a_new_generation() -> None:
         trial.run()
         trial.wake("g")
         trial.run()
-        seen = trial.get("g")
-        assert seen is not None
-        assert (seen.condition("Ready"), seen.condition("Warm")) == ("False/Cold", "True/Yes")
+        stored = trial.get("g")
+        assert stored is not None
+        assert (stored.condition("Ready"), stored.condition("Warm")) == ("False/Cold", "True/Yes")
         trial.apply("g", {"size": 2})
         trial.run()
-        seen = trial.get("g")
-        assert seen is not None
-        assert (seen.condition("Ready"), seen.condition("Warm")) == ("Unknown/NotReported", "Unknown/NotReported")
+        stored = trial.get("g")
+        assert stored is not None
+        assert (stored.condition("Ready"), stored.condition("Warm")) == ("Unknown/NotReported", "Unknown/NotReported")
 
 
 @pytest.mark.req("T23", "CC5")
@@ -261,9 +261,9 @@ def test_conditions_merge_by_type_and_go_stale_with_a_new_generation() -> None:
 def test_invalid_result_backs_off_and_writes_nothing(given: Any, why: str) -> None:
     with gadget(returning(given)) as trial:
         assert trial.run() == 1
-        seen = trial.get("g")
-        assert seen is not None
-        assert (seen.condition("Ready"), seen.status["seen"]) == ("False/ReconcileFailed", 0)
+        stored = trial.get("g")
+        assert stored is not None
+        assert (stored.condition("Ready"), stored.status["seen"]) == ("False/ReconcileFailed", 0)
         assert trial.events("g")[0].startswith("ReconcileFailed: ")
         assert why in trial.events("g")[0]
         assert trial.run() == 0
@@ -276,17 +276,17 @@ def test_failing_reconcile_clears_the_unusable_condition() -> None:
         trial.run()
         trial.wake("g")
         trial.run_for(10)
-        seen = trial.get("g")
-        assert seen is not None
-        assert [seen.condition(type_) for type_ in ("Ready", "Stalled")] == ["False/ReconcileFailed", ""]
+        stored = trial.get("g")
+        assert stored is not None
+        assert [stored.condition(type_) for type_ in ("Ready", "Stalled")] == ["False/ReconcileFailed", ""]
 
 
 def tells(trial: Trial) -> str:
     """Run one reconcile that must fail, and return the newest event."""
     trial.run()
-    seen = trial.get("g")
-    assert seen is not None
-    assert seen.condition("Ready") == "False/ReconcileFailed"
+    stored = trial.get("g")
+    assert stored is not None
+    assert stored.condition("Ready") == "False/ReconcileFailed"
     return trial.events("g")[0]
 
 
@@ -354,9 +354,9 @@ def test_validation_error_is_reported_on_one_line() -> None:
 def test_long_condition_message_is_truncated() -> None:
     with gadget(lambda ctx, _: ctx.settled(conditions=[condition_true("Ready", "Fine", "m" * 100_000)])) as trial:
         trial.run()
-        seen = trial.get("g")
-        assert seen is not None
-        assert [len(condition.message) for condition in seen.conditions] == [8193]
+        stored = trial.get("g")
+        assert stored is not None
+        assert [len(condition.message) for condition in stored.conditions] == [8193]
 
 
 @pytest.mark.req("T23")
@@ -439,9 +439,9 @@ def test_effect_that_fails_before_taking_place_is_applied_once() -> None:
     with gadget(reconcile) as trial:
         trial.run_for(5)
         assert world == ["thing"]
-        seen = trial.get("g")
-        assert seen is not None
-        assert seen.status["colour"] == "applied"
+        stored = trial.get("g")
+        assert stored is not None
+        assert stored.status["colour"] == "applied"
         assert [effect.attempts for effect in trial.effects("g")] == [2]
         assert "EffectIndeterminate: make k: ConnectionError: the line is down" in trial.events("g")
 
@@ -513,10 +513,10 @@ def test_unfinished_effect_ends_the_reconcile_and_the_resource_is_not_ready(
     with gadget(reconcile) as trial:
         began = trial.clock.time
         trial.run()
-        seen = trial.get("g")
-        assert seen is not None
-        assert (seen.ready, seen.condition("Ready")) == (False, reason)
-        assert message in [condition.message for condition in seen.conditions]
+        stored = trial.get("g")
+        assert stored is not None
+        assert (stored.ready, stored.condition("Ready")) == (False, reason)
+        assert message in [condition.message for condition in stored.conditions]
         trial.wake("g")
         trial.run_for(times[-1])
         assert calls == [began + at for at in times]
@@ -541,9 +541,9 @@ def test_deferred_effect_is_retried_and_a_rejected_one_is_final() -> None:
         assert [(effect.state, effect.error) for effect in trial.effects("g")] == [("pending", "throttled")]
         trial.run_for(60)
         assert calls == [began, began + 20]
-        seen = trial.get("g")
-        assert seen is not None
-        assert seen.status["colour"] == "rejected not allowed"
+        stored = trial.get("g")
+        assert stored is not None
+        assert stored.status["colour"] == "rejected not allowed"
         trial.wake("g")
         trial.run()
         assert len(calls) == 2
@@ -588,9 +588,9 @@ def test_a_finalizer_keeps_the_resource_until_its_definition_has_cleaned_up() ->
         trial.delete("g")
         trial.delete("g")
         assert trial.run() == 1
-        seen = trial.get("g")
-        assert seen is not None
-        assert (seen.finalizers, world) == (("example/thing",), [])
+        stored = trial.get("g")
+        assert stored is not None
+        assert (stored.finalizers, world) == (("example/thing",), [])
         assert trial.run_for(5) == 1
         assert trial.get("g") is None
 
@@ -608,11 +608,11 @@ def test_orphaned_effect_blocks_deletion_and_the_message_suggests_a_remedy() -> 
         trial.run(2)
         trial.delete("g")
         trial.run(2)
-        seen = trial.get("g")
-        assert seen is not None
-        assert (seen.condition("Ready"), seen.condition("Stalled")) == ("False/Deleting", "True/EffectUnknown")
+        stored = trial.get("g")
+        assert stored is not None
+        assert (stored.condition("Ready"), stored.condition("Stalled")) == ("False/Deleting", "True/EffectUnknown")
         (effect,) = trial.effects("g")
-        message = next(condition.message for condition in seen.conditions if condition.type == "Ready")
+        message = next(condition.message for condition in stored.conditions if condition.type == "Ready")
         assert f"rmctl effects resolve '{effect.id}' --adopt REF" in message
         assert "rmctl delete gadget/g --force" in message
 
@@ -634,9 +634,9 @@ def test_definitions_model_validates_the_spec_and_sets_the_initial_status() -> N
         ]
         assert trial.get("g") is None
         trial.apply("g", {"size": 4})
-        seen = trial.get("g")
-        assert seen is not None
-        assert seen.status["seen"] == 40
+        stored = trial.get("g")
+        assert stored is not None
+        assert stored.status["seen"] == 40
 
 
 def test_validator_exception_is_blamed_on_the_spec_not_the_initial_status() -> None:
@@ -674,9 +674,9 @@ def test_file_saved_during_a_reconcile_is_not_reported_as_unusable() -> None:
         passes = DefinitionPasses(trial._store, trial.clock, runners, runners)
         (claim,) = trial._store.write(lambda tx: passes.take(tx, 1))
         passes.run(claim)
-        seen = trial.get("g")
-        assert seen is not None
-        assert seen.condition("Ready") == "True/Fine"
+        stored = trial.get("g")
+        assert stored is not None
+        assert stored.condition("Ready") == "True/Fine"
 
 
 def test_too_many_conditions_fail_the_reconcile() -> None:

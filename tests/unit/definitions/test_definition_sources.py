@@ -47,10 +47,10 @@ def test_polling_interval_has_jitter() -> None:
 @pytest.mark.req("T53")
 def test_cron_follows_its_time_zone_across_the_end_of_daylight_saving_time() -> None:
     """02:30 occurs twice that night in Berlin, but triggers only one reconcile."""
-    seen: list[str] = []
+    times: list[str] = []
 
     def reconcile(ctx: Any, _resource: Any) -> Any:
-        seen.append(datetime.fromtimestamp(ctx.clock.now(), UTC).strftime("%d %H:%M"))
+        times.append(datetime.fromtimestamp(ctx.clock.now(), UTC).strftime("%d %H:%M"))
         return ctx.settled()
 
     definition = resource_manager("clock", spec=ClockSpec, cron="30 2 * * *", time_zone="Europe/Berlin")(reconcile)
@@ -58,7 +58,7 @@ def test_cron_follows_its_time_zone_across_the_end_of_daylight_saving_time() -> 
         trial.clock.time = datetime(2027, 10, 30, 12, tzinfo=UTC).timestamp()
         trial.apply("c", {})
         trial.run_for(3 * 86_400)
-    assert seen == ["30 12:00", "31 00:30", "01 01:30", "02 01:30"]
+    assert times == ["30 12:00", "31 00:30", "01 01:30", "02 01:30"]
 
 
 @pytest.mark.req("CM1")

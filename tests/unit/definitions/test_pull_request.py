@@ -26,9 +26,9 @@ def trial(forge: Remembered) -> Iterator[Trial]:
 
 
 def ready(trial: Trial) -> str:
-    seen = trial.get(KEY)
-    assert seen is not None
-    return seen.condition("Ready")
+    stored = trial.get(KEY)
+    assert stored is not None
+    return stored.condition("Ready")
 
 
 @pytest.mark.req("CA1", "T54")
@@ -40,9 +40,9 @@ def test_repeated_reconciles_start_one_repair_and_merge_the_expected_head_once(t
         trial.run()
     (run,) = trial.runs(KEY)
     assert (run.workflow, run.input["headSha"], ready(trial)) == ("repair-pull-request", OLD, "False/Repairing")
-    seen = trial.get(KEY)
-    assert seen is not None
-    assert (seen.status["workflowRun"]["runId"], seen.status["phase"]) == (run.run_id, "repairing")
+    stored = trial.get(KEY)
+    assert stored is not None
+    assert (stored.status["workflowRun"]["runId"], stored.status["phase"]) == (run.run_id, "repairing")
     forge.made = Checks(passed=("test",))
     trial.finish(KEY, run.key, {"rerun": 1})
     for _ in range(10):
@@ -62,18 +62,18 @@ def test_changed_head_is_not_merged_until_the_spec_expects_it(trial: Trial, forg
     forge.pull = replace(forge.pull, head_sha=NEW)
     trial.apply(KEY, SPEC)
     trial.run()
-    seen = trial.get(KEY)
-    assert seen is not None
-    assert (seen.condition("Ready"), seen.condition("HeadValid"), seen.condition("Stalled")) == (
+    stored = trial.get(KEY)
+    assert stored is not None
+    assert (stored.condition("Ready"), stored.condition("HeadValid"), stored.condition("Stalled")) == (
         "False/HeadChanged", "False/HeadChanged", "True/HeadChanged",
     )  # fmt: skip
     assert (forge.merges, trial.run_for(3600)) == ([], 0)
     trial.apply(KEY, {**SPEC, "expectedHeadSha": NEW})
     trial.run()
     assert (forge.merges, ready(trial)) == ([f"squash {NEW}"], "True/Merged")
-    seen = trial.get(KEY)
-    assert seen is not None
-    assert seen.condition("Stalled") == ""
+    stored = trial.get(KEY)
+    assert stored is not None
+    assert stored.condition("Stalled") == ""
 
 
 @pytest.mark.req("CA2")
@@ -125,9 +125,9 @@ def test_a_required_check_that_does_not_exist_is_named(trial: Trial, forge: Reme
     forge.made = Checks(pending=("test",))
     trial.apply(KEY, {**SPEC, "requireChecks": ["test", "ci/jenkins"]})
     trial.run()
-    seen = trial.get(KEY)
-    assert seen is not None
-    (message,) = [condition.message for condition in seen.conditions if condition.type == "Ready"]
+    stored = trial.get(KEY)
+    assert stored is not None
+    (message,) = [condition.message for condition in stored.conditions if condition.type == "Ready"]
     assert message == (
         "waiting for test, ci/jenkins; there is no check run ci/jenkins yet, and commit statuses do not count"
     )
@@ -138,9 +138,9 @@ def test_repair_waits_for_running_checks(trial: Trial, forge: Remembered) -> Non
     forge.made = Checks(failed=("test",), pending=("build",))
     trial.apply(KEY, SPEC)
     trial.run_for(60)
-    seen = trial.get(KEY)
-    assert seen is not None
-    assert (seen.condition("Ready"), trial.runs(KEY)) == ("False/ChecksPending", ())
+    stored = trial.get(KEY)
+    assert stored is not None
+    assert (stored.condition("Ready"), trial.runs(KEY)) == ("False/ChecksPending", ())
     forge.made = Checks(failed=("test",), passed=("build",))
     trial.run_for(30)
     assert (ready(trial), len(trial.runs(KEY))) == ("False/Repairing", 1)

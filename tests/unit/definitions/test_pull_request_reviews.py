@@ -29,10 +29,10 @@ def trial(forge: Remembered) -> Iterator[Trial]:
 
 def told(trial: Trial) -> tuple[str, str]:
     """The Ready condition as ("status/reason", message)."""
-    seen = trial.get(KEY)
-    assert seen is not None
-    return seen.condition("Ready"), next(
-        condition.message for condition in seen.conditions if condition.type == "Ready"
+    stored = trial.get(KEY)
+    assert stored is not None
+    return stored.condition("Ready"), next(
+        condition.message for condition in stored.conditions if condition.type == "Ready"
     )
 
 

@@ -56,19 +56,19 @@ class Story:
         return self.condition("Ready")
 
     def condition(self, type_: str) -> str:
-        seen = self.trial.get(KEY)
-        return "" if seen is None else seen.condition(type_)
+        stored = self.trial.get(KEY)
+        return "" if stored is None else stored.condition(type_)
 
     @property
     def words(self) -> str:
-        seen = self.trial.get(KEY)
-        assert seen is not None
-        return next(condition.message for condition in seen.conditions if condition.type == "Ready")
+        stored = self.trial.get(KEY)
+        assert stored is not None
+        return next(condition.message for condition in stored.conditions if condition.type == "Ready")
 
     @property
     def finalizers(self) -> tuple[str, ...]:
-        seen = self.trial.get(KEY)
-        return () if seen is None else seen.finalizers
+        stored = self.trial.get(KEY)
+        return () if stored is None else stored.finalizers
 
     @property
     def folder(self) -> Path:
@@ -238,9 +238,9 @@ def test_missing_clone_does_not_block_cleanup(story: Story, site: Site, harm: st
     if harm == "no repository":
         site.clone.mkdir()
     story.end()
-    seen = story.trial.get(KEY)
-    assert seen is not None
-    (gone,) = (condition for condition in seen.conditions if condition.type == "WorktreeRemoved")
+    stored = story.trial.get(KEY)
+    assert stored is not None
+    (gone,) = (condition for condition in stored.conditions if condition.type == "WorktreeRemoved")
     assert (gone.status, gone.reason, str(site.clone) in gone.message) == ("True", "CloneGone", True)
     assert any(event.startswith(f"CloneGone: {site.clone}: ") for event in story.trial.events(KEY))
     assert (story.ready, story.finalizers, folder.exists()) == ("True/Merged", (), False)
