@@ -1,4 +1,4 @@
-"""The reason why a move waits reaches its migration, which `rmctl migrate` and the pages read."""
+"""The reason a move is waiting is propagated to its migration, which `rmctl migrate` and the web UI read."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from tests.support.job_stage import stage
 MIGRATION = Ref("migration", "3f9c1e2a", "default")
 
 
-def test_a_new_reason_wakes_the_migration_and_an_old_one_does_not():
-    on = stage("node-a", "node-b").up().migrate()
-    on.slots["b"] = MoveSlot("b", Ref("job", "other.primary.web", "default"), "other", "primary", "local", taken=True)
-    on.run()
-    assert MIGRATION in on.answer("prepare/1/2", "applied").told("prepared", "u-1.1.2").run().wake
-    assert MIGRATION not in on.run().wake
-    on.slots.clear()
-    assert MIGRATION in on.run().wake
+def test_migration_is_enqueued_only_when_the_reason_changes():
+    env = stage("node-a", "node-b").up().migrate()
+    env.slots["b"] = MoveSlot("b", Ref("job", "other.primary.web", "default"), "other", "primary", "local", taken=True)
+    env.run()
+    assert MIGRATION in env.answer("prepare/1/2", "applied").told("prepared", "u-1.1.2").run().wake
+    assert MIGRATION not in env.run().wake
+    env.slots.clear()
+    assert MIGRATION in env.run().wake
