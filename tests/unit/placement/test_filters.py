@@ -1,4 +1,4 @@
-"""Each filter: the nodes that it keeps, and its reasons for the others."""
+"""The placement filters: which nodes each accepts, and its rejection reasons."""
 
 from dataclasses import replace
 from typing import Any
@@ -12,7 +12,7 @@ from tests.support.placement_worlds import LOCAL, ONE_TIER, a_claim, a_fleet, a_
 
 
 def refused(request, *nodes, claims=()):
-    """The reason that refuses the first node; None if it is kept."""
+    """Returns the reason that the first node is rejected, or None if it passes every filter."""
     fleet = a_fleet(*nodes, claims=claims)
     rejection = refusal(request, fleet.node(nodes[0].name), context_of(request, fleet, LOCAL))
     return rejection and rejection.text
@@ -31,7 +31,7 @@ def refused(request, *nodes, claims=()):
         (a_request(excluded={"a": "recovering from this node"}), a_node(), "is excluded: recovering from this node"),
     ],
 )
-def test_a_node_that_the_request_does_not_name(request_: Request, node: NodeView, text: str | None):
+def test_nodes_are_filtered_by_pin_pool_tier_and_exclusion(request_: Request, node: NodeView, text: str | None):
     assert refused(request_, node) == text
 
 
@@ -48,7 +48,7 @@ CLOSED = {
 @pytest.mark.req("F158", "F159", "F178", "F179", "FA5", "P30")
 @pytest.mark.parametrize("tenant", [None, "acme", "cordoned"])
 @pytest.mark.parametrize("reason", CLOSED)
-def test_a_closed_node_refuses_every_tenant(reason: str, tenant: str | None):
+def test_an_unschedulable_node_rejects_every_tenant(reason: str, tenant: str | None):
     request = a_request(tenant=tenant, override_reservation=True)
     assert refused(request, a_node(no_schedule=(reason,))) == CLOSED[reason]
 
@@ -117,18 +117,18 @@ def test_a_node_needs_all_labels_and_the_first_missing_one_is_named(
         (1, 4, 5, "has 0 vcpu free, 1 needed"),
     ],
 )
-def test_the_first_resource_that_is_short_is_named(ask: Any, has: Any, used: float | None, text: str | None):
+def test_the_first_insufficient_resource_is_reported(ask: Any, has: Any, used: float | None, text: str | None):
     claims = [] if used is None else [a_claim("a", ask=used)]
     assert refused(a_request(ask=ask), a_node(has=has), claims=claims) == text
 
 
-def test_the_first_job_of_a_group_needs_room_for_all():
+def test_the_first_job_of_a_group_needs_capacity_for_the_whole_group():
     assert refused(a_request(ask=1, room=vcpu(6)), a_node(has=4)) == "has 4 vcpu free, 6 needed"
 
 
 @pytest.mark.req("P63")
 @pytest.mark.parametrize(("source", "text"), [("agent", "lacks capability gpu"), ("system", None)])
-def test_a_label_of_the_system_counts_only_from_the_system(source: str, text: str | None):
+def test_a_system_label_is_ignored_unless_the_system_set_it(source: str, text: str | None):
     node = replace(a_node(), labels={"rmctl/cap.gpu": ("1", source)})
     assert refused(a_request(labels={"rmctl/cap.gpu": "*"}), node) == text
 
@@ -175,15 +175,15 @@ BESIDE_ORIGIN = {"peers": [ORIGIN]}
         ({"same_zone": "hard", **BESIDE_ORIGIN}, a_claim("b"), None),
     ],
 )
-def test_rules_about_other_jobs(fields: dict[str, Any], claim: Claim, text: str | None):
+def test_exclusivity_affinity_and_anti_affinity(fields: dict[str, Any], claim: Claim, text: str | None):
     assert refused(a_request(**fields), a_node("a"), a_node("b"), claims=[claim]) == text
 
 
-def test_a_peer_on_the_move_holds_both_zones_and_both_nodes():
+def test_a_migrating_peer_counts_on_both_nodes_and_in_both_zones():
     moving = [a_claim(node, "ch/primary/origin") for node in "ab"]
     beside = a_request(same_zone="hard", peers=["ch/primary/origin"], together=["ch/primary/origin"])
-    said = [refused(beside, a_node(name), *(a_node(n) for n in "abc" if n != name), claims=moving) for name in "abc"]
-    assert said == [None, None, "is excluded: the job must join ch/primary/origin on a"]
+    reasons = [refused(beside, a_node(name), *(a_node(n) for n in "abc" if n != name), claims=moving) for name in "abc"]
+    assert reasons == [None, None, "is excluded: the job must join ch/primary/origin on a"]
 
 
 WORST = a_request(
@@ -217,7 +217,7 @@ EVERY = (
 
 
 @pytest.mark.req("F169", "P23", "P24")
-def test_every_refusal_is_told_in_the_order_of_the_filters_and_the_first_one_counts():
+def test_rejections_are_listed_in_filter_order_and_the_first_wins():
     fleet = a_fleet(
         a_node("a", tier="gold", no_schedule=("not ready", "cordoned")),
         a_node("b"),
@@ -228,18 +228,18 @@ def test_every_refusal_is_told_in_the_order_of_the_filters_and_the_first_one_cou
     assert refusal(WORST, fleet.node("a"), context) == Rejection("a", *EVERY[0])
 
 
-def test_the_order_of_the_filters_is_the_published_one():
-    told = (
+def test_filters_run_in_the_documented_order():
+    documented = (
         "pin pool tier excluded schedulable reserved labels fits ports fits topology exclusive separate together zone"
     )
-    assert [name for name, _ in FILTERS] == told.split()
+    assert [name for name, _ in FILTERS] == documented.split()
 
 
 @pytest.mark.req("F214")
-def test_a_job_on_the_move_is_reserved_on_both_nodes():
+def test_a_migrating_job_holds_capacity_on_both_nodes():
     fleet = a_fleet(a_node("a"), a_node("b"), claims=[a_claim("a", ask=3), a_claim("b", ask=3)])
-    asked = a_request(ask=2)
-    assert [rejection.text for rejection in plan(asked, fleet, ONE_TIER).rejections] == [
+    request = a_request(ask=2)
+    assert [rejection.text for rejection in plan(request, fleet, ONE_TIER).rejections] == [
         "has 1 vcpu free, 2 needed"
     ] * 2
 
@@ -256,7 +256,7 @@ def test_a_job_on_the_move_is_reserved_on_both_nodes():
         pytest.param({"ports": ("65536/tcp",)}, "ports"),
     ],
 )
-def test_a_malformed_request_is_refused_before_anything_is_planned(fields, field):
+def test_a_malformed_request_is_rejected_before_planning(fields, field):
     with pytest.raises(InvalidRequest) as caught:
         a_request(**fields)
     assert (caught.value.code, caught.value.field) == ("INVALID_INPUT", field)

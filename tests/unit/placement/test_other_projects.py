@@ -1,4 +1,4 @@
-"""Explanations never name a claim of another project, on the indexed path or the full one."""
+"""Explanations never name another project's claim, whether they come from the index or a full scan."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tests.support.placement_worlds import ONE_TIER, a_claim, a_fleet, a_node, a
 
 
 @pytest.mark.parametrize("fields", [{"exclusive": True}, {"ask": 4}, {"ask": 4, "reservation": "uid"}])
-def test_only_its_own_project_learns_the_name_of_a_claim(fields):
+def test_a_claim_name_is_visible_only_within_its_project(fields):
     fleet = a_fleet(a_node("a"), claims=[a_claim("a", "vault/primary/db", **fields)])
     own = a_request()
 
     def explained(request) -> list[str]:
-        suggestions = [f"{one.text} {one.command}" for one in would_fit(request, fleet, ONE_TIER)]
-        answers = [sentence(search(request, fleet, ONE_TIER)) for search in (plan, place)]
-        return [*answers, tree(trace(request, fleet, ONE_TIER)), *suggestions]
+        suggestions = [f"{suggestion.text} {suggestion.command}" for suggestion in would_fit(request, fleet, ONE_TIER)]
+        sentences = [sentence(search(request, fleet, ONE_TIER)) for search in (plan, place)]
+        return [*sentences, tree(trace(request, fleet, ONE_TIER)), *suggestions]
 
     assert "vault" in " ".join(explained(own))
     foreign = " ".join(explained(replace(own, owner="shop/ch.primary.encode")))

@@ -1,4 +1,4 @@
-"""Tiers in order: where a job goes, where a machine is started, and when the answer is no."""
+"""The planner tries tiers in order, then places the job, launches an instance, or reports it as unschedulable."""
 
 from dataclasses import replace
 
@@ -42,18 +42,18 @@ def test_one_tier_is_enough():
 
 
 @pytest.mark.req("F2", "F3")
-def test_the_first_tier_that_can_place_is_taken_and_later_ones_are_not_looked_at():
+def test_the_first_tier_that_fits_wins_and_later_tiers_are_skipped():
     fleet = a_fleet(*in_tier("far", "a"), *in_tier("near", "b"))
-    done = plan(a_request(), fleet, TWO_FIXED)
-    assert done.answer == Placed("b", "near")
-    assert [(tier.tier, tier.looked_at, tier.nodes, tier.kept) for tier in done.tiers] == [
+    result = plan(a_request(), fleet, TWO_FIXED)
+    assert result.answer == Placed("b", "near")
+    assert [(tier.tier, tier.looked_at, tier.nodes, tier.kept) for tier in result.tiers] == [
         ("near", True, 1, 1),
         ("far", False, 1, 0),
     ]
 
 
 @pytest.mark.req("F172")
-def test_a_tier_without_room_leaves_it_to_the_next():
+def test_a_full_tier_falls_through_to_the_next():
     fleet = a_fleet(*in_tier("near", "a", has=1), *in_tier("far", "b"))
     assert answer(a_request(ask=2), fleet, TWO_FIXED) == Placed("b", "far")
 
@@ -76,65 +76,65 @@ def test_with_all_tiers_exhausted_there_is_no_capacity():
         (a_request(ask=1, room=vcpu(3)), LARGE),
     ],
 )
-def test_the_first_shape_that_fits_is_started(request_, shape):
+def test_the_first_shape_that_fits_is_launched(request_, shape):
     assert answer(request_, a_fleet(), CLOUD) == Provision("reserved", shape)
 
 
 @pytest.mark.req("F170")
-def test_a_shape_must_bring_what_the_labels_ask():
+def test_a_shape_must_have_the_required_labels():
     assert answer(a_request(labels={"rmctl/cap.nvenc": "*"}), a_fleet(), CLOUD) == Provision("on-demand", NVENC)
 
 
 @pytest.mark.req("F170")
-def test_a_tier_at_its_cap_leaves_it_to_the_next():
+def test_a_tier_at_max_nodes_falls_through_to_the_next():
     fleet = a_fleet(*in_tier("reserved", "a", has=1), *in_tier("reserved", "b", has=1, booted=False))
-    done = plan(a_request(ask=2), fleet, CLOUD)
-    assert (done.answer, done.tiers[0].no_machine) == (Provision("on-demand", LARGE), "it has 2 of at most 2 nodes")
+    result = plan(a_request(ask=2), fleet, CLOUD)
+    assert (result.answer, result.tiers[0].no_machine) == (Provision("on-demand", LARGE), "it has 2 of at most 2 nodes")
 
 
 @pytest.mark.req("F171")
-def test_a_pinned_request_starts_no_machine():
-    done = plan(a_request(pin="x"), a_fleet(*in_tier("reserved", "a")), CLOUD)
-    assert done.answer == Unschedulable("no node fits: 1 node is excluded: the job is pinned to x")
-    assert {tier.no_machine for tier in done.tiers} == {"the job is pinned to x"}
+def test_a_pinned_request_launches_no_instance():
+    result = plan(a_request(pin="x"), a_fleet(*in_tier("reserved", "a")), CLOUD)
+    assert result.answer == Unschedulable("no node fits: 1 node is excluded: the job is pinned to x")
+    assert {tier.no_machine for tier in result.tiers} == {"the job is pinned to x"}
 
 
 @pytest.mark.req("F174")
-def test_a_node_wins_over_a_new_machine_in_its_tier():
+def test_an_existing_node_wins_over_a_new_instance_in_its_tier():
     assert answer(a_request(), a_fleet(*in_tier("reserved", "a")), CLOUD) == Placed("a", "reserved")
 
 
 @pytest.mark.req("F175")
-def test_a_new_machine_wins_over_a_node_of_a_later_tier():
+def test_a_new_instance_wins_over_a_node_in_a_later_tier():
     assert answer(a_request(), a_fleet(*in_tier("on-demand", "a")), CLOUD) == Provision("reserved", SMALL)
 
 
-def test_without_anybody_to_start_machines_an_elastic_tier_says_so():
+def test_an_elastic_tier_reports_that_provisioning_is_disabled():
     policy = replace(CLOUD, provisioning=False)
-    done = plan(a_request(), a_fleet(*in_tier("on-demand", "a")), policy)
-    assert (done.answer, done.tiers[0].no_machine) == (Placed("a", "on-demand"), "the server cannot start machines")
+    result = plan(a_request(), a_fleet(*in_tier("on-demand", "a")), policy)
+    assert (result.answer, result.tiers[0].no_machine) == (Placed("a", "on-demand"), "the server cannot start machines")
     assert answer(a_request(), a_fleet(), policy) == Unschedulable("the pool has no nodes")
 
 
-def test_why_no_machine_is_started():
+def test_each_tier_reports_why_it_launches_no_instance():
     fleet = a_fleet(*in_tier("reserved", "a", "b"))
-    done = plan(a_request(ask=6), fleet, CLOUD)
+    result = plan(a_request(ask=6), fleet, CLOUD)
     xlarge = "an empty m5.xlarge has 4 vcpu free, 6 needed"
-    assert [tier.no_machine for tier in done.tiers] == [
+    assert [tier.no_machine for tier in result.tiers] == [
         f"it has 2 of at most 2 nodes; an empty m5.large has 2 vcpu free, 6 needed; {xlarge}",
         f"{xlarge}; an empty g4dn.xlarge has 4 vcpu free, 6 needed",
     ]
     assert plan(a_request(ask=6), a_fleet(a_node("a")), ONE_TIER).tiers[0].no_machine == "fixed"
 
 
-def test_a_follower_of_a_group_starts_no_machine():
+def test_a_job_that_must_join_its_group_launches_no_instance():
     fleet = a_fleet(*in_tier("reserved", "a", has=1), claims=[a_claim("a", "ch/primary/origin")])
-    done = plan(a_request(ask=1, together=["ch/primary/origin"]), fleet, CLOUD)
-    assert done.answer == Unschedulable("no node fits: 1 node has 0 vcpu free, 1 needed")
-    assert done.tiers[0].no_machine == "the job must join ch/primary/origin on a"
+    result = plan(a_request(ask=1, together=["ch/primary/origin"]), fleet, CLOUD)
+    assert result.answer == Unschedulable("no node fits: 1 node has 0 vcpu free, 1 needed")
+    assert result.tiers[0].no_machine == "the job must join ch/primary/origin on a"
 
 
-def test_a_hard_zone_rule_chooses_where_a_machine_may_stand():
+def test_a_hard_zone_rule_restricts_the_launch_zones():
     tier = replace(ON_DEMAND, zones=("z1", "z2"))
     policy = PoolPolicy(tiers=(tier,), provisioning=True)
     fleet = a_fleet(*in_tier("on-demand", "a", has=1, zone="z2"), claims=[a_claim("a", "ch/primary/origin")])
@@ -145,7 +145,7 @@ def test_a_hard_zone_rule_chooses_where_a_machine_may_stand():
     assert no_machine == "none of its zones has the jobs that this one must join"
 
 
-def test_a_node_of_a_tier_that_the_pool_has_not_is_refused_by_name():
+def test_a_node_in_an_unknown_tier_is_rejected_with_the_tier_name():
     assert answer(a_request(), a_fleet(a_node("a", tier="gold"))) == Unschedulable(
         "no node fits: 1 node is in tier gold, which the pool does not have"
     )
@@ -159,25 +159,25 @@ def a_backup(**fields):
 
 
 @pytest.mark.req("F107", "F109", "FA1")
-def test_a_forbid_filters_nothing():
-    done = plan(a_backup(forbid=FORBID_A), a_fleet(a_node("a")), ONE_TIER)
-    assert done.answer == Placed("a", "local", ("sameNode",))
+def test_a_forbid_rule_is_a_soft_constraint():
+    result = plan(a_backup(forbid=FORBID_A), a_fleet(a_node("a")), ONE_TIER)
+    assert result.answer == Placed("a", "local", ("sameNode",))
 
 
 @pytest.mark.req("F108", "FA1")
-def test_a_compliant_node_of_a_later_tier_wins_over_a_broken_forbid():
+def test_a_compliant_node_in_a_later_tier_wins_over_violating_a_forbid_rule():
     fleet = a_fleet(*in_tier("near", "a"), *in_tier("far", "b"))
     assert answer(a_backup(forbid=FORBID_A), fleet, TWO_FIXED) == Placed("b", "far")
 
 
 @pytest.mark.req("F108", "FA1")
-def test_a_new_machine_wins_over_a_broken_forbid():
+def test_a_new_instance_wins_over_violating_a_forbid_rule():
     fleet = a_fleet(*in_tier("reserved", "a"))
     assert answer(a_backup(forbid=FORBID_A), fleet, CLOUD) == Provision("reserved", SMALL)
 
 
 @pytest.mark.req("FA1")
-def test_a_new_machine_in_the_forbidden_cloud_does_not():
+def test_a_new_instance_in_the_forbidden_cloud_is_a_last_resort():
     fleet = a_fleet(*in_tier("on-demand", "a"), a_node("b"))
     forbid = Forbid(clouds=frozenset({"aws"}))
     policy = replace(CLOUD, tiers=(*CLOUD.tiers, LOCAL))
@@ -186,7 +186,7 @@ def test_a_new_machine_in_the_forbidden_cloud_does_not():
 
 
 @pytest.mark.req("FA1")
-def test_a_new_machine_keeps_out_of_the_forbidden_zone_if_its_tier_has_another():
+def test_a_new_instance_avoids_the_forbidden_zone_if_its_tier_has_another():
     forbid = Forbid(zones=frozenset({"z1"}))
     tier = replace(ON_DEMAND, zones=("z1", "z2", "z3"))
     assert answer(a_backup(forbid=forbid), a_fleet(), PoolPolicy(tiers=(tier,), provisioning=True)) == Provision(
@@ -212,7 +212,7 @@ def test_a_new_instance_wins_over_a_node_of_its_tier_that_breaks_more_rules():
         (True, "", 0.3, ("spot", "m5.large")),
     ],
 )
-def test_a_substitute_for_a_sold_out_type_yields_to_a_cheaper_later_tier(by_price, closed, large_price, expected):
+def test_a_fallback_for_an_unavailable_type_yields_to_a_cheaper_later_tier(by_price, closed, large_price, expected):
     shapes = (replace(SMALL, price=0.2, closed=closed), replace(LARGE, price=large_price))
     spot = replace(ON_DEMAND, name="spot", shapes=shapes, by_price=by_price)
     policy = PoolPolicy(tiers=(spot, replace(ON_DEMAND, shapes=(replace(SMALL, price=0.1),))), provisioning=True)
@@ -220,7 +220,7 @@ def test_a_substitute_for_a_sold_out_type_yields_to_a_cheaper_later_tier(by_pric
     assert (launch.tier, launch.shape.instance_type) == expected
 
 
-def test_an_unknown_zone_may_be_the_zone_of_the_primary():
+def test_an_unknown_zone_is_assumed_to_be_the_primary_zone():
     forbid = Forbid(zones=frozenset({"z1"}), zone_clouds=frozenset({"aws"}))
     policy = PoolPolicy(tiers=(ON_DEMAND,), provisioning=True)
     assert answer(a_backup(forbid=forbid), a_fleet(), policy) == Provision("on-demand", LARGE, (), ("sameAz",))
@@ -229,7 +229,7 @@ def test_an_unknown_zone_may_be_the_zone_of_the_primary():
     assert answer(a_backup(forbid=unknown), a_fleet(), zoned) == Provision("on-demand", LARGE, ("z2",), ("sameAz",))
 
 
-def test_a_backup_takes_another_type_if_the_first_is_only_available_in_the_zone_of_the_primary():
+def test_a_backup_skips_a_type_that_is_only_available_in_the_primary_zone():
     tier = replace(ON_DEMAND, zones=("z1", "z2"), shapes=(replace(SMALL, zones=("z1",)), LARGE))
     backup = a_backup(forbid=Forbid(zones=frozenset({"z1"})))
     policy = PoolPolicy(tiers=(tier,), provisioning=True)
@@ -237,7 +237,7 @@ def test_a_backup_takes_another_type_if_the_first_is_only_available_in_the_zone_
 
 
 @pytest.mark.req("FA1", "F112")
-def test_when_every_place_breaks_one_the_least_broken_of_all_tiers_wins():
+def test_without_a_compliant_node_the_fewest_violations_win_across_tiers():
     forbid = Forbid(frozenset({"a"}), frozenset({"z"}), frozenset({"aws"}))
     near, far = in_tier("near", "a", "b", zone="z"), in_tier("far", "c")
     assert answer(a_backup(forbid=forbid), a_fleet(*near, *far), TWO_FIXED) == Placed("c", "far", ("sameCloud",))
@@ -256,46 +256,46 @@ def test_the_old_node_is_excluded_as_long_as_another_fits():
 
 
 @pytest.mark.req("FA15")
-def test_where_the_process_failed_the_old_node_is_asked_once_more():
-    done = plan(a_request(**FAILED_PROCESS), a_fleet(a_node("a"), a_node("b", has=0.5)), ONE_TIER)
-    assert done.answer == Placed("a", "local")
-    assert [entry.node for entry in done.ranked] == ["a"]
-    assert [rejection.node for rejection in done.rejections] == ["b"]
+def test_the_old_node_gets_a_second_chance_after_a_process_failure():
+    result = plan(a_request(**FAILED_PROCESS), a_fleet(a_node("a"), a_node("b", has=0.5)), ONE_TIER)
+    assert result.answer == Placed("a", "local")
+    assert [entry.node for entry in result.ranked] == ["a"]
+    assert [rejection.node for rejection in result.rejections] == ["b"]
 
 
 @pytest.mark.req("FA15")
-def test_it_is_asked_before_a_machine_is_started():
+def test_a_second_chance_wins_over_a_new_instance():
     fleet = a_fleet(a_node("a"))
     assert answer(a_request(**FAILED_PROCESS), fleet, MIXED) == Placed("a", "local")
     assert answer(a_request(**RECOVERING), fleet, MIXED) == Provision("on-demand", LARGE)
 
 
 @pytest.mark.req("FA15")
-def test_but_not_before_a_node_of_a_later_tier():
+def test_a_node_in_a_later_tier_wins_over_a_second_chance():
     fleet = a_fleet(*in_tier("near", "a"), *in_tier("far", "b"))
     assert answer(a_request(**FAILED_PROCESS), fleet, TWO_FIXED) == Placed("b", "far")
 
 
-def test_what_is_wrong_with_the_old_node_is_told_in_the_end():
+def test_a_failed_second_chance_reports_why_the_old_node_does_not_fit():
     assert answer(a_request(ask=9, **FAILED_PROCESS), a_fleet(a_node("a"))) == Unschedulable(
         "no node fits: 1 node has 4 vcpu free, 9 needed"
     )
 
 
-def test_several_jobs_are_placed_one_after_the_other_on_a_copy():
+def test_several_jobs_are_placed_sequentially_on_a_copy_of_the_fleet():
     fleet = a_fleet(a_node("a", has=2), a_node("b", has=2))
-    scratch, answers = fleet.copy(), []
+    scratch, outcomes = fleet.copy(), []
     for number in range(3):
-        found = answer(a_request(f"ch/primary/j{number}", ask=2), scratch)
-        answers.append(found)
-        if isinstance(found, Placed):
-            scratch.put_claim(a_claim(found.node, f"ch/primary/j{number}", 2))
-    assert [getattr(found, "node", None) for found in answers] == ["a", "b", None]
+        outcome = answer(a_request(f"ch/primary/j{number}", ask=2), scratch)
+        outcomes.append(outcome)
+        if isinstance(outcome, Placed):
+            scratch.put_claim(a_claim(outcome.node, f"ch/primary/j{number}", 2))
+    assert [getattr(outcome, "node", None) for outcome in outcomes] == ["a", "b", None]
     assert fleet == a_fleet(a_node("a", has=2), a_node("b", has=2))
 
 
 @pytest.mark.req("F83")
-def test_a_group_follows_its_first_mover_whose_node_has_room_for_all():
+def test_a_group_follows_its_first_job_to_a_node_that_fits_every_member():
     fleet = a_fleet(a_node("a", has=2), a_node("b", has=4))
     together = {"together": ["ch/primary/encode", "ch/primary/origin"]}
     first = answer(a_request("ch/primary/encode", 1, room=vcpu(3), **together), fleet)
@@ -309,18 +309,18 @@ def test_a_group_follows_its_first_mover_whose_node_has_room_for_all():
 @pytest.mark.req("F152", "P19")
 def test_planning_changes_nothing():
     fleet = a_fleet(a_node("a"), claims=[a_claim("a")])
-    revision, twin = fleet.revision, fleet.copy()
+    revision, snapshot = fleet.revision, fleet.copy()
     for _ in range(3):
         plan(a_request(ask=4), fleet, CLOUD)
-    assert (fleet, fleet.revision) == (twin, revision)
+    assert (fleet, fleet.revision) == (snapshot, revision)
 
 
 def test_an_archived_pool_places_nothing():
-    done = plan(a_request(), a_fleet(a_node("a")), PoolPolicy(tiers=(LOCAL,), archived=True))
-    assert done.answer == Unschedulable("the pool is archived")
+    result = plan(a_request(), a_fleet(a_node("a")), PoolPolicy(tiers=(LOCAL,), archived=True))
+    assert result.answer == Unschedulable("the pool is archived")
 
 
-def test_a_shape_that_was_never_measured_fits_only_what_it_names():
+def test_an_unmeasured_shape_offers_only_its_declared_resources():
     policy = PoolPolicy(tiers=(replace(ON_DEMAND, shapes=(Shape("odd", Amounts(4000)),)),), provisioning=True)
-    done = plan(a_request(ask=vcpu(1, 0, 64)), a_fleet(), policy)
-    assert done.tiers[0].no_machine == "an empty odd has 0 MiB of memory free, 64 needed"
+    result = plan(a_request(ask=vcpu(1, 0, 64)), a_fleet(), policy)
+    assert result.tiers[0].no_machine == "an empty odd has 0 MiB of memory free, 64 needed"

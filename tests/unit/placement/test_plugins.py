@@ -1,4 +1,4 @@
-"""Plugins: what they may say, what it counts for, and what becomes of one that misbehaves."""
+"""Placement plugins: their return values, their effect on ranking, and the handling of misbehaving plugins."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def swallows(*_):
 
 
 def hides(*_):
-    """Out of steps, it answers as if nothing was."""
+    """Exhausts its step budget, then swallows the exception and returns normally."""
     try:
         loops()
     except BaseException:
@@ -88,24 +88,24 @@ def told(policy, fleet=FLEET, **fields):
 
 
 @pytest.mark.req("P24")
-def test_a_filter_is_asked_about_what_every_other_rule_keeps():
-    asked = []
+def test_a_plugin_filter_sees_only_nodes_that_pass_the_built_in_filters():
+    visited = []
 
     def rule(request, node):
-        asked.append(node.name)
+        visited.append(node.name)
         return "rack r13" if node.name == "a" else None
 
     fleet = a_fleet(a_node("a"), a_node("b", no_schedule=("cordoned",)), a_node("c"))
-    done = plan(a_request(), fleet, under(filtering(rule)))
-    assert sorted(set(asked)) == ["a", "c"]
-    assert [(one.node, one.text) for one in done.rejections] == [
+    result = plan(a_request(), fleet, under(filtering(rule)))
+    assert sorted(set(visited)) == ["a", "c"]
+    assert [(rejection.node, rejection.text) for rejection in result.rejections] == [
         ("a", "is refused by f: rack r13"),
         ("b", "is cordoned"),
     ]
 
 
 @pytest.mark.req("PA25")
-def test_a_filter_forbids_no_shortcut():
+def test_indexed_and_full_placement_agree_under_a_plugin_filter():
     policy = under(filtering(lambda request, node: "not here" if node.name != "c" else True))
     assert place(a_request(), FLEET, policy).answer == plan(a_request(), FLEET, policy).answer
     assert place(a_request(), FLEET, policy).answer.node == "c"
@@ -125,7 +125,7 @@ def test_a_filter_forbids_no_shortcut():
         (lambda request, node: throws(GeneratorExit()), "failed: GeneratorExit"),
         (raises_unspeakably, "failed, and does not say of what"),
         (lambda request, node: Unspeakable(), "answered something of type Unspeakable, neither None nor a reason"),
-        (lambda request, node: (one for one in ()), "answered something of type generator, neither"),
+        (lambda request, node: (item for item in ()), "answered something of type generator, neither"),
         (lambda request, node: 10**400, "answered something of type int, neither None nor a reason"),
         (lambda request, node: "bad \ud800\n\x1b[31mred", r"bad \ud800\n\x1b[31mred"),
         (lambda request, node: f"{object()} is in the way", "<object object> is in the way"),
@@ -134,30 +134,30 @@ def test_a_filter_forbids_no_shortcut():
         (lambda: None, "failed: TypeError"),
     ],
 )
-def test_a_filter_that_misbehaves_costs_its_node_with_a_reason(rule, reason):
-    done = plan(a_request(), FLEET, under(filtering(rule)))
-    assert not done.placed
-    assert all(one.text.startswith(f"is refused by f: {reason}") for one in done.rejections)
+def test_a_misbehaving_filter_rejects_the_node_with_a_reason(rule, reason):
+    result = plan(a_request(), FLEET, under(filtering(rule)))
+    assert not result.placed
+    assert all(rejection.text.startswith(f"is refused by f: {reason}") for rejection in result.rejections)
 
 
 def throws(error):
     raise error
 
 
-def test_a_reason_is_cut_where_it_grows_long():
-    done = plan(a_request(), FLEET, under(filtering(lambda request, node: "x" * 3_000_000)))
-    assert [one.text for one in done.rejections] == ["is refused by f: " + "x" * 299 + "…"] * 3
+def test_a_long_reason_is_truncated():
+    result = plan(a_request(), FLEET, under(filtering(lambda request, node: "x" * 3_000_000)))
+    assert [rejection.text for rejection in result.rejections] == ["is refused by f: " + "x" * 299 + "…"] * 3
 
 
-def test_a_text_of_a_plugins_own_kind_is_read_as_text():
+def test_a_str_subclass_is_read_as_a_plain_string():
     class Word(str):
         __slots__ = ()
 
         def __len__(self):
             raise RuntimeError("not to be measured")
 
-    done = plan(a_request(), FLEET, under(filtering(lambda request, node: Word("no"))))
-    assert {one.text for one in done.rejections} == {"is refused by f: no"}
+    result = plan(a_request(), FLEET, under(filtering(lambda request, node: Word("no"))))
+    assert {rejection.text for rejection in result.rejections} == {"is refused by f: no"}
 
 
 @pytest.mark.parametrize(
@@ -176,13 +176,13 @@ def test_a_text_of_a_plugins_own_kind_is_read_as_text():
         lambda request, node: node.board.layout.memo.clear(),
     ],
 )
-def test_nothing_that_a_rule_sees_can_be_changed_by_it(change):
+def test_a_rule_cannot_mutate_its_arguments(change):
     fleet = a_fleet(a_gpu_node("a", 2, labels={"rack": "r1"}, gpuModel="H100"), claims=[a_claim("a")])
     request = a_request(labels={"rack": "r1"}, excluded={"b": "tried"}, devices=(gpus(1),))
-    tried = count()
+    calls = count()
 
     def rule(request, node):
-        next(tried)
+        next(calls)
         change(request, node)
 
     def seen():
@@ -192,20 +192,22 @@ def test_nothing_that_a_rule_sees_can_be_changed_by_it(change):
     assert plan(request, fleet, under(filtering(lambda request, node: None))).placed
     before = seen()
     plan(request, fleet, under(filtering(rule)))
-    assert (seen(), next(tried)) == (before, 1)
+    assert (seen(), next(calls)) == (before, 1)
 
 
 @pytest.mark.parametrize(
     ("rule", "reason"),
     [(raises, "failed: ValueError"), (loops, "did not come to an end"), (lambda r, n: "high", "scored 'high'")],
 )
-def test_a_scorer_that_misbehaves_costs_its_node_with_a_reason(rule, reason):
-    done = plan(a_request(), FLEET, under(scoring(lambda r, n: rule(r, n) if n.name == "a" else 1)))
-    assert [(one.node, one.text.startswith(f"is refused by s: {reason}")) for one in done.rejections] == [("a", True)]
-    assert done.answer.node == "b"
+def test_a_misbehaving_scorer_rejects_the_node_with_a_reason(rule, reason):
+    result = plan(a_request(), FLEET, under(scoring(lambda r, n: rule(r, n) if n.name == "a" else 1)))
+    assert [
+        (rejection.node, rejection.text.startswith(f"is refused by s: {reason}")) for rejection in result.rejections
+    ] == [("a", True)]
+    assert result.answer.node == "b"
 
 
-def test_what_traced_before_traces_again():
+def test_the_previous_trace_function_is_restored():
     before = sys.gettrace()
     told(under(filtering(loops)))
     assert sys.gettrace() is before
@@ -227,12 +229,12 @@ def test_what_traced_before_traces_again():
 )
 def test_scores_are_clamped(score, counts):
     ranking = Ranking(((("booted", 1000),),))
-    done = plan(a_request(), FLEET, under(scoring(lambda r, n: score), ranking=ranking))
-    assert done.ranked[0].key == (round((1 + counts) * 1000 * SCALE),)
+    result = plan(a_request(), FLEET, under(scoring(lambda r, n: score), ranking=ranking))
+    assert result.ranked[0].key == (round((1 + counts) * 1000 * SCALE),)
 
 
 @pytest.mark.req("P102")
-def test_the_weight_of_a_scorer_is_one_unless_it_says_otherwise():
+def test_a_scorer_weight_defaults_to_one():
     assert Scorer("s", raises).weight == 1
     plain = Ranking(((("booted", 1000),),))
     assert with_scorers(plain, [("s", 1)]).levels == ((("booted", 1000), ("s", 1000)),)
@@ -254,7 +256,7 @@ def test_a_level_may_name_a_scorer():
 
 
 @pytest.mark.req("P104")
-def test_a_scorer_decides_and_ties_go_by_name():
+def test_the_highest_score_wins_and_ties_break_by_name():
     best = scoring(lambda request, node: 1 if node.name in "bc" else 0)
     assert told(under(best, ranking=WEIGHTED._replace(top_n=1))).node == "b"
     assert place(a_request(), FLEET, under(best)).answer.node == "b"
@@ -263,12 +265,12 @@ def test_a_scorer_decides_and_ties_go_by_name():
 @pytest.mark.req("P86")
 def test_a_picker_wins_over_the_default_pick():
     fleet = a_fleet(a_gpu_node("a", 4))
-    answer = told(under(picking(lambda r, n, able, wanted: able[-wanted:])), fleet, devices=(gpus(2),))
-    assert [atom.id for atom in answer.devices] == ["gpu-02", "gpu-03"]
+    outcome = told(under(picking(lambda r, n, able, wanted: able[-wanted:])), fleet, devices=(gpus(2),))
+    assert [device.id for device in outcome.devices] == ["gpu-02", "gpu-03"]
 
 
 @pytest.mark.req("P85")
-def test_a_picker_is_not_asked_where_there_is_no_choice():
+def test_a_picker_is_not_called_when_there_is_no_choice():
     fleet = a_fleet(a_gpu_node("a", 2))
     assert isinstance(told(under(picking(raises)), fleet, devices=(gpus(2),)), Placed)
 
@@ -287,21 +289,23 @@ def test_a_picker_is_not_asked_where_there_is_no_choice():
     ],
     ids=["short", "long", "duplicate", "foreign", "nonsense", "exception", "loop"],
 )
-def test_a_picker_that_picks_no_valid_set_costs_its_node(rule):
+def test_an_invalid_pick_rejects_the_node(rule):
     fleet = a_fleet(a_gpu_node("a", 4))
-    done = plan(a_request(devices=(gpus(2),)), fleet, under(picking(rule)))
-    assert [one.text for one in done.rejections] == ["is refused by the picker for gpu: returned no valid set"]
+    result = plan(a_request(devices=(gpus(2),)), fleet, under(picking(rule)))
+    assert [rejection.text for rejection in result.rejections] == [
+        "is refused by the picker for gpu: returned no valid set"
+    ]
 
 
 @pytest.mark.req("PD10")
-def test_a_picked_set_is_judged_by_its_links_too():
+def test_picked_devices_must_satisfy_the_topology():
     fleet = a_fleet(a_gpu_node("a", 3, links={(0, 1): "NV4", (1, 2): "PIX", (0, 2): "PIX"}))
     policy = under(picking(lambda r, n, able, wanted: ["gpu-01", "gpu-02"]))
-    done = plan(a_request(devices=(gpus(2, topology="nvlink-all"),)), fleet, policy)
-    assert [one.text for one in done.rejections] == ["has no free set of 2 gpu joined by NVLink"]
+    result = plan(a_request(devices=(gpus(2, topology="nvlink-all"),)), fleet, policy)
+    assert [rejection.text for rejection in result.rejections] == ["has no free set of 2 gpu joined by NVLink"]
 
 
-def test_a_picked_atom_is_nobody_elses():
+def test_a_picker_is_offered_only_free_devices():
     fleet = a_fleet(a_gpu_node("a", 4), claims=[a_claim("a", devices=(("gpu-03", 1000),))])
     seen = []
 
@@ -309,35 +313,35 @@ def test_a_picked_atom_is_nobody_elses():
         seen.append(able)
         return able[:wanted]
 
-    answer = told(under(picking(rule)), fleet, devices=(gpus(1), gpus(1)))
-    assert [atom.id for atom in answer.devices] == ["gpu-00", "gpu-01"]
+    outcome = told(under(picking(rule)), fleet, devices=(gpus(1), gpus(1)))
+    assert [device.id for device in outcome.devices] == ["gpu-00", "gpu-01"]
     assert seen[:2] == [("gpu-00", "gpu-01", "gpu-02"), ("gpu-01", "gpu-02")]
 
 
-def test_what_a_picker_said_holds_for_the_whole_plan():
-    """It was kept for one set, and gets that one, though the picker would say another by then."""
-    turns = count()
+def test_a_pick_is_cached_for_the_whole_plan():
+    """The job gets the devices that its node was accepted with, even if a second call would pick others."""
+    calls = count()
     fleet = a_fleet(a_gpu_node("a", 4))
-    answer = told(under(picking(lambda r, n, able, wanted: able[next(turns) :][:wanted])), fleet, devices=(gpus(2),))
-    assert [atom.id for atom in answer.devices] == ["gpu-00", "gpu-01"]
-    assert next(turns) == 1
+    outcome = told(under(picking(lambda r, n, able, wanted: able[next(calls) :][:wanted])), fleet, devices=(gpus(2),))
+    assert [device.id for device in outcome.devices] == ["gpu-00", "gpu-01"]
+    assert next(calls) == 1
 
 
-def test_a_word_on_admission_is_for_the_whole_request():
-    closed = Plugin("hours", admit=lambda request: f"{request.bundle} only at night")
-    for found in (plan(a_request(), FLEET, under(closed)), place(a_request(), FLEET, under(closed))):
-        assert found.answer.reason == "hours: ch only at night"
+def test_an_admission_rule_applies_to_the_whole_request():
+    denying = Plugin("hours", admit=lambda request: f"{request.bundle} only at night")
+    for result in (plan(a_request(), FLEET, under(denying)), place(a_request(), FLEET, under(denying))):
+        assert result.answer.reason == "hours: ch only at night"
     failing = Plugin("hours", admit=raises)
     assert told(under(failing)).reason == "hours: failed: ValueError: no such rack"
     assert isinstance(told(under(Plugin("hours", admit=lambda request: None))), Placed)
 
 
-def test_each_rule_is_asked_once_about_a_node_in_a_plan():
+def test_each_rule_is_called_once_per_node_per_plan():
     calls = count()
     plan(a_request(), FLEET, under(scoring(lambda r, n: next(calls) * 0)))
     assert next(calls) == 3
 
 
-def test_a_trace_tells_of_a_plugin_as_of_any_rule():
-    shown = trace(a_request(), FLEET, under(filtering(lambda r, n: "no" if n.name == "b" else None)))
-    assert {node.node: node.refusals for node in shown.nodes} == {"a": (), "b": ("is refused by f: no",), "c": ()}
+def test_a_trace_includes_plugin_rejections():
+    result = trace(a_request(), FLEET, under(filtering(lambda r, n: "no" if n.name == "b" else None)))
+    assert {node.node: node.refusals for node in result.nodes} == {"a": (), "b": ("is refused by f: no",), "c": ()}

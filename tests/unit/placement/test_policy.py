@@ -1,4 +1,4 @@
-"""Rankings as a pool spells them, and the draw among equals."""
+"""Parsing a pool's ranking, and the random draw among the top-ranked nodes."""
 
 import pytest
 
@@ -32,7 +32,7 @@ from tests.support.placement_worlds import LOCAL, ONE_TIER, a_claim, a_fleet, a_
         ),
     ],
 )
-def test_a_ranking_is_read(plain, ranking):
+def test_a_ranking_is_parsed(plain, ranking):
     assert ranking_from(plain) == ranking
 
 
@@ -50,15 +50,15 @@ def test_a_ranking_is_read(plain, ranking):
         ({"levels": [["packing"]], "topN": 0}, "ranking.topN"),
     ],
 )
-def test_a_bad_ranking_is_refused_by_field(plain, field):
+def test_an_invalid_ranking_is_rejected_with_its_field_path(plain, field):
     with pytest.raises(InvalidRequest) as caught:
         ranking_from(plain)
     assert caught.value.field == field
 
 
-def test_the_first_seeds_table_is_the_default():
-    told = "resilience booted avoid_spare warmth reservation prefer_spare packing same_zone"
-    assert (PoolPolicy(tiers=(LOCAL,)).ranking, LEXICOGRAPHIC.names) == (LEXICOGRAPHIC, tuple(told.split()))
+def test_the_default_ranking_is_lexicographic():
+    expected = "resilience booted avoid_spare warmth reservation prefer_spare packing same_zone"
+    assert (PoolPolicy(tiers=(LOCAL,)).ranking, LEXICOGRAPHIC.names) == (LEXICOGRAPHIC, tuple(expected.split()))
 
 
 @pytest.mark.req("P105")
@@ -70,13 +70,13 @@ def test_the_weighted_ranking_draws_among_the_best_five():
 
 
 @pytest.mark.req("P105")
-def test_with_fewer_nodes_it_draws_among_all():
+def test_a_draw_includes_every_node_if_there_are_fewer_than_five():
     policy = PoolPolicy(tiers=(LOCAL,), ranking=WEIGHTED)
     drawn = {plan(a_request(), a_fleet(a_node("a"), a_node("b")), policy, seed=seed).answer.node for seed in range(50)}
     assert drawn == {"a", "b"}
 
 
-def test_a_draw_stays_among_equals_of_the_levels_above():
+def test_a_draw_includes_only_nodes_that_tie_on_higher_levels():
     ranking = ranking_from({"levels": [["booted"], ["packing"]], "topN": 5})
     policy = PoolPolicy(tiers=(LOCAL,), ranking=ranking)
     fleet = a_fleet(a_node("a", booted=False), a_node("b"), a_node("c"), claims=[a_claim("c", ask=2)])
@@ -84,27 +84,27 @@ def test_a_draw_stays_among_equals_of_the_levels_above():
 
 
 @pytest.mark.req("PD15", "PA17")
-def test_an_index_is_the_floor_of_the_draw_times_the_choice():
+def test_a_draw_returns_an_index_below_the_number_of_choices():
     assert sorted({draw(seed, 3) for seed in range(100)}) == [0, 1, 2]
     assert [draw(seed, 1) for seed in range(5)] == [0] * 5
 
 
 @pytest.mark.req("PA18")
-def test_a_preview_takes_the_best():
+def test_a_preview_picks_the_best_node():
     policy = PoolPolicy(tiers=(LOCAL,), ranking=WEIGHTED)
     fleet = a_fleet(*(a_node(name) for name in "abcdefg"), claims=[a_claim("g", ask=2)])
     assert plan(a_request(), fleet, policy).answer.node == "g"
 
 
-def test_what_is_drawn_is_told_as_drawn():
+def test_the_candidates_of_a_draw_are_reported_as_drawn():
     ranking = ranking_from({"levels": [["booted"], ["packing"]], "topN": 5})
     policy = PoolPolicy(tiers=(LOCAL,), ranking=ranking)
     fleet = a_fleet(a_node("a", booted=False), a_node("b"), a_node("c"), claims=[a_claim("c", ask=2)])
     for seed in range(9):
         assert drawn(plan(a_request(), fleet, policy, seed=seed), ranking) == ("c", "b")
         assert drawn(place(a_request(), fleet, policy, seed=seed, first=10), ranking) == ("c", "b")
-    told = trace(a_request(), fleet, policy)
-    assert [(one.node, one.verdict) for one in told.nodes] == [("c", "drawn"), ("b", "drawn"), ("a", "kept")]
+    result = trace(a_request(), fleet, policy)
+    assert [(entry.node, entry.verdict) for entry in result.nodes] == [("c", "drawn"), ("b", "drawn"), ("a", "kept")]
     alone = a_fleet(a_node("a", booted=False), a_node("b"))
     assert drawn(plan(a_request(), alone, policy), ranking) == ()
     assert drawn(plan(a_request(ask=100), fleet, policy), ranking) == ()
@@ -112,7 +112,7 @@ def test_what_is_drawn_is_told_as_drawn():
 
 
 @pytest.mark.req("P10")
-def test_the_same_seed_takes_the_same_node():
+def test_the_same_seed_picks_the_same_node():
     policy = PoolPolicy(tiers=(LOCAL,), ranking=WEIGHTED)
     fleet = a_fleet(*(a_node(name) for name in "abcdefg"))
     assert [plan(a_request(), fleet, policy, seed=s) for s in range(9)] == [
@@ -121,7 +121,7 @@ def test_the_same_seed_takes_the_same_node():
 
 
 @pytest.mark.req("P104")
-def test_ties_of_a_weighted_sum_go_by_name():
+def test_weighted_sum_ties_break_by_name():
     policy = PoolPolicy(tiers=(LOCAL,), ranking=WEIGHTED)
     assert [entry.node for entry in plan(a_request(), a_fleet(a_node("b"), a_node("a")), policy).ranked] == ["a", "b"]
 
@@ -135,20 +135,22 @@ def test_a_level_is_the_weighted_sum_of_measures_between_0_and_1():
     assert shares(WEIGHTED, entry.key) == {"packing+topology+spread": 0.5}
 
 
-def test_a_tiers_name_stands_once_in_a_pool():
+def test_tier_names_must_be_unique_within_a_pool():
     with pytest.raises(InvalidRequest):
         PoolPolicy(tiers=(TierPolicy(name="local"), TierPolicy(name="local")))
 
 
-def test_one_draw_only_where_the_ranking_asks_for_it():
+def test_the_default_ranking_ignores_the_seed():
     fleet = a_fleet(*(a_node(name) for name in "abc"))
     assert {plan(a_request(), fleet, ONE_TIER, seed=seed).answer.node for seed in range(20)} == {"a"}
 
 
 @pytest.mark.req("P105", "P106")
-def test_two_planners_on_one_snapshot_meet_in_about_a_fifth_of_the_draws():
+def test_two_planners_on_one_snapshot_collide_in_about_a_fifth_of_the_draws():
     fleet = a_fleet(*(a_node(name) for name in "abcdefgh"))
     policy = PoolPolicy(tiers=(LOCAL,), ranking=WEIGHTED)
-    drawn = [[place(a_request(), fleet, policy, seed=f"{who}-{n}").answer.node for n in range(1000)] for who in "xy"]
+    drawn = [
+        [place(a_request(), fleet, policy, seed=f"{planner}-{n}").answer.node for n in range(1000)] for planner in "xy"
+    ]
     assert set(drawn[0]) == set("abcde")
-    assert 0.15 < sum(one == other for one, other in zip(*drawn, strict=True)) / 1000 < 0.25
+    assert 0.15 < sum(first == second for first, second in zip(*drawn, strict=True)) / 1000 < 0.25

@@ -1,4 +1,4 @@
-"""What the index remembers, what it forgets, and when it gives ports a bucket index of their own."""
+"""The pool index: caching, invalidation, and dedicated bucket indexes for contended ports."""
 
 from unittest.mock import patch
 
@@ -19,9 +19,9 @@ def node_of(request, fleet):
 
 
 def rankings_made(work):
-    with patch.object(ranked_classes, "_rank_classes", wraps=ranked_classes._rank_classes) as made:
+    with patch.object(ranked_classes, "_rank_classes", wraps=ranked_classes._rank_classes) as rank_classes:
         work()
-    return made.call_count
+    return rank_classes.call_count
 
 
 @pytest.mark.req("P48")
@@ -34,7 +34,7 @@ def test_the_same_labels_are_ranked_once_and_again_after_a_label_changed():
     assert node_of(a_request(labels=GPU), fleet) == "a"
 
 
-def test_claims_come_and_go_without_a_new_ranking():
+def test_new_claims_do_not_invalidate_the_ranking():
     fleet = a_fleet(a_node("a"), a_node("b"), claims=[a_claim("a"), a_claim("b")])
     node_of(a_request(), fleet)
 
@@ -46,36 +46,36 @@ def test_claims_come_and_go_without_a_new_ranking():
     assert rankings_made(churn) == 0
 
 
-def test_an_image_that_is_asked_for_later_tells_nodes_apart_from_then_on():
+def test_a_newly_requested_image_splits_node_classes():
     fleet = a_fleet(a_node("a"), a_node("b", images=frozenset({"i"})))
-    asked = [a_request(), a_request(images=frozenset({"j"})), a_request(images=frozenset({"i"})), a_request()]
-    assert [node_of(request, fleet) for request in asked] == ["a", "a", "b", "a"]
+    requests = [a_request(), a_request(images=frozenset({"j"})), a_request(images=frozenset({"i"})), a_request()]
+    assert [node_of(request, fleet) for request in requests] == ["a", "a", "b", "a"]
 
 
-def test_a_value_that_is_asked_for_later_tells_nodes_apart_from_then_on():
+def test_a_newly_requested_label_value_splits_node_classes():
     fleet = a_fleet(a_node("a", labels={"disk": "ssd"}), a_node("b", labels={"disk": "hdd"}))
     values = ["*", "hdd", "ssd", "tape"]
     assert [node_of(a_request(labels={"disk": value}), fleet) for value in values] == ["a", "b", "a", None]
 
 
-def test_a_spare_that_is_taken_changes_its_class():
+def test_a_consumed_spare_changes_class():
     fleet = a_fleet(a_node("a", spare=Spare()), a_node("b"))
     assert node_of(a_request(spare="avoid"), fleet) == "b"
     fleet.put_claim(a_claim("a", ask=2))
     assert node_of(a_request(spare="avoid"), fleet) == "a"
 
 
-def test_ports_that_are_much_in_the_way_get_a_bucket_index():
+def test_contended_ports_get_a_bucket_index():
     names = [f"n{number}" for number in range(10)]
     claims = [a_claim(name, ports=("80/tcp",)) for name in names[:9]]
     fleet = a_fleet(*(a_node(name) for name in names), claims=claims)
     request = a_request(ports=("80/tcp",))
     with patch.object(pool_index, "MOST_PASSES", 1):
-        found = [(node_of(request, fleet), fleet.index(POOL).bucket_index(request).ports) for _ in range(3)]
-    assert found == [("n9", ()), *[("n9", ("80/tcp",))] * 2]
+        results = [(node_of(request, fleet), fleet.index(POOL).bucket_index(request).ports) for _ in range(3)]
+    assert results == [("n9", ()), *[("n9", ("80/tcp",))] * 2]
 
 
-def test_an_index_is_made_for_the_pool_that_is_asked_and_for_each_copy_anew():
+def test_an_index_is_built_lazily_per_pool_and_not_shared_with_copies():
     fleet = a_fleet(a_node("a"), a_node("b", pool="next"))
     with patch.object(PoolIndex, "touch", autospec=True) as touched:
         node_of(a_request(), fleet)
@@ -86,6 +86,6 @@ def test_an_index_is_made_for_the_pool_that_is_asked_and_for_each_copy_anew():
         assert touched.call_count == 1
 
 
-def test_lookalikes_go_by_name_whatever_nobody_asked_about():
+def test_ties_break_by_name_regardless_of_unrequested_resources():
     fleet = a_fleet(a_node("a", vcpu(4, 0, 64)), a_node("b", vcpu(4, 0, 512)), claims=[a_claim("b", ask=vcpu(0, 0, 1))])
     assert node_of(a_request(ask=1), fleet) == "a"

@@ -1,4 +1,4 @@
-"""The placer is a library of its own: nothing of a server comes with it."""
+"""The placer is a standalone library that imports no server code."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LOADED = (
 
 
 @pytest.mark.req("P5", "P19")
-def test_it_loads_neither_the_api_nor_the_store_nor_what_asks_who_is_calling() -> None:
-    ran = subprocess.run([sys.executable, "-c", LOADED], cwd=ROOT, capture_output=True, text=True, check=True)
-    loaded = {name.removeprefix("rmctl.").partition(".")[0] for name in ran.stdout.split()}
+def test_the_placer_imports_no_server_or_client_modules() -> None:
+    result = subprocess.run([sys.executable, "-c", LOADED], cwd=ROOT, capture_output=True, text=True, check=True)
+    loaded = {name.removeprefix("rmctl.").partition(".")[0] for name in result.stdout.split()}
     assert loaded & {"api", "store", "controllers", "cli", "agent", "sqlalchemy", "grpc"} == set()

@@ -1,4 +1,4 @@
-"""Nodes keep capacity and ports free for their node services, whose claims count for nothing else."""
+"""Nodes reserve capacity and ports for node services, whose claims do not otherwise affect placement."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ PORT = "9100/tcp"
 
 
 def ship(vcpu: float = 1, *ports: str, **fields) -> Service:
-    found = {"requires": (), "selects": lambda *_node: True, "owner": lambda node: f"default/ship.primary.{node}"}
-    return Service(Amounts(int(vcpu * 1000)), ports, **{**found, **fields})
+    defaults = {"requires": (), "selects": lambda *_node: True, "owner": lambda node: f"default/ship.primary.{node}"}
+    return Service(Amounts(int(vcpu * 1000)), ports, **{**defaults, **fields})
 
 
 def a_fleet(*services: Service, vcpu: int = 4, **fields) -> FleetView:
@@ -43,14 +43,14 @@ def fits(request: Request, fleet: FleetView, policy: PoolPolicy = POLICY) -> boo
     return place(request, fleet, policy).placed
 
 
-def test_a_service_is_first_on_a_new_node():
+def test_a_new_node_reserves_capacity_for_its_service():
     fleet = a_fleet(ship())
     assert (fits(asks(3), fleet), fits(asks(3.5), fleet), fits(service_asks(), fleet)) == (True, False, True)
     fleet.put_claim(held(1, "default/ship.primary.n", service=True))
     assert (fits(asks(3), fleet), fits(asks(3.5), fleet)) == (True, False)
 
 
-def test_room_that_becomes_free_on_a_full_node_goes_to_the_service():
+def test_freed_capacity_on_a_full_node_goes_to_the_service():
     fleet = a_fleet(ship(2))
     for number in range(4):
         fleet.put_claim(held(1, f"default/old.primary.j{number}"))
@@ -60,19 +60,19 @@ def test_room_that_becomes_free_on_a_full_node_goes_to_the_service():
     assert (fits(asks(1), fleet), fits(service_asks(2), fleet)) == (False, True)
 
 
-def test_a_port_is_kept_free_too():
+def test_a_service_port_is_reserved():
     assert not fits(asks(1, PORT), a_fleet(ship(1, PORT)))
 
 
 @pytest.mark.parametrize("service", [ship(5), ship(1, PORT), ship(requires=("rmctl/driver.container",))])
-def test_a_service_that_cannot_come_keeps_nothing_free(service):
-    """It is larger than the node, its port is taken, or the node lacks what it needs."""
+def test_an_unschedulable_service_reserves_nothing(service):
+    """The service is larger than the node, its port is in use, or the node lacks a required label."""
     fleet = a_fleet(service)
     fleet.put_claim(held(1, "default/old.primary.old", PORT))
     assert fits(asks(3), fleet)
 
 
-def test_two_services_do_not_keep_room_from_each_other():
+def test_services_do_not_reserve_capacity_against_each_other():
     other = ship(3, owner=lambda node: f"default/other.primary.{node}")
     assert fits(service_asks(4), a_fleet(ship(4), other))
 
@@ -96,13 +96,13 @@ def test_services_run_on_every_node_that_can_run_anything(reason, runs):
 
 
 @pytest.mark.req("F31")
-def test_machines_are_chosen_with_room_for_the_services():
+def test_instance_type_selection_accounts_for_services():
     sizes = {"small": Amounts(2000), "large": Amounts(4000)}
     shapes = tuple(Shape(instance_type=name, capacity=amounts) for name, amounts in sizes.items())
     policy = PoolPolicy(tiers=(TierPolicy(name="spot", elastic=True, shapes=shapes),), provisioning=True)
     for services, chosen in (((), "small"), ((ship(),), "large"), ((ship(9),), "small")):
         fleet = FleetView()
         fleet.put_services(services)
-        answer = place(asks(2), fleet, policy).answer
-        assert isinstance(answer, Provision)
-        assert answer.shape.instance_type == chosen
+        outcome = place(asks(2), fleet, policy).answer
+        assert isinstance(outcome, Provision)
+        assert outcome.shape.instance_type == chosen

@@ -1,4 +1,4 @@
-"""What would help a refused job: the smallest changes, each tried."""
+"""Suggestions for an unschedulable job: the smallest changes that are verified to make it fit."""
 
 from dataclasses import replace
 
@@ -16,12 +16,12 @@ def texts(request, fleet, policy=ONE_TIER):
     return [suggestion.text for suggestion in would_fit(request, fleet, policy)]
 
 
-def test_a_job_that_has_a_place_needs_nothing():
+def test_a_schedulable_job_gets_no_suggestions():
     assert would_fit(a_request(), a_fleet(a_node("a")), ONE_TIER) == ()
 
 
 def test_the_ultra_hd_example():
-    """Six vcpu and an encoder, of which the fleet has neither at once."""
+    """The job needs 6 vCPUs and a hardware encoder, and no node has both."""
     fleet = a_fleet(
         a_node("node-a", pool="local"),
         a_node("node-b", pool="local"),
@@ -38,7 +38,7 @@ def test_the_ultra_hd_example():
     )
 
 
-def test_a_node_service_that_is_too_large_is_edited_itself():
+def test_suggests_editing_an_oversized_node_service():
     fleet = a_fleet(a_node("m1", has=2), a_node("m2", has=8))
     request = a_request("fat/primary/m1", 6, pin="m1", service=True)
     assert would_fit(request, fleet, ONE_TIER) == (
@@ -46,17 +46,17 @@ def test_a_node_service_that_is_too_large_is_edited_itself():
     )
 
 
-def test_a_cordoned_node_that_would_do():
+def test_suggests_uncordoning_a_node_that_fits():
     fleet = a_fleet(a_node("a", no_schedule=("cordoned",)), a_node("b", has=1))
     assert would_fit(a_request(ask=2), fleet, ONE_TIER)[0] == Suggestion("a was not cordoned", "rmctl uncordon a")
 
 
-def test_a_node_that_is_cordoned_and_more_is_not_told():
+def test_does_not_suggest_uncordoning_a_node_that_is_not_ready():
     fleet = a_fleet(a_node("a", no_schedule=("not ready", "cordoned")))
     assert not any("cordoned" in text for text in texts(a_request(), fleet))
 
 
-def test_the_largest_amounts_that_fit_anywhere():
+def test_suggests_the_largest_request_that_fits():
     fleet = a_fleet(a_node("a", vcpu(3, 0, 64)), a_node("b", vcpu(2, 0, 512)))
     assert (
         texts(a_request(ask=vcpu(4, 0, 512)), fleet)[0]
@@ -64,22 +64,22 @@ def test_the_largest_amounts_that_fit_anywhere():
     )
 
 
-def test_less_for_the_first_mover_is_less_for_its_group():
+def test_suggests_a_smaller_request_for_the_whole_group():
     request = a_request(ask=1, room=vcpu(6), together=["ch/primary/origin"])
     assert texts(request, a_fleet(a_node("a")))[0] == "its group asked for 4 vcpu (it would run on a)"
 
 
-def test_nothing_at_all_is_not_less():
+def test_does_not_suggest_a_zero_request():
     fleet = a_fleet(a_node("a", 1), claims=[a_claim("a", ask=1)])
     assert not any("asked for" in text for text in texts(a_request(ask=1), fleet))
 
 
-def test_the_smallest_job_whose_going_makes_room():
+def test_suggests_removing_the_smallest_job_that_frees_enough_capacity():
     claims = [a_claim("a", "big/primary/x", 2), a_claim("a", "small/primary/x", 1)]
     assert texts(a_request(ask=2), a_fleet(a_node("a"), claims=claims))[1] == "small/primary/x left a"
 
 
-def test_the_holder_of_a_port():
+def test_suggests_ways_to_resolve_a_port_conflict():
     fleet = a_fleet(a_node("a"), claims=[a_claim("a", "hello/primary/web", ports=("8101/tcp",))])
     assert would_fit(a_request(ports=("8101/tcp",)), fleet, ONE_TIER) == (
         Suggestion("hello/primary/web left a (it holds 8101/tcp)"),
@@ -105,21 +105,21 @@ def test_the_holder_of_a_port():
         (a_request(labels={"rmctl/cap.x": "*"}), a_claim("a"), "the job did not need x (it would run on a)"),
     ],
 )
-def test_a_rule_of_its_own_given_up(request_, claim, text):
+def test_suggests_dropping_a_constraint(request_, claim, text):
     assert text in texts(request_, a_fleet(a_node("a"), claims=[claim]))
 
 
-def test_a_hard_zone_made_soft():
+def test_suggests_relaxing_a_hard_zone_rule():
     fleet = a_fleet(a_node("a"), a_node("b", 1), claims=[a_claim("b", "ch/primary/x")])
     assert "sameAz was soft (it would run on a)" in texts(a_request(same_zone="hard", peers=["ch/primary/x"]), fleet)
 
 
-def test_a_reserved_spare():
+def test_suggests_using_a_reserved_spare():
     fleet = a_fleet(a_node("a", spare=Spare(("vod",), exclusive=True)))
     assert "it could take a reserved spare (it would run on a)" in texts(a_request(), fleet)
 
 
-def test_a_newcomer_stands_in_the_zone_of_its_peers_and_has_the_labels():
+def test_a_suggested_node_has_the_required_zone_and_labels():
     fleet = a_fleet(a_node("web-9", 1, zone="z"), claims=[a_claim("web-9", "ch/primary/x")])
     request = a_request(ask=3, same_zone="hard", peers=["ch/primary/x"], labels={"disk": "ssd"})
     suggestion = would_fit(request, fleet, ONE_TIER)[-1]
@@ -129,7 +129,7 @@ def test_a_newcomer_stands_in_the_zone_of_its_peers_and_has_the_labels():
     )
 
 
-def test_a_tier_that_may_grow():
+def test_suggests_expanding_an_elastic_tier():
     small = Shape("m5.xlarge", vcpu(4, 4, 1024))
     tier = TierPolicy(name="on-demand", kind="aws", elastic=True, shapes=(small,))
     policy = PoolPolicy(tiers=(tier,), provisioning=True)
@@ -142,7 +142,7 @@ def test_a_tier_that_may_grow():
     assert "tier on-demand could have 2 nodes" in texts(a_request(ask=2), full, capped)
 
 
-def test_an_archived_pool_has_no_cure_here():
+def test_an_archived_pool_gets_no_suggestions():
     assert would_fit(a_request(), a_fleet(a_node("a")), PoolPolicy(tiers=(LOCAL,), archived=True)) == ()
 
 
@@ -158,25 +158,25 @@ def test_an_archived_pool_has_no_cure_here():
         (["n7"], "n8"),
     ],
 )
-def test_the_next_name(names, name):
-    bought = a_node("z new machine 1", tier="cloud")  # as a plan calls it
-    assert next_name(a_fleet(bought, *(a_node(name) for name in names)), POOL, LOCAL.name) == name
+def test_a_suggested_node_name_continues_the_sequence(names, name):
+    launched = a_node("z new machine 1", tier="cloud")  # the placeholder name that a plan uses
+    assert next_name(a_fleet(launched, *(a_node(name) for name in names)), POOL, LOCAL.name) == name
 
 
-def test_every_suggestion_leaves_the_fleet_alone():
+def test_computing_suggestions_does_not_modify_the_fleet():
     fleet = a_fleet(a_node("a", no_schedule=("cordoned",)), claims=[a_claim("a")])
-    twin = fleet.copy()
+    snapshot = fleet.copy()
     would_fit(a_request(ask=2), fleet, ONE_TIER)
-    assert fleet == twin
-    assert plan(a_request(ask=2), fleet, ONE_TIER) == plan(a_request(ask=2), twin, ONE_TIER)
+    assert fleet == snapshot
+    assert plan(a_request(ask=2), fleet, ONE_TIER) == plan(a_request(ask=2), snapshot, ONE_TIER)
 
 
-def test_a_node_that_is_short_of_what_nobody_asks_for_is_still_a_place():
+def test_a_node_short_of_an_unrequested_resource_is_still_a_candidate():
     fleet = a_fleet(a_node("a", vcpu(4, 0, 0)), claims=[a_claim("a", ask=vcpu(1, 0, 64))])
     assert texts(a_request(ask=4), fleet)[0] == "the job asked for 3 vcpu (it would run on a)"
 
 
-def test_fewer_devices_and_devices_apart_are_told_where_they_help():
+def test_suggests_fewer_devices_or_a_looser_topology():
     fleet = a_fleet(a_gpu_node("a", 4, links="PHB"))
     assert texts(a_request(devices=(gpus(6),)), fleet)[0] == "the job asked for 4 gpu (it would run on a)"
     apart = texts(a_request(devices=(gpus(2, topology="nvlink-all"),)), fleet)
@@ -187,21 +187,21 @@ def test_fewer_devices_and_devices_apart_are_told_where_they_help():
     assert texts(a_request(devices=(gpus(2),)), a_fleet(a_node("a"))) == []
 
 
-def test_a_condition_on_devices_that_nothing_meets_is_told():
+def test_suggests_dropping_an_unsatisfiable_device_selector():
     fleet = a_fleet(a_gpu_node("a", 4, gpuModel="H100", vramGiB="80"))
-    told = texts(a_request(devices=(gpus(1, "gpumodel = H100, vramGiB >= 80"),)), fleet)
-    assert told[0] == "the job did not need gpumodel = H100 (it would run on a)"
+    suggestions = texts(a_request(devices=(gpus(1, "gpumodel = H100, vramGiB >= 80"),)), fleet)
+    assert suggestions[0] == "the job did not need gpumodel = H100 (it would run on a)"
     both = texts(a_request(devices=(gpus(1, "gpuModel = H200, vramGiB > 80"),)), fleet)
     assert both == ["the job did not need gpuModel = H200, vramGiB > 80 (it would run on a)"]
 
 
-def test_a_booking_that_is_in_the_way_is_named_as_one_with_its_begin():
+def test_a_conflicting_reservation_is_named_with_its_start_time():
     night = a_claim("a", "night", ask=1, reservation="r", start=200.0, end=300.0)
     request = a_request(ask=4, start=100.0)
-    found = would_fit(request, a_fleet(a_node("a"), claims=[night]), ONE_TIER)
-    told = "reservation night did not hold a from 1970-01-01T00:03:20Z on"
-    assert Suggestion(told, "rmctl delete reservation/night") in found
-    begun = a_fleet(a_node("a"), claims=[night._replace(start=50.0)])
+    suggestions = would_fit(request, a_fleet(a_node("a"), claims=[night]), ONE_TIER)
+    text = "reservation night did not hold a from 1970-01-01T00:03:20Z on"
+    assert Suggestion(text, "rmctl delete reservation/night") in suggestions
+    started = a_fleet(a_node("a"), claims=[night._replace(start=50.0)])
     assert Suggestion("reservation night did not hold a", "rmctl delete reservation/night") in would_fit(
-        request, begun, ONE_TIER
+        request, started, ONE_TIER
     )

@@ -1,4 +1,4 @@
-"""Golden traces: whole plans as people read them."""
+"""Golden tests for the human-readable trace of a plan."""
 
 from dataclasses import replace
 
@@ -76,21 +76,21 @@ CASES = {
 
 @pytest.mark.req("F153")
 @pytest.mark.parametrize("name", CASES)
-def test_a_plan_reads_like_this(name, golden):
+def test_a_trace_matches_its_golden_file(name, golden):
     request, fleet, policy = CASES[name]
     text = tree(trace(request, fleet, policy))
-    if found := would_fit(request, fleet, policy):
+    if suggestions := would_fit(request, fleet, policy):
         text += "Would fit if\n"
-        text += "".join(f"  {at}. {each.text}\n" for at, each in enumerate(found, 1))
-        text += "".join(f"     {each.command}\n" for each in found if each.command)
+        text += "".join(f"  {number}. {suggestion.text}\n" for number, suggestion in enumerate(suggestions, 1))
+        text += "".join(f"     {suggestion.command}\n" for suggestion in suggestions if suggestion.command)
     golden(f"placement/{name}.txt", text)
 
 
-def test_an_event_keeps_the_outcome_the_counts_and_the_first_ten():
+def test_an_event_records_the_outcome_the_counts_and_the_top_ten_nodes():
     fleet = a_fleet(*(a_node(f"n{number:02}") for number in range(12)), a_node("full", 0.5))
-    kept = summary(plan(a_request(), fleet, SPREAD), SPREAD.ranking).to_dict()
-    assert [entry["node"] for entry in kept.pop("ranked")] == [f"n{number:02}" for number in range(10)]
-    assert kept == {
+    event = summary(plan(a_request(), fleet, SPREAD), SPREAD.ranking).to_dict()
+    assert [entry["node"] for entry in event.pop("ranked")] == [f"n{number:02}" for number in range(10)]
+    assert event == {
         "outcome": "placed",
         "sentence": "n00 of 13 nodes, tier local",
         "nodes": 13,

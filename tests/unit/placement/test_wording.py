@@ -1,4 +1,4 @@
-"""The sentence that people read when a job has no place."""
+"""The one-line message that summarizes a placement result."""
 
 import pytest
 
@@ -13,13 +13,13 @@ def said(request, fleet):
 
 
 @pytest.mark.req("P131", "P133", "PA3")
-def test_groups_most_common_first():
+def test_reasons_are_grouped_with_the_most_common_first():
     fleet = a_fleet(a_node("a", 1), a_node("b", no_schedule=("cordoned",)), a_node("c", 1))
     assert said(a_request(ask=3), fleet) == "no node fits: 2 nodes have 1 vcpu free, 3 needed; 1 node is cordoned"
 
 
 @pytest.mark.req("PA19", "PD14")
-def test_equal_groups_by_text():
+def test_equally_common_reasons_are_sorted_alphabetically():
     fleet = a_fleet(a_node("a", no_schedule=("unhealthy",)), a_node("b", no_schedule=("cordoned",)), a_node("c", 1))
     assert said(a_request(ask=3), fleet) == (
         "no node fits: 1 node has 1 vcpu free, 3 needed; 1 node is cordoned; 1 node is unhealthy"
@@ -52,13 +52,13 @@ def test_a_node_that_lost_a_race_shows_with_its_reason():
     assert said(lost, a_fleet(a_node("a"))) == "no node fits: 1 node is excluded: a has not enough free vcpu"
 
 
-def test_after_too_many_lost_races_the_last_reason_is_told():
+def test_the_last_reason_is_reported_after_too_many_conflicts():
     assert (
         after_lost_races(3, "a has not enough free vcpu")
         == "Unschedulable after 3 conflicting attempts: a has not enough free vcpu"
     )
 
 
-def test_a_placed_job_says_where():
+def test_the_message_for_a_placed_job_names_its_node():
     fleet = a_fleet(a_node("a"), a_node("b"), claims=[a_claim("b")])
     assert said(a_request(), fleet) == "b of 2 nodes, tier local"

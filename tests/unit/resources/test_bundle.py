@@ -1,4 +1,4 @@
-"""What a bundle's manifest may say, and what it means where it says nothing."""
+"""Validation and defaults of the bundle manifest."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def problem(*entries: dict[str, Any], **fields: Any) -> str:
 
 
 @pytest.mark.req("F51", "F52")
-def test_the_number_of_copies_follows_from_the_policy_and_cannot_be_given() -> None:
+def test_the_replica_count_is_derived_from_the_policy_and_cannot_be_set() -> None:
     assert (spec().replica_count, spec(resiliencePolicy={}).replica_count) == (1, 2)
     assert problem(replicaCount=2).endswith("unknown field spec.replicaCount")
 
@@ -33,7 +33,7 @@ def test_the_number_of_copies_follows_from_the_policy_and_cannot_be_given() -> N
 @pytest.mark.parametrize(
     ("given", "mode"), [({}, "auto"), ({"startMode": "auto"}, "auto"), ({"startMode": "manual"}, "manual")]
 )
-def test_a_job_starts_by_itself_unless_it_says_otherwise(given: dict[str, str], mode: str) -> None:
+def test_the_start_mode_defaults_to_auto(given: dict[str, str], mode: str) -> None:
     entry = spec(a_job_entry(**given)).jobs[0]
     assert entry.start_mode == mode
     written = entry.model_dump(mode="json", by_alias=True, exclude_unset=True)
@@ -42,16 +42,16 @@ def test_a_job_starts_by_itself_unless_it_says_otherwise(given: dict[str, str], 
 
 @pytest.mark.req("F71", "FA62")
 @pytest.mark.parametrize("policy", ["preferSpare", "avoidSpare", "drop"])
-def test_a_job_says_what_its_failure_means(policy: str) -> None:
+def test_each_runtime_failure_policy_is_accepted(policy: str) -> None:
     assert (
         spec(a_job_entry(requirements={"onRuntimeFailure": policy})).jobs[0].requirements.on_runtime_failure == policy
     )
 
 
 @pytest.mark.req("F71")
-def test_another_policy_is_refused_with_the_choices() -> None:
-    told = problem(a_job_entry(requirements={"onRuntimeFailure": "restart"}))
-    assert '"restart" is not one of preferSpare, avoidSpare, drop' in told
+def test_an_unknown_failure_policy_is_rejected_with_the_valid_choices() -> None:
+    message = problem(a_job_entry(requirements={"onRuntimeFailure": "restart"}))
+    assert '"restart" is not one of preferSpare, avoidSpare, drop' in message
 
 
 @pytest.mark.req("F97", "F353")
@@ -67,7 +67,7 @@ def test_the_launch_rule_avoids_spares_by_default(given: dict[str, str], rule: s
 
 
 @pytest.mark.req("F116")
-def test_another_launch_rule_is_refused() -> None:
+def test_an_unknown_launch_rule_is_rejected() -> None:
     assert '"preferSpare" is not one of avoidSpare, allowSpare' in problem(onLaunch="preferSpare")
 
 
@@ -88,7 +88,7 @@ def test_names_are_unique_and_rules_name_jobs_that_exist() -> None:
         ({"requiredCores": 2**40}, "requiredCores: must be <= 100000"),
     ],
 )
-def test_what_no_node_could_ever_have_is_refused(needs: dict[str, Any], said: str) -> None:
+def test_unsatisfiable_requirements_are_rejected(needs: dict[str, Any], said: str) -> None:
     with pytest.raises(Invalid) as caught:
         parse(Requirements, {"requiredCapacity": 1, "onRuntimeFailure": "drop", **needs})
     assert said in "; ".join(f"{error.path}: {error.message}" for error in caught.value.errors)
@@ -109,7 +109,7 @@ OUTSIDE = "must lie between 1970-01-01T00:00:00Z and 9999-12-31T00:00:00Z"
         ("2026-01-31", "expected an RFC 3339 time with an offset, such as 2026-01-31T12:00:00Z"),
     ],
 )
-def test_a_time_is_written_as_text_and_is_one_that_can_be_printed(value: Any, said: str) -> None:
+def test_a_timestamp_must_be_an_rfc_3339_string_in_range(value: Any, said: str) -> None:
     assert problem(startDateTime=value) == f"spec.startDateTime: {said}"
     reserved = {"pool": "p", "devices": [{"class": "gpu", "count": 1}]}
     with pytest.raises(Invalid) as caught:
@@ -120,7 +120,7 @@ def test_a_time_is_written_as_text_and_is_one_that_can_be_printed(value: Any, sa
 @pytest.mark.parametrize(
     "window", [{"durationSeconds": 2**63 - 1}, {"start": "9999-12-30T00:00:00Z", "durationSeconds": 86401}]
 )
-def test_a_reservation_ends_while_there_are_dates(window: dict[str, Any]) -> None:
+def test_a_reservation_cannot_end_after_the_maximum_date(window: dict[str, Any]) -> None:
     with pytest.raises(Invalid) as caught:
         parse(ReservationSpec, {"pool": "p", "devices": [{"class": "gpu", "count": 1}], **window})
     assert [error.path for error in caught.value.errors] == ["spec.durationSeconds"]

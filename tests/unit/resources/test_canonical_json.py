@@ -1,4 +1,4 @@
-"""Canonical JSON: one text for one value, and nothing that JSON cannot say."""
+"""Canonical JSON gives each value exactly one encoding, and rejects values that JSON cannot represent."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rmctl.resources.canonical_json import canonical, fingerprint, first_differe
 
 
 @pytest.mark.req("CC4")
-def test_keys_are_sorted_by_code_point_and_nothing_is_blank() -> None:
+def test_keys_are_sorted_by_code_point_and_whitespace_is_omitted() -> None:
     assert canonical({"é": 1, "Z": [1, {"b": None, "a": True}], "a": "x\n", "𝄞": 0.5, "\uffff": 2}) == (
         '{"Z":[1,{"a":true,"b":null}],"a":"x\\n","é":1,"\uffff":2,"𝄞":0.5}'
     )
@@ -25,7 +25,7 @@ def test_a_fingerprint_is_the_digest_of_the_canonical_text() -> None:
 
 @pytest.mark.req("CC4")
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf, {1, 2}, b"x", object(), {("a",): 1}])
-def test_what_json_cannot_say_is_refused(value: object) -> None:
+def test_non_json_values_are_rejected(value: object) -> None:
     with pytest.raises(ValueError, match=r"\S"):
         canonical({"value": value})
 

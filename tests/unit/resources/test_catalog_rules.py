@@ -1,4 +1,4 @@
-"""The errors for a tier's type patterns, prices and stock image."""
+"""Validation errors for a tier's instance type patterns, prices and stock image."""
 
 from __future__ import annotations
 
@@ -47,6 +47,6 @@ OCI = {"kind": "oci", "prices": {"m6i.large": 1}, "machine": {"image": "i"}}
         ),
     ],
 )
-def test_a_tier_that_could_never_launch_as_written_is_refused(fields: dict[str, Any], message: str) -> None:
+def test_a_tier_that_can_never_launch_is_rejected(fields: dict[str, Any], message: str) -> None:
     spec = PoolSpec.model_validate({"tiers": [{**TIER, **fields}]})
     assert list(map(str, new_value_errors(spec))) == [f"spec.tiers[0].{message}"]

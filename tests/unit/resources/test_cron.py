@@ -1,4 +1,4 @@
-"""The next time of a schedule, also where the clocks of its zone are changed."""
+"""Cron schedule validation and next run times, including across daylight saving time transitions."""
 
 from __future__ import annotations
 
@@ -17,47 +17,47 @@ CHANGES = {
     "America/Havana": ("2026-03-08T05:00:00+00:00", "2026-11-01T05:00:00+00:00"),
     "America/Santiago": ("2026-04-05T03:00:00+00:00", "2026-09-06T04:00:00+00:00"),
 }
-"""Zones that change their clocks by an hour, by half an hour, and at midnight."""
+"""Zones with one-hour, half-hour and midnight DST transitions."""
 FIXED = ("30 2 * * *", "0 2,3 * * *", "15 0 * * *", "45 1 * * *", "0-59/20 1 * * *", "0 0 * * *", "30 23 * * *")
 RUNNING = ("*/30 * * * *", "*/10 2 * * *", "0 * * * *", "*/20 0 * * *", "5 */2 * * *", "*/15 23 * * *")
 
 
 def times_of(cron: str, zone: str, start: int, end: int) -> list[int]:
-    """All times of a schedule, found by a walk over the minutes; `start` is a whole minute."""
+    """Returns every run time of a schedule by checking each minute. `start` must be on a minute boundary."""
     fields = CronSim(cron, datetime(2000, 1, 1))  # noqa: DTZ001
-    found, latest = [], datetime.fromtimestamp(start, ZoneInfo(zone)).replace(tzinfo=None)
+    times, latest = [], datetime.fromtimestamp(start, ZoneInfo(zone)).replace(tzinfo=None)
     for at in range(start, end, MINUTE):
-        shown = datetime.fromtimestamp(at, ZoneInfo(zone)).replace(tzinfo=None, fold=0)
-        new = [latest + timedelta(minutes=n + 1) for n in range((shown - latest) // timedelta(minutes=1))]
-        latest = max(latest, shown)
-        candidates = new if cron in FIXED else [shown]
-        if any(each.minute in fields.minutes and each.hour in fields.hours for each in candidates):
-            found.append(at)
-    return found
+        local = datetime.fromtimestamp(at, ZoneInfo(zone)).replace(tzinfo=None, fold=0)
+        new = [latest + timedelta(minutes=n + 1) for n in range((local - latest) // timedelta(minutes=1))]
+        latest = max(latest, local)
+        candidates = new if cron in FIXED else [local]
+        if any(candidate.minute in fields.minutes and candidate.hour in fields.hours for candidate in candidates):
+            times.append(at)
+    return times
 
 
 @pytest.mark.req("T53")
 @pytest.mark.parametrize("cron", [*FIXED, *RUNNING])
 @pytest.mark.parametrize(("zone", "change"), [(zone, change) for zone, both in CHANGES.items() for change in both])
-def test_the_next_time_around_a_clock_change_is_the_first_after_the_question(zone: str, change: str, cron: str) -> None:
+def test_the_next_run_time_matches_a_brute_force_search_around_a_dst_transition(
+    zone: str, change: str, cron: str
+) -> None:
     moment = int(datetime.fromisoformat(change).timestamp())
     times = times_of(cron, zone, moment - 4 * HOUR, moment + 2 * DAY)
-    for asked in range(moment - 3 * HOUR, moment + 4 * HOUR, 10 * MINUTE):
-        assert next_time(cron, zone, asked) == next(at for at in times if at > asked)
+    for now in range(moment - 3 * HOUR, moment + 4 * HOUR, 10 * MINUTE):
+        assert next_time(cron, zone, now) == next(at for at in times if at > now)
 
 
 @pytest.mark.req("T53")
-def test_a_time_that_was_passed_is_not_due_again_in_the_repeated_hour() -> None:
-    asked = datetime.fromisoformat("2026-10-25T02:10:00+01:00").timestamp()
-    assert (
-        next_time("30 2 * * *", "Europe/Madrid", asked) == datetime.fromisoformat("2026-10-26T02:30+01:00").timestamp()
-    )
+def test_a_run_is_not_due_twice_in_the_repeated_hour() -> None:
+    now = datetime.fromisoformat("2026-10-25T02:10:00+01:00").timestamp()
+    assert next_time("30 2 * * *", "Europe/Madrid", now) == datetime.fromisoformat("2026-10-26T02:30+01:00").timestamp()
 
 
-def test_a_rare_time_is_found_beyond_many_clock_changes() -> None:
-    asked = datetime.fromisoformat("2026-03-01T12:00:00+01:00").timestamp()
+def test_a_rare_run_time_is_found_across_many_dst_transitions() -> None:
+    now = datetime.fromisoformat("2026-03-01T12:00:00+01:00").timestamp()
     leap_day = datetime.fromisoformat("2028-02-29T00:00:00+01:00").timestamp()
-    assert next_time("*/30 0 29 2 *", "Europe/Madrid", asked) == leap_day
+    assert next_time("*/30 0 29 2 *", "Europe/Madrid", now) == leap_day
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_a_rare_time_is_found_beyond_many_clock_changes() -> None:
         ("0 3 * * 8", 'weekday "8" is not allowed: 0 to 7 or sun to sat'),
     ],
 )
-def test_a_wrong_field_is_named_with_what_is_allowed(cron: str, problem: str) -> None:
+def test_an_invalid_field_is_reported_with_its_allowed_values(cron: str, problem: str) -> None:
     with pytest.raises(ValueError, match="is not a cron schedule") as caught:
         check_cron(cron)
     forms = ", also as lists (1,3), rising ranges (1-3) and steps (*/3)"
@@ -88,7 +88,7 @@ def test_a_wrong_field_is_named_with_what_is_allowed(cron: str, problem: str) ->
         ("0 0 31 2 *", "no date has this day, month and weekday"),
     ],
 )
-def test_a_text_that_is_no_schedule_is_refused_with_what_to_write(cron: str, problem: str) -> None:
+def test_an_invalid_schedule_is_rejected_with_a_hint(cron: str, problem: str) -> None:
     with pytest.raises(ValueError, match="is not a cron schedule") as caught:
         check_cron(cron)
     assert str(caught.value) == f'"{cron}" is not a cron schedule: {problem}'

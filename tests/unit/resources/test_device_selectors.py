@@ -1,4 +1,4 @@
-"""Selectors of devices: operators, limits, and the shorthand that reads back."""
+"""Device selectors: operators, limits, and round-tripping the shorthand syntax."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ EXAMPLE = "gpuProduct in (H100-SXM5-80GB), vramGiB >= 80, mig.capable = true, fa
 
 
 def one(key: str, op: str, *values: object) -> Expression:
-    """The single expression of a manifest."""
+    """Parses a selector document with a single expression, and returns that expression."""
     document = {"matchExpressions": [{"key": key, "op": op, "values": list(values)}]}
     (expression,) = from_document(document).expressions
     return expression
 
 
 @pytest.mark.req("P83")
-def test_the_documented_example_reads_as_its_document():
-    read = parse_devices(EXAMPLE).to_document()["matchExpressions"]
-    assert [read[0], read[1], read[3]] == [
+def test_the_documented_example_parses_to_its_document_form():
+    expressions = parse_devices(EXAMPLE).to_document()["matchExpressions"]
+    assert [expressions[0], expressions[1], expressions[3]] == [
         {"key": "gpuProduct", "op": "In", "values": ["H100-SXM5-80GB"]},
         {"key": "vramGiB", "op": "Gte", "values": [80]},
         {"key": "fabric.domain", "op": "Exists"},
@@ -63,7 +63,7 @@ def test_there_are_eight_operators_and_no_others():
         ("a", "A", False),
     ],
 )
-def test_sets_compare_as_text(value, asked, holds):
+def test_set_operators_compare_as_strings(value, asked, holds):
     assert one("k", "In", "other", asked).holds(value) is holds
     assert one("k", "NotIn", "other", asked).holds(value) is not holds
 
@@ -88,20 +88,20 @@ def test_a_comparison_takes_exactly_one_number(op, values):
 
 @pytest.mark.req("P72", "PA6", "PD4")
 @pytest.mark.parametrize("value", [True, False, "", "many", "nan", "inf", "0x10", "1_000", " 5", None, "1e", "."])
-def test_what_is_no_number_matches_no_comparison(value):
+def test_a_non_numeric_value_matches_no_comparison(value):
     assert not any(one("k", op, 1).holds(value) for op in ("Gt", "Gte", "Lt", "Lte"))
 
 
 @pytest.mark.req("PD4")
 @pytest.mark.parametrize("text", ["5", "+5", "-5", "5.25", "5e3", "5.5E-2"])
-def test_numbers_are_decimal_texts(text):
-    found = number(text)
-    assert found is not None
-    assert float(found) == float(text)
+def test_decimal_strings_parse_as_numbers(text):
+    parsed = number(text)
+    assert parsed is not None
+    assert float(parsed) == float(text)
 
 
 @pytest.mark.req("PA5", "PD2", "PA8")
-def test_a_missing_key_satisfies_the_negations_alone():
+def test_a_missing_key_matches_only_negated_operators():
     expressions = [one("k", "In", "a"), one("k", "NotIn", "a"), one("k", "Exists"), one("k", "DoesNotExist")]
     expressions += [one("k", op, 1) for op in ("Gt", "Gte", "Lt", "Lte")]
     assert [expression.operator for expression in expressions if expression.holds(None)] == ["NotIn", "DoesNotExist"]
@@ -114,18 +114,18 @@ def test_an_empty_selector_matches_everything():
 
 
 @pytest.mark.req("P73")
-def test_thirty_two_expressions_pass_and_one_more_fails():
-    most = ",".join(f"k{n}" for n in range(32))
-    assert len(parse_devices(most).expressions) == 32
-    assert len(from_document(parse_devices(most).to_document()).expressions) == 32
+def test_a_selector_has_at_most_32_expressions():
+    at_limit = ",".join(f"k{n}" for n in range(32))
+    assert len(parse_devices(at_limit).expressions) == 32
+    assert len(from_document(parse_devices(at_limit).to_document()).expressions) == 32
     with pytest.raises(SelectorError, match="at most 32 expressions"):
-        parse_devices(f"{most},k32")
+        parse_devices(f"{at_limit},k32")
     with pytest.raises(ValueError, match="at most 32 expressions"):
         from_document({"matchExpressions": [{"key": f"k{n}", "op": "Exists"} for n in range(33)]})
 
 
 @pytest.mark.req("P74")
-def test_sixty_four_values_pass_and_one_more_fails():
+def test_an_expression_has_at_most_64_values():
     values = [f"v{n}" for n in range(64)]
     assert parse_devices(f"k in ({', '.join(values)})").expressions[0] == one("k", "In", *values)
     with pytest.raises(SelectorError, match="at most 64 values"):
@@ -168,7 +168,7 @@ def test_sets_need_values_and_existence_takes_none(op, values):
         pytest.param('k in ("a, b", "(c)")', "In", ("a, b", "(c)"), marks=pytest.mark.req("PA12")),
     ],
 )
-def test_the_shorthand(text, op, values):
+def test_each_shorthand_operator_is_parsed(text, op, values):
     assert parse_devices(text) == Selector((one("k", op, *values),))
 
 
@@ -179,7 +179,7 @@ def test_a_bare_key_matches_whatever_the_value_is():
 
 
 @pytest.mark.req("P81")
-def test_commas_inside_parentheses_join_values_and_no_expressions():
+def test_commas_inside_parentheses_separate_values_not_expressions():
     assert [e.key for e in parse_devices("a in (x, y), b, c notin (z, w), d").expressions] == ["a", "b", "c", "d"]
 
 
@@ -196,17 +196,17 @@ def test_every_expression_must_hold():
     ("text", "column"),
     [("a in (", 7), ("a,,b", 3), ("a b", 3), ("= x", 1), ('a = "x', 5), ("a >= many", 5), ("a >= 1, 2", 6), ("9", 1)],
 )
-def test_a_shorthand_that_cannot_be_read_names_its_column(text, column):
-    with pytest.raises(SelectorError) as refused:
+def test_a_syntax_error_reports_its_column(text, column):
+    with pytest.raises(SelectorError) as caught:
         parse_devices(text)
-    assert refused.value.column == column
+    assert caught.value.column == column
 
 
 @pytest.mark.req("PA11", "PD6")
-def test_the_canonical_print():
-    told = [one("k", "In", "a"), one("k", "NotIn", "a"), one("k", "In", "b", "a"), one("k", "NotIn", "c", "b")]
-    told += [one("k", "Exists"), one("k", "DoesNotExist"), one("k", "Gte", "80.0"), one("k", "In", 'a "b"', "")]
-    assert [formatted(Selector((expression,))) for expression in told] == [
+def test_expressions_are_formatted_canonically():
+    expressions = [one("k", "In", "a"), one("k", "NotIn", "a"), one("k", "In", "b", "a"), one("k", "NotIn", "c", "b")]
+    expressions += [one("k", "Exists"), one("k", "DoesNotExist"), one("k", "Gte", "80.0"), one("k", "In", 'a "b"', "")]
+    assert [formatted(Selector((expression,))) for expression in expressions] == [
         "k = a",
         "k != a",
         "k in (b, a)",
@@ -228,20 +228,20 @@ bounds = st.builds(
     st.sampled_from(["Gt", "Gte", "Lt", "Lte"]),
     st.tuples(st.integers(-(10**17), 10**17) | st.decimals(-1000, 1000, places=3).map(float)),
 )
-selectors = st.lists(sets | there | bounds, max_size=5).map(lambda made: Selector(tuple(made)))
+selectors = st.lists(sets | there | bounds, max_size=5).map(lambda expressions: Selector(tuple(expressions)))
 
 
 @pytest.mark.req("P82", "PA12")
 @given(selectors)
-def test_what_is_printed_reads_back_as_the_same_selector(selector):
+def test_the_shorthand_round_trips(selector):
     assert parse_devices(formatted(selector)) == selector
 
 
 @given(selectors)
-def test_a_document_reads_back_as_the_same_selector(selector):
+def test_the_document_form_round_trips(selector):
     assert from_document(json.loads(json.dumps(selector.to_document()))) == selector
 
 
 @given(scalars)
-def test_a_value_is_in_the_set_of_itself(value):
+def test_a_value_matches_a_set_that_contains_it(value):
     assert Expression("k", "In", (spelling(value),)).holds(value)

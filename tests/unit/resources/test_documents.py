@@ -1,4 +1,4 @@
-"""One text has one meaning: a file that the client reads, and a request that the server reads."""
+"""A document parses identically as a file on the client and as a request body on the server."""
 
 from __future__ import annotations
 
@@ -81,13 +81,15 @@ def from_file(folder: Path, form: str, text: str) -> list[Any]:
 @pytest.mark.parametrize(("form", "text", "value"), cases(VALUES))
 def test_a_file_and_a_request_have_the_same_value(tmp_path: Path, form: str, text: str, value: Any) -> None:
     expected = {"a": value}
-    read = [from_request(form, text), *from_file(tmp_path, form, text)]
-    assert [repr(one) for one in read] == [repr(expected)] * 2
+    parsed = [from_request(form, text), *from_file(tmp_path, form, text)]
+    assert [repr(document) for document in parsed] == [repr(expected)] * 2
 
 
 @pytest.mark.req("B5", "B7", "B9", "B10", "B15", "B23", "B25")
 @pytest.mark.parametrize(("form", "text", "message"), cases(REFUSALS))
-def test_a_file_and_a_request_are_refused_alike(tmp_path: Path, form: str, text: str, message: str) -> None:
+def test_a_file_and_a_request_are_rejected_with_the_same_error(
+    tmp_path: Path, form: str, text: str, message: str
+) -> None:
     with pytest.raises(Problem) as request:
         from_request(form, text)
     with pytest.raises(CliError) as file:
@@ -106,8 +108,8 @@ def test_a_file_may_have_several_documents_and_a_request_has_one(tmp_path: Path,
 
 @pytest.mark.req("B9")
 @pytest.mark.parametrize("text", ['{{"{key}": [{items}', "? {key}\n: [{items}"])
-def test_a_long_key_does_not_multiply_the_memory(text: str) -> None:
-    """Were its path stored with each item, 30 KB of text would take up 100 MB."""
+def test_a_long_key_does_not_inflate_memory_use(text: str) -> None:
+    """If each item stored its full path, 30 KB of input would use 100 MB."""
     body = text.format(key="k" * 10_000, items="1," * 10_000).encode()
     tracemalloc.start()
     try:

@@ -1,4 +1,4 @@
-"""Durations and ages as people read them."""
+"""Human-readable formatting of durations and ages."""
 
 import pytest
 

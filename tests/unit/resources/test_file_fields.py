@@ -1,4 +1,4 @@
-"""The field `files` of job entries and templates."""
+"""The `files` field of job entries and templates."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def refusal(files: Any, **fields: Any) -> str:
         ("a" * 256, "is too long: at most 1024 bytes, and 255 for each name in it"),
     ],
 )
-def test_a_path_must_lead_to_a_file_of_the_job(path: str, problem: str) -> None:
+def test_a_path_must_name_a_file_in_the_job_directory(path: str, problem: str) -> None:
     assert refusal({path: "x"}) == f'spec.jobs[0].files: "{path}" {problem}'
 
 
@@ -69,12 +69,12 @@ def test_a_file_has_one_source(source: Any, field: str, problem: str) -> None:
     assert refusal({"a.conf": source}) == f"spec.jobs[0].files.a.conf{field}: {problem}"
 
 
-def test_a_misspelt_field_of_a_file_is_named() -> None:
+def test_a_misspelled_file_field_gets_a_suggestion() -> None:
     expected = "unknown field spec.jobs[0].files.a.txt (did you mean text?)"
     assert refusal({"a": {"txt": "x"}}) == expected
 
 
-def test_a_path_cannot_be_a_file_and_a_folder() -> None:
+def test_a_path_cannot_be_both_a_file_and_a_directory() -> None:
     assert refusal({"a/b": "", "a": ""}) == 'spec.jobs[0].files: "a" cannot be a file: "a/b" is inside of it'
 
 
@@ -82,14 +82,14 @@ def test_a_job_has_at_most_64_files() -> None:
     assert refusal({str(number): "" for number in range(65)}) == "spec.jobs[0].files: at most 64, got 65"
 
 
-def test_all_texts_of_a_bundle_count_against_its_limit() -> None:
+def test_all_files_in_a_bundle_count_against_its_size_limit() -> None:
     half = "ä" * (MAX_BUNDLE_BYTES // 4)
     BundleSpec.model_validate(a_bundle(a_job_entry("a", files={"x": half}), a_job_entry("b", files={"x": half})))
     entries = a_job_entry("a", files={"x": half}), a_job_entry("b", files={"x": f"{half}!"})
     with pytest.raises(Invalid) as caught:
         parse(BundleSpec, a_bundle(*entries))
-    words = "spec.jobs[1].files: 65 KiB, at most 64 KiB in a bundle (256 KiB in a template)"
-    assert str(caught.value) == words
+    expected = "spec.jobs[1].files: 65 KiB, at most 64 KiB in a bundle (256 KiB in a template)"
+    assert str(caught.value) == expected
 
 
 def test_a_template_may_have_larger_files() -> None:
@@ -99,11 +99,11 @@ def test_a_template_may_have_larger_files() -> None:
     assert str(caught.value) == "spec.files: 257 KiB, at most 64 KiB in a bundle (256 KiB in a template)"
 
 
-def test_only_signals_for_reloads_are_accepted() -> None:
+def test_only_reload_signals_are_accepted() -> None:
     assert refusal({}, reloadSignal="KILL") == 'spec.jobs[0].reloadSignal: "KILL" is not one of HUP, USR1, USR2'
 
 
-def test_references_are_checked_only_in_filled_texts() -> None:
+def test_references_are_checked_only_when_fill_is_set() -> None:
     files = {"plain": "${HOME} $${x}", "filled": {"text": "${node.address} ${param.a} $${x} ${HOME}", "fill": True}}
     spec = TemplateSpec.model_validate({"files": files})
     (error,) = new_value_errors(spec)
