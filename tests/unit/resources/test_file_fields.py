@@ -110,7 +110,7 @@ def test_references_are_checked_only_when_fill_is_set() -> None:
     assert (error.path, error.message.partition(":")[0]) == ("spec.files.filled", "unknown reference ${HOME}")
 
 
-def test_the_server_replaces_the_names_that_it_knows() -> None:
+def test_the_server_substitutes_only_known_references() -> None:
     text = "at ${run.time} on ${node.address}, not $${run.time}"
     assert with_values(text, {"run.time": "noon"}) == "at noon on ${node.address}, not $${run.time}"
     assert with_values({"a": [text, 1]}, {}) == {"a": [text, 1]}

@@ -1,4 +1,4 @@
-"""One image has many references: all of them have one short form."""
+"""Equivalent image references normalize to the same short form."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ def test_every_reference_has_one_short_form(reference: str, short: str, registry
 @pytest.mark.parametrize(
     "text", ["nginx", "nginx:1.27", "localhost/bb", "127.0.0.1:5000/shop/api:1.4", f"a.example/b/c_d@{DIGEST}"]
 )
-def test_these_are_references(text: str):
+def test_valid_references_are_accepted(text: str):
     assert is_reference(text)
 
 
 @pytest.mark.parametrize(
     "text", ["", "Nginx", "nginx:", "nginx latest", "a.example/B:1", "nginx@sha256:12", "http://a/b"]
 )
-def test_these_are_not(text: str):
+def test_invalid_references_are_rejected(text: str):
     assert not is_reference(text)

@@ -1,4 +1,4 @@
-"""Windows: what is held at once, and what a job takes from a reservation."""
+"""Peak usage over a time window, including jobs that draw on a reservation."""
 
 from __future__ import annotations
 
@@ -25,13 +25,15 @@ NIGHTS = [Hold(3, day * 10.0, day * 10.0 + 5) for day in range(4)]
         ([Hold(1, 0.0, 10.0, "r"), Hold(3, 2.0, 12.0, "r", True)], (0.0, None), 3),
     ],
 )
-def test_the_most_that_is_held_at_once(holds: list[Hold], window: tuple[float | None, float | None], most: int) -> None:
+def test_peak_is_the_maximum_concurrent_usage(
+    holds: list[Hold], window: tuple[float | None, float | None], most: int
+) -> None:
     assert peak(holds, *window) == most
 
 
-def test_at_an_instant_what_has_begun_counts_and_what_has_ended_does_not() -> None:
+def test_a_hold_includes_its_start_and_excludes_its_end() -> None:
     assert [held_at(NIGHTS, at) for at in (-1.0, 0.0, 4.9, 5.0, 10.0)] == [0, 3, 3, 0, 3]
 
 
-def test_a_job_whose_time_is_over_is_there_for_whoever_looks_then() -> None:
+def test_a_job_past_its_end_time_is_treated_as_open_ended() -> None:
     assert [lasting(10.0, now) for now in (None, 9.0, 10.0)] == [10.0, 10.0, None]

@@ -25,7 +25,7 @@ from rmctl.resources.labels import pair_problem, uses_label
         ("job.shop/web.all", JobReference("shop", "web", "all"), "shop/web.all"),
     ],
 )
-def test_a_reference_and_its_key(name: str, found: JobReference, key: str) -> None:
+def test_a_reference_is_parsed_and_round_trips_through_its_key(name: str, found: JobReference, key: str) -> None:
     assert job_reference(name) == found
     assert found.key == key
     assert reference_of(key)[:2] == found[:2]
@@ -35,18 +35,18 @@ def test_a_reference_and_its_key(name: str, found: JobReference, key: str) -> No
     "name",
     ["param.x", "job.db", "job.db.host", "job..port", "job.Db.port", "job.a/b/c.port", "job./db.port", "job.a/.port"],
 )
-def test_anything_else_is_none(name: str) -> None:
+def test_other_names_are_not_job_references(name: str) -> None:
     assert job_reference(name) is None
 
 
-def test_the_references_in_texts() -> None:
+def test_job_references_are_extracted_from_strings() -> None:
     texts = ["x ${job.a.address}:${job.a.port}", "$${job.b.address}", "${node.address}"]
     assert list(job_references(texts)) == [JobReference("", "a", "address"), JobReference("", "a", "port")]
 
 
-def test_the_values_of_references() -> None:
-    one, other = (Place(job="s/primary/web", address=address, port=81) for address in ("10.0.0.5", "fd00::6"))
-    peers = {"db": [Place(job="s/primary/db", address="10.0.0.7")], "web": [other], "web.all": [one, other], "x": []}
+def test_references_resolve_to_addresses_and_ports() -> None:
+    ipv4, ipv6 = (Place(job="s/primary/web", address=address, port=81) for address in ("10.0.0.5", "fd00::6"))
+    peers = {"db": [Place(job="s/primary/db", address="10.0.0.7")], "web": [ipv6], "web.all": [ipv4, ipv6], "x": []}
     assert reference_values(peers) == {
         "job.db.address": "10.0.0.7",
         "job.web.address": "fd00::6",
@@ -56,5 +56,5 @@ def test_the_values_of_references() -> None:
 
 
 @pytest.mark.parametrize("bundle", ["shop", "x" * 63, "x" * 49 + "-" + "y" * 13])
-def test_the_label_of_users_is_valid(bundle: str) -> None:
+def test_the_uses_label_is_valid_for_long_bundle_names(bundle: str) -> None:
     assert pair_problem(uses_label(bundle), "true") is None

@@ -1,4 +1,4 @@
-"""The errors and warnings for a tier's launch settings."""
+"""Validation errors and warnings for a tier's launch settings."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def volume(**fields: Any) -> dict[str, Any]:
         ),
     ],
 )
-def test_a_setting_that_the_provider_would_reject_is_refused_unless_it_is_stored(spec: PoolSpec, message: str) -> None:
+def test_a_setting_invalid_for_the_provider_is_rejected_unless_already_stored(spec: PoolSpec, message: str) -> None:
     assert [str(error) for error in new_value_errors(spec)] == [f"spec.tiers[0].{message}"]
     assert new_value_errors(spec, spec) == []
 

@@ -1,4 +1,4 @@
-"""A job status that an earlier release stored with texts alone gets its typed fields when it is read."""
+"""Reading a job status from an earlier release derives its typed fields from the stored messages."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ def test_an_exclusion_gets_its_cause(text: str, cause: str) -> None:
     assert stored(excludedNode="node-a", excludedReason=text).excluded_cause == cause
 
 
-def test_a_run_that_the_next_one_stopped_counts_as_replaced() -> None:
+def test_a_run_stopped_by_the_next_run_counts_as_replaced() -> None:
     details = ("by the next run", "by a person")
     runs = [{"time": "2026-01-01T00:00:00Z", "outcome": "stopped", "detail": detail} for detail in details]
     assert [run.replaced for run in stored(schedule={"runs": runs}).schedule.runs] == [True, False]
 
 
-def test_typed_fields_take_precedence_over_reworded_texts() -> None:
+def test_typed_fields_take_precedence_over_messages() -> None:
     verdict = {"reason": "InvalidSpec", "message": "too long"}
     status = stored(excludedCause="refused", excludedReason="said no", verdict=verdict, terminal="it is too long")
     assert (status.excluded_cause, status.verdict) == ("refused", Verdict(**verdict))

@@ -1,4 +1,4 @@
-"""Times in the words of people."""
+"""Human-readable formatting of local times."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ def at(text: str) -> float:
         ("2028-02-29T00:00:00Z", "UTC", "Tue 29 Feb 2028 00:00"),
     ],
 )
-def test_a_time_is_as_long_as_it_needs_to_be(time: str, zone: str, expected: str) -> None:
+def test_a_time_uses_the_shortest_unambiguous_format(time: str, zone: str, expected: str) -> None:
     assert near(at(time), at("2026-12-24T14:00:00Z"), zone) == expected
 
 
-def test_times_are_listed_by_hour_or_by_day() -> None:
+def test_listed_times_are_grouped_by_hour_or_by_day() -> None:
     nights = [at(f"2026-12-{day}T03:00:00Z") for day in (30, 31)] + [at("2027-01-01T03:00:00Z")]
     assert listed(nights, "UTC") == "03:00 on Wed 30, Thu 31 Dec, Fri 1 Jan (UTC)"
     quarters = [at(f"2026-12-{time}:00Z") for time in ("24T19:45", "25T05:00", "25T05:15")]

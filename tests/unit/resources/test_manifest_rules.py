@@ -1,4 +1,4 @@
-"""Values that new manifests must not have and stored resources keep."""
+"""Values that are rejected in new manifests but remain valid in stored resources."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ def bundle(*entries: dict[str, Any]) -> BundleSpec:
         ("runAs", "remove the field, or run the agent as this user"),
     ],
 )
-def test_a_field_that_does_not_work_is_refused_with_the_alternative(field: str, remedy: str) -> None:
+def test_an_unsupported_field_is_rejected_with_an_alternative(field: str, remedy: str) -> None:
     (error,) = new_value_errors(bundle(a_job_entry("web"), a_job_entry("tidy", **{field: FIELDS[field]})))
     assert (error.path, error.message.partition("; ")[2]) == (f"spec.jobs[1].{field}", remedy)
 
 
-def test_a_template_is_refused_too() -> None:
+def test_an_unsupported_field_is_rejected_in_a_template() -> None:
     spec = TemplateSpec.model_validate({"runAs": "nobody"})
     assert [error.path for error in new_value_errors(spec)] == ["spec.runAs"]
     assert new_value_errors(spec, spec) == []
 
 
-def test_a_stored_job_keeps_its_value_and_gets_no_other() -> None:
+def test_an_unsupported_field_is_accepted_only_with_its_stored_value() -> None:
     stored = bundle(a_job_entry("tidy", **FIELDS))
     assert new_value_errors(bundle(a_job_entry("first"), a_job_entry("tidy", **FIELDS)), stored) == []
     changed = bundle(a_job_entry("tidy", **{**FIELDS, "runAs": "root"}), a_job_entry("copy", runAs="nobody"))
@@ -56,7 +56,7 @@ def test_a_stored_job_keeps_its_value_and_gets_no_other() -> None:
         ({"liveness": {"http": "/${HOME}"}}, "liveness.http"),
     ],
 )
-def test_a_shell_variable_is_refused_wherever_references_are_replaced(fields: dict[str, Any], path: str) -> None:
+def test_a_shell_variable_is_rejected_wherever_references_are_substituted(fields: dict[str, Any], path: str) -> None:
     job = bundle(a_job_entry(**fields))
     (error,) = new_value_errors(job)
     assert error.path == f"spec.jobs[0].{path}"
@@ -65,13 +65,13 @@ def test_a_shell_variable_is_refused_wherever_references_are_replaced(fields: di
     assert new_value_errors(job, job) == []
 
 
-def test_known_references_and_escaped_ones_are_accepted() -> None:
+def test_known_and_escaped_references_are_accepted() -> None:
     command = ["serve", "${node.address}", "${param.rate}", "$${HOME}", "$HOME", "${"]
     assert new_value_errors(bundle(a_job_entry(command=command))) == []
 
 
 @pytest.mark.parametrize("text", ["", "a\nb"])
-def test_a_text_that_others_repeat_is_not_empty_and_on_one_line(text: str) -> None:
+def test_taint_values_and_tenants_must_be_non_empty_single_lines(text: str) -> None:
     node = NodeSpec.model_validate({"pool": "local", "taints": [{"key": "dedicated", "value": text}]})
     assert [error.path for error in new_value_errors(node)] == ["spec.taints[0].value"]
     assert new_value_errors(node, node) == []
@@ -79,7 +79,7 @@ def test_a_text_that_others_repeat_is_not_empty_and_on_one_line(text: str) -> No
     assert [error.path for error in new_value_errors(reservation)] == ["spec.tenant"]
 
 
-def test_an_idempotency_key_is_on_one_line() -> None:
+def test_an_idempotency_key_must_be_a_single_line() -> None:
     reservation = ReservationSpec.model_validate({"pool": "local", "wholeNode": True, "idempotencyKey": "a\nb"})
     (error,) = new_value_errors(reservation)
     assert str(error) == "spec.idempotencyKey: control characters are not allowed"
@@ -143,7 +143,7 @@ def pool(*tiers: dict[str, Any]) -> PoolSpec:
         ),
     ],
 )
-def test_a_tier_that_no_cloud_could_serve_is_refused_unless_it_is_stored(fields: dict[str, Any], message: str) -> None:
+def test_an_invalid_tier_is_rejected_unless_already_stored(fields: dict[str, Any], message: str) -> None:
     bad = pool(OWN, {**TIER, **fields})
     assert [str(error) for error in new_value_errors(bad)] == [f"spec.tiers[1].{message}"]
     assert [str(error) for error in new_value_errors(bad, pool(OWN))] == [f"spec.tiers[1].{message}"]
@@ -156,7 +156,7 @@ def test_tiers_of_all_kinds_are_accepted() -> None:
     assert new_value_errors(pool(TIER, {**oci, "rootVolume": None}, OWN)) == []
 
 
-def test_the_spare_fields_of_a_node_have_the_rules_of_a_spare_pool() -> None:
+def test_node_spare_fields_are_validated_like_a_spare_pool() -> None:
     node = NodeSpec.model_validate({"pool": "local", "spare": {"exclusive": True, "warmFor": ["a", "a"]}})
     assert [str(error) for error in new_value_errors(node)] == [
         "spec.spare.exclusive: needs reservedFor: without a template, no job could use the spares",

@@ -1,4 +1,4 @@
-"""Merging documents."""
+"""JSON merge patches, three-way merges and field ownership."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -25,7 +25,7 @@ DOCUMENTS = st.dictionaries(
 
 
 def test_a_merge_patch_merges_objects_replaces_lists_and_removes_by_null():
-    """The example of RFC 7386, in our words."""
+    """Adapted from the example in RFC 7386."""
     target = {"jobs": [1, 2], "env": {"A": "1", "B": "2"}, "pool": "p"}
     assert apply_merge_patch(target, {"jobs": [3], "env": {"A": None, "C": {"D": None}}, "pool": None}) == {
         "jobs": [3],
@@ -33,18 +33,18 @@ def test_a_merge_patch_merges_objects_replaces_lists_and_removes_by_null():
     }
 
 
-def test_an_apply_removes_what_it_no_longer_names_and_leaves_the_rest():
+def test_apply_removes_only_previously_applied_fields():
     live = {"pool": "p", "priority": 5, "update": {"strategy": "allAtOnce", "readyTimeoutSeconds": 9}}
     last = {"pool": "p", "update": {"strategy": "allAtOnce"}}
     assert three_way(live, last, {"pool": "q"}) == {"pool": "q", "priority": 5, "update": {"readyTimeoutSeconds": 9}}
 
 
-def test_a_field_that_two_own_stays_when_one_lets_go():
+def test_a_shared_field_survives_when_one_owner_releases_it():
     assert three_way({"a": 1}, {"a": 1}, {}, {"other": {"a": 1}}) == {"a": 1}
 
 
-def test_an_empty_object_is_kept_as_a_statement():
-    """`resiliencePolicy: {}` asks for a backup copy; taking its last flag away must not take the policy away."""
+def test_an_explicit_empty_object_is_preserved():
+    """`resiliencePolicy: {}` requests a backup replica, so removing its last field must not remove the policy."""
     assert three_way({"r": {"sameNode": "forbid"}}, {"r": {"sameNode": "forbid"}}, {"r": {}}) == {"r": {}}
     assert three_way({"r": {"sameNode": "forbid"}}, {"r": {"sameNode": "forbid"}}, {}) == {}
     assert three_way({"r": {"x": 1}}, {}, {"r": {}}) == {"r": {"x": 1}}
@@ -56,34 +56,34 @@ def test_a_conflict_names_the_field_and_its_owner():
     assert conflicts(live, {"cordoned": False, "pool": "p"}, others) == (FieldConflict(("cordoned",), "rmctl-verbs"),)
 
 
-def test_equal_values_and_unowned_fields_are_no_conflict():
+def test_equal_values_and_unowned_fields_do_not_conflict():
     assert conflicts({"a": 1, "b": 2}, {"a": 1, "b": 3}, {"other": {"a": 1}}) == ()
 
 
-def test_parts_of_a_document():
+def test_paths_can_be_selected_removed_and_diffed():
     document = {"a": {"b": 1, "c": 2}, "d": []}
     assert select_paths(document, [("a", "b"), ("z",)]) == {"a": {"b": 1}}
     assert without_paths(document, [("a",)]) == {"d": []}
     assert changed(document, {"a": {"b": 1}, "d": [1]}) == {("a", "c"), ("d",)}
 
 
-def test_nulls_say_nothing():
+def test_nulls_are_stripped_recursively():
     assert without_nulls({"a": None, "b": [{"c": None}], "d": {"e": None}}) == {"b": [{}], "d": {}}
 
 
 @given(DOCUMENTS, DOCUMENTS)
-def test_applying_the_same_again_changes_nothing(live, desired):
+def test_apply_is_idempotent(live, desired):
     once = three_way(live, {}, desired)
     assert three_way(once, desired, desired) == once
 
 
 @given(DOCUMENTS, DOCUMENTS, DOCUMENTS)
-def test_whatever_was_applied_last_stands_in_the_result(live, last, desired):
-    standing = leaves(three_way(live, last, desired))
-    missing = {p: v for p, v in leaves(desired).items() if v != {} and standing.get(p) != v}
+def test_every_applied_field_appears_in_the_result(live, last, desired):
+    merged = leaves(three_way(live, last, desired))
+    missing = {p: v for p, v in leaves(desired).items() if v != {} and merged.get(p) != v}
     assert missing == {}
 
 
 @given(DOCUMENTS)
-def test_the_only_owner_takes_everything_away(desired):
+def test_a_sole_owner_can_remove_every_field(desired):
     assert three_way(three_way({}, {}, desired), desired, {}) == {}

@@ -1,4 +1,4 @@
-"""The messages of exceptions, as people read them."""
+"""Formatting exception messages for display."""
 
 from __future__ import annotations
 
@@ -19,6 +19,6 @@ def test_a_line_break_becomes_a_space(message: str, line: str) -> None:
     assert on_one_line(message) == line
 
 
-def test_only_a_long_message_is_cut() -> None:
+def test_only_a_long_message_is_truncated() -> None:
     whole = "z" * MOST_CHARACTERS
     assert (shortened(whole), shortened(f"{whole}z")) == (whole, f"{whole}…")

@@ -1,4 +1,4 @@
-"""The manifest of a node service: which nodes it selects, and one line for each mistake."""
+"""The node service manifest: node selection and one-line validation errors."""
 
 from __future__ import annotations
 
@@ -55,12 +55,12 @@ def test_nodes_are_selected_by_pool_tier_and_labels(fields, node, selected):
         ),
     ],
 )
-def test_a_mistake_is_named_with_its_field(fields, line):
-    with pytest.raises(Invalid) as refused:
+def test_a_validation_error_names_its_field(fields, line):
+    with pytest.raises(Invalid) as caught:
         parse(NodeServiceSpec, {**SPEC, **fields})
-    assert str(refused.value).startswith(line)
+    assert str(caught.value).startswith(line)
 
 
-def test_the_rules_for_new_jobs_hold_for_its_job():
+def test_the_service_job_is_validated_like_any_new_job():
     (error,) = new_value_errors(parse(NodeServiceSpec, {**SPEC, "job": {**JOB, "command": ["ship", "${nope}"]}}))
     assert error.path == "spec.job.command[1]"

@@ -1,4 +1,4 @@
-"""What a pool's manifest may say, what it means where it says nothing, and what is refused."""
+"""Validation and defaults of the pool manifest."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ def pool(*tiers: dict[str, Any], **fields: Any) -> PoolSpec:
 
 
 def launching(*tiers: dict[str, Any]) -> PoolPolicy:
-    """The policy of such a pool as it is once machines are launched."""
+    """Returns the policy for a pool with these tiers, with provisioning enabled on both clouds."""
     return policy_of(pool(*tiers), replace(PLAIN, clouds=frozenset({"aws", "oci"})))
 
 
 def problems(*tiers: Any, **fields: Any) -> dict[str, str]:
-    """Message by path."""
+    """Returns the validation messages, keyed by field path."""
     return {error.path: error.message for error in _errors(*tiers, **fields)}
 
 
@@ -58,18 +58,18 @@ def _errors(*tiers: Any, **fields: Any) -> tuple[FieldError, ...]:
         pytest.param("reliability", ("durable", "interruptible"), None, marks=pytest.mark.req("F13")),
     ],
 )
-def test_a_field_of_a_tier_takes_these_words_and_no_other(
+def test_a_tier_enum_field_accepts_only_its_allowed_values(
     field: str, allowed: tuple[str, ...], default: str | None
 ) -> None:
-    for word in allowed:
-        assert pool(a_tier(**{field: word})).tiers[0].model_dump(by_alias=True)[field] == word
+    for value in allowed:
+        assert pool(a_tier(**{field: value})).tiers[0].model_dump(by_alias=True)[field] == value
     if field != "kind":
         assert pool(a_tier()).tiers[0].model_dump(by_alias=True)[field] == default
     assert "is not one of" in problems(a_tier(**{field: "other"}))[f"spec.tiers[0].{field}"]
 
 
 @pytest.mark.req("F5", "F8", "F10")
-def test_own_servers_are_fixed_and_nothing_is_launched_for_them() -> None:
+def test_a_local_servers_tier_is_fixed_and_never_launches() -> None:
     assert plan(a_request(ask=1), FleetView(), launching(FIXED)).answer == Unschedulable(
         "the pool has no nodes", "noCapacityInAnyPool"
     )
@@ -77,11 +77,11 @@ def test_own_servers_are_fixed_and_nothing_is_launched_for_them() -> None:
     assert "is not one of" in problems({**FIXED, "scaleOut": "sometimes"})["spec.tiers[0].scaleOut"]
 
 
-def test_tags_by_which_machines_are_found_are_reserved() -> None:
+def test_tags_used_for_instance_lookup_are_reserved() -> None:
     assert pool(a_tier(machine={"image": "ami-1", "tags": {"team": "video"}})).tiers[0].machine is not None
-    taken = a_tier(machine={"image": "ami-1", "tags": {"team": "video", "rmctl:effect": "mine"}})
-    assert codes(taken) == {"spec.tiers[0].machine.tags": "reservedTag"}
-    assert '"rmctl:effect" is reserved' in problems(taken)["spec.tiers[0].machine.tags"]
+    tier = a_tier(machine={"image": "ami-1", "tags": {"team": "video", "rmctl:effect": "mine"}})
+    assert codes(tier) == {"spec.tiers[0].machine.tags": "reservedTag"}
+    assert '"rmctl:effect" is reserved' in problems(tier)["spec.tiers[0].machine.tags"]
 
 
 @pytest.mark.req("F6")
@@ -90,12 +90,12 @@ def test_a_tier_needs_no_region() -> None:
 
 
 @pytest.mark.req("F9", "F31", "FA56")
-def test_what_an_elastic_tier_launches_is_one_of_its_types_with_what_that_offers() -> None:
+def test_an_elastic_tier_launches_a_candidate_type_with_its_declared_capacity() -> None:
     small = {"instanceType": "m5.large", "totalCapacity": 2, "totalCores": 2}
     encoder = {**SHAPE, "capabilities": ["nvenc"], "memoryMiB": 16384}
-    answer = plan(a_request(ask=3), FleetView(), launching(a_tier(candidateInstanceTypes=[small, encoder]))).answer
-    assert isinstance(answer, Provision)
-    assert (answer.shape.instance_type, answer.shape.capacity) == ("m5.xlarge", Amounts(4000, 4, 16384))
+    outcome = plan(a_request(ask=3), FleetView(), launching(a_tier(candidateInstanceTypes=[small, encoder]))).answer
+    assert isinstance(outcome, Provision)
+    assert (outcome.shape.instance_type, outcome.shape.capacity) == ("m5.xlarge", Amounts(4000, 4, 16384))
     assert problems(a_tier(candidateInstanceTypes=[])) == {
         "spec.tiers[0].candidateInstanceTypes": "an elastic tier needs at least one, or instanceTypes"
     }
@@ -106,9 +106,9 @@ def test_what_an_elastic_tier_launches_is_one_of_its_types_with_what_that_offers
 
 
 @pytest.mark.req("F11", "F1")
-def test_a_second_fixed_tier_is_refused_by_name() -> None:
-    told = problems(FIXED, {**FIXED, "name": "more"})
-    assert told == {"spec.tiers[1].scaleOut": "at most one tier can be fixed, and tiers[0] is"}
+def test_a_second_fixed_tier_is_rejected() -> None:
+    errors = problems(FIXED, {**FIXED, "name": "more"})
+    assert errors == {"spec.tiers[1].scaleOut": "at most one tier can be fixed, and tiers[0] is"}
     assert codes(FIXED, {**FIXED, "name": "more"}) == {"spec.tiers[1].scaleOut": "severalFixedTiers"}
 
 
@@ -124,7 +124,7 @@ def test_a_second_fixed_tier_is_refused_by_name() -> None:
         ({"reliability": "interruptible"}, False),
     ],
 )
-def test_a_tier_is_durable_unless_it_is_spot_or_says_so(fields: dict[str, str], durable: bool) -> None:
+def test_a_tier_is_durable_by_default_unless_it_is_spot(fields: dict[str, str], durable: bool) -> None:
     assert pool(a_tier(**fields)).tiers[0].durable is durable
     assert pool(FIXED).tiers[0].durable
 
@@ -133,15 +133,15 @@ def test_a_tier_is_durable_unless_it_is_spot_or_says_so(fields: dict[str, str], 
 @pytest.mark.parametrize(
     ("most", "nodes", "tier"), [(2, 1, "cloud"), (2, 2, "later"), (None, 40, "cloud"), (0, 0, "later")]
 )
-def test_a_tier_at_its_most_nodes_leaves_it_to_the_next(most: int | None, nodes: int, tier: str) -> None:
-    """Prospective, cordoned and spare nodes count like others."""
+def test_a_tier_at_max_nodes_falls_through_to_the_next(most: int | None, nodes: int, tier: str) -> None:
+    """Booting, cordoned and spare nodes all count toward the limit."""
     limit = {} if most is None else {"maxNodes": most}
     policy = launching(a_tier(**limit), a_tier(name="later"))
     kinds = ({"booted": False}, {"no_schedule": ("cordoned",)}, {})
     fleet = a_fleet(*(a_node(f"n{n}", tier="cloud", cloud="aws", has=0.5, **kinds[n % 3]) for n in range(nodes)))
-    answer = plan(a_request(ask=3), fleet, policy).answer
-    assert isinstance(answer, Provision)
-    assert answer.tier == tier
+    outcome = plan(a_request(ask=3), fleet, policy).answer
+    assert isinstance(outcome, Provision)
+    assert outcome.tier == tier
 
 
 @pytest.mark.req("F20", "F21")
@@ -160,7 +160,7 @@ def test_a_machine_is_for_elastic_tiers_only() -> None:
 
 
 @pytest.mark.req("F22", "F23", "FA42")
-def test_the_lead_is_five_minutes_in_a_cloud_and_none_at_home_and_the_pools_is_the_largest() -> None:
+def test_lead_time_defaults_by_tier_kind_and_the_pool_uses_the_maximum() -> None:
     assert pool(a_tier()).tiers[0].lead_seconds == 300
     assert pool(FIXED).lead_seconds == 0
     assert pool(FIXED, a_tier(), a_tier(name="slow", placementLeadMs=600_000)).lead_seconds == 600
@@ -177,7 +177,7 @@ def test_the_lead_is_five_minutes_in_a_cloud_and_none_at_home_and_the_pools_is_t
         ({"provisionTimeoutMs": 30_000, "startupGraceMs": 60_000}, 30, 60),
     ],
 )
-def test_a_machine_has_twice_the_lead_to_come_up_and_five_minutes_more_until_it_is_given_up(
+def test_provision_timeout_and_startup_grace_are_derived_from_the_lead_time(
     fields: dict[str, int], timeout: float, grace: float
 ) -> None:
     tier = pool(a_tier(**fields)).tiers[0]
@@ -185,12 +185,12 @@ def test_a_machine_has_twice_the_lead_to_come_up_and_five_minutes_more_until_it_
 
 
 @pytest.mark.req("F34", "F425", "F1")
-def test_a_tier_name_used_twice_has_its_code() -> None:
+def test_a_duplicate_tier_name_has_an_error_code() -> None:
     assert codes(FIXED, a_tier(), a_tier()) == {"spec.tiers[2].name": "duplicateTier"}
 
 
 @pytest.mark.req("F40", "F41", "F44", "F45", "F46", "F47")
-def test_a_pool_that_says_nothing_has_the_documented_rules() -> None:
+def test_a_minimal_pool_has_the_documented_defaults() -> None:
     spec = pool()
     assert spec.max_restarts_per_hour == 6
     assert spec.failure_policies.model_dump(by_alias=True) == {
@@ -214,14 +214,14 @@ def test_a_pool_that_says_nothing_has_the_documented_rules() -> None:
 
 
 @pytest.mark.req("F42")
-def test_there_is_no_ceiling_for_what_is_dropped() -> None:
-    told = problems(failurePolicies={"drop": {"maxRestartsPerHour": 1}})
-    assert told == {"spec.failurePolicies.drop": "unknown field spec.failurePolicies.drop"}
+def test_the_drop_policy_has_no_restart_limit() -> None:
+    errors = problems(failurePolicies={"drop": {"maxRestartsPerHour": 1}})
+    assert errors == {"spec.failurePolicies.drop": "unknown field spec.failurePolicies.drop"}
 
 
 @pytest.mark.req("F48", "F1")
-def test_every_problem_is_told_at_once_also_those_between_the_fields() -> None:
-    told = problems(
+def test_field_and_cross_field_errors_are_reported_together() -> None:
+    errors = problems(
         {**FIXED, "rootVolume": {"sizeGiB": 1}},
         a_tier(kind="gcp"),
         a_tier(maxNodes=-1),
@@ -229,7 +229,7 @@ def test_every_problem_is_told_at_once_also_those_between_the_fields() -> None:
         maxRestartsPerHour="six",
         disconnect={"silentSeconds": 60, "lostSeconds": 30},
     )
-    assert sorted(told) == [
+    assert sorted(errors) == [
         "spec.disconnect.lostSeconds",
         "spec.maxRestartsPerHour",
         "spec.tiers[0].rootVolume",
@@ -254,17 +254,17 @@ def test_every_problem_is_told_at_once_also_those_between_the_fields() -> None:
         ([["packing"], {"packing": 1}], "spec.ranking.levels[1]", '"packing" is named twice'),
     ],
 )
-def test_a_ranking_that_could_order_nothing_is_refused(levels: Any, path: str, said: str) -> None:
+def test_an_invalid_ranking_is_rejected(levels: Any, path: str, said: str) -> None:
     assert problems(ranking={"levels": levels}) == {path: said}
 
 
-def test_a_tier_without_a_machine_launches_nothing_and_leaves_it_to_the_next() -> None:
+def test_a_tier_without_an_image_falls_through_to_the_next() -> None:
     policy = launching(a_tier(machine=None), a_tier(name="later"))
-    answer = plan(a_request(ask=3), FleetView(), policy).answer
-    assert isinstance(answer, Provision)
-    assert (answer.tier, policy.tiers[0].closed) == ("later", "machine.image is not set")
+    outcome = plan(a_request(ask=3), FleetView(), policy).answer
+    assert isinstance(outcome, Provision)
+    assert (outcome.tier, policy.tiers[0].closed) == ("later", "machine.image is not set")
 
 
-def test_a_waiting_job_is_told_why_a_tier_without_a_machine_does_not_help() -> None:
+def test_a_pending_job_reports_that_the_tier_has_no_image() -> None:
     reason = no_machines(a_request(ask=3), FleetView(), launching(a_tier(machine=None)))
     assert re.fullmatch(r".*\bcloud\b.*machine\.image is not set", reason)

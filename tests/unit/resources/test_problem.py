@@ -1,4 +1,4 @@
-"""Which conditions are problems, for alerts."""
+"""Which conditions count as problems for alerting."""
 
 import pytest
 
@@ -9,23 +9,23 @@ from tests.support.indexed import problems_of
 
 
 def found(kind, *conditions, deleting=False):
-    """The problems of a resource with these conditions, as (condition, reason)."""
-    made = BY_NAME[kind]
-    resource = made.resource(
+    """Returns (condition, reason) for each problem of a resource with these conditions."""
+    definition = BY_NAME[kind]
+    resource = definition.resource(
         ref=Ref(kind, "x", "default"),
         uid="u-1",
         generation=1,
         resource_version=1,
-        spec=made.spec.model_construct(),
-        status=made.status(conditions=conditions),
+        spec=definition.spec.model_construct(),
+        status=definition.status(conditions=conditions),
         document={},
         created_at=0.0,
         deletion_timestamp=1.0 if deleting else None,
     )
-    return [(one.condition, one.reason) for one in problems_of(resource)]
+    return [(problem.condition, problem.reason) for problem in problems_of(resource)]
 
 
-def test_conditions_that_are_not_as_they_should_be_are_problems():
+def test_abnormal_conditions_are_problems():
     conditions = (condition("Ready", False, "Lost"), condition("Schedulable", True, "Open"))
     assert found("node", *conditions, condition("Unhealthy", True, "BlackHole")) == [
         ("Ready", "Lost"),

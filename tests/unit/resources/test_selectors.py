@@ -1,4 +1,4 @@
-"""Selectors of labels and fields."""
+"""Label selectors and field selectors."""
 
 import pytest
 
@@ -39,7 +39,7 @@ def test_selectors_match_as_in_kubernetes(text, matches):
     "text", ["env in (", "env in ()", "==x", "a,,b", ",", "a b", "a in x", "-a=b", "a=b=c", "vram >< 1"]
 )
 @pytest.mark.req("B42")
-def test_what_cannot_be_read_is_told_with_its_column(text):
+def test_a_syntax_error_reports_its_column(text):
     with pytest.raises(SelectorError, match=r"^selector: column \d+: "):
         parse(text)
 
@@ -55,14 +55,14 @@ def test_a_comparison_takes_exactly_one_number(text):
 
 
 @pytest.mark.req("B43")
-def test_the_limits_are_named():
+def test_exceeding_a_limit_reports_the_limit():
     with pytest.raises(SelectorError, match="at most 32 expressions"):
         parse(",".join(f"k{n}" for n in range(33)))
     with pytest.raises(SelectorError, match="at most 64 values"):
         parse(f"k in ({','.join(f'v{n}' for n in range(65))})")
 
 
-def test_fields():
+def test_a_field_selector_accepts_only_supported_fields():
     selector = parse_fields("metadata.name=ch-1,metadata.namespace!=x", ("metadata.name", "metadata.namespace"))
     assert selector.matches({"metadata.name": "ch-1", "metadata.namespace": "default"})
     with pytest.raises(SelectorError, match=r'field "spec.pool" cannot be selected by; use metadata.name'):

@@ -1,4 +1,4 @@
-"""The manifest of a spare pool: each mistake gets one line that names the field."""
+"""The spare pool manifest: each validation error is one line that names the field."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SPEC = {"pool": "tv", "targetCount": 2, "shape": SHAPE}
 
 
 @pytest.mark.req("F216", "F217", "F223")
-def test_only_pool_count_and_shape_are_needed():
+def test_only_pool_count_and_shape_are_required():
     spec = parse(SparePoolSpec, SPEC)
     assert (spec.warm_for, spec.reserved_for, spec.exclusive) == ((), (), False)
     parse(SparePoolSpec, {**SPEC, "warmFor": ["encode"], "reservedFor": ["web"], "exclusive": True})
@@ -35,14 +35,16 @@ def test_only_pool_count_and_shape_are_needed():
         ({"target": 2}, "unknown field spec.target (did you mean targetCount?)"),
     ],
 )
-def test_a_mistake_is_named_with_its_field(fields, line):
-    with pytest.raises(Invalid) as refused:
+def test_a_validation_error_names_its_field(fields, line):
+    with pytest.raises(Invalid) as caught:
         parse(SparePoolSpec, {**SPEC, **fields})
-    assert str(refused.value) == line
+    assert str(caught.value) == line
 
 
 @pytest.mark.req("F233")
-def test_the_fields_that_a_change_concerns():
-    before, after = (fields_of(parse(SparePoolSpec, {**SPEC, **one})) for one in ({}, {"targetCount": 1, "pool": "tv"}))
+def test_only_modified_fields_are_listed_as_changes():
+    before, after = (
+        fields_of(parse(SparePoolSpec, {**SPEC, **overrides})) for overrides in ({}, {"targetCount": 1, "pool": "tv"})
+    )
     assert changes(before, after) == (SpareChange(field="targetCount", before=2, after=1),)
     assert changes(after, after) == ()

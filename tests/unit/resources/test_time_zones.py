@@ -1,4 +1,4 @@
-"""Schedules in time zones."""
+"""Time zone support for cron schedules."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import zoneinfo
 from rmctl.resources.cron import next_time
 
 
-def test_schedules_run_on_machines_without_time_zones() -> None:
-    """As in small container images. 03:00 in Madrid on 2 January 1970 was 02:00 UTC."""
+def test_schedules_work_without_a_system_time_zone_database() -> None:
+    """Minimal container images lack tzdata. 03:00 in Madrid on 2 January 1970 was 02:00 UTC."""
     zoneinfo.reset_tzpath(to=())
     zoneinfo.ZoneInfo.clear_cache()
     try:

@@ -1,4 +1,4 @@
-"""Errors in documents: each one names its field and says what is allowed."""
+"""Validation errors name the offending field and the allowed values."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_an_invalid_item_does_not_make_its_list_too_short() -> None:
 
 
 def errors(**fields: Any) -> list[str]:
-    """The errors of a bundle whose job has these fields too."""
+    """Returns the validation errors for a bundle whose job has these extra fields."""
     with pytest.raises(Invalid) as caught:
         parse(BundleSpec, {"pool": "local", "jobs": [{**JOB, **fields}]})
     return [str(error) for error in caught.value.errors]
@@ -62,7 +62,7 @@ def errors(**fields: Any) -> list[str]:
         ("entrypoint", "container.entrypoint"),
     ],
 )
-def test_an_unknown_field_is_named_however_it_is_written(name: str, meant: str | None) -> None:
+def test_an_unknown_field_is_reported_verbatim(name: str, meant: str | None) -> None:
     guess = f" (did you mean {meant}?)" if meant else ""
     assert errors(**{name: 1}) == [f"unknown field spec.jobs[0].{name}{guess}"]
 
@@ -77,9 +77,7 @@ def test_an_unknown_field_is_named_however_it_is_written(name: str, meant: str |
         ({"containers": [{"image": "nginx"}]}, "containers", NO_CONTAINER),
     ],
 )
-def test_a_field_that_does_not_work_is_refused_as_such_however_it_is_written(
-    fields: dict[str, Any], place: str, message: str
-) -> None:
+def test_an_unsupported_field_is_recognized_under_any_alias(fields: dict[str, Any], place: str, message: str) -> None:
     assert errors(**fields) == [f"spec.jobs[0].{place}: {message}"]
     for model, spec in ((BundleSpec, {"pool": "local", "jobs": [JOB]}), (TemplateSpec, {})):
         with pytest.raises(Invalid) as caught:
@@ -98,7 +96,7 @@ def test_a_field_that_does_not_work_is_refused_as_such_however_it_is_written(
         ({"cron": "0 3 * * *", "overlap": "allow"}, 'schedule.overlap: "allow" is not one of skip, replace'),
     ],
 )
-def test_a_schedule_is_refused_with_what_is_allowed(schedule: object, message: str) -> None:
+def test_an_invalid_schedule_is_rejected_with_the_allowed_values(schedule: object, message: str) -> None:
     (error,) = errors(schedule=schedule)
     assert error.startswith(f"spec.jobs[0].{message}")
 
@@ -114,7 +112,7 @@ def test_a_schedule_is_refused_with_what_is_allowed(schedule: object, message: s
         ("0/tcp", ""),
     ],
 )
-def test_a_port_as_compose_has_it_is_refused_with_the_right_form(port: str, remedy: str) -> None:
+def test_a_compose_style_port_is_rejected_with_the_correct_syntax(port: str, remedy: str) -> None:
     wrong = f'"{port}" is not PORT/tcp, PORT/udp or PORT/sctp with a port of 1 to 65535{remedy}'
     requirements = {"requiredCapacity": 1, "onRuntimeFailure": "drop", "requiredHostPorts": [port]}
     assert errors(requirements=requirements) == [f"spec.jobs[0].requirements.requiredHostPorts[0]: {wrong}"]
@@ -125,12 +123,12 @@ def test_a_template_has_no_schedule() -> None:
         parse(TemplateSpec, {"schedule": {"cron": "0 3 * * *"}})
 
 
-def test_a_variable_may_have_the_name_of_a_refused_field() -> None:
+def test_a_variable_may_share_its_name_with_an_unsupported_field() -> None:
     assert errors(env={"image": 1}) == ["spec.jobs[0].env.image: expected text, got 1; put it in quotes"]
 
 
 @pytest.mark.parametrize("key", ["Path", "my-key", "int", "a b"])
-def test_a_key_of_a_user_is_named_however_it_is_written(key: str) -> None:
+def test_a_user_defined_key_is_reported_verbatim(key: str) -> None:
     assert errors(env={key: 8080}) == [f"spec.jobs[0].env.{key}: expected text, got 8080; put it in quotes"]
     assert errors(parameters={key: []}) == [f"spec.jobs[0].parameters.{key}: expected text, got a list"]
     assert errors(secretEnv={key: {"Secret": "s", "secret": "s", "key": "k"}}) == [
@@ -142,7 +140,7 @@ def test_a_key_of_a_user_is_named_however_it_is_written(key: str) -> None:
     ("requirements", "meant"),
     [("cpu", "requiredCapacity"), ("memory", "requiredMemoryMiB"), ("ports", "requiredHostPorts")],
 )
-def test_the_name_of_another_tool_leads_to_the_field(requirements: str, meant: str) -> None:
+def test_a_field_name_from_another_tool_suggests_the_equivalent(requirements: str, meant: str) -> None:
     (error,) = errors(requirements={requirements: 1})
     assert error == f"unknown field spec.jobs[0].requirements.{requirements} (did you mean {meant}?)"
 
@@ -164,7 +162,7 @@ def test_the_name_of_another_tool_leads_to_the_field(requirements: str, meant: s
         ({"requirements": {"maxRestartsPerHour": "3"}}, 'expected an integer, got text "3"; write a plain number'),
     ],
 )
-def test_a_value_of_the_wrong_type_is_answered_with_the_right_form(fields: dict[str, Any], remedy: str) -> None:
+def test_a_type_error_shows_the_correct_syntax(fields: dict[str, Any], remedy: str) -> None:
     (error,) = errors(**fields)
     assert error.partition(": ")[2] == remedy
 
@@ -180,7 +178,7 @@ def test_a_value_of_the_wrong_type_is_answered_with_the_right_form(fields: dict[
         ),
     ],
 )
-def test_a_refusal_repeats_the_value(fields: dict[str, Any], message: str) -> None:
+def test_an_error_quotes_the_value(fields: dict[str, Any], message: str) -> None:
     (error,) = errors(**fields)
     assert error.partition(": ")[2].startswith(message)
 
@@ -189,7 +187,7 @@ def test_a_refusal_repeats_the_value(fields: dict[str, Any], message: str) -> No
     "fields",
     [{"env": "hunter2"}, {"secretEnv": {"A": "hunter2"}}, {"command": "login hunter2"}, {"parameters": "hunter2"}],
 )
-def test_a_value_that_may_be_a_secret_is_not_repeated(fields: dict[str, Any]) -> None:
+def test_an_error_does_not_quote_a_possible_secret(fields: dict[str, Any]) -> None:
     (error,) = errors(**fields)
     assert "hunter2" not in error
 
@@ -198,7 +196,7 @@ def with_cores(value: object) -> dict[str, Any]:
     return {"jobs": [{**JOB, "requirements": {"requiredCores": value}}]}
 
 
-def test_a_whole_number_with_a_point_is_an_integer() -> None:
+def test_a_whole_float_is_accepted_as_an_integer() -> None:
     cores = parse(BundleSpec, with_cores(2.0)).jobs[0].requirements.required_cores
     assert (cores, type(cores)) == (2, int)
 
@@ -221,7 +219,7 @@ def test_other_values_are_not_integers(value: object, message: str) -> None:
 
 
 def core_schemas(schema: object, above: object = None) -> Iterator[tuple[dict[str, Any], object]]:
-    """Every part of a core schema, with the type of the part that contains it."""
+    """Yields every node of a core schema with its parent's type."""
     if isinstance(schema, dict):
         yield schema, above
     parts = schema.values() if isinstance(schema, dict) else schema if isinstance(schema, list | tuple) else ()
@@ -233,7 +231,7 @@ def core_schemas(schema: object, above: object = None) -> Iterator[tuple[dict[st
 def test_every_integer_of_a_spec_is_strict_and_takes_whole_numbers(kind: Kind) -> None:
     parts = core_schemas(kind.spec.__pydantic_core_schema__)
     integers = {(part.get("strict"), above) for part, above in parts if part.get("type") == "int"}
-    assert integers <= {(True, "function-before"), (True, "union")}  # a parameter may be a float as well
+    assert integers <= {(True, "function-before"), (True, "union")}  # parameters also accept floats
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
@@ -242,21 +240,21 @@ def test_bounds_have_their_json_schema_keywords(kind: Kind) -> None:
 
 
 def test_only_a_missing_field_has_the_reason_required() -> None:
-    with pytest.raises(Invalid) as refused:
+    with pytest.raises(Invalid) as caught:
         parse(BundleSpec, {"pool": 7, "jobs": [{"command": ["true"], "colour": "red"}]})
-    assert {error.path: error.reason for error in refused.value.errors} == {
+    assert {error.path: error.reason for error in caught.value.errors} == {
         "spec.pool": "FieldValueInvalid",
         "spec.jobs[0].jobName": "FieldValueRequired",
         "spec.jobs[0].colour": "FieldValueUnknown",
     }
 
 
-def test_the_validator_of_a_custom_kind_names_a_field_with_a_prefix() -> None:
+def test_a_custom_validator_can_prefix_its_message_with_a_field_path() -> None:
     class Disk(Spec):
         @model_validator(mode="after")
         def _refuse(self) -> None:
             raise ValueError("parts[0].size: too large")
 
-    with pytest.raises(Invalid) as refused:
+    with pytest.raises(Invalid) as caught:
         parse(Disk, {})
-    assert refused.value.errors == (FieldError("spec.parts[0].size", "too large"),)
+    assert caught.value.errors == (FieldError("spec.parts[0].size", "too large"),)

@@ -1,4 +1,4 @@
-"""`changed` returns what `dataclasses.replace` returns, for every kind of dataclass."""
+"""`changed` is equivalent to `dataclasses.replace` for every kind of dataclass."""
 
 from __future__ import annotations
 

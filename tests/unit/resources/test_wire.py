@@ -1,4 +1,4 @@
-"""The wire's text, put together from parts, is that of the whole object."""
+"""Wire JSON assembled from stored fragments matches serializing the whole object."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.builders import a_pool
 from tests.support.fake_environment import Clocked
 
 
-def test_the_text_is_the_canonical_json_of_the_object() -> None:
+def test_assembled_json_equals_the_canonical_json_of_the_object() -> None:
     status = PoolStatus(node_count=2, conditions=(condition("Ready", True, "HasCapacity", 'sagt "ü"'),))
     pool = Pool(
         ref=Ref("pool", "local"),

@@ -1,4 +1,4 @@
-"""More jobs than capacity: freed capacity is filled immediately and in strict order, with few reconciles."""
+"""With more jobs than capacity, freed capacity is filled immediately, in strict order and with few reconciles."""
 
 from __future__ import annotations
 
@@ -24,23 +24,27 @@ OTHER = Ref("job", "other.primary.j", "default")
 
 
 class FullPool(OneThread):
-    """One node with SLOTS vCPU, all taken by claims that a test releases."""
+    """One node with SLOTS vCPUs, fully allocated until the test releases claims."""
 
     def __init__(self, directory):
         super().__init__(directory, nodes=1, vcpu=SLOTS, together=256)
         self.claims = [f"claim-{number}" for number in range(SLOTS)]
-        taken = [Allocation(name, name, OTHER, name, "default", "node-0", 1000) for name in self.claims]
-        self.store.write(lambda tx: [ledger.reserve(tx, allocation) for allocation in taken])
+        allocations = [Allocation(name, name, OTHER, name, "default", "node-0", 1000) for name in self.claims]
+        self.store.write(lambda tx: [ledger.reserve(tx, allocation) for allocation in allocations])
         self.started, self.misses = [], 0
         self.store.subscribe(self._record)
 
     def _record(self, notes):
-        for note in notes:
-            if isinstance(note, ResourceWritten) and note.resource.ref.kind == "job" and note.before is not None:
-                before, after = note.before.status, note.resource.status
+        for notification in notes:
+            if (
+                isinstance(notification, ResourceWritten)
+                and notification.resource.ref.kind == "job"
+                and notification.before is not None
+            ):
+                before, after = notification.before.status, notification.resource.status
                 self.misses += after.plans > before.plans
                 if after.node and not before.node:
-                    self.started.append(note.resource.spec.bundle)
+                    self.started.append(notification.resource.spec.bundle)
 
     def add(self, name, priority=0, **requirements):
         self.store.write(partial(submit, name=name, priority=priority, **requirements))
@@ -52,7 +56,7 @@ class FullPool(OneThread):
         del self.claims[:slots]
 
     def free(self, slots=1):
-        """Returns the number of plans that failed."""
+        """Releases `slots` claims, and returns the number of failed placement attempts that follow."""
         before = self.misses
         self.store.write(partial(self.release, slots=slots))
         self.settle()
@@ -71,8 +75,8 @@ def submit(tx, name, priority=0, **requirements):
 @pytest.fixture
 def pool(tmp_path, monkeypatch):
     monkeypatch.setattr(backlog, "MAX_REFRESHED", 0)
-    with closing(FullPool(tmp_path)) as made:
-        yield made
+    with closing(FullPool(tmp_path)) as full_pool:
+        yield full_pool
 
 
 def test_a_large_backlog_starts_in_strict_order_at_a_bounded_cost(pool):
@@ -160,7 +164,7 @@ def test_a_paused_job_does_not_block_its_shape(pool):
     assert pool.started == ["low"]
 
 
-def test_a_job_that_its_sibling_keeps_off_a_node_does_not_block_others(pool):
+def test_a_job_blocked_by_anti_affinity_does_not_block_others(pool):
     pool.add("low", 1)
     entries = (
         a_job_entry("a", requirements={"requiredCapacity": 1}),
@@ -200,7 +204,7 @@ def test_a_short_backlog_is_replanned_in_full(pool, monkeypatch):
     assert (pool.free(), pool.started) == (3, ["b0"])
 
 
-def test_the_offers_end(pool):
+def test_offers_stop_when_no_job_fits(pool):
     for number in range(3):
         pool.add(f"b{number}", devices=[{"class": "fpga", "count": 1}])
     assert pool.free() == 1
@@ -211,7 +215,7 @@ def test_the_offers_end(pool):
 
 
 @pytest.mark.parametrize(("jobs", "seconds"), [(5, 30), (10, 30), (25, 75)])
-def test_jobs_of_a_long_line_retry_less_often(pool, monkeypatch, jobs, seconds):
+def test_jobs_in_a_long_backlog_retry_less_often(pool, monkeypatch, jobs, seconds):
     monkeypatch.setattr(placement, "LONG_LINE", 10)
     pool.store.write(lambda tx: [submit(tx, f"b{number}") for number in range(jobs)])
     pool.wait(2)

@@ -1,4 +1,4 @@
-"""Committing a decision: fenced by the claim, and finalizers held as long as an effect is open."""
+"""Committing a decision is fenced by the claim, and keeps a finalizer while an effect is in flight."""
 
 from __future__ import annotations
 
@@ -41,15 +41,15 @@ def claimed(store: Store) -> Claim:
 
 
 def deleting(store: Store, *, finalizers: tuple[str, ...]) -> Resource[Any, Any]:
-    """The pool under deletion, which these finalizers hold."""
-    made = store.write(lambda tx: resources.create(tx, POOL, a_pool(), finalizers=finalizers))
-    found = store.write(lambda tx: resources.request_deletion(tx, made))
-    assert found is not None
-    return found
+    """Creates the pool with these finalizers and requests its deletion."""
+    created = store.write(lambda tx: resources.create(tx, POOL, a_pool(), finalizers=finalizers))
+    pool = store.write(lambda tx: resources.request_deletion(tx, created))
+    assert pool is not None
+    return pool
 
 
 def test_a_lost_claim_removes_nothing(store: Store) -> None:
-    """The last pass over a key that is deleted is fenced like any other."""
+    """The final reconcile of a deleted resource is fenced like any other."""
     resource = deleting(store, finalizers=("hold",))
     claim = claimed(store)
     store.write(queue.expire_all)
@@ -59,31 +59,31 @@ def test_a_lost_claim_removes_nothing(store: Store) -> None:
         assert resources.find(tx, POOL) is not None
 
 
-def test_an_open_effect_holds_its_owner_although_the_decision_lets_go(store: Store) -> None:
+def test_a_pending_effect_blocks_deletion_after_the_decision_drops_its_finalizers(store: Store) -> None:
     resource = deleting(store, finalizers=("hold", EFFECTS_FINALIZER))
     store.write(lambda tx: effects.record(tx, resource, START))
     store.write(lambda tx: commit_decision(tx, resource, Decision(PoolStatus(), finalizers=())))
     with store.read() as tx:
-        left = resources.find(tx, POOL)
-    assert left is not None
-    assert left.finalizers == (EFFECTS_FINALIZER,)
+        pool = resources.find(tx, POOL)
+    assert pool is not None
+    assert pool.finalizers == (EFFECTS_FINALIZER,)
 
 
-def test_a_status_names_the_event_of_the_decision_that_it_cites(store: Store) -> None:
-    """Equal events are one row, so the same word said again is cited by the same id."""
+def test_a_status_references_the_cited_event_by_id(store: Store) -> None:
+    """Identical events share a row, so a repeated event is cited by the same ID."""
     bundle = {"pool": "local", "bundle": "b", "role": "primary", "index": 0, **a_job_entry()}
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     ref = Ref("job", "b.primary.web", "default")
     store.write(lambda tx: resources.create(tx, ref, bundle))
     chosen = Event("PlacementDecision", "node-a of 2 nodes, tier local")
     cited = []
-    for told in ((Event("JobUpdated", "x"), chosen), (chosen,)):
+    for emitted in ((Event("JobUpdated", "x"), chosen), (chosen,)):
         with store.read() as tx:
             job = resources.get(tx, ref)
-        decision = Decision(JobStatus(), events=told, cite=chosen)
+        decision = Decision(JobStatus(), events=emitted, cite=chosen)
         store.write(lambda tx, j=job, d=decision: commit_decision(tx, j, d))
         with store.read() as tx:
             cited.append(resources.get(tx, ref).status.decision)
-            found = next(one for one in events.list_for(tx, ref) if one.type == "PlacementDecision")
-        assert cited[-1] == str(found.id)
+            stored = next(event for event in events.list_for(tx, ref) if event.type == "PlacementDecision")
+        assert cited[-1] == str(stored.id)
     assert cited[0] == cited[1]

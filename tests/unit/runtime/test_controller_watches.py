@@ -1,4 +1,4 @@
-"""A controller's declarations take effect in the transaction of the write."""
+"""A controller's watches and hooks run in the same transaction as the write that triggers them."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Open = Callable[..., Store]
 
 @pytest.fixture
 def store_with() -> Iterator[Open]:
-    """A store with two pools and a node that the first one owns, and one controller with these attributes."""
+    """Opens a store with two pools, a node owned by the first, and a controller with the given attributes."""
 
     def create(tx: Tx) -> None:
         owner, _ = (resources.create(tx, ref, a_pool()) for ref in POOLS)
@@ -58,11 +58,15 @@ WRITES: dict[str, Callable[[Tx], object]] = {
 
 
 def enqueued_pools(store: Store, write: Callable[[Tx], object]) -> dict[str, float]:
-    """The delay of each pool that the write enqueues."""
+    """Returns the delay for each pool that the write enqueues."""
 
     def run(tx: Tx) -> dict[str, float]:
         write(tx)
-        return {note.ref.name: note.at - tx.now for note in tx.notes if isinstance(note, KeyDue) and note.ref in POOLS}
+        return {
+            notification.ref.name: notification.at - tx.now
+            for notification in tx.notes
+            if isinstance(notification, KeyDue) and notification.ref in POOLS
+        }
 
     return store.write(run)
 
@@ -112,6 +116,6 @@ def test_a_draft_runs_the_same_hooks(store_with: Open) -> None:
         assert resources.request_deletion(draft, resources.get(draft, NODE)).finalizers == ("test/held", "test/last")
 
 
-def test_a_transaction_without_the_table_cannot_write_a_resource(store_with: Open) -> None:
+def test_a_transaction_without_watches_cannot_write_a_resource(store_with: Open) -> None:
     with store_with(kind="node").read() as snapshot, pytest.raises(ReadOnly):
         WRITES["spec"](Tx(snapshot._pinned, snapshot.now, writable=True))

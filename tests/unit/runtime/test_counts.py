@@ -1,4 +1,4 @@
-"""What a reconcile cycle costs in commits and statements, at one fixed interleaving."""
+"""Commits and SQL statements per reconcile cycle, under a fixed interleaving."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ KEYS = [Ref("pool", f"p{number}") for number in range(10)]
 
 
 class Still(Standing):
-    """Tasks are not run: the test does their work, in its own order, and no time passes. The writer has its thread."""
+    """A frozen clock that spawns only the writer thread. The test runs the other tasks' work in a fixed order."""
 
     def spawn(self, name: str, target: Callable[[], None]) -> Any:
         return super().spawn(name, target) if name == "writer" else None
 
 
 class Cycle:
-    """Ten settled keys, and the runtime's parts with nobody at work."""
+    """Ten settled keys and an idle runtime."""
 
     def __init__(self, folder: Path) -> None:
         clock = Still()
@@ -49,7 +49,7 @@ class Cycle:
         self._workers.start()
 
     def run(self) -> None:
-        """Wake and pass, call, receipt and pass: each for all keys."""
+        """Enqueues and reconciles all keys, applies their effects, then stores the results and reconciles again."""
         self.store.write(lambda tx: [queue.enqueue(tx, key) for key in KEYS])
         self._workers._work()
         self._workers._store_all(self._workers._take_answered())
@@ -57,19 +57,19 @@ class Cycle:
 
 @pytest.fixture
 def cycle(tmp_path: Path) -> Iterator[Cycle]:
-    made = Cycle(tmp_path)
-    yield made
-    made.store.close()
+    cycle = Cycle(tmp_path)
+    yield cycle
+    cycle.store.close()
 
 
 def test_ten_keys_are_reconciled_in_two_commits(cycle: Cycle) -> None:
-    """A claim costs no commit of its own, neither of a key nor of an effect."""
+    """Claiming a key or an effect needs no separate commit."""
     before = cycle.store.writer.commits
     cycle.run()
     with cycle.store.read() as tx:
-        done = [pool.status.node_count for pool in resources.list_all(tx, "pool")]
-        left, states = queue.depth(tx), {effect.state for effect in effects.list_all(tx)}
-    assert (cycle.store.writer.commits - before, done, left, states) == (2, [1] * 10, 0, {"applied"})
+        node_counts = [pool.status.node_count for pool in resources.list_all(tx, "pool")]
+        depth, states = queue.depth(tx), {effect.state for effect in effects.list_all(tx)}
+    assert (cycle.store.writer.commits - before, node_counts, depth, states) == (2, [1] * 10, 0, {"applied"})
 
 
 def test_a_key_costs_few_statements(cycle: Cycle) -> None:

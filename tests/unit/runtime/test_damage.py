@@ -1,4 +1,4 @@
-"""Rows and pages that cannot be read: they cost their own key its passes, and no worker its life."""
+"""Corrupt rows and pages affect only their own key, and never crash a worker."""
 
 from __future__ import annotations
 
@@ -75,20 +75,20 @@ def house(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 
 
 def until_settled(house: Any, ref: Ref) -> None:
-    came = house.clock.signal()
-    house.store.subscribe(lambda _notes: came.set())
+    committed = house.clock.signal()
+    house.store.subscribe(lambda _notes: committed.set())
     while True:
         with house.store.read() as tx:
             if resources.get(tx, ref).status.observed_generation and not [
                 row for row in queue.list_all(tx) if row.name == ref.name
             ]:
                 return
-        came.wait(0.05)
-        came.clear()
+        committed.wait(0.05)
+        committed.clear()
 
 
 @pytest.mark.req("T19")
-def test_a_failure_that_cannot_be_stored_holds_up_no_other_key(house: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failure_that_cannot_be_stored_does_not_block_other_keys(house: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     def malformed(tx, claim, error):
         raise sqlite3.DatabaseError("database disk image is malformed")
 
@@ -103,8 +103,8 @@ def test_a_failure_that_cannot_be_stored_holds_up_no_other_key(house: Any, monke
     assert (row.name, row.errors, row.available_at > house.clock.time) == ("bad", 1, True)
 
 
-def test_passes_go_on_after_a_transaction_in_which_none_could_run(house: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The queue cannot be read, say, since too many files are open."""
+def test_reconciling_resumes_after_a_failed_transaction(house: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """For example, the queue is unreadable because the process has run out of file descriptors."""
     faults = iter([sqlite3.OperationalError("unable to open database file")])
     claim = queue.claim
 
@@ -123,54 +123,52 @@ def test_passes_go_on_after_a_transaction_in_which_none_could_run(house: Any, mo
 
 
 @pytest.mark.req("T34")
-def test_an_effect_whose_owner_cannot_be_read_is_left_alone_until_it_can(house: Any) -> None:
-    """Whether it is still wanted cannot be told, and no worker dies of the question."""
+def test_an_effect_is_deferred_while_its_owner_is_corrupt(house: Any) -> None:
+    """The worker cannot determine whether the effect is still needed, and must not crash."""
     driver = Driver()
     workers = EffectWorkers(house.store, FleetDomain(house.fleet, house.clock), house.clock, driver, started_at=1000.0)
-    made = house.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
-    house.store.write(lambda tx: effects.record(tx, made, START))
+    pool = house.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
+    house.store.write(lambda tx: effects.record(tx, pool, START))
 
     def attempt() -> tuple[str, list[str]]:
-        (held,) = house.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=house.clock.token))
-        try_effect(workers, held)
+        (claim,) = house.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=house.clock.token))
+        try_effect(workers, claim)
         with house.store.read() as tx:
-            return effects.find(tx, made.uid, START.key).state, driver.calls
+            return effects.find(tx, pool.uid, START.key).state, driver.calls
 
-    spoil = lambda change: house.store.write(
+    shift_checksum = lambda change: house.store.write(
         lambda tx: tx.write(table.update().values(checksum=table.c.checksum + change))
     )
-    spoil(1)
+    shift_checksum(1)
     assert attempt() == ("pending", [])
-    spoil(-1)
+    shift_checksum(-1)
     house.clock.time += 60.0
     assert attempt() == ("applied", ["observe", "apply"])
 
 
 @pytest.mark.parametrize("request_", ['{"x":2}', "{}"])
-def test_an_effect_that_asks_for_something_else_than_it_was_recorded_with_is_never_applied(
-    house: Any, request_: str
-) -> None:
+def test_an_effect_with_an_altered_request_is_never_applied(house: Any, request_: str) -> None:
     driver = Driver()
     workers = EffectWorkers(house.store, FleetDomain(house.fleet, house.clock), house.clock, driver, started_at=1000.0)
-    made = house.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
-    house.store.write(lambda tx: effects.record(tx, made, START))
+    pool = house.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
+    house.store.write(lambda tx: effects.record(tx, pool, START))
     house.store.write(lambda tx: tx.write(effect_table.update().values(request=request_)))
-    (held,) = house.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=house.clock.token))
-    try_effect(workers, held)
+    (claim,) = house.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=house.clock.token))
+    try_effect(workers, claim)
     with house.store.read() as tx:
-        found = effects.find(tx, made.uid, START.key)
-    assert (driver.calls, found.state, found.code) == ([], "rejected", "DAMAGED")
+        record = effects.find(tx, pool.uid, START.key)
+    assert (driver.calls, record.state, record.code) == ([], "rejected", "DAMAGED")
 
 
-def test_an_effect_that_cannot_be_read_stands_in_nobodys_way(house: Any) -> None:
-    made = house.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
-    house.store.write(lambda tx: effects.record(tx, made, START))
+def test_a_corrupt_effect_does_not_block_other_effects(house: Any) -> None:
+    pool = house.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
+    house.store.write(lambda tx: effects.record(tx, pool, START))
     house.store.write(lambda tx: tx.write(effect_table.update().values(request="{")))
     other = Effect("StartJob", "start/1/2", "agents", {"x": 1}, target="n")
-    house.store.write(lambda tx: effects.record(tx, made, other))
+    house.store.write(lambda tx: effects.record(tx, pool, other))
 
     def taken() -> list[str]:
         take = lambda tx: effects.claim(tx, "agents", limit=1, token=house.clock.token)
-        return [held.record.key for held in house.store.write(take)]
+        return [claim.record.key for claim in house.store.write(take)]
 
     assert [*taken(), *taken()] == ["start/1/2"]

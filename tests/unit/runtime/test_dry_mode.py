@@ -1,4 +1,4 @@
-"""A server that only records effects: everything is decided and written down, nothing is called."""
+"""In dry mode, the server records effects but never calls a provider."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.fake_environment import Clocked
 
 
 class Starting:
-    """Wants one effect for every pool."""
+    """A controller that emits one effect per pool."""
 
     kind = "pool"
 
@@ -50,15 +50,15 @@ class Driver:
         return Applied("i-1")
 
 
-def until(store: Store, clock: Clocked, found: Callable[[Tx], bool]) -> None:
-    looked = clock.signal()
-    store.subscribe(lambda _notes: looked.set())
+def until(store: Store, clock: Clocked, predicate: Callable[[Tx], bool]) -> None:
+    committed = clock.signal()
+    store.subscribe(lambda _notes: committed.set())
     while True:
         with store.read() as tx:
-            if found(tx):
+            if predicate(tx):
                 return
-        looked.wait(0.05)
-        looked.clear()
+        committed.wait(0.05)
+        committed.clear()
 
 
 def states(tx: Tx) -> list[str]:
@@ -66,14 +66,14 @@ def states(tx: Tx) -> list[str]:
 
 
 def held_by(store: Store) -> str | None:
-    """Who keeps effects, and what an agent is asked to end at its return, from being begun."""
+    """Returns who placed the hold on effects, which also defers stopping jobs on reconnected agents."""
     with store.read() as tx:
         hold = pauses.find_hold(tx)
     return None if hold is None else hold.by
 
 
 def served(store: Store, clock: Clocked, driver: Driver, *, dry: bool, found: Callable[[Tx], bool]) -> None:
-    """One life of a manager, until then."""
+    """Runs a manager until the predicate holds, then stops it."""
     manager = Manager(store, clock, {"pool": Starting()}, [driver], effect_workers=1, dry=dry)
     manager.start()
     until(store, clock, found)
@@ -81,7 +81,7 @@ def served(store: Store, clock: Clocked, driver: Driver, *, dry: bool, found: Ca
 
 
 @pytest.mark.req("T40")
-def test_effects_are_recorded_and_not_begun_until_the_setting_goes(tmp_path: Path) -> None:
+def test_effects_are_recorded_but_not_applied_until_dry_mode_is_disabled(tmp_path: Path) -> None:
     clock, driver = Clocked(), Driver()
     store = Store.open(tmp_path, clock, WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
@@ -93,7 +93,7 @@ def test_effects_are_recorded_and_not_begun_until_the_setting_goes(tmp_path: Pat
 
 
 @pytest.mark.req("T40")
-def test_a_hold_of_a_person_outlives_the_setting(tmp_path: Path) -> None:
+def test_a_manual_hold_survives_disabling_dry_mode(tmp_path: Path) -> None:
     clock, driver = Clocked(), Driver()
     store = Store.open(tmp_path, clock, WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))

@@ -1,4 +1,4 @@
-"""Silence counts from the server's start, and anew from every jump of its wall clock."""
+"""Heartbeat timeouts count from server startup, and restart after every wall clock jump."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.support.fake_environment import Clocked
 
 
 class Watched(Clocked):
-    """A clock whose monotonic side is told as well."""
+    """A fake clock that also controls monotonic time."""
 
     passed = 0.0
 
@@ -19,7 +19,7 @@ class Watched(Clocked):
         self.time += seconds + jump
 
 
-def test_a_clock_that_drifts_counts_from_the_start():
+def test_clock_drift_does_not_reset_the_epoch():
     clock = Watched(1000.0)
     epoch = ClockEpoch(clock, 1000.0)
     seen = []
@@ -29,7 +29,7 @@ def test_a_clock_that_drifts_counts_from_the_start():
     assert set(seen) == {1000.0}
 
 
-def test_a_clock_that_is_set_counts_from_then():
+def test_a_clock_jump_resets_the_epoch():
     clock = Watched(1000.0)
     epoch = ClockEpoch(clock, 1000.0)
     clock.go(10.0, jump=3600.0)

@@ -1,4 +1,4 @@
-"""Migrations, drains and interruptions that are over go after a day, and earlier if a job has many of them."""
+"""Finished migrations, drains and interruptions are deleted after a day, or sooner if a job has many."""
 
 from __future__ import annotations
 
@@ -29,13 +29,15 @@ class Kept:
         self.upkeep = Housekeeping(self.store, self.clock, Retention(), CHORES)
 
     def add(self, kind: str, name: str, spec: dict[str, object], **status: object) -> Ref:
-        """A resource whose state began now."""
+        """Creates a resource whose Ready condition has just transitioned."""
         ref = Ref(kind, name, "default" if kind in ("migration", "bundle") else "")
 
         def write(tx) -> None:
-            made = resources.create(tx, ref, spec)
-            found = merge((), (condition("Ready", True, "Done"),), generation=1, now=tx.now)
-            resources.replace_status(tx, made, made.status.model_copy(update={"conditions": found, **status}))
+            resource = resources.create(tx, ref, spec)
+            conditions = merge((), (condition("Ready", True, "Done"),), generation=1, now=tx.now)
+            resources.replace_status(
+                tx, resource, resource.status.model_copy(update={"conditions": conditions, **status})
+            )
 
         self.store.write(write)
         return ref
@@ -45,21 +47,25 @@ class Kept:
         return self.add("migration", name, {"job": job}, phases=(phase,), outcome=outcome)
 
     def left(self) -> list[str]:
-        """The names of all that is left after housekeeping."""
+        """Runs housekeeping, and returns the names of the remaining resources."""
         self.upkeep.run_chores()
         with self.store.read() as tx:
             tx.corrupt_rows = {}
-            return [one.name for kind in ("migration", "drain", "interruption") for one in resources.list_all(tx, kind)]
+            return [
+                resource.name
+                for kind in ("migration", "drain", "interruption")
+                for resource in resources.list_all(tx, kind)
+            ]
 
 
 @pytest.fixture
 def kept(tmp_path: Path):
-    found = Kept(tmp_path)
-    yield found
-    found.store.close()
+    harness = Kept(tmp_path)
+    yield harness
+    harness.store.close()
 
 
-def test_a_job_keeps_its_five_newest_migrations_and_those_that_are_not_over(kept: Kept) -> None:
+def test_a_job_retains_its_active_and_five_newest_finished_migrations(kept: Kept) -> None:
     kept.migration("under-way", outcome=None)
     for number in range(7):
         kept.clock.time += 1.0
@@ -68,7 +74,7 @@ def test_a_job_keeps_its_five_newest_migrations_and_those_that_are_not_over(kept
     assert kept.left() == ["m2", "m3", "m4", "m5", "m6", "other-job", "under-way"]
 
 
-def test_after_a_day_all_that_is_over_goes(kept: Kept) -> None:
+def test_finished_resources_are_deleted_after_a_day(kept: Kept) -> None:
     kept.migration("old")
     kept.migration("under-way", outcome=None)
     kept.add("drain", "node-a", {"node": "node-a", "cancel": {"reason": "x"}}, cancelled=True)
@@ -83,8 +89,8 @@ def test_after_a_day_all_that_is_over_goes(kept: Kept) -> None:
     assert kept.left() == ["new", "under-way", "node-b", "node-d"]
 
 
-def test_a_drain_stays_while_it_keeps_its_node_closed(kept: Kept) -> None:
-    """The row of the drain closes its node, and says why until the node is open again."""
+def test_a_drain_is_retained_while_its_node_is_cordoned(kept: Kept) -> None:
+    """The drain cordons its node, and records the reason until the node is uncordoned."""
     drain = kept.add("drain", "node-a", {"node": "node-a"}, phase="done")
     kept.clock.time += 2 * DAY_SECONDS
     assert kept.left() == ["node-a"]
@@ -92,7 +98,7 @@ def test_a_drain_stays_while_it_keeps_its_node_closed(kept: Kept) -> None:
     assert kept.left() == []
 
 
-def test_a_corrupt_row_keeps_no_other_from_going(kept: Kept) -> None:
+def test_a_corrupt_row_does_not_block_the_deletion_of_others(kept: Kept) -> None:
     for name in ("corrupt", "sound"):
         kept.migration(name)
     kept.store.write(lambda tx: tx.write(table.update().where(table.c.name == "corrupt").values(status="{")))
@@ -102,11 +108,11 @@ def test_a_corrupt_row_keeps_no_other_from_going(kept: Kept) -> None:
         assert resources.find(tx, Ref("migration", "sound", "default")) is None
 
 
-def test_a_bundle_goes_when_its_time_has_come(kept: Kept) -> None:
-    with_time = kept.add("bundle", "run", a_bundle(deleteAfterSeconds=60), delete_at=kept.clock.time + 60)
-    without = kept.add("bundle", "web", a_bundle())
-    for passed, left in ((59.0, [with_time, without]), (1.0, [without])):
-        kept.clock.time += passed
+def test_a_bundle_is_deleted_when_its_ttl_expires(kept: Kept) -> None:
+    with_ttl = kept.add("bundle", "run", a_bundle(deleteAfterSeconds=60), delete_at=kept.clock.time + 60)
+    without_ttl = kept.add("bundle", "web", a_bundle())
+    for elapsed, remaining in ((59.0, [with_ttl, without_ttl]), (1.0, [without_ttl])):
+        kept.clock.time += elapsed
         kept.upkeep.run_chores()
         with kept.store.read() as tx:
-            assert [one.ref for one in resources.list_all(tx, "bundle")] == left
+            assert [bundle.ref for bundle in resources.list_all(tx, "bundle")] == remaining

@@ -1,4 +1,4 @@
-"""Gains of room: what wakes the jobs of a pool that wait, and what does not."""
+"""Which changes count as freed capacity and enqueue a pool's pending jobs."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ def a_fleet_with_a_waiting_job(store: Store) -> Fleet:
     return fleet
 
 
-def test_room_given_back_in_the_commit_that_lets_a_job_wait_is_a_gain_for_it(store: Store) -> None:
-    """The job decided on the room before, so whichever of the two writes comes first it must be woken."""
+def test_capacity_freed_in_the_commit_that_makes_a_job_pending_triggers_a_retry(store: Store) -> None:
+    """The job's decision predates the release, so it must be enqueued whichever write comes first."""
     fleet = a_fleet(store)
 
     def both(tx):
@@ -66,13 +66,13 @@ def test_room_given_back_in_the_commit_that_lets_a_job_wait_is_a_gain_for_it(sto
     assert fleet.backlog("local").is_ready
 
 
-def test_room_that_nobody_waits_for_wakes_nobody(store: Store) -> None:
+def test_freed_capacity_without_pending_jobs_enqueues_nothing(store: Store) -> None:
     fleet = a_fleet(store)
     store.write(lambda tx: ledger.release(tx, "a"))
     assert not fleet.backlog("local").is_ready
 
 
-def test_the_gauges_of_a_pool_are_no_gain_of_room(store: Store) -> None:
+def test_a_pool_spec_change_triggers_a_retry_but_a_status_change_does_not(store: Store) -> None:
     fleet = a_fleet_with_a_waiting_job(store)
     store.write(lambda tx: resources.replace_status(tx, resources.get(tx, POOL), PoolStatus(node_count=3)))
     assert not fleet.backlog("local").is_ready
@@ -95,9 +95,7 @@ def test_the_gauges_of_a_pool_are_no_gain_of_room(store: Store) -> None:
         (("cordoned",), ("cordoned", "unreachable"), False),
     ],
 )
-def test_a_node_that_opens_to_somebody_wakes_and_one_that_closes_wakes_nobody(
-    store: Store, before, after, wakes
-) -> None:
+def test_only_relaxing_a_node_restriction_triggers_a_retry(store: Store, before, after, wakes) -> None:
     store.write(lambda tx: resources.create(tx, Ref("node", "n"), {"pool": "local"}))
     for reason in before:
         store.write(lambda tx, reason=reason: ledger.block(tx, "n", reason))
@@ -109,18 +107,18 @@ def test_a_node_that_opens_to_somebody_wakes_and_one_that_closes_wakes_nobody(
         for reason in set(after) - set(before):
             ledger.block(tx, "n", reason)
 
-    seen = fleet.view.node("n")
-    assert seen is not None
+    old_node = fleet.view.node("n")
+    assert old_node is not None
     store.write(change)
-    now = fleet.view.node("n")
-    assert now is not None
-    assert set(now.no_schedule) == set(after)
+    new_node = fleet.view.node("n")
+    assert new_node is not None
+    assert set(new_node.no_schedule) == set(after)
     assert fleet.backlog("local").is_ready is wakes
 
 
 @pytest.mark.parametrize(("provider", "wakes"), [("aws", True), ("agent", False)])
-def test_a_machine_that_leaves_wakes_the_jobs_that_wait_for_another_one(store: Store, provider, wakes) -> None:
-    """Its tier may have had all of its machines, or its pool may have spent all that it may."""
+def test_deleting_a_cloud_node_triggers_a_retry(store: Store, provider, wakes) -> None:
+    """Its tier may have been at `maxNodes`, or its pool at its spending limit."""
     document = {"pool": "local", "provider": provider}
     node = store.write(lambda tx: resources.create(tx, Ref("node", "m"), document))
     fleet = a_fleet_with_a_waiting_job(store)
@@ -129,38 +127,38 @@ def test_a_machine_that_leaves_wakes_the_jobs_that_wait_for_another_one(store: S
 
 
 @pytest.mark.req("F30")
-def test_a_node_that_names_no_tier_is_placed_on_as_part_of_the_fixed_one(store: Store) -> None:
-    """Also where another tier comes first, and where the pool's tiers change later."""
+def test_a_node_without_a_tier_belongs_to_the_fixed_tier(store: Store) -> None:
+    """This holds even if another tier is listed first, or the pool's tiers change later."""
     cloud = {"name": "cloud", "kind": "aws", "scaleOut": "elastic", "candidateInstanceTypes": [SHAPE]}
     racks = {"name": "racks", "kind": "local-servers", "scaleOut": "fixed"}
     fleet = a_fleet(store)
     store.write(lambda tx: resources.create(tx, Ref("node", "n"), {"pool": "local"}))
-    shown = fleet.view.node("n")
-    assert shown is not None
-    assert (shown.tier, shown.cloud) == ("local", "local-servers")
+    node = fleet.view.node("n")
+    assert node is not None
+    assert (node.tier, node.cloud) == ("local", "local-servers")
     store.write(lambda tx: resources.replace(tx, resources.get(tx, POOL), document={"tiers": [cloud, racks]}))
-    shown = fleet.view.node("n")
-    assert shown is not None
-    assert (shown.tier, shown.cloud) == ("racks", "local-servers")
+    node = fleet.view.node("n")
+    assert node is not None
+    assert (node.tier, node.cloud) == ("racks", "local-servers")
 
 
-def test_a_spare_is_one_until_it_has_taken_a_job(store: Store) -> None:
+def test_a_node_is_a_spare_until_it_runs_a_job(store: Store) -> None:
     fleet = a_fleet(store)
     spare = {"reservedFor": ["live"], "exclusive": True}
     store.write(lambda tx: resources.create(tx, Ref("node", "s"), {"pool": "local", "spare": spare}))
-    shown = fleet.view.node("s")
-    assert shown is not None
-    assert (shown.spare, shown.unconsumed_spare) == (Spare(("live",), exclusive=True), True)
-    taken = NodeStatus(spare=SpareStatus(consumed=True))
-    store.write(lambda tx: resources.replace_status(tx, resources.get(tx, Ref("node", "s")), taken))
-    shown = fleet.view.node("s")
-    assert shown is not None
-    assert not shown.unconsumed_spare
+    node = fleet.view.node("s")
+    assert node is not None
+    assert (node.spare, node.unconsumed_spare) == (Spare(("live",), exclusive=True), True)
+    consumed = NodeStatus(spare=SpareStatus(consumed=True))
+    store.write(lambda tx: resources.replace_status(tx, resources.get(tx, Ref("node", "s")), consumed))
+    node = fleet.view.node("s")
+    assert node is not None
+    assert not node.unconsumed_spare
 
 
 @pytest.mark.req("F393")
-def test_the_next_server_plans_with_the_same_claims(store: Store) -> None:
-    """The view of a server that has followed every change, and that of one that starts now."""
+def test_a_restarted_server_rebuilds_the_same_fleet_view(store: Store) -> None:
+    """Compares an incrementally updated view with a freshly loaded view."""
     fleet = a_fleet(store)
     store.write(lambda tx: resources.create(tx, Ref("node", "n"), {"pool": "local"}))
     store.write(lambda tx: ledger.release(tx, "a"))

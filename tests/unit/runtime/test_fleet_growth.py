@@ -1,4 +1,4 @@
-"""The work for one job or one node, counted in calls, does not grow with the fleet."""
+"""The number of function calls per job or node does not grow with the fleet size."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NODE = Ref("node", "node-0")
 
 
 def calls(work: Callable[[], object]) -> int:
-    """Of the second run: the first one fills caches."""
+    """Counts the function calls in a second run, after the first has warmed the caches."""
     work()
     profile = cProfile.Profile()
     profile.runcall(work)
@@ -49,24 +49,24 @@ def counted(tmp_path_factory: pytest.TempPathFactory) -> dict[int, dict[str, int
 
 def _count(folder: Path, nodes: int) -> dict[str, int]:
     with closing(OneThread(folder, nodes)) as server:
-        found = {"start": calls(lambda: server.run(1))}
+        counts = {"start": calls(lambda: server.run(1))}
         huge = a_bundle(a_job_entry("j", requirements={"requiredCapacity": 100}), pool="default")
         server.store.write(lambda tx: resources.create(tx, Ref("bundle", "huge", "default"), huge))
         server.wait(1.0)
         server.wait(1.0)
-        found["no place"] = calls_of_pass(server, Ref("job", "huge.primary.j", "default"), "pending")
+        counts["no place"] = calls_of_pass(server, Ref("job", "huge.primary.j", "default"), "pending")
         server.wait(REST_SECONDS)
         server.wait(1.0)
-        found["outage"] = calls_of_pass(server, NODE, "silent")
-    return found
+        counts["outage"] = calls_of_pass(server, NODE, "silent")
+    return counts
 
 
 @pytest.mark.parametrize("case", ["start", "no place", "outage"])
-def test_a_pass_makes_no_call_for_each_node(counted: dict[int, dict[str, int]], case: str) -> None:
+def test_a_reconcile_makes_no_per_node_calls(counted: dict[int, dict[str, int]], case: str) -> None:
     assert counted[MANY][case] - counted[FEW][case] < MANY - FEW
 
 
-def test_a_start_of_the_server_does_not_parse_running_jobs(tmp_path: Path) -> None:
+def test_server_startup_does_not_parse_running_jobs(tmp_path: Path) -> None:
     with closing(OneThread(tmp_path, nodes=1)) as server:
         server.run(FEW)
         profile = cProfile.Profile()

@@ -1,4 +1,4 @@
-"""Which nodes have fallen silent is seen for all of them together, and wakes only those."""
+"""The silence detector checks all nodes together, and enqueues only those that have missed their heartbeats."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.fake_environment import Clocked
 
 
 class Watched(Clocked):
-    """A clock whose monotonic side goes along, unless it is set."""
+    """A fake clock whose monotonic time advances with wall time, except when the test sets the wall time."""
 
     passed = 0.0
 
@@ -40,7 +40,7 @@ class Room(NamedTuple):
     hearing: SilenceDetector
 
     def hear(self, name: str, *, told: float = 15.0, connected: bool = True) -> None:
-        """A node's Hello; `told`: after how many seconds it counts as silent."""
+        """Records a node's Hello, with the heartbeat timeout that the server sent it."""
         facts = NodeFacts(name, "b", Inventory(4000, 4), self.clock.now(), connected=connected, silent_seconds=told)
         self.store.write(partial(nodes.put_facts, facts=facts))
 
@@ -60,7 +60,7 @@ def room(tmp_path: Path):
     store.close()
 
 
-def test_only_the_node_that_fell_silent_is_woken_and_once(room: Room) -> None:
+def test_only_the_silent_node_is_enqueued_and_only_once(room: Room) -> None:
     room.hear("node-a")
     room.hear("node-b")
     room.clock.go(10)
@@ -73,7 +73,7 @@ def test_only_the_node_that_fell_silent_is_woken_and_once(room: Room) -> None:
     assert room.hearing.wake_silent_nodes() == ()
 
 
-def test_nothing_is_written_while_all_are_heard(room: Room) -> None:
+def test_nothing_is_written_while_all_nodes_are_responding(room: Room) -> None:
     room.hear("node-a")
     room.clock.go(14)
     with room.store.read() as tx:
@@ -83,8 +83,8 @@ def test_nothing_is_written_while_all_are_heard(room: Room) -> None:
         assert queue.list_all(tx) == before == ()
 
 
-def test_a_node_counts_by_what_it_was_told(room: Room) -> None:
-    """Of one that was told nothing, by a server of before, its own looks take care."""
+def test_each_node_uses_the_timeout_it_was_sent(room: Room) -> None:
+    """A node that an older server sent no timeout is covered by its own periodic reconciles."""
     room.hear("node-a", told=0.0)
     room.hear("node-b", told=40.0)
     room.clock.go(39.5)
@@ -93,21 +93,21 @@ def test_a_node_counts_by_what_it_was_told(room: Room) -> None:
     assert room.hearing.wake_silent_nodes() == ("node-b",)
 
 
-def test_a_node_that_is_not_connected_falls_silent_as_well(room: Room) -> None:
-    """So are all of them at a server's start, until they are heard again."""
+def test_a_disconnected_node_also_times_out(room: Room) -> None:
+    """After a server restart, every node is disconnected until its agent reconnects."""
     room.hear("node-a")
     room.store.write(nodes.restart_clocks)
     room.clock.go(15)
     assert room.hearing.wake_silent_nodes() == ("node-a",)
 
 
-def test_a_node_without_a_record_is_nobodys_key(room: Room) -> None:
+def test_a_node_without_a_resource_is_not_enqueued(room: Room) -> None:
     room.hear("gone")
     room.clock.go(15)
     assert (room.hearing.wake_silent_nodes(), room.due()) == (("gone",), [])
 
 
-def test_a_clock_that_is_set_on_starts_every_silence_anew(room: Room) -> None:
+def test_a_forward_clock_jump_restarts_every_timeout(room: Room) -> None:
     room.hear("node-a")
     room.clock.go(1)
     room.hearing.wake_silent_nodes()
@@ -119,7 +119,7 @@ def test_a_clock_that_is_set_on_starts_every_silence_anew(room: Room) -> None:
     assert room.hearing.wake_silent_nodes() == ("node-a",)
 
 
-def test_a_clock_that_is_set_back_hides_no_silence(room: Room) -> None:
+def test_a_backward_clock_jump_does_not_hide_a_silent_node(room: Room) -> None:
     room.clock.go(3600)
     room.hearing.wake_silent_nodes()
     room.clock.time -= 3600.0
@@ -133,31 +133,31 @@ def test_a_clock_that_is_set_back_hides_no_silence(room: Room) -> None:
 
 @settings(max_examples=25, deadline=None)
 @given(st.lists(st.tuples(st.floats(0, 20), st.sampled_from(["look", "a", "b"])), max_size=20))
-def test_every_silence_is_seen_by_the_first_look_at_it(tmp_path_factory, steps: list[tuple[float, str]]) -> None:
+def test_every_silent_node_is_detected_by_the_next_check(tmp_path_factory, steps: list[tuple[float, str]]) -> None:
     clock = Watched()
     store = Store.open(tmp_path_factory.mktemp("hearing"), clock, WATCHES)
-    room = Room(clock, store, SilenceDetector(store, clock, ClockEpoch(clock, clock.now())))
-    heard: dict[str, float] = {}
-    told: set[str] = set()
-    for seconds, what in steps:
+    harness = Room(clock, store, SilenceDetector(store, clock, ClockEpoch(clock, clock.now())))
+    last_heartbeat: dict[str, float] = {}
+    reported: set[str] = set()
+    for seconds, step in steps:
         clock.go(seconds)
-        if what == "look":
-            silent = {name for name, at in heard.items() if at + 15.0 <= clock.now()}
-            assert set(room.hearing.wake_silent_nodes()) == silent - told
-            told |= silent
+        if step == "look":
+            silent = {name for name, at in last_heartbeat.items() if at + 15.0 <= clock.now()}
+            assert set(harness.hearing.wake_silent_nodes()) == silent - reported
+            reported |= silent
         else:
-            room.hear(what)
-            heard[what] = clock.now()
-            told.discard(what)
+            harness.hear(step)
+            last_heartbeat[step] = clock.now()
+            reported.discard(step)
     store.close()
 
 
-def test_a_change_of_the_clock_is_an_event_of_every_pool(room: Room) -> None:
+def test_a_clock_jump_is_recorded_as_a_pool_event(room: Room) -> None:
     room.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     room.hearing.wake_silent_nodes()
     room.clock.time -= 3600
     for _ in range(2):
         room.hearing.wake_silent_nodes()
     with room.store.read() as tx:
-        found = [event for event in events.list_for(tx, POOL) if event.type == "ClockChanged"]
-    assert [(event.message, event.count) for event in found] == [("the clock of the server was set back by 1h", 1)]
+        jumps = [event for event in events.list_for(tx, POOL) if event.type == "ClockChanged"]
+    assert [(event.message, event.count) for event in jumps] == [("the clock of the server was set back by 1h", 1)]

@@ -1,6 +1,6 @@
-"""What the whole way of a job costs, from its bundle to a running process, at one fixed interleaving.
+"""The cost of a job from bundle creation to a running process, under a fixed interleaving.
 
-Counts do not depend on the machine. If one of them rises, each job costs more.
+The counts are machine-independent, so any increase is a real per-job regression.
 """
 
 from __future__ import annotations
@@ -27,30 +27,30 @@ JOBS = 20
 
 @pytest.fixture
 def way(tmp_path: Path) -> Iterator[OneThread]:
-    with closing(OneThread(tmp_path, nodes=1)) as made:
-        made.run(JOBS)
-        yield made
+    with closing(OneThread(tmp_path, nodes=1)) as server:
+        server.run(JOBS)
+        yield server
 
 
-def test_a_job_costs_four_passes_and_few_statements(way: OneThread) -> None:
-    """Two passes of the bundle and two of the job. Seven of the revisions are events."""
+def test_a_job_costs_four_reconciles_and_few_statements(way: OneThread) -> None:
+    """The bundle and the job are each reconciled twice. Seven of the revisions are events."""
     statements: list[str] = []
     with way.store.read() as tx:
         revisions = changes.head(tx)
-    passes, commits = way.passes.ran, way.store.writer.commits
+    reconciles, commits = way.passes.ran, way.store.writer.commits
     way.store.writer._connection.driver.set_trace_callback(statements.append)
     way.run(JOBS)
     way.store.writer._connection.driver.set_trace_callback(None)
     with way.store.read() as tx:
         revisions = changes.head(tx) - revisions
     assert way.phases() == {"running": 2 * JOBS}
-    assert (way.store.writer.commits - commits, (way.passes.ran - passes) / JOBS, revisions / JOBS) == (3, 4, 13)
+    assert (way.store.writer.commits - commits, (way.passes.ran - reconciles) / JOBS, revisions / JOBS) == (3, 4, 13)
     assert len(statements) / JOBS < 26
-    assert not any(one.startswith("SAVEPOINT") for one in statements)
+    assert not any(statement.startswith("SAVEPOINT") for statement in statements)
 
 
-def test_no_statement_of_frequent_work_is_built_on_the_spot(way: OneThread) -> None:
-    """Such a statement takes fifty times as long as a prepared one."""
+def test_hot_paths_use_only_prepared_statements(way: OneThread) -> None:
+    """Building a statement on the fly is 50 times slower than running a prepared statement."""
     built: list[str] = []
     event.listen(way.store.engine, "before_cursor_execute", lambda _c, _cursor, sql, *_: built.append(sql))
     way.run(1)
@@ -64,7 +64,9 @@ def test_no_statement_of_frequent_work_is_built_on_the_spot(way: OneThread) -> N
 
 
 @pytest.mark.parametrize(("keys", "passes"), [(10, 10), (11, 12)])
-def test_passes_gather_work_only_if_none_is_left(tmp_path: Path, keys: int, passes: int) -> None:
+def test_the_reconcile_loop_waits_for_a_batch_only_when_the_queue_is_empty(
+    tmp_path: Path, keys: int, passes: int
+) -> None:
     with closing(OneThread(tmp_path, nodes=0, together=10)) as server:
         server.clock.time += 1
         before = server.passes.ran
@@ -74,17 +76,17 @@ def test_passes_gather_work_only_if_none_is_left(tmp_path: Path, keys: int, pass
         assert server.passes.ran - before == passes
 
 
-def test_the_floor_of_the_benchmark_runs_all_statements_of_a_job() -> None:
+def test_the_benchmark_baseline_runs_every_per_job_statement() -> None:
     assert 16 < measure_floor(batches=1).statements < 19
 
 
 @pytest.mark.parametrize("answered", [True, False])
-def test_a_report_waits_for_the_answer_to_its_start_but_not_for_long(way: OneThread, answered: bool) -> None:
+def test_a_report_waits_briefly_for_the_start_response(way: OneThread, answered: bool) -> None:
     way.create(1)
     way.clock.time += GATHER_SECONDS
-    passes = way.passes.ran
+    reconciles = way.passes.ran
     way.report()
-    assert way.passes.ran == passes
+    assert way.passes.ran == reconciles
     if answered:
         way.store_answers()
     else:
@@ -92,21 +94,21 @@ def test_a_report_waits_for_the_answer_to_its_start_but_not_for_long(way: OneThr
     assert way.phases() == {"running": JOBS + 1}
 
 
-def test_the_hello_of_a_node_that_is_back_costs_no_statement_for_each_job(way: OneThread) -> None:
+def test_a_reconnecting_node_costs_no_per_job_statements(way: OneThread) -> None:
     way.wait(1.0)
     way.clock.time += 1
     with way.store.read() as tx:
         inventory, instances = nodes.facts(tx, "node-0").inventory, nodes.list_instances(tx)
-    kept = tuple(JobFolder("default", one.job, one.uid) for one in instances)
-    hello = Hello("node-0", "boot", inventory, instances=instances, kept=kept, credential=credential_of("node-0"))
-    passes = way.passes.ran
+    retained = tuple(JobFolder("default", instance.job, instance.uid) for instance in instances)
+    hello = Hello("node-0", "boot", inventory, instances=instances, kept=retained, credential=credential_of("node-0"))
+    reconciles = way.passes.ran
     with recorded(way.store) as statements:
         welcome = way.facts.hello(hello)
-    assert (welcome.superseded, len(welcome.kept_jobs), way.passes.ran) == ((), JOBS, passes)
+    assert (welcome.superseded, len(welcome.kept_jobs), way.passes.ran) == ((), JOBS, reconciles)
     assert len(statements) <= 10
 
 
-def test_a_changed_pool_wakes_its_nodes(way: OneThread) -> None:
+def test_changing_a_pool_enqueues_its_nodes(way: OneThread) -> None:
     def change(tx) -> None:
         pool = resources.get(tx, Ref("pool", "default"))
         resources.replace(tx, pool, document={**pool.document, "disconnect": {"lostSeconds": 90}})

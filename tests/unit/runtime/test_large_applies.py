@@ -1,4 +1,4 @@
-"""The bundles of a large apply start in waves, and other work does not wait for them."""
+"""A large apply starts its bundles in waves, without blocking other work."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ TOGETHER = 2 * CLAIM_BATCH_SIZE
 
 @pytest.fixture
 def server(tmp_path):
-    with closing(OneThread(tmp_path, nodes=1, together=TOGETHER)) as made:
-        made.create(BUNDLES)
-        yield made
+    with closing(OneThread(tmp_path, nodes=1, together=TOGETHER)) as server:
+        server.create(BUNDLES)
+        yield server
 
 
 def jobs(store):
@@ -40,19 +40,19 @@ def test_the_first_jobs_run_before_further_bundles_begin(server):
     assert jobs(server.store) == {f"b{number}": "running" for number in range(CLAIM_BATCH_SIZE)}
 
 
-def test_a_single_bundle_does_not_wait_for_it(server):
+def test_a_single_bundle_does_not_wait_for_a_large_apply(server):
     server.create(1)
     assert jobs(server.store)[f"b{BUNDLES}"] == "starting"
     assert len(jobs(server.store)) < BUNDLES / 2
 
 
-def test_a_bundle_that_is_woken_does_not_wait_for_its_turn(server):
+def test_an_explicitly_enqueued_bundle_skips_the_backlog(server):
     server.store.write(lambda tx: queue.enqueue(tx, Ref("bundle", f"b{BUNDLES - 1}", "default")))
     server.wait(GATHER_SECONDS)
     assert jobs(server.store)[f"b{BUNDLES - 1}"] == "starting"
 
 
-def test_a_waiting_bundle_says_why_and_what_helps(server):
+def test_a_waiting_bundle_reports_the_reason_and_a_remedy(server):
     with server.store.read() as tx:
         first, last = (build_report(tx, resources.get(tx, Ref("bundle", name, "default"))) for name in ("b0", "b191"))
     assert last.sentence == "bundle/b191 waits for its turn in a large apply, with 160 bundles left to begin."
@@ -61,21 +61,21 @@ def test_a_waiting_bundle_says_why_and_what_helps(server):
 
 
 @pytest.mark.parametrize(("bundle", "hint"), [("b191", "rmctl reconcile bundle/b191"), ("b0", ""), ("other", "")])
-def test_a_missing_job_names_its_bundle_if_that_waits(server, bundle, hint):
+def test_job_not_found_mentions_a_waiting_bundle(server, bundle, hint):
     with server.store.read() as tx, pytest.raises(NotFound) as raised:
         resources.get(tx, Ref("job", f"{bundle}.primary.web", "default"))
     problem = translate(raised.value)
     assert (problem.hint, "large apply" in problem.message) == (hint, bool(hint))
 
 
-def test_it_goes_on_while_other_keys_are_due_all_the_time(server):
+def test_a_large_apply_is_not_starved_by_other_keys(server):
     server.store.write(lambda tx: [queue.enqueue(tx, Ref("pool", f"p{number}")) for number in range(2 * BULK_EVERY)])
     for _ in range(BULK_EVERY // TOGETHER + 1):
         server.wait(GATHER_SECONDS)
     assert len(jobs(server.store)) == 2 * CLAIM_BATCH_SIZE
 
 
-def test_the_next_server_finishes_it(server, tmp_path):
+def test_a_large_apply_resumes_after_a_server_restart(server, tmp_path):
     server.close()
     clock = Stepped()
     clock.time = server.clock.time
@@ -83,7 +83,11 @@ def test_the_next_server_finishes_it(server, tmp_path):
         fleet = Fleet(store)
         fleet.hydrate()
         Passes(
-            store, FleetDomain(fleet, clock), clock, {one.kind: one for one in CONTROLLERS}, started_at=clock.time
+            store,
+            FleetDomain(fleet, clock),
+            clock,
+            {controller.kind: controller for controller in CONTROLLERS},
+            started_at=clock.time,
         ).start()
         for _ in range(2):
             store.write(lambda _tx: None)

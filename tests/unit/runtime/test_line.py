@@ -1,4 +1,4 @@
-"""The line of reservations that wait: the oldest first."""
+"""The backlog of pending reservations, ordered by age."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ def line(store: Store, own: str) -> list[str]:
     fleet = Fleet(store)
     fleet.hydrate()
     with store.read() as tx:
-        return [one.name for one in FleetReader(tx, fleet, 0.0).line("local", ref(own))]
+        return [entry.name for entry in FleetReader(tx, fleet, 0.0).line("local", ref(own))]
 
 
 @pytest.mark.req("P14")
-def test_those_that_wait_stand_in_the_order_in_which_they_came(store: Store) -> None:
+def test_pending_reservations_are_ordered_by_age(store: Store) -> None:
     assert line(store, "a") == ["c", "a", "b"]
     booked = ReservationStatus(phase="active")
     store.write(lambda tx: resources.replace_status(tx, resources.get(tx, ref("c")), booked))
@@ -54,7 +54,7 @@ def test_those_that_wait_stand_in_the_order_in_which_they_came(store: Store) -> 
 
 
 @pytest.mark.req("P16")
-def test_a_reservation_that_is_claimed_elsewhere_is_passed_over_and_not_waited_for(store: Store) -> None:
+def test_a_claimed_reservation_is_skipped_without_blocking(store: Store) -> None:
     def write(tx) -> list[str]:
         return [claim.ref.name for claim in (*lease_due(tx, limit=3), *take_due(tx))]
 
@@ -62,14 +62,14 @@ def test_a_reservation_that_is_claimed_elsewhere_is_passed_over_and_not_waited_f
     assert sorted(names) == ["a", "b", "c", "local"]
 
 
-def test_a_gain_of_capacity_wakes_reservations_that_preempt_before_those_that_wait_for_longer(store: Store) -> None:
-    stronger = {**SPEC, "preempts": True}
-    store.write(lambda tx: resources.replace(tx, resources.get(tx, ref("b")), document=stronger))
+def test_freed_capacity_goes_to_preempting_reservations_before_older_ones(store: Store) -> None:
+    preempting = {**SPEC, "preempts": True}
+    store.write(lambda tx: resources.replace(tx, resources.get(tx, ref("b")), document=preempting))
     fleet = Fleet(store)
     fleet.hydrate()
-    assert [one.name for one in fleet.backlog("local")] == ["b", "c", "a"]
+    assert [entry.name for entry in fleet.backlog("local")] == ["b", "c", "a"]
 
 
-def test_a_paused_one_holds_nobody_up(store: Store) -> None:
+def test_a_paused_reservation_does_not_block_the_backlog(store: Store) -> None:
     store.write(lambda tx: resources.replace(tx, resources.get(tx, ref("c")), document=SPEC, annotations={PAUSED: "x"}))
     assert line(store, "a") == ["a", "b"]

@@ -1,4 +1,4 @@
-"""A connection to PostgreSQL that is lost during a reconcile is never blamed on the controller."""
+"""Losing the PostgreSQL connection during a reconcile is never reported as a controller failure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Passes over a real store: one commit, reruns, failures, lost races."""
+"""The reconcile loop against a real store: atomic commits, reruns, failures and conflicts."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ START = Effect("StartJob", "start/1/1", "agents", {"x": 1}, target="n")
 
 
 class Scripted:
-    """A controller whose decision the test writes."""
+    """A controller whose decision is set by the test."""
 
     kind = "pool"
 
@@ -59,7 +59,7 @@ class Scripted:
 
 
 class Driver:
-    """A provider whose answers the test writes; every touch is noted with the record's state at that moment."""
+    """A scripted provider that records each call, and the effect's stored state at the time of each apply."""
 
     provider = "agents"
     creates = frozenset({"StartJob"})
@@ -73,18 +73,18 @@ class Driver:
 
     def observe(self, effect, reader):
         self.calls.append("observe")
-        return self._say(self.observed)
+        return self._respond(self.observed)
 
     def apply(self, effect):
         self.calls.append("apply")
         with self.store.read() as tx:
             self.states.append(effects.find(tx, effect.uid, effect.key).state)
-        return self._say(self.applied)
+        return self._respond(self.applied)
 
-    def _say(self, answer):
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+    def _respond(self, response):
+        if isinstance(response, Exception):
+            raise response
+        return response
 
 
 @pytest.fixture
@@ -105,17 +105,17 @@ def world(tmp_path: Path):
 
 
 def claim(world):
-    """With a lease, as the keys of custom kinds are claimed."""
+    """Claims a key with a lease, as the runtime does for custom kinds."""
     return world.store.write(lambda tx: lease_due(tx, limit=1))
 
 
 def run(world) -> None:
-    """One pass over the key, which must be due."""
+    """Reconciles the key once. The key must be ready."""
     assert reconcile_next(world.store, world.passes)
 
 
 def attempt(world) -> None:
-    """One attempt at the due effect."""
+    """Attempts the ready effect once."""
     (held,) = world.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=world.clock.token))
     try_effect(world.workers, held)
 
@@ -143,7 +143,7 @@ def told(world) -> list[str]:
 
 
 @pytest.mark.req("CM2")
-def test_ten_wakes_are_one_pass(world) -> None:
+def test_ten_enqueues_cause_one_reconcile(world) -> None:
     for _ in range(10):
         world.store.write(lambda tx: queue.enqueue(tx, POOL))
     run(world)
@@ -151,7 +151,7 @@ def test_ten_wakes_are_one_pass(world) -> None:
 
 
 @pytest.mark.req("T52")
-def test_everything_a_pass_decides_is_one_commit(world) -> None:
+def test_a_decision_is_stored_in_one_commit(world) -> None:
     world.store.write(lambda tx: ledger.set_room(tx, "n", "local", {"vcpu": (1000, 1000)}))
     uid = pool(world).uid
     claimed = Allocation("a", uid, Ref("job", "b.primary.w", "default"), "i", "local", "n", 1000)
@@ -173,7 +173,7 @@ def test_everything_a_pass_decides_is_one_commit(world) -> None:
     assert pool(world).finalizers == (EFFECTS_FINALIZER,)
 
 
-def test_a_guard_that_answers_short_stores_nothing_and_excludes_the_node(world) -> None:
+def test_a_failed_capacity_guard_stores_nothing_and_excludes_the_node(world) -> None:
     claimed = Allocation("a", "u", Ref("job", "b.primary.w", "default"), "i", "local", "n", 1000)
 
     def decide(_resource, facts):
@@ -190,14 +190,14 @@ def test_a_guard_that_answers_short_stores_nothing_and_excludes_the_node(world) 
 
 @pytest.mark.req("P124", "P126", "P17")
 @pytest.mark.parametrize("most", [1, 3, 5])
-def test_after_so_many_lost_races_the_key_says_so_and_is_due_at_once(world, most: int) -> None:
+def test_after_max_attempts_the_conflicts_are_reported_and_the_key_is_requeued(world, most: int) -> None:
     world.fleet.scheduling = Scheduling(max_attempts=most)
     names = iter("abcdefg")
 
     def decide(_resource, facts):
         if facts.conflicts:
-            said = f"{facts.conflicts}: {list(facts.excluded)}"
-            return Decision(PoolStatus(conditions=(condition("Ready", False, "NoFit", said),)), requeue_after=0.0)
+            message = f"{facts.conflicts}: {list(facts.excluded)}"
+            return Decision(PoolStatus(conditions=(condition("Ready", False, "NoFit", message),)), requeue_after=0.0)
         node = next(names)
         claimed = Allocation(node, "u", Ref("job", "b.primary.w", "default"), "i", "local", node, 1000)
         return Decision(READY, claims=(Reserve(claimed),))
@@ -208,7 +208,7 @@ def test_after_so_many_lost_races_the_key_says_so_and_is_due_at_once(world, most
     assert (len(world.controller.seen), row(world).available_at, row(world).errors) == (most + 1, 1000.0, 0)
 
 
-def test_a_controller_that_does_not_stop_looking_is_due_at_once_too(world) -> None:
+def test_a_controller_that_ignores_conflicts_is_requeued_immediately(world) -> None:
     claimed = Allocation("a", "u", Ref("job", "b.primary.w", "default"), "i", "local", "n", 1000)
     world.controller.decision = lambda _r, _f: Decision(READY, claims=(Reserve(claimed),))
     run(world)
@@ -216,13 +216,13 @@ def test_a_controller_that_does_not_stop_looking_is_due_at_once_too(world) -> No
 
 
 @pytest.mark.req("T7")
-def test_a_decision_about_an_older_spec_is_refused(world) -> None:
+def test_a_decision_based_on_a_stale_spec_is_rejected(world) -> None:
     (held,) = claim(world)
-    read = pool(world)
+    stale = pool(world)
     world.store.write(lambda tx: resources.replace(tx, pool(world), document=a_pool(maxRestartsPerHour=1)))
     decision = Decision(READY, effects=(START,))
     with pytest.raises(Conflict, match="changed since you read it"):
-        world.store.write(partial(commit, claim=held, resource=read, decision=decision))
+        world.store.write(partial(commit, claim=held, resource=stale, decision=decision))
     assert (pool(world).generation, pool(world).status.observed_generation, effect(world)) == (2, 0, None)
     world.store.write(partial(queue.rerun, claim=held, delay=0.0))
     run(world)
@@ -230,8 +230,8 @@ def test_a_decision_about_an_older_spec_is_refused(world) -> None:
 
 
 @pytest.mark.req("T9")
-def test_a_status_that_is_not_given_is_kept_and_none_says_that_nothing_is_known(world) -> None:
-    """Conditions are the resource's own, and stay; the generation that was looked at is told in either case."""
+def test_an_omitted_status_is_unchanged_and_none_resets_it(world) -> None:
+    """In both cases, the conditions are preserved and the observed generation is updated."""
     known = PoolStatus(node_count=3, conditions=(condition("Ready", True, "HasCapacity", "fine"),))
     decisions = iter([Decision(known), Decision(), Decision(None)])
     world.controller.decision = lambda _r, _f: next(decisions)
@@ -242,32 +242,32 @@ def test_a_status_that_is_not_given_is_kept_and_none_says_that_nothing_is_known(
         )
         run(world)
         status = pool(world).status
-        stored.append((status.node_count, status.observed_generation, [one.reason for one in status.conditions]))
+        stored.append((status.node_count, status.observed_generation, [entry.reason for entry in status.conditions]))
     assert stored == [(3, 2, ["HasCapacity"]), (3, 3, ["HasCapacity"]), (0, 4, ["HasCapacity"])]
 
 
 @pytest.mark.req("T21")
-def test_a_wake_during_a_pass_is_not_lost(world) -> None:
+def test_an_enqueue_during_a_reconcile_is_not_lost(world) -> None:
     world.controller.decision = lambda _r, _f: Decision(READY, wake=(POOL,))
     run(world)
     assert row(world).available_at == 1000.0
 
 
 @pytest.mark.req("T19", "T37")
-def test_a_pass_whose_claim_ran_out_writes_nothing(world) -> None:
-    """It can put down no new effect either."""
+def test_a_reconcile_with_an_expired_claim_writes_nothing(world) -> None:
+    """It cannot record new effects either."""
     (held,) = claim(world)
-    read = pool(world)
+    resource = pool(world)
     world.clock.time += 120.0
     decision = Decision(READY, effects=(START,), events=(Event("JobUpdated", "x"),))
     with pytest.raises(ClaimLost):
-        world.store.write(partial(commit, claim=held, resource=read, decision=decision))
+        world.store.write(partial(commit, claim=held, resource=resource, decision=decision))
     assert (effect(world), told(world), pool(world).status.conditions) == (None, [], ())
 
 
 @pytest.mark.req("T19")
-def test_a_failure_after_the_claim_ran_out_is_not_the_late_pass_to_write(world) -> None:
-    """Neither the error nor the retry; both are the next claimer's."""
+def test_a_failure_after_the_claim_expired_is_not_recorded(world) -> None:
+    """The next worker to claim the key records the error and schedules the retry."""
 
     def fail(_fields) -> str:
         world.clock.time += 120.0
@@ -308,7 +308,7 @@ def test_an_error_ends_the_claim_in_the_same_way_with_and_without_a_lease(world,
     ],
     ids=["a condition twice", "an oversized status", "an oversized event", "one key for two effects"],
 )
-def test_a_result_that_cannot_be_taken_is_an_error_and_nothing_of_it_is_stored(world, decision) -> None:
+def test_an_invalid_decision_fails_the_reconcile_and_stores_nothing(world, decision) -> None:
     before = pool(world)
     for expected in (1, 2):
         world.controller.decision = lambda _r, _f: decision
@@ -324,18 +324,18 @@ def test_a_result_that_cannot_be_taken_is_an_error_and_nothing_of_it_is_stored(w
 
 
 @pytest.mark.req("T23")
-def test_after_a_stop_no_pass_runs_and_due_keys_stay_so(world) -> None:
+def test_a_stopped_loop_leaves_ready_keys_in_the_queue(world) -> None:
     world.store.write(lambda tx: queue.remove(tx, POOL))
     world.passes.start()
     world.passes.stop()
     world.store.write(lambda tx: resources.create(tx, Ref("pool", "other"), a_pool()))
     with world.store.read() as tx:
-        rows = {(one.name, one.errors, one.expires_at, one.available_at) for one in queue.list_all(tx)}
+        rows = {(entry.name, entry.errors, entry.expires_at, entry.available_at) for entry in queue.list_all(tx)}
     assert (rows, world.controller.seen) == ({("other", 0, None, 1000.0)}, [])
 
 
 @pytest.mark.req("T23", "T55")
-def test_a_raising_pass_backs_off_and_says_so_once(world) -> None:
+def test_a_failing_reconcile_backs_off_and_records_one_event(world) -> None:
     def fail(_resource, _facts):
         raise RuntimeError("broken")
 
@@ -349,14 +349,14 @@ def test_a_raising_pass_backs_off_and_says_so_once(world) -> None:
 
 
 @pytest.mark.req("CM4")
-def test_a_delay_is_kept(world) -> None:
+def test_requeue_after_is_honored(world) -> None:
     world.controller.decision = lambda _r, _f: Decision(READY, requeue_after=30.0)
     run(world)
     assert row(world).available_at == 1030.0
 
 
-def test_what_a_pass_makes_due_follows_in_the_same_commit(world) -> None:
-    """Also if it is the key of the pass itself. The limit of a transaction holds all the same."""
+def test_keys_enqueued_by_a_reconcile_run_in_the_same_commit(world) -> None:
+    """This includes the reconciled key itself. The per-transaction limit still applies."""
     others = [Ref("pool", name) for name in "abc"]
     world.controller.decision = lambda pool, _f: Decision(READY, wake=others if pool.ref == POOL else ())
     world.store.write(lambda tx: [resources.create(tx, ref, a_pool()) for ref in others])
@@ -377,7 +377,7 @@ def test_what_a_pass_makes_due_follows_in_the_same_commit(world) -> None:
     assert (len(world.controller.seen), row(world)) == (4, None)
 
 
-def test_children_keep_what_others_set_and_lose_what_is_no_longer_applied(world) -> None:
+def test_applying_a_child_removes_only_previously_applied_fields(world) -> None:
     child = Ref("template", "t", "default")
     decisions = iter(
         [
@@ -390,8 +390,8 @@ def test_children_keep_what_others_set_and_lose_what_is_no_longer_applied(world)
 
     def document():
         with world.store.read() as tx:
-            found = resources.find(tx, child)
-            return None if found is None else found.document
+            template = resources.find(tx, child)
+            return None if template is None else template.document
 
     documents = []
     for _ in range(3):
@@ -402,7 +402,7 @@ def test_children_keep_what_others_set_and_lose_what_is_no_longer_applied(world)
     assert documents == [{"images": ["a"], "image": "i", "workingDir": "x"}, {"images": ["a"], "workingDir": "x"}, None]
 
 
-def test_room_and_releases_reach_the_fleet_view_with_the_commit(world) -> None:
+def test_capacity_changes_and_releases_update_the_fleet_view_on_commit(world) -> None:
     world.store.write(lambda tx: resources.create(tx, Ref("node", "n"), {"pool": "local"}))
     world.store.write(lambda tx: queue.remove(tx, Ref("node", "n")))
     claimed = Allocation("a", "u", Ref("job", "b.primary.w", "default"), "i", "local", "n", 400)
@@ -424,7 +424,7 @@ def test_room_and_releases_reach_the_fleet_view_with_the_commit(world) -> None:
 
 
 @pytest.mark.req("T30", "T33", "CF1")
-def test_the_record_is_durable_before_the_first_call_and_nothing_is_observed(world) -> None:
+def test_the_first_attempt_follows_a_durable_record_and_skips_observe(world) -> None:
     world.controller.decision = lambda _r, _f: Decision(READY, effects=(START,))
     run(world)
     attempt(world)
@@ -453,7 +453,7 @@ def test_a_later_attempt_observes_first(world, observed, calls, state, event) ->
 
 
 @pytest.mark.req("T34", "CF5")
-def test_an_observation_that_raises_leaves_the_record(world) -> None:
+def test_a_failed_observation_leaves_the_effect_pending(world) -> None:
     world.controller.decision = lambda _r, _f: Decision(READY, effects=(START,))
     run(world)
     world.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=world.clock.token))
@@ -464,12 +464,12 @@ def test_an_observation_that_raises_leaves_the_record(world) -> None:
 
 
 def test_an_observation_holds_no_snapshot_while_it_waits_for_its_provider(world) -> None:
-    """A call can take many seconds. The store cannot shorten its log while a snapshot is open."""
+    """A provider call can take many seconds, and an open snapshot prevents the store from truncating its WAL."""
 
     class Slow(Driver):
         def observe(self, effect, reader):
             late = Ref("pool", "late")
-            self.store.write(lambda tx: resources.create(tx, late, a_pool()))  # while the provider is asked
+            self.store.write(lambda tx: resources.create(tx, late, a_pool()))  # during the provider call
             return Applied("i-9") if reader.find(late) is not None else Unknown("the snapshot is from before the call")
 
     world.controller.decision = lambda _r, _f: Decision(READY, effects=(START,))
@@ -494,7 +494,7 @@ def test_an_observation_holds_no_snapshot_while_it_waits_for_its_provider(world)
         (RuntimeError("boom"), "indeterminate", "RuntimeError: boom"),
     ],
 )
-def test_what_apply_says_or_raises_is_stored(world, answer, state, words) -> None:
+def test_the_result_or_exception_of_apply_is_stored(world, answer, state, words) -> None:
     world.controller.decision = lambda _r, _f: Decision(READY, effects=(START,))
     run(world)
     world.driver.applied = answer
@@ -503,7 +503,7 @@ def test_what_apply_says_or_raises_is_stored(world, answer, state, words) -> Non
 
 
 @pytest.mark.req("T37")
-def test_an_effect_that_ends_after_its_claim_was_lost_is_looked_for_by_the_next_owner(world) -> None:
+def test_an_effect_that_outlives_its_claim_is_recovered_by_the_next_worker(world) -> None:
     world.controller.decision = lambda _r, _f: Decision(READY, effects=(START,))
     run(world)
     (late,) = world.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=world.clock.token))
@@ -521,7 +521,7 @@ def test_an_effect_that_ends_after_its_claim_was_lost_is_looked_for_by_the_next_
 
 @pytest.mark.req("T39")
 def test_independent_effects_of_one_decision_have_a_record_each(world) -> None:
-    """Of a built-in controller; they are claimed, tried and answered apart."""
+    """A built-in controller's effects are claimed, attempted and completed separately."""
     other = Effect("StartJob", "start/1/2", "agents", {"x": 2}, target="m")
     world.controller.decision = lambda _r, _f: Decision(READY, effects=(START, other))
     run(world)
@@ -530,12 +530,12 @@ def test_independent_effects_of_one_decision_have_a_record_each(world) -> None:
     world.driver.applied = Deferred("throttled", 9.0)
     try_effect(world.workers, second)
     with world.store.read() as tx:
-        told = {record.key: (record.state, record.attempts) for record in effects.list_of(tx, pool(world).uid)}
-    assert told == {"start/1/1": ("applied", 1), "start/1/2": ("pending", 1)}
+        states = {record.key: (record.state, record.attempts) for record in effects.list_of(tx, pool(world).uid)}
+    assert states == {"start/1/1": ("applied", 1), "start/1/2": ("pending", 1)}
 
 
 @pytest.mark.req("T33", "T36", "CF4")
-def test_a_final_effect_is_returned_and_nothing_is_called(world) -> None:
+def test_a_completed_effect_is_not_applied_again(world) -> None:
     world.controller.decision = lambda _r, _f: Decision(READY, effects=(START,))
     run(world)
     attempt(world)
@@ -545,7 +545,7 @@ def test_a_final_effect_is_returned_and_nothing_is_called(world) -> None:
     assert (world.driver.calls, effect(world).external_ref) == (["apply"], "i-1")
 
 
-def test_an_effect_never_begun_is_not_made_once_its_owner_is_deleted(world) -> None:
+def test_an_unstarted_effect_is_cancelled_when_its_owner_is_deleted(world) -> None:
     world.controller.decision = lambda _r, _f: Decision(READY, effects=(START,))
     run(world)
     world.store.write(lambda tx: resources.request_deletion(tx, pool(world)))
@@ -557,7 +557,7 @@ def test_an_effect_never_begun_is_not_made_once_its_owner_is_deleted(world) -> N
     assert pool(world) is None
 
 
-def test_a_dispatcher_runs_what_is_due_and_stops(world) -> None:
+def test_the_loop_reconciles_all_ready_keys_and_stops(world) -> None:
     for name in "abcdef":
         world.store.write(lambda tx, name=name: resources.create(tx, Ref("pool", name), a_pool()))
     world.passes.start()
@@ -572,14 +572,14 @@ def test_a_dispatcher_runs_what_is_due_and_stops(world) -> None:
 
 
 @pytest.mark.req("T18", "T55")
-def test_every_pass_leaves_one_line_that_tells_what_became_of_it(world) -> None:
-    """Settled, put off with its reason, failed, and a key whose resource is gone."""
+def test_every_reconcile_logs_one_line_with_its_outcome(world) -> None:
+    """Covers the outcomes settled, requeued (with its reason), failed and gone."""
 
     def fail(_resource, _facts):
         raise RuntimeError("broken")
 
-    waits = PoolStatus(conditions=(condition("Ready", False, "NoNodes"),))
-    steps = [lambda _r, _f: Decision(READY), lambda _r, _f: Decision(waits, requeue_after=30.0), fail]
+    waiting = PoolStatus(conditions=(condition("Ready", False, "NoNodes"),))
+    steps = [lambda _r, _f: Decision(READY), lambda _r, _f: Decision(waiting, requeue_after=30.0), fail]
     with structlog.testing.capture_logs() as lines:
         for world.controller.decision in steps:
             world.store.write(lambda tx: queue.enqueue(tx, POOL))
@@ -588,13 +588,13 @@ def test_every_pass_leaves_one_line_that_tells_what_became_of_it(world) -> None:
         world.store.write(lambda tx: resources.drop_finalizers(tx, pool(world)))
         world.store.write(lambda tx: queue.enqueue(tx, POOL))
         run(world)
-    told = [line for line in lines if line["event"] == "pass"]
+    entries = [line for line in lines if line["event"] == "pass"]
     assert [line for line in lines if "token-" in repr(line)] == []
-    common = [{line.pop("kind"), line.pop("project"), line.pop("name")} for line in told]
-    assert (common, len({line.pop("pass_id") for line in told})) == ([{"pool", "", "local"}] * 4, 4)
-    assert [line.pop("log_level") for line in told] == ["debug", "debug", "info", "debug"]
-    assert all(line.pop("seconds") >= 0.0 for line in told)
-    assert told == [
+    common = [{line.pop("kind"), line.pop("project"), line.pop("name")} for line in entries]
+    assert (common, len({line.pop("pass_id") for line in entries})) == ([{"pool", "", "local"}] * 4, 4)
+    assert [line.pop("log_level") for line in entries] == ["debug", "debug", "info", "debug"]
+    assert all(line.pop("seconds") >= 0.0 for line in entries)
+    assert entries == [
         {"event": "pass", "outcome": "settled", "generation": 1},
         {"event": "pass", "outcome": "requeued", "generation": 1, "requeue_after": 30.0, "reason": "NoNodes"},
         {"event": "pass", "outcome": "failed", "generation": 1, "reason": "RuntimeError"},
@@ -603,7 +603,7 @@ def test_every_pass_leaves_one_line_that_tells_what_became_of_it(world) -> None:
 
 
 @pytest.mark.parametrize(("answer", "level"), [(Applied("i-1"), "debug"), (Rejected("no room"), "info")])
-def test_the_usual_log_has_only_effects_that_went_wrong(world, answer, level) -> None:
+def test_only_failed_effects_are_logged_at_info_level(world, answer, level) -> None:
     world.controller.decision = lambda _r, _f: Decision(READY, effects=(START,))
     run(world)
     world.driver.applied = answer

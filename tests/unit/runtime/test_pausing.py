@@ -1,4 +1,4 @@
-"""Passes over what is paused, over what fails, and what a hold keeps from being begun."""
+"""Reconciling paused and failing resources, and holding effects."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ ENTRY = {"bundle": "ch-1", "role": "primary", "index": 0, "jobName": "encode", "
 
 
 class Content:
-    """A controller that finds everything well, and counts how often it was asked."""
+    """A controller that always reports Ready, and counts its reconciles."""
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
@@ -46,12 +46,12 @@ class Content:
     def decide(self, resource: Any, view: None, facts: Facts) -> Decision:
         if self.fault is not None:
             raise self.fault
-        told = (condition("Ready", True, "Fine"), condition("Other", True, "Known"))
-        return Decision(BY_NAME[self.kind].status(conditions=told))
+        reported = (condition("Ready", True, "Fine"), condition("Other", True, "Known"))
+        return Decision(BY_NAME[self.kind].status(conditions=reported))
 
 
 class House:
-    """A pool with a node, a bundle and its job, and passes over them."""
+    """A pool, a node, a bundle and its job, with a reconcile loop."""
 
     def __init__(self, folder: Path) -> None:
         self.clock = Clocked()
@@ -69,15 +69,15 @@ class House:
         resources.create(tx, POOL, a_pool())
         resources.create(tx, NODE, {"pool": POOL.name})
         bundle = resources.create(tx, BUNDLE, a_bundle(pool=POOL.name))
-        asks = {"requirements": {"requiredCapacity": 1, "onRuntimeFailure": "drop"}}
-        resources.create(tx, JOB, {**ENTRY, **asks}, owner=bundle.uid)
+        fields = {"requirements": {"requiredCapacity": 1, "onRuntimeFailure": "drop"}}
+        resources.create(tx, JOB, {**ENTRY, **fields}, owner=bundle.uid)
 
     def settle(self) -> None:
-        """Passes until nothing is due."""
+        """Reconciles until no key is ready."""
         for _ in range(50):
             if not reconcile_next(self.store, self.passes):
                 return
-        raise AssertionError("it never settles")
+        raise AssertionError("keys are still ready after 50 reconciles")
 
     def annotate(self, ref: Ref, **annotations: str) -> None:
         named = {PAUSED: annotations["paused"]} if annotations else {}
@@ -86,9 +86,9 @@ class House:
 
     def ready(self, ref: Ref) -> Condition:
         with self.store.read() as tx:
-            found = conditions.find(resources.get(tx, ref).status.conditions, "Ready")
-        assert found is not None
-        return found
+            ready = conditions.find(resources.get(tx, ref).status.conditions, "Ready")
+        assert ready is not None
+        return ready
 
     def reasons(self) -> dict[str, str]:
         return {ref.kind: self.ready(ref).reason for ref in (POOL, NODE, BUNDLE, JOB)}
@@ -99,9 +99,9 @@ class House:
 
 @pytest.fixture
 def house(tmp_path: Path) -> Iterator[House]:
-    made = House(tmp_path / "data")
-    yield made
-    made.store.close()
+    harness = House(tmp_path / "data")
+    yield harness
+    harness.store.close()
 
 
 WELL = dict.fromkeys(("pool", "node", "bundle", "job"), "Fine")
@@ -111,12 +111,12 @@ WELL = dict.fromkeys(("pool", "node", "bundle", "job"), "Fine")
     ("ref", "paused"),
     [(JOB, {"job"}), (BUNDLE, {"bundle", "job"}), (NODE, {"node"}), (POOL, {"pool", "node", "bundle", "job"})],
 )
-def test_a_pause_holds_what_stands_below_and_nothing_else(house: House, ref: Ref, paused: set[str]) -> None:
+def test_a_pause_applies_only_to_the_resource_and_its_descendants(house: House, ref: Ref, paused: set[str]) -> None:
     assert house.reasons() == WELL
     before = house.asked()
     house.annotate(ref, paused="because")
     assert house.reasons() == WELL | dict.fromkeys(paused, "Paused")
-    house.store.write(lambda tx: [queue.enqueue(tx, one) for one in (POOL, NODE, BUNDLE, JOB)])
+    house.store.write(lambda tx: [queue.enqueue(tx, key) for key in (POOL, NODE, BUNDLE, JOB)])
     house.settle()
     assert not any(house.asked()[kind] > before[kind] for kind in paused)
     assert all(house.asked()[kind] > before[kind] for kind in WELL.keys() - paused)
@@ -124,11 +124,11 @@ def test_a_pause_holds_what_stands_below_and_nothing_else(house: House, ref: Ref
     assert house.reasons() == WELL
 
 
-def test_everything_but_ready_stays_as_it_was_known(house: House) -> None:
+def test_a_pause_changes_only_the_ready_condition(house: House) -> None:
     house.annotate(BUNDLE, paused="a look")
     with house.store.read() as tx:
         bundle = resources.get(tx, BUNDLE)
-    assert [(one.type, one.status) for one in bundle.status.conditions] == [("Ready", "False"), ("Other", "True")]
+    assert [(entry.type, entry.status) for entry in bundle.status.conditions] == [("Ready", "False"), ("Other", "True")]
     assert house.ready(BUNDLE).message == "is paused: a look. `rmctl resume bundle/ch-1` resumes reconciling"
     assert (
         house.ready(JOB).message == "is paused with bundle/ch-1: a look. `rmctl resume bundle/ch-1` resumes reconciling"
@@ -140,7 +140,7 @@ def test_everything_but_ready_stays_as_it_was_known(house: House) -> None:
         assert resources.get(tx, BUNDLE).resource_version == version
 
 
-def test_what_is_being_deleted_is_decided_all_the_same(house: House) -> None:
+def test_a_paused_resource_is_still_reconciled_for_deletion(house: House) -> None:
     house.annotate(BUNDLE, paused="")
     before = house.asked()["bundle"]
     house.store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, BUNDLE)))
@@ -148,15 +148,15 @@ def test_what_is_being_deleted_is_decided_all_the_same(house: House) -> None:
     assert house.asked()["bundle"] == before + 1
 
 
-def test_the_first_failure_after_a_change_is_told_in_ready_at_once(house: House) -> None:
-    """Otherwise the resource would look as if nobody had reconciled it."""
+def test_the_first_failure_after_a_spec_change_is_reported_in_ready(house: House) -> None:
+    """Otherwise the resource would appear not to have been reconciled."""
     house.controllers["pool"].fault = RuntimeError("no such luck")
     house.store.write(lambda tx: resources.replace(tx, resources.get(tx, POOL), document=a_pool(ranking="weighted")))
     house.settle()
     assert house.ready(POOL).message == "cannot be reconciled, and is retried: RuntimeError: no such luck"
 
 
-def test_a_failure_is_told_in_ready_from_the_second_time_on_and_taken_back(house: House) -> None:
+def test_a_repeated_failure_is_reported_in_ready_and_cleared_on_success(house: House) -> None:
     controller = house.controllers["pool"]
     controller.fault = RuntimeError("no such luck")
     house.store.write(lambda tx: queue.enqueue(tx, POOL))
@@ -164,9 +164,9 @@ def test_a_failure_is_told_in_ready_from_the_second_time_on_and_taken_back(house
     assert house.ready(POOL).reason == "Fine"
     house.clock.time += 5
     house.settle()
-    told = house.ready(POOL)
-    assert (told.status, told.reason) == ("False", "ReconcileFailed")
-    assert told.message == "cannot be reconciled, and is retried: RuntimeError: no such luck"
+    ready = house.ready(POOL)
+    assert (ready.status, ready.reason) == ("False", "ReconcileFailed")
+    assert ready.message == "cannot be reconciled, and is retried: RuntimeError: no such luck"
     controller.fault = None
     house.clock.time += 5
     house.settle()
@@ -180,13 +180,13 @@ class Idle:
     creates = frozenset({"StartJob"})
 
     def observe(self, effect: Any, reader: Any) -> Any:
-        raise AssertionError("nothing is observed")
+        raise AssertionError("unexpected call to observe")
 
     def apply(self, effect: Any) -> Any:
-        raise AssertionError("nothing is applied")
+        raise AssertionError("unexpected call to apply")
 
 
-def test_a_hold_keeps_effects_from_being_taken(house: House) -> None:
+def test_a_hold_prevents_effects_from_being_claimed(house: House) -> None:
     fleet = Fleet(house.store)
     fleet.hydrate()
     workers = EffectWorkers(house.store, FleetDomain(fleet, house.clock), house.clock, Idle(), started_at=1000.0)

@@ -15,7 +15,7 @@ Step = Callable[[PeriodicTask], float | None]
 
 
 def call_times(steps: Sequence[Step] = (), *, immediately: bool = False) -> list[float]:
-    """When a task with a 10 s interval is called, if it is stopped at 35 s. Its first calls run these steps."""
+    """Returns the call times of a task with a 10 s interval that stops at 35 s. Its first calls run `steps`."""
     scheduler = Scheduler(1, drift=0.0)
     environment, remaining, times = Simulated(scheduler, "server"), list(steps), []
 
@@ -58,10 +58,10 @@ def test_a_trigger_during_a_call_is_not_lost() -> None:
     assert call_times([PeriodicTask.trigger]) == [10, 10, 20, 30]
 
 
-def test_a_refused_write_is_retried_after_the_interval() -> None:
+def test_a_failed_write_is_retried_after_the_interval() -> None:
     assert call_times([failing(Full())]) == [10, 20, 30]
 
 
-def test_a_bug_reaches_the_environment() -> None:
+def test_an_unexpected_exception_propagates_to_the_environment() -> None:
     with pytest.raises(ZeroDivisionError):
         call_times([failing(ZeroDivisionError())])

@@ -1,4 +1,4 @@
-"""The index of silent nodes gives the same answer as a walk through the pool."""
+"""The silent node index agrees with a full scan of the pool."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def a_node(name: str, pool: str, status: NodeStatus) -> Node:
 
 
 @given(st.lists(NAMES | st.builds(a_node, NAMES, st.sampled_from("pq"), st.sampled_from(STATUSES)), min_size=6))
-def test_after_any_writes_and_deletions(steps: list[Node | str]) -> None:
+def test_the_index_matches_a_scan_after_any_writes_and_deletions(steps: list[Node | str]) -> None:
     index, nodes = PoolNodes(), dict[str, Node]()
     for step in steps:
         if isinstance(step, str):
@@ -36,7 +36,7 @@ def test_after_any_writes_and_deletions(steps: list[Node | str]) -> None:
             index.put(step)
             nodes[step.name] = step
     for node in nodes.values():
-        pool = tuple(one for _, one in sorted(nodes.items()) if one.spec.pool == node.spec.pool)
-        found, walked = index.silence_around(node, NOW), mass_failure(pool, NOW)
-        assert (found.nodes, set(found.names)) == (walked.nodes, set(walked.names) - {node.name})
+        pool = tuple(member for _, member in sorted(nodes.items()) if member.spec.pool == node.spec.pool)
+        indexed, scanned = index.silence_around(node, NOW), mass_failure(pool, NOW)
+        assert (indexed.nodes, set(indexed.names)) == (scanned.nodes, set(scanned.names) - {node.name})
         assert index.list_all(node.spec.pool) == pool

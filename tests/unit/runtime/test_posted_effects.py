@@ -1,4 +1,4 @@
-"""Orders that wait for their answers without a worker each."""
+"""Commands to agents await their responses without occupying a worker each."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ORDERS = 20
 
 
 class Untasked(Standing):
-    """Tasks are not run, except the writer."""
+    """A frozen clock that spawns only the writer thread."""
 
     def spawn(self, name: str, target: Callable[[], None]) -> Any:
         return super().spawn(name, target) if name == "writer" else None
@@ -42,7 +42,7 @@ class Postal:
         return Absent()
 
     def apply(self, effect: EffectRecord) -> Answer:
-        raise AssertionError("nobody waits for an answer")
+        raise AssertionError("unexpected blocking call to apply")
 
     def post(self, effect: EffectRecord, answered: Callable[[Answer], None]) -> Answer | None:
         self.posted[effect.key] = answered
@@ -75,29 +75,29 @@ class Post:
         self.driver.posted[f"start/{number}"](Applied("i"))
 
     def states(self) -> dict[str, int]:
-        """After all receipts are stored: how many orders are in which state."""
+        """Stores all pending results, and returns the number of commands in each state."""
         self.workers._give_up_late()
         self.workers._store_all(self.workers._take_answered())
         with self.store.read() as tx:
-            found = [one.state for one in effects.list_of(tx, resources.get(tx, Ref("pool", "local")).uid)]
-        return {state: found.count(state) for state in sorted(set(found))}
+            states = [record.state for record in effects.list_of(tx, resources.get(tx, Ref("pool", "local")).uid)]
+        return {state: states.count(state) for state in sorted(set(states))}
 
 
 @pytest.fixture
 def post(tmp_path: Path) -> Iterator[Post]:
-    made = Post(tmp_path)
-    yield made
-    made.store.close()
+    harness = Post(tmp_path)
+    yield harness
+    harness.store.close()
 
 
-def test_one_worker_has_many_orders_under_way(post: Post) -> None:
+def test_one_worker_handles_many_in_flight_commands(post: Post) -> None:
     assert len(post.driver.posted) == ORDERS
     for number in range(ORDERS):
         post.answer(number)
     assert post.states() == {"applied": ORDERS}
 
 
-def test_an_order_is_given_up_if_its_target_answers_none_for_a_while(post: Post) -> None:
+def test_a_command_times_out_when_its_target_stops_responding(post: Post) -> None:
     post.clock.time += 15.0
     post.answer(0)
     post.clock.time += 15.0
@@ -108,7 +108,7 @@ def test_an_order_is_given_up_if_its_target_answers_none_for_a_while(post: Post)
     assert post.states() == {"applied": 1, "indeterminate": ORDERS - 1}
 
 
-def test_an_order_is_given_up_in_the_end_though_others_are_answered(post: Post) -> None:
+def test_a_command_eventually_times_out_even_if_others_get_responses(post: Post) -> None:
     for number in range(5):
         post.clock.time += MAX_RESPONSE_SECONDS / 5
         post.answer(number)

@@ -1,4 +1,4 @@
-"""A backup that must keep away from its primary is scheduled after it, whichever of them is reconciled first."""
+"""A backup with anti-affinity to its primary is scheduled after the primary, regardless of reconcile order."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The first claim on a spare makes it an ordinary node for good, in the transaction of that claim."""
+"""The first claim on a spare permanently makes it an ordinary node, in the same transaction."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ CLAIM = Allocation("u.1.1", "u", Ref("job", "ch.primary.web", "default"), "u.1.1
 
 @pytest.fixture
 def store(tmp_path) -> Iterator[Store]:
-    """With a pool and one spare in it, and an empty queue."""
+    """A store with a pool, one spare and an empty queue."""
     store = Store.open(tmp_path, Clocked(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     spare = {"warmFor": ["encode"], "reservedFor": ["encode"]}
@@ -40,7 +40,7 @@ def store(tmp_path) -> Iterator[Store]:
 
 
 def decide(store: Store, decision: Decision) -> None:
-    """Commit a decision of the pool."""
+    """Commits a decision for the pool."""
     store.write(lambda tx: commit_decision(tx, resources.get(tx, POOL), decision))
 
 
@@ -49,8 +49,8 @@ def node(store: Store):
         return resources.get(tx, NODE)
 
 
-def test_an_ordered_spare_is_one_for_placement_at_once(store):
-    """Else a job that avoids spares could take it before the first pass over its node."""
+def test_placement_treats_a_launched_spare_as_a_spare_immediately(store):
+    """Otherwise a job that avoids spares could be placed on it before the node's first reconcile."""
     stage = SpareStage({"targetCount": 1, "reservedFor": ["encode"], "exclusive": True})
     fleet = Fleet(store)
     fleet.hydrate()
@@ -60,7 +60,7 @@ def test_an_ordered_spare_is_one_for_placement_at_once(store):
 
 
 @pytest.mark.req("F192", "F243", "FA36")
-def test_a_spare_is_taken_for_good_also_by_a_claim_that_no_pass_has_seen(store):
+def test_a_claim_consumes_a_spare_even_if_released_before_a_reconcile(store):
     assert node(store).is_spare
     decide(store, Decision(claims=(Reserve(CLAIM),)))
     with store.read() as tx:
@@ -70,14 +70,14 @@ def test_a_spare_is_taken_for_good_also_by_a_claim_that_no_pass_has_seen(store):
 
 
 @pytest.mark.req("F229")
-def test_a_spare_that_was_taken_meanwhile_is_not_ended(store):
-    ending = Decision(changes=(RequestDrain("m1", {}),), guards=(Unconsumed("m1"),))
+def test_a_concurrently_consumed_spare_is_not_terminated(store):
+    termination = Decision(changes=(RequestDrain("m1", {}),), guards=(Unconsumed("m1"),))
     decide(store, Decision(claims=(Reserve(CLAIM),)))
     with pytest.raises(InsufficientCapacity):
-        decide(store, ending)
+        decide(store, termination)
     decide(store, Decision(claims=(Release(CLAIM.id),)))
     with pytest.raises(InsufficientCapacity, match="has had a job"):
-        decide(store, ending)
+        decide(store, termination)
     with store.read() as tx:
         assert not resources.contains(tx, Ref("drain", "m1"))
 

@@ -1,4 +1,4 @@
-"""Tasks of a server: one that fails begins again, however it failed."""
+"""A server task is restarted after any exception."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from rmctl.controllers.runtime.environment import Threads
 
 
 @pytest.mark.parametrize("failure", [RuntimeError("x"), SystemExit(3), KeyboardInterrupt(), GeneratorExit()])
-def test_a_task_that_fails_begins_again(failure: BaseException, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_task_is_restarted(failure: BaseException, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(environment, "AGAIN_SECONDS", 0.0)
-    tried, well = [], threading.Event()
+    attempts, succeeded = [], threading.Event()
 
     def task() -> None:
-        tried.append(1)
-        if len(tried) == 1:
+        attempts.append(1)
+        if len(attempts) == 1:
             raise failure
-        well.set()
+        succeeded.set()
 
     Threads().spawn("task", task).join()
-    assert (well.is_set(), len(tried)) == (True, 2)
+    assert (succeeded.is_set(), len(attempts)) == (True, 2)

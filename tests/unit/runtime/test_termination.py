@@ -1,4 +1,4 @@
-"""A machine is never terminated under a job: the commit checks the claims that came after the decision."""
+"""An instance with jobs is never terminated: the commit checks for claims made since the decision."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ STARTED = NodeStatus(provider_id="eu/i-1")
 
 
 @pytest.mark.req("F98")
-def test_a_single_use_machine_is_not_terminated_under_a_job_that_came_meanwhile(tmp_path):
+def test_a_concurrently_placed_job_prevents_terminating_a_single_use_instance(tmp_path):
     store = Store.open(tmp_path, Clocked(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     used = NodeStatus(single_use="ch/primary/encode", provider_id="eu/i-1")
@@ -53,7 +53,7 @@ def test_a_single_use_machine_is_not_terminated_under_a_job_that_came_meanwhile(
 
 
 @pytest.mark.req("F271")
-def test_an_uncordon_wins_against_a_pass_that_is_about_to_terminate_the_machine(tmp_path):
+def test_an_uncordon_wins_the_race_against_termination(tmp_path):
     store = Store.open(tmp_path, Clocked(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     node = store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": "aws"}, status=STARTED))
@@ -70,11 +70,11 @@ def test_an_uncordon_wins_against_a_pass_that_is_about_to_terminate_the_machine(
 
 
 @pytest.mark.req("F273")
-def test_a_node_whose_machine_is_being_terminated_is_not_opened_again(tmp_path):
+def test_a_terminating_node_cannot_be_uncordoned(tmp_path):
     store = Store.open(tmp_path, Clocked(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
-    ending = NodeStatus(provider_id="eu/i-1", terminate=Terminate(issued_at=1_000.0, reason="drained"))
-    store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": "aws"}, status=ending))
+    terminating = NodeStatus(provider_id="eu/i-1", terminate=Terminate(issued_at=1_000.0, reason="drained"))
+    store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": "aws"}, status=terminating))
     store.write(lambda tx: drains.request(tx, "m1", {}))
     with pytest.raises(Problem, match="its instance was requested at 1970-01-01T00:16:40Z"):
         store.write(lambda tx: uncordon(tx, "m1", WriteOptions("test"), "ana", abort_moves=True))
@@ -86,20 +86,20 @@ def test_a_node_whose_machine_is_being_terminated_is_not_opened_again(tmp_path):
 @pytest.mark.parametrize(
     ("provider", "ends"), [("aws", [True, False]), ("agent", [False, False])], ids=["machine of a tier", "registered"]
 )
-def test_only_a_forced_drain_whose_time_is_up_terminates_a_machine_under_its_jobs(tmp_path, provider, ends):
-    """`ends`: with and without force."""
+def test_only_an_expired_forced_drain_terminates_an_instance_with_jobs(tmp_path, provider, ends):
+    """`ends` lists whether the instance is terminated with and without force."""
     store = Store.open(tmp_path, Clocked(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     node = store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": provider}, status=STARTED))
-    found = []
+    terminated = []
     for force in (True, False):
         spec = {"timeoutMs": 1000, **({"force": True, "reason": "test"} if force else {})}
         drain = store.write(lambda tx, spec=spec: drains.request(tx, "m1", spec)).drain
         status = drain.status.model_copy(update={"phase": "terminating", "force": force, "ends_at": 1_001.0})
         view = NodeView(facts=facts(), drain=replace(drain, status=status), allocations=[a_claim()])
         decision = NodeController().decide(node, view, Facts(1_002.0))
-        found.append(bool(decision.effects))
+        terminated.append(bool(decision.effects))
         assert not decision.guards
         store.write(lambda tx, drain=drain: resources.drop_finalizers(tx, drain))
-    assert found == ends
+    assert terminated == ends
     store.close()

@@ -1,4 +1,4 @@
-"""What is over and old goes; what somebody may still look at stays."""
+"""Housekeeping deletes old, finished records and retains those that may still be needed."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Kept(NamedTuple):
     upkeep: Housekeeping
 
     def finished(self, ref: Ref, key: str, kind: str = "StartJob") -> None:
-        """An effect that came to its end now."""
+        """Records an effect and completes it at the current time."""
 
         def write(tx) -> None:
             effects.record(tx, resources.get(tx, ref), Effect(kind, key, "agents", {}))
@@ -70,7 +70,7 @@ def messages(kept: Kept) -> list[str]:
         return sorted(record.message for record in events.list_for(tx, limit=100, without=CHRONICLE))
 
 
-def test_effects_go_when_they_are_over_and_old_but_the_newest_of_an_owner_that_stands(kept: Kept) -> None:
+def test_old_finished_effects_are_deleted_except_the_newest_of_a_live_owner(kept: Kept) -> None:
     for number in range(retention.KEPT_EFFECTS + 3):
         kept.clock.time += 1.0
         kept.finished(POOL, f"start/1/{number:02}")
@@ -84,8 +84,8 @@ def test_effects_go_when_they_are_over_and_old_but_the_newest_of_an_owner_that_s
     assert effect_keys(kept) == ["gone/1/1", "new/1/1", "open/1/1", *newest]
 
 
-def test_many_effects_of_one_kind_leave_those_of_another(kept: Kept) -> None:
-    """A node pulls images often, and its machine is started once."""
+def test_effects_are_retained_per_kind(kept: Kept) -> None:
+    """A node pulls images often, but its instance is launched only once."""
     kept.finished(POOL, "run/1", "RunMachine")
     pulls = [f"pull/{number:02}" for number in range(retention.KEPT_EFFECTS + 1)]
     for key in pulls:
@@ -96,7 +96,7 @@ def test_many_effects_of_one_kind_leave_those_of_another(kept: Kept) -> None:
     assert effect_keys(kept) == [*pulls[1:], "run/1"]
 
 
-def test_effects_outlive_their_owner_for_the_retention(kept: Kept) -> None:
+def test_effects_outlive_their_owner_for_the_retention_period(kept: Kept) -> None:
     kept.finished(OTHER, "start/1/1")
     kept.store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, OTHER)))
     kept.clock.time += LATER - 2 * DAY_SECONDS
@@ -107,7 +107,7 @@ def test_effects_outlive_their_owner_for_the_retention(kept: Kept) -> None:
     assert effect_keys(kept) == []
 
 
-def test_events_go_that_are_old_and_were_followed_or_whose_resource_is_gone(kept: Kept) -> None:
+def test_old_events_are_deleted_if_superseded_or_orphaned(kept: Kept) -> None:
     kept.told(POOL, "PlacementDecision", "first")
     kept.told(POOL, "JobUpdated", "alone of its type")
     kept.told(OTHER, "JobUpdated", "of one that goes")
@@ -119,8 +119,8 @@ def test_events_go_that_are_old_and_were_followed_or_whose_resource_is_gone(kept
 
 
 @pytest.mark.req("T13")
-def test_an_orphan_is_found_and_asked_to_go_as_any_other(kept: Kept) -> None:
-    """One that nothing holds goes at once, one that has to clean up gets its time; who has an owner stays."""
+def test_an_orphan_is_deleted_through_the_normal_path(kept: Kept) -> None:
+    """An orphan is deleted immediately unless it has finalizers. A resource with a live owner is untouched."""
     free, bound, owned = (Ref("template", name, "default") for name in ("free", "bound", "owned"))
 
     def write(tx) -> None:
@@ -132,13 +132,15 @@ def test_an_orphan_is_found_and_asked_to_go_as_any_other(kept: Kept) -> None:
     for _ in range(2):
         kept.upkeep.sweep()
     with kept.store.read() as tx:
-        left = [found and found.deleting for found in (resources.find(tx, ref) for ref in (free, bound, owned))]
-        told = [event.type for event in events.list_for(tx, bound)]
-    assert left == [None, True, False]
-    assert told == ["DeletionRequested", "Orphaned", "ResourceCreated"]
+        deleting = [
+            resource and resource.deleting for resource in (resources.find(tx, ref) for ref in (free, bound, owned))
+        ]
+        event_types = [event.type for event in events.list_for(tx, bound)]
+    assert deleting == [None, True, False]
+    assert event_types == ["DeletionRequested", "Orphaned", "ResourceCreated"]
 
 
-def test_tokens_that_ran_out_long_ago_go(kept: Kept) -> None:
+def test_long_expired_tokens_are_deleted(kept: Kept) -> None:
     kept.store.write(partial(node_credentials.issue_join, raw="old", node="n", ttl=60.0))
     kept.clock.time += LATER
     kept.store.write(partial(node_credentials.issue_join, raw="new", node="n", ttl=60.0))
@@ -148,7 +150,7 @@ def test_tokens_that_ran_out_long_ago_go(kept: Kept) -> None:
         assert tx.connection.exec_driver_sql("SELECT count(*) FROM credentials").scalar_one() == 1
 
 
-def test_the_newest_revisions_are_kept_and_the_counter_goes_on(kept: Kept) -> None:
+def test_compaction_retains_the_newest_revisions_and_the_counter(kept: Kept) -> None:
     for number in range(2000):
         kept.told(POOL, "JobUpdated", f"{number % 2}")
     with kept.store.read() as tx:
@@ -158,26 +160,26 @@ def test_the_newest_revisions_are_kept_and_the_counter_goes_on(kept: Kept) -> No
         assert (changes.oldest(tx), changes.head(tx)) == (head - 2, head)
 
 
-def test_a_sweep_is_due_once_a_day_over_restarts_and_jumps_of_the_clock(kept: Kept) -> None:
+def test_a_sweep_runs_daily_across_restarts_and_clock_jumps(kept: Kept) -> None:
     swept = []
-    for passed in (0.0, 60.0, DAY_SECONDS - 61.0, 1.0, 60.0, -3600.0):
-        kept.clock.time += passed
+    for elapsed in (0.0, 60.0, DAY_SECONDS - 61.0, 1.0, 60.0, -3600.0):
+        kept.clock.time += elapsed
         Housekeeping(kept.store, kept.clock, Retention(), CHORES).run_due()
         with kept.store.read() as tx:
             swept.append(retention.swept_at(tx) == kept.clock.time)
     assert swept == [True, False, False, True, False, True]
 
 
-def test_it_runs_as_a_task_and_ends(kept: Kept) -> None:
-    upkeep = Housekeeping(kept.store, kept.clock, Retention(revisions=1, look_seconds=0.01), CHORES)
-    upkeep.start()
-    look = kept.clock.signal()
+def test_housekeeping_runs_as_a_background_task_and_stops(kept: Kept) -> None:
+    housekeeping = Housekeeping(kept.store, kept.clock, Retention(revisions=1, look_seconds=0.01), CHORES)
+    housekeeping.start()
+    poll = kept.clock.signal()
     while True:
         with kept.store.read() as tx:
             if changes.head(tx) == changes.oldest(tx) and retention.swept_at(tx) is not None:
                 break
-        look.wait(0.01)
-    upkeep.stop()
+        poll.wait(0.01)
+    housekeeping.stop()
 
 
 def requeue_all(tx) -> None:
@@ -185,22 +187,22 @@ def requeue_all(tx) -> None:
         queue.requeue(tx, claim, 30.0)
 
 
-def test_a_clock_that_was_set_back_puts_nothing_off(kept: Kept) -> None:
-    """A key's next look and an effect's next try were instants of the old time; both are due within a minute."""
+def test_a_backward_clock_jump_does_not_delay_work(kept: Kept) -> None:
+    """Requeues and effect retries that were scheduled before the jump are due within a minute."""
     take_effect = partial(effects.claim, provider="agents", limit=9, token=kept.clock.token)
     kept.store.write(requeue_all)
     start = Effect("StartJob", "start/1/1", "agents", {})
     kept.store.write(lambda tx: effects.record(tx, resources.get(tx, POOL), start))
-    for one in kept.store.write(take_effect):
-        kept.store.write(partial(effects.answer, claim=one, answer=Deferred("throttled", 5.0)))
+    for effect_claim in kept.store.write(take_effect):
+        kept.store.write(partial(effects.answer, claim=effect_claim, answer=Deferred("throttled", 5.0)))
     kept.clock.time -= 900.0
     kept.upkeep.run_due()
     assert [claim.ref for claim in kept.store.write(take_due)] == [POOL, OTHER]
-    assert [one.record.key for one in kept.store.write(take_effect)] == ["start/1/1"]
+    assert [claim.record.key for claim in kept.store.write(take_effect)] == ["start/1/1"]
 
 
-def test_a_claim_of_a_dead_server_runs_out_though_its_clock_was_ahead(kept: Kept) -> None:
-    """The next server, by a clock that was set right, neither waits for its instants nor for its leases."""
+def test_a_claim_expires_even_if_the_crashed_server_clock_was_ahead(kept: Kept) -> None:
+    """The next server, whose clock is correct, does not wait for the old server's delays or leases."""
 
     def take(tx) -> list[queue.Claim]:
         return list(queue.claim(tx, queue.MAIN, 9, lambda _errors: 1.0, lease=queue.Lease(kept.clock.token)))
@@ -214,7 +216,7 @@ def test_a_claim_of_a_dead_server_runs_out_though_its_clock_was_ahead(kept: Kept
         assert [row for row in queue.list_all(tx) if row.available_at > kept.clock.time + 60.0] == []
 
 
-def test_a_clock_that_goes_its_way_hurries_nothing(kept: Kept) -> None:
+def test_a_steady_clock_does_not_reschedule_work(kept: Kept) -> None:
     kept.store.write(requeue_all)
     kept.clock.time += 29.0
     kept.upkeep.run_due()
@@ -222,14 +224,14 @@ def test_a_clock_that_goes_its_way_hurries_nothing(kept: Kept) -> None:
         assert [row.available_at for row in queue.list_all(tx)] == [1030.0, 1030.0]
 
 
-def test_a_sweep_is_not_a_line_in_the_usual_log(kept: Kept) -> None:
+def test_a_sweep_is_logged_at_debug_level(kept: Kept) -> None:
     with structlog.testing.capture_logs() as lines:
         kept.upkeep.sweep()
     assert [(line["event"], line["log_level"]) for line in lines] == [("swept", "debug")]
 
 
-def test_a_job_by_the_clock_keeps_the_effects_of_the_last_hour_and_the_newest(kept: Kept) -> None:
-    """With one run each minute, it would have 40,000 after a month."""
+def test_a_cron_job_retains_only_its_newest_effects_and_those_of_the_last_hour(kept: Kept) -> None:
+    """At one run per minute, it would otherwise accumulate 40,000 effects per month."""
     job = Ref("job", "ch.primary.dump", "default")
     document = a_job_spec(jobName="dump", schedule={"cron": "* * * * *"})
     kept.store.write(lambda tx: resources.create(tx, job, document, labels={SCHEDULE_LABEL: "true"}))

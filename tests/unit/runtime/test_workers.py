@@ -1,4 +1,4 @@
-"""The pool of workers, and the claims that it takes."""
+"""How the worker pool claims work."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 
 
-def test_a_pool_whose_last_slot_was_taken_meanwhile_claims_nothing_and_tries_again() -> None:
+def test_a_worker_pool_without_a_free_slot_claims_nothing_and_retries() -> None:
     def take(_tx: Tx, limit: int) -> Sequence[str]:
         raise AssertionError(f"asked for {limit} claims")
 

@@ -1,4 +1,4 @@
-"""A store with a clock that tests set: each test that uses it runs on SQLite and on PostgreSQL."""
+"""Fixtures for a store with a fake clock, parametrized over SQLite and PostgreSQL."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The writer keeps rows in memory: they equal those in the database after every write, and after every failed part."""
+"""The writer's row cache matches the database after every write and every rollback."""
 
 from __future__ import annotations
 
@@ -75,17 +75,17 @@ STEPS: tuple[Callable[[Tx], object], ...] = (
 
 
 def _read_all(tx: Tx) -> None:
-    """As passes do, so that the rows are kept."""
+    """Populates the cache by reading the rows that a reconcile would read."""
     nodes.facts(tx, "n")
     for kind, key, value in (("job", "rmctl/bundle", "b"), ("job", "tier", "x"), ("job", "tier", "y")):
         resources.labelled(tx, kind, key, value)
     for ref in (BUNDLE, JOB):
-        found = resources.find(tx, ref)
-        if found is not None:
-            resources.children(tx, found.uid)
-            effects.list_of(tx, found.uid)
-            ledger.list_allocations(tx, uid=found.uid)
-            nodes.list_instances(tx, uid=found.uid)
+        resource = resources.find(tx, ref)
+        if resource is not None:
+            resources.children(tx, resource.uid)
+            effects.list_of(tx, resource.uid)
+            ledger.list_allocations(tx, uid=resource.uid)
+            nodes.list_instances(tx, uid=resource.uid)
 
 
 def _stale(store: Store) -> list[str]:
@@ -93,8 +93,8 @@ def _stale(store: Store) -> list[str]:
         return list(stale_rows(tx, store))
 
 
-def test_kept_rows_equal_the_stored_ones_after_each_change(store: Store) -> None:
-    """Also if the change was undone first, after its rows had been read."""
+def test_cached_rows_match_stored_rows_after_each_change(store: Store) -> None:
+    """Each change is first applied, read back and rolled back."""
     for number, step in enumerate(STEPS):
 
         def undone(tx: Tx, step: Callable[[Tx], object] = step) -> None:
@@ -116,7 +116,7 @@ def test_kept_rows_equal_the_stored_ones_after_each_change(store: Store) -> None
 
 
 @only_sqlite
-def test_a_job_at_work_is_read_without_queries(store: Store) -> None:
+def test_an_active_job_is_read_without_queries(store: Store) -> None:
     store.write(_create)
     store.write(_read_all)
     statements: list[str] = []
@@ -125,7 +125,7 @@ def test_a_job_at_work_is_read_without_queries(store: Store) -> None:
     assert [text for text in statements if text.startswith("SELECT")] == []
 
 
-def test_the_oldest_lists_are_dropped_beyond_the_bound() -> None:
+def test_the_oldest_lists_are_evicted_when_the_cache_is_full() -> None:
     rows = Cache(capacity=2)
     for owner in "abc":
         rows.put_list("effects", owner, ())

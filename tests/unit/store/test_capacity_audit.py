@@ -1,4 +1,4 @@
-"""The capacity audit: findings, and the repair of wrong sums."""
+"""The capacity audit reports inconsistencies and repairs incorrect totals."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ RUNS = Instance("u1", "i1", "primary", "n", 1, "ready", pid=7, job="b.primary.j"
 
 @pytest.fixture
 def full(store: Store) -> Store:
-    """One node with one claim, and the instance that it is for."""
+    """A store with one node, one claim and the matching instance."""
 
     def write(tx: Any) -> None:
         resources.create(tx, Ref("pool", "p"), a_pool())
@@ -43,17 +43,17 @@ def full(store: Store) -> Store:
 
 def found(store: Store, *strays: Instance) -> list[tuple[str, str, str]]:
     with store.read() as tx:
-        return [(one.kind, one.node, one.message) for one in capacity_audit.audit(tx, strays)]
+        return [(finding.kind, finding.node, finding.message) for finding in capacity_audit.audit(tx, strays)]
 
 
-def test_a_process_without_a_job_is_found(full: Store) -> None:
+def test_a_process_without_a_job_is_reported(full: Store) -> None:
     stray = Instance("u9", "i9", "primary", "n", 1, "running", pid=9, job="old.primary.j")
     assert found(full, stray) == [
         ("unowned", "n", "job/old/primary/j runs as i9, pid 9, but its job does not exist (uid u9)")
     ]
 
 
-def test_a_node_that_cannot_be_asked_is_named_unless_it_is_given_up(full: Store) -> None:
+def test_a_disconnected_node_is_reported_unless_it_is_abandoned(full: Store) -> None:
     assert found(full) == []
     full.write(lambda tx: nodes.set_connected(tx, "n", connected=False))
     assert found(full) == [("unheard", "n", "not compared: its agent is not connected")]
@@ -66,12 +66,12 @@ def test_a_node_that_cannot_be_asked_is_named_unless_it_is_given_up(full: Store)
     assert found(full) == []
 
 
-def test_jobs_without_allocations_and_allocations_without_jobs_are_found(full: Store) -> None:
+def test_jobs_without_allocations_and_allocations_without_jobs_are_reported(full: Store) -> None:
     job = a_job_spec("j", pool="p")
 
     def write(tx: Any) -> None:
-        made = resources.create(tx, Ref("job", "b.primary.j", "default"), job)
-        nodes.put_instance(tx, Instance(made.uid, "i2", "primary", "n", 2, "ready", pid=8, job="b.primary.j"))
+        created = resources.create(tx, Ref("job", "b.primary.j", "default"), job)
+        nodes.put_instance(tx, Instance(created.uid, "i2", "primary", "n", 2, "ready", pid=8, job="b.primary.j"))
         nodes.put_instance(tx, Instance("u1", "i1", "primary", "n", 1, "exited", job="b.primary.j"))
 
     full.write(write)
@@ -84,18 +84,18 @@ def test_jobs_without_allocations_and_allocations_without_jobs_are_found(full: S
 @pytest.mark.parametrize(("phase", "kinds"), [("backoff", []), ("scheduled", []), ("running", ["idle"])])
 def test_an_allocation_may_wait_for_the_next_start_of_its_job(full: Store, phase: str, kinds: list[str]) -> None:
     def write(tx: Any) -> None:
-        made = resources.create(tx, Ref("job", "b.primary.j", "default"), a_job_spec("j", pool="p"))
-        resources.replace_status(tx, made, made.status.model_copy(update={"phase": phase}))
+        job = resources.create(tx, Ref("job", "b.primary.j", "default"), a_job_spec("j", pool="p"))
+        resources.replace_status(tx, job, job.status.model_copy(update={"phase": phase}))
         ledger.release(tx, "a1")
         nodes.put_instance(tx, replace(RUNS, state="exited"))
-        queue.remove(tx, made.ref)
-        ledger.reserve(tx, replace(HELD, uid=made.uid))
+        queue.remove(tx, job.ref)
+        ledger.reserve(tx, replace(HELD, uid=job.uid))
 
     full.write(write)
     assert [kind for kind, _, _ in found(full)] == kinds
 
 
-def test_wrong_sums_are_found_and_repaired_from_the_claims(full: Store) -> None:
+def test_incorrect_totals_are_detected_and_rebuilt_from_the_claims(full: Store) -> None:
     def spoil(tx: Any) -> None:
         tx.write(update(node_scalars).where(node_scalars.c.resource == "vcpu").values(allocated=9000))
         tx.write(update(pool_rollup).values(allocated=1))
@@ -114,7 +114,7 @@ def test_wrong_sums_are_found_and_repaired_from_the_claims(full: Store) -> None:
         assert ledger.rollup(tx, "p")["vcpu"] == (4000, 1500)
 
 
-def test_a_second_hold_keeps_the_time_of_the_first(store: Store) -> None:
+def test_a_second_hold_preserves_the_original_start_time(store: Store) -> None:
     first = store.write(lambda tx: pauses.hold_effects(tx, "a storm", "ana"))
     again = store.write(lambda tx: pauses.hold_effects(tx, "a flood", "ben"))
     assert (again.since, again.reason, again.by) == (first.since, "a flood", "ben")
@@ -132,7 +132,7 @@ def test_a_rebuilt_queue_has_exactly_the_keys_of_all_resources(full: Store) -> N
     assert all(row.available_at <= tx.now for row in rows)
 
 
-def test_wrong_device_bookings_are_found_and_repaired(full: Store) -> None:
+def test_incorrect_device_bookings_are_detected_and_repaired(full: Store) -> None:
     gpu = Device("gpu-0", "gpu")
     held = Allocation("a2", "u2", HELD.owner, "i2", "p", "n", 0, devices=(Booking("gpu-0", 400),), starts_at=5.0)
 
@@ -147,4 +147,4 @@ def test_wrong_device_bookings_are_found_and_repaired(full: Store) -> None:
         "gpu-0: 400/1000 claimed by a2, but not booked",
     ]
     assert full.write(capacity_audit.repair) == 2
-    assert [one for one in found(full) if one[0] == "ledger"] == []
+    assert [finding for finding in found(full) if finding[0] == "ledger"] == []
