@@ -1,4 +1,4 @@
-"""Corrupt rows and incomplete backups are found and named."""
+"""Corrupt rows and incomplete backups are detected and reported."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def fill(store: Store) -> None:
 
 @pytest.fixture
 def rotten(tmp_path: Path) -> Path:
-    """A folder whose pool has one other letter; the structure of the file is whole."""
+    """A data directory whose pool row has one altered character. The SQLite file is structurally intact."""
     store = Store.open(tmp_path, Clocked(), WATCHES)
     fill(store)
     store.close()
@@ -40,18 +40,18 @@ def rotten(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_corrupt_row_is_named_without_a_server(rotten: Path) -> None:
-    told = "1 resource is corrupt: pool/local; restore a backup with rmctl restore"
-    assert diagnosis.check(rotten) == ("FAIL", told)
+def test_a_corrupt_row_is_reported_without_a_server(rotten: Path) -> None:
+    message = "1 resource is corrupt: pool/local; restore a backup with rmctl restore"
+    assert diagnosis.check(rotten) == ("FAIL", message)
 
 
-def test_a_corrupt_row_is_named_while_a_server_runs(rotten: Path) -> None:
+def test_a_corrupt_row_is_reported_while_a_server_is_running(rotten: Path) -> None:
     store = Store.open(rotten, Clocked(), WATCHES)
     with store.read() as tx:
         facts = diagnosis.content(tx)
     store.close()
-    (found,) = [one for one in database(facts) if one.what == "resources"]
-    assert (found.state, "pool/local" in found.told) == ("FAIL", True)
+    (finding,) = [check for check in database(facts) if check.what == "resources"]
+    assert (finding.state, "pool/local" in finding.told) == ("FAIL", True)
 
 
 def test_an_intact_database_passes_the_check(tmp_path: Path) -> None:
@@ -63,32 +63,32 @@ def test_an_intact_database_passes_the_check(tmp_path: Path) -> None:
     assert diagnosis.check(tmp_path)[0] == "ok"
 
 
-def test_a_server_that_cannot_start_because_of_a_corrupt_row_says_what_to_do(rotten: Path) -> None:
+def test_a_startup_failure_on_a_corrupt_row_suggests_a_remedy(rotten: Path) -> None:
     command = [sys.executable, "-m", "rmctl", "server", "--data", str(rotten)]
-    ran = subprocess.run(command, capture_output=True, text=True, check=False)
-    said = "rmctl: error: pool/local: stored row does not match its checksum: rmctl doctor --data"
-    assert ran.returncode == 5
-    assert ran.stderr.splitlines()[-1].startswith(said)
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    message = "rmctl: error: pool/local: stored row does not match its checksum: rmctl doctor --data"
+    assert result.returncode == 5
+    assert result.stderr.splitlines()[-1].startswith(message)
 
 
-def test_a_data_folder_that_cannot_be_created_is_named(tmp_path: Path) -> None:
+def test_failure_to_create_the_data_directory_reports_its_path(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     command = [sys.executable, "-m", "rmctl", "server", "--data", str(tmp_path / "file")]
-    ran = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert ran.returncode == 5
-    assert ran.stderr.splitlines()[-1] == f"rmctl: error: {tmp_path}/file: file exists"
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 5
+    assert result.stderr.splitlines()[-1] == f"rmctl: error: {tmp_path}/file: file exists"
 
 
-def test_a_database_that_cannot_be_written_is_named(tmp_path: Path) -> None:
+def test_an_unwritable_database_is_reported_with_its_path(tmp_path: Path) -> None:
     Store.open(tmp_path, Clocked(), WATCHES).close()
     limited = ["prlimit", f"--fsize={40 * 1024}", sys.executable, "-m", "rmctl", "server", "--data", str(tmp_path)]
-    ran = subprocess.run(limited, capture_output=True, text=True, check=False)
-    assert ran.returncode == 5
-    assert ran.stderr.splitlines()[-1] == f"rmctl: error: {tmp_path}/state.db: disk I/O error"
+    result = subprocess.run(limited, capture_output=True, text=True, check=False)
+    assert result.returncode == 5
+    assert result.stderr.splitlines()[-1] == f"rmctl: error: {tmp_path}/state.db: disk I/O error"
 
 
-def test_a_database_without_its_log_is_not_accepted_as_a_backup(tmp_path: Path) -> None:
-    """What a killed server wrote last stands in the log alone: restored without it, it would be lost unseen."""
+def test_a_database_with_an_unmerged_wal_is_rejected_as_a_backup(tmp_path: Path) -> None:
+    """A killed server's last writes exist only in the WAL, so restoring without it would silently lose them."""
     live, copy = tmp_path / "live", tmp_path / "copy"
     store = Store.open(live, Clocked(), WATCHES)
     fill(store)
@@ -104,7 +104,7 @@ def test_a_database_without_its_log_is_not_accepted_as_a_backup(tmp_path: Path) 
 
 
 def test_restoring_a_backup_twice_never_repeats_a_revision(tmp_path: Path) -> None:
-    """Else a watch of the first one would go on in the second, over writes that never happened there."""
+    """Otherwise a watch opened after the first restore could resume after the second, on a different history."""
     store = Store.open(tmp_path / "live", Clocked(), WATCHES)
     fill(store)
     backups.make(store.engine, tmp_path / "copy.db")

@@ -17,9 +17,9 @@ CARDS = tuple(Device(f"gpu-{n}", "gpu", {"gpuModel": "H100"}, links={"gpu-0": "N
 def booked(id_: str, *devices: str, units: int = 1000, window=(100.0, None), **more) -> Allocation:
     start, end = window
     values = {"capacity_milli": 0, "starts_at": start, "ends_at": end, **more}
-    atoms = tuple(Booking(device, units) for device in devices)
+    bookings = tuple(Booking(device, units) for device in devices)
     return Allocation(
-        id_, f"uid-{id_}", Ref("job", f"b.primary.{id_}", "default"), id_, "p", "n", devices=atoms, **values
+        id_, f"uid-{id_}", Ref("job", f"b.primary.{id_}", "default"), id_, "p", "n", devices=bookings, **values
     )
 
 
@@ -43,7 +43,7 @@ def state(store: Store):
         )
 
 
-def test_devices_are_read_in_the_order_of_their_node(store: Store) -> None:
+def test_devices_are_returned_in_inventory_order(store: Store) -> None:
     with store.read() as tx:
         assert device_bookings.devices_of(tx, "n") == CARDS
         assert device_bookings.all_devices(tx) == {"n": CARDS}
@@ -63,13 +63,13 @@ def test_a_device_is_booked_once_and_a_failed_claim_changes_nothing(store: Store
 
 @pytest.mark.req("P116", "P121", "P119")
 @pytest.mark.parametrize("trouble", ["sick", "unbookable", "gone"])
-def test_a_device_must_be_healthy_and_bookable_at_the_commit(store: Store, trouble: str) -> None:
+def test_a_device_must_be_healthy_and_bookable_at_commit_time(store: Store, trouble: str) -> None:
     match trouble:
         case "sick":
             store.write(lambda tx: device_bookings.mark_unhealthy(tx, "n", ["gpu-1"]))
         case "unbookable":
-            closed = (CARDS[0], Device("gpu-1", "gpu", bookable=False), CARDS[2])
-            store.write(lambda tx: device_bookings.set_devices(tx, "n", closed))
+            unbookable = (CARDS[0], Device("gpu-1", "gpu", bookable=False), CARDS[2])
+            store.write(lambda tx: device_bookings.set_devices(tx, "n", unbookable))
         case _:
             store.write(lambda tx: device_bookings.set_devices(tx, "n", (CARDS[0], CARDS[2])))
     before = state(store)
@@ -110,11 +110,11 @@ def test_a_window_is_half_open(store: Store, window, free) -> None:
 
 
 @pytest.mark.req("P22")
-def test_each_guard_refuses_on_its_own(store: Store) -> None:
-    """Node, atoms, bookings and amounts: one sabotaged at a time, each with its own reason."""
-    wanted = booked("a", "gpu-0", capacity_milli=1500)
+def test_each_guard_rejects_independently(store: Store) -> None:
+    """Breaks the node, device, booking and capacity guards in turn, and expects a distinct reason from each."""
+    allocation = booked("a", "gpu-0", capacity_milli=1500)
     reasons = []
-    for sabotage, mend in (
+    for sabotage, restore in (
         (lambda tx: ledger.block(tx, "n", "cordoned"), lambda tx: ledger.unblock(tx, "n", "cordoned")),
         (
             lambda tx: device_bookings.mark_unhealthy(tx, "n", ["gpu-0"]),
@@ -124,17 +124,17 @@ def test_each_guard_refuses_on_its_own(store: Store) -> None:
         (lambda tx: ledger.reserve(tx, booked("y", capacity_milli=600)), lambda tx: ledger.release(tx, "y")),
     ):
         store.write(sabotage)
-        with pytest.raises(InsufficientCapacity) as short:
-            reserve(store, wanted)
-        reasons.append(short.value.reason)
-        store.write(mend)
+        with pytest.raises(InsufficientCapacity) as caught:
+            reserve(store, allocation)
+        reasons.append(caught.value.reason)
+        store.write(restore)
     assert reasons == [
         "n is no longer schedulable",
         "device gpu-0 of n is unhealthy or cannot be booked",
         "device gpu-0 of n is already booked",
         "n has not enough free vcpu",
     ]
-    reserve(store, wanted)
+    reserve(store, allocation)
 
 
 def test_a_release_frees_the_devices(store: Store) -> None:

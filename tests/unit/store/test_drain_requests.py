@@ -1,4 +1,4 @@
-"""One drain a node: a second request tightens it, and an uncordon opens the node in one transaction."""
+"""A node has one drain: a second request tightens it, and an uncordon cancels it in one transaction."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def blocks(store):
 
 
 def ended(store, **status):
-    """The drain as its pass leaves it."""
+    """Sets the drain's status as its controller would."""
 
     def write(tx):
         drain = resources.get(tx, DRAIN)
@@ -49,13 +49,13 @@ def ended(store, **status):
 
 
 @pytest.mark.req("F249")
-def test_the_transaction_that_creates_a_drain_closes_its_node(store):
+def test_creating_a_drain_cordons_its_node_in_the_same_transaction(store):
     store.write(lambda tx: resources.create(tx, DRAIN, {"node": "m1"}))
     assert blocks(store) == [("draining", "drain/m1")]
 
 
 @pytest.mark.req("F270")
-def test_a_second_request_returns_the_drain_that_runs(store):
+def test_a_second_request_returns_the_active_drain(store):
     first = store.write(lambda tx: drains.request(tx, "m1", {"timeoutMs": 60_000}))
     again = store.write(lambda tx: drains.request(tx, "m1", {"timeoutMs": 90_000}))
     assert (first.outcome, again.outcome, again.drain.uid) == ("created", "unchanged", first.drain.uid)
@@ -75,7 +75,7 @@ def test_a_request_only_ever_makes_a_drain_stricter(store, clock):
 
 
 @pytest.mark.parametrize("status", [{"phase": "done"}, {"phase": "partial"}, {"phase": "failed"}])
-def test_a_drain_that_has_ended_is_replaced(store, status):
+def test_a_finished_drain_is_replaced(store, status):
     first = store.write(lambda tx: drains.request(tx, "m1", {})).drain
     ended(store, **status)
     second = store.write(lambda tx: drains.request(tx, "m1", {}))
@@ -84,7 +84,7 @@ def test_a_drain_that_has_ended_is_replaced(store, status):
 
 
 @pytest.mark.req("F271")
-def test_reopening_a_node_cancels_its_drain_and_its_interruption(store):
+def test_uncordoning_a_node_cancels_its_drain_and_its_interruption(store):
     store.write(lambda tx: drains.request(tx, "m1", {}))
     store.write(lambda tx: resources.create(tx, Ref("interruption", "m1"), {"node": "m1"}))
     store.write(lambda tx: ledger.block(tx, "m1", DRAINING, "interruption/m1"))
@@ -96,7 +96,7 @@ def test_reopening_a_node_cancels_its_drain_and_its_interruption(store):
 
 
 @pytest.mark.req("F247")
-def test_an_uncordon_drops_the_cordon_with_its_reason_and_repeated_it_changes_nothing(store):
+def test_uncordon_clears_the_cordon_and_its_reason_and_is_idempotent(store):
     def cordon(tx):
         node = resources.get(tx, Ref("node", "m1"))
         resources.replace(tx, node, document={**node.document, "cordoned": True, "cordonReason": "disk"})
@@ -112,7 +112,7 @@ def test_an_uncordon_drops_the_cordon_with_its_reason_and_repeated_it_changes_no
     assert blocks(store) == []
 
 
-def test_a_drain_after_a_cancelled_one_starts_anew(store):
+def test_a_cancelled_drain_is_replaced(store):
     first = store.write(lambda tx: drains.request(tx, "m1", {})).drain
     store.write(lambda tx: drains.reopen(tx, "m1", ""))
     second = store.write(lambda tx: drains.request(tx, "m1", {}))

@@ -1,4 +1,4 @@
-"""Effects: recorded first, claimed by one worker, and final once answered."""
+"""An effect is recorded before it is applied, claimed by one worker at a time, and immutable once final."""
 
 from __future__ import annotations
 
@@ -39,16 +39,16 @@ def found(store: Store, owner: Resource, key: str = "start/1/1"):
 
 
 @pytest.mark.req("T30", "CF1")
-def test_the_record_is_pending_and_complete_before_anyone_can_claim_it(store: Store, owner: Resource) -> None:
-    made = record(store, owner)
+def test_a_new_effect_is_fully_recorded_as_pending(store: Store, owner: Resource) -> None:
+    recorded = record(store, owner)
     assert (
-        made.state,
-        made.kind,
-        made.generation,
-        made.fingerprint,
-        made.request,
-        made.attempts,
-        made.external_ref,
+        recorded.state,
+        recorded.kind,
+        recorded.generation,
+        recorded.fingerprint,
+        recorded.request,
+        recorded.attempts,
+        recorded.external_ref,
     ) == (
         "pending",
         "StartJob",
@@ -58,7 +58,7 @@ def test_the_record_is_pending_and_complete_before_anyone_can_claim_it(store: St
         0,
         None,
     )
-    assert (made.created_at, made.started_at, made.completed_at) == (1000.0, None, None)
+    assert (recorded.created_at, recorded.started_at, recorded.completed_at) == (1000.0, None, None)
 
 
 @pytest.mark.req("T31")
@@ -71,17 +71,17 @@ def test_the_record_is_pending_and_complete_before_anyone_can_claim_it(store: St
     ],
 )
 def test_a_key_belongs_to_one_request(store: Store, owner: Resource, other: Effect, field: str) -> None:
-    made = record(store, owner)
+    recorded = record(store, owner)
     with pytest.raises(EffectMismatch, match=f"^start/1/1 is already recorded with another {field}: use another key$"):
         record(store, owner, other)
-    assert found(store, owner) == made
+    assert found(store, owner) == recorded
 
 
 @pytest.mark.req("T32")
-def test_the_same_request_of_a_later_generation_is_the_same_record(store: Store, owner: Resource) -> None:
-    made = record(store, owner)
+def test_an_identical_request_from_a_later_generation_reuses_the_record(store: Store, owner: Resource) -> None:
+    recorded = record(store, owner)
     later = store.write(lambda tx: resources.replace(tx, owner, document=a_pool(maxRestartsPerHour=1)))
-    assert record(store, later) == made
+    assert record(store, later) == recorded
 
 
 @pytest.mark.req("T33")
@@ -106,7 +106,7 @@ def test_each_claim_counts_an_attempt_and_excludes_others(store: Store, owner: R
         (Unknown("timed out"), "indeterminate", None, "timed out"),
     ],
 )
-def test_answers_become_states(store, owner, clock, answer, state, ref, error) -> None:
+def test_each_provider_response_maps_to_a_state(store, owner, clock, answer, state, ref, error) -> None:
     record(store, owner)
     (held,) = claim(store, clock)
     stored = store.write(lambda tx: effects.answer(tx, held, answer))
@@ -140,7 +140,7 @@ def test_final_states_never_change(store, owner, clock, final) -> None:
 @pytest.mark.req("T36")
 @pytest.mark.parametrize("final", [Applied("i-1"), Rejected("no")])
 def test_a_final_state_does_not_change_even_under_a_valid_claim(store, owner, clock, final) -> None:
-    """The statement that writes looks at the state, and not at the claim alone."""
+    """The UPDATE statement checks the state as well as the claim."""
     record(store, owner)
     (held,) = claim(store, clock)
     stored = store.write(lambda tx: effects.answer(tx, held, final))
@@ -155,7 +155,7 @@ def test_a_final_state_does_not_change_even_under_a_valid_claim(store, owner, cl
     assert found(store, owner) == stored
 
 
-def test_an_error_text_is_bounded(store: Store, owner: Resource, clock: Clocked) -> None:
+def test_a_long_error_message_is_truncated(store: Store, owner: Resource, clock: Clocked) -> None:
     record(store, owner)
     (held,) = claim(store, clock)
     stored = store.write(lambda tx: effects.answer(tx, held, Rejected("x" * 9000)))
@@ -163,12 +163,12 @@ def test_an_error_text_is_bounded(store: Store, owner: Resource, clock: Clocked)
 
 
 @only_sqlite
-def test_an_effect_is_claimed_without_statements_that_older_releases_of_sqlite_lack(
+def test_claiming_an_effect_avoids_returning_for_older_sqlite_versions(
     store: Store, owner: Resource, clock: Clocked
 ) -> None:
-    made, statements = record(store, owner), []
+    recorded, statements = record(store, owner), []
     store.writer._connection.driver.set_trace_callback(statements.append)
-    claimed = store.write(lambda tx: effects.claim_one(tx, made, token=clock.token, lease=10.0))
+    claimed = store.write(lambda tx: effects.claim_one(tx, recorded, token=clock.token, lease=10.0))
     assert (claimed.record.attempts, claimed.record.started_at) == (1, 1000.0)
     assert [text for text in statements if "RETURNING" in text] == []
     assert any(text.startswith("UPDATE effects") for text in statements)

@@ -1,4 +1,4 @@
-"""Every restore raises the epoch of the database."""
+"""Every restore increases the database epoch."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ def epoch_of(data: Path) -> Epoch:
         store.close()
 
 
-def test_a_later_restore_has_a_higher_epoch_even_of_the_same_backup_or_with_a_slow_clock(tmp_path: Path) -> None:
+def test_the_epoch_increases_even_with_the_same_backup_or_a_slow_clock(tmp_path: Path) -> None:
     original = epoch_of(tmp_path / "original")
-    found = []
+    restored = []
     for source, target, now in (("original", "first", 100), ("original", "second", 200), ("second", "third", 50)):
         restore.restore(tmp_path / source / "state.db", tmp_path / target, by="me", now=now)
-        found.append(epoch_of(tmp_path / target))
+        restored.append(epoch_of(tmp_path / target))
     assert (original.number, bool(original.store_id)) == (0, True)
-    assert found == [Epoch(original.store_id, number) for number in (100, 200, 201)]
+    assert restored == [Epoch(original.store_id, number) for number in (100, 200, 201)]

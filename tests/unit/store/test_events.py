@@ -1,4 +1,4 @@
-"""Events: limits, merging of equal ones, and those of a resource from its creation to its deletion."""
+"""Event limits, deduplication, and the events of a resource's lifecycle."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.fake_environment import Clocked
 
 
 @pytest.mark.req("B108")
-def test_a_payload_is_bounded_and_its_limit_is_named(store):
+def test_an_oversized_payload_is_rejected_with_the_limit(store):
     def add_payload(letters: int) -> None:
         payload = {"x": "y" * (letters - len('{"x":""}'))}
         store.write(lambda tx: events.add(tx, Ref("pool", "p"), "u", Event("Told", "message", payload=payload)))
@@ -37,8 +37,8 @@ def listed(store, **which):
 
 
 @pytest.mark.req("T55")
-def test_equal_events_are_one_row_that_counts_them(store, clock):
-    """Equal in type, severity and message, and of one resource."""
+def test_identical_events_are_merged_and_counted(store, clock):
+    """Events are identical if they have the same resource, type, severity and message."""
     for uid in ("u", "u", "other", "u"):
         clock.time += 1
         add(store, "JobUpdated", "exit 1", uid=uid)
@@ -54,11 +54,11 @@ def test_a_warning_is_not_evicted_by_normal_events(store):
     add(store, "JobDropped", "restart ceiling", "Warning")
     for number in range(3 * events.KEEP_NORMAL):
         add(store, "JobUpdated", f"{number}")
-    kept = listed(store, uid="u", limit=1000)
+    retained = listed(store, uid="u", limit=1000)
     newest = [
         ("JobUpdated", f"{number}", 1) for number in reversed(range(2 * events.KEEP_NORMAL, 3 * events.KEEP_NORMAL))
     ]
-    assert kept == [*newest, ("JobDropped", "restart ceiling", 1)]
+    assert retained == [*newest, ("JobDropped", "restart ceiling", 1)]
 
 
 def test_audit_events_are_not_evicted_by_others(store):
@@ -78,34 +78,34 @@ def test_events_are_listed_newest_first_and_a_hundred_by_default(store, clock):
         clock.time += 1
         add(store, "JobUpdated", "x", uid=f"u-{number}")
     with store.read() as tx:
-        told = [event.uid for event in events.list_for(tx)]
-    assert told == [f"u-{number}" for number in range(119, 19, -1)]
+        uids = [event.uid for event in events.list_for(tx)]
+    assert uids == [f"u-{number}" for number in range(119, 19, -1)]
 
 
 START = Effect("StartJob", "start/1/1", "agents", {"x": 1}, target="node-a")
 
 
 def history_of(store: Store, uid: str) -> list[tuple[str, str]]:
-    """Oldest first."""
+    """Returns a resource's events, oldest first."""
     with store.read() as tx:
         return [(event.type, event.message) for event in reversed(events.list_for(tx, uid=uid))]
 
 
 @pytest.mark.req("T3", "T55")
-def test_changes_of_a_resource_are_recorded_from_creation_to_deletion(store: Store, clock: Clocked) -> None:
-    """An equal spec, another label and a second request for deletion add no event."""
-    made = store.write(lambda tx: resources.create(tx, POOL, a_pool(), finalizers=("test/cleanup",)))
+def test_lifecycle_events_are_recorded_from_creation_to_deletion(store: Store, clock: Clocked) -> None:
+    """An unchanged spec, a label change and a repeated deletion request record no event."""
+    pool = store.write(lambda tx: resources.create(tx, POOL, a_pool(), finalizers=("test/cleanup",)))
     for write in (
-        lambda tx, found: resources.replace(tx, found, document=a_pool()),
-        lambda tx, found: resources.replace(tx, found, labels={"a": "b"}),
-        lambda tx, found: resources.replace(tx, found, document=a_pool(maxRestartsPerHour=1)),
+        lambda tx, current: resources.replace(tx, current, document=a_pool()),
+        lambda tx, current: resources.replace(tx, current, labels={"a": "b"}),
+        lambda tx, current: resources.replace(tx, current, document=a_pool(maxRestartsPerHour=1)),
         resources.request_deletion,
         resources.request_deletion,
         resources.drop_finalizers,
     ):
         clock.time += 1
         store.write(lambda tx, write=write: write(tx, resources.get(tx, POOL)))
-    assert history_of(store, made.uid) == [
+    assert history_of(store, pool.uid) == [
         ("ResourceCreated", "created"),
         ("SpecChanged", "generation 2"),
         ("DeletionRequested", "deletion requested"),
@@ -115,9 +115,9 @@ def test_changes_of_a_resource_are_recorded_from_creation_to_deletion(store: Sto
 
 @pytest.mark.req("T55")
 def test_a_forced_deletion_has_the_same_events(store: Store) -> None:
-    made = store.write(lambda tx: resources.create(tx, POOL, a_pool(), finalizers=("test/cleanup",)))
-    store.write(lambda tx: resources.drop_finalizers(tx, made))
-    assert [type_ for type_, _ in history_of(store, made.uid)] == [
+    pool = store.write(lambda tx: resources.create(tx, POOL, a_pool(), finalizers=("test/cleanup",)))
+    store.write(lambda tx: resources.drop_finalizers(tx, pool))
+    assert [type_ for type_, _ in history_of(store, pool.uid)] == [
         "ResourceCreated",
         "DeletionRequested",
         "ResourceDeleted",

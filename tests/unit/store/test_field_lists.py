@@ -1,4 +1,4 @@
-"""Housekeeping reads single fields of many resources without parsing them."""
+"""Housekeeping reads individual fields from many resources without parsing the resources."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Full disks: no lost write is acknowledged, and the server recovers once there is space."""
+"""On a full disk, no lost write is acknowledged, and the server recovers when space is freed."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NO_LIMIT = 1 << 30
 
 
 def limit(store: Store, pages: int | None) -> None:
-    """So many more pages than there are, on the connection that writes; None takes the limit away."""
+    """Lets the writer connection grow the database by at most `pages`. None removes the limit."""
     driver = store.writer._connection.driver
     (now,) = driver.execute("PRAGMA page_count").fetchone()
     driver.execute(f"PRAGMA max_page_count={NO_LIMIT if pages is None else now + pages}")
@@ -34,24 +34,24 @@ def limit(store: Store, pages: int | None) -> None:
 @pytest.mark.req("B113")
 @pytest.mark.parametrize("seed", range(25))
 def test_exactly_the_stored_writes_of_a_batch_are_acknowledged(tmp_path: Path, clock: Clocked, seed: int) -> None:
-    """Some fit and some do not; whoever shares a transaction with one that does not is written again or told no."""
+    """Writes that share a transaction with an oversized write are either retried or reported as failed."""
     random = Random(seed)
     store = Store.open(tmp_path, clock, WATCHES)
     limit(store, random.randrange(6))
-    told: set[str] = set()
+    acknowledged: set[str] = set()
     for batch in range(4):
         sizes = {f"{batch}-{number}": random.choice([10, 10, 500, 6_000, 40_000]) for number in range(6)}
         puts = [partial(_put, name=name, size=size) for name, size in sizes.items()]
-        answers = store.write_all(puts)
-        assert all(answer.error is None or isinstance(answer.error, Full) for answer in answers)
-        told |= {name for name, answer in zip(sizes, answers, strict=True) if answer.error is None}
+        results = store.write_all(puts)
+        assert all(result.error is None or isinstance(result.error, Full) for result in results)
+        acknowledged |= {name for name, result in zip(sizes, results, strict=True) if result.error is None}
     limit(store, None)
     store.close()
-    again = Store.open(tmp_path, clock, WATCHES)
-    with again.read() as tx:
+    reopened = Store.open(tmp_path, clock, WATCHES)
+    with reopened.read() as tx:
         stored = set(tx.execute(text("SELECT name FROM meta WHERE name != 'store'")).scalars())
-    again.close()
-    assert stored == told
+    reopened.close()
+    assert stored == acknowledged
 
 
 def _put(tx, name: str, size: int) -> None:
@@ -63,26 +63,26 @@ def test_a_manager_survives_a_full_disk_and_reconciles_everything_later(tmp_path
     store = Store.open(tmp_path, Threads(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     manager = Manager(store, Threads(), {c.kind: c for c in CONTROLLERS}, [])
-    looked = threading.Event()
-    store.subscribe(lambda _notes: looked.set())
+    committed = threading.Event()
+    store.subscribe(lambda _notes: committed.set())
     manager.start()
     limit(store, 3)
-    told: list[str] = []
-    while _created(store, f"b-{len(told)}"):
-        told.append(f"b-{len(told)}")
+    created: list[str] = []
+    while _created(store, f"b-{len(created)}"):
+        created.append(f"b-{len(created)}")
     with store.read() as tx:
-        assert {bundle.name for bundle in resources.list_all(tx, "bundle")} == set(told)
+        assert {bundle.name for bundle in resources.list_all(tx, "bundle")} == set(created)
     limit(store, None)
     store.write(lambda tx: resources.create(tx, Ref("bundle", "last", "default"), _large()))
-    while not _worked_off(store, len(told) + 1):
-        looked.wait(0.2)
-        looked.clear()
+    while not _all_reconciled(store, len(created) + 1):
+        committed.wait(0.2)
+        committed.clear()
     manager.stop()
     store.close()
 
 
 def _created(store: Store, name: str) -> bool:
-    """False once the disk is full."""
+    """Creates a bundle, and returns False if the disk is full."""
     try:
         store.write(partial(resources.create, ref=Ref("bundle", name, "default"), document=_large()))
     except Full:
@@ -94,21 +94,21 @@ def _large():
     return a_bundle(a_job_entry(env={"WORDS": "x" * 5000}))
 
 
-def _worked_off(store: Store, count: int) -> bool:
+def _all_reconciled(store: Store, count: int) -> bool:
     with store.read() as tx:
-        waits = any(row.kind == "bundle" for row in queue.list_all(tx))
-        return len(resources.list_all(tx, "job")) == count and not waits
+        queued = any(row.kind == "bundle" for row in queue.list_all(tx))
+        return len(resources.list_all(tx, "job")) == count and not queued
 
 
 class Steady(Clocked):
-    """One clock for both."""
+    """A fake clock whose monotonic time equals its wall time."""
 
     def monotonic(self) -> float:
         return self.time
 
 
 def test_silence_does_not_count_while_heartbeats_cannot_be_stored(tmp_path: Path) -> None:
-    """A node whose heartbeats found no room is not lost the moment there is some."""
+    """A node whose heartbeats could not be stored is not declared lost as soon as space is freed."""
     clock = Steady()
     store = Store.open(tmp_path, clock, WATCHES)
     limit(store, 0)

@@ -1,4 +1,4 @@
-"""Resources before a revision: from the log of changes, or unchanged since."""
+"""Reading resources as of an earlier revision, from the change log or from unchanged rows."""
 
 from __future__ import annotations
 
@@ -11,23 +11,27 @@ from tests.support.builders import a_pool
 
 
 def pools(store: Store, revision: int) -> dict[str, int]:
-    """Name to maxRestartsPerHour."""
+    """Returns each pool's `maxRestartsPerHour` before this revision, keyed by name."""
     with store.read() as tx:
         return {
-            ref.name: found["spec"].get("maxRestartsPerHour", 0)
-            for ref, found in history.resources_before(tx, revision, "pool").items()
+            ref.name: document["spec"].get("maxRestartsPerHour", 0)
+            for ref, document in history.resources_before(tx, revision, "pool").items()
         }
 
 
 def put(store: Store, name: str, restarts: int) -> int:
-    """The revision of the write."""
+    """Creates or replaces a pool, and returns the revision of the write."""
     ref = Ref("pool", name)
 
     def write(tx) -> int:
-        found = resources.find(tx, ref)
+        existing = resources.find(tx, ref)
         document = a_pool(maxRestartsPerHour=restarts)
-        made = resources.create(tx, ref, document) if found is None else resources.replace(tx, found, document=document)
-        return made.resource_version
+        pool = (
+            resources.create(tx, ref, document)
+            if existing is None
+            else resources.replace(tx, existing, document=document)
+        )
+        return pool.resource_version
 
     return store.write(write)
 
@@ -51,7 +55,7 @@ def test_a_deleted_resource_is_shown_before_its_deletion(store: Store) -> None:
         assert set(pools(store, changes.head(tx) + 1)) == {"b"}
 
 
-def test_an_unchanged_resource_is_known_after_compaction(store: Store) -> None:
+def test_an_unchanged_resource_is_still_readable_after_compaction(store: Store) -> None:
     put(store, "old", 1)
     moved = put(store, "new", 1)
     again = put(store, "new", 2)

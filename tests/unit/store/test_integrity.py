@@ -1,4 +1,4 @@
-"""The integrity check finds damaged rows, missing references and a wrong log."""
+"""The integrity check detects corrupt rows, dangling references and change log mismatches."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def whole(store: Store) -> Store:
 
 def found(store: Store) -> list[tuple[str, str, str]]:
     with store.read() as tx:
-        return [tuple(one) for one in integrity.verify(tx)]  # type: ignore[misc]
+        return [tuple(finding) for finding in integrity.verify(tx)]  # type: ignore[misc]
 
 
 def test_an_intact_store_has_no_findings(whole: Store) -> None:
@@ -35,12 +35,12 @@ def test_an_intact_store_has_no_findings(whole: Store) -> None:
 
 
 @pytest.mark.req("B114")
-def test_a_corrupt_row_is_found(whole: Store) -> None:
+def test_a_corrupt_row_is_detected(whole: Store) -> None:
     whole.write(lambda tx: tx.write(update(rows).values(spec='{"tiers":[]}')))
     assert found(whole) == [("row", "pool/p", "does not match its checksum")]
 
 
-def test_a_row_that_differs_from_its_newest_change_is_found(whole: Store) -> None:
+def test_a_row_that_differs_from_its_newest_change_is_detected(whole: Store) -> None:
     whole.write(lambda tx: tx.write(update(rows).values(resource_version=99)))
     assert found(whole) == [("log", "pool/p", "has version 99, but its newest change is 1")]
 
@@ -51,16 +51,16 @@ def test_a_compacted_log_has_no_findings(whole: Store) -> None:
 
 
 @only_sqlite
-def test_a_missing_reference_is_found(whole: Store) -> None:
+def test_a_dangling_reference_is_detected(whole: Store) -> None:
     def orphan(tx: Any) -> None:
         tx.write(text("PRAGMA defer_foreign_keys=ON"))
         tx.write(text("INSERT INTO labels (uid, key, value, kind) VALUES ('u', 'k', 'v', 'pool')"))
-        raise Done([tuple(one) for one in integrity.verify(tx)])
+        raise Done([tuple(finding) for finding in integrity.verify(tx)])
 
-    with pytest.raises(Done) as done:
+    with pytest.raises(Done) as caught:
         whole.write(orphan)
-    assert done.value.args[0] == [("reference", "labels", "row 1 refers to a missing row of resources")]
+    assert caught.value.args[0] == [("reference", "labels", "row 1 refers to a missing row of resources")]
 
 
 class Done(Exception):
-    """Ends a write that is not to be kept."""
+    """Aborts a write so that it is rolled back."""

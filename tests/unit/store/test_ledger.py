@@ -1,4 +1,4 @@
-"""The ledger: no node is overcommitted, and the sums match the claims."""
+"""The ledger never overcommits a node, and its totals match the claims."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def state(store: Store):
 
 
 @pytest.mark.req("P42", "P118", "P123")
-def test_the_last_unit_is_claimed_and_the_next_is_refused(store: Store) -> None:
+def test_the_last_unit_is_claimed_and_the_next_is_rejected(store: Store) -> None:
     for number in range(29):
         reserve(store, an_allocation(str(number), capacity_milli=100))
     before = state(store)
@@ -42,7 +42,7 @@ def test_the_last_unit_is_claimed_and_the_next_is_refused(store: Store) -> None:
 
 
 @pytest.mark.req("P115", "P120")
-def test_a_blocked_node_refuses_claims(store: Store) -> None:
+def test_a_blocked_node_rejects_claims(store: Store) -> None:
     store.write(lambda tx: ledger.block(tx, "n", "cordoned", "spec"))
     with pytest.raises(InsufficientCapacity, match="n is no longer schedulable"):
         reserve(store, an_allocation())
@@ -58,7 +58,7 @@ def test_a_port_is_claimed_once_and_a_failed_claim_changes_nothing(store: Store)
     reserve(store, an_allocation("c", ports=("80/udp",)))
 
 
-def test_claiming_twice_and_releasing_twice_change_nothing(store: Store) -> None:
+def test_reserve_and_release_are_idempotent(store: Store) -> None:
     reserve(store, an_allocation(ports=("80/tcp",)))
     once = state(store)
     reserve(store, an_allocation(ports=("80/tcp",)))

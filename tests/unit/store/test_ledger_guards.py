@@ -1,4 +1,4 @@
-"""The ledger accepts exactly the claims that the rules of the placer allow."""
+"""The ledger accepts exactly the claims that the placer's filters allow."""
 
 from __future__ import annotations
 
@@ -53,11 +53,11 @@ def an_allocation(tenant: str | None = None, *, lease: bool = False, milli: int 
 
 
 def taken(store: Store, allocation: Allocation, labels: dict[str, str] | None = None) -> str | None:
-    """None when the guards let it through, which is undone; else what they say."""
+    """Returns the guards' rejection reason, or None if they accept the allocation, which is then released."""
     try:
         store.write(lambda tx: ledger.reserve(tx, allocation, labels))
-    except InsufficientCapacity as short:
-        return short.reason
+    except InsufficientCapacity as error:
+        return error.reason
     store.write(lambda tx: ledger.release(tx, "a"))
     return None
 
@@ -68,10 +68,10 @@ def test_filter_and_ledger_agree_on_blocked_nodes(store: Store) -> None:
     fleet = Fleet(store)
     fleet.hydrate()
     for _ in range(12):
-        wanted = draw.sample(REASONS, draw.choice((0, 1, 1, 2, 3)))
+        reasons = draw.sample(REASONS, draw.choice((0, 1, 1, 2, 3)))
         for reason in REASONS:
             store.write(lambda tx, reason=reason: ledger.unblock(tx, "n", reason))
-        for reason in wanted:
+        for reason in reasons:
             store.write(lambda tx, reason=reason: ledger.block(tx, "n", reason))
         view = fleet.view.node("n")
         assert view is not None
@@ -80,12 +80,12 @@ def test_filter_and_ledger_agree_on_blocked_nodes(store: Store) -> None:
                 owner="default/b.primary.w", pool="local", bundle="b", role="primary", job="w",
                 amounts=Amounts(1), tenant=tenant, lease=lease,
             )  # fmt: skip
-            kept = schedulable(request, view, context_of(request, fleet.view, STRAY)) is None
-            assert (taken(store, an_allocation(tenant, lease=lease)) is None) is kept, (wanted, tenant, lease)
+            accepted = schedulable(request, view, context_of(request, fleet.view, STRAY)) is None
+            assert (taken(store, an_allocation(tenant, lease=lease)) is None) is accepted, (reasons, tenant, lease)
 
 
-def test_a_node_dedicated_to_an_empty_name_is_closed_to_jobs_without_a_tenant(store: Store) -> None:
-    """The placer refuses them too."""
+def test_a_node_dedicated_to_an_empty_name_rejects_jobs_without_a_tenant(store: Store) -> None:
+    """This matches the placer's behavior."""
     store.write(lambda tx: ledger.block(tx, "n", "dedicated="))
     assert taken(store, an_allocation()) == "n is no longer schedulable"
 
@@ -103,15 +103,15 @@ def test_filter_and_ledger_agree_on_blocked_nodes_for_jobs_of_a_reservation(stor
         owner="default/b.primary.w", pool="local", bundle="b", role="primary", job="w",
         amounts=Amounts(1), holders=frozenset({"default/b"}), start=1.0,
     )  # fmt: skip
-    for wanted in ((), *((one,) for one in REASONS), ("cordoned", "dedicated=acme"), ("cordoned", "not ready")):
-        for reason in wanted:
+    for reasons in ((), *((block,) for block in REASONS), ("cordoned", "dedicated=acme"), ("cordoned", "not ready")):
+        for reason in reasons:
             store.write(lambda tx, reason=reason: ledger.block(tx, "n", reason))
         (part,) = reserved_shares(request, fleet.view)
-        kept = schedulable(request, part.node, context_of(request, fleet.view, STRAY)) is None
+        accepted = schedulable(request, part.node, context_of(request, fleet.view, STRAY)) is None
         inside = replace(an_allocation(part.inside.tenant), inside="r", starts_at=1.0)
-        assert (taken(store, inside) is None) is kept, wanted
-        assert kept is all(one == f"dedicated={tenant}" or (lease and one == "cordoned") for one in wanted)
-        for reason in wanted:
+        assert (taken(store, inside) is None) is accepted, reasons
+        assert accepted is all(block == f"dedicated={tenant}" or (lease and block == "cordoned") for block in reasons)
+        for reason in reasons:
             store.write(lambda tx, reason=reason: ledger.unblock(tx, "n", reason))
 
 
@@ -126,21 +126,21 @@ def test_a_node_is_usable_if_it_has_no_block_or_one_dedication(reasons, somebody
 
 
 @pytest.mark.req("P53", "P54", "PA24")
-def test_labels_are_read_again_at_the_commit(store: Store) -> None:
+def test_labels_are_rechecked_at_commit_time(store: Store) -> None:
     assert taken(store, an_allocation(), {"rmctl/cap.x": "*", "d": "ssd"}) is None
     assert taken(store, an_allocation(), {"rmctl/cap.x": "*", "d": "hdd"}) == "n no longer has label d=hdd"
     store.write(lambda tx: resources.replace(tx, resources.get(tx, Ref("node", "n")), labels={"d": "ssd"}))
     assert taken(store, an_allocation(), {"rmctl/cap.x": "*"}) == "n no longer has label rmctl/cap.x"
 
 
-def statements(store: Store, what) -> list[str]:
-    """The statements that a write runs if nothing is known from memory."""
+def statements(store: Store, write) -> list[str]:
+    """Returns the SQL statements that a write runs with a cold cache."""
     seen: list[str] = []
 
     def traced(tx) -> None:
         tx._driver.set_trace_callback(seen.append)
         try:
-            what(tx)
+            write(tx)
         finally:
             tx._driver.set_trace_callback(None)
 
@@ -162,9 +162,9 @@ TABLES = (
 
 
 def tables(lines: list[str]) -> list[str]:
-    """Tables in the order in which they are first touched.
+    """Returns the tables in order of first access.
 
-    The looks whether the claim is there already, and at what is held for a time, are left out.
+    Ignores the initial check for an existing claim, and the queries for time-bounded claims.
     """
     touching = [line for line in lines[1:] if TIMED not in line]
     words = [re.findall(r"(?:FROM|INTO|UPDATE) (\w+)", line)[0] for line in touching]
@@ -179,20 +179,20 @@ def test_without_labels_the_label_table_is_not_read(store: Store) -> None:
 
 @pytest.mark.req("P114", "P127", "P129")
 @only_sqlite
-def test_tables_are_touched_in_one_order(store: Store) -> None:
-    """Node, labels, devices, bookings, amounts, ports, the allocation, the rollup; a release keeps to it."""
+def test_tables_are_accessed_in_a_fixed_order(store: Store) -> None:
+    """A release accesses its tables in the same order as a reserve."""
     store.write(lambda tx: device_bookings.set_devices(tx, "n", (Device("gpu-0", "gpu"),)))
-    whole = replace(an_allocation(), devices=(Booking("gpu-0"),), ports=("80/tcp",), starts_at=1.0)
-    took = tables(statements(store, lambda tx: ledger.reserve(tx, whole, {"d": "ssd"})))
-    assert took == list(TABLES)
-    gave = tables(statements(store, lambda tx: ledger.release(tx, "a")))
-    assert gave == [name for name in TABLES if name in gave]
-    assert {"device_bookings", "node_scalars", "allocations", "pool_rollup"} <= set(gave)
+    allocation = replace(an_allocation(), devices=(Booking("gpu-0"),), ports=("80/tcp",), starts_at=1.0)
+    on_reserve = tables(statements(store, lambda tx: ledger.reserve(tx, allocation, {"d": "ssd"})))
+    assert on_reserve == list(TABLES)
+    on_release = tables(statements(store, lambda tx: ledger.release(tx, "a")))
+    assert on_release == [name for name in TABLES if name in on_release]
+    assert {"device_bookings", "node_scalars", "allocations", "pool_rollup"} <= set(on_release)
 
 
 @pytest.mark.req("P113", "P115")
 @only_sqlite
-def test_the_first_refusal_ends_the_checks(store: Store) -> None:
+def test_guards_stop_at_the_first_rejection(store: Store) -> None:
     store.write(lambda tx: ledger.block(tx, "n", "cordoned"))
     lines = statements(store, lambda tx: ledger.reserve(tx, an_allocation()))
     assert tables(lines) == ["node_blocks"]
@@ -200,16 +200,16 @@ def test_the_first_refusal_ends_the_checks(store: Store) -> None:
 
 @pytest.mark.req("P38", "P39", "P40", "P41", "P42", "PD1", "PA27")
 def test_planner_ledger_and_rollup_round_capacity_alike(store: Store) -> None:
-    """100 × 0.29 is 29 everywhere: the 29th places and the 30th is refused."""
-    room = scaled_down(100, 0.29)
-    store.write(lambda tx: ledger.set_room(tx, "n", "local", {"vcpu": (100, room)}))
+    """100 × 0.29 is 29 everywhere: 29 units fit and 30 are rejected."""
+    capacity = scaled_down(100, 0.29)
+    store.write(lambda tx: ledger.set_room(tx, "n", "local", {"vcpu": (100, capacity)}))
     fleet = Fleet(store)
     fleet.hydrate()
     node = fleet.view.node("n")
     assert node is not None
     with store.read() as tx:
         assert (
-            room,
+            capacity,
             node.capacity.capacity_milli,
             ledger.room(tx, "n")["vcpu"][1],
             ledger.rollup(tx, "local")["vcpu"][0],
@@ -234,10 +234,10 @@ def test_the_ledger_decides_if_the_planner_is_out_of_date(store: Store) -> None:
 
 
 @pytest.mark.req("P25")
-def test_a_cordon_blocks_its_node_in_the_same_transaction(store: Store) -> None:
-    def cordoned(tx, on: bool) -> None:
+def test_a_cordon_blocks_its_node_within_the_same_transaction(store: Store) -> None:
+    def cordoned(tx, enabled: bool) -> None:
         node = resources.get(tx, Ref("node", "n"))
-        resources.replace(tx, node, document={**node.document, "cordoned": on})
+        resources.replace(tx, node, document={**node.document, "cordoned": enabled})
 
     def dies(tx) -> None:
         cordoned(tx, True)
@@ -246,11 +246,11 @@ def test_a_cordon_blocks_its_node_in_the_same_transaction(store: Store) -> None:
 
     with pytest.raises(ZeroDivisionError):
         store.write(dies)
-    for on in (False, True, False):
-        store.write(lambda tx, on=on: cordoned(tx, on))
+    for enabled in (False, True, False):
+        store.write(lambda tx, enabled=enabled: cordoned(tx, enabled))
         with store.read() as tx:
             node = resources.get(tx, Ref("node", "n"))
-            assert (node.spec.cordoned, ledger.blocks(tx, "n")) == (on, ("cordoned",) * on)
+            assert (node.spec.cordoned, ledger.blocks(tx, "n")) == (enabled, ("cordoned",) * enabled)
 
 
 DIES = """
@@ -285,8 +285,8 @@ store.write(dies)
 @pytest.mark.req("P25")
 def test_a_killed_write_leaves_neither_a_cordon_nor_a_block(tmp_path: Path) -> None:
     root = Path(__file__).parents[3]
-    died = subprocess.run([sys.executable, "-c", DIES, str(tmp_path)], cwd=root, check=False, capture_output=True)
-    assert died.returncode == -9, died.stderr
-    with contextlib.closing(Store.open(tmp_path, Clocked(), WATCHES)) as again, again.read() as tx:
+    result = subprocess.run([sys.executable, "-c", DIES, str(tmp_path)], cwd=root, check=False, capture_output=True)
+    assert result.returncode == -9, result.stderr
+    with contextlib.closing(Store.open(tmp_path, Clocked(), WATCHES)) as store, store.read() as tx:
         node = resources.get(tx, Ref("node", "n"))
         assert (node.spec.cordoned, node.spec.taints, ledger.blocks(tx, "n")) == (False, (), ())

@@ -1,4 +1,4 @@
-"""Pages give the same answer as reading all resources."""
+"""Paginated listing returns the same resources as a full listing."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ def fill(store: Store) -> None:
 
 @pytest.mark.parametrize("size", [1, 2, 3, 100])
 @pytest.mark.parametrize("project", [None, "default", "blue", "nobody"])
-def test_all_pages_together_are_the_whole_list(store, size, project):
+def test_concatenated_pages_equal_the_full_list(store, size, project):
     fill(store)
     with store.read() as tx:
-        whole = [(one.project, one.name) for one in resources.list_all(tx, "bundle", project)]
-        found, after = [], None
+        expected = [(bundle.project, bundle.name) for bundle in resources.list_all(tx, "bundle", project)]
+        paged, after = [], None
         while True:
-            assert listing.count_after(tx, "bundle", project, after) == len(whole) - len(found)
+            assert listing.count_after(tx, "bundle", project, after) == len(expected) - len(paged)
             page = listing.page(tx, "bundle", project, after, size)
             if not page:
                 break
-            found += [(one.project, one.name) for one in page]
-            after = found[-1]
-    assert found == whole
+            paged += [(bundle.project, bundle.name) for bundle in page]
+            after = paged[-1]
+    assert paged == expected

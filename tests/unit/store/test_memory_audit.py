@@ -1,4 +1,4 @@
-"""The memory audit finds each kind of value that the writer keeps and that differs from the database."""
+"""The memory audit detects every kind of mismatch between the writer's cache and the database."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ JOB = Ref("job", "b0.primary.j", "default")
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[OneThread]:
-    with closing(OneThread(tmp_path, nodes=1)) as made:
-        made.run(1)
-        made.store.write(lambda tx: resources.labelled(tx, "job", "rmctl/bundle", "b0"))
-        yield made
+    with closing(OneThread(tmp_path, nodes=1)) as server:
+        server.run(1)
+        server.store.write(lambda tx: resources.labelled(tx, "job", "rmctl/bundle", "b0"))
+        yield server
 
 
 def differing(store: Store) -> list[str]:
-    """Resources by name, and lists by their table."""
+    """Returns the mismatches: resources by name, and cached lists by table."""
     return sorted(finding.where.partition(" of ")[0] for finding in memory_audit.verify(store.writer))
 
 
-def test_a_server_at_work_has_no_findings(server: OneThread) -> None:
+def test_a_healthy_server_has_no_findings(server: OneThread) -> None:
     effect = Effect("Other", "other/1", "nobody", {"pair": (1, 2)})
     server.store.write(lambda tx: effects.record(tx, resources.get(tx, JOB), effect))
     assert differing(server.store) == []
@@ -57,13 +57,13 @@ def test_a_server_at_work_has_no_findings(server: OneThread) -> None:
         (update(tables.resources).values(owner=None), [str(JOB), "owned"]),
     ],
 )
-def test_a_row_that_another_program_has_changed_is_found(server: OneThread, change: Any, found: list[str]) -> None:
+def test_an_externally_modified_row_is_detected(server: OneThread, change: Any, found: list[str]) -> None:
     with bypass_writer(server.store) as tx:
         tx.write(change)
     assert differing(server.store) == found
 
 
-def test_resources_that_the_writer_takes_for_missing_are_found_in_all_parts(server: OneThread) -> None:
+def test_stale_negative_cache_entries_are_detected_in_every_batch(server: OneThread) -> None:
     refs = [Ref("pool", f"p{number:03}") for number in range(memory_audit.AT_ONCE + 1)]
     server.store.write(lambda tx: [resources.find(tx, ref) for ref in refs])
     with bypass_writer(server.store) as tx:

@@ -1,4 +1,4 @@
-"""A bundle is reconciled for each change of a job that its status depends on, and for few others."""
+"""A bundle is enqueued for every job change that affects its status, and for few other changes."""
 
 from __future__ import annotations
 
@@ -106,14 +106,16 @@ OTHERS: dict[str, Any] = {
 }
 
 
-def test_every_field_of_a_job_is_tried() -> None:
+def test_every_job_status_field_is_covered() -> None:
     assert OTHERS.keys() == JobStatus.model_fields.keys()
 
 
 @pytest.mark.parametrize("policy", [{}, {"resiliencePolicy": {}}])
 @pytest.mark.parametrize("phase", ["pending", "running"])
 @pytest.mark.parametrize("field", sorted(OTHERS))
-def test_a_change_that_does_not_wake_a_bundle_changes_nothing_in_it(field: str, phase: str, policy: Any) -> None:
+def test_a_change_that_does_not_enqueue_a_bundle_does_not_affect_its_decision(
+    field: str, phase: str, policy: Any
+) -> None:
     stage = BundleStage.of(**policy).up()
     stage.job("ch.primary.web", phase=phase).run()
     job = stage.jobs["ch.primary.web"]
@@ -142,19 +144,19 @@ def test_a_first_start_changes_nothing_in_a_bundle_without_a_policy() -> None:
     assert stage.bundle.status == bundle.status
 
 
-def test_a_first_start_counts_with_a_policy_and_after_a_wait() -> None:
+def test_a_first_start_enqueues_a_bundle_with_a_policy_or_waiting_jobs() -> None:
     assert affects_bundle(*first_start(BundleStage.of(resiliencePolicy={})))
     bundle, job, started = first_start(BundleStage.of())
     waiting = bundle.status.model_copy(update={"jobs": bundle.status.jobs.model_copy(update={"waiting": 1})})
     assert affects_bundle(replace(bundle, status=waiting), job, started)
 
 
-def test_a_first_start_of_a_job_by_the_clock_counts() -> None:
+def test_the_first_start_of_a_cron_job_enqueues_its_bundle() -> None:
     stage = BundleStage.of(a_job_entry("web", schedule={"cron": "0 3 * * *"}))
     assert affects_bundle(*first_start(stage))
 
 
-def test_an_exit_wakes_its_bundle() -> None:
+def test_a_job_exit_enqueues_its_bundle() -> None:
     stage = BundleStage.of().up()
     job = stage.jobs["ch.primary.web"]
     failed = job.status.model_copy(update={"phase": "backoff"})

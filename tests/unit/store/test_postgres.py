@@ -1,4 +1,4 @@
-"""The store on PostgreSQL: its statements, its schema, and backups to and from it."""
+"""The store on PostgreSQL: prepared statements, schema migrations, backup and restore."""
 
 from __future__ import annotations
 
@@ -42,22 +42,26 @@ def upgrade():
 """
 
 
-@pytest.mark.filterwarnings("ignore:Column .* primary key")  # the values of an insert come with each call
+@pytest.mark.filterwarnings("ignore:Column .* primary key")  # insert values are bound per call
 @pytest.mark.needs("postgres")
-def test_postgresql_takes_every_prepared_statement() -> None:
-    modules = [importlib.import_module(one.name) for one in pkgutil.walk_packages(rmctl.store.__path__, "rmctl.store.")]
-    found = {f"{m.__name__}.{name}": one for m in modules for name, one in vars(m).items() if type(one) is Statement}
-    refused = {}
+def test_postgresql_accepts_every_prepared_statement() -> None:
+    modules = [
+        importlib.import_module(info.name) for info in pkgutil.walk_packages(rmctl.store.__path__, "rmctl.store.")
+    ]
+    statements = {
+        f"{m.__name__}.{name}": value for m in modules for name, value in vars(m).items() if type(value) is Statement
+    }
+    errors = {}
     with open_engine(postgres.emptied()).connect() as connection:
-        for name, statement in found.items():
+        for name, statement in statements.items():
             sql = str(statement.element.compile(dialect=connection.dialect))
             numbered = sql % tuple(f"${number + 1}" for number in range(sql.count("%s")))
-            refused[name] = connection.connection.dbapi_connection.pgconn.prepare(b"", numbered.encode()).error_message
-    assert len(found) > 100
-    assert {name: error for name, error in refused.items() if error} == {}
+            errors[name] = connection.connection.dbapi_connection.pgconn.prepare(b"", numbered.encode()).error_message
+    assert len(statements) > 100
+    assert {name: error for name, error in errors.items() if error} == {}
 
 
-def test_texts_are_ordered_by_their_bytes(store: Store) -> None:
+def test_strings_are_sorted_bytewise(store: Store) -> None:
     names = ["x/B", "x/a", "x/a-c", "x/a_b", "x/ab", "x/é"]
     store.write(lambda tx: [meta.put(tx, name, 1) for name in reversed(names)])
     assert list(store.write(lambda tx: meta.list_by_prefix(tx, "x/"))) == names
@@ -70,7 +74,7 @@ def test_a_null_character_breaks_no_statement(store: Store) -> None:
         assert (events.list_for(tx)[0].message[::2], tx.execute(select(last)).scalar()) == ("ab", "y")
 
 
-def test_an_undone_write_leaves_no_gap_between_revisions(store: Store) -> None:
+def test_a_rolled_back_write_leaves_no_gap_between_revisions(store: Store) -> None:
     with pytest.raises(ZeroDivisionError):
         store.write(lambda tx: (resources.create(tx, POOL, a_pool()), 1 / 0))
     assert store.write(lambda tx: changes.append(tx, "ADDED", POOL, "u", {})) == 1
@@ -97,7 +101,7 @@ def test_a_migration_waits_for_the_other_servers_to_stop(tmp_path: Path) -> None
     [("DELETE FROM changes", "has lost its newest changes"), ("DELETE FROM meta", "does not hold store")],
 )
 @pytest.mark.needs("postgres")
-def test_a_server_refuses_a_database_that_is_not_the_one_it_left(tmp_path: Path, damage: str, refusal: str) -> None:
+def test_a_server_rejects_a_database_that_lost_data_since_shutdown(tmp_path: Path, damage: str, refusal: str) -> None:
     url = postgres.emptied()
     with closing(postgres.open_store(url, tmp_path, Threads())) as store:
         store.write(lambda tx: resources.create(tx, POOL, a_pool()))
@@ -107,7 +111,7 @@ def test_a_server_refuses_a_database_that_is_not_the_one_it_left(tmp_path: Path,
 
 
 @pytest.mark.needs("postgres")
-def test_the_database_of_another_program_is_left_alone(tmp_path: Path) -> None:
+def test_a_database_with_foreign_tables_is_rejected(tmp_path: Path) -> None:
     url = postgres.shared().create()
     postgres.query(url, "CREATE TABLE orders (id int)")
     with pytest.raises(Refused, match="has tables of another program, such as orders"):
@@ -116,14 +120,14 @@ def test_the_database_of_another_program_is_left_alone(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("password", ["quince", "quince%zz", "a@quince", "a/quince"])
 @pytest.mark.needs("postgres")
-def test_no_refusal_has_the_password(tmp_path: Path, password: str) -> None:
-    with pytest.raises(Refused) as refused:
+def test_a_connection_error_never_contains_the_password(tmp_path: Path, password: str) -> None:
+    with pytest.raises(Refused) as caught:
         postgres.open_store(f"postgresql://me:{password}@/fleet?host={tmp_path}", tmp_path, Threads())
-    assert "quince" not in str(refused.value)
+    assert "quince" not in str(caught.value)
 
 
 def rows_of(path: Path) -> dict[str, list[str]]:
-    """Without the claims of servers."""
+    """Returns the rows of every table, with server claims cleared."""
     with closing(sqlite3.connect(path)) as file:
         with file:
             for table in ("queue", "effects"):
@@ -133,7 +137,7 @@ def rows_of(path: Path) -> dict[str, list[str]]:
 
 @pytest.mark.parametrize("schema", ["0005", "0009"])
 @pytest.mark.needs("postgres")
-def test_an_older_backup_comes_back_from_postgresql_row_by_row(tmp_path: Path, schema: str) -> None:
+def test_an_older_backup_round_trips_through_postgresql(tmp_path: Path, schema: str) -> None:
     url, old = postgres.emptied(), tmp_path / "old.db"
     with closing(sqlite3.connect(old)) as file:
         file.executescript((ROOT / "tests" / "data" / f"schema-{schema}.sql").read_text())

@@ -1,4 +1,4 @@
-"""The store when PostgreSQL falls silent, loses its replica, fails over, or is behind PgBouncer."""
+"""The store when PostgreSQL stops responding, loses its replica, fails over, or runs behind PgBouncer."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def opened(url: str, folder: Path, limits: Limits = postgres.DEFAULT_LIMITS) -> 
 
 
 def read_together(store: PostgresStore, readers: int) -> list[int]:
-    """Each reader keeps its connection for a moment, so that they need several."""
+    """Each reader holds its connection briefly, which forces the pool to open several."""
 
     def read(_number: int) -> int:
         with store.read() as tx:
@@ -60,11 +60,11 @@ def read_together(store: PostgresStore, readers: int) -> list[int]:
 
 @pytest.fixture
 def relay() -> Iterator[Relay]:
-    with closing(Relay(postgres.emptied())) as made:
-        yield made
+    with closing(Relay(postgres.emptied())) as relay:
+        yield relay
 
 
-def test_silent_connections_are_replaced_and_the_outage_is_logged_once(relay: Relay, tmp_path: Path) -> None:
+def test_unresponsive_connections_are_replaced_and_the_outage_is_logged_once(relay: Relay, tmp_path: Path) -> None:
     with opened(relay.url, tmp_path, QUICK) as store, capture_logs() as logged:
         store.write(count_up)
         assert read_together(store, 4) == [1] * 4
@@ -79,7 +79,7 @@ def test_silent_connections_are_replaced_and_the_outage_is_logged_once(relay: Re
 
 @pytest.mark.anyio
 async def test_a_commit_without_a_response_is_never_reported_as_not_stored(relay: Relay, tmp_path: Path) -> None:
-    heard = []
+    received = []
 
     def count_and_lose_the_response(tx) -> int:
         tx.notify("counted")
@@ -88,17 +88,17 @@ async def test_a_commit_without_a_response_is_never_reported_as_not_stored(relay
 
     with opened(relay.url, tmp_path, QUICK) as store, closing(HttpThreads(store)) as threads:
         store.write(count_up)
-        store.subscribe(heard.extend)
+        store.subscribe(received.extend)
         with pytest.raises(OutcomeUnknown, match="the write may have been stored"):
             await threads.write(count_and_lose_the_response)
         with pytest.raises(Failed, match="not available"):
             await threads.write(count_up)
         with pytest.raises(Failed, match="not available"):
             count(store)
-        assert heard == []
+        assert received == []
         relay.silent = False
         until(lambda: not store.write_problem)
-        assert (heard, store.write(count_up)) == (["counted"], 3)
+        assert (received, store.write(count_up)) == (["counted"], 3)
 
 
 def test_a_write_that_is_queued_behind_an_unconfirmed_commit_fails_and_the_store_closes(
@@ -119,7 +119,7 @@ def test_a_write_that_is_queued_behind_an_unconfirmed_commit_fails_and_the_store
             unconfirmed.result()
 
 
-def test_writes_time_out_behind_a_busy_lock_while_reads_go_on(tmp_path: Path) -> None:
+def test_writes_time_out_behind_a_busy_lock_while_reads_continue(tmp_path: Path) -> None:
     url = postgres.emptied()
     with opened(url, tmp_path, QUICK) as store:
         store.write(count_up)
@@ -134,7 +134,7 @@ def test_writes_time_out_behind_a_busy_lock_while_reads_go_on(tmp_path: Path) ->
         assert store.write(count_up) == 2
 
 
-def test_a_missing_synchronous_replica_is_named_and_leaves_no_backends_behind(tmp_path: Path) -> None:
+def test_a_missing_synchronous_replica_is_reported_and_leaks_no_backends(tmp_path: Path) -> None:
     waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
     with ExitStack() as stack:
         primary = stack.enter_context(closing(postgres.Postgres("fsync = off")))
@@ -187,9 +187,9 @@ def test_a_former_primary_that_comes_back_is_never_used(tmp_path: Path) -> None:
             assert count(store) == 4
         assert backups.make(open_engine(url), tmp_path / "backup.db").rows["resources"] == 1
         new.crash()
-        with pytest.raises(Refused, match=f"{new.folder} may have them. Bring that host back") as refused:
+        with pytest.raises(Refused, match=f"{new.folder} may have them. Bring that host back") as caught:
             postgres.open_store(url, tmp_path / "a", Threads())
-        assert "restore" not in str(refused.value)
+        assert "restore" not in str(caught.value)
 
 
 def test_an_open_connection_to_a_database_that_lacks_commits_serves_no_read(tmp_path: Path) -> None:
@@ -208,7 +208,7 @@ def test_an_open_connection_to_a_database_that_lacks_commits_serves_no_read(tmp_
     [("pool_mode = transaction",), ("pool_mode = transaction", "server_round_robin = 1"), ("pool_mode = statement",)],
     ids=["transaction", "round robin", "statement"],
 )
-def test_a_pooler_that_shares_sessions_is_refused(tmp_path: Path, settings: tuple[str, ...]) -> None:
+def test_a_pooler_that_shares_sessions_is_rejected(tmp_path: Path, settings: tuple[str, ...]) -> None:
     with pgbouncer(postgres.emptied(), *settings) as url:
         with ThreadPoolExecutor() as pool:
             list(pool.map(postgres.query, [url] * 2, ["SELECT pg_sleep(0.1)"] * 2))
@@ -230,8 +230,8 @@ def test_servers_within_their_limit_share_a_pool_in_session_mode(tmp_path: Path)
 
 
 @pytest.mark.needs("pgbouncer")
-def test_no_read_waits_for_a_pooler_that_has_no_more_connections(tmp_path: Path) -> None:
-    """With this deadline, a read that waited at the pooler would outlast the test."""
+def test_reads_do_not_block_on_an_exhausted_pooler(tmp_path: Path) -> None:
+    """With this timeout, a read that blocked in the pooler would hang the test."""
     with (
         pgbouncer(postgres.emptied(), "default_pool_size = 4", "query_wait_timeout = 0") as url,
         opened(url, tmp_path, Limits(timeout_seconds=3600)) as store,

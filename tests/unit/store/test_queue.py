@@ -1,4 +1,4 @@
-"""Claims on the work queue are exclusive and lose no enqueue, with a lease and without one."""
+"""Work queue claims are exclusive and never lose an enqueue, with or without a lease."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ def row(store: Store):
 
 
 @pytest.mark.req("T16")
-def test_ten_wakes_are_one_row(store: Store) -> None:
+def test_ten_enqueues_share_one_row(store: Store) -> None:
     for _ in range(10):
         enqueue(store)
     assert row(store).wakes == 10
 
 
 @pytest.mark.req("T17")
-def test_a_wake_takes_the_earlier_time_and_leaves_the_claim(store: Store, clock: Clocked) -> None:
+def test_an_enqueue_keeps_the_earlier_time_and_preserves_the_claim(store: Store, clock: Clocked) -> None:
     enqueue(store, at=1500.0)
     enqueue(store, at=1200.0)
     enqueue(store, at=1900.0)
@@ -59,7 +59,7 @@ def test_a_wake_takes_the_earlier_time_and_leaves_the_claim(store: Store, clock:
 
 
 @pytest.mark.req("T18")
-def test_a_claim_stores_a_hash_an_expiry_and_the_wakes_it_saw(store: Store, clock: Clocked) -> None:
+def test_a_claim_stores_a_token_hash_an_expiry_and_the_enqueue_count(store: Store, clock: Clocked) -> None:
     enqueue(store)
     enqueue(store)
     (held,) = claim(store, clock)
@@ -70,7 +70,7 @@ def test_a_claim_stores_a_hash_an_expiry_and_the_wakes_it_saw(store: Store, cloc
 
 
 @pytest.mark.req("T18")
-def test_a_claim_that_expires_now_is_free_and_one_before_is_not(store: Store, clock: Clocked) -> None:
+def test_a_claim_expires_exactly_at_its_expiry_time(store: Store, clock: Clocked) -> None:
     enqueue(store)
     (held,) = claim(store, clock)
     clock.time = 1119.999
@@ -82,7 +82,7 @@ def test_a_claim_that_expires_now_is_free_and_one_before_is_not(store: Store, cl
 
 
 @pytest.mark.req("T18")
-def test_the_lease_generation_rises_with_each_claim(store: Store, clock: Clocked) -> None:
+def test_the_lease_generation_increases_with_each_claim(store: Store, clock: Clocked) -> None:
     enqueue(store)
     generations = []
     for _ in range(3):
@@ -117,9 +117,7 @@ def test_an_expired_claim_writes_nothing(store: Store, clock: Clocked, write: Ca
 
 
 @with_each_write
-def test_an_earlier_claim_cannot_write_to_a_later_one(
-    store: Store, clock: Clocked, write: Callable[[Tx, Claim], object]
-) -> None:
+def test_a_superseded_claim_cannot_write(store: Store, clock: Clocked, write: Callable[[Tx, Claim], object]) -> None:
     """The later claim has not expired, so only its token and its lease generation differ."""
     enqueue(store)
     (first,) = claim(store, clock)
@@ -155,7 +153,7 @@ def test_renewing_extends_the_lease_from_now(store: Store, clock: Clocked) -> No
 )
 @pytest.mark.parametrize("woken", [False, True])
 @pytest.mark.parametrize("leased", [False, True])
-def test_a_wake_during_a_pass_is_never_lost(
+def test_an_enqueue_during_a_reconcile_is_never_lost(
     store: Store,
     clock: Clocked,
     finish: Callable[[Tx, Claim], object],
@@ -165,7 +163,7 @@ def test_a_wake_during_a_pass_is_never_lost(
     woken: bool,
     leased: bool,
 ) -> None:
-    """Without a wake the key is due after the delay of the pass, or removed if that is None."""
+    """Without an enqueue, the key is ready after `delay`, or is removed if `delay` is None."""
     enqueue(store)
     claims = claim(store, clock) if leased else None
     clock.time += 1.0
@@ -185,7 +183,7 @@ def test_a_wake_during_a_pass_is_never_lost(
 
 
 @pytest.mark.req("T19", "T23")
-def test_the_next_claimer_of_an_expired_row_writes_its_error_and_backoff(store: Store, clock: Clocked) -> None:
+def test_claiming_an_expired_key_records_an_error_and_backs_off(store: Store, clock: Clocked) -> None:
     enqueue(store)
     claim(store, clock)
     clock.time = 1120.0
@@ -197,7 +195,7 @@ def test_the_next_claimer_of_an_expired_row_writes_its_error_and_backoff(store: 
 
 
 @pytest.mark.req("T23", "CQ6")
-def test_errors_count_up_and_a_good_result_clears_them(store: Store, clock: Clocked) -> None:
+def test_errors_accumulate_until_a_success_resets_them(store: Store, clock: Clocked) -> None:
     enqueue(store)
     counted = []
     for _ in range(3):
@@ -211,28 +209,28 @@ def test_errors_count_up_and_a_good_result_clears_them(store: Store, clock: Cloc
 
 
 @pytest.mark.req("T24")
-def test_five_conflicts_rerun_at_once_and_each_from_the_sixth_on_backs_off(store: Store, clock: Clocked) -> None:
-    """Until a pass ends well: then five are free again."""
+def test_five_conflicts_retry_immediately_and_further_conflicts_back_off(store: Store, clock: Clocked) -> None:
+    """A successful reconcile resets the conflict count."""
     enqueue(store)
-    due = []
+    delays = []
 
     def conflict() -> None:
         (held,) = claim(store, clock)
         store.write(lambda tx: queue.rerun(tx, held, 4.0))
-        due.append(row(store).available_at - clock.time)
+        delays.append(row(store).available_at - clock.time)
         clock.time = row(store).available_at
 
     for _ in range(8):
         conflict()
-    assert (due, row(store).errors) == ([0.0, 0.0, 0.0, 0.0, 0.0, 4.0, 4.0, 4.0], 3)
+    assert (delays, row(store).errors) == ([0.0, 0.0, 0.0, 0.0, 0.0, 4.0, 4.0, 4.0], 3)
     (held,) = claim(store, clock)
     store.write(lambda tx: queue.requeue(tx, held, 0.0))
     conflict()
-    assert due[-1] == 0.0
+    assert delays[-1] == 0.0
 
 
 @pytest.mark.req("T25")
-def test_an_event_pulls_a_backoff_forward_but_not_under_a_second(store: Store, clock: Clocked) -> None:
+def test_an_enqueue_shortens_a_backoff_to_no_less_than_one_second(store: Store, clock: Clocked) -> None:
     enqueue(store)
     (held,) = claim(store, clock)
     store.write(lambda tx: queue.fail(tx, held, 60.0))
@@ -245,20 +243,20 @@ def test_an_event_pulls_a_backoff_forward_but_not_under_a_second(store: Store, c
 
 
 @pytest.mark.req("CQ3")
-def test_a_lease_under_300_ms_is_refused(store: Store, clock: Clocked) -> None:
+def test_a_lease_under_300_ms_is_rejected(store: Store, clock: Clocked) -> None:
     for lease, limit in ((0.0, 1), (0.29, 1), (120.0, 0)):
         with pytest.raises(ValueError, match="the minimum is"):
             claim(store, clock, lease=lease, limit=limit)
 
 
-def test_the_oldest_due_key_is_served_first(store: Store, clock: Clocked) -> None:
+def test_the_oldest_ready_key_is_served_first(store: Store, clock: Clocked) -> None:
     for name, at in (("c", 900.0), ("a", 950.0), ("b", 800.0), ("later", 2000.0)):
         enqueue(store, Ref("deploy", name, "default"), at)
     assert [held.ref.name for held in claim(store, clock, limit=10)] == ["b", "c", "a"]
 
 
 @pytest.mark.req("T25")
-def test_a_key_woken_before_its_lease_expired_skips_the_backoff(store: Store, clock: Clocked) -> None:
+def test_a_key_enqueued_before_its_lease_expired_skips_the_backoff(store: Store, clock: Clocked) -> None:
     enqueue(store)
     (held,) = claim(store, clock)
     enqueue(store)
@@ -268,7 +266,7 @@ def test_a_key_woken_before_its_lease_expired_skips_the_backoff(store: Store, cl
 
 
 @pytest.mark.req("T21")
-def test_a_rolled_back_end_of_a_claim_leaves_the_claim_valid(store: Store) -> None:
+def test_a_claim_stays_valid_if_finishing_it_is_rolled_back(store: Store) -> None:
     def fail_and_raise(tx: Tx, held: Claim) -> None:
         queue.fail(tx, held, 5.0)
         raise RuntimeError
@@ -285,7 +283,7 @@ def test_a_rolled_back_end_of_a_claim_leaves_the_claim_valid(store: Store) -> No
     assert (row(store).available_at, row(store).errors) == (1000.0, 0)
 
 
-def test_a_claim_sees_what_earlier_reconciles_of_its_batch_did_to_its_key(store: Store) -> None:
+def test_a_claim_sees_queue_changes_from_earlier_reconciles_in_its_batch(store: Store) -> None:
     first, enqueued, removed = (Ref("deploy", name, "default") for name in ("first", "enqueued", "removed"))
 
     def reconcile(tx: Tx) -> list[Ref]:

@@ -1,4 +1,4 @@
-"""The order of the queue, and the cost of a claim from a long one."""
+"""Work queue ordering, and the cost of claiming from a long queue."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def take(store: Store, limit: int = 1) -> list[str]:
 
 
 @pytest.mark.req("T27")
-def test_keys_of_one_kind_are_served_in_the_order_in_which_they_became_due(store: Store, clock: Clocked) -> None:
+def test_keys_of_one_kind_are_served_in_order_of_ready_time(store: Store, clock: Clocked) -> None:
     for name, at in (("b", 1000.0), ("c", 1001.0), ("a", 1002.0)):
         put(store, clock, "pool", name, at)
     assert [take(store) for _ in range(4)] == [["b"], ["c"], ["a"], []]
@@ -44,7 +44,7 @@ def test_keys_of_one_kind_are_served_in_the_order_in_which_they_became_due(store
 
 @pytest.mark.req("T27")
 def test_a_busy_kind_does_not_starve_others(store: Store, clock: Clocked) -> None:
-    """Every key of the busy kind is due again as soon as it was served."""
+    """Each key of the busy kind is enqueued again as soon as it is served."""
     for number in range(10):
         put(store, clock, "job", f"j-{number}", 1000.0)
     put(store, clock, "pool", "p", 1000.5)
@@ -75,8 +75,8 @@ def test_a_key_that_has_waited_longer_than_a_head_start_comes_first(store: Store
 
 @pytest.mark.req("T27")
 @pytest.mark.parametrize("limit", [1, 10])
-def test_keys_of_one_transaction_are_served_in_the_order_of_enqueueing(store: Store, limit: int) -> None:
-    """A key that was waiting for a retry gets a new place. One that is already ready keeps its place."""
+def test_keys_from_one_transaction_are_served_in_enqueue_order(store: Store, limit: int) -> None:
+    """A key that was waiting for a retry gets a new position. A key that is already ready keeps its position."""
     store.write(lambda tx: [queue.enqueue(tx, Ref("job", name), tx.now + 30) for name in "abc"])
     store.write(lambda tx: [queue.enqueue(tx, Ref("job", name)) for name in "cdabc"])
     assert [name for _ in range(4) for name in take(store, limit)] == list("cdab")
@@ -84,7 +84,7 @@ def test_keys_of_one_transaction_are_served_in_the_order_of_enqueueing(store: St
 
 @pytest.mark.req("T26")
 @only_sqlite
-def test_due_keys_come_from_an_index_without_a_scan_or_a_sort(store: Store) -> None:
+def test_ready_keys_come_from_an_index_without_a_scan_or_a_sort(store: Store) -> None:
     with store.read() as tx:
         due, next_due, urgent = (
             _explain(tx, statement) for statement in (queue._ready, queue._next_due, queue._urgent)
@@ -102,17 +102,15 @@ def _explain(tx: Tx, statement: Statement) -> list[str]:
 
 
 @pytest.mark.req("T26")
-def test_a_claim_from_a_hundred_thousand_ready_keys_is_as_much_work_as_from_a_thousand(
-    tmp_path: Path, clock: Clocked
-) -> None:
-    """Work is counted in steps of SQLite's virtual machine."""
+def test_the_cost_of_a_claim_does_not_grow_with_the_queue(tmp_path: Path, clock: Clocked) -> None:
+    """Cost is measured in SQLite virtual machine steps."""
     steps = []
     for count in (SHORT, LONG):
         store = Store.open(tmp_path / str(count), clock, WATCHES, synchronous="OFF")
         store.write(lambda tx, count=count: tx.write(table.insert(), [_row(number) for number in range(count)]))
         steps.append([_steps(store) for _ in range(5)])
         store.close()
-    short, long = (sorted(found)[2] for found in steps)
+    short, long = (sorted(samples)[2] for samples in steps)
     assert long <= 1.2 * short
 
 

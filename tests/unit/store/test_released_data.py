@@ -1,4 +1,4 @@
-"""The data directory that `make_full_store.sh` wrote with schema 0012 opens whole, and its jobs keep running."""
+"""A schema 0012 data directory from `make_full_store.sh` upgrades without data loss or job restarts."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SITE = Ref("bundle", "site", "default")
 
 
 class Upgraded:
-    """`rows` and `counts` are what the released server stored. The clock stands at its last change."""
+    """`rows` and `counts` hold the state before the upgrade. The clock is set to the time of the last change."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = unpack("schema-0012", directory)
@@ -44,8 +44,8 @@ class Upgraded:
         self.store.write(rename_shadowing_kinds)
 
     def reconcile_everything(self) -> None:
-        """With all agents connected. Effects are recorded, but no driver applies them."""
-        manager = Manager(self.store, self.clock, {one.kind: one for one in CONTROLLERS}, [])
+        """Reconciles with all agents connected. Effects are recorded, but no driver applies them."""
+        manager = Manager(self.store, self.clock, {controller.kind: controller for controller in CONTROLLERS}, [])
         manager.start()
         try:
             self.store.write(_connect_and_enqueue)
@@ -54,7 +54,7 @@ class Upgraded:
             manager.stop()
 
     def jobs(self) -> dict[Ref, tuple[Any, ...]]:
-        """Everything that a restart or a move of a job changes."""
+        """Returns, for each job, everything that a restart or a migration would change."""
         with self.store.read() as tx:
             return {
                 job.ref: (
@@ -81,15 +81,15 @@ def upgraded(tmp_path: Path) -> Iterator[Upgraded]:
         yield opened
 
 
-def test_every_resource_and_record_is_there(upgraded: Upgraded) -> None:
+def test_every_resource_and_record_survives_the_upgrade(upgraded: Upgraded) -> None:
     upgraded.store.write(_connect_and_enqueue)
     with upgraded.store.read() as tx:
-        found = [one for kind in resources.stored_kinds(tx) for one in resources.list_all(tx, kind)]
-        assert {one.ref: (one.uid, one.generation, one.document) for one in found} == {
+        stored = [resource for kind in resources.stored_kinds(tx) for resource in resources.list_all(tx, kind)]
+        assert {resource.ref: (resource.uid, resource.generation, resource.document) for resource in stored} == {
             Ref(kind, name, project): (uid, generation, json.loads(spec))
             for kind, project, name, uid, generation, spec in upgraded.rows
         }
-        assert {one.ref.kind for one in found} == {
+        assert {resource.ref.kind for resource in stored} == {
             *("pool", "node", "drain", "migration", "reservation", "bundle", "node-service", "job"),
             *("template", "schedule", "webhook", "alert", "note"),
         }
@@ -101,7 +101,7 @@ def test_every_resource_and_record_is_there(upgraded: Upgraded) -> None:
 def test_secrets_tokens_files_and_history_are_usable(upgraded: Upgraded) -> None:
     values = secrets.SecretFiles(upgraded.directory / "secrets", upgraded.clock.token)
     with upgraded.store.read() as tx:
-        assert {one[:3]: values.value(*one[:3]) for one in secrets.list_all(tx)} == {
+        assert {secret[:3]: values.value(*secret[:3]) for secret in secrets.list_all(tx)} == {
             ("default", "api", "token"): "not a real secret",
             ("shop", "hooks", "key"): "not a real key",
         }
@@ -109,7 +109,9 @@ def test_secrets_tokens_files_and_history_are_usable(upgraded: Upgraded) -> None
         assert [grant and grant.role for grant in grants] == ["viewer", "operator"]
         proxy = resources.get(tx, Ref("job", "site.primary.proxy", "default"))
         assert texts.find(tx, proxy.spec.files["conf/port"].digest) == "8080"
-        history = {one.number: one.document for one in generations.of(tx, resources.get(tx, SITE).uid)}
+        history = {
+            generation.number: generation.document for generation in generations.of(tx, resources.get(tx, SITE).uid)
+        }
         assert history[1]["jobs"][0]["env"] == {"RELEASE": "one"}
         assert generations.find_deleted(tx, Ref("bundle", "gone", "default")) is not None
 

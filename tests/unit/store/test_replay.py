@@ -1,4 +1,4 @@
-"""A rehearsed apply stores what an ordinary one would, and leaves little work to the writer."""
+"""A rehearsed apply stores the same data as a direct apply, with less work in the writer."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ FIRST = Ref("bundle", "b-0", "default")
 
 
 class Apply:
-    """One request. Its uids do not depend on whether it is rehearsed."""
+    """An apply request that generates the same UIDs whether or not it is rehearsed."""
 
     def __init__(self, documents: list[dict[str, Any]], manager: str = "rmctl") -> None:
         self._submissions, self._options = batch.read_submissions(documents), WriteOptions(manager)
@@ -73,7 +73,9 @@ def template(program: str) -> dict[str, Any]:
 def content(store: Store) -> dict[str, list[Any]]:
     with store.read() as tx:
         return {
-            table.name: sorted(tx.execute(select(*(one for one in table.c if one.name != "wakes"))).all(), key=str)
+            table.name: sorted(
+                tx.execute(select(*(column for column in table.c if column.name != "wakes"))).all(), key=str
+            )
             for table in tables.metadata.sorted_tables
             if table.name not in ("meta", "commits", "servers")
         }
@@ -87,11 +89,11 @@ def plain():
 
 
 def apply_to_both(store, plain, documents, meanwhile=lambda _tx: None):
-    """Other writes take some revisions and event ids between the rehearsal and the write."""
+    """Applies to both stores. Other writes consume revisions and event IDs between the rehearsal and the write."""
     rehearsed = Apply(documents).rehearse(store)
-    for each in (store, plain):
-        each.write(lambda tx: events.add(tx, POOL, "other", Event("Noted", str(changes.head(tx)))))
-        each.write(meanwhile)
+    for target in (store, plain):
+        target.write(lambda tx: events.add(tx, POOL, "other", Event("Noted", str(changes.head(tx)))))
+        target.write(meanwhile)
     assert store.write(rehearsed) == plain.write(Apply(documents))
     assert content(store) == content(plain)
     assert memory_audit.verify(store.writer) == ()
@@ -138,7 +140,7 @@ def test_a_replay_respects_writes_since_its_rehearsal(store, plain, meanwhile):
     apply_to_both(store, plain, [template("b"), *bundles(3, "b", "b")], meanwhile)
 
 
-def test_a_replay_is_refused_if_its_pool_was_deleted_since_the_rehearsal(store):
+def test_a_replay_is_rejected_if_its_pool_was_deleted_since_the_rehearsal(store):
     store.write(Apply([a_document("pool", "local")]))
     rehearsed = Apply(bundles(2)).rehearse(store)
     store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, POOL)))
@@ -162,7 +164,7 @@ def test_an_outdated_rehearsal_is_repeated_a_few_times(store, monkeypatch):
 
 @pytest.mark.parametrize(("touched", "max_statements"), [(False, 30), (True, 45)])
 def test_a_large_apply_takes_few_statements_in_the_writer(store, monkeypatch, touched, max_statements):
-    """Every resource is at its limits of events and generations, so each new row replaces an old one."""
+    """Every resource is at its event and generation limits, so each new row evicts an old row."""
     monkeypatch.setattr(events, "KEEP_NORMAL", 1)
     monkeypatch.setattr(events, "KEEP_AUDIT", 1)
     monkeypatch.setattr(generations, "KEPT", 1)
@@ -170,7 +172,9 @@ def test_a_large_apply_takes_few_statements_in_the_writer(store, monkeypatch, to
     request = Apply(bundles(64, "b", "b")).rehearse(store)
     if touched:
         store.write(
-            lambda tx: [resources.replace_status(tx, one, BundleStatus()) for one in resources.list_all(tx, "bundle")]
+            lambda tx: [
+                resources.replace_status(tx, bundle, BundleStatus()) for bundle in resources.list_all(tx, "bundle")
+            ]
         )
     store.write(lambda tx: tx.cache.clear())
     calls: list[str] = []

@@ -44,13 +44,13 @@ def queued(store: Store) -> list[tuple[str, int]]:
 
 @pytest.mark.req("T1", "CR1")
 def test_a_new_resource_has_version_generation_and_one_queue_row(store: Store) -> None:
-    made = create(store)
+    pool = create(store)
     assert (
-        made.resource_version >= 1,
-        made.generation,
-        made.finalizers,
-        made.status.observed_generation,
-        made.status.conditions,
+        pool.resource_version >= 1,
+        pool.generation,
+        pool.finalizers,
+        pool.status.observed_generation,
+        pool.status.conditions,
     ) == (
         True,
         1,
@@ -59,11 +59,11 @@ def test_a_new_resource_has_version_generation_and_one_queue_row(store: Store) -
         (),
     )
     assert queued(store) == [("local", 1)]
-    assert read(store) == made
+    assert read(store) == pool
 
 
 @pytest.mark.req("T2")
-def test_the_same_name_again_has_a_new_uid_and_inherits_nothing(store: Store) -> None:
+def test_a_recreated_resource_has_a_new_uid_and_inherits_no_effects(store: Store) -> None:
     first = create(store)
     store.write(lambda tx: effects.record(tx, first, Effect("StartJob", "start/1/1", "agents", {})))
     claim = store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=lambda: "t"))[0]
@@ -77,8 +77,8 @@ def test_the_same_name_again_has_a_new_uid_and_inherits_nothing(store: Store) ->
 
 
 @pytest.mark.req("T2")
-def test_the_same_name_again_inherits_no_claim_no_failure_and_no_child(store: Store, clock: Clocked) -> None:
-    """A pass over the one that went ends with nothing, also if its claim has not run out."""
+def test_a_recreated_resource_inherits_no_claims_errors_or_children(store: Store, clock: Clocked) -> None:
+    """A reconcile of the deleted resource cannot commit, even if its claim has not expired."""
     first = create(store, finalizers=("x",))
     child = create(store, Ref("template", "t", "default"), owner=first.uid, finalizers=("x",))
     held = [claim for claim in store.write(lambda tx: take(tx, clock)) if claim.ref == POOL]
@@ -102,81 +102,81 @@ def take(tx, clock: Clocked):
 
 @pytest.mark.req("CR4")
 @pytest.mark.parametrize("value", [math.nan, math.inf, {1, 2}, b"bytes", object()])
-def test_a_spec_that_is_not_json_is_refused(store: Store, value: object) -> None:
+def test_a_spec_that_is_not_json_is_rejected(store: Store, value: object) -> None:
     ref = Ref("bundle", "b", "default")
-    made = create(store, ref)
+    bundle = create(store, ref)
     before = head(store), queued(store)
     bad = a_bundle(a_job_entry(parameters={"deep": [{"x": value}]}))
     for write in (
         lambda tx: resources.create(tx, Ref("bundle", "other", "default"), bad),
-        lambda tx: resources.replace(tx, made, document=bad),
+        lambda tx: resources.replace(tx, bundle, document=bad),
     ):
         with pytest.raises(ValueError, match=r"\S"):
             store.write(write)
-    assert (head(store), queued(store), read(store, ref)) == (*before, made)
+    assert (head(store), queued(store), read(store, ref)) == (*before, bundle)
 
 
 @pytest.mark.req("T3", "CR3")
 def test_an_equal_spec_writes_nothing(store: Store) -> None:
-    made = create(store)
+    pool = create(store)
     before = (head(store), queued(store))
-    again = store.write(lambda tx: resources.replace(tx, made, document=dict(reversed(list(a_pool().items())))))
-    assert again is made
+    again = store.write(lambda tx: resources.replace(tx, pool, document=dict(reversed(list(a_pool().items())))))
+    assert again is pool
     assert (head(store), queued(store)) == before
 
 
 @pytest.mark.req("T4", "CR3")
-def test_a_changed_spec_raises_the_generation_and_wakes(store: Store) -> None:
-    made = create(store)
-    changed = store.write(lambda tx: resources.replace(tx, made, document=a_pool(maxRestartsPerHour=1)))
-    assert (changed.generation, changed.resource_version > made.resource_version) == (2, True)
+def test_a_spec_change_increments_the_generation_and_enqueues_the_key(store: Store) -> None:
+    pool = create(store)
+    changed = store.write(lambda tx: resources.replace(tx, pool, document=a_pool(maxRestartsPerHour=1)))
+    assert (changed.generation, changed.resource_version > pool.resource_version) == (2, True)
     assert queued(store) == [("local", 2)]
 
 
 @pytest.mark.req("T5")
-def test_the_second_writer_of_one_version_is_refused(store: Store) -> None:
-    made = create(store)
-    store.write(lambda tx: resources.replace_status(tx, made, PoolStatus(node_count=1)))
+def test_a_write_with_a_stale_version_is_a_conflict(store: Store) -> None:
+    pool = create(store)
+    store.write(lambda tx: resources.replace_status(tx, pool, PoolStatus(node_count=1)))
     with pytest.raises(Conflict):
-        store.write(lambda tx: resources.replace_status(tx, made, PoolStatus(node_count=2)))
+        store.write(lambda tx: resources.replace_status(tx, pool, PoolStatus(node_count=2)))
     assert read(store).status.node_count == 1
 
 
 @pytest.mark.req("T5")
 def test_an_identical_status_is_not_written(store: Store) -> None:
-    made = create(store)
+    pool = create(store)
     status = PoolStatus(conditions=(condition("Ready", True, "HasCapacity", "fine"),))
-    once = store.write(lambda tx: resources.replace_status(tx, made, status))
+    once = store.write(lambda tx: resources.replace_status(tx, pool, status))
     before = head(store)
     again = store.write(lambda tx: resources.replace_status(tx, once, status))
     assert (again.resource_version, head(store)) == (once.resource_version, before)
 
 
 @pytest.mark.req("T6")
-def test_claims_leases_and_events_do_not_move_the_version(store: Store, clock: Clocked) -> None:
-    made = create(store)
+def test_claims_leases_and_events_do_not_change_the_version(store: Store, clock: Clocked) -> None:
+    pool = create(store)
     before = head(store)
     claim = store.write(lambda tx: lease_due(tx, limit=1))[0]
     store.write(lambda tx: queue.renew(tx, claim))
     store.write(lambda tx: queue.settle(tx, claim))
     assert head(store) == before
-    store.write(lambda tx: events.add(tx, POOL, made.uid, Event("PlacementFailed", "told")))
-    assert read(store) == made
-    store.write(lambda tx: resources.replace_status(tx, made, PoolStatus(node_count=1)))
+    store.write(lambda tx: events.add(tx, POOL, pool.uid, Event("PlacementFailed", "told")))
+    assert read(store) == pool
+    store.write(lambda tx: resources.replace_status(tx, pool, PoolStatus(node_count=1)))
 
 
 @pytest.mark.req("T6")
-def test_every_write_of_a_resource_moves_its_version_to_the_counter(store: Store) -> None:
-    made = create(store)
-    labelled = store.write(lambda tx: resources.replace(tx, made, labels={"a": "b"}))
-    assert labelled.resource_version == head(store) > made.resource_version
+def test_a_write_sets_the_resource_version_to_the_latest_revision(store: Store) -> None:
+    pool = create(store)
+    labelled = store.write(lambda tx: resources.replace(tx, pool, labels={"a": "b"}))
+    assert labelled.resource_version == head(store) > pool.resource_version
 
 
 @pytest.mark.req("T8", "CC1")
-def test_a_transition_time_moves_only_with_the_status(store: Store, clock: Clocked) -> None:
-    made = create(store)
+def test_the_transition_time_changes_only_with_the_condition_status(store: Store, clock: Clocked) -> None:
+    pool = create(store)
     first = store.write(
-        lambda tx: resources.replace_status(tx, made, PoolStatus(conditions=(condition("Ready", True, "A"),)))
+        lambda tx: resources.replace_status(tx, pool, PoolStatus(conditions=(condition("Ready", True, "A"),)))
     )
     clock.time += 10
     second = store.write(
@@ -191,25 +191,25 @@ def test_a_transition_time_moves_only_with_the_status(store: Store, clock: Clock
 
 
 @pytest.mark.req("T8")
-def test_a_condition_named_twice_or_without_a_reason_is_an_error(store: Store) -> None:
-    made = create(store)
+def test_a_duplicate_or_incomplete_condition_is_rejected(store: Store) -> None:
+    pool = create(store)
     twice = PoolStatus(conditions=(condition("Ready", True, "A"), condition("Ready", False, "B")))
     reasonless = PoolStatus(conditions=(condition("Ready", True, ""),))
     nameless = PoolStatus(conditions=(condition("", True, "A"),))
     for status, named in ((twice, "Ready"), (reasonless, "Ready"), (nameless, "no type")):
         with pytest.raises(ValueError, match=rf"condition \(?{named}\)?: "):
-            store.write(lambda tx, status=status: resources.replace_status(tx, made, status))
-    assert read(store) == made
+            store.write(lambda tx, status=status: resources.replace_status(tx, pool, status))
+    assert read(store) == pool
 
 
 @pytest.mark.req("T11", "CR7", "CR13")
 def test_finalizers_delay_a_deletion(store: Store, clock: Clocked) -> None:
-    made = create(store, finalizers=("example/cleanup",))
-    asked = store.write(lambda tx: resources.request_deletion(tx, made))
+    pool = create(store, finalizers=("example/cleanup",))
+    deleting = store.write(lambda tx: resources.request_deletion(tx, pool))
     clock.time += 5
     before = head(store), queued(store)
     again = store.write(lambda tx: resources.request_deletion(tx, read(store)))
-    assert (asked.deletion_timestamp, again, head(store), queued(store)) == (1000.0, asked, *before)
+    assert (deleting.deletion_timestamp, again, head(store), queued(store)) == (1000.0, deleting, *before)
     freed = store.write(lambda tx: resources.replace_status(tx, again, again.status, finalizers=()))
     assert store.write(lambda tx: resources.remove_if_free(tx, freed)) is True
     assert read(store) is None
@@ -217,23 +217,23 @@ def test_finalizers_delay_a_deletion(store: Store, clock: Clocked) -> None:
 
 @pytest.mark.req("T11")
 def test_finalizers_cannot_be_added_during_a_deletion(store: Store) -> None:
-    made = create(store, finalizers=("a", "b"))
-    asked = store.write(lambda tx: resources.request_deletion(tx, made))
-    fewer = store.write(lambda tx: resources.replace_status(tx, asked, asked.status, finalizers=("late", "b")))
+    pool = create(store, finalizers=("a", "b"))
+    deleting = store.write(lambda tx: resources.request_deletion(tx, pool))
+    fewer = store.write(lambda tx: resources.replace_status(tx, deleting, deleting.status, finalizers=("late", "b")))
     assert (fewer.finalizers, read(store).finalizers) == (("b",), ("b",))
 
 
 @pytest.mark.req("CR6")
-def test_a_finalizer_named_twice_is_one(store: Store) -> None:
-    made = create(store, finalizers=("b", "a", "b"))
-    more = store.write(lambda tx: resources.replace_status(tx, made, made.status, finalizers=("b", "a", "c", "a")))
-    assert (made.finalizers, more.finalizers, read(store).finalizers) == (("b", "a"), *[("b", "a", "c")] * 2)
+def test_finalizers_are_deduplicated(store: Store) -> None:
+    pool = create(store, finalizers=("b", "a", "b"))
+    more = store.write(lambda tx: resources.replace_status(tx, pool, pool.status, finalizers=("b", "a", "c", "a")))
+    assert (pool.finalizers, more.finalizers, read(store).finalizers) == (("b", "a"), *[("b", "a", "c")] * 2)
 
 
 @pytest.mark.req("T11", "CR12")
-def test_without_finalizers_a_resource_is_deleted_at_once(store: Store) -> None:
-    made = create(store)
-    assert store.write(lambda tx: resources.request_deletion(tx, made)) is None
+def test_a_resource_without_finalizers_is_deleted_immediately(store: Store) -> None:
+    pool = create(store)
+    assert store.write(lambda tx: resources.request_deletion(tx, pool)) is None
     assert (read(store), queued(store)) == (None, [])
 
 
@@ -249,36 +249,36 @@ def test_an_owner_is_deleted_after_its_last_child(store: Store) -> None:
 
 
 @pytest.mark.req("T12")
-def test_a_changed_spec_under_deletion_is_refused(store: Store) -> None:
-    made = create(store, finalizers=("x",))
-    asked = store.write(lambda tx: resources.request_deletion(tx, made))
+def test_a_spec_change_during_deletion_is_rejected(store: Store) -> None:
+    pool = create(store, finalizers=("x",))
+    deleting = store.write(lambda tx: resources.request_deletion(tx, pool))
     with pytest.raises(BeingDeleted, match="is being deleted since"):
-        store.write(lambda tx: resources.replace(tx, asked, document=a_pool(maxRestartsPerHour=1)))
-    assert read(store) == asked
+        store.write(lambda tx: resources.replace(tx, deleting, document=a_pool(maxRestartsPerHour=1)))
+    assert read(store) == deleting
 
 
 @pytest.mark.req("T15", "CR8")
-def test_a_snapshot_refuses_writes(store: Store) -> None:
-    made = create(store)
+def test_a_snapshot_rejects_writes(store: Store) -> None:
+    pool = create(store)
     with store.read() as tx:
-        assert resources.get(tx, POOL) == made
-        assert resources.by_uid(tx, made.uid) == made
-        assert resources.list_all(tx, "pool") == (made,)
+        assert resources.get(tx, POOL) == pool
+        assert resources.by_uid(tx, pool.uid) == pool
+        assert resources.list_all(tx, "pool") == (pool,)
         writes = (
             lambda: resources.create(tx, Ref("pool", "other"), a_pool()),
-            lambda: resources.replace(tx, made, labels={"a": "b"}),
-            lambda: resources.replace_status(tx, made, PoolStatus(node_count=3)),
-            lambda: resources.request_deletion(tx, made),
+            lambda: resources.replace(tx, pool, labels={"a": "b"}),
+            lambda: resources.replace_status(tx, pool, PoolStatus(node_count=3)),
+            lambda: resources.request_deletion(tx, pool),
             lambda: queue.enqueue(tx, POOL),
         )
         for write in writes:
             with pytest.raises((ReadOnly, TypeError)):
                 write()
-    assert read(store) == made
+    assert read(store) == pool
 
 
 @pytest.mark.req("CR6")
-def test_lists_and_uids(store: Store) -> None:
+def test_resources_are_found_by_kind_uid_and_label(store: Store) -> None:
     b, a = create(store, Ref("pool", "b")), create(store, Ref("pool", "a"), labels={"team": "x"})
     with store.read() as tx:
         assert resources.list_all(tx, "pool") == (a, b)
@@ -299,7 +299,7 @@ def test_projects_do_not_see_each_other(store: Store) -> None:
 
 
 @pytest.mark.req("B17")
-def test_a_spec_of_one_mebibyte_passes_and_one_byte_more_does_not(store: Store) -> None:
+def test_a_spec_is_limited_to_exactly_one_mebibyte(store: Store) -> None:
     bundle = a_bundle()
     bundle["jobs"][0]["parameters"] = {"x": ""}
     from rmctl.resources.canonical_json import size
@@ -316,7 +316,7 @@ def test_a_spec_of_one_mebibyte_passes_and_one_byte_more_does_not(store: Store) 
 
 
 @pytest.mark.req("B114")
-def test_a_flipped_bit_in_a_stored_spec_is_found(store: Store) -> None:
+def test_a_flipped_bit_in_a_stored_spec_is_detected(store: Store) -> None:
     create(store)
     store.write(lambda tx: tx.write(table.update().values(spec=table.c.spec + " ")))
     with pytest.raises(Corrupt, match="pool/local"):
@@ -324,8 +324,8 @@ def test_a_flipped_bit_in_a_stored_spec_is_found(store: Store) -> None:
 
 
 def test_a_watch_from_a_revision_sees_every_later_write_in_order(store: Store) -> None:
-    made = create(store)
-    changed = store.write(lambda tx: resources.replace(tx, made, labels={"a": "b"}))
+    pool = create(store)
+    changed = store.write(lambda tx: resources.replace(tx, pool, labels={"a": "b"}))
     store.write(lambda tx: resources.request_deletion(tx, changed))
     with store.read() as tx:
         seen = [(c.type, c.document["metadata"]["resourceVersion"]) for c in changes.since(tx, 0, kind="pool")]
@@ -334,6 +334,6 @@ def test_a_watch_from_a_revision_sees_every_later_write_in_order(store: Store) -
 
 
 def test_a_version_that_was_never_read_is_a_conflict(store: Store) -> None:
-    made = create(store)
+    pool = create(store)
     with pytest.raises(Conflict, match="have 99, now"):
-        store.write(lambda tx: resources.replace(tx, with_(made, resource_version=99), labels={"a": "b"}))
+        store.write(lambda tx: resources.replace(tx, with_(pool, resource_version=99), labels={"a": "b"}))

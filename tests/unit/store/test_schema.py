@@ -1,4 +1,4 @@
-"""Migrations: a backup comes first, they are atomic, and older programs refuse the result."""
+"""Schema migrations are atomic and preceded by a backup, and older releases reject the upgraded database."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def run(code: str, *words: Path, **environment: str) -> subprocess.CompletedProc
 
 @pytest.fixture
 def newer(tmp_path: Path) -> Path:
-    """The migrations of a program that knows one schema more."""
+    """The migrations directory of a release with one more schema version."""
     folder = tmp_path / "migrations"
     shutil.copytree(ROOT / "migrations", folder, ignore=shutil.ignore_patterns("__pycache__"))
     (folder / "versions" / "0014_for_the_test.py").write_text(SECOND)
@@ -91,7 +91,7 @@ def newer(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def data(tmp_path: Path) -> Path:
-    """Left by a server of this program that was killed: some of it stands in the log only."""
+    """The data directory of a killed server, with some writes only in the WAL."""
     folder = tmp_path / "data"
     assert run(FILL, folder).returncode == -9
     return folder
@@ -99,8 +99,8 @@ def data(tmp_path: Path) -> Path:
 
 def schema(data: Path) -> str:
     with closing(sqlite3.connect(data / "state.db")) as file:
-        (found,) = file.execute("SELECT version_num FROM alembic_version").fetchone()
-    return str(found)
+        (version,) = file.execute("SELECT version_num FROM alembic_version").fetchone()
+    return str(version)
 
 
 def copies(data: Path) -> list[Path]:
@@ -114,31 +114,31 @@ def names(store: Store) -> list[str]:
 
 @pytest.mark.req("S18", "B114")
 @pytest.mark.slow
-def test_an_upgrade_killed_in_its_migration_completes_and_the_older_program_then_refuses(
+def test_an_interrupted_upgrade_completes_and_the_older_release_then_rejects_it(
     data: Path, newer: Path, clock: Clocked
 ) -> None:
     killed = run(OPEN, data, newer, DIE="1")
     assert (killed.returncode, schema(data)) == (-9, "0013")
-    (copy,) = copies(data)
-    assert str(copy) in killed.stdout
-    verified = backups.verify(copy)
+    (backup,) = copies(data)
+    assert str(backup) in killed.stdout
+    verified = backups.verify(backup)
     assert (verified.schema, verified.rows["resources"]) == ("0013", 3)
 
     Store.open(data, clock, WATCHES, migrations=newer).close()
     assert schema(data) == "0014"
 
     before = {path.name: path.read_bytes() for path in data.iterdir() if path.name.startswith("state.db")}
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(Refused) as caught:
         Store.open(data, clock, WATCHES)
-    assert "schema 0014" in str(refused.value)
-    assert "up to 0013" in str(refused.value)
-    assert str(max(copies(data))) in str(refused.value)
+    assert "schema 0014" in str(caught.value)
+    assert "up to 0013" in str(caught.value)
+    assert str(max(copies(data))) in str(caught.value)
     assert {path.name: path.read_bytes() for path in data.iterdir() if path.name.startswith("state.db")} == before
 
 
 @pytest.mark.req("S18")
 @pytest.mark.slow
-def test_an_older_program_refuses_a_file_whose_log_is_not_yet_merged_and_changes_no_byte(
+def test_an_older_release_rejects_a_newer_database_without_touching_it_or_its_wal(
     data: Path, newer: Path, clock: Clocked
 ) -> None:
     run(OPEN, data, newer)
@@ -157,27 +157,27 @@ def test_an_older_program_refuses_a_file_whose_log_is_not_yet_merged_and_changes
 @pytest.mark.slow
 def test_the_backup_of_a_migration_can_be_restored(data: Path, newer: Path, clock: Clocked, tmp_path: Path) -> None:
     run(OPEN, data, newer)
-    (copy,) = copies(data)
-    shutil.copy(copy, tmp_path / "state.db")
+    (backup,) = copies(data)
+    shutil.copy(backup, tmp_path / "state.db")
     store = Store.open(tmp_path, clock, WATCHES)
     assert names(store) == ["a", "b", "c"]
     store.close()
 
 
 def merge_log(data: Path) -> None:
-    """A clean stop, after which the folder has no log."""
+    """Shuts down cleanly, which removes the WAL."""
     Store.open(data, Clocked(), WATCHES).close()
     assert not (data / "state.db-wal").exists()
 
 
 def lose_log(data: Path) -> None:
-    """More changes, a killed server, and a removed log."""
+    """Writes more changes, kills the server, and deletes the WAL."""
     merge_log(data)
     assert run(FILL.replace('"a", "b", "c"', '"d", "e"'), data).returncode == -9
     (data / "state.db-wal").unlink()
 
 
-def test_a_removed_log_is_noticed_and_a_restore_continues_without_it(data: Path, clock: Clocked) -> None:
+def test_a_deleted_wal_is_detected_and_a_restore_continues_without_it(data: Path, clock: Clocked) -> None:
     lose_log(data)
     for _ in range(2):
         with pytest.raises(Refused, match="it ends at revision 6, but revision 10 was stored") as error:
@@ -194,7 +194,7 @@ def test_a_removed_log_is_noticed_and_a_restore_continues_without_it(data: Path,
         store.close()
 
 
-def test_a_log_that_is_put_back_holds_the_changes(data: Path, clock: Clocked, tmp_path: Path) -> None:
+def test_putting_the_wal_back_recovers_the_changes(data: Path, clock: Clocked, tmp_path: Path) -> None:
     log_file = data / "state.db-wal"
     log_file.rename(tmp_path / "kept")
     with pytest.raises(Refused, match="it ends at revision 0, but revision 6 was stored"):
@@ -228,20 +228,20 @@ def test_a_restored_job_repeats_no_generation_and_stays_reconciled(data: Path, c
         job = resources.get(tx, ref)
         assert integrity.verify(tx) == ()
     store.close()
-    (found,) = job.status.conditions
-    assert (job.generation, job.status.observed_generation, found.observed_generation) == (5000, 5000, 5000)
+    (ready_condition,) = job.status.conditions
+    assert (job.generation, job.status.observed_generation, ready_condition.observed_generation) == (5000, 5000, 5000)
     assert job.status.run_generation == 1
 
 
 def merge_by_hand(data: Path) -> None:
-    """As somebody who reads the database of a killed server with the program `sqlite3`."""
+    """Simulates an operator who opens a killed server's database with the `sqlite3` shell."""
     with closing(sqlite3.connect(data / "state.db")) as file:
         file.execute("SELECT count(*) FROM resources").fetchone()
     assert not (data / "state.db-wal").exists()
 
 
 def put_backup(data: Path) -> None:
-    """As the page on upgrades describes the way back."""
+    """Follows the rollback procedure in the upgrade guide."""
     store = Store.open(data, Clocked(), WATCHES)
     backups.make(store.engine, data / "copy.db")
     store.write(lambda tx: resources.create(tx, Ref("bundle", "z", "default"), a_bundle()))
@@ -250,9 +250,9 @@ def put_backup(data: Path) -> None:
 
 
 def forget_revision(data: Path) -> None:
-    """The lock file of a release that records no revision."""
-    found = json.loads((data / "lock").read_text())
-    (data / "lock").write_text(json.dumps({"pid": found["pid"], "store": found["store"]}))
+    """Rewrites the lock file in the format of a release that records no revision."""
+    lock = json.loads((data / "lock").read_text())
+    (data / "lock").write_text(json.dumps({"pid": lock["pid"], "store": lock["store"]}))
 
 
 @pytest.mark.parametrize(
@@ -270,25 +270,25 @@ def test_a_database_that_lost_nothing_opens(data: Path, clock: Clocked, treat: C
         store.close()
 
 
-def test_the_program_may_lie_in_a_folder_of_any_name(newer: Path, tmp_path: Path) -> None:
+def test_the_install_path_may_contain_special_characters(newer: Path, tmp_path: Path) -> None:
     folder = newer.rename(tmp_path / "a%2Fb #c?")
     assert Schema(folder).head == "0014"
 
 
 def test_a_restored_file_is_the_newest_backup(data: Path, clock: Clocked, tmp_path: Path) -> None:
     store = Store.open(data, clock, WATCHES)
-    made = backups.make(store.engine, tmp_path / "monday.db")
+    backup = backups.make(store.engine, tmp_path / "monday.db")
     store.close()
     restore.restore(tmp_path / "monday.db", data, by="me", now=5.0, replace=True)
     store = Store.open(data, clock, WATCHES)
     with store.read() as tx:
-        found = backups.last(tx)
+        last = backups.last(tx)
     store.close()
-    assert found == {
+    assert last == {
         "at": 5.0,
-        "revision": made.revision,
-        "size": made.size,
-        "sha256": made.sha256,
+        "revision": backup.revision,
+        "size": backup.size,
+        "sha256": backup.sha256,
         "where": str(tmp_path / "monday.db"),
     }
 
@@ -307,19 +307,19 @@ def test_a_new_database_needs_no_backup(tmp_path: Path, clock: Clocked) -> None:
     assert not (tmp_path / "backups").exists()
 
 
-def test_backups_made_during_writes_are_consistent(store: Store, tmp_path: Path) -> None:
+def test_backups_taken_during_writes_are_consistent(store: Store, tmp_path: Path) -> None:
     def fill() -> None:
         for number in range(40):
             store.write(partial(resources.create, ref=Ref("bundle", f"b-{number}", "default"), document=a_bundle()))
 
     writer = store._environment.spawn("filler", fill)
-    made = [backups.make(store.engine, tmp_path / f"copy-{number}.db") for number in range(8)]
+    snapshots = [backups.make(store.engine, tmp_path / f"copy-{number}.db") for number in range(8)]
     writer.join()
-    counts = [copy.rows["resources"] for copy in made]
+    counts = [backup.rows["resources"] for backup in snapshots]
     assert counts == sorted(counts)
 
 
-def test_a_damaged_backup_is_refused(store: Store, tmp_path: Path) -> None:
+def test_a_corrupt_backup_is_rejected(store: Store, tmp_path: Path) -> None:
     store.write(lambda tx: resources.create(tx, Ref("bundle", "a", "default"), a_bundle()))
     flipped, cut = (tmp_path / f"{name}.db" for name in ("flipped", "cut"))
     for path in (flipped, cut):
@@ -334,14 +334,14 @@ def test_a_damaged_backup_is_refused(store: Store, tmp_path: Path) -> None:
         backups.verify(cut)
 
 
-def test_two_backups_of_each_schema_are_kept(store: Store, tmp_path: Path) -> None:
+def test_two_backups_are_retained_per_schema(store: Store, tmp_path: Path) -> None:
     for now in (100.0, 200.0, 300.0):
         upgrade_backup.keep(store.engine, tmp_path, "0005", Schema(), now)
     assert [path.name for path in copies(tmp_path)] == [f"schema-0005-{at}.db" for at in (200, 300)]
 
 
 def released(folder: Path, version: str) -> Path:
-    """A data folder with the database that a released server wrote with this version of the schema."""
+    """Creates a data directory from the database dump of a release with this schema version."""
     folder.mkdir()
     with closing(sqlite3.connect(folder / "state.db")) as file:
         file.executescript((ROOT / "tests" / "data" / f"schema-{version}.sql").read_text())
@@ -349,7 +349,7 @@ def released(folder: Path, version: str) -> Path:
 
 
 def test_claims_of_an_older_release_survive_the_upgrade(tmp_path: Path) -> None:
-    """`schema-0003.sql` has a node with two GPUs, a job and two reservations for later."""
+    """`schema-0003.sql` contains a node with two GPUs, a job and two future reservations."""
     data = released(tmp_path / "data", "0003")
     with closing(Store.open(data, Clocked(), WATCHES)) as store, store.read() as tx:
         claims = ledger.list_allocations(tx)
@@ -365,12 +365,12 @@ def test_claims_of_an_older_release_survive_the_upgrade(tmp_path: Path) -> None:
     assert next(iter(copies(data))).name.startswith("schema-0003")
 
 
-def test_a_store_of_a_released_server_is_complete(tmp_path: Path) -> None:
-    """`schema-0005.sql` is written by `make_store.sh`, which says what happened in that fleet."""
+def test_a_store_from_an_older_release_upgrades_without_data_loss(tmp_path: Path) -> None:
+    """`make_store.sh` generates `schema-0005.sql`, and documents the fleet's history."""
     data = released(tmp_path / "data", "0005")
     with closing(Store.open(data, Clocked(), WATCHES)) as store, store.read() as tx:
-        found = {str(resource.ref) for kind in resources.stored_kinds(tx) for resource in resources.list_all(tx, kind)}
-        assert found == {
+        refs = {str(resource.ref) for kind in resources.stored_kinds(tx) for resource in resources.list_all(tx, kind)}
+        assert refs == {
             "bundle/held",
             "bundle/hello",
             "bundle/large",
@@ -409,11 +409,11 @@ def test_a_store_of_a_released_server_is_complete(tmp_path: Path) -> None:
         ]
         assert capacity_audit.audit(tx) == ()
         assert integrity.verify(tx) == ()
-    assert backups.verify(data / "state.db").rows["resources"] == len(found)
+    assert backups.verify(data / "state.db").rows["resources"] == len(refs)
 
 
-def test_a_move_in_the_middle_survives_the_upgrade(tmp_path: Path) -> None:
-    """`schema-0007.sql` is written by `make_store.sh` too: after a drain of `shelf`, `web` moves there."""
+def test_an_in_progress_job_migration_survives_the_upgrade(tmp_path: Path) -> None:
+    """In `schema-0007.sql`, also from `make_store.sh`, `shelf` was drained and `web` is now moving to it."""
     data = released(tmp_path / "data", "0007")
     with closing(Store.open(data, Clocked(), WATCHES)) as store, store.read() as tx:
         assert integrity.verify(tx) == ()
@@ -447,22 +447,22 @@ def test_a_spec_that_an_older_release_stored_can_be_restored(tmp_path: Path) -> 
         assert earlier.ready_at is not None
 
 
-def test_earlier_specs_of_a_released_store_are_kept(tmp_path: Path) -> None:
+def test_spec_history_survives_the_upgrade(tmp_path: Path) -> None:
     """`schema-0009.sql` comes from the same script: `hello` was labelled, and its job `web` restarted."""
     data = released(tmp_path / "data", "0009")
     with closing(Store.open(data, Clocked(), WATCHES)) as store, store.read() as tx:
         assert integrity.verify(tx) == ()
         (schedule,) = resources.list_all(tx, "schedule")
-        assert [one.number for one in generations.of(tx, schedule.uid)] == [1]
+        assert [generation.number for generation in generations.of(tx, schedule.uid)] == [1]
         web = resources.get(tx, Ref("job", "hello.primary.web", "default"))
         claims = [claim.node for claim in ledger.list_allocations(tx) if claim.owner == web.ref]
         assert (web.status.move.phase, sorted(claims)) == ("preparing", ["box", "shelf"])
 
 
-def test_the_files_of_migrations_are_named_for_their_revisions() -> None:
+def test_migration_files_are_named_after_their_revisions() -> None:
     scripts, schema = ScriptDirectory(ROOT / "migrations"), Schema()
     assert (schema.known, schema.head) == (
-        {one.revision for one in scripts.walk_revisions()},
+        {script.revision for script in scripts.walk_revisions()},
         scripts.get_current_head(),
     )
 

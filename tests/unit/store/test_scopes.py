@@ -1,4 +1,4 @@
-"""A statement's scope contains only the columns that its SQL fixes, and a missing column never hides a row."""
+"""A statement's scope contains only the columns that its SQL constrains, and a missing column never hides a row."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ UPSERT = insert(table).on_conflict_do_update(index_elements=["uid", "id"], set_=
         (update(table).where(OF_UID).values(uid=bindparam("to")), {"u": "a", "to": "c"}, {}),
     ],
 )
-def test_the_scope_of_a_write(statement, values, scope):
+def test_a_write_is_scoped_to_its_constrained_columns(statement, values, scope):
     assert prepared(statement).scope(values) == scope
 
 

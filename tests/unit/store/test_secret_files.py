@@ -1,4 +1,4 @@
-"""The files of secrets, and the key from which join tokens are derived."""
+"""Secret files, and the key from which join tokens are derived."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from rmctl.store.auth.secrets import SecretFiles
 CALLERS = 8
 
 
-def test_callers_that_come_together_get_the_same_secret_and_so_does_a_later_server(tmp_path: Path) -> None:
-    """Machines that are ordered at once would otherwise get join tokens that the server does not know."""
+def test_concurrent_callers_and_a_restarted_server_derive_the_same_secret(tmp_path: Path) -> None:
+    """Otherwise instances that are launched concurrently would get join tokens that the server rejects."""
     numbers, ready = itertools.count(), Barrier(CALLERS)
     files = SecretFiles(tmp_path / "secrets", lambda: f"token-{next(numbers)}")
 
@@ -22,5 +22,5 @@ def test_callers_that_come_together_get_the_same_secret_and_so_does_a_later_serv
         return files.derive("effect")
 
     with ThreadPoolExecutor(CALLERS) as callers:
-        found = set(callers.map(derive, range(CALLERS)))
-    assert found == {SecretFiles(tmp_path / "secrets", str).derive("effect")}
+        derived = set(callers.map(derive, range(CALLERS)))
+    assert derived == {SecretFiles(tmp_path / "secrets", str).derive("effect")}

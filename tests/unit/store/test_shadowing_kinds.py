@@ -1,4 +1,4 @@
-"""Stored custom kinds get a prefix when their names become those of built-in kinds."""
+"""A stored custom kind is renamed with a prefix when its name collides with a new built-in kind."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def _no_kinds_left() -> Iterator[None]:
 
 @pytest.fixture
 def old(tmp_path: Path) -> Iterator[Store]:
-    """The first release stored `alert/one`, `migration/one` and `spare-pool/one`, and deleted two more."""
+    """A store in which the first release created five custom resources and deleted two of them."""
     with closing(
         Store.open(unpack("custom-kinds-0005", tmp_path / "data"), Clocked(), WATCHES, synchronous="OFF")
     ) as store:
@@ -43,7 +43,7 @@ def old(tmp_path: Path) -> Iterator[Store]:
 
 def names(store: Store) -> set[str]:
     with store.read() as tx:
-        return {str(one.ref) for kind in resources.stored_kinds(tx) for one in resources.list_all(tx, kind)}
+        return {str(resource.ref) for kind in resources.stored_kinds(tx) for resource in resources.list_all(tx, kind)}
 
 
 def test_resources_keep_their_labels_effects_events_and_changes(old: Store) -> None:
@@ -51,21 +51,21 @@ def test_resources_keep_their_labels_effects_events_and_changes(old: Store) -> N
     custom = {"custom-alert/one", "custom-migration/one", "custom-spare-pool/one"}
     assert names(old) == {"pool/default", "schedule/mornings", *custom}
     with old.read() as tx:
-        (one,) = resources.labelled(tx, "custom-alert", "team", "web")
-        assert (one.document, one.status.own, one.finalizers) == (
+        (alert,) = resources.labelled(tx, "custom-alert", "team", "web")
+        assert (alert.document, alert.status.own, alert.finalizers) == (
             {"text": "hello"},
             {"length": 5},
             ("example/announced",),
         )
-        assert [(effect.owner, effect.key) for effect in effects.list_of(tx, one.uid)] == [(one.ref, "alert:1")]
-        assert "ResourceCreated" in {event.type for event in events.list_for(tx, one.ref)}
+        assert [(effect.owner, effect.key) for effect in effects.list_of(tx, alert.uid)] == [(alert.ref, "alert:1")]
+        assert "ResourceCreated" in {event.type for event in events.list_for(tx, alert.ref)}
         changes = tx.execute(select(tables.changes).where(tables.changes.c.name.in_(("one", "gone")))).all()
         logged = {(row.kind, json.loads(row.document)["kind"]) for row in changes if row.kind != "event"}
         assert logged == {(kind, kind) for kind in ("custom-alert", "custom-migration", "custom-spare-pool")}
         assert integrity.verify(tx) == ()
 
 
-def test_built_in_resources_that_the_second_release_stored_beside_them_stay(old: Store) -> None:
+def test_built_in_resources_of_the_same_kind_name_are_not_renamed(old: Store) -> None:
     with bypass_writer(old) as tx:
         resources.create(tx, Ref("alert", "ops", "default"), ALERT)
     old.write(rename_shadowing_kinds)
@@ -94,8 +94,8 @@ def test_two_custom_kinds_are_never_merged(old: Store) -> None:
         assert "custom-alert" not in resources.stored_kinds(tx)
 
 
-def test_a_new_table_with_kinds_is_not_forgotten() -> None:
-    columns = {f"{one.table.name}.{one.name}" for table in tables.metadata.tables.values() for one in table.c}
+def test_the_rename_covers_every_kind_column() -> None:
+    columns = {f"{column.table.name}.{column.name}" for table in tables.metadata.tables.values() for column in table.c}
     other_meanings = {"effects.kind", "allocations.kind", "placement_log.kind"}
-    renamed = {"queue.kind", "changes.kind", *(f"{one.table.name}.{one.name}" for one in KIND_COLUMNS)}
+    renamed = {"queue.kind", "changes.kind", *(f"{column.table.name}.{column.name}" for column in KIND_COLUMNS)}
     assert {name for name in columns if name.endswith("kind")} - other_meanings == renamed

@@ -1,4 +1,4 @@
-"""Two servers on one PostgreSQL: each knows what the other has written, and claims end with their server."""
+"""Two servers that share a PostgreSQL database see each other's writes, and lose their claims when they fail."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def join(store: PostgresStore, clock: Clocked) -> Membership:
 
 
 def outlive(membership: Membership, clock: Clocked) -> None:
-    """The time of a lease passes, in which only this server renews its own."""
+    """Advances the clock by one lease duration, during which only this server renews its lease."""
     for _ in range(2):
         clock.time += servers.LEASE_SECONDS / 2
         membership.renew()
@@ -88,9 +88,9 @@ def claim(store: PostgresStore, clock: Clocked):
     return store.write(lambda tx: effects.claim(tx, "agents", limit=9, token=clock.token))
 
 
-def test_writes_of_both_build_on_each_other_and_reach_all_listeners_in_order(a, b) -> None:
-    heard = {a: [], b: []}
-    for store, notes in heard.items():
+def test_writes_from_both_servers_are_serialized_and_reach_all_listeners_in_order(a, b) -> None:
+    received = {a: [], b: []}
+    for store, notes in received.items():
         store.subscribe(notes.extend)
     a.write(lambda tx: resources.create(tx, POOL, a_pool(), labels={"count": "0"}))
 
@@ -101,14 +101,14 @@ def test_writes_of_both_build_on_each_other_and_reach_all_listeners_in_order(a, 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda store: store.write(raise_label), [a, b] * 15))
     first, second = until(
-        lambda: [list(notes_of(notes, ResourceWritten)) for notes in heard.values()],
+        lambda: [list(notes_of(notes, ResourceWritten)) for notes in received.values()],
         lambda both: min(map(len, both)) > 30,
     )
     assert first == second
     assert [int(note.resource.labels["count"]) for note in first] == list(range(31))
 
 
-def test_reads_and_writes_go_on_after_the_connections_were_ended(a) -> None:
+def test_reads_and_writes_continue_after_connections_are_terminated(a) -> None:
     a.write(count_up)
     postgres.end_connections(a.url)
     with a.read() as tx:
@@ -117,7 +117,7 @@ def test_reads_and_writes_go_on_after_the_connections_were_ended(a) -> None:
 
 
 @pytest.mark.parametrize(("step", "stored"), [("commit", False), ("flush", True)])
-def test_a_caller_learns_the_truth_about_a_write_whose_connection_was_lost(a, step: str, stored: bool) -> None:
+def test_a_write_reports_its_true_outcome_after_a_lost_connection(a, step: str, stored: bool) -> None:
     connection = a.writer._connection
 
     def lose_once() -> None:
@@ -131,7 +131,7 @@ def test_a_caller_learns_the_truth_about_a_write_whose_connection_was_lost(a, st
 
 
 def test_nothing_that_was_acknowledged_or_read_is_lost_in_a_crash(tmp_path: Path, clock: Clocked) -> None:
-    """Without a flush PostgreSQL would keep both commits in its memory for ten seconds."""
+    """Without a flush, PostgreSQL would hold both commits in memory for 10 seconds."""
     with (
         closing(postgres.Postgres("wal_writer_delay = 10s", "fsync = off")) as database,
         closing(postgres.open_store(database.url(), tmp_path, clock)) as store,
@@ -168,7 +168,7 @@ def test_a_server_that_stalls_with_the_lock_loses_its_transaction(a) -> None:
         ("UPDATE commits SET number = number + 100", "was away too long"),
     ],
 )
-def test_a_server_whose_last_commit_is_not_in_the_log_writes_no_more(a, damage: str, reason: str) -> None:
+def test_a_server_stops_writing_if_its_last_commit_is_missing_from_the_log(a, damage: str, reason: str) -> None:
     reported = []
     a.on_out_of_step = reported.append
     a.write(count_up)
@@ -178,7 +178,7 @@ def test_a_server_whose_last_commit_is_not_in_the_log_writes_no_more(a, damage: 
     assert reason in str(until(lambda: reported)[0])
 
 
-def test_an_order_belongs_to_the_server_of_its_node(a, b, clock) -> None:
+def test_only_the_server_connected_to_a_node_claims_its_commands(a, b, clock) -> None:
     hello(a, 1)
     order(b)
     assert (claim(b, clock), b.write(lambda tx: effects.next_due(tx, "agents"))) == ((), None)
@@ -186,7 +186,7 @@ def test_an_order_belongs_to_the_server_of_its_node(a, b, clock) -> None:
     hello(b, 2)
     with pytest.raises(ClaimLost):
         a.write(lambda tx: effects.answer(tx, old, Applied("late")))
-    assert [one.record.attempts for one in claim(b, clock)] == [2]
+    assert [claimed.record.attempts for claimed in claim(b, clock)] == [2]
 
 
 @pytest.mark.parametrize(("uptime", "boot"), [(4, "boot"), (0, "boot"), (9, "another boot")])
@@ -199,7 +199,7 @@ def test_a_hello_that_may_be_outdated_wins_only_once_the_node_is_silent(a, b, cl
     assert [store.write(lambda tx: streams.is_here(tx, "box")) for store in (a, b)] == [False, True]
 
 
-def test_a_server_that_wakes_after_its_lease_calls_no_driver_and_stores_no_pass(a, b, clock) -> None:
+def test_a_server_that_resumes_after_its_lease_expired_is_fenced(a, b, clock) -> None:
     calls = []
 
     class Driver:
@@ -219,7 +219,7 @@ def test_a_server_that_wakes_after_its_lease_calls_no_driver_and_stores_no_pass(
     assert (calls, len(claim(b, clock)), b.write(lambda tx: nodes.facts(tx, "box").connected)) == ([], 1, False)
 
 
-def test_a_lost_server_keeps_no_node_that_it_takes_later(a, b, clock) -> None:
+def test_a_lost_server_cannot_keep_a_node_that_connects_later(a, b, clock) -> None:
     _, other = join(a, clock), join(b, clock)
     outlive(other, clock)
     hello(a, 1)
@@ -227,16 +227,16 @@ def test_a_lost_server_keeps_no_node_that_it_takes_later(a, b, clock) -> None:
     assert b.write(lambda tx: streams.find_server(tx, "box")) is None
 
 
-def test_no_server_is_lost_because_the_database_was_away(a, b, clock) -> None:
+def test_a_database_outage_does_not_mark_servers_as_lost(a, b, clock) -> None:
     first, _ = join(a, clock), join(b, clock)
     clock.time += 100
     first.renew()
     assert len(a.write(servers.list_live)) == 2
     outlive(first, clock)
-    assert [(one.name, a.write(servers.leads)) for one in a.write(servers.list_live)] == [("a", True)]
+    assert [(server.name, a.write(servers.leads)) for server in a.write(servers.list_live)] == [("a", True)]
 
 
-def test_commits_are_kept_for_a_lost_server_for_a_while(a, b, clock) -> None:
+def test_commits_are_retained_temporarily_for_a_lost_server(a, b, clock) -> None:
     first, _ = join(a, clock), join(b, clock)
     outlive(first, clock)
     assert postgres.query(a.url, "SELECT min(number) FROM commits") == [(1,)]
@@ -246,16 +246,16 @@ def test_commits_are_kept_for_a_lost_server_for_a_while(a, b, clock) -> None:
     assert postgres.query(a.url, "SELECT count(*) FROM commits") == [(2,)]
 
 
-def test_a_workflow_runs_on_one_server_until_that_is_lost(a, b, clock) -> None:
-    _, other, heard = join(a, clock), join(b, clock), []
+def test_a_workflow_stays_on_one_server_until_that_server_is_lost(a, b, clock) -> None:
+    _, other, received = join(a, clock), join(b, clock), []
     row = {column.name: 0 for column in runs.c if not column.nullable} | {"run_id": "r", "state": "pending"}
     a.write(lambda tx: tx.write(runs.insert(), row))
-    b.subscribe(heard.extend)
+    b.subscribe(received.extend)
     begin = lambda tx: workflow_runs.begin(tx, "r", "store")
     run = a.write(begin)
     assert b.write(begin) is None
     outlive(other, clock)
-    assert (heard, b.write(begin).epoch) == ([RunDue("r")], 2)
+    assert (received, b.write(begin).epoch) == ([RunDue("r")], 2)
     assert (a.write(begin), a.write(lambda tx: workflow_runs.has_moved(tx, run))) == (None, True)
 
 
@@ -272,7 +272,7 @@ def test_a_server_with_another_key_cannot_join_and_destroys_no_secret(a, b, cloc
     assert right.keys("default", "shop") == ()
 
 
-def test_the_clock_follows_the_database_and_not_the_length_of_the_call() -> None:
+def test_a_slow_time_query_does_not_skew_the_database_clock() -> None:
     machine = Clocked(50.0)
     clock = DatabaseClock(machine.now, 7.0)
     clock.adjust(lambda: 1000.0)

@@ -61,7 +61,7 @@ def snapshot(store: Store, index: StatusIndex) -> Lines:
 
 
 def alerting(store: Store, index: StatusIndex) -> list[str]:
-    """The names that an alert sees; it reconciles in a write transaction."""
+    """Returns the names that an alert sees. Alerts are reconciled inside a write transaction."""
     return [problem.ref.name for problem in store.write(index.read).alertable(None)]
 
 
@@ -74,7 +74,7 @@ def parsed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_the_index_equals_a_new_one_after_any_commits_rollbacks_and_compactions(store: Store, seed: int) -> None:
+def test_the_index_matches_a_rebuild_after_any_commits_rollbacks_and_compactions(store: Store, seed: int) -> None:
     random, index = Random(seed), subscribed(store)
 
     def write(tx: Tx) -> None:
@@ -142,7 +142,7 @@ def test_conditions_and_waiting_jobs_are_counted(store: Store, clock: Clocked) -
     assert gauge(store, "rm_oldest_waiting_seconds") == {("job",): clock.now() - 990.0}
 
 
-def test_a_row_that_cannot_be_read_does_not_hide_the_others(store: Store) -> None:
+def test_a_corrupt_row_does_not_hide_other_rows(store: Store) -> None:
     commit(store, a="runs", b="runs")
     store.write(lambda tx: tx.write(table.update().where(table.c.name == "a").values(status='{"phase": 7')))
     assert gauge(store, "rm_resources")["job", "Ready", "True", "Running"] == 1

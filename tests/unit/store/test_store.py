@@ -1,4 +1,4 @@
-"""Opening a data folder: one server, a known schema, an intact database."""
+"""Opening a data directory requires an exclusive lock, a known schema and an intact database."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.fake_environment import Clocked
 
 
 @pytest.mark.req("CV1", "B111")
-def test_a_second_server_is_refused_with_the_pid_of_the_first(store: Store, clock: Clocked) -> None:
+def test_a_second_server_is_rejected_with_the_pid_of_the_first(store: Store, clock: Clocked) -> None:
     import os
 
     with pytest.raises(Refused, match=rf"another server \(pid {os.getpid()}\) owns "):
@@ -30,14 +30,14 @@ def test_a_second_server_is_refused_with_the_pid_of_the_first(store: Store, cloc
 
 
 @pytest.mark.req("CV1")
-def test_a_second_server_is_refused_even_without_the_lock_file(store: Store, clock: Clocked) -> None:
+def test_a_second_server_is_rejected_even_without_the_lock_file(store: Store, clock: Clocked) -> None:
     (store.folder / "lock").unlink()
     with pytest.raises(Refused, match=r"another server \(pid unknown\) owns "):
         Store.open(store.folder, clock, WATCHES)
 
 
 @pytest.mark.req("CR9")
-def test_closing_unlocks_the_folder_and_may_be_repeated(tmp_path: Path, clock: Clocked) -> None:
+def test_close_unlocks_the_directory_and_is_idempotent(tmp_path: Path, clock: Clocked) -> None:
     first = Store.open(tmp_path, clock, WATCHES)
     first.close()
     first.close()
@@ -45,14 +45,14 @@ def test_closing_unlocks_the_folder_and_may_be_repeated(tmp_path: Path, clock: C
 
 
 def test_only_the_owner_may_read_the_database(tmp_path: Path, clock: Clocked) -> None:
-    with_store = Store.open(tmp_path, clock, WATCHES)
+    store = Store.open(tmp_path, clock, WATCHES)
     modes = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.glob("state.db*")}
-    with_store.close()
+    store.close()
     assert modes == {"state.db": 0o600, "state.db-wal": 0o600, "state.db-shm": 0o600}
 
 
 @pytest.mark.parametrize("name", ["w?d", "x%2Fy", "C#", "a b&c=d;e"])
-def test_a_data_folder_may_have_any_name(tmp_path: Path, clock: Clocked, name: str) -> None:
+def test_a_data_directory_may_have_any_name(tmp_path: Path, clock: Clocked, name: str) -> None:
     folder = tmp_path / name
     for _ in range(2):
         store = Store.open(folder, clock, WATCHES)
@@ -63,7 +63,7 @@ def test_a_data_folder_may_have_any_name(tmp_path: Path, clock: Clocked, name: s
     assert list(tmp_path.iterdir()) == [folder]
 
 
-def test_opening_removes_the_permissions_of_others(tmp_path: Path, clock: Clocked) -> None:
+def test_opening_removes_group_and_world_permissions(tmp_path: Path, clock: Clocked) -> None:
     Store.open(tmp_path, clock, WATCHES).close()
     (tmp_path / "state.db").chmod(0o644)
     Store.open(tmp_path, clock, WATCHES).close()
@@ -71,7 +71,7 @@ def test_opening_removes_the_permissions_of_others(tmp_path: Path, clock: Clocke
 
 
 @pytest.mark.req("B114")
-def test_a_newer_schema_is_refused_and_not_changed(tmp_path: Path, clock: Clocked) -> None:
+def test_a_newer_schema_is_rejected_and_left_unchanged(tmp_path: Path, clock: Clocked) -> None:
     Store.open(tmp_path, clock, WATCHES).close()
     raw = sqlite3.connect(tmp_path / "state.db")
     raw.execute("UPDATE alembic_version SET version_num = '9999'")
@@ -85,14 +85,14 @@ def test_a_newer_schema_is_refused_and_not_changed(tmp_path: Path, clock: Clocke
 
 
 @pytest.mark.req("B114")
-def test_a_file_that_is_not_a_database_is_refused(tmp_path: Path, clock: Clocked) -> None:
+def test_a_file_that_is_not_a_database_is_rejected(tmp_path: Path, clock: Clocked) -> None:
     (tmp_path / "state.db").write_text("this is a text file, and not a short one at all, but no database\n" * 100)
     with pytest.raises(Refused, match="cannot be read"):
         Store.open(tmp_path, clock, WATCHES)
 
 
 @pytest.mark.req("B114")
-def test_a_truncated_database_is_refused(tmp_path: Path, clock: Clocked) -> None:
+def test_a_truncated_database_is_rejected(tmp_path: Path, clock: Clocked) -> None:
     Store.open(tmp_path, clock, WATCHES).close()
     path = tmp_path / "state.db"
     path.write_bytes(path.read_bytes()[:-4096])
@@ -112,13 +112,13 @@ def test_a_lost_database_is_not_replaced_by_a_new_one(tmp_path: Path, clock: Clo
 
 
 @pytest.mark.req("B114")
-def test_an_empty_file_of_an_interrupted_first_start_becomes_a_new_store(tmp_path: Path, clock: Clocked) -> None:
+def test_an_empty_file_from_an_interrupted_first_start_becomes_a_new_store(tmp_path: Path, clock: Clocked) -> None:
     (tmp_path / "state.db").touch()
     Store.open(tmp_path, clock, WATCHES).close()
 
 
 @pytest.mark.req("B114")
-def test_a_flipped_bit_in_a_spec_is_found_by_its_checksum(tmp_path: Path, clock: Clocked) -> None:
+def test_the_checksum_detects_a_flipped_bit_in_a_spec(tmp_path: Path, clock: Clocked) -> None:
     store = Store.open(tmp_path, clock, WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     store.close()
@@ -139,7 +139,7 @@ def test_the_migrations_create_exactly_the_declared_tables(clock: Clocked) -> No
 
 
 @pytest.mark.req("B112")
-def test_the_file_system_is_that_of_the_longest_mount_point(tmp_path: Path) -> None:
+def test_the_longest_matching_mount_point_determines_the_file_system(tmp_path: Path) -> None:
     mounts = tmp_path / "mountinfo"
     mounts.write_text(
         "20 1 8:1 / / rw - ext4 /dev/sda1 rw\n"
@@ -154,7 +154,7 @@ def test_the_file_system_is_that_of_the_longest_mount_point(tmp_path: Path) -> N
     ("kind", "refused"),
     [("nfs4", True), ("gpfs", True), ("beegfs", True), ("vboxsf", True), ("fuseblk", False), ("ext4", False)],
 )
-def test_file_systems_that_machines_share_are_recognised(tmp_path: Path, kind: str, refused: bool) -> None:
+def test_network_file_systems_are_recognized(tmp_path: Path, kind: str, refused: bool) -> None:
     mounts = tmp_path / "mountinfo"
     mounts.write_text(f"20 1 8:1 / / rw - {kind} source rw\n")
     assert network_file_system(Path("/srv/data"), str(mounts)) == (kind if refused else None)
@@ -168,8 +168,8 @@ def test_library_versions_with_the_wal_reset_bug_cause_a_warning() -> None:
 
 
 @pytest.mark.slow
-def test_two_processes_of_read_modify_write_lose_nothing(tmp_path: Path) -> None:
-    """The driver's default mode loses most of these, silently."""
+def test_concurrent_read_modify_write_loses_no_updates(tmp_path: Path) -> None:
+    """The driver's default transaction mode would silently lose most of these updates."""
     import multiprocessing
 
     path = tmp_path / "counter.db"

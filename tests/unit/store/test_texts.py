@@ -1,4 +1,4 @@
-"""The texts of files: stored once, and deleted when neither a job nor an open effect names them."""
+"""File contents are stored once, and deleted when no job or pending effect references them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def sweep(store: Store) -> None:
     store.write(lambda tx: texts.drop(tx, unused))
 
 
-def test_a_text_stays_while_a_job_or_an_open_effect_names_it(store: Store, clock: Clocked) -> None:
+def test_content_is_retained_while_a_job_or_a_pending_effect_references_it(store: Store, clock: Clocked) -> None:
     def write(tx) -> None:
         texts.put(tx, {"job": "1", "effect": "2", "none": "3"})
         job = resources.create(tx, JOB, a_job_spec(files={"a": {"digest": "job"}, "b": {"secret": "s", "key": "k"}}))
@@ -46,7 +46,7 @@ def test_a_text_stays_while_a_job_or_an_open_effect_names_it(store: Store, clock
     assert known(store) == ["job", "new"]
 
 
-def test_a_text_that_a_job_was_given_meanwhile_stays(store: Store, clock: Clocked) -> None:
+def test_content_stored_again_during_a_sweep_is_retained(store: Store, clock: Clocked) -> None:
     store.write(lambda tx: texts.put(tx, {"none": "1"}))
     clock.time += texts.KEPT_SECONDS + 1
     with store.read() as tx:
@@ -56,8 +56,8 @@ def test_a_text_that_a_job_was_given_meanwhile_stays(store: Store, clock: Clocke
     assert (list(unused), known(store)) == (["none"], ["none"])
 
 
-def test_the_log_of_changes_grows_no_faster_with_large_files(store: Store, clock: Clocked) -> None:
-    """Each write of a status adds the whole resource to the log."""
+def test_large_files_do_not_inflate_the_change_log(store: Store, clock: Clocked) -> None:
+    """Each status write appends the whole resource to the change log."""
     ref = Ref("bundle", "b", "default")
     document = a_bundle(a_job_entry(files={"a": "x" * 60_000}))
 
@@ -69,9 +69,9 @@ def test_the_log_of_changes_grows_no_faster_with_large_files(store: Store, clock
     store.write(write)
     with store.read() as tx:
         assert tx.connection.exec_driver_sql("SELECT sum(length(document)) FROM changes").scalar_one() < 60_000
-        shown = changes.since(tx, 0, kind="bundle")
-        before = history.resources_before(tx, shown[-1].revision, "bundle")
-    assert [one.document["spec"] == document for one in shown] == [True] * 21
+        logged = changes.since(tx, 0, kind="bundle")
+        before = history.resources_before(tx, logged[-1].revision, "bundle")
+    assert [change.document["spec"] == document for change in logged] == [True] * 21
     assert before[ref]["spec"] == document
 
     clock.time += texts.KEPT_SECONDS + 1

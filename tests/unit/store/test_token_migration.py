@@ -21,7 +21,7 @@ ISSUED = (("token", "user", "ana"), ("link", "page", "ana"), ("session", "sessio
 
 
 def upgrade_again(store: Store) -> None:
-    """Take the tables back to schema 0012, and run the migration on its rows."""
+    """Downgrades the tables to schema 0012, then runs the migration on the existing rows."""
     spec = importlib.util.spec_from_file_location("migration", MIGRATION)
     migration = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(migration)

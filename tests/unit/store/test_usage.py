@@ -1,4 +1,4 @@
-"""The record of usage and cost over time."""
+"""Usage and cost history."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ MIDNIGHT = 1000 * DAY_SECONDS
 
 
 class Books:
-    """A pool with a machine of 8 vCPU that was ordered at midnight, and costs 4 per hour."""
+    """A pool with an 8-vCPU instance that was launched at midnight and costs 4 per hour."""
 
     def __init__(self, store: Store, clock: Clocked) -> None:
         self.store, self._clock = store, clock
@@ -67,12 +67,12 @@ def books(tmp_path) -> Iterator[Books]:
 @pytest.mark.parametrize(
     "hours", [(30,), (0.01, 23.9, 24, 30), (5, 5, 30, 30), (20, 10, 15, 30)], ids=["once", "often", "twice", "set back"]
 )
-def test_each_hour_is_charged_once_and_to_its_day(books, hours):
+def test_each_hour_is_charged_once_to_the_correct_day(books, hours):
     books.record_at(*hours)
     assert books.read(usage.costs_by_day, 0) == pytest.approx({MIDNIGHT: 96, MIDNIGHT + DAY_SECONDS: 24})
 
 
-def test_a_machine_costs_from_its_order_on_and_only_with_a_price(books):
+def test_an_instance_accrues_cost_from_launch_and_only_if_it_has_a_price(books):
     books.record_at(2)
     books.order("later", 1.0)
     books.order("unpriced", None)
@@ -80,7 +80,7 @@ def test_a_machine_costs_from_its_order_on_and_only_with_a_price(books):
     assert books.read(usage.costs_by_day, 0) == {MIDNIGHT: 13}
 
 
-def test_projects_share_a_machine_by_their_present_claims(books):
+def test_instance_cost_is_split_between_projects_by_current_claims(books):
     books.claim("services", 500, service=True)
     books.claim("tomorrow", 500, "reservation", starts_at=MIDNIGHT + DAY_SECONDS, ends_at=MIDNIGHT + 2 * DAY_SECONDS)
     books.record_at(1)
@@ -90,7 +90,7 @@ def test_projects_share_a_machine_by_their_present_claims(books):
     assert books.read(usage.costs_by_account, 0) == {("p", "t", IDLE): 4, ("p", "t", "blue"): 6, ("p", "t", "red"): 2}
 
 
-def test_a_step_has_its_peak_and_a_step_without_a_server_is_empty(books):
+def test_each_interval_reports_its_peak_and_is_empty_during_server_downtime(books):
     books.record_at(0)
     books.claim("blue", 3000)
     books.record_at(0.1)
@@ -104,9 +104,9 @@ def test_a_step_has_its_peak_and_a_step_without_a_server_is_empty(books):
 def test_old_rows_are_dropped(books):
     books.record_at(*range(0, 101 * 24, 24))
     assert len(books.read(usage.costs_by_day, 0)) == COST_DAYS
-    assert sum(room != Room() for room in books.read(usage.peaks, DAY_SECONDS, 101)["p"]) == USAGE_DAYS + 1
+    assert sum(peak != Room() for peak in books.read(usage.peaks, DAY_SECONDS, 101)["p"]) == USAGE_DAYS + 1
 
 
-def test_housekeeping_keeps_the_record(books):
+def test_housekeeping_records_usage(books):
     Housekeeping(books.store, Clocked(MIDNIGHT), Retention(), CHORES).run_due()
     assert books.read(usage.peaks, 3600, 1) == {"p": [Room(8000, 0)]}

@@ -1,4 +1,4 @@
-"""Claims for a window of time, by reservations and by jobs inside of them."""
+"""Time-bounded claims by reservations and by the jobs that run in them."""
 
 from __future__ import annotations
 
@@ -47,20 +47,20 @@ def a_claim(name: str, milli: int, *devices: str, inside: str | None = None, end
 
 
 def let_in(store: Store, *claims: Allocation) -> str | None:
-    """None, or what the guard said of the last one."""
+    """Reserves the claims in order. Returns the reason that the last was rejected, or None."""
     *before, last = claims
     for claim in before:
         store.write(lambda tx, claim=claim: ledger.reserve(tx, claim))
     try:
         store.write(lambda tx: ledger.reserve(tx, last))
-    except InsufficientCapacity as short:
-        return short.reason
+    except InsufficientCapacity as error:
+        return error.reason
     return None
 
 
 def promised(store: Store) -> tuple[int, int]:
     with store.read() as tx:
-        assert [one for one in capacity_audit.audit(tx) if one.kind in ("ledger", "over")] == []
+        assert [finding for finding in capacity_audit.audit(tx) if finding.kind in ("ledger", "over")] == []
         return windows.reserved_total(tx, "n")["vcpu"]
 
 
@@ -71,11 +71,11 @@ def promised(store: Store) -> tuple[int, int]:
      ((0, None), False), ((120, 130), False)],
 )  # fmt: skip
 def test_amounts_are_claimed_for_a_half_open_window(store: Store, window, fits: bool) -> None:
-    said = let_in(store, a_booking("a", 3000, 100, 200), a_booking("b", 2000, *window))
-    assert said == (None if fits else "n has not enough free vcpu")
+    reason = let_in(store, a_booking("a", 3000, 100, 200), a_booking("b", 2000, *window))
+    assert reason == (None if fits else "n has not enough free vcpu")
 
 
-def test_a_job_must_fit_beside_every_future_reservation(store: Store) -> None:
+def test_a_job_must_fit_alongside_every_future_reservation(store: Store) -> None:
     nights = [a_booking(f"night-{day}", 3000, day * 100, day * 100 + 50) for day in range(1, 8)]
     assert let_in(store, *nights, a_claim("a", 1000)) is None
     assert promised(store) == (4000, 4000)
@@ -84,7 +84,7 @@ def test_a_job_must_fit_beside_every_future_reservation(store: Store) -> None:
     assert let_in(store, a_claim("b", 1001)) == "n has not enough free vcpu"
 
 
-def test_a_job_inside_of_a_reservation_needs_no_other_capacity(store: Store) -> None:
+def test_a_job_in_a_reservation_needs_no_additional_capacity(store: Store) -> None:
     night = a_booking("night", 4000, -10, 100, "gpu-0")
     assert let_in(store, night, a_claim("a", 3000, "gpu-0", inside="r-night", end=100)) is None
     assert promised(store) == (4000, 4000)
@@ -95,9 +95,9 @@ def test_a_job_inside_of_a_reservation_needs_no_other_capacity(store: Store) -> 
     assert let_in(store, a_booking("next", 4000, 100, None, "gpu-0")) is None
 
 
-def test_what_a_job_needs_beyond_its_reservation_comes_from_the_node(store: Store) -> None:
-    cards = a_booking("night", 0, -10, 100, "gpu-0")
-    assert let_in(store, cards, a_claim("a", 3000, "gpu-0", inside="r-night", end=100)) is None
+def test_usage_beyond_a_reservation_is_claimed_from_the_node(store: Store) -> None:
+    gpu_only = a_booking("night", 0, -10, 100, "gpu-0")
+    assert let_in(store, gpu_only, a_claim("a", 3000, "gpu-0", inside="r-night", end=100)) is None
     assert let_in(store, a_claim("b", 1001)) == "n has not enough free vcpu"
     assert let_in(store, a_claim("b", 1000)) is None
 
@@ -131,14 +131,14 @@ def test_extending_a_reservation_extends_its_jobs_if_it_covers_them(store: Store
 
     store.write(rebook)
     with store.read() as tx:
-        found = ledger.find(tx, "a")
-    assert found is not None
-    assert found.ends_at == NOW + until
+        allocation = ledger.find(tx, "a")
+    assert allocation is not None
+    assert allocation.ends_at == NOW + until
     promised(store)
 
 
 @only_sqlite
-def test_the_look_at_what_is_held_for_a_time_reads_no_other_claim(store: Store) -> None:
+def test_the_query_for_time_bounded_claims_uses_its_index(store: Store) -> None:
     with store.read() as tx:
         lines = tx.connection.exec_driver_sql(
             f"EXPLAIN QUERY PLAN SELECT uid FROM allocations WHERE node = 'n' AND ({TIMED})"
@@ -146,7 +146,7 @@ def test_the_look_at_what_is_held_for_a_time_reads_no_other_claim(store: Store) 
     assert "ix_allocations_timed" in str(lines)
 
 
-def test_the_log_of_placements_tells_what_was_there_at_any_of_its_entries(store: Store) -> None:
+def test_the_placement_log_reconstructs_the_state_at_any_entry(store: Store) -> None:
     with store.read() as tx:
         first, before = placement_log.head(tx), device_bookings.devices_of(tx, "n")
     night = a_booking("night", 1000, 0, None, "gpu-0")
@@ -157,12 +157,12 @@ def test_the_log_of_placements_tells_what_was_there_at_any_of_its_entries(store:
     with store.read() as tx:
         devices = [placement_log.devices_at(tx, first + step).get("n", ()) for step in range(-1, 5)]
         claims = [placement_log.claims_at(tx, first + step) for step in range(5)]
-    sick = (before[0], replace(before[1], healthy=False))
-    assert devices == [(), before, before, sick, sick, before[:1]]
+    unhealthy = (before[0], replace(before[1], healthy=False))
+    assert devices == [(), before, before, unhealthy, unhealthy, before[:1]]
     assert claims == [(), (night,), (night,), (), ()]
 
 
-def test_the_log_of_placements_keeps_what_the_log_of_changes_reaches(store: Store) -> None:
+def test_the_placement_log_is_retained_as_far_back_as_the_change_log(store: Store) -> None:
     claims = [a_claim(name, 100, "gpu-0") for name in ("a", "b")]
     store.write(lambda tx: ledger.reserve(tx, claims[0]))
     store.write(lambda tx: ledger.release(tx, "a"))
@@ -179,8 +179,8 @@ def test_the_log_of_placements_keeps_what_the_log_of_changes_reaches(store: Stor
 
 
 @pytest.mark.parametrize(("later", "until"), [(1000, 500), (1001, 100)])
-def test_what_its_jobs_take_beside_a_reservation_must_be_free_for_as_long(store: Store, later: int, until: int) -> None:
-    """One of devices alone holds no vCPU, and every job needs some."""
+def test_a_job_is_extended_only_if_its_unreserved_capacity_stays_free(store: Store, later: int, until: int) -> None:
+    """A device-only reservation holds no vCPUs, but every job needs some."""
     night, job = a_booking("night", 0, -10, 100, "gpu-0"), a_claim("a", 3000, "gpu-0", inside="r-night", end=100)
     let_in(store, night, job, a_booking("later", later, 200, 300))
     longer = replace(a_booking("night", 0, -10, 500, "gpu-0"), id="r-night.2.0")
@@ -191,17 +191,20 @@ def test_what_its_jobs_take_beside_a_reservation_must_be_free_for_as_long(store:
 
     store.write(rebook)
     with store.read() as tx:
-        found = ledger.find(tx, "a")
-        assert found is not None
-        assert (found.ends_at, [one for one in capacity_audit.audit(tx) if one.kind != "idle"]) == (NOW + until, [])
+        allocation = ledger.find(tx, "a")
+        assert allocation is not None
+        assert (allocation.ends_at, [finding for finding in capacity_audit.audit(tx) if finding.kind != "idle"]) == (
+            NOW + until,
+            [],
+        )
 
 
-def test_a_device_that_its_jobs_took_beside_a_reservation_must_be_free_for_as_long(store: Store) -> None:
+def test_a_job_is_extended_only_if_its_unreserved_device_stays_free(store: Store) -> None:
     night, job = a_booking("night", 1000, -10, 100), a_claim("a", 500, "gpu-1", inside="r-night", end=100)
     let_in(store, night, job, a_booking("later", 0, 200, 300, "gpu-1"))
     longer = replace(a_booking("night", 1000, -10, 500), id="r-night.2.0")
     assert let_in(store, longer) is None
     with store.read() as tx:
-        found = ledger.find(tx, "a")
-    assert found is not None
-    assert found.ends_at == NOW + 100
+        allocation = ledger.find(tx, "a")
+    assert allocation is not None
+    assert allocation.ends_at == NOW + 100

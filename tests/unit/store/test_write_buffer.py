@@ -1,4 +1,4 @@
-"""Deferred writes: no caller can tell them from direct ones."""
+"""Deferred writes are indistinguishable from direct writes to every caller."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from tests.support.stores import bypass_writer
 
 LATER = Ref("reservation", "later", "default")
 NOT_TEXT = "\ud800"
-"""No driver can encode it."""
+"""A lone surrogate, which no driver can encode."""
 
 
 class Hook:
@@ -61,7 +61,7 @@ def note(tx, message):
 
 def noted(store):
     with store.read() as tx:
-        return [(one.revision, one.document["message"]) for one in changes.since(tx, 0)]
+        return [(change.revision, change.document["message"]) for change in changes.since(tx, 0)]
 
 
 def claim(name, milli):
@@ -74,20 +74,20 @@ def claim_and_answer(tx, answers):
 
 
 def step(tx, draw, seen):
-    """A random write or read of few resources, so that they meet often."""
+    """Performs a random write and read on a small set of resources, so that operations often overlap."""
     name, other = (f"r{draw.randrange(4)}" for _ in range(2))
     ref, number = Ref("pool", name), draw.randrange(4)
-    found = partial(resources.get, tx, ref)
+    get_pool = partial(resources.get, tx, ref)
     timed = replace(claim(name, 1 + number), owner=LATER, starts_at=9000.0 + number, ends_at=9001.0 + number)
     choices = [
         lambda: resources.create(tx, Ref("pool", name), a_pool(), uid=name, owner=other, labels={"k": other}),
         lambda: resources.create(tx, Ref("node", name), {"pool": "local"}, uid=f"n{name}", labels={"k": other}),
-        lambda: resources.replace_status(tx, found(), PoolStatus(node_count=number)),
-        lambda: resources.replace(tx, found(), labels={"k": other} if number else {}),
-        lambda: resources.request_deletion(tx, found()),
+        lambda: resources.replace_status(tx, get_pool(), PoolStatus(node_count=number)),
+        lambda: resources.replace(tx, get_pool(), labels={"k": other} if number else {}),
+        lambda: resources.request_deletion(tx, get_pool()),
         lambda: resources.drop_finalizers(tx, resources.get(tx, Ref("node", name))),
         lambda: events.add(tx, ref, name, Event(AUDIT if number % 2 else "Noted", other)),
-        lambda: effects.record(tx, found(), Effect("Run", other, "agents", {"n": number % 2})),
+        lambda: effects.record(tx, get_pool(), Effect("Run", other, "agents", {"n": number % 2})),
         lambda: claim_and_answer(tx, [Applied("id"), Absent()][number % 3 :]),
         lambda: effects.withdraw(tx, name, other),
         lambda: ledger.reserve(tx, claim(name, 1 + number)),
@@ -98,7 +98,7 @@ def step(tx, draw, seen):
         lambda: nodes.drop_instances(tx, name),
         lambda: nodes.put_facts(tx, NodeFacts(name, other, Inventory(8, 1, 1), tx.now, 0, connected=True)),
         lambda: nodes.set_report_seq(tx, name, number),
-        lambda: managed_fields.put(tx, found().uid, other, {"n": number}),
+        lambda: managed_fields.put(tx, get_pool().uid, other, {"n": number}),
         lambda: queue.enqueue(tx, ref, tx.now + number),
         lambda: resources.list_all(tx, "node"),
         lambda: tx.cache.clear() if number == 0 else None,
@@ -127,14 +127,14 @@ def part(tx, draw, seen, depth):
 
 
 def transaction(tx, seed, runs):
-    """Each run is recorded, so that a transaction that the writer had to repeat shows up as a difference."""
+    """Records each run, so that a transaction retried by the writer shows up as a difference."""
     runs.append([])
     ledger.set_room(tx, "n", "local", {"vcpu": (8, 8)})
     part(tx, Random(seed), runs[-1], 1)
 
 
 def content(store):
-    """Without the columns that depend on the connection: the order of its enqueues, and the id of its server."""
+    """Returns all rows, without the connection-specific columns: enqueue sequence and server ID."""
     ignored = {tables.queue.c.sequence, tables.effects.c.server}
     with store.read() as tx:
         return {
@@ -148,7 +148,7 @@ def content(store):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_cached_and_uncached_reads_agree_across_writes_refused_attempts_and_rollbacks(store, seed):
+def test_cached_and_uncached_reads_agree_across_writes_failures_and_rollbacks(store, seed):
     expected, runs = [], []
     with closing(Store.in_memory(Clocked(), WATCHES)) as plain:
         for number in range(8):
@@ -181,12 +181,12 @@ LOOKUPS = {
 
 
 @pytest.mark.parametrize("name", LOOKUPS)
-def test_a_lookup_finds_deferred_rows_that_the_memory_has_dropped(store, name):
+def test_a_lookup_finds_deferred_rows_after_cache_eviction(store, name):
     def write(tx):
         ledger.set_room(tx, "n", "local", {"vcpu": (8, 8)})
-        made = resources.create(tx, Ref("bundle", "b", "default"), a_bundle(), uid="a", owner="owner")
+        bundle = resources.create(tx, Ref("bundle", "b", "default"), a_bundle(), uid="a", owner="owner")
         effects.list_of(tx, "a")
-        effects.record(tx, made, Effect("Run", "run", "agents", {}))
+        effects.record(tx, bundle, Effect("Run", "run", "agents", {}))
         ledger.reserve(tx, replace(claim("a", 1), starts_at=1000.0, ends_at=2000.0))
         nodes.put_instance(tx, Instance("a", "i", "primary", "n", 1, "running"))
         managed_fields.put(tx, "a", "me", {"n": 1})
@@ -197,9 +197,9 @@ def test_a_lookup_finds_deferred_rows_that_the_memory_has_dropped(store, name):
     assert store.write(write)
 
 
-def test_a_refused_row_fails_its_own_request_only(store):
+def test_a_rejected_row_fails_only_its_own_request(store):
     requests = store.write_all([partial(note, message=text) for text in ("one", NOT_TEXT, "two")])
-    assert [type(one.error) for one in requests] == [type(None), UnicodeEncodeError, type(None)]
+    assert [type(request.error) for request in requests] == [type(None), UnicodeEncodeError, type(None)]
     assert noted(store) == [(1, "one"), (2, "two")]
 
 
@@ -207,7 +207,7 @@ OVERFLOW = prepared(select(func.abs(-(2**63))))
 
 
 @pytest.mark.parametrize("fail", [partial(note, message=NOT_TEXT), lambda tx: tx.execute(OVERFLOW).all()])
-def test_a_failing_part_of_a_hook_is_undone_alone_even_if_its_errors_are_caught(store, fail):
+def test_only_the_failed_attempt_in_a_hook_is_rolled_back_when_its_error_is_caught(store, fail):
     def run(tx):
         note(tx, "two")
         with suppress(Exception):
@@ -220,14 +220,14 @@ def test_a_failing_part_of_a_hook_is_undone_alone_even_if_its_errors_are_caught(
     assert (noted(store), len(hook.results)) == ([(1, "one"), (2, "two"), (3, "three")], 1)
 
 
-def test_the_database_refuses_a_claim_that_the_memory_would_allow(store):
+def test_the_database_rejects_a_claim_that_a_stale_cache_would_allow(store):
     store.write(lambda tx: (ledger.set_room(tx, "n", "local", {"vcpu": (8, 8)}), ledger.reserve(tx, claim("a", 1))))
     with bypass_writer(store) as tx:
         tx.write(update(tables.node_scalars).values(capacity=1))
     with pytest.raises(InsufficientCapacity):
         store.write(lambda tx: ledger.reserve(tx, claim("b", 1)))
     with store.read() as tx:
-        assert [one.id for one in ledger.list_allocations(tx)] == ["a"]
+        assert [allocation.id for allocation in ledger.list_allocations(tx)] == ["a"]
 
 
 def test_many_rows_keep_their_order(store):
@@ -235,15 +235,15 @@ def test_many_rows_keep_their_order(store):
     assert noted(store) == [(number, str(number)) for number in range(1, 76)]
 
 
-def test_a_number_of_the_placement_log_is_not_used_again(store):
+def test_placement_log_sequence_numbers_are_never_reused(store):
     first = store.write(lambda tx: placement_log.log_release(tx, "a"))
     store.write(lambda tx: (note(tx, "one"), placement_log.compact(tx)))
     assert store.write(lambda tx: placement_log.log_release(tx, "b")) == first + 1
 
 
-def test_each_prepared_query_knows_all_tables_that_sqlite_reads_for_it():
+def test_each_prepared_query_declares_every_table_that_it_reads():
     gc.unfreeze()  # get_objects omits frozen objects
-    queries = [one for one in gc.get_objects() if type(one) is Statement and not one.table]
+    queries = [obj for obj in gc.get_objects() if type(obj) is Statement and not obj.table]
     gc.freeze()
     assert len(queries) > 50
     read = set()
@@ -265,14 +265,14 @@ def test_each_prepared_query_knows_all_tables_that_sqlite_reads_for_it():
 
 @pytest.mark.parametrize("losses", [1, 2])
 @pytest.mark.needs("postgres")
-def test_a_pass_that_loses_its_connection_is_not_a_failed_pass(tmp_path, losses):
-    """The first attempt defers its rows, the second one has savepoints."""
-    clock, left = Stepped(), [None] * losses
+def test_a_lost_connection_does_not_count_as_a_failed_reconcile(tmp_path, losses):
+    """The first attempt defers its rows, and the second uses savepoints."""
+    clock, remaining = Stepped(), [None] * losses
 
     class Losing(OneEffect):
         def decide(self, resource, view, facts):
-            if left:
-                left.pop()
+            if remaining:
+                remaining.pop()
                 store.writer._connection.driver.close()
             return super().decide(resource, view, facts)
 
@@ -288,4 +288,4 @@ def test_a_pass_that_loses_its_connection_is_not_a_failed_pass(tmp_path, losses)
         store.write(lambda _tx: None)
         with store.read() as tx:
             assert len(effects.list_all(tx)) == 1
-    assert (left, [line for line in lines if line["log_level"] == "error"]) == ([], [])
+    assert (remaining, [line for line in lines if line["log_level"] == "error"]) == ([], [])

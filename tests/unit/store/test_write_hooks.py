@@ -1,4 +1,4 @@
-"""Hooks run in the transaction of the write."""
+"""Hooks run in the same transaction as the write."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def woken(tx):
     return {row.name for row in queue.list_all(tx) if row.kind == "bundle"}
 
 
-def test_a_template_wakes_the_bundles_that_read_it_when_it_comes_changes_and_goes(store):
+def test_creating_updating_or_deleting_a_template_enqueues_its_bundles(store):
     with bypass_writer(store) as tx:
         entries = {"by-name": a_job_entry("encode"), "named": a_job_entry(template="encode"), "other": a_job_entry()}
         for name, entry in entries.items():
@@ -32,12 +32,12 @@ def test_a_template_wakes_the_bundles_that_read_it_when_it_comes_changes_and_goe
             assert woken(tx) == {"by-name", "named"}
 
 
-def test_a_deleted_job_wakes_the_migrations_that_were_to_move_it(store):
+def test_deleting_a_job_enqueues_its_migrations(store):
     job, migration = Ref("job", "b.primary.j", "default"), Ref("migration", "m", "default")
     with bypass_writer(store) as tx:
         spec = {**a_job_entry("j"), "bundle": "b", "role": "primary", "index": 0, "pool": "p"}
-        made = resources.create(tx, job, spec)
-        resources.create(tx, migration, {"job": "b/primary/j"}, labels={JOB_UID_LABEL: made.uid})
+        created = resources.create(tx, job, spec)
+        resources.create(tx, migration, {"job": "b/primary/j"}, labels={JOB_UID_LABEL: created.uid})
         queue.remove(tx, migration)
-        resources.request_deletion(tx, made)
+        resources.request_deletion(tx, created)
         assert [row.name for row in queue.list_all(tx)] == ["m"]

@@ -26,7 +26,7 @@ def names(store: Store) -> set[str]:
 
 
 def together(store: Store, *functions) -> list[object]:
-    """Run functions as one batch: the writer is held until all of them wait."""
+    """Runs the functions as one batch, by blocking the writer until all of them are queued."""
     hold, held = threading.Event(), threading.Event()
     results: list[object] = [None] * len(functions)
 
@@ -34,7 +34,7 @@ def together(store: Store, *functions) -> list[object]:
         held.set()
         hold.wait()
 
-    def one(number: int, fn) -> None:
+    def submit(number: int, fn) -> None:
         try:
             results[number] = store.write(fn)
         except BaseException as error:
@@ -43,7 +43,7 @@ def together(store: Store, *functions) -> list[object]:
     blocker = threading.Thread(target=store.write, args=(block,))
     blocker.start()
     held.wait()
-    threads = [threading.Thread(target=one, args=(n, fn)) for n, fn in enumerate(functions)]
+    threads = [threading.Thread(target=submit, args=(n, fn)) for n, fn in enumerate(functions)]
     for thread in threads:
         thread.start()
     while len(store.writer._open.requests) < len(functions):
@@ -88,7 +88,7 @@ def test_a_write_or_a_read_that_dies_leaves_no_transaction_open(store: Store, en
     assert names(store) == {"a", "c"}
 
 
-def test_other_writes_run_again_after_sqlite_gave_up_their_transaction(store: Store) -> None:
+def test_other_writes_are_retried_after_sqlite_aborts_their_transaction(store: Store) -> None:
     """SQLite rolls back the whole transaction on a full disk."""
     runs: list[str] = []
 
@@ -129,7 +129,7 @@ def test_a_write_inside_a_write_raises(store: Store) -> None:
     assert names(store) == set()
 
 
-def test_listeners_get_notes_of_committed_writes_before_the_caller_returns(store: Store) -> None:
+def test_listeners_are_notified_of_a_commit_before_the_write_returns(store: Store) -> None:
     received: list[object] = []
     store.subscribe(received.extend)
 
@@ -164,7 +164,7 @@ def test_one_of_several_writes_may_fail_alone(store: Store) -> None:
     assert (names(store), store.writer.commits - before) == ({"a", "c"}, 1)
 
 
-def test_writing_nothing_returns_at_once(store: Store) -> None:
+def test_an_empty_batch_returns_immediately(store: Store) -> None:
     hold, held = threading.Event(), threading.Event()
 
     def block(_tx):
@@ -180,7 +180,7 @@ def test_writing_nothing_returns_at_once(store: Store) -> None:
 
 
 class CountingHook:
-    """A commit hook that stores a name together with every write that has notes."""
+    """A commit hook that stores a name alongside every write that sends notifications."""
 
     def __init__(self, name: str, error: Exception | None = None) -> None:
         self.name = name
@@ -239,7 +239,7 @@ def test_a_hook_does_not_run_with_a_failed_write(store: Store) -> None:
 
 
 def test_a_write_is_stored_once_even_if_a_listener_fails(store: Store) -> None:
-    """The caller gets the error, which is a bug in the program."""
+    """A listener failure is a bug, so the error propagates to the caller."""
 
     def broken(_notes):
         raise sqlite3.OperationalError("no such table")
@@ -256,8 +256,8 @@ def test_a_write_is_stored_once_even_if_a_listener_fails(store: Store) -> None:
     assert (names(store), runs) == ({"a"}, ["a"])
 
 
-def test_writes_go_through_after_a_listener_has_failed(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All writes of the failed batch get the error."""
+def test_writes_succeed_after_a_listener_has_failed(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every write in the failed batch receives the error."""
     monkeypatch.setattr("rmctl.controllers.runtime.environment.AGAIN_SECONDS", 0.0)
     faults = iter([LookupError("a listener's fault")])
 
@@ -266,22 +266,22 @@ def test_writes_go_through_after_a_listener_has_failed(store: Store, monkeypatch
             raise next(faults)
 
     store.subscribe(fault)
-    answers = together(store, noted("a"), noted("b"))
-    assert [type(answer) for answer in answers] == [LookupError, LookupError]
+    results = together(store, noted("a"), noted("b"))
+    assert [type(result) for result in results] == [LookupError, LookupError]
     assert together(store, put("c"), put("d")) == [1, 1]
     assert names(store) == {"a", "b", "c", "d"}
 
 
-def test_a_listener_finds_the_change_in_the_store(store: Store) -> None:
-    """Through a connection of its own, which sees committed rows only."""
-    found: list[Ref | None] = []
+def test_a_listener_can_read_the_committed_change(store: Store) -> None:
+    """The listener uses a separate connection, which sees only committed rows."""
+    seen: list[Ref | None] = []
 
     def listen(notes: Sequence[object]) -> None:
         with store.read() as tx:
-            there = resources.find(tx, POOL)
-            found.append(there.ref if there is not None else None)
+            pool = resources.find(tx, POOL)
+            seen.append(pool.ref if pool is not None else None)
 
     store.subscribe(listen)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     store.write(lambda tx: queue.enqueue(tx, POOL))
-    assert found == [POOL, POOL]
+    assert seen == [POOL, POOL]
