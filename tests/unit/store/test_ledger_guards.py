@@ -234,7 +234,7 @@ def test_the_ledger_decides_if_the_planner_is_out_of_date(store: Store) -> None:
 
 
 @pytest.mark.req("P25")
-def test_a_cordon_blocks_its_node_within_the_same_transaction(store: Store) -> None:
+def test_a_cordon_blocks_its_node_in_the_same_transaction(store: Store) -> None:
     def cordoned(tx, enabled: bool) -> None:
         node = resources.get(tx, Ref("node", "n"))
         resources.replace(tx, node, document={**node.document, "cordoned": enabled})
