@@ -1,1 +1,1 @@
-"""Answers for `rmctl why`."""
+"""The server side of `rmctl why`."""

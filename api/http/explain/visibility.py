@@ -1,4 +1,4 @@
-"""Filters an explanation for a caller that is limited to projects. `why` and the web pages both pass through here."""
+"""Redacts a report for a project-scoped caller; used by both `rmctl why` and the web pages."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ def for_limited_caller(report: Report) -> Report:
 
 
 def visible_row(row: Row) -> Row:
-    """Of a fleet-wide resource such as a drain, only the name: its reason and progress concern other projects too.
+    """Reduce a row about a fleet-wide resource, such as a drain, to its name: the details involve other projects.
 
-    A drain's entry for the caller's own job is kept.
+    A drain's entry for the caller's own job is left intact.
     """
     if isinstance(row, str):
         return Advice(row.text, permitted_step(row.command)) if isinstance(row, Advice) else row
@@ -38,7 +38,7 @@ def visible_row(row: Row) -> Row:
 
 
 def permitted_step(command: str) -> str:
-    """The command, its closest permitted equivalent, or the advice to ask someone who may run it."""
+    """Return the command, its closest permitted equivalent, or a suggestion to ask an administrator to run it."""
     match command.split():
         case ["rmctl", "why", target] if _fleet_kind(target) in SHARED_KINDS:
             return f"rmctl describe {target}"
@@ -53,7 +53,7 @@ def permitted_step(command: str) -> str:
 
 
 def _fleet_kind(word: str) -> str | None:
-    """The kind of KIND/NAME, if it is fleet-wide."""
+    """Return the kind in `KIND/NAME` if it is fleet-wide, otherwise None."""
     name, slash, _ = word.partition("/")
     kind = kind_named(name) if slash and word.count("/") == 1 else None
     return None if kind is None or kind.namespaced else kind.name

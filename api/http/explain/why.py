@@ -1,4 +1,4 @@
-"""`GET …/why`: the report about a resource, with the cause of its state, the evidence, and the next steps."""
+"""`GET …/why`: reports the cause of a resource's state, the supporting evidence and the next steps."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ STORE_ONLY = Sources()
 
 
 class Why(RouteGroup):
-    """The endpoint of `rmctl why` and `rmctl describe`."""
+    """The endpoint behind `rmctl why` and `rmctl describe`."""
 
     def routes(self) -> list[Route]:
         return [Route(path, self.why, methods=["GET"]) for path in action_paths("why")]
@@ -53,7 +53,7 @@ class Why(RouteGroup):
 
 
 def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_ONLY) -> Report:
-    """Combines what the kind's presenter finds with what all kinds have: children, conditions, effects and events."""
+    """Combine the presenter's findings with the sections common to all kinds: children, conditions, effects, events."""
     presenter = present(with_live_status(tx, resource), tx.now)
     findings = presenter.explain(tx, sources)
     sentence, steps = findings.sentence or presenter.sentence(), findings.steps or (presenter.command("describe"),)
@@ -65,8 +65,8 @@ def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_
     )
     children = tuple(present(child, tx.now).status_row() for child in resources.children(tx, resource.uid))
     details = (*presenter.details(tx), Section("children", "Children", children))
-    if turn := turn_notice(tx, resource.ref):
-        sentence, steps = f"{turn}.", (f"rmctl reconcile {resource.ref}",)
+    if turn_message := turn_notice(tx, resource.ref):
+        sentence, steps = f"{turn_message}.", (f"rmctl reconcile {resource.ref}",)
     if pause := pause_notice(tx):
         sentence = sentence if sources.announces_pause else f"{sentence.rstrip('.')}. {pause}"
         steps = (RESUME, *steps)
@@ -85,7 +85,7 @@ def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_
 
 
 def _conditions(resource: Resource[Any, Any], sentence: str) -> Section:
-    """Omits Ready=True, those that the sentence already quotes, and Moving, which has sections of its own."""
+    """List the conditions, except Ready=True, any that the summary quotes, and Moving, which has its own sections."""
     rows = tuple(
         (condition.type, condition.status, condition.reason, shortened(condition.message))
         for condition in resource.status.conditions
@@ -103,7 +103,7 @@ def _open_effects(tx: Tx, uid: str) -> Section:
         due = f"retry in {format_duration(wait)}" if wait > 0 else "now"
         attempts = counted(effect.attempts, "attempt")
         rows.append((effect.kind, effect.state, attempts, due, shortened(effect.error or effect.target)))
-    return Section("effects", "Effects under way", tuple(rows))
+    return Section("effects", "Effects in progress", tuple(rows))
 
 
 def _recent_events(tx: Tx, uid: str) -> Section:

@@ -1,1 +1,1 @@
-"""The requests of kubectl beyond our own kinds."""
+"""Kubernetes API endpoints that kubectl needs in addition to rmctl's own kinds."""

@@ -30,12 +30,11 @@ METHODS = {
 COLLECTION_VERBS = ("list", "watch", "create")
 CORE = {
     "nodes": (("get", "list", "watch", "patch"), "core nodes can only be read, cordoned and labelled"),
-    "events": (("list", "watch"), "events can only be read"),
-    "services": (("list",), "there are no services"),
+    "events": (("list", "watch"), "events are read-only"),
+    "services": (("list",), "rmctl has no services"),
 }
-"""The verbs of each core kind, and the reason to refuse others."""
+"""For each core kind, the supported verbs and the reason for rejecting any other verb."""
 SUBRESOURCES = ("log", "exec", "why", "reconcile", "removal")
-"""The subresources of a job."""
 ANY = "*"
 SCALE_METHODS = ("GET", "PUT", "PATCH")
 MEDIA = "application/vnd.kubernetes.protobuf"
@@ -56,7 +55,7 @@ async def review_access(request: Request) -> Response:
     document = await _read_review(request, "SelfSubjectAccessReview")
     spec = document.get("spec") if isinstance(document, dict) else None
     if not isinstance(spec, dict):
-        raise bad_request("spec: required, an object")
+        raise bad_request("spec: required, and must be an object")
     allowed, reason = check_access(messages.caller(request), spec)
     status: Document = {"allowed": allowed, **({"reason": reason} if reason else {})}
     header = {"kind": "SelfSubjectAccessReview", "apiVersion": "authorization.k8s.io/v1", "metadata": {}}
@@ -64,11 +63,11 @@ async def review_access(request: Request) -> Response:
 
 
 def check_access(caller: Caller, spec: Mapping[str, Any]) -> tuple[bool, str]:
-    """(whether the caller may do it, reason if not). Raises a problem if the spec of the review is invalid."""
+    """Return (allowed, reason for a denial). Raises a 400 problem if the review's spec is invalid."""
     attributes = spec.get("resourceAttributes")
     if isinstance(attributes, dict):
-        texts = {key: value if isinstance(value, str) else "" for key, value in attributes.items()}
-        return _check_resource(caller, texts)
+        strings = {key: value if isinstance(value, str) else "" for key, value in attributes.items()}
+        return _check_resource(caller, strings)
     path = spec.get("nonResourceAttributes")
     if isinstance(path, dict):
         return _check_path(caller, str(path.get("path", "")), str(path.get("verb", "")).lower())
@@ -76,7 +75,7 @@ def check_access(caller: Caller, spec: Mapping[str, Any]) -> tuple[bool, str]:
 
 
 async def review_rules(request: Request) -> Response:
-    """All rights of the caller. The namespace in the request matters only if the caller is limited to projects."""
+    """List the caller's permissions. The request's namespace is used only for project-scoped callers."""
     await messages.body(request)
     caller = messages.caller(request)
     rules = _resource_rules(caller, await _reviewed_namespace(request) if caller.is_limited else "")
@@ -103,30 +102,35 @@ async def review_user(request: Request) -> Response:
 
 
 def _resource_rules(caller: Caller, namespace: str) -> list[Document]:
-    """One rule for each set of kinds with the same verbs."""
+    """Return one rule per group of kinds that allow the same verbs."""
     checked = [("rmctl", kind.plural, "") for kind in all_kinds()] + [("rmctl", "secrets", "")]
     checked += [("rmctl", "jobs", subresource) for subresource in SUBRESOURCES] + [("", plural, "") for plural in CORE]
-    found: dict[tuple[str, tuple[str, ...]], list[str]] = {}
+    resources_by_rule: dict[tuple[str, tuple[str, ...]], list[str]] = {}
     for group, plural, subresource in checked:
         attributes = {"group": group, "resource": plural, "subresource": subresource, "namespace": namespace}
         verbs = tuple(verb for verb in METHODS if _check_resource(caller, {**attributes, "verb": verb})[0])
         if verbs:
-            found.setdefault((group, verbs), []).append(f"{plural}/{subresource}" if subresource else plural)
-    return [{"verbs": list(verbs), "apiGroups": [group], "resources": names} for (group, verbs), names in found.items()]
+            resources_by_rule.setdefault((group, verbs), []).append(
+                f"{plural}/{subresource}" if subresource else plural
+            )
+    return [
+        {"verbs": list(verbs), "apiGroups": [group], "resources": names}
+        for (group, verbs), names in resources_by_rule.items()
+    ]
 
 
 def _path_rules(caller: Caller) -> list[Document]:
-    """The rules of paths that do not belong to one kind, with a star for each parameter."""
-    found: dict[tuple[str, ...], list[str]] = {("get",): list(roles.OPEN)}
+    """Return the rules for paths that are not specific to a kind, with `*` in place of each path parameter."""
+    paths_by_verbs: dict[tuple[str, ...], list[str]] = {("get",): list(roles.OPEN)}
     for path, methods in roles.PERMISSIONS.items():
         if any(part in path for part in ("{plural}", "/jobs/", "/secrets", "/api/v1/", "/scale")):
             continue
         verbs = tuple(method.lower() for method in methods if _check_route(caller, path, method, {})[0])
         if verbs:
-            found.setdefault(verbs, []).append(path)
+            paths_by_verbs.setdefault(verbs, []).append(path)
     return [
         {"verbs": list(verbs), "nonResourceURLs": [re.sub(r"\{\w+\}", "*", path) for path in paths]}
-        for verbs, paths in found.items()
+        for verbs, paths in paths_by_verbs.items()
     ]
 
 
@@ -135,35 +139,35 @@ async def refuse_scale(request: Request) -> Response:
     if not _is_served(plural):
         raise Problem(404, "NotFound", "there is nothing at this path")
     message = f"{plural} cannot be scaled: they have no replicas"
-    hint = "change the jobs in the spec of the bundle and apply it"
+    hint = "edit the jobs in the bundle's spec, then apply it"
     raise Problem(405, "MethodNotAllowed", message, hint=hint)
 
 
 def _check_resource(caller: Caller, attributes: Mapping[str, str]) -> tuple[bool, str]:
     verb, plural, group = attributes.get("verb", ""), attributes.get("resource", ""), attributes.get("group", "")
     if ANY in (verb, plural, group):
-        return _check_everything(caller)
+        return _check_wildcard(caller)
     method = METHODS.get(verb)
     if method is None:
-        return False, f"there is no verb {verb}"
+        return False, f"unknown verb {verb}"
     subresource, project = attributes.get("subresource", ""), attributes.get("namespace", "")
     path = f"{roles.ROOT}/{{plural}}" + ("" if verb in COLLECTION_VERBS and not subresource else "/{name}")
     if plural == "secrets" and not subresource:
         return _check_secrets(caller, verb, project)
     if group == "" and plural in CORE and not subresource:
-        verbs, otherwise = CORE[plural]
+        verbs, denial = CORE[plural]
         if verb not in verbs:
-            return False, f"{otherwise}; use {plural}.rmctl" if _is_served(plural) else otherwise
+            return False, f"{denial}; use {plural}.rmctl" if _is_served(plural) else denial
         path = f"/api/v1/{plural}" + ("" if verb in COLLECTION_VERBS else "/{name}")
     elif group != "rmctl" or not _is_served(plural):
-        return False, f"there are no {plural}{f'.{group}' if group else ''}"
+        return False, f"unknown resource type {plural}{f'.{group}' if group else ''}"
     elif subresource:
         has_own_route = (plural, subresource) == ("jobs", "log")
         path = f"{roles.ROOT}/jobs/{{name}}/log" if has_own_route else f"{path}/{subresource}"
     job = group == "rmctl" and plural == "jobs" and not subresource
     if method not in roles.PERMISSIONS.get(path, {}) or (job and verb not in JOB_VERBS):
         return False, f"{plural} do not support {verb}"
-    if caller.is_limited and verb == "create" and not subresource:  # the body of the request names the project
+    if caller.is_limited and verb == "create" and not subresource:  # the project is in the request body
         path, method = f"{path}/{{name}}", "PUT"
     return _check_route(caller, path, method, {"plural": plural, "project": project})
 
@@ -174,7 +178,7 @@ def _is_served(plural: str) -> bool:
 
 def _check_secrets(caller: Caller, verb: str, project: str) -> tuple[bool, str]:
     if verb in ("get", "watch"):
-        return False, "the values of secrets cannot be read"
+        return False, "secret values cannot be read"
     path, method = {
         "list": (roles.SECRETS, "GET"),
         "delete": (f"{roles.SECRETS}/{{name}}", "DELETE"),
@@ -184,17 +188,17 @@ def _check_secrets(caller: Caller, verb: str, project: str) -> tuple[bool, str]:
 
 def _check_path(caller: Caller, path: str, verb: str) -> tuple[bool, str]:
     if ANY in (path, verb):
-        return _check_everything(caller)
+        return _check_wildcard(caller)
     method = METHODS.get(verb, verb.upper())
     if method == "GET" and any(compile_path(template)[0].match(path) for template in roles.OPEN):
         return True, ""
     for template, methods in roles.PERMISSIONS.items():
-        if (found := compile_path(template)[0].match(path)) and method in methods:
-            return _check_route(caller, template, method, found.groupdict())
+        if (matched := compile_path(template)[0].match(path)) and method in methods:
+            return _check_route(caller, template, method, matched.groupdict())
     return False, "there is nothing at this path"
 
 
-def _check_everything(caller: Caller) -> tuple[bool, str]:
+def _check_wildcard(caller: Caller) -> tuple[bool, str]:
     permission = roles.Permission("admin", "do everything")
     return _check_permission(caller, permission, {})
 
@@ -218,7 +222,7 @@ async def _read_review(request: Request, kind: str) -> Any:
 
 
 def parse_review(data: bytes, kind: str) -> Document:
-    """Parse a review from Kubernetes protobuf. Raises a 400 problem."""
+    """Parse a review encoded as Kubernetes protobuf. Raises a 400 problem if it is malformed."""
     from google.protobuf import json_format, message  # noqa: PLC0415 (only `kubectl auth` needs them)
 
     from rmctl.api.proto import access_review_pb2 as wire  # noqa: PLC0415
@@ -227,4 +231,4 @@ def parse_review(data: bytes, kind: str) -> Document:
         with suppress(message.DecodeError):
             envelope = wire.Envelope.FromString(data.removeprefix(MAGIC))
             return json_format.MessageToDict(getattr(wire, kind).FromString(envelope.raw))
-    raise bad_request("the body is not Kubernetes protobuf")
+    raise bad_request("the request body is not valid Kubernetes protobuf")

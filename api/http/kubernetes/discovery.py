@@ -1,4 +1,4 @@
-"""The discovery documents of the Kubernetes API."""
+"""Kubernetes API discovery documents."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ JOB_VERBS = ["get", "list", "patch", "update", "watch"]
 
 
 def paths() -> Document:
-    """`/`: the paths of the API."""
+    """`/`: the top-level API paths."""
     roots = ["/api", "/api/v1", "/apis", "/apis/rmctl", "/apis/rmctl/v1"]
     return {
         "paths": [*roots, "/healthz", "/livez", "/metrics", "/openapi/v2", "/openapi/v3", "/readyz", "/ui", "/version"]
@@ -35,7 +35,7 @@ def group() -> Document:
 
 
 def kinds() -> Document:
-    """`/apis/rmctl/v1`: the kinds of rmctl."""
+    """`/apis/rmctl/v1`: rmctl's own kinds."""
     registry.search_definitions()
     return {
         "kind": "APIResourceList",
@@ -46,7 +46,7 @@ def kinds() -> Document:
 
 
 def _entries(kind: Kind) -> list[Document]:
-    """A shadowed kind is listed with a prefix, and its plain name as an alias of the custom kind."""
+    """List a shadowed built-in kind under a prefix, and its plain name as an alias for the custom kind."""
     if kind.name not in registry.SHADOWED:
         return [_entry(kind)]
     alias = _entry(replace(kind, namespaced=True, short=(), applied=True)) | {"categories": []}
@@ -66,7 +66,7 @@ def _entry(kind: Kind) -> Document:
 
 
 def core_kinds() -> Document:
-    """`/api/v1`: the core kinds that kubectl expects. The list of services is always empty."""
+    """`/api/v1`: the core kinds that kubectl expects. The service list is always empty."""
     return {
         "kind": "APIResourceList",
         "apiVersion": "v1",
@@ -90,7 +90,7 @@ def core_kinds() -> Document:
 
 
 def version(rmctl: str, commit: str = "") -> Document:
-    """`/version`: the version of Kubernetes whose API this is, which clients compare, and the version of rmctl."""
+    """`/version`: the emulated Kubernetes version, which clients check for skew, and the rmctl version."""
     return {
         "major": "1",
         "minor": "32",

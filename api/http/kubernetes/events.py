@@ -1,4 +1,4 @@
-"""Events as core `v1` events, for `kubectl get events`, `kubectl events` and `kubectl describe`."""
+"""Serves events in the core `v1` format, for `kubectl get events`, `kubectl events` and `kubectl describe`."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ FIELDS = (
     "metadata.namespace",
 )
 MAX_EVENTS = 1000
-"""The most events in a list; `/apis/rmctl/v1/events` has the older ones."""
+"""Maximum events per list response. Older events are available at `/apis/rmctl/v1/events`."""
 COLUMNS = ("Last Seen", "Type", "Reason", "Object", "Message")
 COMPONENT = "rmctl"
 
 
 class CoreEventRoutes(RouteGroup):
-    """Lists and watches events, ordered by the time when they were last seen."""
+    """Lists and watches events, ordered by last-seen time."""
 
     def __init__(self, services: Services, threads: Threads, records: RecordRoutes) -> None:
         super().__init__(services, threads)
@@ -67,7 +67,7 @@ class CoreEventRoutes(RouteGroup):
         include = included_objects(request)
 
         def select(document: Document) -> Document | None:
-            """The core event, or None if it is not selected."""
+            """Return the core event, or None if it does not match the project and field selector."""
             event = core_event(document)
             in_project = project in (None, event["metadata"]["namespace"])
             return event if in_project and fields.matches(_field_values(event)) else None
@@ -88,8 +88,8 @@ class CoreEventRoutes(RouteGroup):
             return StreamingResponse(lines, media_type=messages.JSON)
 
         def read(tx: Tx) -> tuple[list[Document], int]:
-            found = events.list_for(tx, ref, project=None if ref else project, limit=limit, within=caller.projects)
-            selected = map(select, map(event_document, reversed(found)))
+            stored = events.list_for(tx, ref, project=None if ref else project, limit=limit, within=caller.projects)
+            selected = map(select, map(event_document, reversed(stored)))
             return [event for event in selected if event is not None], changes.head(tx)
 
         items, head = await self._threads.read(read)
@@ -100,7 +100,7 @@ class CoreEventRoutes(RouteGroup):
 
 
 def core_event(document: Document) -> Document:
-    """Convert an event of the rmctl API. Events of cluster-wide resources are in the namespace `default`."""
+    """Convert an rmctl event to a core event. Events for fleet-wide resources go in the `default` namespace."""
     namespace = document["project"] or DEFAULT_PROJECT
     parts = (document[part] for part in ("for", "project", "type", "severity", "message"))
     digest = hashlib.sha256("\0".join(parts).encode()).hexdigest()[:16]
@@ -133,7 +133,7 @@ def core_event(document: Document) -> Document:
 
 
 def _selected_ref(fields: Selector, project: str | None) -> Ref | None:
-    """The resource that the selector names, if it names one: its events are found by an index."""
+    """Return the single resource that the selector identifies, if any, so that the lookup can use an index."""
     exact = {expression.key: str(expression.values[0]) for expression in fields.expressions if expression.exact}
     kind, name = kind_named(exact.get(f"{INVOLVED}.kind", "").lower()), exact.get(f"{INVOLVED}.name")
     if kind is None or name is None or (kind.namespaced and project is None):

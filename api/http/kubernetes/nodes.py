@@ -1,4 +1,4 @@
-"""Core `v1` nodes for `kubectl get nodes` and `kubectl cordon`, and the responses for core kinds that rmctl lacks."""
+"""Core `v1` nodes for `kubectl get nodes` and `kubectl cordon`, plus stubs for unsupported core kinds."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 
 METADATA_FIELDS = ("labels", "annotations", "uid", "resourceVersion")
-"""The metadata that a patch of a core node may contain: labels, annotations and preconditions."""
-READ_ONLY = "only unschedulable, labels and annotations of a core node can be changed; patch nodes.rmctl for the rest"
+"""The metadata fields allowed in a core node patch: labels, annotations and preconditions."""
+READ_ONLY = "only unschedulable, labels and annotations are writable on a core node; patch nodes.rmctl for other fields"
 UNKNOWN_FACTS = (
     "architecture",
     "containerRuntimeVersion",
@@ -45,14 +45,14 @@ UNKNOWN_FACTS = (
     "osImage",
     "systemUUID",
 )
-"""Fields of `nodeInfo` that rmctl does not know, and without which the client libraries cannot read a node."""
+"""`nodeInfo` fields that rmctl does not collect, but that the client libraries require."""
 NODES = ("/api/v1/nodes", "/api/v1/nodes/{name}")
 SERVICES = ("/api/v1/services", "/api/v1/namespaces/{project}/services")
 NAMESPACES = ("/api/v1/namespaces", "/api/v1/namespaces/{project}")
 
 
 class Uncordoned(Exception):
-    """A patch opens a node that is being drained, which takes more than a changed field."""
+    """A patch uncordons a draining node, which requires more than a field update."""
 
 
 class CoreNodeRoutes(RouteGroup):
@@ -105,14 +105,14 @@ class CoreNodeRoutes(RouteGroup):
         return messages.json_response(core_node(document))
 
     async def refuse_write(self, _request: Request) -> Response:
-        hint = "kubectl delete nodes.rmctl NODE"  # also in the message, since kubectl does not print hints
-        message = f"core nodes can only be read, cordoned and labelled; to remove one: {hint}"
+        hint = "kubectl delete nodes.rmctl NODE"  # repeated in the message: kubectl does not print hints
+        message = f"core nodes can only be read, cordoned and labelled; to remove a node, run: {hint}"
         raise Problem(405, "MethodNotAllowed", message, hint=hint)
 
     async def services(self, request: Request) -> Response:
-        """An empty list, for `kubectl cluster-info`."""
+        """Return an empty list, which `kubectl cluster-info` needs."""
         if queries.flag(request.query_params, "watch"):
-            raise Problem(405, "MethodNotAllowed", "services cannot be watched: there are none")
+            raise Problem(405, "MethodNotAllowed", "services cannot be watched: rmctl has no services")
         if tables.accepts_table(request.headers.get("accept", "")):
             return messages.json_response(tables.of_rows(("Name",), (), {}))
         return messages.json_response({"kind": "ServiceList", "apiVersion": "v1", "metadata": {}, "items": []})
@@ -161,7 +161,7 @@ class CoreNodeRoutes(RouteGroup):
 
 
 def core_node(document: Document) -> Document:
-    """Convert a node in wire form, or the bookmark of a watch, which has only metadata."""
+    """Convert a serialized rmctl node to a core node. Also accepts a watch bookmark, which has only metadata."""
     if "spec" not in document:
         return {"kind": "Node", "apiVersion": "v1", "metadata": document["metadata"]}
     status = document.get("status") or {}
@@ -174,8 +174,8 @@ def core_node(document: Document) -> Document:
         "metadata": document["metadata"],
         "spec": {"unschedulable": True} if spec.get("cordoned") or _is_drained(status) else {},
         "status": {
-            "capacity": _amounts(capacity, "total"),
-            "allocatable": _amounts(capacity, "cap"),
+            "capacity": _quantities(capacity, "total"),
+            "allocatable": _quantities(capacity, "cap"),
             "addresses": [{"type": "InternalIP", "address": status["address"]}] if status.get("address") else [],
             "nodeInfo": {
                 **dict.fromkeys(UNKNOWN_FACTS, ""),
@@ -203,13 +203,13 @@ def _is_drained(status: Document) -> bool:
 
 
 def no_pods() -> Problem:
-    """The response to requests for pods: with an empty list, `kubectl drain` would print "drained" while jobs run."""
-    message = "use rmctl drain NODE, or kubectl describe nodes.rmctl NODE: there are no pods"
+    """Return the error for pod requests. An empty list would make `kubectl drain` succeed with jobs still running."""
+    message = "rmctl has no pods; use rmctl drain NODE or kubectl describe nodes.rmctl NODE"
     return Problem(405, "MethodNotAllowed", message)
 
 
 def node_patch(change: Callable[[Document], Document]) -> Patch:
-    """The patch of a node that corresponds to the `change` of its core node."""
+    """Translate a `change` to a core node into the equivalent patch of the rmctl node."""
 
     def patch(_tx: Tx, live: AnyResource) -> tuple[Submission, Document]:
         drained = any(row.reason == DRAINING for row in live.status.no_schedule)
@@ -249,7 +249,7 @@ def _editable_core_node(live: AnyResource, spec: Document) -> Document:
 
 
 def table(documents: list[Document], *, now: float, include: Include, metadata: Document) -> Document:
-    """Core nodes as kubectl prints them; `documents` in our own wire form."""
+    """Render serialized rmctl nodes as the core node table that kubectl prints."""
     rows = [_row(core_node(document), now, include) for document in documents]
     return of_rows(("Name", "Status", "Roles", "Age", "Version"), rows, metadata)
 
@@ -263,12 +263,12 @@ def _row(node: Document, now: float, include: Include) -> Document:
     return {"cells": cells, "object": object_of(node, include)}
 
 
-def _amounts(capacity: Document, which: str) -> Document:
+def _quantities(capacity: Document, field_name: str) -> Document:
     amounts: Document = {}
     if "vcpu" in capacity:
-        amounts["cpu"] = f"{round(capacity['vcpu'].get(which, 0) * 1000)}m"
+        amounts["cpu"] = f"{round(capacity['vcpu'].get(field_name, 0) * 1000)}m"
     if "memory" in capacity:
-        amounts["memory"] = f"{int(capacity['memory'].get(which, 0))}Mi"
+        amounts["memory"] = f"{int(capacity['memory'].get(field_name, 0))}Mi"
     return amounts
 
 

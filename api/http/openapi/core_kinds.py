@@ -1,4 +1,4 @@
-"""OpenAPI v3 of the core kinds, for `kubectl explain node`."""
+"""The OpenAPI v3 document for the core kinds, used by `kubectl explain node`."""
 
 from __future__ import annotations
 
@@ -12,15 +12,13 @@ TEXT: Document = {"type": "string"}
 NODE = {
     "spec": {
         "type": "object",
-        "properties": {
-            "unschedulable": {"type": "boolean", "description": "Whether the node is cordoned. Can be changed."}
-        },
+        "properties": {"unschedulable": {"type": "boolean", "description": "Whether the node is cordoned. Writable."}},
     },
     "status": {"type": "object", "description": "Capacity, addresses and the Ready condition."},
 }
 EVENT = {
-    "involvedObject": {"type": "object", "description": "The subject of the event: kind, namespace, name, uid."},
-    "reason": {**TEXT, "description": "The type of the event in PascalCase, as in rmctl events."},
+    "involvedObject": {"type": "object", "description": "The resource involved: kind, namespace, name and uid."},
+    "reason": {**TEXT, "description": "The event type in PascalCase, as shown by rmctl events."},
     "message": TEXT,
     "type": {**TEXT, "enum": ["Normal", "Warning"]},
     "count": {"type": "integer"},
@@ -28,19 +26,19 @@ EVENT = {
     "lastTimestamp": {**TEXT, "format": "date-time"},
 }
 KINDS: tuple[tuple[str, str, str, Document, bool], ...] = (
-    ("nodes", "Node", "The part of a node that kubectl cordon needs; nodes.rmctl has all fields.", NODE, False),
-    ("events", "Event", "An event of a resource.", EVENT, True),
-    ("services", "Service", "The list of services is always empty.", {}, True),
+    ("nodes", "Node", "The node fields that kubectl cordon needs; see nodes.rmctl for the rest.", NODE, False),
+    ("events", "Event", "An event recorded for a resource.", EVENT, True),
+    ("services", "Service", "The service list is always empty.", {}, True),
 )
 
 
 @functools.cache
 def document() -> Document:
-    """`/openapi/v3/api/v1`."""
+    """Return the document served at `/openapi/v3/api/v1`."""
     schemas: Document = {META: metadata()}
     paths: Document = {}
     for plural, kind, description, properties, namespaced in KINDS:
-        known = {"group": "", "version": "v1", "kind": kind}
+        gvk = {"group": "", "version": "v1", "kind": kind}
         schemas[PREFIX + kind] = {
             "type": "object",
             "description": description,
@@ -50,14 +48,14 @@ def document() -> Document:
                 "metadata": {"allOf": [{"$ref": f"#/components/schemas/{META}"}]},
                 **properties,
             },
-            "x-kubernetes-group-version-kind": [known],
+            "x-kubernetes-group-version-kind": [gvk],
         }
         content = {"application/json": {"schema": {"$ref": f"#/components/schemas/{PREFIX}{kind}"}}}
         path = f"/api/v1/{'namespaces/{namespace}/' if namespaced else ''}{plural}"
         operation = {
             "operationId": f"listCore{kind}",
             "x-kubernetes-action": "list",
-            "x-kubernetes-group-version-kind": known,
+            "x-kubernetes-group-version-kind": gvk,
             "responses": {"200": {"description": "OK", "content": content}},
         }
         paths[path] = path_item(path, {"get": operation})

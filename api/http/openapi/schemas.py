@@ -1,4 +1,4 @@
-"""The common parts of OpenAPI schemas, and the schemas of custom kinds."""
+"""Shared OpenAPI schema fragments, and schema generation for custom kinds."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ ANY_FIELDS: Document = {"type": "object", "x-kubernetes-preserve-unknown-fields"
 
 
 def manifest_schema(kind: str, description: str) -> Document:
-    """The schema of a manifest, with references to those of its spec and status."""
+    """Return a kind's manifest schema, which references its spec and status schemas."""
     parts = {part: {"$ref": f"#/components/schemas/{PREFIX}{kind}.{part}"} for part in ("spec", "status")}
     return {
         "type": "object",
@@ -48,7 +48,7 @@ def manifest_schema(kind: str, description: str) -> Document:
 
 
 def path_item(path: str, operations: Document) -> Document:
-    """The operations of a path, with the parameters that it contains in braces."""
+    """Build a path item from its operations, declaring each `{name}` in the path as a parameter."""
     parameters = [
         {"name": name, "in": "path", "required": True, "schema": {"type": "string"}} for name in BRACES.findall(path)
     ]
@@ -60,61 +60,63 @@ def gvk(kind: str) -> Document:
 
 
 def to_openapi_3(schema: Any) -> Any:
-    """Convert current JSON Schema to that of OpenAPI 3.0, which has `nullable`, but no `const` and no tuples."""
+    """Convert JSON Schema to the OpenAPI 3.0 dialect, which has `nullable` but lacks `const` and tuples."""
     if isinstance(schema, list):
         return [to_openapi_3(inner) for inner in schema]
     if not isinstance(schema, dict):
         return schema
-    changed = {
+    converted = {
         key: to_openapi_3(value) for key, value in schema.items() if key not in ("title", "const", "prefixItems")
     }
     properties = schema.get("properties")
     if isinstance(properties, dict):
-        changed["properties"] = {name: to_openapi_3(inner) for name, inner in properties.items()}
+        converted["properties"] = {name: to_openapi_3(inner) for name, inner in properties.items()}
     if "const" in schema:
-        changed["enum"] = [schema["const"]]
+        converted["enum"] = [schema["const"]]
     for bound in ("exclusiveMinimum", "exclusiveMaximum"):
-        if isinstance(changed.get(bound), int | float) and not isinstance(changed[bound], bool):
-            changed["minimum" if bound == "exclusiveMinimum" else "maximum"] = changed[bound]
-            changed[bound] = True
-    options = changed.get("anyOf")
+        if isinstance(converted.get(bound), int | float) and not isinstance(converted[bound], bool):
+            converted["minimum" if bound == "exclusiveMinimum" else "maximum"] = converted[bound]
+            converted[bound] = True
+    options = converted.get("anyOf")
     if isinstance(options, list) and {"type": "null"} in options:
-        left = [option for option in options if option != {"type": "null"}]
-        changed.pop("anyOf")
-        changed |= {"nullable": True} | (left[0] if len(left) == 1 and "$ref" not in left[0] else {"anyOf": left})
-    default = changed.get("default", "")
-    if default is None or (changed.get("type") == "string" and not isinstance(default, str)):
-        del changed["default"]  # instants have numbers as defaults
+        non_null = [option for option in options if option != {"type": "null"}]
+        converted.pop("anyOf")
+        converted |= {"nullable": True} | (
+            non_null[0] if len(non_null) == 1 and "$ref" not in non_null[0] else {"anyOf": non_null}
+        )
+    default = converted.get("default", "")
+    if default is None or (converted.get("type") == "string" and not isinstance(default, str)):
+        del converted["default"]  # timestamp fields have numeric defaults
     elif isinstance(default, dict):
-        changed["default"] = without_nulls(default)
-    if "$ref" in changed and len(changed) > 1:
-        changed["allOf"] = [{"$ref": changed.pop("$ref")}]
-    return changed
+        converted["default"] = without_nulls(default)
+    if "$ref" in converted and len(converted) > 1:
+        converted["allOf"] = [{"$ref": converted.pop("$ref")}]
+    return converted
 
 
 def metadata() -> Document:
-    """The schema of `metadata`, with its models inline, since core kinds share it."""
+    """Return the `metadata` schema, with nested models inlined so that the core kinds can share it."""
     schema = Metadata.model_json_schema(by_alias=True)
     schema["properties"]["ownerReferences"]["items"] = schema.pop("$defs")[OwnerReference.__name__]
-    del schema["additionalProperties"]  # clients send further fields of Kubernetes, which the server ignores
+    del schema["additionalProperties"]  # clients send extra Kubernetes fields, which the server ignores
     converted: Document = to_openapi_3(schema)
     return converted
 
 
 def schemas(shape: Shape) -> Document:
-    """The schemas of a custom kind and its models, by name. References are valid only between its own models."""
-    found: Document = {}
+    """Return the schemas of a custom kind and its models, by name. They may reference only each other."""
+    by_name: Document = {}
     for part in ("spec", "status"):
         schema = shape.parts.get(part)
-        found |= _part_schemas(f"{PREFIX}{shape.kind}.{part}", schema if isinstance(schema, dict) else ANY_FIELDS)
+        by_name |= _part_schemas(f"{PREFIX}{shape.kind}.{part}", schema if isinstance(schema, dict) else ANY_FIELDS)
     status = f"{PREFIX}{shape.kind}.status"
-    found[status], more = _add_common_status(found[status])
-    found |= more
-    return found | {PREFIX + shape.kind: manifest_schema(shape.kind, shape.description)}
+    by_name[status], common_models = _add_common_status(by_name[status])
+    by_name |= common_models
+    return by_name | {PREFIX + shape.kind: manifest_schema(shape.kind, shape.description)}
 
 
 def unknown_schemas(kind: str, description: str) -> Document:
-    """The schemas of a custom kind whose fields are not known here: clients accept any spec; the server checks it."""
+    """Return permissive schemas for a custom kind with unknown fields, leaving spec validation to the server."""
     return schemas(Shape(kind, "", {}, description))
 
 
@@ -122,12 +124,12 @@ def _part_schemas(name: str, schema: Document) -> Document:
     models = schema.get("$defs")
     inner = dict(list(models.items())[:MAX_MODELS]) if isinstance(models, dict) else {}
     names = {model: f"{name}.{model}" for model in inner}
-    found = {names[model]: to_openapi_3(_clean(definition, names)) for model, definition in inner.items()}
-    return {**found, name: to_openapi_3(_clean(schema, names))}
+    by_name = {names[model]: to_openapi_3(_sanitize(definition, names)) for model, definition in inner.items()}
+    return {**by_name, name: to_openapi_3(_sanitize(schema, names))}
 
 
 def _add_common_status(status: Document) -> tuple[Document, Document]:
-    """(the status with the fields that rmctl adds to every custom kind, the models of these fields)."""
+    """Add the status fields common to all custom kinds. Return the extended schema and the models it references."""
     common = DefinedStatus.model_json_schema(by_alias=True, ref_template=REFERENCE)
     models = {PREFIX + name: to_openapi_3(schema) for name, schema in common.pop("$defs", {}).items()}
     if "$ref" in status or "allOf" in status:
@@ -135,23 +137,23 @@ def _add_common_status(status: Document) -> tuple[Document, Document]:
     return {**status, "properties": {**status.get("properties", {}), **to_openapi_3(common)["properties"]}}, models
 
 
-def _clean(schema: Any, names: Mapping[str, str], depth: int = 0) -> Document:
-    """Drop everything that is not valid JSON Schema, since one invalid word makes clients refuse the whole document."""
+def _sanitize(schema: Any, names: Mapping[str, str], depth: int = 0) -> Document:
+    """Drop anything that is not valid JSON Schema: a single invalid keyword makes clients reject the whole document."""
     if not isinstance(schema, dict) or depth > MAX_DEPTH:
         return {}
     model = str(schema.get("$ref", "")).removeprefix(LOCAL)
     if model in names:
         return {"$ref": REFERENCE.format(model=names[model].removeprefix(PREFIX))}
-    found: Document = {}
+    result: Document = {}
     for key, value in schema.items():
-        cleaned = _clean_value(key, value, names, depth)
+        cleaned = _sanitize_value(key, value, names, depth)
         if cleaned is not None:
-            found[key] = cleaned
-    return found
+            result[key] = cleaned
+    return result
 
 
-def _clean_value(key: str, value: Any, names: Mapping[str, str], depth: int) -> Any:
-    """None if the value must be dropped."""
+def _sanitize_value(key: str, value: Any, names: Mapping[str, str], depth: int) -> Any:
+    """Return the sanitized value, or None if it must be dropped."""
     match value:
         case str() if key in TEXTS or (key == "type" and value in TYPES):
             return value
@@ -160,11 +162,11 @@ def _clean_value(key: str, value: Any, names: Mapping[str, str], depth: int) -> 
         case int() | float() if key in NUMBERS and not isinstance(value, bool):
             return value
         case dict() if key in ("items", "additionalProperties"):
-            return _clean(value, names, depth + 1)
+            return _sanitize(value, names, depth + 1)
         case dict() if key == "properties":
-            return {name: _clean(inner, names, depth + 1) for name, inner in value.items()}
+            return {name: _sanitize(inner, names, depth + 1) for name, inner in value.items()}
         case list() if key in LISTS and value:
-            return [_clean(inner, names, depth + 1) for inner in value]
+            return [_sanitize(inner, names, depth + 1) for inner in value]
         case list() if key == "required" and value and all(isinstance(name, str) for name in value):
             return list(value)
         case list() if key == "enum" and value and all(isinstance(option, PLAIN) for option in value):

@@ -1,4 +1,4 @@
-"""OpenAPI v2 as a protobuf message, for `explain` and dry runs with kubectl before 1.24."""
+"""The OpenAPI v2 document in protobuf, which kubectl before 1.24 needs for `explain` and dry runs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ KIND = "x-kubernetes-group-version-kind"
 
 
 def document(shapes: tuple[Shape, ...] = ()) -> bytes:
-    """`/openapi/v2`."""
+    """Return the document served at `/openapi/v2`."""
     return _document(all_kinds(), shapes)
 
 
@@ -45,7 +45,7 @@ def _schemas(schemas: Document) -> Document:
 
 
 def _schema(schema: Document) -> Document:
-    """The parts that `explain` prints. Version 2 has no `nullable` and no unions."""
+    """Convert the parts of a schema that `explain` prints. OpenAPI v2 supports neither `nullable` nor unions."""
     options: list[Document] = schema.get("allOf") or schema.get("anyOf") or []
     if "$ref" not in schema and len(options) == 1:
         schema = {**schema, **options[0]}
@@ -67,5 +67,5 @@ def _nested(schema: object) -> Document | None:
 
 
 def _extensions(owner: Document) -> list[Document]:
-    """Values are YAML, of which JSON is a subset."""
+    """Encode the vendor extensions. Their values are YAML, so JSON is also valid."""
     return [{"name": KIND, "value": {"yaml": json.dumps(owner[KIND])}}] if KIND in owner else []

@@ -1,4 +1,4 @@
-"""OpenAPI v3 of rmctl/v1, made from the models. kubectl uses it for validation, dry runs and `explain`."""
+"""Generates the OpenAPI v3 document for rmctl/v1, which kubectl uses for validation, dry runs and `explain`."""
 
 from __future__ import annotations
 
@@ -26,11 +26,12 @@ CUSTOM_KIND = "A custom kind; rmctl explain {kind} -p PROJECT shows its fields."
 
 
 def index(core: Document, shapes: tuple[Shape, ...] = ()) -> Document:
-    """`/openapi/v3`: the paths of the documents, each with the hash of its content."""
-    found = {"api/v1": core, "apis/rmctl/v1": document(shapes)}
+    """`/openapi/v3`: the index of documents, each with its content hash."""
+    documents = {"api/v1": core, "apis/rmctl/v1": document(shapes)}
     return {
         "paths": {
-            path: {"serverRelativeURL": f"/openapi/v3/{path}?hash={_hash(content)}"} for path, content in found.items()
+            path: {"serverRelativeURL": f"/openapi/v3/{path}?hash={_hash(content)}"}
+            for path, content in documents.items()
         }
     }
 
@@ -46,14 +47,14 @@ def document(shapes: tuple[Shape, ...] = ()) -> Document:
 
 @functools.lru_cache(4)
 def _document(kinds: tuple[Kind, ...], shapes: tuple[Shape, ...]) -> Document:
-    found: Document = {META: metadata()}
+    components: Document = {META: metadata()}
     paths: Document = {}
     custom = {shape.kind: schemas(shape) for shape in shapes}
     for kind in kinds:
         if kind.name in BUILT_IN:
-            found |= _schemas(kind)
+            components |= _schemas(kind)
         else:
-            found |= custom.get(kind.name) or unknown_schemas(kind.name, CUSTOM_KIND.format(kind=kind.name))
+            components |= custom.get(kind.name) or unknown_schemas(kind.name, CUSTOM_KIND.format(kind=kind.name))
         base = f"/apis/rmctl/v1/{'namespaces/{namespace}/' if kind.namespaced else ''}{kind.plural}"
         paths[base] = {"get": _operation(kind, "list"), "post": _operation(kind, "create", body=True)}
         paths[f"{base}/{{name}}"] = {
@@ -68,22 +69,22 @@ def _document(kinds: tuple[Kind, ...], shapes: tuple[Shape, ...]) -> Document:
         "openapi": "3.0.0",
         "info": {"title": "rmctl", "version": "v1"},
         "paths": {path: path_item(path, operations) for path, operations in paths.items()},
-        "components": {"schemas": found},
+        "components": {"schemas": components},
     }
 
 
 def _schemas(kind: Kind) -> Document:
-    """The schemas of a built-in kind.
+    """Return the schemas of a built-in kind.
 
-    Nested models lose their own description, which kubectl would print after the similar one of their field.
+    Nested models' descriptions are dropped, because kubectl would print them after the near-identical field ones.
     """
-    found: Document = {PREFIX + kind.name: manifest_schema(kind.name, (kind.spec.__doc__ or "").strip())}
+    by_name: Document = {PREFIX + kind.name: manifest_schema(kind.name, (kind.spec.__doc__ or "").strip())}
     for part, model in (("spec", kind.spec), ("status", kind.status)):
         schema = model.model_json_schema(by_alias=True, ref_template=REFERENCE, mode="validation")
         nested = schema.pop("$defs", {})
-        found |= {PREFIX + name: to_openapi_3(without(inner, "description")) for name, inner in nested.items()}
-        found[f"{PREFIX}{kind.name}.{part}"] = to_openapi_3(schema)
-    return found
+        by_name |= {PREFIX + name: to_openapi_3(without(inner, "description")) for name, inner in nested.items()}
+        by_name[f"{PREFIX}{kind.name}.{part}"] = to_openapi_3(schema)
+    return by_name
 
 
 def _operation(kind: Kind, verb: str, *, body: bool = False) -> Document:

@@ -1,1 +1,1 @@
-"""Routes for operators."""
+"""Routes for operational commands, such as drain, undo and backup."""

@@ -1,4 +1,4 @@
-"""`POST /backup` streams a verified copy of the store; `POST /backup/kept` records that the client has stored it."""
+"""`POST /backup` streams a verified copy of the store; `POST /backup/kept` confirms that the client saved it."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ PART_BYTES = 1024 * 1024
 SHA256 = re.compile(r"[0-9a-f]{64}")
 MAX_FILE_NAME = 1024
 MAX_UNCONFIRMED = 8
-"""The most copies whose digests are remembered until the client confirms them."""
+"""Maximum number of backup digests retained while awaiting the client's confirmation."""
 
 
 class BackupRoutes(RouteGroup):
-    """The routes of `rmctl backup`. One copy is made at a time."""
+    """The routes behind `rmctl backup`. Backups are created one at a time."""
 
     def __init__(self, services: Services, threads: Threads) -> None:
         super().__init__(services, threads)
@@ -45,9 +45,9 @@ class BackupRoutes(RouteGroup):
         ]
 
     async def last(self, _request: Request) -> Response:
-        """The newest backup that a client has confirmed."""
-        found = await self._threads.read(backups.last)
-        backup = {} if found is None else {**found, "at": rfc3339(float(found["at"]))}
+        """Return the most recent confirmed backup."""
+        latest = await self._threads.read(backups.last)
+        backup = {} if latest is None else {**latest, "at": rfc3339(float(latest["at"]))}
         return messages.json_response({"kind": "Backup", "apiVersion": "rmctl/v1", **backup})
 
     async def make(self, request: Request) -> Response:
@@ -55,11 +55,11 @@ class BackupRoutes(RouteGroup):
         folder = self._services.store.folder
         if folder is None:
             raise Problem(409, "Conflict", "backups need a file-based store")
-        copies = folder / backups.FOLDER
-        copies.mkdir(mode=0o700, exist_ok=True)
-        path = copies / f"made-{self._services.token()}"
+        backup_directory = folder / backups.FOLDER
+        backup_directory.mkdir(mode=0o700, exist_ok=True)
+        path = backup_directory / f"made-{self._services.token()}"
         async with self._lock:
-            for leftover in copies.glob("made-*"):  # of a server that was killed while it made the copy
+            for leftover in backup_directory.glob("made-*"):  # left by a server that was killed during a backup
                 leftover.unlink(missing_ok=True)
             verified, file = await asyncio.to_thread(backups.open_backup, self._services.store.engine, path)
         self._remember(verified)
@@ -70,15 +70,15 @@ class BackupRoutes(RouteGroup):
             "Rmctl-Backup-Schema": verified.schema,
             "Rmctl-Backup-Resources": str(verified.rows["resources"]),
         }
-        return StreamingResponse(_parts(file), media_type="application/vnd.sqlite3", headers=headers)
+        return StreamingResponse(_read_chunks(file), media_type="application/vnd.sqlite3", headers=headers)
 
     async def kept(self, request: Request) -> Response:
-        """Record a backup. A copy counts as one only after the client has received and stored all of it."""
+        """Record a backup. It counts only once the client has received and saved the whole file."""
         sha256, file_name = read_confirmation(await messages.document(request))
         verified = self._unconfirmed.get(sha256)
         if verified is None:
             raise Problem(
-                404, "NotFound", f"this server has made no copy with the digest {sha256}; run rmctl backup again"
+                404, "NotFound", f"this server has not created a backup with digest {sha256}; run rmctl backup again"
             )
         by = messages.caller(request).name
 
@@ -97,10 +97,10 @@ class BackupRoutes(RouteGroup):
             del self._unconfirmed[old]
 
 
-async def _parts(file: BinaryIO) -> AsyncIterator[bytes]:
+async def _read_chunks(file: BinaryIO) -> AsyncIterator[bytes]:
     with file:
-        while part := await asyncio.to_thread(file.read, PART_BYTES):
-            yield part
+        while chunk := await asyncio.to_thread(file.read, PART_BYTES):
+            yield chunk
 
 
 def read_confirmation(body: Any) -> tuple[str, str]:

@@ -1,4 +1,4 @@
-"""`/apis/rmctl/v1/definitions`: the schema of a custom kind, and development sessions that reconcile it."""
+"""`/apis/rmctl/v1/definitions`: schemas and development sessions for custom kinds."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from rmctl.store.db.transaction import Tx
 
 
 class DefinitionRoutes(RouteGroup):
-    """The schemas of custom kinds, and `rmctl server --dev`.
+    """The routes for custom kind schemas and `rmctl server --dev`.
 
-    Only users of the unix socket may start a development session, since it runs code of theirs.
+    A development session runs the caller's code, so it can be started only over the Unix socket.
     """
 
     def routes(self) -> list[Route]:
@@ -36,28 +36,28 @@ class DefinitionRoutes(RouteGroup):
         ]
 
     async def schema(self, request: Request) -> Response:
-        """The schema of a custom kind in one project, as part of an OpenAPI document."""
+        """Return a custom kind's schema in one project, as an OpenAPI document fragment."""
         kind, project = resolve(request.path_params["kind"]), request.query_params.get("project") or DEFAULT_PROJECT
         if self._services.shape is None or not KIND.fullmatch(kind) or kind in BUILT_IN:
             raise Problem(404, "NotFound", f'no file defines the kind "{printable(kind)}"')
         shape = await asyncio.to_thread(self._services.shape, Ref(kind, "", project))
-        found = {schemas.META: schemas.metadata(), **schemas.schemas(shape)}
-        return messages.json_response({"kind": "Schema", "apiVersion": "rmctl/v1", "components": {"schemas": found}})
+        by_name = {schemas.META: schemas.metadata(), **schemas.schemas(shape)}
+        return messages.json_response({"kind": "Schema", "apiVersion": "rmctl/v1", "components": {"schemas": by_name}})
 
     async def start_session(self, request: Request) -> Response:
         body = await messages.document(request)
         fields = body if isinstance(body, dict) else {}
         kind, project = fields.get("kind"), fields.get("project", DEFAULT_PROJECT)
         if not isinstance(kind, str) or not KIND.fullmatch(kind):
-            raise bad_request(f"kind: expected the name of a custom kind, got {quoted(kind)}")
+            raise bad_request(f"kind: expected a custom kind name, got {quoted(kind)}")
         if not isinstance(project, str):
-            raise bad_request(f"project: expected text, got {quoted(project)}")
+            raise bad_request(f"project: expected a string, got {quoted(project)}")
         for name in ("file", "socket"):
             if not isinstance(fields.get(name), str) or not Path(fields[name]).is_absolute():
                 raise bad_request(f"{name}: expected an absolute path")
         if self._services.lend is None or not is_unix_socket(request.scope):
             raise Problem(
-                403, "Forbidden", f"{printable(kind)}: a development session needs the unix socket of the server"
+                403, "Forbidden", f"{printable(kind)}: a development session requires the server's Unix socket"
             )
         kind = stored_name(kind)
         try:
@@ -73,7 +73,7 @@ class DefinitionRoutes(RouteGroup):
 
 
 def _reconcile_all(tx: Tx, kind: str, project: str) -> int:
-    found = resources.list_all(tx, kind, project)
-    for resource in found:
+    existing = resources.list_all(tx, kind, project)
+    for resource in existing:
         queue.enqueue(tx, resource.ref)
-    return len(found)
+    return len(existing)

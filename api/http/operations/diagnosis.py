@@ -1,4 +1,4 @@
-"""The diagnosis of the server, and replays of placement decisions."""
+"""Server diagnostics, and replay of placement decisions."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from rmctl.store.errors import Corrupt
 
 
 class DiagnosisRoutes(RouteGroup):
-    """The route of `rmctl doctor`."""
+    """The route behind `rmctl doctor`."""
 
     def routes(self) -> list[Route]:
         return [Route(f"{ROOT}/diagnosis", self.diagnose, methods=["GET"])]
@@ -40,27 +40,27 @@ class DiagnosisRoutes(RouteGroup):
         return messages.json_response({**header, "data": server.data, **database, **self._count_secrets(content)})
 
     def _count_secrets(self, content: Document) -> Document:
-        """Replace the secrets by their number and those without a value, which a restored database may have."""
-        files, known = self._services.secrets, content["secrets"]
+        """Replace the secret list with a count and the secrets that have no value, as can happen after a restore."""
+        files, stored_keys = self._services.secrets, content["secrets"]
         missing = [
             f"{project}/{name} {key}"
-            for project, name, key in known
+            for project, name, key in stored_keys
             if files is None or key not in files.keys(project, name)
         ]
-        return {**content, "secrets": len(known), "secretsMissing": missing}
+        return {**content, "secrets": len(stored_keys), "secretsMissing": missing}
 
 
 def describe_agents(tx: Tx) -> Document:
-    """The version of each agent, and the disconnected agents whose nodes have not been given up."""
+    """Return each agent's version, and the disconnected agents whose nodes have not been declared lost."""
     agents = nodes.all_facts(tx)
-    disconnected = (facts for facts in agents if not facts.connected and not _is_given_up(tx, facts.node))
+    disconnected = (facts for facts in agents if not facts.connected and not _is_lost(tx, facts.node))
     return {
         "agents": {facts.node: facts.inventory.agent_version for facts in agents},
         "disconnected": {facts.node: facts.mismatch for facts in disconnected},
     }
 
 
-def _is_given_up(tx: Tx, name: str) -> bool:
+def _is_lost(tx: Tx, name: str) -> bool:
     with suppress(Corrupt):  # reported separately
         node = resources.find(tx, Ref("node", name))
         return node is None or bool(node.status.given_up)
@@ -68,7 +68,7 @@ def _is_given_up(tx: Tx, name: str) -> bool:
 
 
 class ReplayRoutes(RouteGroup):
-    """The route of `rmctl dev replay`."""
+    """The route behind `rmctl dev replay`."""
 
     def routes(self) -> list[Route]:
         return [Route(f"{ROOT}/decisions/{{event}}", self.replay, methods=["GET"])]
@@ -77,24 +77,24 @@ class ReplayRoutes(RouteGroup):
         text = request.path_params["event"]
         if not text.isdecimal() or len(text) > 18:
             raise bad_request(
-                f'event: expected the number of a decision, got "{printable(text)}"',
-                hint="rmctl events -o json lists them",
+                f'event: expected the numeric ID of a decision event, got "{printable(text)}"',
+                hint="list events with rmctl events -o json",
             )
-        found = await self._threads.read(lambda tx: self._services.replay(tx, int(text)))
-        if found is None:
+        result = await self._threads.read(lambda tx: self._services.replay(tx, int(text)))
+        if result is None:
             raise Problem(
                 404,
                 "NotFound",
                 f"event {text}: not found, or not a placement decision",
-                hint="rmctl events -o json lists them",
+                hint="list events with rmctl events -o json",
             )
         return messages.json_response(
             {
                 "kind": "Replay",
                 "apiVersion": "rmctl/v1",
-                "equal": found.equal,
-                "reason": found.reason,
-                "decided": found.decided,
-                "replayed": found.replayed,
+                "equal": result.equal,
+                "reason": result.reason,
+                "decided": result.decided,
+                "replayed": result.replayed,
             }
         )

@@ -1,4 +1,4 @@
-"""`POST /nodes/drain` moves the jobs of nodes away, and `POST /nodes/uncordon` opens nodes again."""
+"""`POST /nodes/drain` moves jobs off nodes; `POST /nodes/uncordon` makes nodes schedulable again."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
 OPTIONS = ("timeoutMs", "force", "reason", "strategy", "strategies", "whenEmpty")
-"""The fields of a drain that a request sets."""
+"""The drain spec fields that a request can set."""
 
 
 class DrainRoutes(RouteGroup):
-    """The routes of `rmctl drain`, `rmctl evict` and `rmctl uncordon`."""
+    """The routes behind `rmctl drain`, `rmctl evict` and `rmctl uncordon`."""
 
     def routes(self) -> list[Route]:
         return [
@@ -37,7 +37,7 @@ class DrainRoutes(RouteGroup):
         ]
 
     async def drain(self, request: Request) -> Response:
-        """Close all of the nodes at once, and create their drains. A dry run returns what would become of each job."""
+        """Cordon all the nodes atomically and create their drains. A dry run predicts the outcome for each job."""
         body = await messages.document(request)
         nodes = read_nodes(body, ("nodes", *OPTIONS))
         document = {key: body[key] for key in OPTIONS if body.get(key) is not None}
@@ -56,11 +56,11 @@ class DrainRoutes(RouteGroup):
         if dry_run:
             previewed = await self._threads.read(preview)
             return messages.json_response(previewed, warnings=previewed["warnings"])
-        answer, warnings = await self._threads.write(drain)
-        return messages.json_response(answer, 202, warnings=warnings)
+        result, warnings = await self._threads.write(drain)
+        return messages.json_response(result, 202, warnings=warnings)
 
     async def uncordon(self, request: Request) -> Response:
-        """Open nodes to new jobs, and return what becomes of the jobs that a drain was moving."""
+        """Make nodes schedulable, and report what happens to the jobs that a drain was moving."""
         body = await messages.document(request)
         nodes = read_nodes(body, ("nodes", "abortMoves"))
         abort_moves = body.get("abortMoves", False)
@@ -76,16 +76,16 @@ class DrainRoutes(RouteGroup):
         return messages.json_response(await self._threads.write(uncordon, dry_run=options.dry_run))
 
 
-def read_nodes(body: Any, known: tuple[str, ...]) -> list[str]:
-    """The names of the nodes in a request. Raises a 400 problem."""
+def read_nodes(body: Any, allowed_fields: tuple[str, ...]) -> list[str]:
+    """Return the node names in a request body. Raises a 400 problem if the body is invalid."""
     if not isinstance(body, dict):
-        raise bad_request("expected an object with the field nodes")
-    unknown = sorted(body.keys() - set(known))
+        raise bad_request("expected an object with a nodes field")
+    unknown = sorted(body.keys() - set(allowed_fields))
     if unknown:
-        raise bad_request(f'unknown field "{printable(unknown[0])}": expected {", ".join(known)}')
+        raise bad_request(f'unknown field "{printable(unknown[0])}": expected {", ".join(allowed_fields)}')
     nodes = body.get("nodes")
-    if not isinstance(nodes, list) or not nodes or not all(isinstance(one, str) and one for one in nodes):
-        raise bad_request("nodes: expected a list with the name of at least one node")
+    if not isinstance(nodes, list) or not nodes or not all(isinstance(name, str) and name for name in nodes):
+        raise bad_request("nodes: expected a non-empty list of node names")
     return list(dict.fromkeys(nodes))
 
 
@@ -98,6 +98,6 @@ def check_nodes(tx: Tx, nodes: list[str]) -> None:
 def _drain(tx: Tx, node: str, document: Document, by: str) -> Document:
     drain, outcome = drains.request(tx, node, document)
     if outcome != "unchanged":
-        verb = "started the drain" if outcome == "created" else "made the drain stricter"
+        verb = "started the drain" if outcome == "created" else "tightened the drain"
         audit.record(tx, drain.ref, drain.uid, verb, by=by, reason=drain.spec.reason)
     return {"node": node, "outcome": outcome, "drain": show(tx, drain)}

@@ -1,4 +1,4 @@
-"""`POST /effects/resolve`: a user records the outcome of an effect whose result is unknown."""
+"""`POST /effects/resolve`: lets a user record the outcome of an effect whose result is unknown."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FIELDS = ("id", "adopt", "absent", "reason")
 
 
 class Resolution(NamedTuple):
-    """`adopt` is the provider's id of the result; None if the effect never happened."""
+    """A user's verdict on an effect. `adopt` is the provider's ID for the result, or None if it was never applied."""
 
     uid: str
     key: str
@@ -31,7 +31,7 @@ class Resolution(NamedTuple):
 
 
 class EffectRoutes(RouteGroup):
-    """The route of `rmctl effects resolve`."""
+    """The route behind `rmctl effects resolve`."""
 
     def routes(self) -> list[Route]:
         return [Route(f"{ROOT}/effects/resolve", self.resolve, methods=["POST"])]
@@ -44,14 +44,16 @@ class EffectRoutes(RouteGroup):
 
 def _resolve(tx: Tx, resolution: Resolution, by: str) -> Document:
     current = effects.find(tx, resolution.uid, resolution.key)
-    shown = printable(f"{resolution.uid}:{resolution.key}")
+    effect_id = printable(f"{resolution.uid}:{resolution.key}")
     if current is None:
-        raise Problem(404, "NotFound", f'effect "{shown}": not found')
+        raise Problem(404, "NotFound", f'effect "{effect_id}": not found')
     if current.final:
-        raise Problem(409, "Conflict", f'effect "{shown}": is already {current.state}')
+        raise Problem(409, "Conflict", f'effect "{effect_id}" is already {current.state}')
     stored = effects.resolve(tx, resolution.uid, resolution.key, adopted=resolution.adopt, reason=resolution.reason)
     if stored is None:
-        raise Problem(409, "Conflict", f'effect "{shown}": a worker is working on it', hint="try again in a moment")
+        raise Problem(
+            409, "Conflict", f'effect "{effect_id}" is being applied by a worker', hint="try again in a moment"
+        )
     outcome = "absent" if resolution.adopt is None else resolution.adopt
     audit.record(
         tx,
@@ -73,11 +75,11 @@ def _resolve(tx: Tx, resolution: Resolution, by: str) -> Document:
 
 
 def read_resolution(body: Any) -> Resolution:
-    """Raises a 400 problem."""
+    """Parse the request body. Raises a 400 problem if it is invalid."""
     messages.check_fields(body, FIELDS)
     uid, colon, key = str(body.get("id") or "").partition(":")
     if not colon or not uid or not key:
-        raise bad_request("id: expected UID:KEY, as `rmctl get effects -o json` shows it")
+        raise bad_request("id: expected UID:KEY, as shown by `rmctl get effects -o json`")
     adopt, absent = body.get("adopt"), body.get("absent", False)
     if not isinstance(absent, bool) or (adopt is None) is not absent:
         raise bad_request("expected either adopt: REF or absent: true")

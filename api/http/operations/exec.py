@@ -1,4 +1,4 @@
-"""`POST …/jobs/NAME/exec`: runs a command beside a running job and returns its output."""
+"""`POST …/jobs/NAME/exec`: runs a command alongside a running job and returns its output."""
 
 from __future__ import annotations
 
@@ -34,20 +34,20 @@ MAX_INPUT_BYTES = 1024 * 1024
 MAX_SECONDS = 600.0
 DEFAULT_SECONDS = 60.0
 MARGIN_SECONDS = 5.0
-"""The time that the answer may take beyond the timeout of the command."""
+"""Extra time allowed for the agent's response, on top of the command's timeout."""
 RECONNECT_SECONDS = 30.0
-"""The time that a node may take to connect again, unless it is silent."""
+"""How long to wait for a node to reconnect, unless it is already marked unresponsive."""
 CONNECTING_PHASES = frozenset({"booting", "running", "stopping"})
 RETRY_SECONDS = 0.2
 FIELDS = ("command", "timeoutSeconds", "input")
 
 
 class ExecRoutes(RouteGroup):
-    """The route of `rmctl exec`."""
+    """The route behind `rmctl exec`."""
 
     def __init__(self, services: Services, threads: Threads) -> None:
         super().__init__(services, threads)
-        self._waiting = ThreadPoolExecutor(MAX_RUNNING, "http-exec")
+        self._executor = ThreadPoolExecutor(MAX_RUNNING, "http-exec")
 
     def routes(self) -> list[Route]:
         return [Route(path, self.execute, methods=["POST"]) for path in action_paths("exec")]
@@ -55,41 +55,41 @@ class ExecRoutes(RouteGroup):
     async def execute(self, request: Request) -> Response:
         ref = requested_ref(request)
         if ref.kind != "job":
-            raise bad_request(f"{ref}: commands can run beside jobs only", hint="rmctl exec BUNDLE/ROLE/JOB -- COMMAND")
+            raise bad_request(f"{ref}: exec is supported only for jobs", hint="rmctl exec BUNDLE/ROLE/JOB -- COMMAND")
         command, seconds, input_ = read_command(await messages.document(request))
         interval = keepalive.requested_interval(request)
         by = messages.caller(request).name
         token = self._services.token()
         instance = await self._threads.write(lambda tx: _choose_instance(tx, ref, command, by))
-        order = ExecJob(f"exec:{token}", instance.id, command, seconds, input_)
-        return await keepalive.respond(self._run(ref, instance, order), interval)
+        exec_command = ExecJob(f"exec:{token}", instance.id, command, seconds, input_)
+        return await keepalive.respond(self._run(ref, instance, exec_command), interval)
 
-    async def _run(self, ref: Ref, instance: Instance, order: ExecJob) -> Response:
-        program, seconds = order.argv[0], order.timeout_seconds
+    async def _run(self, ref: Ref, instance: Instance, command: ExecJob) -> Response:
+        program, seconds = command.argv[0], command.timeout_seconds
         run = self._services.execute
         if run is None:
             raise Problem(503, "ServiceUnavailable", "this server cannot reach nodes")
         loop = asyncio.get_running_loop()
         deadline = loop.time() + RECONNECT_SECONDS
         while True:
-            answer = await loop.run_in_executor(self._waiting, run, instance.node, order, seconds + MARGIN_SECONDS)
+            outcome = await loop.run_in_executor(self._executor, run, instance.node, command, seconds + MARGIN_SECONDS)
             if (
-                not isinstance(answer, Deferred)
+                not isinstance(outcome, Deferred)
                 or loop.time() > deadline
                 or not await self._is_connecting(instance.node)
             ):
                 break
             await asyncio.sleep(RETRY_SECONDS)
-        match answer:
+        match outcome:
             case Applied(detail=detail) if "code" in detail:
                 return messages.json_response(_result_document(instance, detail))
             case Rejected(error=error):
                 raise conflict(ref, error)
             case Deferred(reason=reason):
                 raise Problem(503, "ServiceUnavailable", reason, retry_after=5)
-            case Unknown() if answer == DISCONNECTED:
+            case Unknown() if outcome == DISCONNECTED:
                 message = (
-                    f"the agent of {instance.node} disconnected before {program} finished; it may have run in part"
+                    f"the agent on {instance.node} disconnected before {program} finished; it may have partially run"
                 )
                 raise Problem(502, "AgentDisconnected", message, hint=f"rmctl why node/{instance.node}")
             case Unknown(reason=reason):
@@ -98,14 +98,15 @@ class ExecRoutes(RouteGroup):
                 raise Problem(502, "BadGateway", f"{instance.node} did not return the result of {program}")
 
     async def _is_connecting(self, node: str) -> bool:
-        """Whether a disconnected node may soon be back, as all are after a restart of the server."""
-        found = await self._threads.read(lambda tx: resources.by_name(tx, Node, node))
-        return found is not None and found.status.phase in CONNECTING_PHASES
+        """Return True if a disconnected node is likely to reconnect soon, as all nodes do after a server restart."""
+        resource = await self._threads.read(lambda tx: resources.by_name(tx, Node, node))
+        return resource is not None and resource.status.phase in CONNECTING_PHASES
 
 
 def _choose_instance(tx: Tx, ref: Ref, command: tuple[str, ...], by: str) -> Instance:
-    """The newest running instance of the job. Records the command in the audit log without its arguments, which may be
-    secret.
+    """Return the job's newest running instance, and record the command in the audit log.
+
+    The arguments are not logged, because they may contain secrets.
     """
     job = resources.get(tx, ref)
     running = [i for i in nodes.list_instances(tx, uid=job.uid) if i.alive and i.state != "prepared"]
@@ -134,23 +135,23 @@ def _result_document(instance: Instance, detail: Document) -> Document:
 
 
 def read_command(body: Any) -> tuple[tuple[str, ...], float, bytes]:
-    """(command, timeout in seconds, input). Raises a 400 problem."""
+    """Return (command, timeout in seconds, stdin). Raises a 400 problem if the body is invalid."""
     if not isinstance(body, dict) or any(key not in FIELDS for key in body):
         raise bad_request(f"expected an object with {', '.join(FIELDS)}")
     command = body.get("command")
     if not isinstance(command, list) or not command or not all(isinstance(part, str) for part in command):
-        raise bad_request("command: expected a non-empty list of texts")
+        raise bad_request("command: expected a non-empty list of strings")
     if not command[0] or any("\0" in part for part in command):
-        raise bad_request("command: expected a program, and no null characters")
+        raise bad_request("command: must start with a program name and contain no null characters")
     if len(command) > MAX_ARGUMENTS or sum(len(part.encode()) for part in command) > MAX_COMMAND_BYTES:
-        raise bad_request(f"command: at most {MAX_ARGUMENTS} texts and {MAX_COMMAND_BYTES} bytes")
+        raise bad_request(f"command: must be at most {MAX_ARGUMENTS} strings and {MAX_COMMAND_BYTES} bytes")
     seconds = body.get("timeoutSeconds", DEFAULT_SECONDS)
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= MAX_SECONDS:
-        raise bad_request(f"timeoutSeconds: expected a number above 0 and up to {MAX_SECONDS:g}")
+        raise bad_request(f"timeoutSeconds: expected a number greater than 0 and at most {MAX_SECONDS:g}")
     try:
         input_ = base64.b64decode(str(body.get("input") or ""), validate=True)
     except ValueError:
         raise bad_request("input: expected base64") from None
     if len(input_) > MAX_INPUT_BYTES:
-        raise bad_request(f"input: at most {MAX_INPUT_BYTES} bytes")
+        raise bad_request(f"input: must be at most {MAX_INPUT_BYTES} bytes")
     return tuple(command), float(seconds), input_

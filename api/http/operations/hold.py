@@ -22,7 +22,7 @@ from rmctl.store.maintenance import integrity, memory_audit
 
 
 class HoldRoutes(RouteGroup):
-    """The routes of `rmctl pause server`, `rmctl resume server` and `rmctl audit`."""
+    """The routes behind `rmctl pause server`, `rmctl resume server` and `rmctl audit`."""
 
     def routes(self) -> list[Route]:
         return [
@@ -37,7 +37,7 @@ class HoldRoutes(RouteGroup):
         return messages.json_response(await self._threads.read(lambda tx: hold_document(pauses.find_hold(tx))))
 
     async def hold(self, request: Request) -> Response:
-        """Start no more effects; those that are in progress finish."""
+        """Stop starting new effects. Effects already in progress run to completion."""
         reason = audit.read_reason(await _read_body(request), required=False)
         by = messages.caller(request).name
 
@@ -48,9 +48,9 @@ class HoldRoutes(RouteGroup):
         return messages.json_response(await self._threads.write(hold))
 
     async def resume(self, request: Request) -> Response:
-        """Adopt machines, repair the claimed capacity, then start effects again.
+        """Adopt cloud instances, repair the capacity ledger, then resume effects.
 
-        The response lists what could not be repaired, and after a restore the jobs that start now.
+        The response lists anything that could not be repaired and, after a restore, the jobs that will now start.
         """
         await messages.body(request)
         by = messages.caller(request).name
@@ -58,11 +58,11 @@ class HoldRoutes(RouteGroup):
 
         def resume(tx: Tx) -> tuple[bool, Document]:
             repaired = capacity_audit.repair(tx)
-            found = self._capacity_audit(tx, settled)  # first, since some findings exist only during the hold
+            report = self._capacity_audit(tx, settled)  # before resuming: some findings exist only while paused
             resumed = pauses.resume_effects(tx)
             if resumed:
                 audit.record_server_action(tx, "resumed all effects", by=by, repaired=repaired)
-            return resumed, {**hold_document(None), "lifted": resumed, "repaired": repaired, **found}
+            return resumed, {**hold_document(None), "lifted": resumed, "repaired": repaired, **report}
 
         resumed, response = await self._threads.write(resume)
         if resumed:
@@ -74,22 +74,22 @@ class HoldRoutes(RouteGroup):
         return messages.json_response(await self._threads.read(lambda tx: self._capacity_audit(tx, compared)))
 
     async def audit_records(self, _request: Request) -> Response:
-        """Read every stored record in one snapshot, and report those that are corrupt or contradict others.
+        """Read every stored record in a single snapshot, and report corrupt or inconsistent records.
 
-        A database without findings is then compared with the memory of the server.
+        If the database is clean, also compare it with the server's in-memory state.
         """
         report = await self._threads.read(_record_audit)
         if not report["findings"]:
-            differing = await asyncio.to_thread(memory_audit.verify, self._services.store.writer)
-            report["findings"] = [finding.document() for finding in differing]
+            mismatches = await asyncio.to_thread(memory_audit.verify, self._services.store.writer)
+            report["findings"] = [finding.document() for finding in mismatches]
         return messages.json_response(report)
 
     def _capacity_audit(self, tx: Tx, machines: Sequence[capacity_audit.Finding]) -> Document:
-        found = (*capacity_audit.audit(tx, self._services.strays()), *restart_audit.audit(tx), *machines)
+        findings = (*capacity_audit.audit(tx, self._services.strays()), *restart_audit.audit(tx), *machines)
         return {
             "kind": "CapacityAudit",
             "apiVersion": "rmctl/v1",
-            "findings": [finding.document() for finding in found],
+            "findings": [finding.document() for finding in findings],
         }
 
 
@@ -100,8 +100,8 @@ def _record_audit(tx: Tx) -> Document:
 
 async def _read_body(request: Request) -> Document:
     data = await messages.body(request)
-    found = load_json(data) if data.strip() else {}
-    return found if isinstance(found, dict) else {}
+    document = load_json(data) if data.strip() else {}
+    return document if isinstance(document, dict) else {}
 
 
 def hold_document(hold: pauses.EffectsHold | None) -> Document:

@@ -1,4 +1,4 @@
-"""`POST /nodes/interrupt` stores that the machines of nodes are to be taken away."""
+"""`POST /nodes/interrupt`: records that the given nodes' machines are about to be reclaimed."""
 
 from __future__ import annotations
 
@@ -21,54 +21,54 @@ from rmctl.resources.validation import FieldError, Invalid, parse
 from rmctl.store.db.transaction import Tx
 
 OPTIONS = ("kind", "deadline", "reason", "strategies", "lapseAfterSeconds")
-"""The fields of an interruption that a request sets."""
+"""The interruption spec fields that a request can set."""
 MAX_SECONDS = 366 * 86_400
 
 
 class InterruptionRoutes(RouteGroup):
-    """The route of `rmctl interrupt`."""
+    """The route behind `rmctl interrupt`."""
 
     def routes(self) -> list[Route]:
         return [Route(f"{ROOT}/nodes/interrupt", self.interrupt, methods=["POST"])]
 
     async def interrupt(self, request: Request) -> Response:
-        """Close the nodes at once. Their jobs move away as if the provider had announced the interruption."""
+        """Cordon the nodes immediately and move their jobs, as if the provider had announced an interruption."""
         body = await messages.document(request)
         nodes = read_nodes(body, ("nodes", "deadlineSeconds", *OPTIONS))
-        left = _read_seconds(body)
+        remaining_seconds = _read_deadline_seconds(body)
         document = {key: body[key] for key in OPTIONS if body.get(key) is not None}
         spec = parse(InterruptionSpec, {**document, "node": nodes[0]}, path="", by_name=False)
         by = messages.caller(request).name
 
         def interrupt(tx: Tx) -> tuple[Document, tuple[str, ...]]:
             if spec.deadline is not None and spec.deadline <= tx.now:
-                raise Invalid([FieldError("deadline", f"{rfc3339(spec.deadline)} has passed")])
-            deadline = {} if left is None else {"deadline": rfc3339(tx.now + left)}
+                raise Invalid([FieldError("deadline", f"{rfc3339(spec.deadline)} is in the past")])
+            deadline = {} if remaining_seconds is None else {"deadline": rfc3339(tx.now + remaining_seconds)}
             items = [_interrupt(tx, node, {**document, **deadline}, by) for node in nodes]
             return {"kind": "InterruptionRequest", "apiVersion": "rmctl/v1", "items": items}, pause_warnings(tx)
 
-        def foresee(tx: Tx) -> list[str]:
-            """A recommendation may not drain at all, so only an interruption is previewed."""
+        def preview(tx: Tx) -> list[str]:
+            """Return outage warnings. A rebalance recommendation may never drain the node, so it is not previewed."""
             if spec.kind != "spot-interruption":
                 return []
             drain = DrainSpec(node=nodes[0], force=True, reason=spec.kind, strategies=spec.strategies)
             return list(self._services.foresee_drain(tx, nodes, drain)["warnings"])
 
-        outages = await self._threads.read(foresee)
-        answer, warnings = await self._threads.write(interrupt)
-        return messages.json_response(answer, 202, warnings=(*warnings, *outages))
+        outages = await self._threads.read(preview)
+        result, warnings = await self._threads.write(interrupt)
+        return messages.json_response(result, 202, warnings=(*warnings, *outages))
 
 
-def _read_seconds(body: Document) -> float | None:
-    """The time until the deadline, by which a client with another clock can give it. Raises a 400 problem."""
-    left = body.get("deadlineSeconds")
-    if left is None:
+def _read_deadline_seconds(body: Document) -> float | None:
+    """Read the relative deadline, which is immune to client clock skew. Raises a 400 problem if it is invalid."""
+    seconds = body.get("deadlineSeconds")
+    if seconds is None:
         return None
-    if isinstance(left, bool) or not isinstance(left, int | float) or not 0 < left <= MAX_SECONDS:
-        raise bad_request(f"deadlineSeconds: expected a number above 0, and at most {MAX_SECONDS}")
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= MAX_SECONDS:
+        raise bad_request(f"deadlineSeconds: expected a number greater than 0 and at most {MAX_SECONDS}")
     if body.get("deadline") is not None:
-        raise bad_request("deadline and deadlineSeconds cannot be combined")
-    return float(left)
+        raise bad_request("deadline and deadlineSeconds are mutually exclusive")
+    return float(seconds)
 
 
 def _interrupt(tx: Tx, node: str, document: Document, by: str) -> Document:

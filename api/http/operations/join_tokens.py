@@ -1,4 +1,4 @@
-"""`POST /tokens`: creates the join token of a node."""
+"""`POST /tokens`: creates a join token for a node."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ FIELDS = ("node", "pool", "labels", "ttlSeconds", "kind", "apiVersion")
 
 
 class JoinRequest(NamedTuple):
-    """`ttl` is in seconds. The node gets the `pool` and the `labels` when it joins."""
+    """A join token request. `ttl` is in seconds; `pool` and `labels` are assigned to the node when it joins."""
 
     node: str
     pool: str | None
@@ -37,22 +37,22 @@ class JoinRequest(NamedTuple):
 
 
 class JoinTokenRoutes(RouteGroup):
-    """The route of `rmctl node token`."""
+    """The route behind `rmctl node token`."""
 
     def routes(self) -> list[Route]:
         return [Route(f"{ROOT}/tokens", self.create, methods=["POST"])]
 
     async def create(self, request: Request) -> Response:
-        """Create the join token of a node. It is returned once, and stored as a hash."""
+        """Create a join token. The token is returned only once; the server stores its hash."""
         requested = read_request(await messages.document(request))
         raw = self._services.token()
         caller = messages.caller(request)
 
         def issue(tx: Tx) -> tuple[float, bool]:
-            """Returns when the token expires, and whether the node exists, so that its agent would be replaced."""
+            """Return the token's expiry, and whether the node already exists (joining would replace its agent)."""
             pool = requested.pool
             if pool is not None and resources.find(tx, Ref("pool", pool)) is None:
-                raise invalid([FieldError("pool", f'no pool "{pool}"')])
+                raise invalid([FieldError("pool", f'pool "{pool}" not found')])
             expires_at = node_credentials.issue_join(
                 tx, raw, requested.node, pool=pool, labels=requested.labels, ttl=requested.ttl, parent=caller.credential
             )
@@ -77,7 +77,7 @@ class JoinTokenRoutes(RouteGroup):
 
 
 def read_request(body: Any) -> JoinRequest:
-    """Raises one problem with all errors."""
+    """Parse the request body. Raises a single problem that lists every validation error."""
     if not isinstance(body, dict):
         raise bad_request(f"expected an object, got {spelled(body)}")
     node, pool, labels = body.get("node"), body.get("pool"), body.get("labels") or {}
@@ -87,7 +87,11 @@ def read_request(body: Any) -> JoinRequest:
         if value is None and name == "pool":
             continue
         problem = (
-            label_problem(value) if isinstance(value, str) and value else "required" if not value else "expected text"
+            label_problem(value)
+            if isinstance(value, str) and value
+            else "required"
+            if not value
+            else "expected a string"
         )
         if problem:
             errors.append(FieldError(name, problem, missing=not value))
@@ -98,9 +102,9 @@ def read_request(body: Any) -> JoinRequest:
         if not KEY.fullmatch(key) or not isinstance(value, str) or not VALUE.fullmatch(value):
             errors.append(FieldError(f"labels.{printable(key)}", "is not a valid label"))
         elif key.startswith(SYSTEM):
-            errors.append(FieldError(f"labels.{key}", "labels that start with rmctl/ are the system's"))
+            errors.append(FieldError(f"labels.{key}", "the rmctl/ prefix is reserved for system labels"))
     if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 0 < ttl <= MAX_SECONDS:
-        errors.append(FieldError("ttlSeconds", f"expected a number above 0 and up to {MAX_SECONDS:.0f}"))
+        errors.append(FieldError("ttlSeconds", f"expected a number greater than 0 and at most {MAX_SECONDS:.0f}"))
     if errors:
         raise invalid(errors)
     return JoinRequest(str(node), pool, labels, float(ttl))

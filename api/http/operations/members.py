@@ -1,4 +1,4 @@
-"""The servers of the store, as `rmctl get servers` lists them."""
+"""Lists the servers that share the store, for `rmctl get servers`."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from rmctl.store.db.transaction import Tx
 
 
 def member_documents(tx: Tx, own: ServerInfo) -> list[Document]:
-    """By name. A server that has started again is listed once."""
+    """Return the servers sorted by name. A server that has restarted is listed only once."""
     if not tx.server:
-        only = Server("", socket.gethostname(), "".join(own.agents[-1:]), own.version, own.started_at, tx.now)
-        return [_document(tx, only, sum(facts.connected for facts in nodes.all_facts(tx)))]
+        standalone = Server("", socket.gethostname(), "".join(own.agents[-1:]), own.version, own.started_at, tx.now)
+        return [_document(tx, standalone, sum(facts.connected for facts in nodes.all_facts(tx)))]
     counts = streams.count_by_server(tx)
     newest = {(server.name, server.address): server for server in servers.list_all(tx) if server.address}
     return [_document(tx, newest[key], counts.get(newest[key].id, 0)) for key in sorted(newest)]

@@ -21,7 +21,7 @@ from rmctl.store.db.transaction import Tx
 
 
 class PromotionRoutes(RouteGroup):
-    """The route of `rmctl promote`."""
+    """The route behind `rmctl promote`."""
 
     def routes(self) -> list[Route]:
         return [Route(path, self.promote, methods=["POST"]) for path in action_paths("promote")]
@@ -33,7 +33,7 @@ class PromotionRoutes(RouteGroup):
 
 
 def promote(tx: Tx, ref: Ref, by: str) -> Document:
-    """The promotion is part of the rollout's status: it creates no generation, and ends with that rollout."""
+    """Record the promotion in the rollout's status, so it creates no generation and applies only to this rollout."""
     owner = resources.get(tx, ref)
     if not isinstance(owner, Bundle | NodeService):
         raise bad_request(f"{ref} cannot be promoted: only bundles and node services have rollouts")
@@ -45,8 +45,8 @@ def promote(tx: Tx, ref: Ref, by: str) -> Document:
         conditions = tuple(c for c in owner.status.conditions if (c.type, c.reason) != ("Stalled", "RolloutFailed"))
         status = owner.status.model_copy(update={"rollout": promoted(rollout), "conditions": conditions})
         resources.replace_status(tx, owner, status)
-        for woken in (ref, *templates_to_wake(owner, status)):
-            queue.enqueue(tx, woken)
+        for affected in (ref, *templates_to_wake(owner, status)):
+            queue.enqueue(tx, affected)
         audit.record(tx, ref, owner.uid, f"promoted generation {owner.generation}", by=by)
     outcome = "promoted" if is_pending else "unchanged"
     return {"kind": ref.kind, "name": ref.name, "project": ref.project, "outcome": outcome}

@@ -1,4 +1,4 @@
-"""`POST …/PLURAL/NAME/reconcile` and `POST /queue/rebuild`: reconciles that users request."""
+"""`POST …/PLURAL/NAME/reconcile` and `POST /queue/rebuild`: user-requested reconciles."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rmctl.store.maintenance import queue_repair
 
 
 class ReconcileRoutes(RouteGroup):
-    """The routes of `rmctl reconcile` and `rmctl repair queue`."""
+    """The routes behind `rmctl reconcile` and `rmctl repair queue`."""
 
     def routes(self) -> list[Route]:
         return [
@@ -25,24 +25,24 @@ class ReconcileRoutes(RouteGroup):
         ]
 
     async def reconcile(self, request: Request) -> Response:
-        """Reconcile a resource now, even if it waits to be retried."""
+        """Enqueue a resource for an immediate reconcile, even if it is backing off."""
         ref = requested_ref(request)
         await messages.body(request)
 
-        def wake(tx: Tx) -> Document:
-            found = resources.get(tx, ref)
+        def enqueue(tx: Tx) -> Document:
+            resource = resources.get(tx, ref)
             queue.enqueue(tx, ref)
-            return {"kind": ref.kind, "name": ref.name, "project": ref.project, "generation": found.generation}
+            return {"kind": ref.kind, "name": ref.name, "project": ref.project, "generation": resource.generation}
 
-        return messages.json_response(await self._threads.write(wake), 202)
+        return messages.json_response(await self._threads.write(enqueue), 202)
 
     async def rebuild(self, request: Request) -> Response:
         await messages.body(request)
         by = messages.caller(request).name
 
         def rebuild(tx: Tx) -> Document:
-            woken, dropped = queue_repair.rebuild(tx)
-            audit.record_server_action(tx, "rebuilt the queue", by=by, woken=woken, dropped=dropped)
-            return {"kind": "QueueRebuilt", "apiVersion": "rmctl/v1", "woken": woken, "dropped": dropped}
+            enqueued, dropped = queue_repair.rebuild(tx)
+            audit.record_server_action(tx, "rebuilt the queue", by=by, woken=enqueued, dropped=dropped)
+            return {"kind": "QueueRebuilt", "apiVersion": "rmctl/v1", "woken": enqueued, "dropped": dropped}
 
         return messages.json_response(await self._threads.write(rebuild))

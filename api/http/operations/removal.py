@@ -1,4 +1,4 @@
-"""`POST …/PLURAL/NAME/removal`: deletes a resource now, ignores its finalizers, and returns what may be left of it."""
+"""`POST …/PLURAL/NAME/removal`: force-deletes a resource, skipping finalizers, and reports possible leftovers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from rmctl.store.resource_rows import AnyResource
 
 
 class RemovalRoutes(RouteGroup):
-    """The route of `rmctl delete --force`."""
+    """The route behind `rmctl delete --force`."""
 
     def routes(self) -> list[Route]:
         return [Route(path, self.remove, methods=["POST"]) for path in action_paths("removal")]
@@ -32,33 +32,33 @@ class RemovalRoutes(RouteGroup):
         reason = audit.read_reason(body)
         uid = body.get("uid")
         by = messages.caller(request).name
-        answer, warnings = await self._threads.write(lambda tx: _remove(tx, ref, uid, reason, by))
-        return messages.json_response(answer, warnings=warnings)
+        result, warnings = await self._threads.write(lambda tx: _remove(tx, ref, uid, reason, by))
+        return messages.json_response(result, warnings=warnings)
 
 
 def _remove(tx: Tx, ref: Ref, uid: object, reason: str, by: str) -> tuple[Document, tuple[str, ...]]:
-    """Remove the resource after those that it owns. Returns the answer, and warnings.
+    """Remove the resource's children, then the resource itself. Return the response body and any warnings.
 
-    Raises NotFound, a conflict if the uid differs, and the problems of a deletion.
+    Raises NotFound, a conflict if the uid does not match, or any problem that a regular deletion raises.
     """
     resource_rows.repair_rows(tx, ref)
     live = writes.get_live(tx, ref, uid)
     if not live.deleting or live.ref.kind == "node":  # a node that is being deleted may still have jobs
         rules.check_deletion(tx, live, now=True)
     warnings = warn_of_lost_volumes(tx, live)
-    left: list[Document] = []
+    leftovers: list[Document] = []
     for resource in (*resources.children(tx, live.uid), live):
-        left += _remove_one(tx, resource, reason, by)
-    return {"kind": "Removal", "apiVersion": "rmctl/v1", "for": str(ref), "uid": live.uid, "left": left}, warnings
+        leftovers += _remove_one(tx, resource, reason, by)
+    return {"kind": "Removal", "apiVersion": "rmctl/v1", "for": str(ref), "uid": live.uid, "left": leftovers}, warnings
 
 
 def _remove_one(tx: Tx, resource: AnyResource, reason: str, by: str) -> list[Document]:
-    """Remove one resource and release its capacity. Returns the effects and processes that may be left of it."""
-    left: list[Document] = [
+    """Remove one resource and release its capacity. Return the effects and processes that it may leave behind."""
+    leftovers: list[Document] = [
         {"effect": effect.id, "kind": effect.kind, "target": effect.target, "state": effect.state}
         for effect in effects.abandon_all(tx, resource.uid, f"abandoned by {by}: {reason}")
     ]
-    left += [
+    leftovers += [
         {"instance": instance.id, "node": instance.node, "pid": instance.pid}
         for instance in nodes.list_instances(tx, uid=resource.uid)
         if instance.alive
@@ -73,9 +73,9 @@ def _remove_one(tx: Tx, resource: AnyResource, reason: str, by: str) -> list[Doc
         by=by,
         reason=reason,
         finalizers=list(resource.finalizers),
-        left=left[:100],
+        left=leftovers[:100],
     )
     current = resources.by_uid(tx, resource.uid)
     if current is not None:
         removal.remove(tx, current)
-    return [{"of": str(resource.ref), **remainder} for remainder in left]
+    return [{"of": str(resource.ref), **leftover} for leftover in leftovers]

@@ -1,4 +1,4 @@
-"""`…/namespaces/PROJECT/secrets`: sets, lists and deletes secrets, whose values cannot be read."""
+"""`…/namespaces/PROJECT/secrets`: sets, lists and deletes secrets. Values are write-only."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ BASE = f"{ROOT}/namespaces/{{project}}/secrets"
 
 
 class SecretRoutes(RouteGroup):
-    """The routes of `rmctl secret`."""
+    """The routes behind `rmctl secret`."""
 
     def routes(self) -> list[Route]:
         return [
@@ -45,16 +45,16 @@ class SecretRoutes(RouteGroup):
         files = self._files()
 
         def read(tx: Tx) -> list[Document]:
-            users = _users(tx, project)
+            users = _jobs_by_secret(tx, project)
             return [_secret_document(secret, files, users) for secret in secrets.list_all(tx, project)]
 
         items = await self._threads.read(read)
         return messages.json_response({"kind": "SecretList", "apiVersion": "rmctl/v1", "items": items})
 
     async def set(self, request: Request) -> Response:
-        """Write the value before its entry in the database, so that every entry has a value."""
+        """Write the value before its database row, so that no row ever lacks a value."""
         project, name, key = _read_path(request)
-        assert key is not None, "the route has one"
+        assert key is not None, "the route includes a key"
         value = read_value(await messages.document(request))
         files = self._files()
         by = messages.caller(request).name
@@ -62,15 +62,15 @@ class SecretRoutes(RouteGroup):
         digest = await self._threads.run_writing(lambda: files.put(project, name, key, value))
 
         def write(tx: Tx) -> Document:
-            before = secrets.contains(tx, project, name, key)
+            existed = secrets.contains(tx, project, name, key)
             secrets.put(tx, project, name, key, digest)
             audit.record_server_action(tx, f"set secret {project}/{name} {key}", by=by)
-            return {"name": name, "key": key, "digest": digest, "outcome": "configured" if before else "created"}
+            return {"name": name, "key": key, "digest": digest, "outcome": "configured" if existed else "created"}
 
         return messages.json_response(await self._threads.write(write))
 
     async def delete(self, request: Request) -> Response:
-        """Running jobs keep the value that they started with. Jobs that need the secret cannot start again."""
+        """Delete a secret. Running jobs keep the value they started with, but cannot restart without it."""
         project, name, key = _read_path(request)
         files = self._files()
         by = messages.caller(request).name
@@ -79,13 +79,17 @@ class SecretRoutes(RouteGroup):
             stored = {secret.key for secret in secrets.list_all(tx, project) if secret.name == name}
             deleted = secrets.remove(tx, project, name, key)
             if not deleted:
-                raise Problem(404, "NotFound", f'secret "{name}": not found' + (f" with the key {key}" if key else ""))
+                raise Problem(404, "NotFound", f'secret "{name}": not found' + (f" with key {key}" if key else ""))
             audit.record_server_action(tx, f"deleted secret {project}/{name}" + (f" {key}" if key else ""), by=by)
-            users = _users(tx, project)
-            used = {gone: users[name, gone] for gone in sorted({key} if key else stored) if (name, gone) in users}
+            users = _jobs_by_secret(tx, project)
+            used = {
+                deleted_key: users[name, deleted_key]
+                for deleted_key in sorted({key} if key else stored)
+                if (name, deleted_key) in users
+            }
             details = {"name": name, "keys": deleted}
             status = {"kind": "Status", "apiVersion": "v1", "status": "Success", "details": details}
-            return status, [_deletion_warning(name, gone, jobs) for gone, jobs in used.items()]
+            return status, [_deletion_warning(name, deleted_key, jobs) for deleted_key, jobs in used.items()]
 
         response, warnings = await self._threads.write(write)
         await self._threads.run_writing(lambda: files.remove(project, name, key))
@@ -93,12 +97,12 @@ class SecretRoutes(RouteGroup):
 
     def _files(self) -> SecretFiles:
         if self._services.secrets is None:
-            raise Problem(404, "NotFound", "this server stores no secrets")
+            raise Problem(404, "NotFound", "this server has no secret store")
         return self._services.secrets
 
 
 def _read_path(request: Request) -> tuple[str, str, str | None]:
-    """(project, secret, key). Raises a problem for invalid names."""
+    """Return (project, secret, key) from the path. Raises a problem if a name is invalid."""
     project = project_of(request) or DEFAULT_PROJECT
     name, key = request.path_params["name"], request.path_params.get("key")
     errors = []
@@ -113,17 +117,17 @@ def _read_path(request: Request) -> tuple[str, str, str | None]:
 
 
 def read_value(body: Any) -> str:
-    """Raises a problem, whose message never contains the value."""
+    """Return the secret value in a request body. Raises a problem, which never quotes the value, if it is invalid."""
     value = body.get("value") if isinstance(body, dict) else None
     if not isinstance(value, str) or set(body) != {"value"}:
-        raise bad_request('expected {"value": TEXT}')
+        raise bad_request('expected {"value": STRING}')
     if not value:
         raise invalid([FieldError("value", "must not be empty")])
     if "\0" in value:
         raise invalid([FieldError("value", "must not contain a null character")])
     size = len(value.encode())
     if size > MAX_VALUE_BYTES:
-        raise invalid([FieldError("value", f"is {size} bytes, limit is {MAX_VALUE_BYTES}")])
+        raise invalid([FieldError("value", f"is {size} bytes; the limit is {MAX_VALUE_BYTES}")])
     return value
 
 
@@ -145,11 +149,11 @@ def _secret_document(
 
 def _deletion_warning(name: str, key: str, users: list[str]) -> str:
     jobs = abridged(list(dict.fromkeys(users)), MAX_NAMED_JOBS)
-    return f"{jobs} cannot restart or move until `rmctl secret set {name} {key}`"
+    return f"{jobs} cannot restart or move until you run `rmctl secret set {name} {key}`"
 
 
-def _users(tx: Tx, project: str) -> dict[tuple[str, str], list[str]]:
-    """The jobs that use each (secret, key)."""
+def _jobs_by_secret(tx: Tx, project: str) -> dict[tuple[str, str], list[str]]:
+    """Map each (secret, key) to the jobs that use it."""
     users: dict[tuple[str, str], list[str]] = {}
     for job in resources.list_all(tx, "job", project):
         for _, source in job.spec.secret_keys():

@@ -1,4 +1,4 @@
-"""The routes of the server itself: health, version, discovery, status and stop."""
+"""Server-level routes: health, version, discovery, status and shutdown."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from rmctl.store.store import Store
 
 
 class ServerRoutes(RouteGroup):
-    """Discovery, health, and what else is not a resource."""
+    """Discovery, health checks and other non-resource endpoints."""
 
     def __init__(self, services: Services, threads: Threads, hub: Hub) -> None:
         super().__init__(services, threads)
@@ -61,7 +61,7 @@ class ServerRoutes(RouteGroup):
         ]
 
     def _openapi_route(self, build: Callable[[tuple[Shape, ...]], Response]) -> Any:
-        """Runs in a thread, since the definition files of custom kinds are asked for their schemas."""
+        """Build an endpoint that runs in a thread, because it queries custom kinds' definition files for schemas."""
 
         async def endpoint(_request: Request) -> Response:
             return await asyncio.to_thread(lambda: build(tuple(self._services.shapes())))
@@ -72,7 +72,7 @@ class ServerRoutes(RouteGroup):
         return PlainTextResponse("ok")
 
     async def show_readiness(self, request: Request) -> Response:
-        """The cause names the hosts of the database, so a caller without credentials does not get it."""
+        """Report readiness. The cause includes database hostnames, so unauthenticated callers get a generic message."""
         if not self._services.ready():
             return PlainTextResponse("not ready", 503)
         problem = await find_write_problem(self._services.store, self._threads)
@@ -93,7 +93,7 @@ class ServerRoutes(RouteGroup):
             return {
                 "revision": changes.head(tx),
                 "queueDepth": queue.depth(tx),
-                "held": None if hold is None else hold.reason or "without a reason",
+                "held": None if hold is None else hold.reason or "no reason given",
             }
 
         try:
@@ -121,23 +121,23 @@ class ServerRoutes(RouteGroup):
         )
 
     async def show_authority(self, _request: Request) -> Response:
-        """The certificate of the CA that signs for the TLS listeners."""
+        """Return the certificate of the CA that signs the TLS listeners' certificates."""
         authority = self._services.authority
         if authority is None:
-            raise Problem(404, "NotFound", "this server has no TLS listener, and no CA")
+            raise Problem(404, "NotFound", "this server has no TLS listener, so it has no CA")
         pem = authority.pem.decode()
         return messages.json_response(
             {"kind": "Authority", "apiVersion": "rmctl/v1", "pem": pem, "sha256": authority.digest}
         )
 
     async def stop(self, request: Request) -> Response:
-        """Respond, then stop. If the disk is full, the log says who stopped the server, and not the audit log."""
+        """Respond, then shut down. If the audit write fails (on a full disk, say), log the caller in the server log."""
         await messages.body(request)
         caller = messages.caller(request)
         try:
             await self._threads.write(lambda tx: audit.record_server_action(tx, "stopped the server", by=caller.name))
         except (Failed, OutcomeUnknown) as failed:
-            audit.log.error("writing to the audit log failed", error=str(failed), by=caller.name, verb="stop")
+            audit.log.error("failed to write to the audit log", error=str(failed), by=caller.name, verb="stop")
         self._services.stop()
         return messages.json_response(
             {"kind": "Status", "apiVersion": "v1", "status": "Success", "message": "stopping"}, 202
@@ -145,7 +145,7 @@ class ServerRoutes(RouteGroup):
 
 
 async def find_write_problem(store: Store, threads: Threads) -> str:
-    """Why this server cannot write to its shared database; empty if it can. An expired lease proves that it cannot."""
+    """Return why this server cannot write to its shared database, or "" if it can. An expired lease means it cannot."""
     if not store.server or store.write_problem:
         return store.write_problem
     try:

@@ -1,4 +1,4 @@
-"""`POST /apis/rmctl/v1/undo` sets resources back to earlier specs; `GET …/PLURAL/NAME/history` lists these specs."""
+"""`POST /apis/rmctl/v1/undo` reverts resources to earlier specs; `GET …/PLURAL/NAME/history` lists those specs."""
 
 from __future__ import annotations
 
@@ -48,9 +48,9 @@ MAX_RESOURCES = 5000
 
 @dataclass(frozen=True)
 class Wish:
-    """A resource to set back, by default to the newest other spec that became ready.
+    """A request to revert one resource, by default to the most recent different spec that became ready.
 
-    `present` is the generation that the caller means to undo, if it is sure of one.
+    `present` is an optional precondition: the generation that the caller expects to be current.
     """
 
     ref: Ref
@@ -60,7 +60,7 @@ class Wish:
 
 @dataclass(frozen=True)
 class Step:
-    """A resource and the generation that it goes back to. `live` is None if it was deleted."""
+    """A resource and the generation to revert it to. `live` is None if the resource was deleted."""
 
     ref: Ref
     live: AnyResource | None
@@ -69,7 +69,7 @@ class Step:
 
 
 class UndoRoutes(RouteGroup):
-    """The routes of `rmctl undo` and `rmctl history`."""
+    """The routes behind `rmctl undo` and `rmctl history`."""
 
     def routes(self) -> list[Route]:
         return [
@@ -79,31 +79,32 @@ class UndoRoutes(RouteGroup):
         ]
 
     async def undo(self, request: Request) -> Response:
-        """Set all resources back, or none. A dry run returns the same as a plan."""
-        wishes, dry_run = read_wishes(await messages.document(request))
+        """Revert all the resources atomically. A dry run returns the same response as a plan."""
+        undo_requests, dry_run = read_wishes(await messages.document(request))
         options = write_options(request)
         dry_run = dry_run or options.dry_run
         caller = messages.caller(request)
-        projects.check_refs(caller, (wish.ref for wish in wishes))
+        projects.check_refs(caller, (undo_request.ref for undo_request in undo_requests))
 
         def undo(tx: Tx) -> tuple[Document, tuple[str, ...]]:
             fleet = copy_fleet(tx, self._services) if dry_run else None
-            done = undo_all(tx, wishes, options, caller, self._services.criteria, planned=dry_run)
-            results = [written for _, written in done]
+            reverted = undo_all(tx, undo_requests, options, caller, self._services.criteria, planned=dry_run)
+            results = [written for _, written in reverted]
             if fleet is not None:
-                answer = plan_document(results, foresee(tx, self._services, fleet, results, caller))
+                document = plan_document(results, foresee(tx, self._services, fleet, results, caller))
             else:
-                answer = {"kind": "BatchResult", "items": [batch.result_document(written) for written in results]}
-            for (step, written), item in zip(done, answer["items"], strict=True):
+                document = {"kind": "BatchResult", "items": [batch.result_document(written) for written in results]}
+            for (step, written), item in zip(reverted, document["items"], strict=True):
                 item.update(_generations(step, written))
-            texts = [batch.about(written.resource.ref, text) for written in results for text in written.warnings]
-            return {"apiVersion": "rmctl/v1", **answer}, (*pause_warnings(tx), *texts)
+            item_warnings = [
+                batch.about(written.resource.ref, text) for written in results for text in written.warnings
+            ]
+            return {"apiVersion": "rmctl/v1", **document}, (*pause_warnings(tx), *item_warnings)
 
-        rehearse = (
-            len(wishes) > 1 or wishes[0].ref.kind in limits.ALWAYS_REHEARSED
-        )  # the request does not show its size
-        answer, warnings = await self._threads.write(undo, dry_run=dry_run, rehearse=rehearse)
-        return messages.json_response(answer, warnings=warnings)
+        # The request size says nothing about how large the resulting write is.
+        rehearse = len(undo_requests) > 1 or undo_requests[0].ref.kind in limits.ALWAYS_REHEARSED
+        result, warnings = await self._threads.write(undo, dry_run=dry_run, rehearse=rehearse)
+        return messages.json_response(result, warnings=warnings)
 
     async def guard(self, request: Request) -> Response:
         guard_id, caller = printable(request.path_params["id"]), messages.caller(request)
@@ -123,10 +124,10 @@ def _generations(step: Step, written: writes.Written) -> Document:
 
 
 def guard_document(tx: Tx, guard_id: str, caller: Caller) -> Document:
-    """The outcome of a guard, or what it is waiting for. Raises a 404 problem."""
+    """Return a guard's outcome, or what it is waiting for. Raises a 404 problem if there is no such guard."""
     guard = undo_guards.find(tx, guard_id)
     if guard is None or not all(caller.sees(member.ref.project) for member in guard.members):
-        raise Problem(404, "NotFound", f'undo guard "{guard_id}" not found; an outcome is retained for one day')
+        raise Problem(404, "NotFound", f'undo guard "{guard_id}" not found; outcomes are retained for one day')
     document: Document = {"kind": "UndoGuard", "apiVersion": "rmctl/v1", "id": guard.id}
     if guard.outcome is not None:
         return document | guard.outcome.model_dump(mode="json", exclude_defaults=True)
@@ -138,7 +139,7 @@ def guard_document(tx: Tx, guard_id: str, caller: Caller) -> Document:
 
 
 def read_wishes(body: Any) -> tuple[list[Wish], bool]:
-    """(resources, whether it is a dry run). Raises a 400 problem."""
+    """Return (undo requests, dry-run flag). Raises a 400 problem if the body is invalid."""
     _check_keys(body, KEYS, "")
     items = body.get("resources")
     if not isinstance(items, list) or not 0 < len(items) <= MAX_RESOURCES:
@@ -146,37 +147,37 @@ def read_wishes(body: Any) -> tuple[list[Wish], bool]:
     dry_run = body.get("dryRun") or False
     if not isinstance(dry_run, bool):
         raise bad_request("dryRun: expected true or false")
-    wishes = [_read_wish(item, f"resources[{index}]") for index, item in enumerate(items)]
-    if len({wish.ref for wish in wishes}) < len(wishes):
-        raise bad_request("resources: each may be named once")
-    return wishes, dry_run
+    requests = [_read_undo_request(item, f"resources[{index}]") for index, item in enumerate(items)]
+    if len({request.ref for request in requests}) < len(requests):
+        raise bad_request("resources: must not contain duplicates")
+    return requests, dry_run
 
 
-def _read_wish(item: Any, path: str) -> Wish:
+def _read_undo_request(item: Any, path: str) -> Wish:
     _check_keys(item, ITEM_KEYS, f"{path}: ")
     for key in ("kind", "name"):
         if not isinstance(item.get(key), str) or not item[key]:
-            raise bad_request(f"{path}.{key}: expected text")
+            raise bad_request(f"{path}.{key}: expected a string")
     kind = kind_named(item["kind"])
     if kind is None:
-        raise bad_request(f'{path}.kind: there is no kind "{printable(item["kind"])}"')
+        raise bad_request(f'{path}.kind: unknown kind "{printable(item["kind"])}"')
     project = item.get("project") or DEFAULT_PROJECT
     if not isinstance(project, str):
-        raise bad_request(f"{path}.project: expected text")
+        raise bad_request(f"{path}.project: expected a string")
     for key in ("to", "from"):
         number = item.get(key)
         if number is not None and (not isinstance(number, int) or isinstance(number, bool) or number < 1):
-            raise bad_request(f"{path}.{key}: expected a generation, which is a whole number from 1")
+            raise bad_request(f"{path}.{key}: expected a generation number (a positive integer)")
     ref = Ref(kind.name, printable(item["name"]), project if kind.namespaced else "")
     return Wish(ref, item.get("to"), item.get("from"))
 
 
-def _check_keys(body: Any, known: Sequence[str], path: str) -> None:
+def _check_keys(body: Any, allowed: Sequence[str], path: str) -> None:
     if not isinstance(body, dict):
-        raise bad_request(f"{path}expected an object with {', '.join(known)}")
-    unknown = next((key for key in body if key not in known), None)
+        raise bad_request(f"{path}expected an object with {', '.join(allowed)}")
+    unknown = next((key for key in body if key not in allowed), None)
     if unknown is not None:
-        raise bad_request(f"{path}unknown field {printable(unknown)}; expected {', '.join(known)}")
+        raise bad_request(f"{path}unknown field {printable(unknown)}; expected {', '.join(allowed)}")
 
 
 def undo_all(
@@ -188,99 +189,105 @@ def undo_all(
     *,
     planned: bool = False,
 ) -> list[tuple[Step, writes.Written]]:
-    """Raises one problem with the errors of all resources, and Unresolved for custom kinds."""
-    steps = batch.write_all((wish.ref, partial(choose, tx, wish)) for wish in wishes)
+    """Revert every resource. Raises one problem that lists all errors, or Unresolved for a custom kind."""
+    steps = batch.write_all((request.ref, partial(choose, tx, request)) for request in wishes)
     specs = {step.ref: step.target.document for step in steps}
     limits.check(specs, planned=planned)
     lookups = References(tx, specs, criteria=criteria)
-    written = batch.write_all((step.ref, partial(_set_back, tx, step, options, caller, lookups)) for step in steps)
+    written = batch.write_all((step.ref, partial(_revert, tx, step, options, caller, lookups)) for step in steps)
     return list(zip(steps, written, strict=True))
 
 
-def choose(tx: Tx, wish: Wish) -> Step:
-    """Find the generation to go back to. Raises a problem if there is none."""
-    ref = wish.ref
+def choose(tx: Tx, request: Wish) -> Step:
+    """Choose the generation to revert to. Raises a problem if there is none."""
+    ref = request.ref
     _check_kind(ref)
     live = resources.find(tx, ref)
     deleted = generations.find_deleted(tx, ref) if live is None else None
-    found = live if live is not None else deleted
-    if found is None:
-        raise Problem(404, "NotFound", f"{not_found(ref).message}, and not deleted within the last day", ref=ref)
-    present = found.generation
-    if wish.present is not None and (live is None or wish.present != present):
-        now = f"is at generation {present} by now" if live is not None else "has been deleted"
-        raise conflict(ref, f"{now}: not set back", hint=f"rmctl history {ref}")
-    known = generations.of(tx, found.uid)
-    if wish.to is not None:
-        return Step(ref, live, deleted, _numbered(ref, known, wish.to, present if live is not None else None))
+    subject = live if live is not None else deleted
+    if subject is None:
+        raise Problem(404, "NotFound", f"{not_found(ref).message}, and was not deleted within the last day", ref=ref)
+    current = subject.generation
+    if request.present is not None and (live is None or request.present != current):
+        state = f"is now at generation {current}" if live is not None else "has been deleted"
+        raise conflict(ref, f"{state}, so it was not reverted", hint=f"rmctl history {ref}")
+    history = generations.of(tx, subject.uid)
+    if request.to is not None:
+        return Step(
+            ref, live, deleted, _generation_by_number(ref, history, request.to, current if live is not None else None)
+        )
     if live is None:
-        return Step(ref, live, deleted, known[0])
+        return Step(ref, live, deleted, history[0])
     if live.deletion_timestamp is not None:
         if ref.kind != "bundle":
             raise being_deleted(ref, live.deletion_timestamp)
-        return Step(ref, live, None, _present(tx, live, known))
-    return Step(ref, live, None, _newest_ready(live, known))
+        return Step(ref, live, None, _current_generation(tx, live, history))
+    return Step(ref, live, None, _newest_ready(live, history))
 
 
 def _check_kind(ref: Ref) -> None:
     """Raises a problem for kinds that have no history."""
     if ref.kind == "job":
         key = job_key(ref.name)
-        raise conflict(ref, "belongs to its bundle", hint=f"rmctl undo bundle/{key.bundle}" if key else "")
+        raise conflict(ref, "is managed by its bundle", hint=f"rmctl undo bundle/{key.bundle}" if key else "")
     if ref.kind in generations.OPERATIONS:
-        raise conflict(ref, f"a {ref.kind} has no history, and cannot be undone", hint=f"rmctl why {ref}")
+        raise conflict(ref, f"a {ref.kind} has no history and cannot be undone", hint=f"rmctl why {ref}")
 
 
-def _numbered(ref: Ref, known: Sequence[Generation], number: int, present: int | None) -> Generation:
-    if number == present:
-        raise conflict(ref, f"is at generation {number} already")
-    found = next((generation for generation in known if generation.number == number), None)
-    if found is None:
-        others = ", ".join(str(generation.number) for generation in known if generation.number != present)
-        raise conflict(ref, f"generation {number} is not kept: {others or 'none'} can be restored")
-    return found
+def _generation_by_number(ref: Ref, history: Sequence[Generation], number: int, current: int | None) -> Generation:
+    if number == current:
+        raise conflict(ref, f"is already at generation {number}")
+    target = next((generation for generation in history if generation.number == number), None)
+    if target is None:
+        others = ", ".join(str(generation.number) for generation in history if generation.number != current)
+        raise conflict(ref, f"generation {number} is not in the history; available generations: {others or 'none'}")
+    return target
 
 
-def _present(tx: Tx, live: AnyResource, known: Sequence[Generation]) -> Generation:
-    """The present generation, which the history lacks if an older version of rmctl stored it."""
-    if known and known[0].number == live.generation:
-        return known[0]
+def _current_generation(tx: Tx, live: AnyResource, history: Sequence[Generation]) -> Generation:
+    """Return the current generation, which is missing from the history if an older rmctl version wrote it."""
+    if history and history[0].number == live.generation:
+        return history[0]
     owners = managed_fields.everything(tx, live.uid)
     return Generation(live.generation, live.document, owners, "", None, None, None, "", None, None)
 
 
-def _newest_ready(live: AnyResource, known: Sequence[Generation]) -> Generation:
-    """The newest generation that became ready, was not undone, and has another spec."""
-    earlier = [generation for generation in known if generation.number < live.generation]
+def _newest_ready(live: AnyResource, history: Sequence[Generation]) -> Generation:
+    """Return the newest generation that became ready, was not undone, and differs from the current spec."""
+    earlier = [generation for generation in history if generation.number < live.generation]
     if not earlier:
         raise conflict(live.ref, "has no earlier generation")
-    now = undone_fields(live.document)
+    current_fields = undone_fields(live.document)
     for generation in earlier:
         ready = generation.ready_at is not None and generation.undone_at is None
-        if ready and not same(undone_fields(generation.document), now):
+        if ready and not same(undone_fields(generation.document), current_fields):
             return generation
     hint = f"rmctl history {live.ref}, then rmctl undo {live.ref} --to GENERATION"
-    raise conflict(live.ref, "no other generation became ready and was not undone", hint=hint)
+    raise conflict(
+        live.ref,
+        "has no generation to revert to: each earlier one is identical, never became ready, or was undone",
+        hint=hint,
+    )
 
 
-def _set_back(tx: Tx, step: Step, options: WriteOptions, caller: Caller, lookups: References) -> writes.Written:
-    """Write the earlier spec, and give its fields back to their managers."""
+def _revert(tx: Tx, step: Step, options: WriteOptions, caller: Caller, lookups: References) -> writes.Written:
+    """Write the earlier spec and restore its field ownership."""
     target, live = step.target, step.live
     if live is None:
         assert step.deleted is not None
         written = _restore(tx, step, step.deleted, options, lookups)
     elif live.deletion_timestamp is not None and target.number == live.generation:
         resources.cancel_deletion(tx, live, live.document)
-        kept = resources.get(tx, step.ref)
+        restored = resources.get(tx, step.ref)
         audit.record(tx, step.ref, live.uid, "cancelled the deletion", by=caller.name)
-        return writes.Written(kept, "configured", warn_of_empty_volumes(tx, kept, lookups), spec_moved=False)
+        return writes.Written(restored, "configured", warn_of_empty_volumes(tx, restored, lookups), spec_moved=False)
     else:
         written = _replace(tx, live, target, options, lookups)
     resource = written.resource
     if written.outcome != "unchanged":
         generations.mark_undone(tx, resource.uid, target.number, caller.name)
         audit.record_write(tx, caller, resource, written.outcome, repeats=target.number)
-        message = f"generation {resource.generation} is generation {target.number} again ({printable(caller.name)})"
+        message = f"generation {resource.generation} restores generation {target.number} ({printable(caller.name)})"
         events.add(tx, resource.ref, resource.uid, Event("Undone", message))
     return written
 
@@ -298,39 +305,41 @@ def _restore(tx: Tx, step: Step, deleted: Deleted, options: WriteOptions, lookup
 def _replace(
     tx: Tx, live: AnyResource, target: Generation, options: WriteOptions, lookups: References
 ) -> writes.Written:
-    once = {key: live.document[key] for key in NOT_UNDONE if key in live.document}
+    preserved = {key: live.document[key] for key in NOT_UNDONE if key in live.document}
     annotations = dict(live.annotations)
-    applied = [one.get("annotations", {}).get(field_ownership.LAST_APPLIED) for one in target.owners.values()]
+    applied = [
+        owned_fields.get("annotations", {}).get(field_ownership.LAST_APPLIED) for owned_fields in target.owners.values()
+    ]
     if field_ownership.LAST_APPLIED in annotations and any(applied):
         annotations[field_ownership.LAST_APPLIED] = next(filter(None, applied))
     desired = {
-        "spec": {**undone_fields(target.document), **once},
+        "spec": {**undone_fields(target.document), **preserved},
         "labels": dict(live.labels),
         "annotations": annotations,
     }
     written = writes.set_back(tx, live, desired, options, lookups)
-    now = managed_fields.everything(tx, live.uid)
-    for manager in now.keys() | target.owners.keys():
-        owned = _owned_again(now.get(manager, {}), target.owners.get(manager, {}), annotations)
-        if owned != now.get(manager):
+    current_owners = managed_fields.everything(tx, live.uid)
+    for manager in current_owners.keys() | target.owners.keys():
+        owned = _restored_ownership(current_owners.get(manager, {}), target.owners.get(manager, {}), annotations)
+        if owned != current_owners.get(manager):
             managed_fields.put(tx, live.uid, manager, owned)
-    notes = tuple(_changed_templates(tx, live, target))
-    return written.with_warnings(notes)
+    warnings = tuple(_changed_templates(tx, live, target))
+    return written.with_warnings(warnings)
 
 
-def _owned_again(now: Document, then: Document, annotations: Document) -> Document:
-    """The fields of a manager: those of the spec as they were then, labels and annotations as they are now."""
-    once = {key: value for key, value in now.get("spec", {}).items() if key in NOT_UNDONE}
-    spec = {**undone_fields(then.get("spec", {})), **once}
-    kept = {part: value for part, value in now.items() if part != "spec"}
-    if field_ownership.LAST_APPLIED in kept.get("annotations", {}):
+def _restored_ownership(current: Document, former: Document, annotations: Document) -> Document:
+    """Return a manager's fields after the undo: its former spec fields, and its current labels and annotations."""
+    preserved = {key: value for key, value in current.get("spec", {}).items() if key in NOT_UNDONE}
+    spec = {**undone_fields(former.get("spec", {})), **preserved}
+    metadata = {part: value for part, value in current.items() if part != "spec"}
+    if field_ownership.LAST_APPLIED in metadata.get("annotations", {}):
         text = annotations[field_ownership.LAST_APPLIED]
-        kept["annotations"] = {**kept["annotations"], field_ownership.LAST_APPLIED: text}
-    return {**kept, "spec": spec} if spec or "spec" in now else kept
+        metadata["annotations"] = {**metadata["annotations"], field_ownership.LAST_APPLIED: text}
+    return {**metadata, "spec": spec} if spec or "spec" in current else metadata
 
 
 def _changed_templates(tx: Tx, live: AnyResource, target: Generation) -> Iterator[str]:
-    """A warning for each template of a bundle that is not as it was when the earlier spec was written."""
+    """Yield a warning for each of the bundle's templates that has changed since the target spec was written."""
     if live.ref.kind != "bundle" or target.at is None:
         return
     spec = type(live.spec).model_validate(target.document)
@@ -338,22 +347,22 @@ def _changed_templates(tx: Tx, live: AnyResource, target: Generation) -> Iterato
         template = resources.find(tx, Ref("template", name, live.project))
         newest = generations.of(tx, template.uid)[:1] if template is not None else ()
         if newest and newest[0].number > 1 and (newest[0].at or 0) > target.at:
-            yield f"template/{name} has changed since generation {target.number}: rmctl undo template/{name}"
+            yield f"template/{name} has changed since generation {target.number}; run rmctl undo template/{name}"
 
 
 def history_document(tx: Tx, ref: Ref) -> Document:
-    """The generations of a resource, newest first. Raises NotFound."""
+    """Return a resource's generations, newest first. Raises NotFound."""
     _check_kind(ref)
     live = resources.find(tx, ref)
     deleted = generations.find_deleted(tx, ref) if live is None else None
     if live is None and deleted is None:
         raise not_found(ref)
-    known = list(generations.of(tx, (live or deleted).uid))  # type: ignore[union-attr]
-    if live is not None and (not known or known[0].number != live.generation):
-        known.insert(0, _present(tx, live, known))
+    history = list(generations.of(tx, (live or deleted).uid))  # type: ignore[union-attr]
+    if live is not None and (not history or history[0].number != live.generation):
+        history.insert(0, _current_generation(tx, live, history))
     items = [
         _generation_document(generation, older, live)
-        for generation, older in zip(known, [*known[1:], None], strict=True)
+        for generation, older in zip(history, [*history[1:], None], strict=True)
     ]
     document: Document = {"kind": "History", "apiVersion": "rmctl/v1", "for": str(ref), "items": items}
     if deleted is not None:
@@ -365,16 +374,16 @@ def history_document(tx: Tx, ref: Ref) -> Document:
 
 
 def _generation_document(generation: Generation, older: Generation | None, live: AnyResource | None) -> Document:
-    present = live is not None and generation.number == live.generation
-    document: Document = {"generation": generation.number, "present": present, "by": generation.written_by}
+    is_current = live is not None and generation.number == live.generation
+    document: Document = {"generation": generation.number, "present": is_current, "by": generation.written_by}
     if generation.at is not None:
         document["time"] = rfc3339(generation.at)
     if generation.repeats is not None:
         document["repeats"] = generation.repeats
     if older is not None:
-        document["changes"] = [one._asdict() for one in differences(older.document, generation.document)]
+        document["changes"] = [difference._asdict() for difference in differences(older.document, generation.document)]
     ready_at, problem = generation.ready_at, generation.problem
-    if present and live is not None:
+    if is_current and live is not None:
         ready_at, problem = ready_at or generations.ready_since(live), generations.problem(live)
     if ready_at is not None:
         document["readyTime"] = rfc3339(ready_at)
@@ -388,7 +397,7 @@ def _generation_document(generation: Generation, older: Generation | None, live:
 
 
 def _images_document(pins: Sequence[ImagePin]) -> list[Document]:
-    """The digest that each entry had last."""
+    """Return the most recent digest for each entry."""
     latest: dict[str, ImagePin] = {}
     for pin in pins:
         latest.setdefault(pin.entry, pin)

@@ -1,4 +1,4 @@
-"""Judges an open undo guard by the state of its members."""
+"""Evaluates an open undo guard against the state of its members."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ from rmctl.store.specs.undo_guards import Guard, Member, Outcome
 class Observed:
     member: Member
     live: AnyResource | None
-    """None if it was deleted, or is being deleted."""
+    """None if the resource has been deleted or is being deleted."""
     stale: bool = False
-    """Its conditions are about an earlier generation of its template."""
+    """True if the resource's conditions refer to an earlier generation of its template."""
     suspension: SuspensionReason | None = None
 
 
@@ -36,7 +36,7 @@ class Observed:
 class Wait:
     message: str
     suspended: SuspensionReason | None = None
-    """Set if no member is waiting for anything but a permit, `minReadySeconds` or a promotion. No timeout runs then."""
+    """Set if every unready member is waiting for a permit, `minReadySeconds` or a promotion. Pauses the timeout."""
 
 
 @dataclass(frozen=True)
@@ -50,9 +50,13 @@ Verdict = Wait | Undo | Outcome
 
 def verdict_of(tx: Tx, guard: Guard) -> Verdict:
     observed = [_observe(tx, member) for member in guard.members]
-    own = observed[0].live if guard.timeout_seconds is None else None
-    if own is not None and own.generation == guard.members[0].generation and generations.origin(tx, own).guarded:
-        return Wait("the guard of its apply decides first")
+    resource = observed[0].live if guard.timeout_seconds is None else None
+    if (
+        resource is not None
+        and resource.generation == guard.members[0].generation
+        and generations.origin(tx, resource).guarded
+    ):
+        return Wait("waiting for the apply's own undo guard to decide")
     return judge(guard, observed, tx.now)
 
 
@@ -70,7 +74,7 @@ def _is_stale(tx: Tx, resource: AnyResource) -> bool:
 
 
 def _suspension(tx: Tx, resource: AnyResource) -> SuspensionReason | None:
-    """A template is suspended if all of the rollouts that it is waiting for are."""
+    """Return why the rollout is suspended. A template is suspended if all the rollouts it is waiting for are."""
     if resource.status.observed_generation != resource.generation:
         return None
     if isinstance(resource, Bundle | NodeService):
@@ -80,11 +84,11 @@ def _suspension(tx: Tx, resource: AnyResource) -> SuspensionReason | None:
         return None
     users = [resources.find(tx, ref) for ref in referrers.find(tx, resource.ref)]
     owners = [user for user in users if isinstance(user, Bundle | NodeService)]
-    return _common(_suspension(tx, owner) for owner in owners if stage_of(owner, resource) != "done")
+    return _common_suspension(_suspension(tx, owner) for owner in owners if stage_of(owner, resource) != "done")
 
 
-def _common(suspensions: Iterable[SuspensionReason | None]) -> SuspensionReason | None:
-    """None if any is None. The waits that end by themselves take precedence over a pause."""
+def _common_suspension(suspensions: Iterable[SuspensionReason | None]) -> SuspensionReason | None:
+    """Return None if any reason is None. Otherwise prefer a wait that ends automatically over a manual pause."""
     reasons = set(suspensions)
     return (
         None if None in reasons else next((reason for reason in get_args(SuspensionReason) if reason in reasons), None)
@@ -92,24 +96,24 @@ def _common(suspensions: Iterable[SuspensionReason | None]) -> SuspensionReason 
 
 
 def judge(guard: Guard, observed: Sequence[Observed], now: float) -> Verdict:
-    """The first match wins: a later change by somebody else, a stall, readiness, a suspension, the timeout."""
+    """Return the verdict. Checks, in order: a later change by someone else, stall, readiness, suspension, timeout."""
     refusal = next(filter(None, map(_superseded, observed)), None)
     if refusal is not None:
         return Outcome(state="superseded", refusal=refusal)
-    present = [(state.live, state) for state in observed if state.live is not None]
-    for live, state in present:
-        stall = None if state.stale else _current(live, "Stalled")
+    existing = [(state.live, state) for state in observed if state.live is not None]
+    for live, state in existing:
+        stall = None if state.stale else _current_condition(live, "Stalled")
         if stall is not None and stall.status == "True" and (guard.deadline is not None or _is_halted(live)):
             return Undo(_describe_stall(live, stall), _name(live))
-    unready = [(live, state.suspension) for live, state in present if state.stale or not _is_ready(live)]
+    unready = [(live, state.suspension) for live, state in existing if state.stale or not _is_ready(live)]
     if not unready:
         return Outcome(state="ready")
-    suspended = _common(suspension for _, suspension in unready)
+    suspended = _common_suspension(suspension for _, suspension in unready)
     awaited = next(live for live, suspension in unready if suspension == suspended)
     if suspended is None and guard.deadline is not None and (guard.suspended_at or now) >= guard.deadline:
         timeout = format_duration(guard.timeout_seconds or 0)
-        return Undo(f"{_name(awaited)} has not reached Ready after {timeout}{_why(awaited)}", _name(awaited))
-    return Wait(f"waiting for {_name(awaited)}{_why(awaited)}", suspended)
+        return Undo(f"{_name(awaited)} has not reached Ready after {timeout}{_ready_detail(awaited)}", _name(awaited))
+    return Wait(f"waiting for {_name(awaited)}{_ready_detail(awaited)}", suspended)
 
 
 def _superseded(state: Observed) -> str | None:
@@ -119,11 +123,11 @@ def _superseded(state: Observed) -> str | None:
     if live is None:
         return f"{shown(member.ref.kind, member.ref.name)} has been deleted"
     if live.generation != member.generation:
-        return f"{_name(live)} has been changed again, and is at generation {live.generation}"
+        return f"{_name(live)} has been changed again and is now at generation {live.generation}"
     return None
 
 
-def _current(resource: AnyResource, type_: str) -> Condition | None:
+def _current_condition(resource: AnyResource, type_: str) -> Condition | None:
     condition = conditions.find(resource.status.conditions, type_)
     return condition if condition is not None and condition.observed_generation == resource.generation else None
 
@@ -137,16 +141,16 @@ def _is_halted(resource: AnyResource) -> bool:
 
 
 def _describe_stall(resource: AnyResource, stall: Condition) -> str:
-    """After a halt, `Stalled` recommends `rmctl undo`, which would now go back too far."""
+    """Describe a stall. After a halt, omit the `Stalled` message: its `rmctl undo` advice would revert too far."""
     halt = resource.status.rollout.halt if isinstance(resource, Bundle | NodeService) else None
     if halt is not None:
         return f"rollout of {_name(resource)} failed: {halt.message}"
-    ready = _current(resource, "Ready") if stall.reason == "RolloutFailed" else None
+    ready = _current_condition(resource, "Ready") if stall.reason == "RolloutFailed" else None
     return f"{_name(resource)} is stalled ({stall.reason}): {(ready or stall).message}"
 
 
-def _why(resource: AnyResource) -> str:
-    ready = _current(resource, "Ready")
+def _ready_detail(resource: AnyResource) -> str:
+    ready = _current_condition(resource, "Ready")
     return "" if ready is None else f": {', '.join(filter(None, (ready.reason, ready.message)))}"
 
 

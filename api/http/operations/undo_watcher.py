@@ -1,4 +1,4 @@
-"""The server task that watches open undo guards, and undoes the changes that fail.
+"""The server task that watches open undo guards and reverts failed changes.
 
 It lives in the API because an undo is an ordinary write: admission, field ownership and the audit log all apply.
 """
@@ -31,45 +31,45 @@ from rmctl.store.specs.undo_guards import Guard, Outcome
 log = structlog.get_logger("rmctl.undo")
 POLL_SECONDS = 0.25
 IDLE_POLL_SECONDS = 60.0
-"""Covers a guard whose notification another server never delivered."""
+"""Fallback poll interval, in case another server's notification about a new guard is lost."""
 ERROR_BACKOFF_SECONDS = 2.0
 REST_PER_READ_SECOND = 10
-"""Guards with thousands of members must not occupy a CPU."""
+"""Seconds to sleep per second spent reading, so that guards with thousands of members cannot saturate a CPU."""
 TRANSIENT_CODES = (429, 500, 503, 504)
 
 
 class UndoWatcher:
-    """Every server runs one. A verdict is carried out in the transaction that ends its guard, and so exactly once."""
+    """Runs on every server. Each verdict is applied exactly once, in the transaction that closes its guard."""
 
     def __init__(self, services: Services, threads: Threads) -> None:
         self._services = services
         self._threads = threads
 
     async def run(self) -> None:
-        """Runs until it is cancelled."""
+        """Watch the guards until cancelled."""
         written = asyncio.Event()
-        self._services.store.subscribe(partial(_wake, asyncio.get_running_loop(), written))
+        self._services.store.subscribe(partial(_notify_on_new_generation, asyncio.get_running_loop(), written))
         while True:
             written.clear()
             try:
-                rest = await self.settle_all()
+                delay = await self.settle_all()
             except Exception as error:  # noqa: BLE001  the guards are stored, so the next round continues
                 log.warning("cannot read the undo guards; retrying", error=str(error))
-                rest = ERROR_BACKOFF_SECONDS
-            await (changed_within(written, IDLE_POLL_SECONDS) if rest is None else asyncio.sleep(rest))
+                delay = ERROR_BACKOFF_SECONDS
+            await (changed_within(written, IDLE_POLL_SECONDS) if delay is None else asyncio.sleep(delay))
 
     async def settle_all(self) -> float | None:
-        """Returns the seconds until the next round; None if no guard is open."""
+        """Settle every open guard. Return the seconds until the next round, or None if no guard is open."""
         started = time.monotonic()
         verdicts = await self._threads.read(_open_verdicts)
-        rest = max(POLL_SECONDS, (time.monotonic() - started) * REST_PER_READ_SECOND)
+        delay = max(POLL_SECONDS, (time.monotonic() - started) * REST_PER_READ_SECOND)
         for guard, verdict in verdicts:
             try:
                 await self._settle(guard, verdict)
             except Exception as error:  # noqa: BLE001  one guard must not block the others
                 log.warning("cannot settle an undo guard; retrying", guard=guard.id, error=str(error))
-                rest = max(rest, ERROR_BACKOFF_SECONDS)
-        return rest if verdicts else None
+                delay = max(delay, ERROR_BACKOFF_SECONDS)
+        return delay if verdicts else None
 
     async def _settle(self, guard: Guard, verdict: Verdict) -> None:
         if isinstance(verdict, Wait) and not _toggles_timeout(guard, verdict):
@@ -83,13 +83,15 @@ class UndoWatcher:
             await self._threads.write(partial(_refuse, guard_id=guard.id, refusal=problem.message))
 
 
-def _wake(loop: asyncio.AbstractEventLoop, written: asyncio.Event, notes: Sequence[object]) -> None:
-    """A guard is opened only together with a new generation of a resource that has a history."""
-    for note in notes:
+def _notify_on_new_generation(
+    loop: asyncio.AbstractEventLoop, written: asyncio.Event, notifications: Sequence[object]
+) -> None:
+    """Wake the watcher when a resource with a history gets a new generation, the only time a guard is opened."""
+    for notification in notifications:
         if (
-            isinstance(note, ResourceWritten)
-            and note.resource.generation > max(note.resource.status.observed_generation, 1)
-            and note.resource.ref.kind not in generations.WITHOUT_HISTORY
+            isinstance(notification, ResourceWritten)
+            and notification.resource.generation > max(notification.resource.status.observed_generation, 1)
+            and notification.resource.ref.kind not in generations.WITHOUT_HISTORY
         ):
             with suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(written.set)
@@ -105,7 +107,7 @@ def _toggles_timeout(guard: Guard, wait: Wait) -> bool:
 
 
 def settle(tx: Tx, guard_id: str, options: WriteOptions, criteria: Sequence[str] = ()) -> None:
-    """Judge a guard again within the write, and act on the verdict. Raises like `undo_all`."""
+    """Re-evaluate a guard inside the write transaction and apply the verdict. Raises the same errors as `undo_all`."""
     guard = undo_guards.find(tx, guard_id)
     if guard is None or guard.outcome is not None:
         return
@@ -127,16 +129,16 @@ def _toggled(guard: Guard, now: float) -> Guard:
 
 
 def _undo(tx: Tx, guard: Guard, undo: Undo, options: WriteOptions, criteria: Sequence[str]) -> Outcome:
-    """An apply goes back to the generations that it replaced; a single rollout to the last one that was ready."""
+    """Revert an apply to the generations it replaced, or a single rollout to the last generation that was ready."""
     caller = Caller(guard.by, "operator", None if guard.projects is None else frozenset(guard.projects))
-    wishes = [
+    requests = [
         Wish(member.ref, None if guard.timeout_seconds is None else member.generation - 1, member.generation)
         for member in guard.members
         if member.changed
     ]
     _add_events(tx, guard, Event("UndoTriggered", undo.failure, "Warning"))
-    done = undo_all(tx, wishes, replace(options, caller=caller), caller, criteria)
-    items = tuple(without(result_of(step, written), "object") for step, written in done)
+    reverted = undo_all(tx, requests, replace(options, caller=caller), caller, criteria)
+    items = tuple(without(result_of(step, written), "object") for step, written in reverted)
     return Outcome(state="undone", failure=undo.failure, culprit=undo.culprit, items=items)
 
 

@@ -1,4 +1,4 @@
-"""Tokens and client certificates of users: issued with a role, listed without their secrets, revoked by name."""
+"""Issues, lists and revokes user tokens and client certificates. Listings never include secrets."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ NOUNS = {"user": "token", "certificate": "certificate"}
 
 
 class TokenRequest(NamedTuple):
-    """`ttl` is in seconds; None is no limit for a token, and a year for a certificate."""
+    """A credential request. `ttl` is in seconds; None means no expiry for a token, and one year for a certificate."""
 
     name: str
     role: str
@@ -41,7 +41,7 @@ class TokenRequest(NamedTuple):
 
 
 class UserRoutes(RouteGroup):
-    """The routes of `rmctl config token` and `rmctl config revoke`. A new token of a user replaces the previous one."""
+    """The routes behind `rmctl config token` and `rmctl config revoke`. A user's new token replaces the old one."""
 
     def routes(self) -> list[Route]:
         return [
@@ -61,12 +61,12 @@ class UserRoutes(RouteGroup):
         name, caller = request.path_params["name"], messages.caller(request)
 
         def write(tx: Tx) -> int:
-            found = api_tokens.revoke(tx, name)
-            if found:
+            revoked = api_tokens.revoke(tx, name)
+            if revoked:
                 audit.record_server_action(
                     tx, f"revoked the tokens and certificates of {printable(name)}", by=caller.name
                 )
-            return found
+            return revoked
 
         if not await self._threads.write(write):
             raise Problem(404, "NotFound", f'token "{printable(name)}": not found')
@@ -74,25 +74,31 @@ class UserRoutes(RouteGroup):
 
     async def _issue(self, request: Request) -> Response:
         requested, caller = read_request(await messages.document(request)), messages.caller(request)
-        ttl, secret, shown = self._create_secret(requested)
+        ttl, secret, secret_fields = self._create_secret(requested)
         kind: Purpose = "certificate" if requested.certificate else "user"
 
         def write(tx: Tx) -> tuple[Grant, bool]:
             name, role, projects = requested.name, requested.role, requested.projects
             replaced = api_tokens.issue(tx, secret, kind, name, role, ttl=ttl, projects=projects)
             limit = "" if projects is None else f", limited to {', '.join(sorted(projects))}"
-            audit.record_server_action(tx, f"issued a {NOUNS[kind]} of role {role} to {name}{limit}", by=caller.name)
+            audit.record_server_action(tx, f"issued a {NOUNS[kind]} with role {role} to {name}{limit}", by=caller.name)
             expires_at = None if ttl is None else tx.now + ttl
             return Grant(name, role, kind, tx.now, expires_at, projects), replaced
 
         grant, replaced = await self._threads.write(write)
         return messages.json_response(
-            {"kind": "UserToken", "apiVersion": "rmctl/v1", **shown, **_grant_document(grant), "replaced": replaced},
+            {
+                "kind": "UserToken",
+                "apiVersion": "rmctl/v1",
+                **secret_fields,
+                **_grant_document(grant),
+                "replaced": replaced,
+            },
             201,
         )
 
     def _create_secret(self, requested: TokenRequest) -> tuple[float | None, str, Document]:
-        """(time to live, secret to store as a hash, fields that are returned only once)."""
+        """Return (TTL, the secret to hash and store, the response fields that are shown only once)."""
         if not requested.certificate:
             raw = self._services.token()
             return requested.ttl, raw, {"token": raw}
@@ -103,8 +109,8 @@ class UserRoutes(RouteGroup):
             )
         ttl = requested.ttl or CERTIFICATE_SECONDS
         signed = authority.certify(requested.name, requested.role, ttl)
-        shown = {"certificate": signed.certificate.decode(), "key": signed.key.decode()}
-        return ttl, certificate_key(signed.der), shown
+        secret_fields = {"certificate": signed.certificate.decode(), "key": signed.key.decode()}
+        return ttl, certificate_key(signed.der), secret_fields
 
 
 def _grant_document(grant: Grant) -> Document:
@@ -122,12 +128,12 @@ def _grant_document(grant: Grant) -> Document:
 
 
 def read_request(body: Any) -> TokenRequest:
-    """Raises one problem with all errors."""
+    """Parse the request body. Raises a single problem that lists every validation error."""
     if not isinstance(body, dict):
         raise bad_request(f"expected an object, got {spelled(body)}")
     name, role, ttl = body.get("name"), body.get("role"), body.get("ttlSeconds")
     errors = [FieldError(key, f"unknown field {printable(key)}", unknown=True) for key in body if key not in FIELDS]
-    problem = label_problem(name) if isinstance(name, str) and name else "expected text" if name else "required"
+    problem = label_problem(name) if isinstance(name, str) and name else "expected a string" if name else "required"
     if problem:
         errors.append(FieldError("name", problem, missing=not name))
     if role is None:
@@ -135,7 +141,7 @@ def read_request(body: Any) -> TokenRequest:
     elif role not in ROLES:
         errors.append(FieldError("role", f"{quoted(role)} is not one of {', '.join(ROLES)}"))
     if ttl is not None and (isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 0 < ttl <= MAX_SECONDS):
-        errors.append(FieldError("ttlSeconds", f"expected a number above 0 and up to {MAX_SECONDS:.0f}"))
+        errors.append(FieldError("ttlSeconds", f"expected a number greater than 0 and at most {MAX_SECONDS:.0f}"))
     certificate = body.get("certificate") or False
     if not isinstance(certificate, bool):
         errors.append(FieldError("certificate", "expected true or false"))
@@ -147,14 +153,14 @@ def read_request(body: Any) -> TokenRequest:
 
 
 def _project_errors(projects: object) -> list[FieldError]:
-    """An empty list is refused: a script that computed it by mistake must not get a token for the whole fleet."""
+    """Validate the project list. Reject an empty list, so that a buggy script cannot get a fleet-wide token."""
     if projects is None:
         return []
     if not isinstance(projects, list) or not 0 < len(projects) <= MAX_PROJECTS:
         return [
             FieldError("projects", f"expected a list of 1 to {MAX_PROJECTS} project names; omit it for all projects")
         ]
-    problems = [label_problem(name) if isinstance(name, str) else "expected text" for name in projects]
+    problems = [label_problem(name) if isinstance(name, str) else "expected a string" for name in projects]
     return [
         FieldError(f"projects[{index}]", f"{problem}, got {quoted(projects[index])}")
         for index, problem in enumerate(problems)

@@ -1,4 +1,4 @@
-"""Receives signed webhook deliveries, counts them, and reconciles the resources that their webhook names."""
+"""Receives signed webhook deliveries, counts them, and enqueues each webhook's target resources."""
 
 from __future__ import annotations
 
@@ -43,26 +43,26 @@ MAX_WAITING = 1000
 FORM = "application/x-www-form-urlencoded"
 PAYLOAD = b"payload="
 BODY_SECONDS = 30.0
-"""The time to receive a delivery, whose sender is not authenticated before its end."""
+"""Timeout for reading a delivery. The sender cannot be authenticated until the whole body has arrived."""
 MAX_SEEN = 20_000
-"""The most deliveries that are remembered to ignore repetitions."""
+"""Maximum number of delivery IDs cached for deduplication."""
 TIMESTAMP = re.compile("[0-9]{1,12}")
 TOGETHER_SECONDS = 0.05
-"""Deliveries within this time share one write."""
+"""Deliveries that arrive within this window are batched into one write."""
 log = structlog.get_logger("rmctl.webhook")
 Outcome = Literal["received", "refused", "unmatched"]
-"""The fields of a webhook's status that count deliveries."""
+"""The delivery counters in a webhook's status."""
 TELL_SECONDS = 10.0
-"""The shortest time between two writes of a webhook's status."""
+"""Minimum interval between writes to a webhook's status."""
 
 
 def refusal() -> Problem:
-    """The same error for an unknown name, a wrong signature and an old timestamp, so that it reveals nothing."""
-    return Problem(404, "NotFound", "no webhook takes this delivery")
+    """Return the same error for an unknown name, a bad signature and a stale timestamp, to avoid leaking which."""
+    return Problem(404, "NotFound", "no webhook accepts this delivery")
 
 
 class WebhookRoutes(RouteGroup):
-    """The route of webhooks. It responds once the reconciles are stored in the queue."""
+    """The webhook endpoint. It responds once the reconciles have been committed to the work queue."""
 
     def __init__(self, services: Services, threads: Threads) -> None:
         super().__init__(services, threads)
@@ -94,45 +94,45 @@ class WebhookRoutes(RouteGroup):
         key = (webhook.uid, id_)
         if not self._is_new(key, webhook.spec.replay_seconds):
             return PlainTextResponse("already received\n", 202)
-        named = _named_resources(webhook, _payload(messages.media_type(request), body))
+        targets = _target_resources(webhook, _payload(messages.media_type(request), body))
         try:
-            await self._reconcile(webhook.ref, named)
+            await self._reconcile(webhook.ref, targets)
         except BaseException:
             self._seen.pop(key, None)
             raise
-        if not named:
+        if not targets:
             self._deliveries.count(webhook, self._services.now(), "unmatched")
             return PlainTextResponse(
-                "accepted, but it lacks the fields that spec.wakes needs to name a resource\n", 202
+                "accepted, but the payload lacks the fields that spec.wakes needs to identify a resource\n", 202
             )
         return PlainTextResponse("accepted\n", 202)
 
     def _verify(self, webhook: Resource[Any, Any], headers: Mapping[str, str], body: bytes) -> str:
-        """Returns the id of the delivery. Raises a problem if its signature or timestamp is not valid."""
+        """Return the delivery ID. Raises a problem if the signature or timestamp is invalid."""
         source, secrets = webhook.spec.secret, self._services.secrets
         value = None if secrets is None else secrets.value(webhook.project, source.secret, source.key)
         if not value:
             raise refusal()
         if webhook.spec.signature == "github":
             expected = "sha256=" + hmac.new(value.encode(), body, hashlib.sha256).hexdigest()
-            given = headers.get("x-hub-signature-256", "")
-            if not hmac.compare_digest(expected.encode(), given.encode()):
+            provided = headers.get("x-hub-signature-256", "")
+            if not hmac.compare_digest(expected.encode(), provided.encode()):
                 raise refusal()
-            return expected  # the id beside it is not signed
-        id_, instant = headers.get("webhook-id", ""), headers.get("webhook-timestamp", "")
-        signed = f"{id_}.{instant}.".encode() + body
+            return expected  # GitHub's delivery ID header is not signed
+        id_, timestamp = headers.get("webhook-id", ""), headers.get("webhook-timestamp", "")
+        signed = f"{id_}.{timestamp}.".encode() + body
         expected = base64.b64encode(hmac.new(_signing_key(value), signed, hashlib.sha256).digest()).decode()
         signatures = headers.get("webhook-signature", "").split(" ")
         if not any(hmac.compare_digest(f"v1,{expected}".encode(), signature.encode()) for signature in signatures):
             raise refusal()
-        if not id_ or not TIMESTAMP.fullmatch(instant):
+        if not id_ or not TIMESTAMP.fullmatch(timestamp):
             raise refusal()
-        if abs(self._services.now() - int(instant)) > webhook.spec.replay_seconds:
+        if abs(self._services.now() - int(timestamp)) > webhook.spec.replay_seconds:
             raise refusal()
         return id_
 
     def _is_new(self, key: tuple[str, str], seconds: float) -> bool:
-        """Whether this delivery has not been received before, within its time window."""
+        """Return True if this delivery has not been seen within the replay window, and remember it."""
         now = self._services.now()
         while self._seen and (len(self._seen) > MAX_SEEN or next(iter(self._seen.values())) < now):
             self._seen.popitem(last=False)
@@ -143,7 +143,7 @@ class WebhookRoutes(RouteGroup):
 
     async def _reconcile(self, webhook: Ref, refs: list[Ref]) -> None:
         if len(self._waiting) >= MAX_WAITING:
-            raise Problem(429, "TooManyRequests", "too many deliveries are waiting", retry_after=1)
+            raise Problem(429, "TooManyRequests", "too many deliveries are pending", retry_after=1)
         self._due.update(refs)
         self._received.add(webhook)
         stored: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -160,7 +160,7 @@ class WebhookRoutes(RouteGroup):
             received, self._received = sorted(self._received), set()
             try:
                 await self._threads.write(partial(_enqueue, due=due, received=received))
-            except StoreError as error:  # the senders get an error, and deliver again
+            except StoreError as error:  # the senders get an error and retry
                 for stored in waiting:
                     if not stored.done():
                         stored.set_exception(error)
@@ -181,9 +181,9 @@ def _enqueue(tx: Tx, due: list[Ref], received: list[Ref]) -> None:
 
 
 def _payload(media: str, body: bytes) -> Document:
-    """The object that a delivery contains: its body or, in a form, the field `payload`; empty if it has none.
+    """Return the JSON object in a delivery's body, or in the `payload` field of a form; empty if there is none.
 
-    GitHub sends a form unless the content type of its webhook is set to JSON. `curl --data` calls any body a form.
+    GitHub sends a form unless the webhook's content type is set to JSON. `curl --data` labels any body as a form.
     """
     document: Any = {}
     with suppress(ValueError, RecursionError):
@@ -193,14 +193,14 @@ def _payload(media: str, body: bytes) -> Document:
     return document if isinstance(document, dict) else {}
 
 
-def _named_resources(webhook: Resource[Any, Any], document: Document) -> list[Ref]:
-    """The resources that the webhook wakes for this delivery; their names may come from its payload."""
+def _target_resources(webhook: Resource[Any, Any], document: Document) -> list[Ref]:
+    """Return the resources to enqueue for this delivery. Their names may come from the payload."""
     keys = [(target.kind, filled(target.key, document)) for target in webhook.spec.wakes]
     return [ref_of(resolve(kind), key, webhook.project) for kind, key in keys if key]
 
 
 def _signing_key(secret: str) -> bytes:
-    """The bytes of a secret; those in the form of Standard Webhooks are base64 after a prefix."""
+    """Return the HMAC key for a secret. Standard Webhooks secrets are base64 with a `whsec_` prefix."""
     if secret.startswith("whsec_"):
         try:
             return base64.b64decode(secret.removeprefix("whsec_"), validate=True)
@@ -210,7 +210,7 @@ def _signing_key(secret: str) -> bytes:
 
 
 async def _read_body(request: Request) -> bytes:
-    """Raises a 413 problem instead of reading more than the limit, and a 408 problem after a timeout."""
+    """Read the body. Raises a 413 problem as soon as it exceeds the size limit, or a 408 problem on timeout."""
     parts, size = [], 0
     try:
         async with asyncio.timeout(BODY_SECONDS):
@@ -220,20 +220,20 @@ async def _read_body(request: Request) -> bytes:
                     raise Problem(413, "RequestEntityTooLarge", f"the delivery is larger than {MAX_BODY_BYTES} bytes")
                 parts.append(part)
     except TimeoutError:
-        raise Problem(408, "Timeout", f"the delivery was not complete after {BODY_SECONDS:g} s") from None
+        raise Problem(408, "Timeout", f"timed out reading the delivery after {BODY_SECONDS:g} s") from None
     return b"".join(parts)
 
 
 @dataclass
 class Count:
-    """The deliveries of a webhook since its status was last written. `last_at` is in unix seconds."""
+    """A webhook's delivery counts since its status was last written. `last_at` is in Unix seconds."""
 
     numbers: Counter[Outcome] = field(default_factory=Counter)
     last_at: float = 0.0
 
 
 class DeliveryCounter:
-    """Counts deliveries in the status of their webhooks. Counts that are not written when the server stops are lost."""
+    """Accumulates delivery counts and flushes them to webhook statuses. Unflushed counts are lost on shutdown."""
 
     def __init__(self, threads: Threads) -> None:
         self._threads = threads
@@ -251,11 +251,11 @@ class DeliveryCounter:
         while self._counts:
             counts, self._counts = self._counts, {}
             try:
-                left = await self._threads.write(partial(_store_counts, counts=counts))
+                unwritten = await self._threads.write(partial(_store_counts, counts=counts))
             except StoreError as error:
-                log.warning("writing the counts of deliveries failed", error=str(error))
-                left = counts
-            for key, count in left.items():
+                log.warning("failed to write delivery counts", error=str(error))
+                unwritten = counts
+            for key, count in unwritten.items():
                 newer = self._counts.setdefault(key, Count())
                 newer.numbers += count.numbers
                 newer.last_at = max(newer.last_at, count.last_at)
@@ -263,20 +263,21 @@ class DeliveryCounter:
 
 
 def _store_counts(tx: Tx, counts: dict[tuple[Ref, str], Count]) -> dict[tuple[Ref, str], Count]:
-    """Add the counts to the status of the webhooks.
+    """Add the counts to each webhook's status.
 
-    Returns the counts of those whose newest spec is not reconciled yet: a status from here would say that it is.
+    Return the counts for webhooks whose latest spec has not been reconciled: writing their status here would
+    incorrectly mark it as observed.
     """
-    left = {}
+    deferred = {}
     for (ref, uid), count in counts.items():
-        found = resources.find(tx, ref)
-        if not isinstance(found, Webhook) or found.uid != uid or found.deleting:
+        webhook = resources.find(tx, ref)
+        if not isinstance(webhook, Webhook) or webhook.uid != uid or webhook.deleting:
             continue
-        if found.status.observed_generation != found.generation:
-            left[ref, uid] = count
+        if webhook.status.observed_generation != webhook.generation:
+            deferred[ref, uid] = count
             continue
-        status = found.status
-        more: dict[str, float] = {name: getattr(status, name) + number for name, number in count.numbers.items()}
-        more["last_at"] = max(status.last_at or 0.0, count.last_at)
-        resources.replace_status(tx, found, status.model_copy(update=more))
-    return left
+        status = webhook.status
+        updates: dict[str, float] = {name: getattr(status, name) + number for name, number in count.numbers.items()}
+        updates["last_at"] = max(status.last_at or 0.0, count.last_at)
+        resources.replace_status(tx, webhook, status.model_copy(update=updates))
+    return deferred

@@ -1,4 +1,4 @@
-"""The runs of workflows: list, resume, cancel and fork."""
+"""Lists, resumes, cancels and forks workflow runs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ FIELDS = ("run", "do", "value", "absent", "reason")
 
 
 class WorkflowRunRoutes(RouteGroup):
-    """The routes of `rmctl runs`. The scheduler of runs learns of a change from the commit."""
+    """The routes behind `rmctl runs`. The commit itself notifies the run scheduler of a change."""
 
     def routes(self) -> list[Route]:
         return [
@@ -34,7 +34,7 @@ class WorkflowRunRoutes(RouteGroup):
         ]
 
     async def list(self, request: Request) -> Response:
-        """Newest first; with `uid`, those of one resource, oldest first. `id` selects by the beginning of the id."""
+        """List runs, newest first. With `uid`, list one resource's runs, oldest first. `id` filters by ID prefix."""
         query = request.query_params
         uid, project, prefix = query.get("uid"), query.get("project", ""), query.get("id", "")
         caller = messages.caller(request)
@@ -42,10 +42,10 @@ class WorkflowRunRoutes(RouteGroup):
         def read(tx: Tx) -> Document:
             metadata: Document = {"resourceVersion": str(changes.head(tx))}
             if uid:
-                found, remaining = workflow_runs.list_of(tx, uid), 0
+                runs, remaining = workflow_runs.list_of(tx, uid), 0
             else:
-                found, remaining = workflow_runs.list_all(tx, project=project, begins=prefix, projects=caller.projects)
-            visible = [run for run in found if caller.sees(run.owner.project)]
+                runs, remaining = workflow_runs.list_all(tx, project=project, begins=prefix, projects=caller.projects)
+            visible = [run for run in runs if caller.sees(run.owner.project)]
             items = [run_document(tx, run) for run in visible if project in ("", run.owner.project)]
             if remaining:
                 metadata["remainingItemCount"] = remaining
@@ -66,30 +66,30 @@ class WorkflowRunRoutes(RouteGroup):
 
 
 def check_request(body: Any) -> None:
-    """Raises a 400 problem if the body of a control request is not valid, except for its reason."""
+    """Raises a 400 problem if a control request is invalid. The reason is validated separately."""
     messages.check_fields(body, FIELDS)
     if body.get("do") not in CONTROLS:
         raise bad_request(f"do: expected one of {', '.join(CONTROLS)}, got {quoted(body.get('do'))}")
     if not isinstance(body.get("run"), str):
-        raise bad_request(f"run: expected the id of a run, got {quoted(body.get('run'))}")
+        raise bad_request(f"run: expected a run ID, got {quoted(body.get('run'))}")
     if not isinstance(body.get("absent", False), bool):
         raise bad_request("absent: expected true or false")
 
 
 def control_run(tx: Tx, body: Document, reason: str, by: str) -> Document:
-    run, shown = get_run(tx, body["run"], Caller(by)), printable(body["run"])
+    run, display_id = get_run(tx, body["run"], Caller(by)), printable(body["run"])
     match body["do"]:
         case "resume":
             if run.state != "waiting":
-                raise Problem(409, "Conflict", f'run "{shown}": is {run.state}; only a waiting run can be resumed')
+                raise Problem(409, "Conflict", f'run "{display_id}" is {run.state}; only a waiting run can be resumed')
             _check_outcome(tx, run, body)
             workflow_steps.resolve(tx, run, happened=not body.get("absent", False), result=body.get("value"))
         case "cancel":
             if run.state not in ACTIVE:
-                raise Problem(409, "Conflict", f'run "{shown}": is already {run.state}')
+                raise Problem(409, "Conflict", f'run "{display_id}" is already {run.state}')
             workflow_runs.cancel(tx, run, reason)
         case _:
-            run = fork_run(tx, run, shown)
+            run = fork_run(tx, run, display_id)
     verb = f"{body['do']} {run.workflow} {run.key}"
     audit.record(tx, run.owner, run.uid, verb, by=by, reason=reason, run=run.run_id)
     stored = workflow_runs.by_id(tx, run.run_id)
@@ -98,10 +98,10 @@ def control_run(tx: Tx, body: Document, reason: str, by: str) -> Document:
 
 
 def _check_outcome(tx: Tx, run: RunRecord, body: Document) -> None:
-    """Raises a problem if the run waits for the outcome of a step and the request has none; checkpoints need none."""
+    """Raises a problem if the run is waiting for a step's outcome and the request omits it. Checkpoints are exempt."""
     step = workflow_steps.find(tx, run.run_id, str(run.waits_for))
     if step is not None and not step.checkpoint and "value" not in body and not body.get("absent", False):
-        message = f'step "{printable(step.name)}" may have run: give its value, or absent if it did not run'
+        message = f'step "{printable(step.name)}" may have run: provide its value, or set absent if it did not run'
         raise bad_request(message, hint="rmctl runs resume RUN --value JSON, or --absent")
 
 
@@ -109,18 +109,18 @@ def fork_run(tx: Tx, run: RunRecord, shown: str) -> RunRecord:
     """Start a new run that reuses the completed steps."""
     owner = resources.by_uid(tx, run.uid)
     if owner is None or owner.deletion_timestamp is not None:
-        raise Problem(409, "Conflict", f'run "{shown}": its resource {run.owner} has been deleted, or is being deleted')
+        raise Problem(409, "Conflict", f'run "{shown}": its resource {run.owner} has been deleted or is being deleted')
     newest = workflow_runs.find(tx, run.uid, run.key)
     if run.state in ACTIVE or newest is None or newest.state in ACTIVE:
         raise Problem(409, "Conflict", f'run "{shown}": another attempt is active', hint="rmctl runs cancel RUN")
     if run.state == "interrupted" and run.run_id != newest.run_id:
-        message = f'run "{shown}": attempt {newest.attempt} has continued its steps; fork that one'
+        message = f'run "{shown}": attempt {newest.attempt} has continued from its steps; fork that attempt instead'
         raise Problem(409, "Conflict", message, hint=f"rmctl runs fork {newest.run_id}")
     return workflow_runs.create_attempt(tx, run, newest.attempt + 1)
 
 
 def run_document(tx: Tx, run: RunRecord) -> Document:
-    """A run without its input, which follows from the spec of the owner."""
+    """Serialize a run, omitting its input, which is derived from the owner's spec."""
     document: Document = {
         "id": run.run_id,
         "uid": run.uid,

@@ -1,1 +1,1 @@
-"""The web pages: an overview and a page for each resource, read-only, the same as JSON for who asks."""
+"""The web UI: an overview and a page per resource, each also available as JSON."""

@@ -1,4 +1,4 @@
-"""The routes of the actions: `GET` asks, `POST` acts by the API's own route, and leads back to the resource."""
+"""Action routes: `GET` shows a confirmation page; `POST` calls the API and redirects back to the resource."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 
 HEADERS = {**render.HEADERS, "Referrer-Policy": "same-origin"}
-"""Browsers send no Origin with the form of a page that allows no referrer."""
+"""Browsers omit the Origin header when submitting a form from a page with a no-referrer policy."""
 
 
 class Ask(NamedTuple):
-    """A question as its page shows it. `refused` says why the form was not accepted."""
+    """The data for a confirmation page. `refused` is the reason the previous submission was rejected."""
 
     title: str
     name: str
@@ -42,7 +42,7 @@ class Ask(NamedTuple):
 
 
 class Acting:
-    """Runs actions for callers whose role allows them."""
+    """Runs actions on behalf of callers whose role permits them."""
 
     def __init__(self, services: Services, threads: Threads) -> None:
         self._index = services.status_index
@@ -53,35 +53,35 @@ class Acting:
     async def answer(
         self, request: Request, read: Callable[[Tx], Target], actions: Mapping[str, Action] = ACTIONS
     ) -> Response:
-        """Raises a problem."""
+        """Show the confirmation page, or run the action on POST. Raises a problem if the action is unavailable."""
         action = actions.get(request.path_params["action"])
         target = await self._threads.read(read)
         if action is None or not action.fits(target):
-            raise Problem(404, "NotFound", f"{target.title}: there is no such action now")
+            raise Problem(404, "NotFound", f"{target.title}: this action is not currently available")
         if request.method != "POST":
-            return await self._ask(request, action, target)
+            return await self._confirm(request, action, target)
         form = await forms.read(request)
         now, reader = self._services.now(), reader_of(request)
-        refused = await self.forms.spend(form.get("token", ""), _purpose(request, target), now)
-        if refused:
-            return await self._ask(request, action, target, refused)
+        rejection = await self.forms.spend(form.get("token", ""), _purpose(request, target), now)
+        if rejection:
+            return await self._confirm(request, action, target, rejection)
         try:
-            done = scoped(await action.do(request, target, form), target.project)
+            message = scoped(await action.do(request, target, form), target.project)
         except Problem as problem:
-            return await self._ask(request, action, target, problem.message)
-        mark = "&" if "?" in target.page else "?"
-        sealed = await self.forms.seal_message(reader, done)
-        return RedirectResponse(f"{target.page}{mark}done={sealed}", 303, HEADERS)
+            return await self._confirm(request, action, target, problem.message)
+        separator = "&" if "?" in target.page else "?"
+        sealed = await self.forms.seal_message(reader, message)
+        return RedirectResponse(f"{target.page}{separator}done={sealed}", 303, HEADERS)
 
-    async def _ask(self, request: Request, action: Action, target: Target, refused: str = "") -> Response:
+    async def _confirm(self, request: Request, action: Action, target: Target, rejection: str = "") -> Response:
         question = await action.ask(request, target)
         token = await self.forms.issue(_purpose(request, target), self._services.now())
         path = request.url.path + (f"?{request.url.query}" if request.url.query else "")
-        ask = Ask(action.title, target.title, path, target.page, token, question, refused)
+        ask = Ask(action.title, target.title, path, target.page, token, question, rejection)
         caller = messages.caller(request)
         frame = await self._threads.read(lambda tx: read_frame(tx, self._index.read(tx).within(caller.projects)))
         frame |= {"server": self._services.server, "caller": caller, "is_live": False}
-        return render.plain_response(render.render("ask", ask=ask, **frame), 409 if refused else 200, HEADERS)
+        return render.plain_response(render.render("ask", ask=ask, **frame), 409 if rejection else 200, HEADERS)
 
 
 def _purpose(request: Request, target: Target) -> Purpose:
@@ -90,12 +90,16 @@ def _purpose(request: Request, target: Target) -> Purpose:
 
 
 def read_target(tx: Tx, ref: Ref) -> Target:
-    """Raises NotFound."""
+    """Load an action's target and its jobs. Raises NotFound."""
     resource = resources.get(tx, ref)
     owned = [child for child in resources.children(tx, resource.uid) if isinstance(child, Job)]
     stopped = frozenset(people(job.name) for job in owned if not job.spec.active)
     if ref.kind == "node":
-        jobs = {claim.owner.name for claim in ledger.list_allocations(tx, node=ref.name) if claim.owner.kind == "job"}
+        jobs = {
+            allocation.owner.name
+            for allocation in ledger.list_allocations(tx, node=ref.name)
+            if allocation.owner.kind == "job"
+        }
     else:
         jobs = {job.name for job in owned}
     return Target(show(tx, resource), tuple(sorted(map(people, jobs))), tx.now, stopped)

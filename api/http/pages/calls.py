@@ -1,4 +1,4 @@
-"""Calls of the API by the pages: the same routes, with the role check and the audit entry of any other caller."""
+"""In-process API calls from the web UI, subject to the same authorization and auditing as any other request."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NO_QUERY: Mapping[str, str] = {}
 
 
 class Answer(NamedTuple):
-    """`body` is None if the answer is not JSON."""
+    """An API response. `body` is None if the content is not JSON."""
 
     headers: Mapping[str, str]
     content: bytes
@@ -41,18 +41,18 @@ async def call(
     query: Mapping[str, str] = NO_QUERY,
     media: bytes = JSON,
 ) -> Answer:
-    """The answer of a route to the caller of `request`. Raises a problem."""
+    """Call an API route as the caller of `request`. Raises a problem if the route returns an error."""
     content = b"" if body is None else json.dumps(body).encode()
     unread = [content]
     started: list[Message] = []
     parts: list[bytes] = []
 
     async def receive() -> Message:
-        """The body, and after that nothing: whoever waits for the end of the connection waits until it is cancelled."""
+        """Return the body once, then block until cancelled, so that the route never sees a disconnect."""
         if unread:
             return {"type": "http.request", "body": unread.pop(), "more_body": False}
         await asyncio.Event().wait()
-        raise AssertionError("never set")
+        raise AssertionError("unreachable: the event is never set")
 
     async def send(message: Message) -> None:
         if message["type"] == "http.response.start":
@@ -66,33 +66,35 @@ async def call(
         raise messages.problem_of(error) from error
     headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in started[0]["headers"]}
     data = b"".join(parts)
-    found = json.loads(data) if data and headers.get("content-type", "").startswith("application/json") else None
+    document = json.loads(data) if data and headers.get("content-type", "").startswith("application/json") else None
     if started[0]["status"] >= 400:
-        raise _problem(started[0]["status"], found)
-    sent = (value.decode("latin-1") for name, value in started[0]["headers"] if name.lower() == b"warning")
-    told = [re.sub(r"\\(.)", r"\1", text) for value in sent for text in WARNING.findall(value)]
-    return Answer(headers, data, found, tuple(told))
+        raise _problem(started[0]["status"], document)
+    warning_headers = (value.decode("latin-1") for name, value in started[0]["headers"] if name.lower() == b"warning")
+    warnings = [re.sub(r"\\(.)", r"\1", text) for value in warning_headers for text in WARNING.findall(value)]
+    return Answer(headers, data, document, tuple(warnings))
 
 
-def _problem(status: int, found: Any) -> Problem:
-    told = found if isinstance(found, dict) else {}
-    return Problem(status, str(told.get("reason") or "Failed"), str(told.get("message") or "the request failed"))
+def _problem(status: int, body: Any) -> Problem:
+    fields = body if isinstance(body, dict) else {}
+    return Problem(status, str(fields.get("reason") or "Failed"), str(fields.get("message") or "the request failed"))
 
 
 class Forwarded(Response):
-    """The streamed answer of a route of the API, as the answer of a page."""
+    """Streams an API route's response as the response to a page request."""
 
     def __init__(self, request: Request, path: str, query: Mapping[str, str], headers: Mapping[str, str]) -> None:
         super().__init__()
         self._request = request
         self._path = path
         self._query = query
-        self._more = [(name.lower().encode(), value.encode("latin-1", "replace")) for name, value in headers.items()]
+        self._extra_headers = [
+            (name.lower().encode(), value.encode("latin-1", "replace")) for name, value in headers.items()
+        ]
 
     async def __call__(self, _scope: Scope, receive: Receive, send: Send) -> None:
         async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
-                message = {**message, "headers": [*message["headers"], *self._more]}
+                message = {**message, "headers": [*message["headers"], *self._extra_headers]}
             await send(message)
 
         scope = _api_scope(self._request, "GET", self._path, self._query, JSON)
@@ -100,9 +102,11 @@ class Forwarded(Response):
 
 
 def _api_scope(request: Request, method: str, path: str, query: Mapping[str, str], media: bytes) -> Scope:
-    kept = {key: request.scope[key] for key in ("type", "asgi", "http_version", "server", "client", "scheme", "app")}
+    inherited = {
+        key: request.scope[key] for key in ("type", "asgi", "http_version", "server", "client", "scheme", "app")
+    }
     return {
-        **kept,
+        **inherited,
         "method": method,
         "path": path,
         "raw_path": path.encode(),

@@ -1,4 +1,4 @@
-"""The contents of the cost page: the price of ordered machines now and so far, by pool, tier and project."""
+"""The cost page: the hourly and accumulated cost of cloud instances, by pool, tier and project."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MOST_IDLE = 20
 
 
 class Sum(NamedTuple):
-    """`per_hour` is the present price; `today` and `month` are the cost so far."""
+    """A cost total. `per_hour` is the current rate; `today` and `month` are accumulated costs."""
 
     name: str
     machines: int
@@ -41,7 +41,7 @@ class Day(NamedTuple):
 
 
 class Idle(NamedTuple):
-    """A machine without jobs. `since` is 0 if it is not known."""
+    """An instance with no jobs. `since` is 0 if unknown."""
 
     node: str
     instance_type: str
@@ -51,7 +51,7 @@ class Idle(NamedTuple):
 
 
 class Cost(NamedTuple):
-    """`unpriced` machines count as free of charge. The project without a name has the machines without jobs."""
+    """The cost page's data. `unpriced` instances count as free. Idle instances are charged to the unnamed project."""
 
     sentence: str
     total: Sum
@@ -75,7 +75,9 @@ class Charges(NamedTuple):
             sum(cost for account, cost in costs.items() if name_of(account) == name)
             for costs in (self.today, self.month)
         )
-        return Sum(name, len({one.node for one in shares}), sum(one.per_hour or 0.0 for one in shares), today, month)
+        return Sum(
+            name, len({share.node for share in shares}), sum(share.per_hour or 0.0 for share in shares), today, month
+        )
 
     def sums(self, name_of: Callable[[Account], str]) -> tuple[Sum, ...]:
         names = {*map(name_of, self.month), *(name_of(share.account) for share in self.shares)}
@@ -88,7 +90,9 @@ def cost(tx: Tx, lines: Lines) -> Cost:
     charges = Charges(shares, usage.costs_by_account(tx, today), usage.costs_by_account(tx, month))
     total = charges.sum_of("all", lambda _account: "all")
     unpriced = len({share.node for share in shares if share.per_hour is None})
-    idle = sorted((one for one in shares if one.account.project == IDLE), key=lambda one: -(one.per_hour or 0.0))
+    idle = sorted(
+        (share for share in shares if share.account.project == IDLE), key=lambda share: -(share.per_hour or 0.0)
+    )
     return Cost(
         _sentence(total, unpriced),
         total,
@@ -104,19 +108,19 @@ def cost(tx: Tx, lines: Lines) -> Cost:
 
 def _sentence(total: Sum, unpriced: int) -> str:
     if not total.machines:
-        return "No cloud machine runs."
-    machines = counted(total.machines, "cloud machine costs", "cloud machines cost")
+        return "No cloud instances are running."
+    machines = counted(total.machines, "cloud instance costs", "cloud instances cost")
     return f"{machines} {'at least ' if unpriced else ''}{total.per_hour:,.2f} per hour."
 
 
 def _limits(tx: Tx, charges: Charges) -> tuple[Limit, ...]:
-    found = []
+    limits = []
     for pool in resources.list_all(tx, "pool"):
         limit = pool.spec.limits.spend_per_hour
         if limit is not None:
             price = charges.sum_of(pool.name, lambda account: account.pool).per_hour
-            found.append(Limit(pool.name, price, limit, round(price / limit * 100) if limit else 100))
-    return tuple(found)
+            limits.append(Limit(pool.name, price, limit, round(price / limit * 100) if limit else 100))
+    return tuple(limits)
 
 
 def _days(tx: Tx, today: int) -> tuple[Day, ...]:
@@ -126,7 +130,10 @@ def _days(tx: Tx, today: int) -> tuple[Day, ...]:
 
 
 def _idle(tx: Tx, lines: Lines, shares: Sequence[Share]) -> tuple[Idle, ...]:
-    nodes, prices = {line.stored_name: line for line in lines.of("node")}, {one.node: one.per_hour for one in shares}
+    nodes, prices = (
+        {line.stored_name: line for line in lines.of("node")},
+        {share.node: share.per_hour for share in shares},
+    )
     return tuple(
         Idle(node.name, node.status.instance_type or "", prices[node.name], node.status.idle_since or 0.0, line.message)
         for line, node in read_resources(tx, (nodes[name] for name in prices if name in nodes))

@@ -1,4 +1,4 @@
-"""The page of one resource: its presenter's report, with charts, history and the stored document."""
+"""The resource detail page: the presenter's report, plus charts, history and the stored document."""
 
 from __future__ import annotations
 
@@ -43,18 +43,18 @@ MAX_CHILDREN = 100
 MAX_CHANGES = 5
 MAX_VALUE_LENGTH = 300
 REPLACED_SECTIONS = frozenset({"conditions", "events", "effects", "children", "capacity", "exits", "output"})
-"""The ids of the report's sections for which the page has a longer or graphical version."""
+"""IDs of the report sections that the page replaces with a longer or graphical version."""
 
 
 class Cell(NamedTuple):
-    """`href` is the address of the resource that the text names, or empty."""
+    """A table cell. `href` links to the resource that the text names, and is empty otherwise."""
 
     text: str
     href: str
 
 
 class Evidence(NamedTuple):
-    """A section of the report: either `rows` or the `printed` output of a program."""
+    """A report section, containing either table `rows` or a program's `printed` output."""
 
     id: str
     title: str
@@ -87,7 +87,7 @@ class Fact(NamedTuple):
 
 
 class Change(NamedTuple):
-    """A generation of the spec, and what it changed: (field, before, after)."""
+    """A spec generation and the fields it changed, as (field, before, after)."""
 
     generation: int
     by: str
@@ -97,9 +97,9 @@ class Change(NamedTuple):
 
 
 class Detail(NamedTuple):
-    """`of` is the kind; `document` is the resource as `rmctl get -o json` prints it.
+    """The detail page's data. `of` is the kind; `document` is the resource as printed by `rmctl get -o json`.
 
-    `output` are the last lines of a job, `changes` the last generations, the newest first.
+    `output` holds a job's most recent log lines. `changes` holds the latest generations, newest first.
     """
 
     name: str
@@ -162,7 +162,7 @@ def detail(
         owned_title=presenter.children_title,
         owned=tuple(owned),
         more_owned=len(children) - len(owned),
-        sections=tuple(_evidence(section) for section in _sections(report)),
+        sections=tuple(_report_section(section) for section in _sections(report)),
         steps=report.steps,
         conditions=_conditions(resource, tx.now),
         rooms=rooms(tx, [resource]),
@@ -178,14 +178,14 @@ def detail(
 
 
 def _sections(report: Report) -> list[Section]:
-    """The sections of `why`, and then those that only `describe` has."""
+    """Return the `why` sections, followed by those that appear only in `describe`."""
     ids = {section.id for section in report.sections}
     sections = (*report.sections, *(section for section in report.details if section.id not in ids))
     return [section for section in sections if section.id not in REPLACED_SECTIONS]
 
 
 def _list_pool(lines: Lines, pool: str) -> tuple[Sequence[Row], Sequence[Row]]:
-    """From the index, since the presenter would read every node and job. Nodes that are not ready come first."""
+    """List a pool's nodes (unready first) and pending jobs from the index, to avoid reading every node and job."""
 
     def rows(candidates: Iterable[Line]) -> list[Row]:
         members = (line for line in candidates if line.pool == pool)
@@ -198,7 +198,7 @@ def _list_pool(lines: Lines, pool: str) -> tuple[Sequence[Row], Sequence[Row]]:
 
 
 def _owner(tx: Tx, resource: AnyResource) -> tuple[str, str]:
-    """Name and address; both empty without an owner."""
+    """Return the owner's display name and URL, or two empty strings if there is no owner."""
     owner = resources.by_uid(tx, resource.owner) if resource.owner is not None else None
     return ("", "") if owner is None else (shown(owner.ref.kind, owner.key), address(*owner.ref))
 
@@ -215,23 +215,25 @@ def _facts(resource: AnyResource, report: Report, columns: Sequence[Fact]) -> tu
 
 
 def _changes(tx: Tx, resource: AnyResource) -> tuple[Change, ...]:
-    """The latest edits of the spec. The jobs of a bundle have no history of their own."""
+    """Return the most recent spec changes. A bundle's jobs have no history of their own."""
     changes = []
     for new, old in pairwise(generations.of(tx, resource.uid)[: MAX_CHANGES + 1]):
-        fields = tuple((d.field, _value(d.old), _value(d.new)) for d in differences(old.document, new.document))
+        fields = tuple(
+            (d.field, _format_value(d.old), _format_value(d.new)) for d in differences(old.document, new.document)
+        )
         changes.append(Change(new.number, new.written_by, new.at or 0.0, fields, new.problem))
     return tuple(changes)
 
 
-def _value(value: object) -> str:
-    """Empty for an absent field."""
+def _format_value(value: object) -> str:
+    """Format a field value, truncating it if it is long. An absent field yields an empty string."""
     if value is None:
         return ""
     text = value if isinstance(value, str) else canonical(value)
     return text if len(text) <= MAX_VALUE_LENGTH else f"{text[:MAX_VALUE_LENGTH]}…"
 
 
-def _evidence(section: Section) -> Evidence:
+def _report_section(section: Section) -> Evidence:
     if section.is_output:
         return Evidence(section.id, section.title, (), "\n".join(map(str, section.rows)))
     rows = ((row,) if isinstance(row, str) else row for row in section.rows)
@@ -250,7 +252,7 @@ def _conditions(resource: AnyResource, now: float) -> tuple[Condition, ...]:
 
 
 def _effects(tx: Tx, uid: str) -> tuple[Effect, ...]:
-    """Newest first."""
+    """Return the resource's most recent effects, newest first."""
     rows = []
     for record in effects.list_of(tx, uid)[::-1][:MAX_EFFECTS]:
         end, start = record.completed_at, record.started_at

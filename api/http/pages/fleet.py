@@ -1,4 +1,4 @@
-"""The contents of the fleet page: nodes that are not as usual, and the room of all others as a map by pool and tier."""
+"""The fleet page: nodes that need attention, and a capacity map grouped by pool and tier."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from rmctl.store.db.transaction import Tx
 
 MOST_ODD = 50
 MOST_SQUARES = 400
-"""A map of more nodes counts them by how full they are."""
+"""Above this many nodes, the map shows a utilization histogram instead of a square per node."""
 STEPS = 10
 SHOWN = {"vcpu": "vCPU", "memory": "memory", "devices": "devices"}
 SIGNS = {"bad": "×", "unsure": "?", "idle": "…", "good": "–"}
@@ -29,7 +29,7 @@ NO_ROOM = Room()
 
 
 class Square(NamedTuple):
-    """A node on the map: `fill` from 0 to 10. An odd node has a sign and the style of its state."""
+    """A node on the map. `fill` ranges from 0 to 10; `sign` and `look` are set if the node needs attention."""
 
     title: str
     fill: int
@@ -39,7 +39,7 @@ class Square(NamedTuple):
 
 
 class TierRoom(NamedTuple):
-    """`largest` is the largest job that fits on one of its nodes now; `price` is per hour, or empty."""
+    """A tier's capacity. `largest` is the largest job that currently fits on one node; `price` is hourly, or empty."""
 
     name: str
     nodes: str
@@ -49,7 +49,7 @@ class TierRoom(NamedTuple):
     price: str
     squares: tuple[Square, ...]
     by_fill: tuple[int, ...]
-    """In place of squares: the number of usual nodes with each fill."""
+    """The number of healthy nodes at each fill level. Replaces `squares` for large fleets."""
 
 
 class PoolTiers(NamedTuple):
@@ -64,12 +64,12 @@ class Fleet(NamedTuple):
     more_odd: int
     pools: tuple[PoolTiers, ...]
     pool: str
-    """The only pool shown, or empty."""
+    """The pool that the page is filtered to, or empty."""
     devices: tuple[Model, ...]
 
 
 class View(NamedTuple):
-    """What the map is drawn from."""
+    """The inputs for drawing the map."""
 
     rooms: Rooms
     devices: Mapping[str, tuple[DeviceCount, ...]]
@@ -83,15 +83,15 @@ class View(NamedTuple):
         return node.ready != "True" or node.stored_name in self.closed
 
     def room(self, node: Line) -> Room:
-        """What the map shows of a node."""
+        """Return the node's capacity and usage for the resource that the map is showing."""
         if self.shown != "devices":
             return self.rooms.get(node.stored_name, {}).get(self.shown, NO_ROOM)
         counts = self.devices.get(node.stored_name, ())
-        return Room(sum(one.number for one in counts), sum(one.number - one.free for one in counts))
+        return Room(sum(count.number for count in counts), sum(count.number - count.free for count in counts))
 
 
 def fleet(tx: Tx, lines: Lines, shown: str, pool: str = "") -> Fleet:
-    """Raises a 400 problem if `shown` is not a resource of the map, or `pool` is not a pool."""
+    """Build the fleet page. Raises a 400 problem if `shown` or `pool` is invalid."""
     if shown not in SHOWN:
         raise bad_request(f'show: expected one of {", ".join(SHOWN)}, got "{printable(shown)}"')
     pools = sorted(line.stored_name for line in lines.of("pool"))
@@ -121,7 +121,7 @@ def fleet(tx: Tx, lines: Lines, shown: str, pool: str = "") -> Fleet:
 
 
 def _with_blocks(tx: Tx, row: Row) -> Row:
-    """A node that is ready is odd because it takes no new jobs: its row says since when."""
+    """Mark a ready node that is not accepting new jobs as unschedulable, and record since when."""
     blocks = ledger.block_rows(tx, row.line.stored_name)
     if row.look != "good" or not blocks:
         return row
@@ -154,23 +154,23 @@ def _pools(pools: Sequence[str], nodes: Sequence[Line], tiers: Tiers, view: View
 def _tier(name: str, nodes: Sequence[Line], view: View) -> TierRoom:
     rooms = [view.rooms.get(node.stored_name, {}).get("vcpu", NO_ROOM) for node in nodes]
     capacity, claimed = sum(room.capacity for room in rooms), sum(room.claimed for room in rooms)
-    known = [view.prices[node.stored_name] or 0.0 for node in nodes if node.stored_name in view.prices]
-    usual = [node for node in nodes if not view.is_odd(node)]
-    fills = Counter(_fill(view.room(node)) for node in usual)
+    prices = [view.prices[node.stored_name] or 0.0 for node in nodes if node.stored_name in view.prices]
+    healthy = [node for node in nodes if not view.is_odd(node)]
+    fills = Counter(_fill(view.room(node)) for node in healthy)
     return TierRoom(
         name,
         counted(len(nodes), "node", "nodes"),
         f"{format_vcpu(claimed)} of {format_vcpu(capacity)} vCPU claimed",
-        _largest(usual, view),
+        _largest_fit(healthy, view),
         _devices(nodes, view),
-        f"{sum(known):,.2f} per hour" if known else "",
+        f"{sum(prices):,.2f} per hour" if prices else "",
         tuple(_square(node, view) for node in nodes) if view.has_squares else (),
         () if view.has_squares else tuple(fills[fill] for fill in range(STEPS + 1)),
     )
 
 
-def _largest(nodes: Sequence[Line], view: View) -> str:
-    """The free room of the node with the most vCPU, which are together on one machine."""
+def _largest_fit(nodes: Sequence[Line], view: View) -> str:
+    """Describe the free vCPU and memory on the node with the most free vCPU. A job cannot span nodes."""
     rooms = [view.rooms.get(node.stored_name, {}) for node in nodes]
     best = max(rooms, key=lambda room: room.get("vcpu", NO_ROOM).free, default=None)
     if not best or not best.get("vcpu", NO_ROOM).free:
@@ -180,13 +180,13 @@ def _largest(nodes: Sequence[Line], view: View) -> str:
 
 
 def _devices(nodes: Sequence[Line], view: View) -> str:
-    """`3 of 8 gpu free`, for each class of devices."""
-    found: dict[str, tuple[int, int]] = {}
+    """Summarize each device class, as in `3 of 8 gpu free`."""
+    totals: dict[str, tuple[int, int]] = {}
     for node in nodes:
-        for one in view.devices.get(node.stored_name, ()):
-            free, number = found.get(one.sort, (0, 0))
-            found[one.sort] = free + one.free, number + one.number
-    return ", ".join(f"{free} of {number} {sort} free" for sort, (free, number) in sorted(found.items()))
+        for count in view.devices.get(node.stored_name, ()):
+            free, number = totals.get(count.sort, (0, 0))
+            totals[count.sort] = free + count.free, number + count.number
+    return ", ".join(f"{free} of {number} {sort} free" for sort, (free, number) in sorted(totals.items()))
 
 
 def _fill(room: Room) -> int:

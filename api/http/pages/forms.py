@@ -1,4 +1,4 @@
-"""The guard of actions: each form has a token for one session, action and state of its resource, which works once."""
+"""CSRF protection for actions: each form has a single-use token bound to a session, action and resource version."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ FORM = "application/x-www-form-urlencoded"
 
 
 class Purpose(NamedTuple):
-    """The only use of a token."""
+    """The session, action and resource version that a token is bound to."""
 
     reader: str
     path: str
@@ -36,7 +36,7 @@ class Purpose(NamedTuple):
 
 
 class Forms:
-    """Signs forms and result messages with a key from the store, so that any server accepts those of any other."""
+    """Signs forms and result messages with a key from the store, so that they are valid on every server."""
 
     def __init__(self, threads: Threads, new_secret: Callable[[], str]) -> None:
         self._threads = threads
@@ -48,25 +48,25 @@ class Forms:
         return f"{label}.{await self._sign('form', *purpose, label)}"
 
     async def spend(self, token: str, purpose: Purpose, now: float) -> str:
-        """The reason to refuse a token; empty if it is valid, which it is once."""
+        """Consume a single-use token. Return the reason it is rejected, or an empty string if it is valid."""
         label, _, digest = token.rpartition(".")
         expires = label.partition(".")[0]
         if not expires.isascii() or not expires.isdigit() or len(expires) > MOST_DIGITS:
-            return "the question has to be asked first"
+            return "the action must be confirmed on this page first"
         if not await self._verify(digest, "form", *purpose, label):
-            return "it has changed since the question, or the question was for somebody else"
+            return "the resource has changed since this form was loaded, or the form belongs to another session"
         if int(expires) <= now:
-            return "the question is older than 10 minutes"
+            return "this form expired after 10 minutes"
         is_first = await self._threads.write(lambda tx: page_forms.spend(tx, token, float(expires)))
-        return "" if is_first else "this form has been sent already"
+        return "" if is_first else "this form has already been submitted"
 
     async def seal_message(self, reader: str, text: str) -> str:
-        """A message for the reader's next page, as a query parameter that nobody else can forge."""
+        """Sign a message for the session's next page, so that it can be passed as a query parameter without forgery."""
         encoded = base64.urlsafe_b64encode(shortened(text).encode()).decode().rstrip("=")
         return f"{encoded}.{await self._sign('message', reader, encoded)}"
 
     async def open_message(self, reader: str, sealed: str) -> str:
-        """The text of a sealed message; empty if there is none, or it is for another reader."""
+        """Return the text of a signed message, or an empty string if it is missing or was signed for another session."""
         encoded, _, digest = sealed.rpartition(".")
         if not encoded or not await self._verify(digest, "message", reader, encoded):
             return ""
@@ -88,17 +88,17 @@ class Forms:
 
 
 def reader_of(request: Request) -> str:
-    """The session of a browser, or else the name of the caller."""
+    """Identify the viewer by browser session, falling back to the caller's name."""
     cookie = session.session_cookie(request.scope)
     return hashlib.sha256(cookie.encode()).hexdigest() if cookie else f"caller {messages.caller(request).name}"
 
 
 async def read(request: Request) -> dict[str, str]:
-    """The fields of a form, without empty ones. Raises a problem."""
+    """Return a form's non-empty fields. Raises a problem if the request is not a valid form."""
     if messages.media_type(request) != FORM:
-        raise Problem(415, "UnsupportedMediaType", f"expected a form as {FORM}")
+        raise Problem(415, "UnsupportedMediaType", f"expected a form with content type {FORM}")
     text = (await messages.body(request)).decode("utf-8", "replace")
     try:
         return {name: value.strip() for name, value in parse_qsl(text, max_num_fields=MOST_FIELDS) if value.strip()}
     except ValueError:
-        raise bad_request(f"a form has at most {MOST_FIELDS} fields") from None
+        raise bad_request(f"a form can have at most {MOST_FIELDS} fields") from None

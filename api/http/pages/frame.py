@@ -1,4 +1,4 @@
-"""The parts around every page that depend on the store: the navigation, and the notices below it."""
+"""The store-dependent parts of the page layout: the navigation bar and the banners below it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rmctl.store.db.transaction import Tx
 
 
 def read_frame(tx: Tx, lines: Lines) -> dict[str, Any]:
-    """Values for the template `layout`."""
+    """Return the context variables for the `layout` template."""
     pools = lines.of("pool")
     return {
         "now": tx.now,

@@ -1,4 +1,4 @@
-"""Remembers which page a reader has, so that an open page costs next to nothing while nothing happens."""
+"""Caches each viewer's page ETag, so that polling an unchanged page is nearly free."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from rmctl.store.db.transaction import Tx
 
 MOST_PAGES = 2000
 VALID_SECONDS = 60
-"""Some words of a page depend on the time alone."""
+"""Cache entries expire because some page text depends only on the current time."""
 
 
 class Stamp(NamedTuple):
-    """Equal stamps mean the same page."""
+    """A fingerprint of a page's inputs. Equal stamps produce identical pages."""
 
     revision: int
     paused: bool
@@ -25,12 +25,12 @@ class Stamp(NamedTuple):
 
 
 def stamp(tx: Tx, beside: Hashable) -> Stamp:
-    """`beside` are the parts of the page that change without a revision."""
+    """Compute a page's stamp. `beside` covers the page content that can change without a new revision."""
     return Stamp(changes.head(tx), pauses.find_hold(tx) is not None, int(tx.now // VALID_SECONDS), hash(beside))
 
 
 class Known:
-    """The tags of pages by address and reader, and the stamps that they had."""
+    """A bounded cache of page ETags and their stamps, keyed by URL and viewer."""
 
     def __init__(self) -> None:
         self._lock = Lock()

@@ -1,4 +1,4 @@
-"""The contents of the lists: any kind, searched, filtered, sorted and cut into pages by the server."""
+"""List pages for any kind, with server-side search, filtering, sorting and pagination."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from rmctl.store.db.transaction import Tx
 ROWS = 50
 MOST_ROWS = 200
 ATTENTION = "attention"
-"""The filter for everything that is not as asked."""
+"""The state filter that selects every resource with a problem."""
 LOOKS = ("bad", "unsure", "idle", "good")
 SORTS: Mapping[str, Callable[[Line, float], Any]] = {
     "state": lambda line, now: LOOKS.index(line.look(now)),
@@ -35,11 +35,11 @@ SORTS: Mapping[str, Callable[[Line, float], Any]] = {
     "restarts": lambda line, _now: -line.restarts,
     "age": lambda line, _now: -line.created_at,
 }
-"""Each in its usual direction; rows that are equal are sorted by name and project."""
+"""Sort keys, each in its default direction. Ties are broken by name and project."""
 
 
 class Chip(NamedTuple):
-    """A state with the number of its rows."""
+    """A state filter and the number of rows that match it."""
 
     text: str
     number: int
@@ -48,7 +48,7 @@ class Chip(NamedTuple):
 
 
 class Column(NamedTuple):
-    """`sorted` is ascending, descending or empty; `href` sorts by this column."""
+    """A column header. `sorted` is "ascending", "descending" or empty; `href` sorts by this column."""
 
     name: str
     title: str
@@ -57,7 +57,7 @@ class Column(NamedTuple):
 
 
 class Listed(NamedTuple):
-    """`first` and `next` are addresses, empty if there is no such page."""
+    """A list page's data. `first` and `next` are pagination URLs, empty if there is no such page."""
 
     kind: str
     plural: str
@@ -70,7 +70,7 @@ class Listed(NamedTuple):
     chips: tuple[Chip, ...]
     columns: tuple[Column, ...]
     named: tuple[str, ...]
-    """Titles of the columns that the author of the kind has named."""
+    """Titles of the extra columns that a custom kind defines."""
     rows: tuple[Row, ...]
     matching: int
     start: int
@@ -80,7 +80,7 @@ class Listed(NamedTuple):
 
 
 class Wanted(NamedTuple):
-    """The list that an address asks for."""
+    """The list parameters from a URL's query string."""
 
     query: str
     state: str
@@ -90,7 +90,7 @@ class Wanted(NamedTuple):
     after: str
 
     def address(self, kind: Kind, **changes: str) -> str:
-        """Of the same list with some changes. Without `after`, it begins at the first row."""
+        """Return this list's URL with `changes` applied. It starts at the first row unless `after` is given."""
         fields = {"q": self.query, "state": self.state, "project": self.project, "sort": self.sort, **changes}
         if self.rows != ROWS:
             fields["rows"] = str(self.rows)
@@ -101,49 +101,49 @@ class Wanted(NamedTuple):
 
 
 def wanted(query: Mapping[str, str]) -> Wanted:
-    """Raises a 400 problem."""
+    """Parse the list parameters. Raises a 400 problem if any is invalid."""
     sort = query.get("sort") or "state"
     if sort.removeprefix("-") not in SORTS:
         raise bad_request(f'sort: expected one of {", ".join(SORTS)}, got "{printable(sort)}"')
     rows = queries.number(query, "rows") or ROWS
     if rows > MOST_ROWS:
-        raise bad_request(f"rows: at most {MOST_ROWS}")
+        raise bad_request(f"rows: must be at most {MOST_ROWS}")
     project = query.get("project", "")
     if project and label_problem(project):
         raise bad_request(f"project: {label_problem(project)}")
     return Wanted(query.get("q", "").strip(), query.get("state", ""), project, sort, rows, query.get("after", ""))
 
 
-def listed(tx: Tx, lines: Lines, kind: Kind, asked: Wanted, named: Sequence[Named] = ()) -> Listed:
-    """Raises a 400 problem for a search or a place that cannot be read."""
-    now, everything = tx.now, lines.of(kind.name)
-    found: Sequence[Line] = everything
-    if asked.project and kind.namespaced:
-        found = [line for line in found if line.project == asked.project]
-    for test in search.parse(asked.query):
-        found = [line for line in found if test(line, now)]
-    chosen = [line for line in found if not asked.state or _has_state(line, asked.state, now)]
-    place = _sort(chosen, asked.sort, now)
-    start = _start(chosen, place, asked.after, reverse=asked.sort.startswith("-"))
-    page = chosen[start : start + asked.rows]
-    more = start + len(page) < len(chosen)
+def listed(tx: Tx, lines: Lines, kind: Kind, params: Wanted, named: Sequence[Named] = ()) -> Listed:
+    """Build a list page. Raises a 400 problem if the search or the pagination cursor is invalid."""
+    now, all_lines = tx.now, lines.of(kind.name)
+    matches: Sequence[Line] = all_lines
+    if params.project and kind.namespaced:
+        matches = [line for line in matches if line.project == params.project]
+    for test in search.parse(params.query):
+        matches = [line for line in matches if test(line, now)]
+    filtered = [line for line in matches if not params.state or _has_state(line, params.state, now)]
+    position_of = _sort(filtered, params.sort, now)
+    start = _start(filtered, position_of, params.after, reverse=params.sort.startswith("-"))
+    page = filtered[start : start + params.rows]
+    has_more = start + len(page) < len(filtered)
     return Listed(
         kind.name,
         kind.plural,
-        _sentence(kind, len(everything), sum(line.kind == kind.name for line in lines.problems(now))),
-        asked.query,
-        asked.state,
-        asked.project,
+        _sentence(kind, len(all_lines), sum(line.kind == kind.name for line in lines.problems(now))),
+        params.query,
+        params.state,
+        params.project,
         lines.projects if kind.namespaced else (),
-        asked.sort,
-        _chips(kind, everything, found, asked, now),
-        _columns(kind, asked),
+        params.sort,
+        _chips(kind, all_lines, matches, params, now),
+        _columns(kind, params),
         tuple(column.title for column in named),
         read_rows(tx, page, named),
-        len(chosen),
+        len(filtered),
         start,
-        asked.address(kind) if start else "",
-        asked.address(kind, after=_token(place(page[-1]))) if more else "",
+        params.address(kind) if start else "",
+        params.address(kind, after=_token(position_of(page[-1]))) if has_more else "",
         presenter_class(kind.name).runs_instances,
     )
 
@@ -152,42 +152,42 @@ def _has_state(line: Line, state: str, now: float) -> bool:
     return line.is_problem(now) if state == ATTENTION else line.reason == state
 
 
-def _sort(chosen: list[Line], sort: str, now: float) -> Callable[[Line], tuple[Any, ...]]:
-    """Sort lines that are in the order of the index, and return the function for the place of a line."""
-    by = SORTS[sort.removeprefix("-")]
-    chosen.sort(key=lambda line: by(line, now))
+def _sort(lines: list[Line], sort: str, now: float) -> Callable[[Line], tuple[Any, ...]]:
+    """Sort index-ordered lines in place, and return a function that gives a line's sort position."""
+    sort_key = SORTS[sort.removeprefix("-")]
+    lines.sort(key=lambda line: sort_key(line, now))
     if sort.startswith("-"):
-        chosen.reverse()
-    return lambda line: (by(line, now), *IN_ORDER(line))
+        lines.reverse()
+    return lambda line: (sort_key(line, now), *IN_ORDER(line))
 
 
-def _start(chosen: Sequence[Line], place: Callable[[Line], tuple[Any, ...]], after: str, *, reverse: bool) -> int:
-    """The number of rows up to a place: no row is skipped when others come or go."""
+def _start(lines: Sequence[Line], position_of: Callable[[Line], tuple[Any, ...]], after: str, *, reverse: bool) -> int:
+    """Count the rows up to the cursor. Unlike an offset, this skips no row when others are added or removed."""
     if not after:
         return 0
-    last = _read_token(after)
+    last = _decode_cursor(after)
     try:
-        return sum((place(line) >= last) if reverse else (place(line) <= last) for line in chosen)
+        return sum((position_of(line) >= last) if reverse else (position_of(line) <= last) for line in lines)
     except TypeError:
-        raise _wrong_place() from None
+        raise _invalid_cursor() from None
 
 
-def _token(place: tuple[Any, ...]) -> str:
-    return base64.urlsafe_b64encode(json.dumps(place, separators=(",", ":")).encode()).decode().rstrip("=")
+def _token(position: tuple[Any, ...]) -> str:
+    return base64.urlsafe_b64encode(json.dumps(position, separators=(",", ":")).encode()).decode().rstrip("=")
 
 
-def _read_token(text: str) -> tuple[Any, ...]:
+def _decode_cursor(text: str) -> tuple[Any, ...]:
     try:
-        found = json.loads(base64.urlsafe_b64decode(text + "=" * (-len(text) % 4)))
+        position = json.loads(base64.urlsafe_b64decode(text + "=" * (-len(text) % 4)))
     except (binascii.Error, ValueError):
-        raise _wrong_place() from None
-    if not isinstance(found, list):
-        raise _wrong_place()
-    return tuple(found)
+        raise _invalid_cursor() from None
+    if not isinstance(position, list):
+        raise _invalid_cursor()
+    return tuple(position)
 
 
-def _wrong_place() -> Exception:
-    return bad_request("after: this is not a place in the list")
+def _invalid_cursor() -> Exception:
+    return bad_request("after: invalid pagination cursor")
 
 
 def _sentence(kind: Kind, total: int, problems: int) -> str:
@@ -195,32 +195,37 @@ def _sentence(kind: Kind, total: int, problems: int) -> str:
         return f"There are no {kind.plural} yet."
     if problems:
         return f"{problems:,} of {total:,} {kind.plural} {'needs' if problems == 1 else 'need'} attention."
-    return f"All {total:,} {kind.plural} are as asked." if total > 1 else f"The only {kind.name} is as asked."
+    return f"All {total:,} {kind.plural} are healthy." if total > 1 else f"The only {kind.name} is healthy."
 
 
 def _chips(
-    kind: Kind, everything: Sequence[Line], found: Sequence[Line], asked: Wanted, now: float
+    kind: Kind, all_lines: Sequence[Line], matches: Sequence[Line], params: Wanted, now: float
 ) -> tuple[Chip, ...]:
-    """Every state of the kind, also those without a match, so that they stay where they are."""
-    numbers = dict.fromkeys(sorted({line.reason for line in everything}), 0)
-    for line in found:
-        numbers[line.reason] += 1
-    problems = sum(line.is_problem(now) for line in found if line.ready != "True")
-    states = (("", "All", len(found)), (ATTENTION, "Need attention", problems))
-    chips = [*states, *((reason, reason, number) for reason, number in numbers.items() if reason != "-")]
+    """Return a filter for each of the kind's states, even those with no matches, so that the filters do not shift."""
+    counts = dict.fromkeys(sorted({line.reason for line in all_lines}), 0)
+    for line in matches:
+        counts[line.reason] += 1
+    problems = sum(line.is_problem(now) for line in matches if line.ready != "True")
+    states = (("", "All", len(matches)), (ATTENTION, "Need attention", problems))
+    chips = [*states, *((reason, reason, number) for reason, number in counts.items() if reason != "-")]
     return tuple(
-        Chip(text, number, asked.address(kind, state=state), state == asked.state) for state, text, number in chips
+        Chip(text, number, params.address(kind, state=state), state == params.state) for state, text, number in chips
     )
 
 
-def _columns(kind: Kind, asked: Wanted) -> tuple[Column, ...]:
-    titles = {"name": kind.name.replace("-", " ").capitalize(), "state": "State", "since": "For", "where": "Where"}
+def _columns(kind: Kind, params: Wanted) -> tuple[Column, ...]:
+    titles = {
+        "name": kind.name.replace("-", " ").capitalize(),
+        "state": "State",
+        "since": "Duration",
+        "where": "Location",
+    }
     if presenter_class(kind.name).runs_instances:
         titles |= {"where": "Node", "restarts": "Restarts"}
-    return tuple(_column(kind, asked, name, title) for name, title in titles.items())
+    return tuple(_column(kind, params, name, title) for name, title in titles.items())
 
 
-def _column(kind: Kind, asked: Wanted, name: str, title: str) -> Column:
-    if asked.sort == name:
-        return Column(name, title, "ascending", asked.address(kind, sort=f"-{name}"))
-    return Column(name, title, "descending" if asked.sort == f"-{name}" else "", asked.address(kind, sort=name))
+def _column(kind: Kind, params: Wanted, name: str, title: str) -> Column:
+    if params.sort == name:
+        return Column(name, title, "ascending", params.address(kind, sort=f"-{name}"))
+    return Column(name, title, "descending" if params.sort == f"-{name}" else "", params.address(kind, sort=name))

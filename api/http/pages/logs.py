@@ -1,4 +1,4 @@
-"""The page of a job's log, and the text that it follows and downloads, from the API's own route."""
+"""The job log page, with its follow and download endpoints, all backed by the API's log route."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from rmctl.store.db.transaction import Tx
 
 SHOWN_BYTES = 128 * 1024
 SHOWN_BYTES_OF_EACH = 8 * 1024
-"""If the page shows all attempts."""
+"""The limit per attempt when the page shows all attempts."""
 MOST_QUERY = 200
 
 
@@ -36,14 +36,14 @@ class Attempt(NamedTuple):
 
 
 class Known(NamedTuple):
-    """A job and its attempts, the newest first."""
+    """A job and its attempts, newest first."""
 
     document: Document
     attempts: tuple[Attempt, ...]
 
 
 class Log(NamedTuple):
-    """`follow` is the address of the lines to come, empty if the page shows a part of the past."""
+    """The log page's data. `follow` is the URL that streams new lines; empty when showing a search or an attempt."""
 
     name: str
     page: str
@@ -65,70 +65,77 @@ class Log(NamedTuple):
 
 
 def find(tx: Tx, ref: Ref) -> Known:
-    """Raises NotFound."""
+    """Load a job and its attempts. Raises NotFound."""
     job = resources.get(tx, ref)
-    newest = sorted(nodes.list_instances(tx, uid=job.uid), key=lambda one: one.started_at or one.at, reverse=True)
+    newest = sorted(
+        nodes.list_instances(tx, uid=job.uid), key=lambda instance: instance.started_at or instance.at, reverse=True
+    )
     attempts: dict[int, Attempt] = {}
-    for one in newest:
-        attempts.setdefault(one.attempt, Attempt(one.attempt, f"{one.state} on {one.node}"))
+    for instance in newest:
+        attempts.setdefault(instance.attempt, Attempt(instance.attempt, f"{instance.state} on {instance.node}"))
     return Known(to_wire(job), tuple(attempts.values()))
 
 
-async def read(request: Request, ref: Ref, known: Known, now: float) -> Log:
-    """Raises a problem."""
+async def read(request: Request, ref: Ref, job: Known, now: float) -> Log:
+    """Fetch the log and build the page's data. Raises a problem if the log cannot be read."""
     query = request.query_params
     attempt = "all" if query.get("attempt") == "all" else queries.number(query, "attempt") or 0
-    searched = query.get("q", "")[:MOST_QUERY]
-    chosen = {"attempt": str(attempt)} if attempt else {}
-    stamped = _stamped(query)
+    search_text = query.get("q", "")[:MOST_QUERY]
+    attempt_query = {"attempt": str(attempt)} if attempt else {}
+    timestamps_query = _timestamps_query(query)
     size = SHOWN_BYTES_OF_EACH if attempt == "all" else SHOWN_BYTES
     try:
-        answer = await call(request, "GET", _path(ref), query={"tailBytes": str(size), **_selected(chosen), **stamped})
-        notice = _notice(answer.headers)
+        response = await call(
+            request,
+            "GET",
+            _path(ref),
+            query={"tailBytes": str(size), **_attempt_query(attempt_query), **timestamps_query},
+        )
+        notice = _notice(response.headers)
     except Problem as problem:
-        if problem.code != 404 or all(one.number != attempt for one in known.attempts):
+        if problem.code != 404 or all(candidate.number != attempt for candidate in job.attempts):
             raise
-        answer, notice = Answer({}, b"", None), f"There is no output of attempt {attempt}."
+        response, notice = Answer({}, b"", None), f"No output is available for attempt {attempt}."
     only = queries.flag(query, "only")
-    found = mark(Cleaner().clean(answer.content, last=True), searched, only=only)
+    highlighted = mark(Cleaner().clean(response.content, last=True), search_text, only=only)
     page, project = f"{HOME}/job/{quote(ref.name)}", {"project": ref.project} if ref.project != "default" else {}
-    presenter = presenter_of(known.document, now)
+    presenter = presenter_of(job.document, now)
     return Log(
         people(ref.name),
         f"{page}{_query(project)}",
         presenter.sentence(),
         presenter.ready.reason,
-        known.attempts,
+        job.attempts,
         attempt,
-        searched,
+        search_text,
         only,
         queries.flag(query, "wrap"),
-        found.text,
-        found.matches,
-        "rmctl-log-truncated" in answer.headers,
-        "" if searched or attempt else f"{page}/log/text{_query({**project, **stamped, 'follow': '1'})}",
-        f"{page}/log/text{_query({**project, **chosen})}",
+        highlighted.text,
+        highlighted.matches,
+        "rmctl-log-truncated" in response.headers,
+        "" if search_text or attempt else f"{page}/log/text{_query({**project, **timestamps_query, 'follow': '1'})}",
+        f"{page}/log/text{_query({**project, **attempt_query})}",
         ref.project,
-        bool(stamped),
+        bool(timestamps_query),
         notice,
     )
 
 
 def _notice(headers: Mapping[str, str]) -> str:
-    """Why the output is not all that was asked for; empty if it is."""
-    if silent := headers.get("rmctl-log-stored"):
-        return f"No answer from {silent}. These are the last lines that the server has, of the newest attempt."
-    if silent := headers.get("rmctl-log-missing"):
-        return f"No answer from {silent}. The output there is missing."
+    """Explain why the output is incomplete, or return an empty string if it is complete."""
+    if unresponsive := headers.get("rmctl-log-stored"):
+        return f"No response from {unresponsive}. Showing the last lines that the server stored for the latest attempt."
+    if unresponsive := headers.get("rmctl-log-missing"):
+        return f"No response from {unresponsive}, so some output is missing."
     return ""
 
 
-def _selected(query: Mapping[str, str]) -> dict[str, str]:
-    """The attempt in the address of a page, as the API takes it."""
+def _attempt_query(query: Mapping[str, str]) -> dict[str, str]:
+    """Translate the page's `attempt` parameter into API query parameters."""
     return {"all": "1"} if query.get("attempt") == "all" else {"attempt": query.get("attempt", "")}
 
 
-def _stamped(query: Mapping[str, str]) -> dict[str, str]:
+def _timestamps_query(query: Mapping[str, str]) -> dict[str, str]:
     return {"timestamps": "1"} if queries.flag(query, "timestamps") else {}
 
 
@@ -141,19 +148,19 @@ def _path(ref: Ref) -> str:
 
 
 def text(request: Request, ref: Ref) -> Response:
-    """The lines to come, without escape sequences, or the whole output as a file, exactly as it was written."""
+    """Stream new lines with escape sequences removed, or download the raw output as a file."""
     query = request.query_params
     if queries.flag(query, "follow"):
         return Followed(
-            request, _path(ref), {"follow": "true", "tailBytes": str(SHOWN_BYTES), **_stamped(query)}, HEADERS
+            request, _path(ref), {"follow": "true", "tailBytes": str(SHOWN_BYTES), **_timestamps_query(query)}, HEADERS
         )
     name = f"{ref.name}.{query['attempt']}.log" if query.get("attempt", "").isdigit() else f"{ref.name}.log"
     headers = {**HEADERS, "Content-Disposition": f'attachment; filename="{quote(name)}"'}
-    return Forwarded(request, _path(ref), _selected(query), headers)
+    return Forwarded(request, _path(ref), _attempt_query(query), headers)
 
 
 class Followed(Forwarded):
-    """Begins with the last lines, so that none is missing between them and those to come."""
+    """Streams a log, starting with its tail so that no lines are lost between the page load and the stream."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         cleaner = Cleaner()

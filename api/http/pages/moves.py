@@ -1,4 +1,4 @@
-"""The contents of the page of moves: drains with their jobs, interruptions, and each migration with its phases."""
+"""The moves page: drains and their jobs, interruptions, and migrations with their phases."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from rmctl.store.db.transaction import Tx
 
 MOST_MOVES = 100
 MOST_JOBS = 50
-"""Shown of a drain."""
+"""Maximum jobs listed per drain."""
 
 
 class Moving(NamedTuple):
-    """A migration: its job, its nodes, and its phases as a chart and in words."""
+    """A migration's job, source and target nodes, and phase timeline."""
 
     name: str
     href: str
@@ -43,7 +43,7 @@ class Moving(NamedTuple):
 
 
 class Leaving(NamedTuple):
-    """A job of a drained node."""
+    """A job on a draining node."""
 
     job: str
     href: str
@@ -52,7 +52,7 @@ class Leaving(NamedTuple):
 
 
 class Drained(NamedTuple):
-    """A drain that has not ended well yet. `line` is its line in `rmctl get`; `more` counts the jobs left out."""
+    """A drain that has not yet succeeded. `line` is its `rmctl get` row; `more` is the number of jobs omitted."""
 
     line: Entry
     node: str
@@ -63,7 +63,7 @@ class Drained(NamedTuple):
 
 
 class Moves(NamedTuple):
-    """`step` is the command to try next, or empty. `over` has the latest migrations, drains and interruptions."""
+    """The moves page's data. `step` is the suggested command, if any; `over` lists finished drains and interruptions."""
 
     sentence: str
     pause: str
@@ -77,20 +77,20 @@ class Moves(NamedTuple):
 
 
 def moves(tx: Tx, lines: Lines) -> Moves:
-    """Of all projects. Reads only the moves that it shows."""
-    drains, notices, migrations = (_open(lines, kind) for kind in ("drain", "interruption", "migration"))
-    open_drains = [_drained(tx, drain) for drain in _read(tx, drains)]
-    sentence, step = _first_line(open_drains, len(notices), len(migrations))
-    over = [*_over(lines, "drain"), *_over(lines, "interruption")]
+    """Build the moves page across all projects, reading only the resources that it displays."""
+    drains, interruptions, migrations = (_open(lines, kind) for kind in ("drain", "interruption", "migration"))
+    open_drains = [_drain_row(tx, drain) for drain in _read(tx, drains)]
+    sentence, step = _headline(open_drains, len(interruptions), len(migrations))
+    finished = [*_finished(lines, "drain"), *_finished(lines, "interruption")]
     return Moves(
         sentence,
         pause_notice(tx),
         step,
         tuple(open_drains),
-        entries(tx, _read(tx, notices)),
-        tuple(_moving(migration, tx.now) for migration in _read(tx, migrations)),
-        tuple(_moving(migration, tx.now) for migration in _read(tx, _over(lines, "migration"))),
-        entries(tx, _read(tx, over)),
+        entries(tx, _read(tx, interruptions)),
+        tuple(_migration_row(migration, tx.now) for migration in _read(tx, migrations)),
+        tuple(_migration_row(migration, tx.now) for migration in _read(tx, _finished(lines, "migration"))),
+        entries(tx, _read(tx, finished)),
         max(0, len(migrations) - MOST_MOVES),
     )
 
@@ -99,7 +99,7 @@ def _open(lines: Lines, kind: str) -> list[Line]:
     return _newest_first(line for line in lines.of(kind) if not line.is_finished)
 
 
-def _over(lines: Lines, kind: str) -> list[Line]:
+def _finished(lines: Lines, kind: str) -> list[Line]:
     return _newest_first(line for line in lines.of(kind) if line.is_finished)
 
 
@@ -111,20 +111,20 @@ def _read(tx: Tx, lines: Sequence[Line]) -> list[Any]:
     return [resource for _, resource in read_resources(tx, lines[:MOST_MOVES])]
 
 
-def _first_line(drains: Sequence[Drained], notices: int, under_way: int) -> tuple[str, str]:
-    """Jobs that cannot leave their node come first."""
+def _headline(drains: Sequence[Drained], interruptions: int, migrations: int) -> tuple[str, str]:
+    """Return the headline and suggested command. Jobs that cannot leave their node take priority."""
     for drain in drains:
         stuck = [job for job in drain.jobs if job.state == "stuck"]
         if stuck:
             jobs = stuck[0].job if len(stuck) == 1 else counted(len(stuck), "job", "jobs")
             return f"{jobs} cannot leave {drain.node}.", f"rmctl why {drain.line.name}"
-    parts = [f"{counted(under_way, 'job is', 'jobs are')} moving"] if under_way else []
+    parts = [f"{counted(migrations, 'job is', 'jobs are')} moving"] if migrations else []
     parts += [f"{counted(len(drains), 'node is', 'nodes are')} being drained"] if drains else []
-    parts += [f"{counted(notices, 'machine', 'machines')} will be taken away"] if notices else []
-    return (f"{', '.join(parts)}." if parts else "No job is moving."), ""
+    parts += [f"{counted(interruptions, 'machine', 'machines')} will be reclaimed"] if interruptions else []
+    return (f"{', '.join(parts)}." if parts else "No jobs are moving."), ""
 
 
-def _drained(tx: Tx, drain: Drain) -> Drained:
+def _drain_row(tx: Tx, drain: Drain) -> Drained:
     total, moved = drain.status.counts.total, drain.status.counts.moved
     jobs = sorted(drain.status.jobs, key=lambda job: (JOB_ORDER.index(job.status), job.job_id))
     listed = tuple(
@@ -135,7 +135,7 @@ def _drained(tx: Tx, drain: Drain) -> Drained:
     return Drained(entries(tx, [drain])[0], drain.name, drain.spec.reason, progress, listed, len(jobs) - len(listed))
 
 
-def _moving(migration: Migration, now: float) -> Moving:
+def _migration_row(migration: Migration, now: float) -> Moving:
     spec, status = migration.spec, migration.status
     spans = list(_spans(status, now))
     took = format_duration(spans[-1].end - spans[0].start) if spans else "-"
@@ -151,13 +151,13 @@ def _moving(migration: Migration, now: float) -> Moving:
         status.strategy or spec.strategy or "-",
         status.phase,
         took,
-        status.reason or ("cannot be aborted any more" if is_irreversible else ""),
-        timeline(spans, f"{spec.job}, {took} in all") if spans else None,
+        status.reason or ("can no longer be aborted" if is_irreversible else ""),
+        timeline(spans, f"{spec.job}, {took} total") if spans else None,
     )
 
 
 def _spans(status: MigrationStatus, now: float) -> Iterator[Span]:
-    """The phases that take time."""
+    """Yield a span for each non-terminal phase."""
     for phase in status.phases:
         if phase.name not in MOVE_ENDS:
             kind = "after" if is_past_return(status.strategy or "stopThenStart", phase.name) else "before"

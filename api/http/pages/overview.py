@@ -1,4 +1,4 @@
-"""The contents of the overview: whether all is well, the causes of what is not, and the size of the fleet."""
+"""The overview page: overall health, the causes of any problems, and fleet totals."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ MOST_LINES = 1000
 MOST_NODES = 200
 EVENTS = 8
 AMONG = 1000
-"""Events that are searched for those that people or failures caused."""
+"""How many recent events to scan for those caused by users or failures."""
 OPENED = "issued a token for the web pages"
 NAMED = 3
-"""Corrupt rows that are listed by name."""
+"""Maximum corrupt rows listed by name."""
 RESERVATION_ORDER = 40
-"""Before bundles, as in `rmctl get resources`."""
+"""Sorts reservations before bundles, as `rmctl get resources` does."""
 
 
 class Figure(NamedTuple):
-    """A number with its name, what it is of, and the list that it counts."""
+    """A headline metric: its title, value, caption, and a link to the list behind it."""
 
     title: str
     number: str
@@ -64,7 +64,7 @@ class Kinds(NamedTuple):
 
 
 class Overview(NamedTuple):
-    """`step` is the command to try next; `pause` says that the server is paused, or is empty."""
+    """The overview's data. `step` is the suggested command; `pause` is the notice shown while the server is paused."""
 
     sentence: str
     lead: str
@@ -80,7 +80,7 @@ class Overview(NamedTuple):
 
 
 class Resources(NamedTuple):
-    """The resources of one project and of no project, in the order of `rmctl get resources`."""
+    """One project's resources plus the fleet-wide ones, in the same order as `rmctl get resources`."""
 
     project: str
     projects: tuple[str, ...]
@@ -90,66 +90,66 @@ class Resources(NamedTuple):
 
 
 def overview(tx: Tx, lines: Lines) -> Overview:
-    """Of all projects that the reader may see."""
-    found, pause = causes(lines, tx.now), pause_notice(tx)
-    sentence, lead, step = _first_line(lines, found)
+    """Build the overview across all projects that the viewer can see."""
+    ranked, pause = causes(lines, tx.now), pause_notice(tx)
+    sentence, lead, step = _summary(lines, ranked)
     step = RESUME if pause else step
     pools = fleet_rooms.of_pools(tx)
-    figures = _figures(lines, pools, fleet_rooms.prices(tx))
+    metrics = _metrics(lines, pools, fleet_rooms.prices(tx))
     return Overview(
         sentence,
         lead,
         pause,
         step if lines.limited_to is None else permitted_step(step),
-        found[:MAX_CAUSES],
-        max(0, len(found) - MAX_CAUSES),
-        figures if lines.limited_to is None else figures[:1],  # only the first is not about the fleet
-        _pool_rooms(lines, pools, read_trends(tx, DAY_BY_HOURS)),
+        ranked[:MAX_CAUSES],
+        max(0, len(ranked) - MAX_CAUSES),
+        metrics if lines.limited_to is None else metrics[:1],  # the rest are fleet-wide
+        _pool_capacities(lines, pools, read_trends(tx, DAY_BY_HOURS)),
         _count_kinds(lines, map(stored_kind, lines.by_kind), tx.now),
-        _what_happened(tx, lines.limited_to),
+        _recent_events(tx, lines.limited_to),
         lines.revision,
     )
 
 
-def _what_happened(tx: Tx, projects: frozenset[str] | None) -> tuple[Event, ...]:
-    """Without the visits of these pages."""
+def _recent_events(tx: Tx, projects: frozenset[str] | None) -> tuple[Event, ...]:
+    """Return recent notable events, excluding web UI sign-ins."""
     if projects is None:
-        found = [event for event in events.latest(tx, 3 * EVENTS, AMONG) if event.payload.get("verb") != OPENED]
+        recent = [event for event in events.latest(tx, 3 * EVENTS, AMONG) if event.payload.get("verb") != OPENED]
     else:
-        found = [event for event in events.latest(tx, AMONG, AMONG) if event.ref.project in projects]
-    return events_of(tx, found[:EVENTS])
+        recent = [event for event in events.latest(tx, AMONG, AMONG) if event.ref.project in projects]
+    return events_of(tx, recent[:EVENTS])
 
 
-def _first_line(lines: Lines, found: Sequence[Cause]) -> tuple[str, str, str]:
-    """The sentence, what else there is to say, and the command to try next."""
+def _summary(lines: Lines, ranked: Sequence[Cause]) -> tuple[str, str, str]:
+    """Return the headline, the subheading and the suggested command."""
     if lines.corrupt:
         names = ", ".join(map(str, list(lines.corrupt.values())[:NAMED]))
-        return f"{counted(len(lines.corrupt), 'row is', 'rows are')} not as written: {names}.", "", "rmctl doctor"
+        return f"{counted(len(lines.corrupt), 'row is', 'rows are')} corrupt: {names}.", "", "rmctl doctor"
     if not len(lines):
         return "There are no resources yet.", "", "rmctl apply -f FILE"
-    concerned = sum(cause.number for cause in found)
-    if found:
-        rest = len(lines) - concerned
-        lead = f"The other {rest:,} {'resource is' if rest == 1 else 'resources are'} as asked." if rest > 0 else ""
-        return headline(found), lead, found[0].command
+    affected = sum(cause.number for cause in ranked)
+    if ranked:
+        rest = len(lines) - affected
+        lead = f"The other {rest:,} {'resource is' if rest == 1 else 'resources are'} healthy." if rest > 0 else ""
+        return headline(ranked), lead, ranked[0].command
     running, nodes = sum(line.reason == "Running" for line in lines.of("job")), len(lines.of("node"))
-    jobs = f"{running:,} {'job runs' if running == 1 else 'jobs run'}" if running else "no job runs"
+    jobs = f"{running:,} {'job is' if running == 1 else 'jobs are'} running" if running else "no jobs are running"
     where = f" on {nodes:,} {'node' if nodes == 1 else 'nodes'}" if running and lines.limited_to is None else ""
     changing = lines.changing()
-    lead = f"{counted(changing, 'resource is', 'resources are')} being changed." if changing else ""
+    lead = f"{counted(changing, 'resource is', 'resources are')} being updated." if changing else ""
     return f"All is well: {jobs}{where}.", lead, ""
 
 
-def _figures(lines: Lines, pools: Rooms, prices: Mapping[str, float | None]) -> tuple[Figure, ...]:
+def _metrics(lines: Lines, pools: Rooms, prices: Mapping[str, float | None]) -> tuple[Figure, ...]:
     jobs, nodes = lines.of("job"), lines.of("node")
     running = sum(line.reason == "Running" for line in jobs)
-    wanted = sum(line.reason not in ("Dormant", "Completed") for line in jobs)
+    desired = sum(line.reason not in ("Dormant", "Completed") for line in jobs)
     connected = sum(line.ready == "True" for line in nodes)
     capacity, claimed = (sum(room["vcpu"][part] for room in pools.values() if "vcpu" in room) for part in (0, 1))
     moving = sum(not line.is_finished for line in lines.of("migration"))
     drains = sum(not line.is_finished for line in lines.of("drain"))
-    found = [
-        Figure("Jobs running", f"{running:,}", f"of {wanted:,} wanted", f"{HOME}/jobs?state=Running"),
+    metrics = [
+        Figure("Jobs running", f"{running:,}", f"of {desired:,} desired", f"{HOME}/jobs?state=Running"),
         Figure("Nodes connected", f"{connected:,}", f"of {len(nodes):,}", f"{HOME}/fleet"),
         Figure(
             "vCPU claimed",
@@ -157,61 +157,61 @@ def _figures(lines: Lines, pools: Rooms, prices: Mapping[str, float | None]) -> 
             f"{format_vcpu(claimed)} of {format_vcpu(capacity)}",
             f"{HOME}/fleet",
         ),
-        Figure("Moving now", f"{moving:,}", counted(drains, "node draining", "nodes draining"), f"{HOME}/moves"),
+        Figure("Jobs moving", f"{moving:,}", counted(drains, "node draining", "nodes draining"), f"{HOME}/moves"),
     ]
     if prices:
         spent = sum(price or 0.0 for price in prices.values())
-        machines = counted(len(prices), "machine", "machines")
-        found.append(Figure("Cost", f"{spent:,.2f}", f"per hour, {machines}", f"{HOME}/cost"))
-    return tuple(found)
+        machines = counted(len(prices), "instance", "instances")
+        metrics.append(Figure("Cost", f"{spent:,.2f}", f"per hour, {machines}", f"{HOME}/cost"))
+    return tuple(metrics)
 
 
 def _percent(part: int, whole: int) -> str:
     return f"{part * 100 // whole}%" if whole else "–"
 
 
-def _pool_rooms(lines: Lines, pools: Rooms, trends: Mapping[str, Trend]) -> tuple[PoolRoom, ...]:
+def _pool_capacities(lines: Lines, pools: Rooms, trends: Mapping[str, Trend]) -> tuple[PoolRoom, ...]:
     nodes: dict[str, int] = {}
     for node in lines.of("node"):
         nodes[node.pool] = nodes.get(node.pool, 0) + 1
-    found = []
+    summaries = []
     for pool in sorted(line.stored_name for line in lines.of("pool")):
-        room = pools.get(pool, {}).get("vcpu", fleet_rooms.Room())
-        percent = room.claimed * 100 // room.capacity if room.capacity else 0
-        found.append(
+        vcpu = pools.get(pool, {}).get("vcpu", fleet_rooms.Room())
+        percent = vcpu.claimed * 100 // vcpu.capacity if vcpu.capacity else 0
+        summaries.append(
             PoolRoom(
-                pool, nodes.get(pool, 0), percent, format_vcpu(room.claimed), format_vcpu(room.free), trends.get(pool)
+                pool, nodes.get(pool, 0), percent, format_vcpu(vcpu.claimed), format_vcpu(vcpu.free), trends.get(pool)
             )
         )
-    return tuple(found)
+    return tuple(summaries)
 
 
-def _count_kinds(lines: Lines, found: Iterable[Kind], now: float) -> tuple[KindCount, ...]:
+def _count_kinds(lines: Lines, listed_kinds: Iterable[Kind], now: float) -> tuple[KindCount, ...]:
     problems: dict[str, int] = {}
     for line in lines.problems(now):
         problems[line.kind] = problems.get(line.kind, 0) + 1
     return tuple(
         KindCount(kind.plural, len(lines.of(kind.name)), problems.get(kind.name, 0), kind.name in BUILT_IN)
-        for kind in sorted(found, key=_place)
+        for kind in sorted(listed_kinds, key=_kind_order)
     )
 
 
 def kinds(lines: Lines, now: float) -> Kinds:
-    """Every kind, also those without a resource."""
+    """Count the resources of every kind, including kinds that have none."""
     known = {kind.name: kind for kind in (*all_kinds(), *map(stored_kind, lines.by_kind))}
-    found = _count_kinds(lines, (kind for kind in known.values() if kind.namespaced or lines.limited_to is None), now)
-    used = sum(one.number > 0 for one in found)
-    return Kinds(f"{counted(len(lines), 'resource', 'resources')} of {counted(used, 'kind', 'kinds')}.", found)
+    counts = _count_kinds(lines, (kind for kind in known.values() if kind.namespaced or lines.limited_to is None), now)
+    used = sum(count.number > 0 for count in counts)
+    return Kinds(f"{counted(len(lines), 'resource', 'resources')} of {counted(used, 'kind', 'kinds')}.", counts)
 
 
 def resources(tx: Tx, lines: Lines, project: str, *, problems: bool, everything: bool) -> Resources:
-    """The list that programs get with the overview."""
-    kinds = sorted(map(stored_kind, lines.by_kind), key=_place)
+    """Return the resource list that the JSON form of the overview includes."""
+    kinds = sorted(map(stored_kind, lines.by_kind), key=_kind_order)
     listed: list[Line] = []
     for kind in kinds:
-        inside = (line for line in lines.of(kind.name) if everything or not line.is_finished)
-        chosen = (line for line in inside if not kind.namespaced or line.project == project)
-        listed += sorted(chosen, key=lambda line: line.stored_name)
+        candidates = (line for line in lines.of(kind.name) if everything or not line.is_finished)
+        in_project = (line for line in candidates if not kind.namespaced or line.project == project)
+        listed += sorted(in_project, key=lambda line: line.stored_name)
     if problems:
         listed = [line for line in listed if progress.is_problem(line.kind, line.ready, line.reason)]
     stored = [resource for _, resource in read_resources(tx, listed[:MOST_LINES])]
@@ -224,5 +224,5 @@ def resources(tx: Tx, lines: Lines, project: str, *, problems: bool, everything:
     )
 
 
-def _place(kind: Kind) -> tuple[int, str]:
+def _kind_order(kind: Kind) -> tuple[int, str]:
     return (RESERVATION_ORDER if kind.name == "reservation" else kind.order, kind.name)

@@ -1,4 +1,4 @@
-"""Rendering of the pages: templates that escape every value, links, tags and security headers."""
+"""Page rendering: auto-escaping templates, URLs, ETags and security headers."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ PLACES = (
     ("cost", "Cost"),
     ("kinds", "Kinds"),
 )
-"""The navigation: the last part of each address, and its title."""
+"""The navigation entries, as (last path segment, title)."""
 AGES = re.compile(r"(<time [^>]*data-age>)[^<]*")
 LEAST_COMPRESSED = 1024
 
@@ -68,36 +68,36 @@ def render(name: str, **values: Any) -> str:
 
 
 def tag_of(text: str) -> str:
-    """The ETag of a page. Ages do not count: the script in the page counts them on."""
-    still = AGES.sub(r"\1", text)
-    return f'W/"{hashlib.sha256(still.encode()).hexdigest()[:24]}"'
+    """Return a page's ETag. Ages are excluded, because the page's script keeps them up to date."""
+    stable = AGES.sub(r"\1", text)
+    return f'W/"{hashlib.sha256(stable.encode()).hexdigest()[:24]}"'
 
 
-def response(text: str, asked: Mapping[str, str], status: int = 200) -> Response:
-    """The page, or an answer without a body if the reader has the same one. `asked` are the headers of the request."""
+def response(text: str, request_headers: Mapping[str, str], status: int = 200) -> Response:
+    """Return the page, or a 304 response if the client's ETag matches. `asked` holds the request headers."""
     if status != 200:
         return plain_response(text, status)
     tag = tag_of(text)
-    if asked.get("if-none-match") == tag:
+    if request_headers.get("if-none-match") == tag:
         return not_modified(tag)
     body, headers = text.encode(), {**HEADERS, "ETag": tag, "Vary": "Accept, Accept-Encoding"}
-    if len(body) >= LEAST_COMPRESSED and "gzip" in asked.get("accept-encoding", ""):
+    if len(body) >= LEAST_COMPRESSED and "gzip" in request_headers.get("accept-encoding", ""):
         body, headers = gzip.compress(body, 5, mtime=0), {**headers, "Content-Encoding": "gzip"}
     return Response(body, media_type="text/html; charset=utf-8", headers=headers)
 
 
 def plain_response(text: str, status: int = 200, headers: Mapping[str, str] = HEADERS) -> Response:
-    """Never compressed, for pages with a secret, and without a tag."""
+    """Return a page with no ETag and no compression, which is unsafe for pages that contain a secret."""
     return Response(text, status, media_type="text/html; charset=utf-8", headers=dict(headers))
 
 
 def not_modified(tag: str) -> Response:
-    """Without the security headers: there is no document that they could apply to."""
+    """Return a 304 response. It omits the security headers, since there is no document for them to apply to."""
     return Response(status_code=304, headers={"Cache-Control": "no-store", "ETag": tag})
 
 
 def static(name: str) -> Response | None:
-    """A style sheet, script or icon; None if there is no such file."""
+    """Serve a stylesheet, script or icon. Return None if there is no such file."""
     media = STATIC.get(name)
     return None if media is None else Response(_content(name), media_type=media, headers=HEADERS)
 
@@ -109,7 +109,7 @@ def _content(name: str) -> bytes:
 
 @functools.cache
 def _templates() -> Environment:
-    found = Environment(
+    environment = Environment(
         loader=FileSystemLoader(FOLDER / "templates"),
         autoescape=True,
         undefined=StrictUndefined,
@@ -117,7 +117,7 @@ def _templates() -> Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    found.filters |= {
+    environment.filters |= {
         "pretty": pretty,
         "age": _age,
         "instant": _instant,
@@ -127,7 +127,7 @@ def _templates() -> Environment:
         "scoped": scoped,
         "money": "{:,.2f}".format,
     }
-    return found
+    return environment
 
 
 @pass_context
@@ -137,7 +137,7 @@ def _age(context: Any, at: float) -> str:
 
 @pass_context
 def _may_open(context: Any, href: str) -> bool:
-    """Whether the reader may follow a link. Fleet-wide pages are closed to tokens that are limited to projects."""
+    """Return True if the viewer can follow a link. Project-scoped tokens cannot open fleet-wide pages."""
     caller = context["caller"]
     if caller is None or not caller.is_limited:
         return True
@@ -154,7 +154,7 @@ def _instant(at: float) -> str:
 
 
 def visible(value: Any) -> Any:
-    """Escapes invisible characters and those that change the writing direction."""
+    """Escape invisible and bidirectional control characters."""
     if not isinstance(value, str) or value.isprintable():
         return value
     escaped = "".join(c if c.isprintable() or c in "\n\t" else c.encode("unicode_escape").decode() for c in value)
@@ -162,7 +162,7 @@ def visible(value: Any) -> Any:
 
 
 def format_vcpu(milli: int) -> str:
-    """Exact, so that claimed and free add up to the capacity."""
+    """Format millicores as vCPU without rounding, so that claimed and free add up to the capacity."""
     return f"{milli / 1000:,.3f}".rstrip("0").removesuffix(".")
 
 
@@ -171,20 +171,22 @@ def pretty(value: Any) -> str:
 
 
 def address(kind: str, name: str, project: str = "") -> str:
-    """The path of a resource's page; empty for subjects without a page, such as the server."""
+    """Return the URL of a resource's page, or an empty string for subjects that have none, such as the server."""
     if kind not in BY_NAME:
         return ""
-    where = f"{HOME}/{quote(kind)}/{quote(name)}"
-    return f"{where}?{urlencode({'project': project})}" if project and project != "default" else where
+    path = f"{HOME}/{quote(kind)}/{quote(name)}"
+    return f"{path}?{urlencode({'project': project})}" if project and project != "default" else path
 
 
 def marked(text: str) -> Markup:
-    """A text with its commands, which stand between backticks, set as code."""
+    """Render the backtick-quoted commands in `text` as <code> elements."""
     parts = [escape(visible(part)) for part in text.split("`")]
-    return Markup("").join(Markup("<code>{}</code>").format(part) if at % 2 else part for at, part in enumerate(parts))
+    return Markup("").join(
+        Markup("<code>{}</code>").format(part) if index % 2 else part for index, part in enumerate(parts)
+    )
 
 
 def log_address(page: str) -> str:
-    """The address of the log of a job, from that of its page."""
-    path, mark, query = page.partition("?")
-    return f"{path}/log{mark}{query}"
+    """Return the URL of a job's log, given the URL of its page."""
+    path, separator, query = page.partition("?")
+    return f"{path}/log{separator}{query}"

@@ -1,4 +1,4 @@
-"""The routes of the web pages and of the tokens that open them."""
+"""Routes for the web UI and its sign-in tokens."""
 
 from __future__ import annotations
 
@@ -61,20 +61,20 @@ UNPRINTED = (
     "closed_reasons",
     "owned_title",
 )
-"""Links, charts, wording and index internals, which the JSON form of a page leaves out."""
+"""Fields omitted from a page's JSON form: links, charts, display text and index internals."""
 T = TypeVar("T")
 Read = Callable[[Tx, Lines], T]
 
 
 class Pages:
-    """Each page is also available as JSON. Only the questions of actions have forms that change something."""
+    """The web UI's routes. Every page is also available as JSON. Only action confirmation forms change anything."""
 
     def __init__(self, services: Services, threads: Threads) -> None:
         self._services = services
         self._threads = threads
         self._index = services.status_index
-        self._known = Known()
-        self._acting = Acting(services, threads)
+        self._etags = Known()
+        self._actions = Acting(services, threads)
 
     def routes(self) -> list[Route]:
         return [
@@ -103,7 +103,7 @@ class Pages:
         query = request.query_params
         project = query.get("project") or DEFAULT_PROJECT
         if label_problem(project):
-            return self._refused(request, bad_request(f"project: {label_problem(project)}"))
+            return self._error_page(request, bad_request(f"project: {label_problem(project)}"))
         problems, everything = "problems" in query, "all" in query
 
         def read(tx: Tx) -> Document:
@@ -116,17 +116,19 @@ class Pages:
     async def list(self, request: Request) -> Response:
         kind = kind_of_plural(request.path_params["plural"])
         if kind is None:
-            return self._refused(request, _unknown(request.path_params["plural"]))
+            return self._error_page(request, _unknown_kind(request.path_params["plural"]))
         if not kind.namespaced and messages.caller(request).is_limited:
             raise projects.refusal(messages.caller(request), f"read {kind.plural}")
         try:
-            asked = lists.wanted(request.query_params)
+            params = lists.wanted(request.query_params)
         except Problem as problem:
-            return self._refused(request, problem)
-        own = min(messages.caller(request).projects or ("",))  # each project can define a custom kind differently
-        named = await self._find_columns(kind, asked.project or own)
+            return self._error_page(request, problem)
+        first_project = min(
+            messages.caller(request).projects or ("",)
+        )  # each project can define a custom kind differently
+        columns = await self._find_columns(kind, params.project or first_project)
         return await self._show(
-            request, "list", place_of(kind), lambda tx, lines: lists.listed(tx, lines, kind, asked, named)
+            request, "list", place_of(kind), lambda tx, lines: lists.listed(tx, lines, kind, params, columns)
         )
 
     async def _find_columns(self, kind: Kind, project: str) -> tuple[Named, ...]:
@@ -143,14 +145,14 @@ class Pages:
     async def resource(self, request: Request) -> Response:
         kind = kind_named(request.path_params["kind"])
         if kind is None:
-            return self._refused(request, _unknown(request.path_params["kind"]))
+            return self._error_page(request, _unknown_kind(request.path_params["kind"]))
         ref = ref_of(request, kind)
-        named = await self._find_columns(kind, ref.project)
+        columns = await self._find_columns(kind, ref.project)
 
         def read(tx: Tx, lines: Lines) -> Detail:
             resource = stored.get(tx, ref)
             if not isinstance(resource, Job) or resource.status.phase != "pending" or resource.deleting:
-                return detail(tx, lines, resource, None, named)
+                return detail(tx, lines, resource, None, columns)
             return detail(tx, lines, resource, self._services.explain(tx, resource))
 
         def output(tx: Tx) -> Hashable:
@@ -163,7 +165,7 @@ class Pages:
     async def act(self, request: Request) -> Response:
         kind = kind_named(request.path_params["kind"])
         if kind is None:
-            return self._refused(request, _unknown(request.path_params["kind"]))
+            return self._error_page(request, _unknown_kind(request.path_params["kind"]))
         ref = ref_of(request, kind)
         return await self._act(request, lambda tx: read_target(tx, ref), ACTIONS)
 
@@ -176,9 +178,9 @@ class Pages:
 
     async def _act(self, request: Request, read: Callable[[Tx], Target], actions: Mapping[str, Action]) -> Response:
         try:
-            return await self._acting.answer(request, read, actions)
+            return await self._actions.answer(request, read, actions)
         except (Problem, StoreError) as error:
-            return self._refused(request, messages.problem_of(error))
+            return self._error_page(request, messages.problem_of(error))
 
     async def fleet(self, request: Request) -> Response:
         shown, pool = request.query_params.get("show") or "vcpu", request.query_params.get("pool", "")
@@ -203,28 +205,28 @@ class Pages:
     async def log(self, request: Request) -> Response:
         ref = ref_of(request, BY_NAME["job"])
         try:
-            known = await self._threads.read(lambda tx: logs.find(tx, ref))
-            found = await logs.read(request, ref, known, self._services.now())
+            job = await self._threads.read(lambda tx: logs.find(tx, ref))
+            log = await logs.read(request, ref, job, self._services.now())
         except (Problem, StoreError) as error:
-            return self._refused(request, messages.problem_of(error))
-        return await self._show(request, "log", "jobs", lambda _tx, _lines: found, lambda _tx: found)
+            return self._error_page(request, messages.problem_of(error))
+        return await self._show(request, "log", "jobs", lambda _tx, _lines: log, lambda _tx: log)
 
     async def log_text(self, request: Request) -> Response:
         return logs.text(request, ref_of(request, BY_NAME["job"]))
 
     async def static(self, request: Request) -> Response:
-        found = render.static(request.path_params["name"])
-        if found is None:
+        response = render.static(request.path_params["name"])
+        if response is None:
             raise Problem(404, "NotFound", "there is nothing at this path")
-        return found
+        return response
 
     async def token(self, request: Request) -> Response:
-        """Issues a token that opens the pages once: to read, or with `act` for actions too."""
-        ttl, acts = _read_wish(await messages.document(request))
+        """Issue a single-use sign-in token. The session is read-only unless `act` is set."""
+        ttl, may_act = _read_token_request(await messages.document(request))
         raw, caller = self._services.token(), messages.caller(request)
 
         def write(tx: Tx) -> float:
-            purpose: api_tokens.Purpose = "acting-page" if acts else "page"
+            purpose: api_tokens.Purpose = "acting-page" if may_act else "page"
             api_tokens.issue(
                 tx, raw, purpose, caller.name, caller.role, ttl=ttl, projects=caller.projects, parent=caller.credential
             )
@@ -232,112 +234,112 @@ class Pages:
             return credentials.expiry(tx, ttl, caller.credential)
 
         expires = rfc3339(float(int(await self._threads.write(write))))
-        answer = {"kind": "PageToken", "apiVersion": "rmctl/v1", "token": raw, "path": f"{HOME}?token={raw}"}
-        return messages.json_response({**answer, "expiresAt": expires}, 201)
+        document = {"kind": "PageToken", "apiVersion": "rmctl/v1", "token": raw, "path": f"{HOME}?token={raw}"}
+        return messages.json_response({**document, "expiresAt": expires}, 201)
 
     async def _show(
         self,
         request: Request,
         name: str,
-        place: str,
+        nav_entry: str,
         read: Read[Any],
-        beside: Callable[[Tx], Hashable] = lambda _tx: None,
+        read_unversioned: Callable[[Tx], Hashable] = lambda _tx: None,
     ) -> Response:
-        """The page of a template, as JSON for who asks, or no body for a reader who has it already.
+        """Render a template, or return JSON if the client prefers it, or 304 if the client's copy is current.
 
-        `beside` reads the parts of the page that change without a revision.
+        `beside` reads the page content that can change without a new revision.
         """
         caller, as_json = messages.caller(request), wants_json(request)
         page = (str(request.url), caller.name, caller.role, *sorted(caller.projects or ()))
         tag = request.headers.get("if-none-match", "")
-        done = await self._acting.forms.open_message(reader_of(request), request.query_params.get("done", ""))
+        done = await self._actions.forms.open_message(reader_of(request), request.query_params.get("done", ""))
 
         def snapshot(tx: Tx) -> str | Document | None:
-            now = stamp(tx, beside(tx))
-            if not as_json and self._known.is_fresh(page, tag, now):
+            now = stamp(tx, read_unversioned(tx))
+            if not as_json and self._etags.is_fresh(page, tag, now):
                 return None
             lines = self._index.read(tx).within(caller.projects)
-            found = read(tx, lines)
+            data = read(tx, lines)
             if as_json:
-                return {"kind": name.capitalize(), "apiVersion": "rmctl/v1", **plain(found)}
-            frame = {**read_frame(tx, lines), "place": place, "caller": caller, "done": done}
-            match found:
+                return {"kind": name.capitalize(), "apiVersion": "rmctl/v1", **plain(data)}
+            frame = {**read_frame(tx, lines), "place": nav_entry, "caller": caller, "done": done}
+            match data:
                 case Detail():
-                    frame["offered"] = offered(caller, Target(found.document, (), tx.now))
+                    frame["offered"] = offered(caller, Target(data.document, (), tx.now))
                 case RunDetail():
                     frame["offered"] = offered(caller, read_run(tx, request.path_params["run"], caller), RUN_ACTIONS)
-            text = render.render(name, server=self._services.server, **{name: found}, **frame)
-            self._known.remember(page, render.tag_of(text), now)
+            text = render.render(name, server=self._services.server, **{name: data}, **frame)
+            self._etags.remember(page, render.tag_of(text), now)
             return text
 
         try:
             text = await self._threads.read(snapshot)
         except (Problem, StoreError) as error:
-            return self._refused(request, messages.problem_of(error))
+            return self._error_page(request, messages.problem_of(error))
         if text is None:
             return render.not_modified(tag)
         if isinstance(text, str):
             return render.response(text, request.headers)
         return messages.json_response(text)
 
-    def _refused(self, request: Request, problem: Problem) -> Response:
+    def _error_page(self, request: Request, problem: Problem) -> Response:
         return refused(request, problem, self._services.server)
 
 
 def place_of(kind: Kind) -> str:
-    """The entry of the navigation under which a kind is found."""
+    """Return the navigation entry that a kind belongs to."""
     return {"job": "jobs", "node": "fleet", "pool": "fleet"}.get(kind.name, "kinds")
 
 
 def ref_of(request: Request, kind: Kind) -> Ref:
-    """The resource of a path, which may have either name of a job."""
+    """Return the resource that the URL refers to. A job can be given by its display name or its stored name."""
     name = request.path_params["name"]
     key = job_key(name) if kind.name == "job" else None
     project = (request.query_params.get("project") or DEFAULT_PROJECT) if kind.namespaced else ""
     return Ref(kind.name, key.wire if key else name, project)
 
 
-def _unknown(word: str) -> Problem:
-    return Problem(404, "NotFound", f'there is no kind "{printable(word)}"')
+def _unknown_kind(word: str) -> Problem:
+    return Problem(404, "NotFound", f'unknown kind "{printable(word)}"')
 
 
 def refused(request: Request, problem: Problem, server: ServerInfo) -> Response:
-    """The error as a page or as JSON, as the request prefers."""
+    """Render an error as HTML or JSON, depending on the Accept header."""
     if wants_json(request):
         return messages.error_response(problem)
-    words: dict[str, Any] = {"code": problem.code, "message": problem.message, "hint": problem.hint}
-    words["search"] = dict(request.query_params) if isinstance(problem, BadSearch) else None
-    words["caller"] = request.scope.get("state", {}).get("caller")
-    return render.response(render.render("refused", server=server, is_live=False, **words), {}, problem.code)
+    context: dict[str, Any] = {"code": problem.code, "message": problem.message, "hint": problem.hint}
+    context["search"] = dict(request.query_params) if isinstance(problem, BadSearch) else None
+    context["caller"] = request.scope.get("state", {}).get("caller")
+    return render.response(render.render("refused", server=server, is_live=False, **context), {}, problem.code)
 
 
 def wants_json(request: Request) -> bool:
-    """Whether the request prefers JSON to HTML, or accepts neither by name."""
+    """Return True unless the Accept header lists HTML, and lists it before JSON."""
     accept = request.headers.get("accept", "")
     html, json = accept.find("text/html"), accept.find("application/json")
     return html < 0 or 0 <= json < html
 
 
 def plain(value: Any) -> Document:
-    """A named tuple as JSON, without links and charts."""
-    return {name: _plain(field) for name, field in value._asdict().items() if name not in UNPRINTED}
+    """Convert a named tuple to JSON, omitting links and charts."""
+    return {name: _json_value(field) for name, field in value._asdict().items() if name not in UNPRINTED}
 
 
-def _plain(value: Any) -> Any:
+def _json_value(value: Any) -> Any:
     if hasattr(value, "_asdict"):
         return plain(value)
     if isinstance(value, Mapping):
         return dict(value)
-    return [_plain(item) for item in value] if isinstance(value, tuple | list) else value
+    return [_json_value(item) for item in value] if isinstance(value, tuple | list) else value
 
 
-def _read_wish(body: Any) -> tuple[float, bool]:
-    """How long the token is valid, and whether its session may act. Raises a 400 problem."""
+def _read_token_request(body: Any) -> tuple[float, bool]:
+    """Return the token's TTL, and whether its session can run actions. Raises a 400 problem if the body is invalid."""
     if not isinstance(body, dict) or set(body) - {"ttlSeconds", "act"}:
-        raise bad_request(f"expected an object with ttlSeconds and act at most, got {spelled(body)}")
-    ttl, acts = body.get("ttlSeconds", TOKEN_SECONDS), body.get("act", False)
+        raise bad_request(f"expected an object with no fields other than ttlSeconds and act, got {spelled(body)}")
+    ttl, may_act = body.get("ttlSeconds", TOKEN_SECONDS), body.get("act", False)
     if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 0 < ttl <= MAX_TOKEN_SECONDS:
-        raise bad_request(f"ttlSeconds: expected a number over 0, at most {MAX_TOKEN_SECONDS:g}")
-    if not isinstance(acts, bool):
-        raise bad_request(f"act: expected true or false, got {spelled(acts)}")
-    return float(ttl), acts
+        raise bad_request(f"ttlSeconds: expected a number greater than 0 and at most {MAX_TOKEN_SECONDS:g}")
+    if not isinstance(may_act, bool):
+        raise bad_request(f"act: expected true or false, got {spelled(may_act)}")
+    return float(ttl), may_act

@@ -1,4 +1,4 @@
-"""The actions on workflow runs and on the server itself."""
+"""Web UI actions for workflow runs and for the server itself."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from rmctl.resources.records.workflow_run import ACTIVE
 from rmctl.store import pauses, workflow_steps
 from rmctl.store.db.transaction import Tx
 
-REASON = Field("reason", "Reason, for the audit log", required=True)
-VALUE = Field("value", "Result of the step, as JSON", required=True)
+REASON = Field("reason", "Reason (for the audit log)", required=True)
+VALUE = Field("value", "Step result (JSON)", required=True)
 
 
 def read_run(tx: Tx, run_id: str, caller: Caller) -> Target:
-    """Raises a 404 problem."""
+    """Load a run as an action target. Raises a 404 problem if it does not exist."""
     run = get_run(tx, run_id, caller)
     step = workflow_steps.find(tx, run_id, run.waits_for) if run.waits_for else None
     metadata = {"name": run_id, "uid": run_id, "resourceVersion": f"{run.state} {run.epoch} {run.waits_for}"}
@@ -42,11 +42,13 @@ def _state(target: Target) -> object:
     return target.field("status", "state")
 
 
-async def _ask_approve(_request: Request, target: Target) -> Question:
+async def _confirm_approve(_request: Request, target: Target) -> Question:
     step = target.field("status", "waitsFor")
     if target.field("status", "checkpoint"):
-        return Question(f"Step {step} is approved, and the run goes on.", fields=(REASON,))
-    return Question(f"Step {step} may have run before. It counts as done with this result.", fields=(VALUE, REASON))
+        return Question(f"Step {step} will be approved, and the run will continue.", fields=(REASON,))
+    return Question(
+        f"Step {step} may have already run. It will be marked as done with this result.", fields=(VALUE, REASON)
+    )
 
 
 async def _approve(request: Request, target: Target, form: Form) -> str:
@@ -56,56 +58,58 @@ async def _approve(request: Request, target: Target, form: Form) -> str:
             body["value"] = json.loads(form.get("value", ""))
         except ValueError:
             raise bad_request(f'value: expected JSON, got "{printable(form.get("value", ""))}"') from None
-    return await _control(request, target, form, body, "goes on")
+    return await _control(request, target, form, body, "has been resumed")
 
 
-async def _ask_cancel(_request: Request, _target: Target) -> Question:
-    return Question("The run ends now. Steps that are done stay done.", fields=(REASON,))
+async def _confirm_cancel(_request: Request, _target: Target) -> Question:
+    return Question("The run will stop now. Completed steps are not rolled back.", fields=(REASON,))
 
 
 async def _cancel(request: Request, target: Target, form: Form) -> str:
-    return await _control(request, target, form, {"do": "cancel"}, "is cancelled")
+    return await _control(request, target, form, {"do": "cancel"}, "has been cancelled")
 
 
-async def _ask_fork(_request: Request, _target: Target) -> Question:
-    return Question("A new run begins after the last step that was done.", fields=(REASON,))
+async def _confirm_fork(_request: Request, _target: Target) -> Question:
+    return Question("A new run will continue from the last completed step.", fields=(REASON,))
 
 
 async def _fork(request: Request, target: Target, form: Form) -> str:
-    return await _control(request, target, form, {"do": "fork"}, "is tried again")
+    return await _control(request, target, form, {"do": "fork"}, "is being retried")
 
 
-async def _control(request: Request, target: Target, form: Form, body: dict[str, Any], done: str) -> str:
+async def _control(request: Request, target: Target, form: Form, body: dict[str, Any], outcome: str) -> str:
     await call(request, "POST", f"{ROOT}/runs/control", {"run": target.name, "reason": form.get("reason"), **body})
-    return f"The run {done}."
+    return f"The run {outcome}."
 
 
-async def _ask_resume(_request: Request, _target: Target) -> Question:
-    return Question("The server starts and stops jobs again, and does at once all that has become due.")
+async def _confirm_resume(_request: Request, _target: Target) -> Question:
+    return Question("The server will start and stop jobs again, and immediately process any pending work.")
 
 
 async def _resume(request: Request, _target: Target, _form: Form) -> str:
     await call(request, "POST", f"{ROOT}/server/resume", {})
-    return "The server is resumed. To take it back: `rmctl pause server --reason WHY`."
+    return "The server has been resumed. To undo: `rmctl pause server --reason WHY`."
 
 
-async def _ask_pause(_request: Request, _target: Target) -> Question:
+async def _confirm_pause(_request: Request, _target: Target) -> Question:
     return Question(
-        "The server starts and stops nothing until it is resumed. Running jobs keep running.", fields=(REASON,)
+        "The server will not start or stop anything until you resume it. Running jobs keep running.", fields=(REASON,)
     )
 
 
 async def _pause(request: Request, _target: Target, form: Form) -> str:
     await call(request, "POST", f"{ROOT}/server/hold", {"reason": form.get("reason")})
-    return "The server is paused. To take it back: `rmctl resume server`."
+    return "The server is paused. To undo: `rmctl resume server`."
 
 
 RUN_ACTIONS: Mapping[str, Action] = {
-    "approve": Action("Approve", "admin", lambda run: _state(run) == "waiting", _ask_approve, _approve),
-    "cancel": Action("Cancel", "admin", lambda run: _state(run) in ACTIVE, _ask_cancel, _cancel),
-    "fork": Action("Try again", "admin", lambda run: _state(run) == "failed", _ask_fork, _fork),
+    "approve": Action("Approve", "admin", lambda run: _state(run) == "waiting", _confirm_approve, _approve),
+    "cancel": Action("Cancel", "admin", lambda run: _state(run) in ACTIVE, _confirm_cancel, _cancel),
+    "fork": Action("Try again", "admin", lambda run: _state(run) == "failed", _confirm_fork, _fork),
 }
 SERVER_ACTIONS: Mapping[str, Action] = {
-    "resume": Action("Resume", "admin", lambda it: bool(it.field("status", "paused")), _ask_resume, _resume),
-    "pause": Action("Pause", "admin", lambda it: not it.field("status", "paused"), _ask_pause, _pause),
+    "resume": Action(
+        "Resume", "admin", lambda target: bool(target.field("status", "paused")), _confirm_resume, _resume
+    ),
+    "pause": Action("Pause", "admin", lambda it: not it.field("status", "paused"), _confirm_pause, _pause),
 }

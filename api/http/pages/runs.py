@@ -1,4 +1,4 @@
-"""The contents of the pages of workflow runs: a list, and one run with its steps over time."""
+"""The workflow run pages: the run list, and a single run with its step timeline."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LEAST_WIDTH = 2.0
 
 
 class Run(NamedTuple):
-    """`note` is the error, or the step that waits for a person."""
+    """A row in the run list. `note` is the error, or names the step that is waiting for user input."""
 
     workflow: str
     key: str
@@ -36,7 +36,7 @@ class Run(NamedTuple):
 
 
 class Step(NamedTuple):
-    """`bar` is its part of the time that the run took."""
+    """A workflow step. `bar` positions it on the run's timeline."""
 
     name: str
     state: str
@@ -53,7 +53,7 @@ class Runs(NamedTuple):
 
 
 class RunDetail(NamedTuple):
-    """`commands` are those that help, by what they do."""
+    """The run page's data. `commands` are the CLI commands that apply in the run's current state."""
 
     sentence: str
     run: Run
@@ -63,22 +63,22 @@ class RunDetail(NamedTuple):
 
 
 def runs(tx: Tx, projects: frozenset[str] | None = None) -> Runs:
-    """The newest of these projects or of all, those that are not finished before all others."""
-    found, more = workflow_runs.list_all(tx, limit=MOST_RUNS, projects=projects)
-    waiting = sum(run.state == "waiting" for run in found)
-    active = sum(run.state in ACTIVE for run in found)
+    """List the newest runs in `projects` (None means all projects), with unfinished runs first."""
+    records, more = workflow_runs.list_all(tx, limit=MOST_RUNS, projects=projects)
+    waiting = sum(run.state == "waiting" for run in records)
+    active = sum(run.state in ACTIVE for run in records)
     if waiting:
-        sentence = f"{counted(waiting, 'run waits', 'runs wait')} for a person."
+        sentence = f"{counted(waiting, 'run is', 'runs are')} waiting for user input."
     elif active:
-        sentence = f"{counted(active, 'run is', 'runs are')} under way."
+        sentence = f"{counted(active, 'run is', 'runs are')} in progress."
     else:
-        sentence = "No run is under way." if found else "There are no runs yet."
-    return Runs(sentence, tuple(_run(tx, run) for run in found), more)
+        sentence = "No runs are in progress." if records else "There are no runs yet."
+    return Runs(sentence, tuple(_run(tx, run) for run in records), more)
 
 
 def _run(tx: Tx, run: RunRecord) -> Run:
     key = resources.keys_of(tx, [run.owner]).get(run.owner, run.owner.name)
-    waits = f"waits for a person at step {run.waits_for}" if run.state == "waiting" and run.waits_for else ""
+    waiting_note = f"waiting for user input at step {run.waits_for}" if run.state == "waiting" and run.waits_for else ""
     return Run(
         run.workflow,
         run.key,
@@ -88,7 +88,7 @@ def _run(tx: Tx, run: RunRecord) -> Run:
         LOOKS.get(run.state, "idle"),
         run.created_at,
         format_duration((run.completed_at or tx.now) - run.created_at),
-        shortened(run.error or waits),
+        shortened(run.error or waiting_note),
         f"{HOME}/runs/{run.run_id}",
     )
 
@@ -98,7 +98,7 @@ def run_detail(tx: Tx, run: RunRecord) -> RunDetail:
     line = _run(tx, run)
     start, end = run.created_at, run.completed_at or tx.now
     return RunDetail(
-        f"{run.workflow} of {line.owner} {'has' if run.state in ('failed', 'succeeded') else 'is'} {run.state}.",
+        f"{run.workflow} for {line.owner} {'has' if run.state in ('failed', 'succeeded') else 'is'} {run.state}.",
         line,
         tuple(_step(step, start, end, tx.now) for step in steps[:MOST_STEPS]),
         max(0, len(steps) - MOST_STEPS),
@@ -107,9 +107,9 @@ def run_detail(tx: Tx, run: RunRecord) -> RunDetail:
 
 
 def _step(step: StepRecord, start: float, end: float, now: float) -> Step:
-    whole, ended = max(end - start, 0.001), step.ended_at or now
-    x = min(max(step.started_at - start, 0.0) / whole, 1.0) * WIDTH
-    width = min(max((ended - step.started_at) / whole * WIDTH, LEAST_WIDTH), WIDTH)
+    duration, ended = max(end - start, 0.001), step.ended_at or now
+    x = min(max(step.started_at - start, 0.0) / duration, 1.0) * WIDTH
+    width = min(max((ended - step.started_at) / duration * WIDTH, LEAST_WIDTH), WIDTH)
     kind = "failed" if step.state == "failed" else "claimed"
     bar = Part(kind, round(min(x, WIDTH - width), 1), round(width, 1))
     took = format_duration(ended - step.started_at)
@@ -118,9 +118,9 @@ def _step(step: StepRecord, start: float, end: float, now: float) -> Step:
 
 def _commands(run: RunRecord, steps: tuple[StepRecord, ...]) -> tuple[str, ...]:
     if run.state == "waiting":
-        waits = next((step for step in steps if step.name == run.waits_for), None)
+        pending_step = next((step for step in steps if step.name == run.waits_for), None)
         approved = f"rmctl runs resume {run.run_id} --reason WHY"
-        resume = approved if waits is not None and waits.checkpoint else f"{approved} --value JSON"
+        resume = approved if pending_step is not None and pending_step.checkpoint else f"{approved} --value JSON"
         return resume, f"rmctl runs cancel {run.run_id} --reason WHY"
     if run.state in ACTIVE:
         return (f"rmctl runs cancel {run.run_id} --reason WHY",)

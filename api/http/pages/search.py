@@ -1,4 +1,4 @@
-"""The search of lists: words and fields such as `encode node:node-a -state:Running restarts>3`."""
+"""The list search syntax: words and field filters, such as `encode node:node-a -state:Running restarts>3`."""
 
 from __future__ import annotations
 
@@ -26,27 +26,27 @@ NUMBERS: Mapping[str, Callable[[Line, float], float]] = {
     "minutes": lambda line, now: (now - line.since) / 60 if line.since else 0.0,
 }
 EXACT = ("node", "pool", "project", "state")
-"""Fields that are compared whole; the others by a part."""
+"""Fields that require an exact match. The others match substrings."""
 FIELDS = "name: node: pool: project: state: why: label: is:problem restarts> minutes>"
 
 
 class BadSearch(Problem):
-    """A search that is not understood."""
+    """The search query is invalid."""
 
-    def __init__(self, why: str) -> None:
-        super().__init__(400, "BadRequest", f"search: {why}")
+    def __init__(self, reason: str) -> None:
+        super().__init__(400, "BadRequest", f"search: {reason}")
 
 
 def parse(text: str) -> list[Test]:
-    """A test for each term; a line must pass all. Raises BadSearch."""
+    """Parse a query into one predicate per term; a line must satisfy all of them. Raises BadSearch."""
     if len(text) > MAX_SEARCH:
-        raise BadSearch(f"at most {MAX_SEARCH} characters")
-    return [_negated(_term(*found[1:])) if found[0] else _term(*found[1:]) for found in _terms(text)]
+        raise BadSearch(f"must be at most {MAX_SEARCH} characters")
+    return [_negated(_term(*term[1:])) if term[0] else _term(*term[1:]) for term in _terms(text)]
 
 
 def _terms(text: str) -> Iterable[tuple[str, str, str, str]]:
-    for found in TERM.finditer(text):
-        minus, field, sign, value = (part or "" for part in found.groups())
+    for match in TERM.finditer(text):
+        minus, field, sign, value = (part or "" for part in match.groups())
         if value or field:
             yield minus, field.lower(), sign, value.strip('"')
 
@@ -56,31 +56,31 @@ def _negated(test: Test) -> Test:
 
 
 def _term(field: str, sign: str, value: str) -> Test:
-    wanted = value.lower()
+    needle = value.lower()
     if not field:
-        return _name(wanted)
+        return _name(needle)
     if field in NUMBERS:
         return _number(field, sign, value)
     if sign == ":" and field in TEXTS:
         read = TEXTS[field]
         if field in EXACT:
-            return lambda line, _now: read(line).lower() == wanted
-        return lambda line, _now: wanted in read(line).lower()
+            return lambda line, _now: read(line).lower() == needle
+        return lambda line, _now: needle in read(line).lower()
     if sign == ":" and field == "label" and value:
         key, has_value, label = value.partition("=")
         return lambda line, _now: key in line.labels and (not has_value or line.labels[key] == label)
-    if (field, sign, wanted) == ("is", ":", "problem"):
+    if (field, sign, needle) == ("is", ":", "problem"):
         return lambda line, now: line.is_problem(now)
-    raise BadSearch(f'"{printable(field + sign + value)}" is not known; the fields are {FIELDS}')
+    raise BadSearch(f'unknown filter "{printable(field + sign + value)}"; valid filters are {FIELDS}')
 
 
-def _name(wanted: str) -> Test:
-    """A part of a name, also as commands take it: after its kind, or a job without its role."""
-    if "/" not in wanted:
-        return lambda line, _now: wanted in line.name.lower()
+def _name(needle: str) -> Test:
+    """Match a substring of the name. As in the CLI, a `KIND/` prefix is allowed and a job's role can be omitted."""
+    if "/" not in needle:
+        return lambda line, _now: needle in line.name.lower()
 
     def matches(line: Line, _now: float) -> bool:
-        name, part = line.name.lower(), wanted.removeprefix(f"{line.kind}/")
+        name, part = line.name.lower(), needle.removeprefix(f"{line.kind}/")
         return part in name or (line.kind == "job" and part in "/".join(name.split("/")[::2]))
 
     return matches
@@ -89,6 +89,6 @@ def _name(wanted: str) -> Test:
 def _number(field: str, sign: str, value: str) -> Test:
     compare = {">": gt, "<": lt}.get(sign, eq)
     if not value.isascii() or not value.isdigit() or len(value) > 15:
-        raise BadSearch(f'{field}{sign} needs a whole number, got "{printable(value)}"')
+        raise BadSearch(f'{field}{sign} requires a non-negative integer, got "{printable(value)}"')
     read, number = NUMBERS[field], int(value)
     return lambda line, now: bool(compare(read(line, now), number))

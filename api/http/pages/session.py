@@ -1,4 +1,4 @@
-"""Access to the pages: a token that works once is exchanged for a session cookie, which reads or also acts."""
+"""Web UI sessions: a single-use token is exchanged for a session cookie, which is read-only or allows actions."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from rmctl.store.db.transaction import Tx
 
 SESSION_SECONDS = 12 * 3600.0
 ACTING_SECONDS = 3600.0
-"""After so long, a session that may act only reads."""
+"""A session that allows actions becomes read-only after this long."""
 ROLE = "viewer"
 
 
 def redirect_to_pages(scope: Scope) -> Response | None:
-    """Redirects a browser from `/` to the pages; None for any other request."""
+    """Redirect a browser from `/` to the web UI. Return None for any other request."""
     if scope["path"] != "/" or scope["method"] not in ("GET", "HEAD") or "text/html" not in _header(scope, b"accept"):
         return None
     query = scope.get("query_string", b"").decode("latin-1")
@@ -35,19 +35,19 @@ def is_page(path: str) -> bool:
 
 
 def refusal_reason(scope: Scope, names: Sequence[str]) -> str:
-    """The reason to refuse a request from another site, or for a name that is not ours; empty if there is none."""
+    """Return why a cross-site request or an unknown Host is rejected, or an empty string if the request is allowed."""
     host, origin = _header(scope, b"host").lower(), _header(scope, b"origin").lower()
     if scope["method"] == "POST" and (not origin or _header(scope, b"sec-fetch-site") not in ("", "same-origin")):
-        return "an action must come from a page of this server"
-    if not _ours(host, names):
-        return f'"{printable(host)}" is not a name of this server'
+        return "actions must be submitted from this server's own pages"
+    if not _is_own_host(host, names):
+        return f'"{printable(host)}" is not a known hostname for this server'
     if origin and origin != f"{scope.get('scheme', 'http')}://{host}":
-        return f'requests from pages of "{printable(origin)}" are refused'
+        return f'cross-origin requests from "{printable(origin)}" are not allowed'
     return ""
 
 
-def _ours(host: str, names: Sequence[str]) -> bool:
-    """Whether a Host header names this machine. Any port will do, since it may be that of a tunnel."""
+def _is_own_host(host: str, names: Sequence[str]) -> bool:
+    """Return True if a Host header names this machine. The port is ignored, since it may belong to a tunnel."""
     name, colon, port = host.rpartition(":")
     bare = (name if colon and port.isdigit() else host).strip("[]")
     if bare == "localhost" or bare in {name.lower() for name in names}:
@@ -59,19 +59,19 @@ def _ours(host: str, names: Sequence[str]) -> bool:
 
 
 def session_cookie(scope: Scope) -> str:
-    """The secret in the session cookie; empty without one. Malformed cookies of other programs are ignored."""
+    """Return the session cookie's value, or an empty string. Ignores malformed cookies set by other applications."""
     headers: Sequence[tuple[bytes, bytes]] = scope["headers"]
     cookies = "; ".join(value.decode("latin-1") for name, value in headers if name == b"cookie")
     return cookie_parser(cookies).get(cookie_name(scope), "")
 
 
 def page_token(scope: Scope) -> str:
-    """The token in the address of the first visit; empty without one."""
+    """Return the sign-in token from the URL, or an empty string if there is none."""
     return dict(_query(scope)).get("token", "") if scope["method"] == "GET" else ""
 
 
 def start_session(tx: Tx, token: str, session: str) -> Caller | None:
-    """Starts a session for a token, which is used up; None if the token is unknown, expired or used."""
+    """Consume a sign-in token and start a session. Return None if the token is unknown, expired or already used."""
     grant = api_tokens.spend(tx, token)
     if grant is None:
         return None
@@ -83,7 +83,7 @@ def start_session(tx: Tx, token: str, session: str) -> Caller | None:
 
 
 def find_caller(tx: Tx, session: str) -> Caller | None:
-    """The reader behind a session cookie."""
+    """Return the caller that a session cookie identifies, or None if the session is invalid."""
     grant = api_tokens.find(tx, session, "session") if session else None
     if grant is None:
         return None
@@ -92,7 +92,7 @@ def find_caller(tx: Tx, session: str) -> Caller | None:
 
 
 def redirect_with_session(scope: Scope, session: str) -> Response:
-    """Sets the session cookie and redirects to the page without the token in its address."""
+    """Set the session cookie and redirect to the same page with the token removed from the URL."""
     response = without_token(scope)
     secure = scope.get("scheme") == "https"
     response.set_cookie(
@@ -102,10 +102,10 @@ def redirect_with_session(scope: Scope, session: str) -> Response:
 
 
 def without_token(scope: Scope) -> Response:
-    """Redirects to the same page without the token in its address."""
+    """Redirect to the same page with the token removed from the URL."""
     rest = urlencode([(name, value) for name, value in _query(scope) if name != "token"])
-    address = f"{scope['path']}?{rest}" if rest else scope["path"]
-    return RedirectResponse(address, 303, {"Referrer-Policy": "no-referrer", "Cache-Control": "no-store"})
+    url = f"{scope['path']}?{rest}" if rest else scope["path"]
+    return RedirectResponse(url, 303, {"Referrer-Policy": "no-referrer", "Cache-Control": "no-store"})
 
 
 def _query(scope: Scope) -> list[tuple[str, str]]:
@@ -114,7 +114,7 @@ def _query(scope: Scope) -> list[tuple[str, str]]:
 
 
 def cookie_name(scope: Scope) -> str:
-    """Contains the port, since browsers share cookies between the ports of a host."""
+    """Return the cookie name. It includes the port, because browsers share cookies across all ports on a host."""
     _, _, port = _header(scope, b"host").rpartition(":")
     return f"rmctl-page-{port}" if port.isdigit() else "rmctl-page"
 

@@ -1,1 +1,1 @@
-"""Parts of pages: charts, tables and texts that a page is put together from."""
+"""Reusable page components: charts, tables and text formatting."""

@@ -1,4 +1,4 @@
-"""The instances of a job on its page: a timeline of its attempts, and its last output."""
+"""The attempt timeline and recent output shown on a job's page."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MIN_BAR_WIDTH = 2.0
 
 
 class Attempt(NamedTuple):
-    """One instance. `bar` is its share of the time since the first one started."""
+    """One attempt. `bar` positions it on a timeline that begins when the first attempt started."""
 
     number: int
     href: str
@@ -31,12 +31,12 @@ class Attempt(NamedTuple):
 
 
 def list_attempts(tx: Tx, uid: str, page: str) -> tuple[Attempt, ...]:
-    """Newest first. `page` is the address of the job's page."""
+    """Return a job's attempts, newest first. `page` is the URL of the job's page."""
     started = (instance for instance in nodes.list_instances(tx, uid=uid) if instance.state != "prepared")
     instances = sorted(started, key=_started_at, reverse=True)
     first = min(map(_started_at, instances), default=tx.now)
     scale = WIDTH / max(tx.now - first, 1.0)
-    log, mark, query = log_address(page).partition("?")
+    log, separator, query = log_address(page).partition("?")
     attempts: list[Attempt] = []
     for instance in instances:
         start, number = _started_at(instance), instance.attempt
@@ -45,15 +45,15 @@ def list_attempts(tx: Tx, uid: str, page: str) -> tuple[Attempt, ...]:
         bar = Part("claimed", round(min((start - first) * scale, WIDTH - width), 1), round(width, 1))
         look = "bad" if not instance.alive and (instance.code != 0 or instance.signal is not None) else "good"
         ended = instance.state if instance.alive else exit_cells(instance)[-1]
-        # A restart counts from 1 again, and a number leads to the log of the newest attempt that has it.
+        # Attempt numbers start over at 1 after a restart, and a log link resolves to the newest with that number.
         is_reused = any(newer.number == number for newer in attempts)
-        href = "" if is_reused else f"{log}?attempt={number}{'&' if mark else ''}{query}"
+        href = "" if is_reused else f"{log}?attempt={number}{'&' if separator else ''}{query}"
         attempts.append(Attempt(number, href, instance.node, start, format_duration(seconds), ended, look, bar))
     return tuple(attempts)
 
 
 def _started_at(instance: Instance) -> float:
-    """An instance that failed to start has no start time."""
+    """Return the start time, deriving it for an instance that failed to start and so has none."""
     return instance.at - instance.ran_seconds if instance.started_at is None else instance.started_at
 
 

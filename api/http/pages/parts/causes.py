@@ -1,4 +1,4 @@
-"""Groups the overview's problems by kind and reason, so that jobs waiting for the same thing are one entry."""
+"""Groups the overview's problems by kind and reason, so that jobs with the same cause share one entry."""
 
 from __future__ import annotations
 
@@ -17,25 +17,25 @@ from rmctl.resources.registry import BUILT_IN, stored_kind
 MAX_CAUSES = 12
 MAX_NAMED_MEMBERS = 3
 PREDICATES = {
-    "NoFit": ("waits for a place", "wait for a place"),
+    "NoFit": ("is waiting for a node", "are waiting for a node"),
     "CrashLooping": ("keeps crashing", "keep crashing"),
     "Recovering": ("is restarting", "are restarting"),
-    "Dropped": ("is given up", "are given up"),
-    "NodeSilent": ("is on {node}, which is silent", "are on {node}, which is silent"),
-    "Silent": ("is silent", "are silent"),
+    "Dropped": ("has failed", "have failed"),
+    "NodeSilent": ("is on {node}, which is not responding", "are on {node}, which is not responding"),
+    "Silent": ("is not responding", "are not responding"),
     "Lost": ("is lost", "are lost"),
     "NoNodes": ("has no nodes", "have no nodes"),
     "Waiting": ("is waiting", "are waiting"),
     "Deleting": ("is being deleted", "are being deleted"),
     "-": ("has not been reconciled", "have not been reconciled"),
 }
-"""Singular and plural, by the Ready reason of a built-in kind."""
+"""The singular and plural predicate for each Ready reason of the built-in kinds."""
 NOT_READY = ("is not ready", "are not ready")
 CAUSED_BY_NODE = frozenset({"NodeSilent"})
 
 
 class Key(NamedTuple):
-    """`node` is empty unless the node is the cause."""
+    """The grouping key. `node` is set only if the node is the cause."""
 
     kind: str
     reason: str
@@ -49,7 +49,7 @@ class Member(NamedTuple):
 
 
 class Cause(NamedTuple):
-    """`title` is true of every member. `detail` is their message, or empty if their messages differ."""
+    """A group of problems. `title` applies to every member; `detail` is their shared message, if they have one."""
 
     title: str
     detail: str
@@ -60,9 +60,9 @@ class Cause(NamedTuple):
     members: tuple[Member, ...]
     href: str
     command: str
-    """Explains the first member."""
+    """The `rmctl why` command for the first member."""
     key: str
-    """Stays the same while members come and go."""
+    """An ID that is stable as members join and leave the group."""
 
     @property
     def more(self) -> int:
@@ -70,7 +70,7 @@ class Cause(NamedTuple):
 
 
 def causes(lines: Lines, now: float) -> tuple[Cause, ...]:
-    """Worst first. An owner is left out if one of its children has a problem, since that says more."""
+    """Return the causes, most severe first. Omit an owner if a child has a problem, since that is more specific."""
     problems = lines.problems(now)
     owners = {line.owner for line in problems}
     groups = defaultdict(list)
@@ -81,7 +81,7 @@ def causes(lines: Lines, now: float) -> tuple[Cause, ...]:
 
 
 def _rank(lines: Lines, group: Sequence[Line]) -> tuple[int, int, float]:
-    """Outages, then stalled resources, then the rest; large groups first."""
+    """Sort key: outages first, then stalled resources, then the rest; larger groups first within each level."""
     owners = (lines.unsettled.get(line.owner or "") for line in group)
     if any(line is not None and line.down for line in (*group, *owners)):
         level = 0
@@ -100,13 +100,13 @@ def _cause(key: Key, group: Sequence[Line], now: float) -> Cause:
     first, plural = group[0], stored_kind(key.kind).plural
     by_message = {_detail(line): line for line in reversed(group)}
     named = sorted(group, key=lambda line: by_message[_detail(line)] is not line)  # distinct messages first
-    of_one, of_many = PREDICATES.get(key.reason, NOT_READY) if key.kind in BUILT_IN else NOT_READY
+    singular_predicate, plural_predicate = PREDICATES.get(key.reason, NOT_READY) if key.kind in BUILT_IN else NOT_READY
     if len(group) == 1:
         subject = first.name if key.kind == "job" else f"{key.kind}/{first.name}"
-        predicate, href = of_one, _address(first)
+        predicate, href = singular_predicate, _address(first)
     else:
         query = {"state": key.reason} | ({"q": f"node:{key.node}"} if key.node else {})
-        subject, predicate, href = f"{len(group):,} {plural}", of_many, f"{HOME}/{plural}?{urlencode(query)}"
+        subject, predicate, href = f"{len(group):,} {plural}", plural_predicate, f"{HOME}/{plural}?{urlencode(query)}"
     return Cause(
         f"{subject} {predicate.format(node=key.node or 'a node')}",
         _detail(first) if len(by_message) == 1 else "",
@@ -122,7 +122,7 @@ def _cause(key: Key, group: Sequence[Line], now: float) -> Cause:
 
 
 def _detail(line: Line) -> str:
-    """Does not repeat a state that the title names."""
+    """Return the member's message, omitting any state that the title already names."""
     return line.cause if line.reason in PREDICATES else line.message
 
 
@@ -131,8 +131,8 @@ def _address(line: Line) -> str:
 
 
 def headline(ranked: Sequence[Cause]) -> str:
-    """The worst cause by name, and the rest as a number."""
-    more = sum(cause.number for cause in ranked[1:])
-    if not more:
+    """Name the most severe cause, and count the remaining affected resources."""
+    remaining = sum(cause.number for cause in ranked[1:])
+    if not remaining:
         return f"{ranked[0].title}."
-    return f"{ranked[0].title}, and {more:,} more {'resource needs' if more == 1 else 'resources need'} attention."
+    return f"{ranked[0].title}, and {remaining:,} more {'resource needs' if remaining == 1 else 'resources need'} attention."

@@ -1,4 +1,4 @@
-"""The geometry of the charts: the claims on a node, the restarts of the last hour, and the phases of a move."""
+"""Chart geometry for node capacity, restarts in the last hour, and migration phases."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MINUTES = (60, 45, 30, 15, 0)
 
 
 class Part(NamedTuple):
-    """`x` and `width` are in units of the bar; `kind` is claimed, free or kept; `label` names the owner."""
+    """A bar segment. `x` and `width` are SVG units; `kind` is "claimed", "free" or "kept"; `label` names the owner."""
 
     kind: str
     x: float
@@ -25,7 +25,7 @@ class Part(NamedTuple):
 
 
 class Bar(NamedTuple):
-    """`label` describes the bar for screen readers."""
+    """A stacked bar. `label` describes it for screen readers."""
 
     parts: tuple[Part, ...]
     label: str
@@ -34,38 +34,39 @@ class Bar(NamedTuple):
 
 
 class Claimed(NamedTuple):
-    """The claim of one job."""
+    """One job's share of a capacity bar."""
 
     amount: float
     label: str
 
 
 def bar(total: float, cap: float, claimed: float, label: str, claims: Sequence[Claimed] = ()) -> Bar:
-    """All amounts are in the same unit. Claims beyond `total` fill the whole bar.
+    """Build a capacity bar. All amounts use the same unit. If `claimed` exceeds `total`, it fills the whole bar.
 
-    `claims` are drawn side by side if they add up to `claimed`.
+    `claims` are drawn as separate segments if they add up to `claimed`.
     """
-    whole = max(total, cap, claimed, 0.0)
-    if whole == 0:
+    extent = max(total, cap, claimed, 0.0)
+    if extent == 0:
         return Bar((Part("kept", 0.0, WIDTH),), label)
-    edges = (0.0, min(claimed, whole), max(min(cap, whole), min(claimed, whole)), whole)
-    at = [round(edge / whole * WIDTH, 1) for edge in edges]
+    edges = (0.0, min(claimed, extent), max(min(cap, extent), min(claimed, extent)), extent)
+    positions = [round(edge / extent * WIDTH, 1) for edge in edges]
     parts = [
-        Part(kind, x, round(end - x, 1)) for kind, x, end in zip(("claimed", "free", "kept"), at, at[1:], strict=False)
+        Part(kind, x, round(end - x, 1))
+        for kind, x, end in zip(("claimed", "free", "kept"), positions, positions[1:], strict=False)
     ]
     if abs(sum(claim.amount for claim in claims) - claimed) < 0.001 and claims:
-        parts[:1] = _claimed_parts(claims, whole)
+        parts[:1] = _claimed_parts(claims, extent)
     return Bar(tuple(part for part in parts if part.width > 0), label)
 
 
-def _claimed_parts(claims: Sequence[Claimed], whole: float) -> list[Part]:
-    found, x = [], 0.0
+def _claimed_parts(claims: Sequence[Claimed], extent: float) -> list[Part]:
+    parts, x = [], 0.0
     for claim in claims:
-        width = claim.amount / whole * WIDTH
+        width = claim.amount / extent * WIDTH
         gap = GAP if width > 2 * GAP else 0.0
-        found.append(Part("claimed", round(x, 1), round(width - gap, 1), claim.label))
+        parts.append(Part("claimed", round(x, 1), round(width - gap, 1), claim.label))
         x += width
-    return found
+    return parts
 
 
 class Mark(NamedTuple):
@@ -74,7 +75,7 @@ class Mark(NamedTuple):
 
 
 class Hour(NamedTuple):
-    """The last hour from left to right: a mark for each restart, a scale in minutes, and a label for screen readers."""
+    """A chart of the last hour: a mark per restart, an axis in minutes, and a label for screen readers."""
 
     marks: tuple[Mark, ...]
     scale: tuple[Mark, ...]
@@ -84,20 +85,20 @@ class Hour(NamedTuple):
 
 
 def hour(restarts: Sequence[float], now: float, ceiling: int) -> Hour | None:
-    """None if there was no restart. `restarts` are unix seconds."""
-    inside = [at for at in sorted(restarts) if 0 <= now - at <= HOUR]
-    if not inside:
+    """Chart the restarts in the last hour, or return None if there were none. `restarts` are Unix timestamps."""
+    recent = [at for at in sorted(restarts) if 0 <= now - at <= HOUR]
+    if not recent:
         return None
-    marks = tuple(Mark(round((1 - (now - at) / HOUR) * HOUR_WIDTH, 1), f"{format_age(now - at)} ago") for at in inside)
+    marks = tuple(Mark(round((1 - (now - at) / HOUR) * HOUR_WIDTH, 1), f"{format_age(now - at)} ago") for at in recent)
     scale = tuple(
         Mark(round((1 - minutes / 60) * HOUR_WIDTH, 1), f"-{minutes}m" if minutes else "now") for minutes in MINUTES
     )
     times = ", ".join(mark.label for mark in marks)
-    return Hour(marks, scale, f"{len(inside)} of {ceiling} restarts in the last hour: {times}")
+    return Hour(marks, scale, f"{len(recent)} of {ceiling} restarts in the last hour: {times}")
 
 
 class Span(NamedTuple):
-    """A phase from `start` to `end`, in seconds; `kind` is before or after, seen from the point of no return."""
+    """A phase from `start` to `end`, in seconds. `kind` is "before" or "after" the point of no return."""
 
     kind: str
     name: str
@@ -110,7 +111,7 @@ class Span(NamedTuple):
 
 
 class Timeline(NamedTuple):
-    """Phases side by side, each as wide as it took. `spoken` lists them with their durations."""
+    """Consecutive phases, with widths proportional to their durations. `spoken` is the text alternative."""
 
     parts: tuple[Part, ...]
     spoken: str
@@ -120,7 +121,7 @@ class Timeline(NamedTuple):
 
 
 def timeline(spans: Sequence[Span], label: str) -> Timeline:
-    """`spans` are in the order of time. Those too short to be seen are only in `spoken`."""
+    """Build a timeline from chronologically ordered `spans`. Spans too short to draw appear only in `spoken`."""
     start = spans[0].start
     scale = WIDTH / max(spans[-1].end - start, 0.001)
     parts = []

@@ -1,4 +1,4 @@
-"""The columns of a kind of one's own: fields whose schema has a `column`, at most five."""
+"""Extra list columns for custom kinds: up to five fields whose schema sets `column`."""
 
 from __future__ import annotations
 
@@ -14,34 +14,34 @@ from rmctl.resources.wire import status_document
 
 MOST_COLUMNS = 5
 KEY = "column"
-"""In the schema of a field: `Field(json_schema_extra={"column": "Replicas"})`."""
+"""The schema key that marks a field as a column: `Field(json_schema_extra={"column": "Replicas"})`."""
 
 
 class Named(NamedTuple):
-    """A field of the spec or the status, as `part` says, that lists show as a column."""
+    """A field that lists show as a column. `part` is "spec" or "status"."""
 
     title: str
     part: str
     field: str
 
     def read(self, resource: Resource[Any, Any]) -> str:
-        """Empty if the field is absent."""
+        """Return the field's value as a string, or an empty string if it is absent."""
         value = (resource.document if self.part == "spec" else status_document(resource.status)).get(self.field)
         return "" if value is None else value if isinstance(value, str) else canonical(value)
 
 
 def find_columns(shape: Callable[[Ref], Shape] | None, kind: Kind, project: str) -> tuple[Named, ...]:
-    """Asks the file that defines the kind, which may take seconds at first."""
+    """Read the columns from the kind's definition file. The first call can take several seconds."""
     if shape is None or kind.name in BUILT_IN:
         return ()
     try:
         parts = shape(Ref(kind.name, "", project)).parts
     except Undefined:
         return ()
-    return tuple(column for part in ("spec", "status") for column in _named(part, parts.get(part)))[:MOST_COLUMNS]
+    return tuple(column for part in ("spec", "status") for column in _columns_in(part, parts.get(part)))[:MOST_COLUMNS]
 
 
-def _named(part: str, schema: Any) -> Iterator[Named]:
+def _columns_in(part: str, schema: Any) -> Iterator[Named]:
     fields = schema.get("properties") if isinstance(schema, dict) else None
     for name, field in fields.items() if isinstance(fields, dict) else ():
         title = field.get(KEY) if isinstance(field, dict) else None

@@ -1,4 +1,4 @@
-"""Devices on the pages: those of the fleet by pool and model, and those of one node with their users."""
+"""Device tables: fleet totals by pool and model, and a node's devices with their bookings."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from rmctl.store.db.transaction import Tx
 
 
 class Model(NamedTuple):
-    """The devices of one model in a pool."""
+    """Device counts for one model in one pool."""
 
     pool: str
     name: str
@@ -27,7 +27,7 @@ class Model(NamedTuple):
 
 
 class User(NamedTuple):
-    """`starts_at` is 0 unless the booking has yet to begin."""
+    """The holder of a device booking. `starts_at` is 0 unless the booking starts in the future."""
 
     name: str
     percent: float
@@ -48,26 +48,32 @@ def count_models(tx: Tx, nodes: Iterable[Line]) -> tuple[Model, ...]:
     for alike in device_counts.list_all(tx):
         if alike.node in pools:
             groups.setdefault((pools[alike.node], f"{alike.sort} {alike.model}".strip()), []).append(alike)
-    found = []
+    models = []
     for (pool, name), group in sorted(groups.items()):
-        number, free = sum(one.number for one in group), sum(one.free for one in group)
-        unhealthy, where = sum(one.unhealthy for one in group), sorted({one.node for one in group if one.unhealthy})
-        found.append(Model(pool, name, number, number - free - unhealthy, free, unhealthy, tuple(where)))
-    return tuple(found)
+        number, free = sum(entry.number for entry in group), sum(entry.free for entry in group)
+        unhealthy, unhealthy_nodes = (
+            sum(entry.unhealthy for entry in group),
+            sorted({entry.node for entry in group if entry.unhealthy}),
+        )
+        models.append(Model(pool, name, number, number - free - unhealthy, free, unhealthy, tuple(unhealthy_nodes)))
+    return tuple(models)
 
 
 def list_devices(tx: Tx, node: str) -> tuple[NodeDevice, ...]:
     users: dict[str, list[User]] = {}
-    for claim in ledger.list_allocations(tx, node=node):
-        owner, later = claim.owner, claim.starts_at if claim.starts_at and claim.starts_at > tx.now else 0.0
-        for booking in claim.devices:
+    for allocation in ledger.list_allocations(tx, node=node):
+        owner, future_start = (
+            allocation.owner,
+            allocation.starts_at if allocation.starts_at and allocation.starts_at > tx.now else 0.0,
+        )
+        for booking in allocation.devices:
             href = address(owner.kind, owner.name, owner.project)
-            user = User(shown(owner.kind, owner.name), booking.units * 100 / WHOLE, later, href)
+            user = User(shown(owner.kind, owner.name), booking.units * 100 / WHOLE, future_start, href)
             users.setdefault(booking.device, []).append(user)
-    found = []
+    devices = []
     for device in device_bookings.devices_of(tx, node):
-        using = tuple(users.get(device.id, ()))
-        usual = "booked" if using else "free" if device.bookable else "not bookable"
+        device_users = tuple(users.get(device.id, ()))
+        state = "booked" if device_users else "free" if device.bookable else "not bookable"
         model = f"{device.kind} {model_of(device.attributes)}".strip()
-        found.append(NodeDevice(device.id, model, usual if device.healthy else "unhealthy", using))
-    return tuple(found)
+        devices.append(NodeDevice(device.id, model, state if device.healthy else "unhealthy", device_users))
+    return tuple(devices)

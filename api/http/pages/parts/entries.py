@@ -1,4 +1,4 @@
-"""The parts that pages share: a presenter's row for each resource, the capacity of nodes, and the latest events."""
+"""Components shared by several pages: resource rows, node capacity and recent events."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ MAX_JOBS_PER_NODE = 8
 
 
 class Entry(NamedTuple):
-    """The row of `rmctl get resources`, with the address of the resource's page and the CSS class of its state."""
+    """A `rmctl get resources` row, plus the URL of the resource's page and the CSS class for its state."""
 
     name: str
     ready: str
@@ -46,17 +46,17 @@ class Entry(NamedTuple):
 
 
 class Row(NamedTuple):
-    """One line of a list: `entry` is what it shows, `line` what it is sorted by."""
+    """A list row. `entry` holds the displayed values, and `line` the sort keys."""
 
     entry: Entry
     line: Line
     look: str
     columns: tuple[str, ...] = ()
-    """The values of a custom kind's own columns."""
+    """The values for a custom kind's extra columns."""
 
 
 class Held(NamedTuple):
-    """A job on a node, the vcpu that it claims there, and the address of its page."""
+    """A job on a node, with its allocated vCPU and the URL of its page."""
 
     job: str
     vcpu: str
@@ -64,7 +64,7 @@ class Held(NamedTuple):
 
 
 class Room(NamedTuple):
-    """The claimed vcpu of a node as a chart and in numbers; `others` describes its other resources."""
+    """A node's vCPU usage, as a chart and as numbers. `others` summarizes its other resources."""
 
     node: str
     bar: Bar
@@ -88,7 +88,7 @@ class Event(NamedTuple):
 
 
 def read_resources(tx: Tx, lines: Iterable[Line]) -> list[tuple[Line, AnyResource]]:
-    """In order, without those that are gone or corrupt. Lines are read again, as the index may be ahead of `tx`."""
+    """Load resources in order, skipping deleted or corrupt ones. Re-reads lines, as the index may be ahead of `tx`."""
     uids, stored = [line.uid for line in lines], {}
     for row in listing.rows_of(tx, uids):
         with suppress(Corrupt):
@@ -122,44 +122,47 @@ def _entry(resource: AnyResource, now: float, tiers: Tiers) -> Entry:
 
 
 def rooms(tx: Tx, stored: Iterable[AnyResource]) -> tuple[Room, ...]:
-    """For the nodes among these resources that have reported their capacity."""
+    """Return the capacity of each node in `stored` that has reported it."""
     nodes = [node for node in stored if isinstance(node, Node) and "vcpu" in node.status.capacity]
-    held = defaultdict(list)
+    allocations = defaultdict(list)
     for allocation in ledger.list_allocations(tx, node=nodes[0].name if len(nodes) == 1 else None) if nodes else ():
-        held[allocation.node].append(allocation)
-    return tuple(_room(node, held[node.name]) for node in nodes)
+        allocations[allocation.node].append(allocation)
+    return tuple(_node_capacity(node, allocations[node.name]) for node in nodes)
 
 
-def _room(node: Node, held: Sequence[Allocation]) -> Room:
+def _node_capacity(node: Node, allocations: Sequence[Allocation]) -> Room:
     vcpu = node.status.capacity["vcpu"]
     others = ", ".join(
         f"{amount.reserved:g} of {amount.cap:g}{UNITS.get(name, '')} {name}"
         for name, amount in sorted(node.status.capacity.items())
         if name != "vcpu"
     )
-    jobs = [_held(claim) for claim in sorted(held, key=lambda claim: (claim.owner.project, claim.owner.name))]
+    jobs = [
+        _job_allocation(allocation)
+        for allocation in sorted(allocations, key=lambda allocation: (allocation.owner.project, allocation.owner.name))
+    ]
     claims = [Claimed(float(job.vcpu), f"{job.job}: {job.vcpu} vcpu") for job in jobs]
     claimed, free, cap = (f"{amount:g}" for amount in (vcpu.reserved, max(0.0, vcpu.cap - vcpu.reserved), vcpu.cap))
-    drawn = bar(vcpu.total, vcpu.cap, vcpu.reserved, f"{node.name}: {claimed} of {cap} vcpu claimed", claims)
+    chart = bar(vcpu.total, vcpu.cap, vcpu.reserved, f"{node.name}: {claimed} of {cap} vcpu claimed", claims)
     listed = tuple(jobs[:MAX_JOBS_PER_NODE])
-    return Room(node.name, drawn, claimed, free, cap, others, address(*node.ref), listed, len(jobs) - len(listed))
+    return Room(node.name, chart, claimed, free, cap, others, address(*node.ref), listed, len(jobs) - len(listed))
 
 
-def _held(allocation: Allocation) -> Held:
+def _job_allocation(allocation: Allocation) -> Held:
     owner = allocation.owner
     name = shown(owner.kind, owner.name).partition("/")[2]
     return Held(name, f"{allocation.capacity_milli / 1000:g}", address(*owner))
 
 
 def events_of(tx: Tx, records: Sequence[EventRecord]) -> tuple[Event, ...]:
-    """Events as pages show them, in the same order."""
-    found = []
-    known = resources.keys_of(tx, (record.ref for record in records))
+    """Format events for display, preserving their order."""
+    rows = []
+    keys = resources.keys_of(tx, (record.ref for record in records))
     for record in records:
-        event = event_document(record, known.get(record.ref))
-        times = f" (×{event['count']})" if event["count"] > 1 else ""
+        event = event_document(record, keys.get(record.ref))
+        count_suffix = f" (×{event['count']})" if event["count"] > 1 else ""
         href = address(event["kind"], event["name"], event["project"])
         ago = format_age(tx.now - record.last_at)
-        message = f"{shortened(event['message'])}{times}"
-        found.append(Event(ago, event["severity"], event["type"], event["for"], message, href, record.last_at))
-    return tuple(found)
+        message = f"{shortened(event['message'])}{count_suffix}"
+        rows.append(Event(ago, event["severity"], event["type"], event["for"], message, href, record.last_at))
+    return tuple(rows)

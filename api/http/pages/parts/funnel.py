@@ -1,4 +1,4 @@
-"""The placement funnel of a waiting job: how many nodes are left after each filter, and which ones fell out."""
+"""The placement funnel for a pending job: how many nodes pass each filter, and why the others were rejected."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from rmctl.placement.result import count_reasons
 MOST_REASONS = 3
 ORDER = tuple(name for name, _ in FILTERS)
 TITLES = {
-    "pin": "The pinned node",
+    "pin": "Pinned node",
     "pool": "In the pool",
     "tier": "In a tier",
     "excluded": "Not excluded",
-    "schedulable": "Open to new jobs",
+    "schedulable": "Schedulable",
     "reserved": "Not reserved",
-    "labels": "With the labels",
-    "fits": "With enough room",
-    "ports": "With the ports free",
-    "topology": "With the topology",
+    "labels": "Labels match",
+    "fits": "Enough capacity",
+    "ports": "Ports available",
+    "topology": "Topology matches",
     "exclusive": "Not exclusive",
-    "separate": "Apart from its peers",
-    "together": "With its group",
+    "separate": "Separate from its peers",
+    "together": "Colocated with its group",
     "zone": "In the zone",
-    "pick": "With devices picked",
+    "pick": "Devices available",
 }
 
 
 class Reason(NamedTuple):
-    """`node` is the first of the nodes that were refused with this text."""
+    """A rejection reason. `node` is the first node, by name, that was rejected for it."""
 
     text: str
     node: str
@@ -39,7 +39,7 @@ class Reason(NamedTuple):
 
 
 class Stage(NamedTuple):
-    """`others` fell out here for less common reasons."""
+    """One filter's result. `others` counts the nodes that it rejected for less common reasons."""
 
     title: str
     left: int
@@ -48,22 +48,23 @@ class Stage(NamedTuple):
 
 
 def funnel(explanation: Explanation | None) -> tuple[Stage, ...]:
-    """The filters that refuse a node, in the order of the placer; plugins come last. Empty if none does."""
+    """Return a stage for each filter that rejected a node, in placer order with plugins last. May be empty."""
     if explanation is None or not explanation.rejections:
         return ()
-    refused: dict[str, list[Rejection]] = {name: [] for name in ORDER}
+    by_filter: dict[str, list[Rejection]] = {name: [] for name in ORDER}
     for rejection in explanation.rejections:
-        refused.setdefault(rejection.filter, []).append(rejection)
+        by_filter.setdefault(rejection.filter, []).append(rejection)
     stages = [Stage(TITLES["pool"], len(explanation.nodes))]
-    for name, rejections in refused.items():
+    for name, rejections in by_filter.items():
         if rejections:
-            stages.append(_stage(TITLES.get(name, f"Kept by {name}"), stages[-1].left, rejections))
+            stages.append(_stage(TITLES.get(name, f"Accepted by {name}"), stages[-1].left, rejections))
     return tuple(stages)
 
 
 def _stage(title: str, before: int, rejections: Sequence[Rejection]) -> Stage:
     common = list(count_reasons(rejections).items())[:MOST_REASONS]
     reasons = tuple(
-        Reason(text, min(one.node for one in rejections if one.text == text), number) for text, number in common
+        Reason(text, min(rejection.node for rejection in rejections if rejection.text == text), number)
+        for text, number in common
     )
-    return Stage(title, before - len(rejections), reasons, len(rejections) - sum(one.number for one in reasons))
+    return Stage(title, before - len(rejections), reasons, len(rejections) - sum(reason.number for reason in reasons))

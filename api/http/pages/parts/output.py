@@ -1,4 +1,4 @@
-"""The output of jobs as text for a browser: without escape sequences, and with the matches of a search marked."""
+"""Prepares job output for the browser: strips escape sequences and highlights search matches."""
 
 from __future__ import annotations
 
@@ -12,31 +12,31 @@ from rmctl.api.http.pages.render import visible
 
 ESCAPES = re.compile(r"\x1b(?:\[[0-9;:<=>?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\^_])")
 LONGEST_ESCAPE = 200
-"""An escape sequence that is longer is shown as text."""
+"""Longer escape sequences are displayed as text."""
 
 
 class Found(NamedTuple):
-    """The lines to show, and how many of them contain what was searched for."""
+    """The highlighted text, and the number of lines that match the search."""
 
     text: Markup
     matches: int
 
 
 class Cleaner:
-    """Cleans output that arrives in parts, which may end within a character or an escape sequence."""
+    """Cleans streamed output, whose chunks may end in the middle of a character or an escape sequence."""
 
     def __init__(self) -> None:
         self._decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace")
-        self._rest = ""
+        self._pending = ""
 
     def clean(self, data: bytes, *, last: bool = False) -> str:
-        text = self._rest + self._decoder.decode(data, last)
-        self._rest = "" if last else _unfinished(text)
-        return _clean(text[: len(text) - len(self._rest)])
+        text = self._pending + self._decoder.decode(data, last)
+        self._pending = "" if last else _incomplete_suffix(text)
+        return _clean(text[: len(text) - len(self._pending)])
 
 
-def _unfinished(text: str) -> str:
-    """The end of a text that may be the beginning of an escape sequence or of a line break."""
+def _incomplete_suffix(text: str) -> str:
+    """Return the trailing text that could be the start of an escape sequence or a CRLF."""
     start = text.rfind("\x1b", max(0, len(text) - LONGEST_ESCAPE))
     if start >= 0 and ESCAPES.match(text, start) is None:
         return text[start:]
@@ -49,16 +49,16 @@ def _clean(text: str) -> str:
 
 
 def mark(text: str, query: str, *, only: bool) -> Found:
-    """`only` leaves out the lines without a match."""
+    """Highlight matches for `query`. If `only` is set, omit lines that do not match."""
     if not query:
         return Found(escape(text), 0)
-    pattern, shown, matches = re.compile(re.escape(query), re.IGNORECASE), [], 0
+    pattern, lines, matches = re.compile(re.escape(query), re.IGNORECASE), [], 0
     for line in text.splitlines():
         parts, end = [], 0
-        for found in pattern.finditer(line):
-            parts += [escape(line[end : found.start()]), Markup("<mark>{}</mark>").format(found[0])]
-            end = found.end()
+        for match in pattern.finditer(line):
+            parts += [escape(line[end : match.start()]), Markup("<mark>{}</mark>").format(match[0])]
+            end = match.end()
         matches += bool(parts)
         if parts or not only:
-            shown.append(Markup("").join([*parts, escape(line[end:])]))
-    return Found(Markup("\n").join(shown), matches)
+            lines.append(Markup("").join([*parts, escape(line[end:])]))
+    return Found(Markup("\n").join(lines), matches)

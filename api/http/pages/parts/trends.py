@@ -1,4 +1,4 @@
-"""Charts over time: the vCPU that pools had, and how many of them were claimed."""
+"""Time-series charts of each pool's total and claimed vCPU."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MONTH = Period("30 days", 6 * 3600, 120)
 
 
 class Trend(NamedTuple):
-    """vCPU in each step, the present one last. `drawn` are the SVG paths of capacity and claims."""
+    """vCPU per time step, oldest first. `drawn` holds the SVG paths for capacity and claimed vCPU."""
 
     period: str
     label: str
@@ -35,19 +35,24 @@ class Trend(NamedTuple):
 
 
 def read_trends(tx: Tx, period: Period, pool: str | None = None) -> Mapping[str, Trend]:
-    """By pool, without those that had no capacity in the period."""
-    found = usage.peaks(tx, period.step_seconds, period.steps, pool)
-    return {name: _trend(period, rooms) for name, rooms in found.items() if any(room.capacity for room in rooms)}
+    """Return each pool's trend, omitting pools that had no capacity during the period."""
+    peaks = usage.peaks(tx, period.step_seconds, period.steps, pool)
+    return {
+        name: _trend(period, samples) for name, samples in peaks.items() if any(sample.capacity for sample in samples)
+    }
 
 
-def _trend(period: Period, rooms: Sequence[Room]) -> Trend:
-    capacity, claimed = tuple(room.capacity / 1000 for room in rooms), tuple(room.claimed / 1000 for room in rooms)
-    top, (peak, among) = max(*capacity, *claimed), max(zip(claimed, capacity, strict=True))
-    label = f"Peak in {period.name}: {peak:,g} of {among:,g} vCPU claimed"
+def _trend(period: Period, samples: Sequence[Room]) -> Trend:
+    capacity, claimed = (
+        tuple(sample.capacity / 1000 for sample in samples),
+        tuple(sample.claimed / 1000 for sample in samples),
+    )
+    top, (peak, peak_capacity) = max(*capacity, *claimed), max(zip(claimed, capacity, strict=True))
+    label = f"Peak in {period.name}: {peak:,g} of {peak_capacity:,g} vCPU claimed"
     return Trend(period.name, label, capacity, claimed, (_area(capacity, top), _area(claimed, top)))
 
 
 def _area(values: Sequence[float], top: float) -> str:
-    """Each value is one unit wide."""
+    """Return the SVG path of an area chart in which each value is one unit wide."""
     levels = groupby(HEIGHT - round(value / top * HEIGHT) for value in values)
     return f"M0 {HEIGHT}{''.join(f'V{y}h{len(list(same))}' for y, same in levels)}V{HEIGHT}z"

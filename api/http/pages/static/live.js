@@ -1,9 +1,9 @@
 "use strict";
-// Keeps a page fresh without taking the reader's place: focus, selection, scroll and typed text stay.
+// Refreshes the page in place, preserving focus, selection, scroll position and typed text.
 const one = selector => document.querySelector(selector);
 const live = one("#live"), hint = one("#hint"), box = one("[data-follow]");
 const EVERY = 2000, SLOW = 3000, RARELY = 10000, AWAY = 60000, MOST_LINES = 5000;
-// `pending` is a newer page that is not shown in full yet.
+// `pending` is a newer version of the page that has not been fully applied yet.
 let tag = "", seen = Date.now(), heard = seen, lost = false, pending = null, held = false;
 const pause = () => new Promise(done => setTimeout(done, EVERY));
 const isAway = () => Date.now() - seen > AWAY;
@@ -19,7 +19,7 @@ function age(seconds) {
   return Math.max(0, Math.floor(seconds / size)) + unit;
 }
 
-// Makes `old` like `fresh`, and touches only the differences.
+// Patches `old` to match `fresh`, changing only what differs.
 function update(old, fresh) {
   if (old.nodeType !== 1) return write(old, fresh.data);
   if (old === box || old.matches("input, select:focus, #news") || old.isEqualNode(fresh)) return;
@@ -32,7 +32,7 @@ function update(old, fresh) {
     if (node) update(node, next);
     return node || document.importNode(next, true);
   });
-  // Rows keep their order while somebody is at them.
+  // Do not reorder rows while the user is hovering over or focused on them.
   if (old.matches(":is(tbody, .causes):is(:hover, :focus-within)") && !isAway() && ids(old) !== ids(fresh)) {
     held = true;
     return;
@@ -40,7 +40,7 @@ function update(old, fresh) {
   for (const node of [...unused.values()].flat()) node.remove();
   let at = old.firstChild;
   for (const node of wanted) {
-    // A node that is moved loses its focus and scroll.
+    // Moving a node would reset its focus and scroll position.
     if (node === at || node === box || node.contains(document.activeElement)) at = node.nextSibling;
     else old.insertBefore(node, at);
   }
@@ -58,7 +58,7 @@ function show() {
   }
   const at = new Date(heard).toISOString().slice(11, 19);
   write(live, lost ? "not connected" : "live, " + at);
-  write(hint, lost ? `Not connected since ${at}. This page is from then.` : pending ? "There are changes. Show them" : "");
+  write(hint, lost ? `Not connected since ${at}. This page may be out of date.` : pending ? "Updates available. Show them" : "");
   document.body.className = lost ? "stale" : "";
 }
 
@@ -90,7 +90,7 @@ async function run() {
   }
 }
 
-// The box of a log is laid out from its end, where scrollTop is 0.
+// The log box uses a reversed layout, so scrollTop is 0 at the bottom.
 const isAtEnd = () => box.scrollTop > -4;
 let unread = 0;
 
@@ -105,7 +105,7 @@ async function readLog() {
   const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
   for (let part, lines = 0, first = true; !(part = await reader.read()).done; first = false) {
     const top = box.scrollTop + box.scrollHeight, follows = isAtEnd(), added = part.value.split("\n").length - 1;
-    // Each stream begins with the last lines.
+    // Each stream starts with the log's tail, which replaces the current text.
     if (first) write(log, part.value);
     else log.append(part.value);
     if (!follows) box.scrollTop = top - box.scrollHeight;
