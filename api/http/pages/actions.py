@@ -133,7 +133,7 @@ async def _confirm_restart(request: Request, target: Target) -> Question:
     active = [job for job in target.jobs if job not in target.stopped]
     rows = _job_rows(active, "will be restarted")
     rows += _job_rows(sorted(target.stopped), "will stay stopped until you start it")
-    return Question(f"{counted(len(active), 'job')} will be restarted.", rows, warnings)
+    return Question(f"{counted(len(active), 'job', 'jobs')} will be restarted.", rows, warnings)
 
 
 def _job_rows(jobs: Sequence[str], outcome: str) -> tuple[tuple[str, str], ...]:
@@ -186,7 +186,7 @@ async def _start(request: Request, target: Target, _form: Form) -> str:
 
 async def _confirm_cordon(request: Request, target: Target) -> Question:
     warnings = await patch(request, target, {"spec": {"cordoned": True}}, dry_run=True)
-    sentence = f"The node will accept no new jobs. Its {counted(len(target.jobs), 'job')} will keep running."
+    sentence = f"The node will stop accepting jobs. {counted(len(target.jobs), 'job', 'jobs')} will stay on it."
     return Question(sentence, (), warnings, (Field("reason", "Reason (visible to others)"),))
 
 
@@ -210,9 +210,9 @@ async def _confirm_drain(request: Request, target: Target) -> Question:
     response = await call(request, "POST", f"{ROOT}/nodes/drain", {"nodes": [target.name]}, query=DRY_RUN)
     jobs = response.body["jobs"]
     unschedulable = sum(not job.get("fits") for job in jobs)
-    sentence = f"The node will be cordoned, and {counted(len(jobs), 'job')} will move to other nodes."
+    sentence = f"The node will be cordoned, and {counted(len(jobs), 'job', 'jobs')} will move to other nodes."
     if unschedulable:
-        sentence += f" {counted(unschedulable, 'job')} cannot be scheduled elsewhere yet, and will wait on this node."
+        sentence += f" {counted(unschedulable, 'job', 'jobs')} cannot be scheduled elsewhere yet and will wait here."
     if target.field("spec", "provider") not in (None, "agent"):
         sentence += " The instance will be terminated once it is empty."
     fields = (
@@ -280,7 +280,7 @@ async def _reconcile(request: Request, target: Target, _form: Form) -> str:
 async def _confirm_delete(request: Request, target: Target) -> Question:
     response = await call(request, "DELETE", target.path, query=DRY_RUN)
     jobs = len(target.jobs)
-    sentence = f"{counted(jobs, 'job')} will also be deleted." if jobs else "Nothing else will be deleted."
+    sentence = f"{counted(jobs, 'job', 'jobs')} will also be deleted." if jobs else "Nothing else will be deleted."
     name = Field("name", f"Type {target.name} to confirm", required=True)
     return Question(
         sentence,

@@ -126,7 +126,7 @@ def _with_blocks(tx: Tx, row: Row) -> Row:
     if row.look != "good" or not blocks:
         return row
     since = min(block.since for block in blocks)
-    return Row(row.entry._replace(reason="Closed"), row.line._replace(since=since), "unsure")
+    return Row(row.entry._replace(reason="Unschedulable"), row.line._replace(since=since), "unsure")
 
 
 def _sentence(nodes: Sequence[Line]) -> str:

@@ -66,7 +66,7 @@ class Forms:
         return f"{encoded}.{await self._sign('message', reader, encoded)}"
 
     async def open_message(self, reader: str, sealed: str) -> str:
-        """Return the text of a signed message, or an empty string if it is missing or was signed for another session."""
+        """Return a signed message's text, or an empty string if it is missing or belongs to another session."""
         encoded, _, digest = sealed.rpartition(".")
         if not encoded or not await self._verify(digest, "message", reader, encoded):
             return ""

@@ -63,7 +63,7 @@ class Drained(NamedTuple):
 
 
 class Moves(NamedTuple):
-    """The moves page's data. `step` is the suggested command, if any; `over` lists finished drains and interruptions."""
+    """The moves page's data. `step` is a suggested command, or empty; `over` has finished drains and interruptions."""
 
     sentence: str
     pause: str

@@ -1,1 +1,1 @@
-"""One presenter per kind: the source of everything that `get`, `describe`, `why` and the web pages show."""
+"""Per-kind presenters, which produce everything that `get`, `describe`, `why` and the web pages show."""

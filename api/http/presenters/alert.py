@@ -1,4 +1,4 @@
-"""The presenter of alerts."""
+"""Presenter for alerts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class AlertPresenter(Presenter[Alert]):
         return self.ready.reason == "Watching"
 
     def explain(self, _tx: Tx, _sources: Sources) -> Findings:
-        """The problems that it is watching, and when each is due for a notification."""
+        """List the problems that the alert is tracking, and when each one's notification is due."""
         status = self.resource.status
         rows: list[Row] = [
             (_link(problem.resource), problem.reason, self._due(problem.due_at)) for problem in status.problems
@@ -27,12 +27,12 @@ class AlertPresenter(Presenter[Alert]):
         return Findings([Section("problems", "Problems", (*rows, *more))], steps)
 
     def _due(self, at: float) -> str:
-        distance = format_duration(int(abs(at - self.now)))
-        return f"due in {distance}" if at > self.now else f"due {distance} ago"
+        interval = format_duration(int(abs(at - self.now)))
+        return f"due in {interval}" if at > self.now else f"due {interval} ago"
 
 
 def _link(stored: str) -> Link:
-    """The status names a resource as `KIND/NAME` or `PROJECT: KIND/NAME`."""
+    """Link to a resource that the status stores as `KIND/NAME` or `PROJECT: KIND/NAME`."""
     project, _, ref = stored.rpartition(": ")
     kind, _, name = ref.partition("/")
     return Link(job_ref(name, project) if kind == "job" else Ref(kind, name, project), stored)

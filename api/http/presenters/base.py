@@ -1,4 +1,4 @@
-"""The base class of all presenters, which is also the presenter of every kind that has none."""
+"""The presenter base class, which is also the default for kinds without their own presenter."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from rmctl.store.db.transaction import Tx
 
 R = TypeVar("R", bound=Resource[Any, Any])
 Tiers = Mapping[str, str]
-"""The fixed tier of each pool, to which its registered nodes belong."""
+"""Maps each pool to its fixed tier, which holds the pool's registered nodes."""
 NO_TIERS: Tiers = {}
 RUNTIME_REASONS = ("ReconcileFailed", "Paused", "Deleting")
-"""The Ready reasons that mean the same in every kind. Their messages continue the resource's name."""
+"""Ready reasons that have the same meaning for every kind. Their messages follow the resource name as a predicate."""
 COMMON_STATUS_FIELDS = {
     "Phase": ("phase",),
     "Address": ("address",),
@@ -34,11 +34,11 @@ COMMON_STATUS_FIELDS = {
     "Machine": ("instance_type", "instanceType"),
     "Process": ("pid",),
 }
-"""Labels and field names. The fields of a custom kind keep their wire names."""
+"""Status field names by display label. Custom kinds' fields use their wire names."""
 
 
 class Ready(NamedTuple):
-    """The Ready condition for display: Unknown while the status is behind the spec."""
+    """The Ready condition as displayed. It is Unknown until the status catches up with the spec."""
 
     status: str = "Unknown"
     reason: str = "-"
@@ -46,19 +46,19 @@ class Ready(NamedTuple):
 
 
 class Sources(NamedTuple):
-    """What a presenter may consult besides the store."""
+    """Data sources that a presenter can use in addition to the store."""
 
     explanation: Explanation | None = None
-    """The placer's explanation, for a pending job."""
+    """The placer's explanation for a pending job."""
     preview_drain: DrainPlanner | None = None
     list_pool: Callable[[str], tuple[Sequence[Row], Sequence[Row]]] | None = None
-    """The status rows of a pool's nodes and pending jobs, from a caller that has an index of them."""
+    """Returns status rows for a pool's nodes and pending jobs. Provided by callers that have an index."""
     announces_pause: bool = False
-    """Whether the caller itself says that the server is paused, so that the sentence need not."""
+    """True if the caller shows its own notice when the server is paused, so the summary sentence can omit it."""
 
 
 class Findings(NamedTuple):
-    """The kind-specific part of `why`. Without `steps` it suggests `describe`; a `sentence` replaces the usual one."""
+    """The kind-specific part of `why`. Empty `steps` suggest `describe`; `sentence` overrides the default summary."""
 
     sections: Sequence[Section]
     steps: tuple[str, ...] = ()
@@ -66,21 +66,21 @@ class Findings(NamedTuple):
 
 
 class Presenter(Generic[R]):
-    """Presents one resource as of `now`, in unix seconds.
+    """Presents one resource as of `now`, a Unix timestamp.
 
-    A kind overrides the methods from `where` to `explain`. Those without a transaction must read only the resource,
-    which may have been redacted for the caller.
+    Subclasses override the methods from `where` through `explain`. Methods that take no transaction must read only the
+    resource, which may have been redacted for the caller.
     """
 
     kind: ClassVar[str] = ""
     lists_conditions: ClassVar[bool] = True
-    """Whether `why` lists the conditions. Turn it off if the kind's own sections cover them."""
+    """Whether `why` lists the conditions. Set to False if the kind's own sections already cover them."""
     runs_instances: ClassVar[bool] = False
     """Whether the kind runs processes on a node, and therefore has logs and restarts."""
     charts: ClassVar[tuple[Literal["devices", "trends"], ...]] = ()
-    """The charts on its web page."""
-    children_title: ClassVar[str] = "Owns"
-    """The heading of the resources that it owns, on its web page."""
+    """The charts to show on the resource's web page."""
+    children_title: ClassVar[str] = "Owned resources"
+    """The heading for the resource's children on its web page."""
 
     def __init__(self, resource: R, now: float) -> None:
         self.resource = resource
@@ -88,36 +88,36 @@ class Presenter(Generic[R]):
         self.ready = _ready(resource)
 
     def where(self, _tiers: Tiers, /) -> str:
-        """The WHERE column."""
+        """Return the value of the WHERE column."""
         return ""
 
     def detail(self) -> str:
-        """The DETAIL column."""
+        """Return the value of the DETAIL column."""
         return self.ready.message
 
     def has_subject(self) -> bool:
-        """Whether the Ready message stands alone ("3 of 4 jobs run") instead of continuing the name ("is lost")."""
+        """Return True if the Ready message stands alone ("3 of 4 jobs running"), False if it follows the name."""
         return isinstance(self.resource, Defined)
 
     def predicate(self) -> str:
-        """Replaces the Ready message in the sentence, unless it is empty."""
+        """Return text to use instead of the Ready message in the summary sentence, or an empty string."""
         return ""
 
     def closed_reasons(self) -> Sequence[str]:
-        """Why it takes no new jobs, for the web page."""
+        """Return the reasons the resource is not accepting new jobs, for the web page."""
         return ()
 
     def facts(self) -> Iterable[Fact]:
-        """The grid at the top of `describe`."""
+        """Yield the labelled values shown at the top of `describe`."""
         yield Fact("Generation", self.generation)
         yield from self.common_facts()
 
     def details(self, _tx: Tx, /) -> Iterable[Section]:
-        """The sections of `describe`. Empty ones are dropped."""
+        """Return the `describe` sections. Empty sections are omitted from the output."""
         return ()
 
     def explain(self, tx: Tx, _sources: Sources, /) -> Findings:
-        """The sections of `why`, of which empty ones are dropped, and the commands to try next."""
+        """Return the `why` sections and the suggested commands. Empty sections are omitted from the output."""
         runs = Section("child-runs", "Child runs", workflow_runs.active_rows(tx, self.resource.uid))
         return Findings([runs], (*workflow_runs.resume_commands(tx, self.resource.uid), self.command("describe")))
 
@@ -133,7 +133,7 @@ class Presenter(Generic[R]):
         return f"rmctl {verb} {shlex.quote(self.title)}"
 
     def holds(self, type_: str) -> Condition | None:
-        """The condition of this type, if it is True."""
+        """Return the condition of this type if its status is True, otherwise None."""
         condition = conditions.find(self.resource.status.conditions, type_)
         return condition if condition is not None and condition.status == "True" else None
 
@@ -142,12 +142,12 @@ class Presenter(Generic[R]):
         where, deleted_at = self.where(tiers) or "-", self.resource.deletion_timestamp
         if deleted_at is None:
             return Summary(status, reason, where, self.detail())
-        holder = "".join(f", kept by {name}" for name in self.resource.finalizers[:1])
+        holder = "".join(f", blocked by {name}" for name in self.resource.finalizers[:1])
         age = format_duration(self.now - int(deleted_at))
         return Summary(status, reason, where, f"{message or deletion.WORDS}; for {age}{holder}")
 
     def sentence(self) -> str:
-        """The first line of `describe`, `why` and the web page."""
+        """Return the summary sentence that opens `describe`, `why` and the web page."""
         status, reason, message = self.ready
         if self.resource.deletion_timestamp is not None:
             since = rfc3339(int(self.resource.deletion_timestamp))
@@ -163,7 +163,7 @@ class Presenter(Generic[R]):
         return f"{self.title}{colon} {message}{period}"
 
     def status_row(self) -> tuple[str, str, str, str]:
-        """Name and Ready condition, for the report of a related resource. Unlike `ready`, it keeps a stale reason."""
+        """Return the name and Ready condition for a related resource's report. Unlike `ready`, keeps a stale reason."""
         name = Link(self.resource.ref, self.title)
         ready = conditions.find(self.resource.status.conditions, "Ready")
         if ready is None:
@@ -172,14 +172,14 @@ class Presenter(Generic[R]):
         return (name, ready.status if is_current else "Unknown", ready.reason, shortened(ready.message))
 
     def more_facts(self) -> Iterable[Fact]:
-        """For the web page, which shows those that `facts` lacks."""
+        """Yield extra facts for the web page, which shows any whose label is not already in `facts`."""
         yield from self.common_facts()
         if isinstance(requirements := getattr(self.resource.spec, "requirements", None), PartialRequirements):
-            yield Fact("Asks", format_requirements(requirements.model_dump(by_alias=True, exclude_none=True)))
+            yield Fact("Requests", format_requirements(requirements.model_dump(by_alias=True, exclude_none=True)))
         yield Fact("Generation", self.generation)
 
     def common_facts(self) -> Iterable[Fact]:
-        """The fields that mean the same in every kind that has them."""
+        """Yield the fields that have the same meaning in every kind that defines them."""
         spec, status = self.resource.spec, self.resource.status
         node = getattr(status, "node", None) or getattr(spec, "node", None)
         for kind, name in (("node", node), ("pool", getattr(spec, "pool", None))):
@@ -200,5 +200,5 @@ def _ready(resource: Resource[Any, Any]) -> Ready:
 
 
 def joined(*parts: str | None, separator: str = ", ") -> str:
-    """The parts that are not empty."""
+    """Join the non-empty parts."""
     return separator.join(filter(None, parts))

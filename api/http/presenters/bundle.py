@@ -1,4 +1,4 @@
-"""The presenter of bundles."""
+"""Presenter for bundles."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ class BundlePresenter(Presenter[Bundle]):
 
     def detail(self) -> str:
         delete_at = self.resource.status.delete_at
-        expiry = "" if delete_at is None else f"; deleted in {format_duration(max(delete_at - self.now, 0))}"
+        expiry = "" if delete_at is None else f"; will be deleted in {format_duration(max(delete_at - self.now, 0))}"
         if self.ready.reason != "Dormant":
             return self.ready.message + expiry
         spec = self.resource.spec
         role = "primary" if spec.resilience_policy is None else "backup"
         first = JobKey(self.resource.name, role, min(name for entry in spec.jobs for name in entry.members))
-        return f"`rmctl start {first.people}` starts it{expiry}"
+        return f"start it with `rmctl start {first.people}`{expiry}"
 
     def has_subject(self) -> bool:
         status, stalled = self.resource.status, self.holds("Stalled")
@@ -46,10 +46,10 @@ class BundlePresenter(Presenter[Bundle]):
         yield Fact("Generation", self.generation)
         yield Fact("State", status.state)
         yield Fact("Pool", spec.pool, Ref("pool", spec.pool))
-        yield Fact("Copies", "primary only" if policy is None else "primary and backup")
+        yield Fact("Replicas", "primary only" if policy is None else "primary and backup")
         if rollout.phase != "idle":
             paused = "paused after the canary" if rollout.suspended and rollout.suspended.reason == "Canary" else ""
-            yield Fact("Roll-out", joined(rollout.phase, f"{rollout.updated} of {rollout.total} updated", paused))
+            yield Fact("Rollout", joined(rollout.phase, f"{rollout.updated} of {rollout.total} updated", paused))
         if policy is not None:
             flags = policy.model_dump(by_alias=True, exclude_unset=True, include={"same_node", "same_az", "same_cloud"})
             rules = joined(policy.pool and f"pool {policy.pool}", *(f"{flag} {value}" for flag, value in flags.items()))
@@ -59,7 +59,7 @@ class BundlePresenter(Presenter[Bundle]):
             yield Fact("Members", joined(*counts))
         if (broken := status.broken) is not None:
             culprit = job_ref(broken.job, self.resource.project)
-            yield Fact("Broken", f"since {rfc3339(broken.since)}, by {broken.job}", culprit)
+            yield Fact("Broken", f"since {rfc3339(broken.since)}, caused by {broken.job}", culprit)
 
     def explain(self, tx: Tx, _sources: Sources) -> Findings:
         jobs = [job for job in resources.children(tx, self.resource.uid) if isinstance(job, Job)]

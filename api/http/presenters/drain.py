@@ -1,4 +1,4 @@
-"""The presenter of drains."""
+"""Presenter for drains."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ class DrainPresenter(Presenter[Drain]):
     lists_conditions = False
 
     def detail(self) -> str:
-        """`3 of 6 moved, 1 stuck, 39s left, forced` while jobs are moving."""
+        """Summarize progress while jobs are moving, as in `3 of 6 moved, 1 stuck, 39s left, forced`."""
         status, counts = self.resource.status, self.resource.status.counts
         if self.ready.reason not in MOVING_REASONS:
             return self.ready.message
         parts = [f"{counts.moved} of {counts.total} moved", f"{counts.stuck} stuck" if counts.stuck else ""]
         if status.ends_at is not None:
-            left = status.ends_at - self.now
-            parts.append(f"{format_duration(left)} left" if left > 0 else "time is up")
+            remaining = status.ends_at - self.now
+            parts.append(f"{format_duration(remaining)} left" if remaining > 0 else "timed out")
         return joined(*parts, "forced" if status.force else "")
 
     def has_subject(self) -> bool:
@@ -37,7 +37,7 @@ class DrainPresenter(Presenter[Drain]):
 
     def facts(self) -> Iterable[Fact]:
         spec, status = self.resource.spec, self.resource.status
-        forced = "; the jobs that are left then end with the machine" if status.force else ""
+        forced = "; any remaining jobs are then terminated with the machine" if status.force else ""
         yield Fact("Node", spec.node, Ref("node", spec.node))
         yield Fact("Phase", status.phase)
         yield Fact("Moved", f"{status.counts.moved} of {status.counts.total}")
@@ -48,7 +48,7 @@ class DrainPresenter(Presenter[Drain]):
             yield Fact("Reason", spec.reason, wide=True)
 
     def details(self, _tx: Tx) -> Iterable[Section]:
-        """Job, state, reason and migration. Jobs that cannot move come first."""
+        """List each job with its state, reason and migration. Stuck jobs come first."""
         jobs = sorted(self.resource.status.jobs, key=lambda job: (JOB_ORDER.index(job.status), job.project, job.job_id))
         rows = tuple(
             (
@@ -65,7 +65,7 @@ class DrainPresenter(Presenter[Drain]):
         return Findings(list(self.details(tx)), self._next_steps(tx))
 
     def _next_steps(self, tx: Tx) -> tuple[str, ...]:
-        """A stuck drain gets both ways out. A node that is gone or being terminated cannot be uncordoned."""
+        """Suggest forcing or cancelling a stuck drain. A deleted or terminating node cannot be uncordoned."""
         name, status = self.resource.spec.node, self.resource.status
         node = resources.find(tx, Ref("node", name))
         if node is None and status.phase == "done":

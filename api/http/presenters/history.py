@@ -1,4 +1,4 @@
-"""The past of a running job: the steps that led to its start, and why the placer chose its node."""
+"""A running job's history: the steps that led to its start, and why the placer chose its node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MAX_RANKED = 10
 
 
 def steps(tx: Tx, job: Job) -> tuple[Row, ...]:
-    """Time and text of each known step, from the last change of its bundle until it was ready."""
+    """Return (time, description) for each recorded step, from the bundle's last change until the job was ready."""
     decision = _decision(tx, job)
     timeline = _request(tx, job, before=decision.last_at if decision else tx.now)
     if decision is not None:
@@ -33,11 +33,11 @@ def steps(tx: Tx, job: Job) -> tuple[Row, ...]:
             timeline.append((start.completed_at, f"{start.state} after {max(took, 0):.0f} ms"))
     if job.status.ready_at is not None:
         timeline.append((job.status.ready_at, "ready"))
-    return tuple((_clock(at), text) for at, text in sorted(timeline, key=lambda step: step[0]))
+    return tuple((_time_of_day(at), text) for at, text in sorted(timeline, key=lambda step: step[0]))
 
 
 def choice(tx: Tx, job: Job) -> tuple[Row, ...]:
-    """The chosen node, the nodes ranked below it, and the counts of refused nodes by reason, all as of the decision."""
+    """Return the chosen node, the runners-up and the rejection counts by reason, as of the placement decision."""
     decision = _decision(tx, job)
     ranked = decision.payload.get("ranked") if decision is not None else None
     if decision is None or not isinstance(ranked, list):
@@ -45,35 +45,35 @@ def choice(tx: Tx, job: Job) -> tuple[Row, ...]:
     best = next((plan for plan in ranked if plan.get("node") == job.status.node), None)
     if best is None:
         return ()
-    drawn = decision.payload.get("drawn") or ()
-    rows: list[Row] = [(str(best["node"]), "chosen", _advantage(ranked, drawn))]
+    tied = decision.payload.get("drawn") or ()
+    rows: list[Row] = [(str(best["node"]), "chosen", _advantage(ranked, tied))]
     for plan in ranked[:MAX_RANKED]:
         if plan is not best:
-            equal = plan["node"] in drawn
-            reason = "equal, not drawn" if equal else _disadvantage(best["levels"], plan["levels"])
-            rows.append((str(plan["node"]), "fits too", reason))
-    refused = decision.payload.get("refused")
-    if isinstance(refused, Mapping):
-        rows += [(f"{count} more", "refused", str(reason)) for reason, count in sorted(refused.items())]
+            equal = plan["node"] in tied
+            reason = "tied, but lost the random draw" if equal else _disadvantage(best["levels"], plan["levels"])
+            rows.append((str(plan["node"]), "also fits", reason))
+    rejected = decision.payload.get("refused")
+    if isinstance(rejected, Mapping):
+        rows += [(f"{count} more", "rejected", str(reason)) for reason, count in sorted(rejected.items())]
     return tuple(rows)
 
 
-def _advantage(ranked: Sequence[Any], drawn: Sequence[Any]) -> str:
-    if drawn:
-        return f"drawn at random among {len(drawn)} nodes that are equal on all levels but the last"
-    return "the only one that fits" if len(ranked) == 1 else ""
+def _advantage(ranked: Sequence[Any], tied: Sequence[Any]) -> str:
+    if tied:
+        return f"picked at random from {len(tied)} nodes that tie on every criterion but the last"
+    return "the only node that fits" if len(ranked) == 1 else ""
 
 
 def _disadvantage(best: Mapping[str, float], other: Mapping[str, float]) -> str:
-    """The first level on which the two nodes differ, which decides."""
+    """Describe the first ranking criterion on which the two nodes differ, since it decided the outcome."""
     for level, value in best.items():
         if other.get(level) != value:
-            return f"{level.replace('_', ' ')} {other.get(level, 0):g}, not {value:g}"
-    return "equal, and later by name"
+            return f"{level.replace('_', ' ')} {other.get(level, 0):g} vs. {value:g}"
+    return "tied, but sorts later by name"
 
 
 def _request(tx: Tx, job: Job, *, before: float) -> list[tuple[float, str]]:
-    """The latest generation of its owner's spec before the job was placed, if it is still on record."""
+    """Return the owner's last spec change before the job was placed, if it is still in the history."""
     for generation in generations.of(tx, job.owner) if job.owner else ():
         if generation.at is not None and generation.at <= before:
             verb = "created" if generation.number == 1 else "applied"
@@ -87,11 +87,11 @@ def _decision(tx: Tx, job: Job) -> EventRecord | None:
 
 
 def _start(tx: Tx, job: Job) -> EffectRecord | None:
-    """The effect that started the current attempt."""
+    """Return the effect that started the current attempt."""
     key = f"start/{job.status.run_generation}/{job.status.attempt}"
     return next((effect for effect in effects.list_of(tx, job.uid) if effect.key == key), None)
 
 
-def _clock(at: float) -> str:
-    """`10:49:57.912`"""
+def _time_of_day(at: float) -> str:
+    """Format a timestamp as a UTC time of day, such as `10:49:57.912`."""
     return datetime.fromtimestamp(at, UTC).strftime("%H:%M:%S.%f")[:-3]

@@ -1,4 +1,4 @@
-"""The presenter of interruptions."""
+"""Presenter for interruptions."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ class InterruptionPresenter(Presenter[Interruption]):
     kind = "interruption"
 
     def detail(self) -> str:
-        """`spot-interruption, 1m09s to the deadline`"""
+        """Summarize the notice, as in `spot-interruption, 1m09s until the deadline`."""
         status = self.resource.status
         deadline, lapses_at = status.deadline, status.lapses_at
         if status.outcome:
             return joined(status.kind, self.ready.message)
         if deadline is not None and deadline > self.now:
-            return f"{status.kind}, {format_duration(deadline - self.now)} to the deadline"
-        lapse = f"lapses in {format_duration(lapses_at - self.now)}" if lapses_at and lapses_at > self.now else ""
-        return joined(status.kind, "no deadline" if deadline is None else "the deadline has passed", lapse)
+            return f"{status.kind}, {format_duration(deadline - self.now)} until the deadline"
+        lapse = f"expires in {format_duration(lapses_at - self.now)}" if lapses_at and lapses_at > self.now else ""
+        return joined(status.kind, "no deadline" if deadline is None else "deadline passed", lapse)
 
     def has_subject(self) -> bool:
         return self.ready.reason != "Withdrawn"
@@ -38,10 +38,10 @@ class InterruptionPresenter(Presenter[Interruption]):
         deadline, drain = status.deadline or spec.deadline, status.drain
         yield Fact("Node", spec.node, Ref("node", spec.node))
         yield Fact("Notice", f"{status.kind}, from {spec.source}")
-        yield Fact("Noticed", utc_time(status.noticed_at) if status.noticed_at else "-")
+        yield Fact("Received", utc_time(status.noticed_at) if status.noticed_at else "-")
         yield Fact("Deadline", utc_time(deadline) if deadline else "none")
         yield Fact("Drain", f"{drain.name}, {drain.phase}", Ref("drain", drain.name)) if drain else Fact("Drain", "-")
-        yield Fact("Lapses", utc_time(status.lapses_at) if status.lapses_at else "-")
+        yield Fact("Expires", utc_time(status.lapses_at) if status.lapses_at else "-")
         if spec.reason:
             yield Fact("Reason", spec.reason, wide=True)
 
@@ -58,5 +58,5 @@ class InterruptionPresenter(Presenter[Interruption]):
 
 
 def cause_row(cause: DrainPresenter | InterruptionPresenter) -> tuple[str, ...]:
-    """Name, progress and stated reason."""
+    """Return a row with the cause's name, progress and stated reason."""
     return (Link(cause.resource.ref), cause.summary().detail, cause.resource.spec.reason)

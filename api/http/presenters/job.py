@@ -1,4 +1,4 @@
-"""The presenter of jobs."""
+"""Presenter for jobs."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ OUTPUT_LINES = 5
 MAX_RUNS = 5
 RUN_PROBLEMS = ("RunFailed", "RunMissed")
 START_REFUSALS = ("NoProgram", "NoImage", "NotShared")
-"""The nodes that have capacity lack something else, so more capacity would not help."""
+"""Reasons for which more capacity would not help: the nodes that have capacity are missing something else."""
 
 
 class JobPresenter(Presenter[Job]):
@@ -41,19 +41,19 @@ class JobPresenter(Presenter[Job]):
         return self.resource.status.node or ""
 
     def detail(self) -> str:
-        clock = self.resource.status.schedule
-        detail = (clock and self._cron_detail(clock)) or self._instance_detail()
+        cron = self.resource.status.schedule
+        detail = (cron and self._cron_detail(cron)) or self._instance_detail()
         move = self.resource.status.move
-        # While it is stopping or starting, the message already names both nodes.
+        # While the job is stopping or starting, the message already names both nodes.
         if move is not None and self.holds("Moving") and self.ready.reason not in ("Stopping", "Starting"):
             target = f" to {move.target_node}" if move.target_node else ""
-            progress = joined(f"moves{target}, {move.phase}", move.reason, separator=": ")
+            progress = joined(f"moving{target}, {move.phase}", move.reason, separator=": ")
             detail = progress if self.ready.reason == "Moving" else f"{detail}; {progress}"
         return joined(detail, self._no_restart if self.runs_stopped else "", separator="; ")
 
     def has_subject(self) -> bool:
-        clock, reason = self.resource.status.schedule, self.ready.reason
-        if clock is not None and clock.run is None:
+        cron, reason = self.resource.status.schedule, self.ready.reason
+        if cron is not None and cron.run is None:
             return reason in RUN_PROBLEMS or (reason, self.ready.status) == ("Scheduled", "True")
         return reason in ("Completed", "DataLost")
 
@@ -61,13 +61,13 @@ class JobPresenter(Presenter[Job]):
         ready_at = self.resource.status.ready_at
         if self.ready.reason != "Running" or ready_at is None:
             return ""
-        return f"{self.ready.message.rstrip('.') or 'runs'}, ready for {format_duration(self.now - ready_at)}."
+        return f"{self.ready.message.rstrip('.') or 'is running'}, ready for {format_duration(self.now - ready_at)}."
 
     def sentence(self) -> str:
         sentence = super().sentence()
         if self.resource.deleting or not self.runs_stopped:
             return sentence
-        return f"{sentence.rstrip('.')}. After `rmctl stop` it is {self._no_restart}."
+        return f"{sentence.rstrip('.')}. After `rmctl stop`, it {self._no_restart}."
 
     def status_row(self) -> tuple[str, str, str, str]:
         name, status, reason, message = super().status_row()
@@ -80,14 +80,16 @@ class JobPresenter(Presenter[Job]):
         yield Fact("Bundle", f"{spec.bundle}, generation {self.generation}", owner)
         yield Fact("Role", spec.role)
         if status.node:
-            yield Fact("Place", joined(spec.pool, status.tier, status.zone, separator=" / "), Ref("pool", spec.pool))
+            yield Fact(
+                "Placement", joined(spec.pool, status.tier, status.zone, separator=" / "), Ref("pool", spec.pool)
+            )
             address = f" ({status.address})" if status.address else ""
             yield Fact("Node", f"{status.node}{address}", Ref("node", status.node))
         if status.devices:
             yield Fact("Devices", joined(*status.devices))
         yield from _instance_facts(job)
         yield from _container_facts(job)
-        yield Fact("Asks", format_requirements(requirements.model_dump(by_alias=True)))
+        yield Fact("Requests", format_requirements(requirements.model_dump(by_alias=True)))
         essential = "essential" if requirements.essential else "not essential"
         yield Fact("On failure", f"{requirements.on_runtime_failure}, {essential}")
         yield from _schedule_facts(job)
@@ -98,11 +100,11 @@ class JobPresenter(Presenter[Job]):
         if files := sorted(job.spec.files.items()):
             rows = (_file_row(path, file, job.project) for path, file in files)
             yield Section("files", "Files", (("PATH", "SIZE", "FROM"), *rows))
-        yield Section("uses", "Uses the address of", tuple(dict.fromkeys(_peer_rows(job))))
-        yield Section("used-by", "Its address is used by", tuple((Link(user),) for user in _address_users(tx, job)))
-        clock = job.status.schedule or Clock()
-        if runs := [*filter(None, [clock.run]), *clock.runs]:
-            yield Section("runs", "Runs", (("DUE", "STARTED", "TOOK", "NODE", "OUTCOME"), *map(_run_row, runs)))
+        yield Section("uses", "Peer addresses", tuple(dict.fromkeys(_peer_rows(job))))
+        yield Section("used-by", "Address used by", tuple((Link(user),) for user in _address_users(tx, job)))
+        cron = job.status.schedule or Clock()
+        if runs := [*filter(None, [cron.run]), *cron.runs]:
+            yield Section("runs", "Runs", (("DUE", "STARTED", "DURATION", "NODE", "OUTCOME"), *map(_run_row, runs)))
 
     def explain(self, tx: Tx, sources: Sources) -> Findings:
         job, plan = self.resource, sources.explanation
@@ -110,34 +112,34 @@ class JobPresenter(Presenter[Job]):
         sections = [*(self._plan_sections(plan) if plan else ()), *_evidence(tx, job, migration)]
         if plan is not None and plan.command and _is_unschedulable(job) and not machines.backoffs_for(tx, job).rows:
             return Findings(sections, (plan.command,))
-        usual = next_steps(tx, job) if migration is None else moves.next_steps(migration)
-        return Findings(sections, permits.next_steps(tx, job) or usual)
+        default_steps = next_steps(tx, job) if migration is None else moves.next_steps(migration)
+        return Findings(sections, permits.next_steps(tx, job) or default_steps)
 
     @property
     def runs_stopped(self) -> bool:
-        """Whether the job still has a node after `rmctl stop`."""
+        """True if the job still has a node after `rmctl stop`."""
         return _is_stopped(self.resource) and bool(self.resource.status.node)
 
     @property
     def _no_restart(self) -> str:
-        return f"not started again until `rmctl start {people(self.resource.name)}`"
+        return f"will not restart until you run `rmctl start {people(self.resource.name)}`"
 
-    def _cron_detail(self, clock: Clock) -> str:
-        """`next run 14:15; last run took 41s`, in the schedule's time zone. Empty if the usual detail applies."""
+    def _cron_detail(self, cron: Clock) -> str:
+        """Describe a cron job in its own time zone, as in `next run 14:15; last run took 41s`. May be empty."""
         schedule, pid, reason = self.resource.spec.schedule, self.resource.status.pid, self.ready.reason
 
         def local(at: float) -> str:
             return near(at, self.now, schedule.time_zone if schedule else "UTC")
 
-        next_run = "" if clock.next_run_time is None else f"next run {local(clock.next_run_time)}"
-        if reason in RUN_PROBLEMS and (last := clock.problem) is not None:
-            problem = f"run of {local(last.time)} {'failed' if reason == 'RunFailed' else 'did not start'}"
-            current = f"runs now, pid {pid}" if clock.run and pid else next_run
+        next_run = "" if cron.next_run_time is None else f"next run {local(cron.next_run_time)}"
+        if reason in RUN_PROBLEMS and (last := cron.problem) is not None:
+            problem = f"{local(last.time)} run {'failed' if reason == 'RunFailed' else 'did not start'}"
+            current = f"running now, pid {pid}" if cron.run and pid else next_run
             return joined(f"{problem}: {last.detail}", current, separator="; ")
-        if reason == "Scheduled" and not clock.run:
-            took = next((run.ran_seconds for run in clock.runs if run.outcome == "succeeded"), None)
+        if reason == "Scheduled" and not cron.run:
+            took = next((run.ran_seconds for run in cron.runs if run.outcome == "succeeded"), None)
             return next_run + ("" if took is None else f"; last run took {format_duration(took)}")
-        return f"pid {pid}, run of {local(clock.run.time)}" if reason == "Running" and clock.run and pid else ""
+        return f"pid {pid}, {local(cron.run.time)} run" if reason == "Running" and cron.run and pid else ""
 
     def _instance_detail(self) -> str:
         job, status = self.resource, self.resource.status
@@ -162,20 +164,20 @@ class JobPresenter(Presenter[Job]):
 
     def _plan_sections(self, plan: Explanation) -> Iterator[Section]:
         if plan.sentence.rstrip(".") not in self.sentence():
-            yield Section("planned", "Planned just now", (plan.sentence,))
-        yield Section("refused-nodes", "Why each node was refused", tuple(plan.nodes))
+            yield Section("planned", "Current placement result", (plan.sentence,))
+        yield Section("refused-nodes", "Why each node was rejected", tuple(plan.nodes))
         if _stored_reason(self.resource) not in START_REFUSALS:
             rows = (Advice(f"{n}. {text}", command or "") for n, (text, command) in enumerate(plan.would_fit, 1))
             yield Section("would-fit", "Would fit if", tuple(rows))
 
 
 def _is_stopped(job: Job) -> bool:
-    """A job with startMode manual is inactive by default, without having been stopped."""
+    """Return True if the job was explicitly stopped. A job with startMode manual is merely inactive by default."""
     return not job.spec.active and "active" in job.spec.model_fields_set
 
 
 def _stored_reason(job: Job) -> str:
-    """The Ready reason, even if it is stale."""
+    """Return the stored Ready reason, even if it is stale."""
     ready = conditions.find(job.status.conditions, "Ready")
     return "" if ready is None else ready.reason
 
@@ -191,7 +193,7 @@ def _exit_status(last: LastExit) -> str:
 def _next_start(at: float | None, now: float) -> str:
     if at is None:
         return ""
-    return f"next start in {format_duration(at - now)}" if at > now else "the next start is due"
+    return f"next start in {format_duration(at - now)}" if at > now else "next start is due"
 
 
 def _instance_facts(job: Job) -> Iterator[Fact]:
@@ -204,13 +206,13 @@ def _instance_facts(job: Job) -> Iterator[Fact]:
             yield Fact("CPUs", f"pinned to {status.cpus}" if status.cpus else unpinned, wide=True)
     elif status.next_start_at and status.attempt:
         last = (status.last_exit and status.last_exit.attempt) or status.attempt
-        upcoming = status.attempt + (last == status.attempt)  # a restart has counted its attempt in advance
-        yield Fact("Instance", f"none; the last was attempt {last}")
-        yield Fact("Starts", f"{utc_time(status.next_start_at)}, attempt {upcoming}")
+        upcoming = status.attempt + (last == status.attempt)  # a restart increments the attempt in advance
+        yield Fact("Instance", f"none; last attempt was {last}")
+        yield Fact("Next start", f"{utc_time(status.next_start_at)}, attempt {upcoming}")
     if status.move is not None and status.migration:
         migration, target = Ref("migration", status.migration, job.project), status.move.target_node
-        yield Fact("Moves", f"{status.move.strategy}, phase {status.move.phase}", migration)
-        yield Fact("Target", target or "no place yet", Ref("node", target) if target else None)
+        yield Fact("Migration", f"{status.move.strategy}, phase {status.move.phase}", migration)
+        yield Fact("Target", target or "no node yet", Ref("node", target) if target else None)
 
 
 def _container_facts(job: Job) -> Iterator[Fact]:
@@ -223,22 +225,26 @@ def _container_facts(job: Job) -> Iterator[Fact]:
 
 
 def _schedule_facts(job: Job) -> Iterator[Fact]:
-    schedule, clock = job.spec.schedule, job.status.schedule or Clock()
+    schedule, cron = job.spec.schedule, job.status.schedule or Clock()
     if schedule is not None:
         yield Fact("Schedule", f"{schedule.cron} ({schedule.time_zone}), overlap {schedule.overlap}", wide=True)
-        for label, at in (("Next run", clock.next_run_time), ("Last success", clock.last_success_time)):
+        for label, at in (("Next run", cron.next_run_time), ("Last success", cron.last_success_time)):
             yield Fact(label, "-" if at is None else rfc3339(at))
 
 
 def _history_facts(job: Job, now: float) -> Iterator[Fact]:
     status, restarts = job.status, job.status.restarts
     if status.waiting_since is not None and not status.node:
-        yield Fact("Waiting", f"{format_duration(int(now - status.waiting_since))}, {status.plans} plans", wide=True)
+        yield Fact(
+            "Waiting",
+            f"{format_duration(int(now - status.waiting_since))}, {status.plans} scheduling attempts",
+            wide=True,
+        )
     if status.attempt or restarts.last_hour:
         limit = "" if restarts.ceiling is None else f" of {restarts.ceiling}"
         yield Fact("Restarts", f"{restarts.last_hour}{limit} in the last hour")
         totals = (f"{getattr(restarts, cause)} {cause}" for cause in ("failed", "lost", "reclaimed", "moved"))
-        yield Fact("In all", joined(*totals))
+        yield Fact("Total", joined(*totals))
     if (last := status.last_exit) is not None:
         ran = f"ran {format_duration(last.ran_seconds)}"
         yield Fact("Last exit", joined(utc_time(last.at), _exit_status(last), last.reason, ran, last.node))
@@ -249,31 +255,37 @@ def _file_row(path: str, file: JobFile, project: str) -> tuple[str, ...]:
         return (path, "-", f"secret {file.secret}, key {file.key}")
     source = Link(Ref("template", file.template, project)) if file.template else "its bundle"
     size = size_of(file.bytes) if file.bytes >= KIB else f"{file.bytes} bytes"
-    return (path, size, f"{source}, filled in" if file.fill else source)
+    return (path, size, f"{source}, with substitutions" if file.fill else source)
 
 
 def _peer_rows(job: Job) -> Iterator[tuple[str, ...]]:
-    """Name, address and node of each job whose address this job uses."""
-    for reference, places in job.spec.peers.items():
-        for place in places:
-            yield (Link(job_ref(place.job, job.project), place.job), _address(place), place.node or "its own node")
-        if not places:
+    """Yield the name, address and node of each job whose address this job uses."""
+    for reference, endpoints in job.spec.peers.items():
+        for endpoint in endpoints:
+            yield (
+                Link(job_ref(endpoint.job, job.project), endpoint.job),
+                _address(endpoint),
+                endpoint.node or "same node",
+            )
+        if not endpoints:
             yield (reference.partition(".")[0], "no address yet", "")
 
 
-def _address(place: Place) -> str:
-    host = "-" if place.address.startswith("$") else place.address
-    return host if place.port is None else f"{host}:{place.port}"
+def _address(endpoint: Place) -> str:
+    host = "-" if endpoint.address.startswith("$") else endpoint.address
+    return host if endpoint.port is None else f"{host}:{endpoint.port}"
 
 
 def _address_users(tx: Tx, job: Job) -> list[Ref]:
-    """The jobs that use this job's address, in its own bundle and in others."""
+    """Return the jobs that use this job's address, in any bundle."""
     name, labels = people(job.name), (("rmctl/bundle", job.spec.bundle), (uses_label(job.spec.bundle), "true"))
     users = {
         other.ref
         for label in labels
         for other in resources.labelled(tx, "job", *label, job.project)
-        if any(place.job == name and place.node for places in other.spec.peers.values() for place in places)
+        if any(
+            endpoint.job == name and endpoint.node for endpoints in other.spec.peers.values() for endpoint in endpoints
+        )
     }
     return sorted(users, key=str)
 
@@ -281,11 +293,11 @@ def _address_users(tx: Tx, job: Job) -> list[Ref]:
 def _run_row(run: Run) -> tuple[str, ...]:
     has_ended = run.outcome != "open"
     if not has_ended:
-        outcome = "going" if run.started_at else "waits for its start"
+        outcome = "running" if run.started_at else "waiting to start"
     else:
         outcome = run.outcome if run.outcome == "succeeded" else f"{run.outcome}: {run.detail or '-'}"
     return (
-        rfc3339(run.time) + (" (by rmctl restart)" if run.requested else ""),
+        rfc3339(run.time) + (" (via rmctl restart)" if run.requested else ""),
         utc_time(run.started_at) if run.started_at else "-",
         format_duration(run.ran_seconds) if has_ended and run.started_at else "-",
         run.node or "-",
@@ -294,7 +306,7 @@ def _run_row(run: Run) -> tuple[str, ...]:
 
 
 def _skipped(run: Run) -> str:
-    return f"; {run.skipped} more left out" if run.skipped else ""
+    return f"; {run.skipped} more skipped" if run.skipped else ""
 
 
 def _evidence(tx: Tx, job: Job, migration: Migration | None) -> Iterator[Section]:
@@ -305,17 +317,17 @@ def _evidence(tx: Tx, job: Job, migration: Migration | None) -> Iterator[Section
     yield from launch_sections(tx, job)
     runs = (job.status.schedule or Clock()).runs[:MAX_RUNS]
     rows = tuple((rfc3339(run.time), run.outcome, run.node or "-", run.detail + _skipped(run)) for run in runs)
-    yield Section("last-runs", "Last runs", rows)
+    yield Section("last-runs", "Recent runs", rows)
     if exited := [instance for instance in nodes.list_instances(tx, uid=job.uid) if not instance.alive]:
         yield Section("exits", "Exits", tuple(map(exit_cells, sorted(exited, key=lambda instance: -instance.at))))
         yield last_output(tx, job)
     if job.status.node and (ready := conditions.find(job.status.conditions, "Ready")) and ready.status == "True":
-        yield Section("history", "How it got here", history.steps(tx, job))
+        yield Section("history", "Startup timeline", history.steps(tx, job))
         yield Section("choice", "Why this node", history.choice(tx, job))
 
 
 def launch_sections(tx: Tx, job: Job) -> list[Section]:
-    """The instance that the job, its move or its update is waiting for, and the launches that have failed."""
+    """Describe the cloud instance that the job, its move or its update is waiting for, and any failed launches."""
     if (awaited := machines.awaited(tx, job)) is not None:
         return [*machines.launch_sections(tx, awaited), machines.backoffs_for(tx, job)]
     if _is_unschedulable(job) or moves.lacks_target(job):
@@ -334,14 +346,14 @@ def exit_cells(instance: Instance) -> tuple[str, ...]:
 
 
 def last_output(tx: Tx, job: Job, attempt: int | None = None) -> Section:
-    """Of the newest instance if `attempt` is None."""
+    """Return the last lines of output from `attempt`, or from the latest attempt if it is None."""
     tail = next((tail for tail in nodes.list_log_tails(tx, job.uid) if attempt in (None, tail.attempt)), None)
     lines = tail.text.decode("utf-8", "replace").splitlines()[-OUTPUT_LINES:] if tail else []
-    return Section("output", f"Last output of attempt {tail.attempt if tail else 0}", tuple(lines), is_output=True)
+    return Section("output", f"Last output from attempt {tail.attempt if tail else 0}", tuple(lines), is_output=True)
 
 
 def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
-    """A silent node comes first: nothing else helps the job until the node is back or given up."""
+    """Suggest commands. An unresponsive node comes first: nothing else helps until it recovers or is marked lost."""
     name = people(job.name)
     node = resources.find(tx, Ref("node", job.status.node)) if job.status.node else None
     ready = conditions.find(job.status.conditions, "Ready")
@@ -362,11 +374,11 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
         case "NoFit" if machines.backoffs_for(tx, job).rows:
             return (f"rmctl describe pool/{job.spec.pool}",)
         case "NoFit" if not _has_nodes(tx, job.spec.pool):
-            return (_enlarge(tx, job.spec.pool),)
+            return (_add_capacity_command(tx, job.spec.pool),)
         case "Provisioning" if job.status.node:
             return (f"rmctl get node/{job.status.node} -w",)
         case "NoFit" | "Provisioning":
-            return (f"rmctl edit {job.belongs_to}", _enlarge(tx, job.spec.pool))
+            return (f"rmctl edit {job.belongs_to}", _add_capacity_command(tx, job.spec.pool))
         case "NoProgram" | "NoImage" | "NotShared":
             return (f"rmctl restart {name}",)
         case "RunFailed":
@@ -382,13 +394,13 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
 
 
 def _has_nodes(tx: Tx, pool: str) -> bool:
-    """Reads the nodes only if the pool has no capacity."""
+    """Return True if the pool has any nodes. Lists the nodes only if the pool has no capacity."""
     has_capacity = any(capacity for capacity, _ in ledger.rollup(tx, pool).values())
     return has_capacity or any(node.spec.pool == pool for node in resources.list_all(tx, "node"))
 
 
-def _enlarge(tx: Tx, name: str) -> str:
-    """A pool of registered machines has room for more jobs only once another machine joins."""
+def _add_capacity_command(tx: Tx, name: str) -> str:
+    """Return the command that adds capacity. A pool with only fixed tiers grows only when another machine joins."""
     pool = resources.find(tx, Ref("pool", name))
     fixed = pool is None or all(tier.scale_out == "fixed" for tier in pool.spec.tiers)
     return f"rmctl node join NAME --pool {name}" if fixed else f"rmctl edit pool/{name}"

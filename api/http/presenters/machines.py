@@ -1,4 +1,4 @@
-"""The sections about cloud instances: the one that a job is waiting for, and those that a pool launches."""
+"""Report sections about cloud instances: launch progress, launch backoffs and idle termination."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def mark_lost_command(node: str) -> str:
 
 
 def awaited(tx: Tx, job: Job) -> Node | None:
-    """The node whose instance the job is waiting for: its own, or the target of its move or update."""
+    """Return the still-launching node that the job is waiting for: its own, or the target of a move or update."""
     move = job.status.move
     name = (move.target_node if move is not None and not move.over else None) or job.status.node
     node = resources.by_name(tx, Node, name) if name else None
@@ -37,66 +37,72 @@ def awaited(tx: Tx, job: Job) -> Node | None:
 
 
 def is_awaited(tx: Tx, node: Node) -> bool:
-    """Whether the server has ordered the machine of the node, and its agent has never connected."""
+    """Return True if the server has requested the node's instance, and its agent has never connected."""
     return node.spec.provider != "agent" and nodes.facts(tx, node.name) is None
 
 
 def launch_sections(tx: Tx, node: Node) -> list[Section]:
     return [
-        Section("launch", "Machine", _launch_steps(tx, node)),
+        Section("launch", "Cloud instance", _launch_steps(tx, node)),
         Section("launch-deadlines", "If it does not join", _deadlines(tx, node)),
         console(tx, node.spec.pool, node),
     ]
 
 
 def _launch_steps(tx: Tx, node: Node) -> tuple[Row, ...]:
-    """Since when the machine is ordered, and how far it is."""
-    known = node.status.machine
-    if known is None:
+    """Return rows showing when the instance was requested and how far its launch has progressed."""
+    record = node.status.machine
+    if record is None:
         return ()
     launch = next((effect for effect in effects.list_of(tx, node.uid) if effect.kind == LAUNCH), None)
     pool = resources.by_name(tx, Pool, node.spec.pool)
     instance = description_of(node, pool.spec if pool else None)
     price = None if instance is None else instance.shape.price_per_hour
-    place = node.spec.zone or node.spec.subnet or node.spec.region
-    machine = f"{node.spec.instance_type} of {node.spec.provider}{f' in {place}' if place else ''}"
-    rows = [(Link(node.ref), "ordered", _ago(tx, known.ordered_at), f"{machine}, {format_price(price)}")]
-    if known.problem:
-        return (*rows, ("", "failed", "", known.problem))
-    if known.booting_since is None:
+    location = node.spec.zone or node.spec.subnet or node.spec.region
+    machine = f"{node.spec.provider} {node.spec.instance_type}{f' in {location}' if location else ''}"
+    rows = [(Link(node.ref), "requested", _ago(tx, record.ordered_at), f"{machine}, {format_price(price)}")]
+    if record.problem:
+        return (*rows, ("", "failed", "", record.problem))
+    if record.booting_since is None:
         return (*rows, ("", "launched", "not yet", (launch and launch.error) or ""))
-    launched = ("", "launched", _ago(tx, known.booting_since), node.status.provider_id or "")
-    return (*rows, launched, ("", "connected", "not yet", "its agent connects once it has booted"))
+    launched = ("", "launched", _ago(tx, record.booting_since), node.status.provider_id or "")
+    return (*rows, launched, ("", "connected", "not yet", "the agent will connect once the instance has booted"))
 
 
 def _deadlines(tx: Tx, node: Node) -> tuple[str, ...]:
-    """The consequence if the machine does not come."""
-    known, tier = node.status.machine, _tier(tx, node)
-    if known is None or tier is None or node.status.terminate is not None:
+    """Describe what happens if the instance does not join in time."""
+    record, tier = node.status.machine, _tier(tx, node)
+    if record is None or tier is None or node.status.terminate is not None:
         return ()
-    if known.problem and known.booting_since is None:
-        return ("the launch is not sent again; if an instance appears anyway, it is terminated",)
-    late_at = known.ordered_at + tier.provision_timeout_seconds
-    ends_at = known.ordered_at + tier.startup_grace_seconds
-    moves = f"in {format_duration(int(late_at - tx.now))} its jobs are rescheduled" if late_at > tx.now else ""
-    ends = f"in {format_duration(int(ends_at - tx.now))} it is terminated" if ends_at > tx.now else "it is terminated"
-    return tuple(filter(None, (moves, ends)))
+    if record.problem and record.booting_since is None:
+        return ("the launch will not be retried; if an instance appears anyway, it will be terminated",)
+    late_at = record.ordered_at + tier.provision_timeout_seconds
+    ends_at = record.ordered_at + tier.startup_grace_seconds
+    reschedule_notice = (
+        f"its jobs will be rescheduled in {format_duration(int(late_at - tx.now))}" if late_at > tx.now else ""
+    )
+    terminate_notice = (
+        f"it will be terminated in {format_duration(int(ends_at - tx.now))}"
+        if ends_at > tx.now
+        else "it will be terminated"
+    )
+    return tuple(filter(None, (reschedule_notice, terminate_notice)))
 
 
 def idle_end(tx: Tx, node: Node) -> tuple[str, ...]:
-    """When a machine without jobs is given back, or why it is kept."""
+    """Describe when an idle instance will be terminated, or why it is being kept."""
     since, tier = node.status.idle_since, _tier(tx, node)
     if since is None or tier is None:
         return ()
     if node.is_spare:
-        return ("it is kept as a spare",)
-    setting = f"idleSeconds of tier {tier.name} is {tier.idle_seconds}"
-    left = format_duration(int(max(since + tier.idle_seconds - tx.now, 0)))
-    return (f"in {left} it is terminated: {setting}" if tier.idle_seconds else f"it is kept: {setting}",)
+        return ("it will be kept as a spare",)
+    setting = f"tier {tier.name} has idleSeconds {tier.idle_seconds}"
+    remaining = format_duration(int(max(since + tier.idle_seconds - tx.now, 0)))
+    return (f"it will be terminated in {remaining}: {setting}" if tier.idle_seconds else f"it will be kept: {setting}",)
 
 
 def grouped_backoffs(tier: TierStatus, whole_tier: str) -> Iterator[BackoffRow]:
-    """`whole_tier` stands for the instance types of a back-off that covers all of them."""
+    """Group a tier's launch backoffs. `whole_tier` is the label for a backoff that covers every instance type."""
     return group_backoffs(
         (entry.instance_type or whole_tier, entry.zone, rfc3339(int(entry.until)), entry.reason)
         for entry in tier.backoff
@@ -105,11 +111,11 @@ def grouped_backoffs(tier: TierStatus, whole_tier: str) -> Iterator[BackoffRow]:
 
 def backoffs(pool: Pool | None) -> Section:
     rows = [
-        (types, place, f"until {until}", reason)
+        (types, location, f"until {until}", reason)
         for tier in (pool.status.tiers if pool else ())
-        for types, place, until, reason in grouped_backoffs(tier, f"tier {tier.name}")
+        for types, location, until, reason in grouped_backoffs(tier, f"tier {tier.name}")
     ]
-    return Section("backoffs", "Avoided after failed launches", truncated(rows, MAX_BACKOFF_ROWS))
+    return Section("backoffs", "Backing off after failed launches", truncated(rows, MAX_BACKOFF_ROWS))
 
 
 def backoffs_for(tx: Tx, job: Job) -> Section:
@@ -117,7 +123,7 @@ def backoffs_for(tx: Tx, job: Job) -> Section:
 
 
 def console(tx: Tx, pool_name: str, node: Node | None = None) -> Section:
-    """The last console lines of this node, or else of an instance whose tier is avoided because of it."""
+    """Return the last console lines from `node`, or else from an instance whose boot timeout caused a backoff."""
     pool = resources.by_name(tx, Pool, pool_name)
     timed_out = {entry.tier for entry in machines.sold_out_places(tx, pool_name) if entry.code == BOOT_TIMEOUT}
     if pool is None or not (timed_out or node):
@@ -127,7 +133,7 @@ def console(tx: Tx, pool_name: str, node: Node | None = None) -> Section:
     capture = next(own, None) or next((capture for capture in captures if capture["tier"] in timed_out), None)
     if capture is None:
         return Section("console", "", ())
-    title = f"Console of {capture['node']}, whose agent did not connect"
+    title = f"Console output from {capture['node']}, whose agent did not connect"
     return Section("console", title, tuple(capture["lines"]), is_output=True)
 
 

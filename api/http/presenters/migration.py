@@ -1,4 +1,4 @@
-"""The presenter of migrations."""
+"""Presenter for migrations."""
 
 from __future__ import annotations
 
@@ -34,25 +34,25 @@ class MigrationPresenter(Presenter[Migration]):
         return joined(state, status.reason, separator=": ")
 
     def predicate(self) -> str:
-        """Names the job and its nodes, which the Ready message does not do in every phase."""
+        """Name the job and both nodes, which the Ready message omits in some phases."""
         job, status = self.resource.spec.job, self.resource.status
         source, target = status.source_node, status.target_node
         route = (f" from {source}" if source else "") + (f" to {target}" if target else "")
-        reason = (status.reason or "no reason is on record").rstrip(".")
+        reason = (status.reason or "no reason was recorded").rstrip(".")
         match status.outcome:
             case "done":
-                return f"has moved {job}{route} in {self._duration}."
+                return f"moved {job}{route} in {self._duration}."
             case "aborted":
                 return f"did not move {job}{f', which stayed on {source}' if source else ''}: {reason}."
             case "lost":
-                return f"did not move {job}, which was placed anew: {reason}."
+                return f"did not move {job}, which was rescheduled: {reason}."
             case None:
-                return f"moves {job}{route}: {self.ready.message.rstrip('.') or 'not begun yet'}."
+                return f"is moving {job}{route}: {self.ready.message.rstrip('.') or 'not started yet'}."
 
     def facts(self) -> Iterable[Fact]:
         spec, status = self.resource.spec, self.resource.status
         yield Fact("Job", spec.job, job_ref(spec.job, self.resource.project))
-        yield Fact("Strategy", status.strategy or spec.strategy or "that of the job")
+        yield Fact("Strategy", status.strategy or spec.strategy or "job default")
         for label, node, key in (
             ("From", status.source_node, status.source_key),
             ("To", self._target, status.target_key),

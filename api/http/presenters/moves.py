@@ -1,4 +1,4 @@
-"""The sections about moves that the reports of jobs, nodes and migrations share."""
+"""Report sections about migrations, shared by the job, node and migration presenters."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ PHASES: Mapping[Strategy, tuple[MovePhase, ...]] = {
     "handover": ("pending", "placing", "preparing", "startingTarget", "awaitingTarget", "cutover", "stoppingSource"),
 }
 """The phases of a successful move, in order."""
-NO_RETURN = "from here on it cannot be aborted"
+NO_RETURN = "cannot be aborted from this point on"
 
 
 def sections(tx: Tx, migration: Migration) -> Iterator[Section]:
-    """Why the job is moving, how far it is, and what happens at the next deadline."""
+    """Yield sections on why the job is moving, its progress, and what happens at the next deadline."""
     status, creator = migration.status, _creator(tx, migration)
-    request = (Link(migration.ref), creator and f"asked for by {creator}", migration.spec.reason)
+    request = (Link(migration.ref), creator and f"requested by {creator}", migration.spec.reason)
     causes = map(cause_row, evacuations(tx, status.source_node) if status.source_node else ())
-    yield Section("move-causes", "Moves because", (request, *causes))
+    yield Section("move-causes", "Reason for the move", (request, *causes))
     if status.phases:
-        yield Section("phases", "Phases of the move", tuple(_phase_rows(status, tx.now)))
+        yield Section("phases", "Migration phases", tuple(_phase_rows(status, tx.now)))
     if status.phases and status.phases[-1].name not in MOVE_ENDS:
-        yield Section("phase-deadline", "If this phase does not end in time", (_at_deadline(tx, status),))
+        yield Section("phase-deadline", "If this phase times out", (_at_deadline(tx, status),))
 
 
 def next_steps(migration: Migration) -> tuple[str, ...]:
@@ -53,14 +53,14 @@ def next_steps(migration: Migration) -> tuple[str, ...]:
 
 
 def timing(phase: PhaseTimes, now: float) -> tuple[str, str]:
-    """The time that a phase has taken, and its limit."""
+    """Return a phase's elapsed time and its timeout, formatted for display."""
     elapsed = (now if phase.ended_at is None else phase.ended_at) - phase.started_at
     limit = "" if phase.deadline is None else f"of {format_duration(phase.deadline - phase.started_at)}"
     return "" if phase.name in MOVE_ENDS else format_duration(elapsed), limit
 
 
 def evacuations(tx: Tx, node: str) -> Iterator[DrainPresenter | InterruptionPresenter]:
-    """The node's interruption and drain, unless they are over."""
+    """Yield the node's interruption and drain, if they are still active."""
     interruption, drain = resources.by_name(tx, Interruption, node), resources.by_name(tx, Drain, node)
     if interruption and interruption.status.outcome is None:
         yield InterruptionPresenter(interruption, tx.now)
@@ -69,14 +69,14 @@ def evacuations(tx: Tx, node: str) -> Iterator[DrainPresenter | InterruptionPres
 
 
 def must_leave(tx: Tx, job: Job) -> Section:
-    """What the drain of its node says about a job that is not moving."""
+    """Return the drain's entry for a job that is on a draining node but is not moving."""
     drain = _running_drain(tx, job.status.node)
     rows = (
         (Link(drain.ref), entry.status, entry.reason)
         for entry in (drain.status.jobs if drain else ())
         if drain and job_ref(entry.job_id, entry.project) == job.ref
     )
-    return Section("must-leave", "Has to leave its node because of", tuple(rows))
+    return Section("must-leave", "Must leave its node because of", tuple(rows))
 
 
 def find_migration(tx: Tx, job: Job) -> Migration | None:
@@ -85,7 +85,7 @@ def find_migration(tx: Tx, job: Job) -> Migration | None:
 
 
 def lacks_target(job: Job) -> bool:
-    """Whether a move or an update of the job is still looking for a node."""
+    """Return True if the job's move or update is still waiting for a target node."""
     move, deferred = job.status.move, job.status.deferred
     if move is not None and not move.over:
         return move.phase == "placing" or (move.phase == "preparing" and move.target_node is None)
@@ -102,36 +102,38 @@ def _running_drain(tx: Tx, node: str | None) -> Drain | None:
 
 
 def _creator(tx: Tx, migration: Migration) -> str:
-    """The user who created it; empty if a drain did."""
+    """Return the user who created the migration, or an empty string if a drain created it."""
     recent = events.list_for(tx, uid=migration.uid, limit=20, without=CHRONICLE)
     return next((str(event.payload.get("by") or "") for event in reversed(recent) if event.type == AUDIT), "")
 
 
 def _phase_rows(status: MigrationStatus, now: float) -> Iterator[Row]:
-    """Name, time taken, limit and a remark for each phase, including the future ones."""
+    """Yield the name, elapsed time, timeout and a note for each phase, including future phases."""
     *past, current = status.phases
     is_over = current.name in MOVE_ENDS
     yield from ((phase.name, *timing(phase, now), "") for phase in past)
-    yield (current.name, *timing(current, now), joined("" if is_over else "now", status.reason, separator=": "))
+    yield (current.name, *timing(current, now), joined("" if is_over else "current", status.reason, separator=": "))
     order = PHASES[_strategy(status)]
     for name in () if is_over else order[order.index(current.name) + 1 :]:
         yield (name, "", "", NO_RETURN if name == "stoppingSource" else "")
 
 
 def _at_deadline(tx: Tx, status: MigrationStatus) -> str:
-    """What happens at the first deadline: the current phase's, or the eviction from the source node."""
+    """Describe what happens at the earlier of the current phase's deadline and the source node's forced eviction."""
     phase, source, drain = status.phases[-1], status.source_node or "", _running_drain(tx, status.source_node)
     evicted_at = drain.status.ends_at if drain and drain.status.force else None
     can_abort = not is_past_return(_strategy(status), phase.name)
     if can_abort and evicted_at is not None and (phase.deadline is None or evicted_at <= phase.deadline):
-        left = format_duration(evicted_at - tx.now)
-        return f"in {left} the forced drain of {source} evicts the job, which is down until it starts elsewhere"
+        remaining = format_duration(evicted_at - tx.now)
+        return (
+            f"the forced drain of {source} will evict the job in {remaining}; it will be down until it starts elsewhere"
+        )
     if phase.deadline is None:
-        return "the move waits for as long as it takes, and the job runs meanwhile"
-    left = format_duration(phase.deadline - tx.now)
+        return "the move will wait indefinitely, and the job keeps running in the meantime"
+    remaining = format_duration(phase.deadline - tx.now)
     if can_abort:
-        return f"in {left} the move is aborted, and the job stays on {source}"
+        return f"the move will be aborted in {remaining}, and the job will stay on {source}"
     if phase.name == "startingTarget":
-        return f"in {left} the move ends: the job stays if it runs by then, and is placed anew if not"
-    then = ", then the new one starts" if _strategy(status) == "stopThenStart" else "; the new one runs"
-    return f"in {left} the old instance is killed{then}"
+        return f"the move will end in {remaining}; if the job is not running by then, it will be rescheduled"
+    then = ", then the new one will start" if _strategy(status) == "stopThenStart" else "; the new one is running"
+    return f"the old instance will be killed in {remaining}{then}"

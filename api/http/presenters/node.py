@@ -1,4 +1,4 @@
-"""The presenter of nodes."""
+"""Presenter for nodes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from rmctl.store.db.transaction import Tx
 UNITS = {"memory": " MiB"}
 LAUNCH_REASONS = ("Booting", "ProvisionFailed")
 TRANSIENT_CODES = ("UNKNOWN", "LATER", "THROTTLED")
-"""Failures that are not the provider's decision."""
+"""Error codes that indicate a transient failure rather than a rejection by the provider."""
 
 
 class NodePresenter(Presenter[Node]):
@@ -39,7 +39,7 @@ class NodePresenter(Presenter[Node]):
         return joined(spec.tier or tiers.get(spec.pool) or spec.pool, self.resource.status.zone or spec.zone)
 
     def detail(self) -> str:
-        """The claims or the problem, and then the reasons why it takes no new jobs."""
+        """Return the node's usage or its problem, followed by any reasons it is not accepting new jobs."""
         spec, status = self.resource.spec, self.resource.status
         causes: dict[str, list[str | None]] = {}
         for block in status.no_schedule:
@@ -48,11 +48,11 @@ class NodePresenter(Presenter[Node]):
             causes.pop("unreachable", None)  # the message already says that its agent has not connected
         blocks = (f"{reason} ({joined(*by)})" if any(by) else reason for reason, by in causes.items())
         # A redacted node has neither a message nor a list of jobs.
-        state = self._claims() if self.ready.reason == "Connected" and self.ready.message else self.ready.message
+        state = self._usage() if self.ready.reason == "Connected" and self.ready.message else self.ready.message
         return joined(state, "spare" if self.resource.is_spare else "", *blocks)
 
     def has_subject(self) -> bool:
-        """The messages about a cloud instance's launch and termination have the instance as their subject."""
+        """Messages about a cloud instance's launch or termination already have the instance as their subject."""
         status, reason = self.resource.status, self.ready.reason
         is_launching = reason in (*LAUNCH_REASONS, "Provisioning") and status.machine is not None
         return is_launching or (reason == "Lost" and status.given_up and self.resource.spec.provider != "agent")
@@ -70,10 +70,10 @@ class NodePresenter(Presenter[Node]):
         yield Fact("Phase", status.phase)
         yield Fact("Heartbeat", "-" if heartbeat is None else f"{format_duration(int(self.now - heartbeat))} ago")
         yield Fact("Agent", status.agent_version or "-")
-        yield Fact("Provides", joined(*status.capabilities) or "-")
+        yield Fact("Capabilities", joined(*status.capabilities) or "-")
         if spec.provider != "agent":
             yield Fact("Machine", status.provider_id or "-")
-            yield Fact("Type", f"{spec.instance_type} of {spec.provider}, tier {spec.tier}")
+            yield Fact("Type", f"{spec.provider} {spec.instance_type}, tier {spec.tier}")
         for name, amount in sorted(status.capacity.items()):
             reserved, cap, free = map(format_number, (amount.reserved, amount.cap, amount.free))
             yield Fact(name, f"{reserved} of {cap}{UNITS.get(name, '')} claimed, {free} free")
@@ -85,7 +85,7 @@ class NodePresenter(Presenter[Node]):
         yield Section("jobs", "Jobs", tuple(f"job/{name}" for name in self.resource.status.jobs))
         causes = ((Link(cause.resource.ref), cause.summary()) for cause in moves.evacuations(tx, self.resource.name))
         rows = tuple((name, summary.reason, summary.detail) for name, summary in causes)
-        yield Section("leaving", "Jobs leave because of", rows)
+        yield Section("leaving", "Jobs are leaving because of", rows)
 
     def explain(self, tx: Tx, sources: Sources) -> Findings:
         node = self.resource
@@ -99,9 +99,9 @@ class NodePresenter(Presenter[Node]):
             Section("drain-advice", "To stop paying for it", drain_advice),
         ]
         steps = (f"rmctl drain {node.name}",) if drain_advice else _next_steps(node)
-        return Findings(sections, steps, _refusal(node, termination) if termination else "")
+        return Findings(sections, steps, _termination_failure(node, termination) if termination else "")
 
-    def _claims(self) -> str:
+    def _usage(self) -> str:
         vcpu, devices = self.resource.status.capacity.get("vcpu"), self.holds("DevicesUnhealthy")
         claimed = f"{vcpu.reserved:g} of {vcpu.cap:g} vcpu claimed" if vcpu else ""
         claims = joined(claimed, counted(len(self.resource.status.jobs), "job"))
@@ -114,18 +114,18 @@ def _evidence(tx: Tx, node: Node) -> Iterator[Section]:
     facts = nodes.facts(tx, node.name)
     silence = facts and f"last heartbeat {format_duration(int(tx.now - facts.last_heartbeat))} ago"
     yield Section("agent", "Agent", (silence or "no agent has connected",))
-    yield Section("idle", "If no job comes", _volume_notice(tx, node) or machines.idle_end(tx, node))
+    yield Section("idle", "If it stays idle", _volume_notice(tx, node) or machines.idle_end(tx, node))
     blocks = tuple(
         (row.reason, row.cause or "-", f"for {format_duration(tx.now - row.since)}")
         for row in ledger.block_rows(tx, node.name)
     )
-    yield Section("blocks", "No new jobs because", blocks)
-    yield Section("leaving", "Jobs leave because", tuple(map(cause_row, moves.evacuations(tx, node.name))))
+    yield Section("blocks", "Unschedulable because", blocks)
+    yield Section("leaving", "Jobs are leaving because of", tuple(map(cause_row, moves.evacuations(tx, node.name))))
     claims = tuple(
         (name, f"{_amount(name, claimed)} of {_amount(name, claimable)}{UNITS.get(name, '')} claimed")
         for name, (claimable, claimed) in windows.reserved_total(tx, node.name).items()
     )
-    yield Section("capacity", "Room", claims)
+    yield Section("capacity", "Capacity", claims)
     owners = sorted({allocation.owner for allocation in ledger.list_allocations(tx, node=node.name)})
     yield Section("jobs", "Jobs", tuple(Link(owner) for owner in owners if owner.kind == "job"))
     yield Section("reservations", "Reservations", tuple(Link(owner) for owner in owners if owner.kind == "reservation"))
@@ -151,9 +151,9 @@ def _failing_termination(tx: Tx, node: Node) -> EffectRecord | None:
     return effect if effect is not None and effect.code and effect.error else None
 
 
-def _refusal(node: Node, termination: EffectRecord) -> str:
+def _termination_failure(node: Node, termination: EffectRecord) -> str:
     verb = "has not confirmed the termination of" if termination.code in TRANSIENT_CODES else "refused to terminate"
-    instance = f"{node.status.provider_id}, which may still be running and billed"
+    instance = f"{node.status.provider_id}, which may still be running and incurring charges"
     return f"{node.ref}: {node.spec.provider} {verb} {instance}: {on_one_line(termination.error or '').rstrip('.')}."
 
 
@@ -166,17 +166,17 @@ def _remedies(node: Node, termination: EffectRecord, now: float) -> tuple[str, .
         remedy = "remove the cause, such as termination protection"
     return (
         f"{remedy}, or terminate {node.status.provider_id} in the provider's console",
-        f"the termination cannot be cancelled, and is retried in {format_duration(termination.available_at - now)}",
+        f"the termination cannot be cancelled and will be retried in {format_duration(termination.available_at - now)}",
     )
 
 
 def _volume_notice(tx: Tx, node: Node) -> tuple[str, ...]:
-    """Empty unless the instance is idle and holds volumes."""
+    """Explain that an idle instance is being kept for its volumes. Empty if it is busy or has none."""
     jobs = () if node.status.idle_since is None else volumes.list_jobs_on(tx, node.name)
     if not jobs:
         return ()
     return (
-        "it is kept, because it may hold the only copy of these volumes:",
+        "it will be kept, because it may hold the only copy of these volumes:",
         *(
             f"  {', '.join(dict.fromkeys(job.spec.container.named_volumes))} of job/{people(job.name)}"
             + ("" if job.project == "default" else f" in project {job.project}")
@@ -188,7 +188,7 @@ def _volume_notice(tx: Tx, node: Node) -> tuple[str, ...]:
 
 
 def _drain_advice(tx: Tx, node: Node, preview: DrainPlanner) -> tuple[str, ...]:
-    """Empty unless a drain would move all jobs of this instance to the pool's fixed tier, and lose nothing."""
+    """Suggest a drain if it would move all of this instance's jobs to the pool's fixed tier with no warnings."""
     if node.spec.provider == "agent" or not node.status.jobs or node.status.no_schedule:
         return ()
     pool = resources.by_name(tx, Pool, node.spec.pool)
@@ -201,4 +201,6 @@ def _drain_advice(tx: Tx, node: Node, preview: DrainPlanner) -> tuple[str, ...]:
     on_fixed = all(target and target.spec.tier in (None, fixed.name) for target in targets)
     if not names or not on_fixed or drain["warnings"]:
         return ()
-    return (f"its jobs fit on {', '.join(names)} in tier {fixed.name}; a drain moves them and terminates the instance",)
+    return (
+        f"its jobs fit on {', '.join(names)} in tier {fixed.name}; drain it to move them and terminate the instance",
+    )

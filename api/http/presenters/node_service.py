@@ -1,4 +1,4 @@
-"""The presenter of node services."""
+"""Presenter for node services."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ class NodeServicePresenter(Presenter[NodeService]):
         yield Fact("Pools", spec.pool or "all", Ref("pool", spec.pool) if spec.pool else None)
         yield Fact("Tiers", joined(*spec.tiers) or "all")
         yield Fact("Nodes", spec.nodes or "all")
-        yield Fact("Running", f"{status.running} of {status.desired}, {status.updated} with the present version")
-        yield Fact("At a time", str(spec.update.max_unavailable))
+        yield Fact("Running", f"{status.running} of {status.desired}, {status.updated} up to date")
+        yield Fact("Max unavailable", str(spec.update.max_unavailable))
 
     def explain(self, tx: Tx, _sources: Sources) -> Findings:
-        """Jobs that are not ready come first."""
+        """List the service's jobs, with unready jobs first."""
         jobs = [job for job in resources.children(tx, self.resource.uid) if isinstance(job, Job)]
         rows = [JobPresenter(job, tx.now).status_row() for job in jobs]
         unready = next((job for job, row in zip(jobs, rows, strict=True) if row[1] != "True"), None)

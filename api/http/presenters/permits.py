@@ -1,4 +1,4 @@
-"""The evidence that `why` has about disruptions: what a job is waiting to do, and which jobs hold permits."""
+"""The `why` sections about disruptions: what a job is waiting to do, and which jobs hold permits."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from rmctl.store.db.transaction import Tx
 
 
 def held_by(jobs: Iterable[Job], now: float) -> Section:
-    """Holder, cause, age and remaining time of each permit."""
+    """List each permit's holder, cause, age and remaining time."""
     rows = tuple(
         (
             Link(job.ref),
@@ -30,21 +30,21 @@ def held_by(jobs: Iterable[Job], now: float) -> Section:
 
 
 def around(tx: Tx, job: Job) -> Section:
-    """The job's own permit, and those of its siblings if it is waiting for them."""
+    """List the job's own permit, plus its siblings' permits if it is waiting for them."""
     busy = job.status.deferred is not None and job.status.deferred.reason == "Busy"
     return held_by([job, *(_siblings(tx, job) if busy else ())], tx.now)
 
 
 def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
-    """The commands that help with a deferral; none if the job's usual ones do."""
+    """Suggest commands for a deferred job. Empty if the job's default suggestions apply."""
     deferred, name = job.status.deferred, people(job.name)
     if deferred is None:
         return ()
     match deferred.reason:
         case "Busy" | "LastReady":
             budget = Budget.of(None if job.owner is None else resources.by_uid(tx, job.owner))
-            answer = may_disturb(job, _siblings(tx, job), Request(deferred.cause), budget)
-            return (f"rmctl why {shown('job', answer.job.name)}",) if isinstance(answer, Wait) else ()
+            verdict = may_disturb(job, _siblings(tx, job), Request(deferred.cause), budget)
+            return (f"rmctl why {shown('job', verdict.job.name)}",) if isinstance(verdict, Wait) else ()
         case "RunningToCompletion":
             return (f"rmctl logs {name} -f", f"rmctl stop {name} --now   # ends the run")
         case "NoSecret":

@@ -1,4 +1,4 @@
-"""The presenter of pools."""
+"""Presenter for pools."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ class PoolPresenter(Presenter[Pool]):
         for tier in spec.tiers:
             yield from _tier_facts(tier, statuses.get(tier.name))
         if (spend := status.spend) is not None:
-            yield Fact("Spends", format_spend(spend.per_hour, spend.ceiling, spend.unpriced), wide=True)
+            yield Fact("Spend", format_spend(spend.per_hour, spend.ceiling, spend.unpriced), wide=True)
 
     def details(self, _tx: Tx) -> Iterable[Section]:
         for tier in self.resource.status.tiers:
             if (catalog := tier.catalog) is not None:
-                yield Section("catalog", f"Catalog of tier {tier.name}", tuple(self._catalog_facts(catalog)))
+                yield Section("catalog", f"Catalog for tier {tier.name}", tuple(self._catalog_facts(catalog)))
                 yield Section("instance-types", "", tuple(map(_type_row, catalog.types)))
                 if catalog.types and (unlisted := catalog.type_count - len(catalog.types)) > 0:
                     yield Section("more-instance-types", "", (f"and {unlisted} more types",))
@@ -53,7 +53,7 @@ class PoolPresenter(Presenter[Pool]):
             Section("catalogs", "Catalogs", tuple(catalogs)),
             machines.backoffs(pool),
             Section("nodes", "Nodes", tuple(nodes)),
-            Section("pending-jobs", "Jobs that wait", tuple(jobs)),
+            Section("pending-jobs", "Pending jobs", tuple(jobs)),
             machines.console(tx, pool.name),
         ]
         if jobs:
@@ -66,7 +66,7 @@ class PoolPresenter(Presenter[Pool]):
         return "" if at is None else f"{format_duration(int(max(self.now - at, 0)))} ago"
 
     def _catalog_facts(self, catalog: CatalogStatus) -> Iterator[Row]:
-        yield "Refreshed", "in progress" if catalog.pending else self._catalog_age(catalog) or "never completely"
+        yield "Refreshed", "in progress" if catalog.pending else self._catalog_age(catalog) or "never completed"
         if catalog.image:
             yield "Image", catalog.image
         if catalog.subnet_zones:
@@ -75,7 +75,7 @@ class PoolPresenter(Presenter[Pool]):
 
     def _catalog_row(self, tier: str, catalog: CatalogStatus) -> Row:
         age = self._catalog_age(catalog)
-        state = "refreshing" if catalog.pending else f"refreshed {age}" if age else "never refreshed completely"
+        state = "refreshing" if catalog.pending else f"refreshed {age}" if age else "never fully refreshed"
         return (tier, counted(catalog.type_count, "instance type"), catalog.image and f"image {catalog.image}", state)
 
 
@@ -95,9 +95,9 @@ def _tier_facts(tier: Tier, status: TierStatus | None) -> Iterator[Fact]:
     yield Fact("Nodes", joined(_node_count(status), _prospective(status), _free(status)))
     if status.price_per_hour is not None:
         yield Fact("Price", format_price(status.price_per_hour), wide=True)
-    for types, place, until, reason in machines.grouped_backoffs(status, "all types"):
-        yield Fact("Avoiding", f"{joined(types, place, separator=' in ')} until {utc_time(instant(until))}")
-        yield Fact("Because", reason or "-")
+    for types, location, until, reason in machines.grouped_backoffs(status, "all types"):
+        yield Fact("Avoiding", f"{joined(types, location, separator=' in ')} until {utc_time(instant(until))}")
+        yield Fact("Reason", reason or "-")
 
 
 def _tier_row(tier: TierStatus) -> Row:
@@ -111,7 +111,7 @@ def _node_count(tier: TierStatus) -> str:
 
 
 def _prospective(tier: TierStatus) -> str:
-    return f"{tier.prospective} on the way" if tier.prospective else ""
+    return f"{tier.prospective} launching" if tier.prospective else ""
 
 
 def _free(tier: TierStatus) -> str:

@@ -1,4 +1,4 @@
-"""The presenter of pull requests, the custom kind that ships with rmctl."""
+"""Presenter for pull requests, a custom kind that ships with rmctl."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds the presenter of a resource: each subclass of `Presenter` in this package serves the kind that it names."""
+"""Looks up presenters by kind. Every `Presenter` subclass in this package is registered under its `kind`."""
 
 from __future__ import annotations
 

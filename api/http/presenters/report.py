@@ -1,4 +1,4 @@
-"""The values that presenters produce, which the terminal and the web pages render without knowing any kind."""
+"""The kind-independent report types that presenters produce, and that the CLI and web pages render."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rmctl.resources.names import Ref
 
 
 class Summary(NamedTuple):
-    """A table row, apart from the name and the age."""
+    """A `get` table row, excluding the name and age."""
 
     ready: str
     reason: str
@@ -19,7 +19,7 @@ class Summary(NamedTuple):
 
 
 class Link(str):
-    """A table cell that names a resource."""
+    """A table cell that links to a resource."""
 
     __slots__ = ("ref",)
     ref: Ref
@@ -44,17 +44,17 @@ class Advice(str):
 
 
 Row = Sequence[str] | str
-"""Cells, or a line of text."""
+"""Either a list of cells or a single line of text."""
 
 
 class Section(NamedTuple):
-    """A table or a block of text. Programs select it by `id`; without a title it continues the previous section."""
+    """A table or block of text. `id` is stable for scripts; an untitled section continues the previous one."""
 
     id: str
     title: str
     rows: tuple[Row, ...]
     is_output: bool = False
-    """Whether the rows are the output of a program, to be shown verbatim."""
+    """True if the rows are program output, which must be shown verbatim."""
 
 
 class Fact(NamedTuple):
@@ -71,23 +71,23 @@ class Fact(NamedTuple):
 
 
 class Report(NamedTuple):
-    """Everything that is shown about one resource."""
+    """Everything that is displayed about one resource."""
 
     ref: Ref
     sentence: str
     facts: tuple[Fact, ...]
     more_facts: tuple[Fact, ...]
-    """Further facts for the web page, which has room for them."""
+    """Additional facts that only the web page shows."""
     details: tuple[Section, ...]
-    """What the resource consists of, for `describe`."""
+    """The resource's components, shown by `describe`."""
     sections: tuple[Section, ...]
-    """The evidence for its state, for `why`."""
+    """The evidence for the resource's state, shown by `why`."""
     steps: tuple[str, ...]
-    """The commands to try next."""
+    """Suggested commands to run next."""
     steps_after_describe: tuple[str, ...]
-    """The same, without the suggestion to run `describe`."""
+    """`steps`, without the suggestion to run `describe`."""
 
 
 def truncated(rows: Sequence[Row], limit: int) -> tuple[Row, ...]:
-    """The first rows, and one that counts the rest."""
+    """Return the first `limit` rows, plus a row that counts any that were omitted."""
     return (*rows[:limit], (f"and {len(rows) - limit} more",)) if len(rows) > limit else tuple(rows)

@@ -1,4 +1,4 @@
-"""The presenter of reservations."""
+"""Presenter for reservations."""
 
 from __future__ import annotations
 
@@ -10,4 +10,4 @@ class ReservationPresenter(Presenter[Reservation]):
     kind = "reservation"
 
     def where(self, _tiers: Tiers) -> str:
-        return joined(*dict.fromkeys(held.node for held in self.resource.status.allocations))
+        return joined(*dict.fromkeys(allocation.node for allocation in self.resource.status.allocations))

@@ -1,4 +1,4 @@
-"""The presenter of spare pools."""
+"""Presenter for spare pools."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ class SparePoolPresenter(Presenter[SparePool]):
         spec, status = self.resource.spec, self.resource.status
         yield Fact("Generation", self.generation)
         yield Fact("Target", str(spec.target_count))
-        yield Fact("Machines", f"{spec.shape.instance_type} in {spec.shape.region}")
-        yield Fact("Taken", f"{status.consumed_last_hour} in the last hour")
+        yield Fact("Instances", f"{spec.shape.instance_type} in {spec.shape.region}")
+        yield Fact("Consumed", f"{status.consumed_last_hour} in the last hour")
         yield Fact("Warm for", joined(*spec.warm_for) or "-")
-        yield Fact("Reserved for", (joined(*spec.reserved_for) or "-") + (", and for no other" * spec.exclusive))
+        yield Fact("Reserved for", (joined(*spec.reserved_for) or "-") + (" (exclusive)" * spec.exclusive))
         yield from (Fact(node.name, joined(*self._state(node)), Ref("node", node.name)) for node in status.nodes)
 
     def explain(self, _tx: Tx, _sources: Sources) -> Findings:
@@ -45,7 +45,7 @@ class SparePoolPresenter(Presenter[SparePool]):
         return Findings(sections, tuple(f"rmctl why node/{node.name}" for node in nodes if not node.ready)[:1])
 
     def _state(self, node: SpareNode) -> tuple[str, str]:
-        """Activity and warmth."""
+        """Return the spare's activity and warm-up progress, formatted for display."""
         since = "" if node.last_activity is None else f" for {format_duration(int(self.now - node.last_activity))}"
         warmth = f"{node.warmth:.0%} warm" if node.ready and self.resource.spec.warm_for else ""
-        return f"{'idle' if node.ready else 'on its way'}{since}", warmth
+        return f"{'idle' if node.ready else 'launching'}{since}", warmth

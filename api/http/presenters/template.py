@@ -1,4 +1,4 @@
-"""The presenter of templates."""
+"""Presenter for templates."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The unfinished workflow runs of a custom resource, and the commands that resume them."""
+"""Report rows for a custom resource's unfinished workflow runs, and the commands that resume them."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from rmctl.store.db.transaction import Tx
 
 
 def active_rows(tx: Tx, owner_uid: str) -> tuple[tuple[str, ...], ...]:
-    """Workflow, state, run id and wait reason."""
+    """Return the workflow, state, run ID and wait reason of each active run."""
     active = [run for run in workflow_runs.list_of(tx, owner_uid) if run.state in ACTIVE]
     return tuple((run.workflow, run.state, run.run_id[:8], _wait_reason(tx, run)) for run in active)
 
 
 def resume_commands(tx: Tx, owner_uid: str) -> tuple[str, ...]:
-    """For the runs that are waiting for a person."""
+    """Return a resume command for each run that is waiting for user input."""
     return tuple(
         f"rmctl runs resume {run.run_id[:8]}{'' if _is_at_checkpoint(tx, run) else ' --value JSON'} --reason WHY"
         for run in workflow_runs.list_of(tx, owner_uid)
@@ -29,9 +29,9 @@ def _is_at_checkpoint(tx: Tx, run: RunRecord) -> bool:
 
 def _wait_reason(tx: Tx, run: RunRecord) -> str:
     if run.state == "waiting" and _is_at_checkpoint(tx, run):
-        return f"waits for a person to resume it from the checkpoint: {run.waits_for}"
+        return f"waiting for a user to resume it from checkpoint: {run.waits_for}"
     if run.state == "waiting":
-        return f"waits for a person to record the outcome of a step: {run.waits_for}"
+        return f"waiting for a user to record the outcome of step: {run.waits_for}"
     if run.error:
         return run.error
     hold = pauses.find_hold(tx)
@@ -39,5 +39,5 @@ def _wait_reason(tx: Tx, run: RunRecord) -> str:
         return f"the server is paused: {hold.reason}"
     if run.state == "pending":
         others = workflow_runs.count(tx, "running")
-        return f"queued behind {others} running" if others else "starts next"
-    return f"runs in process {run.epoch}"
+        return f"queued behind {others} running" if others else "next in the queue"
+    return f"running in process {run.epoch}"

@@ -132,7 +132,7 @@ def _address(line: Line) -> str:
 
 def headline(ranked: Sequence[Cause]) -> str:
     """Name the most severe cause, and count the remaining affected resources."""
-    remaining = sum(cause.number for cause in ranked[1:])
-    if not remaining:
+    others = sum(cause.number for cause in ranked[1:])
+    if not others:
         return f"{ranked[0].title}."
-    return f"{ranked[0].title}, and {remaining:,} more {'resource needs' if remaining == 1 else 'resources need'} attention."
+    return f"{ranked[0].title}, and {others:,} more {'resource needs' if others == 1 else 'resources need'} attention."
