@@ -137,7 +137,7 @@ def _path_rules(caller: Caller) -> list[Document]:
 async def refuse_scale(request: Request) -> Response:
     plural = request.path_params["plural"]
     if not _is_served(plural):
-        raise Problem(404, "NotFound", "there is nothing at this path")
+        raise Problem(404, "NotFound", "path not found")
     message = f"{plural} cannot be scaled: they have no replicas"
     hint = "edit the jobs in the bundle's spec, then apply it"
     raise Problem(405, "MethodNotAllowed", message, hint=hint)
@@ -195,7 +195,7 @@ def _check_path(caller: Caller, path: str, verb: str) -> tuple[bool, str]:
     for template, methods in roles.PERMISSIONS.items():
         if (matched := compile_path(template)[0].match(path)) and method in methods:
             return _check_route(caller, template, method, matched.groupdict())
-    return False, "there is nothing at this path"
+    return False, "path not found"
 
 
 def _check_wildcard(caller: Caller) -> tuple[bool, str]:

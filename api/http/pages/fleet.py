@@ -153,7 +153,7 @@ def _pools(pools: Sequence[str], nodes: Sequence[Line], tiers: Tiers, view: View
 
 def _tier(name: str, nodes: Sequence[Line], view: View) -> TierRoom:
     rooms = [view.rooms.get(node.stored_name, {}).get("vcpu", NO_ROOM) for node in nodes]
-    capacity, claimed = sum(room.capacity for room in rooms), sum(room.claimed for room in rooms)
+    capacity, claimed = sum(usage.capacity for usage in rooms), sum(usage.claimed for usage in rooms)
     prices = [view.prices[node.stored_name] or 0.0 for node in nodes if node.stored_name in view.prices]
     healthy = [node for node in nodes if not view.is_odd(node)]
     fills = Counter(_fill(view.room(node)) for node in healthy)
@@ -172,7 +172,7 @@ def _tier(name: str, nodes: Sequence[Line], view: View) -> TierRoom:
 def _largest_fit(nodes: Sequence[Line], view: View) -> str:
     """Describe the free vCPU and memory on the node with the most free vCPU. A job cannot span nodes."""
     rooms = [view.rooms.get(node.stored_name, {}) for node in nodes]
-    best = max(rooms, key=lambda room: room.get("vcpu", NO_ROOM).free, default=None)
+    best = max(rooms, key=lambda usage: usage.get("vcpu", NO_ROOM).free, default=None)
     if not best or not best.get("vcpu", NO_ROOM).free:
         return ""
     memory = best.get("memory", NO_ROOM).free
@@ -189,16 +189,16 @@ def _devices(nodes: Sequence[Line], view: View) -> str:
     return ", ".join(f"{free} of {number} {sort} free" for sort, (free, number) in sorted(totals.items()))
 
 
-def _fill(room: Room) -> int:
-    return min(STEPS, -(-room.claimed * STEPS // room.capacity)) if room.capacity else 0
+def _fill(usage: Room) -> int:
+    return min(STEPS, -(-usage.claimed * STEPS // usage.capacity)) if usage.capacity else 0
 
 
 def _square(node: Line, view: View) -> Square:
-    room, look = view.room(node), node.look(view.now)
+    usage, look = view.room(node), node.look(view.now)
     unit = 1000 if view.shown == "vcpu" else 1024 if view.shown == "memory" else 1
     name = {"vcpu": "vCPU", "memory": "GiB", "devices": "devices"}[view.shown]
-    claimed = f"{room.claimed / unit:g} of {room.capacity / unit:g} {name} claimed"
-    fill = _fill(room)
+    claimed = f"{usage.claimed / unit:g} of {usage.capacity / unit:g} {name} claimed"
+    fill = _fill(usage)
     href = address("node", node.stored_name)
     if not view.is_odd(node):
         return Square(f"{node.name}: {claimed}", fill, "", "", href)

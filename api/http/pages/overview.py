@@ -145,7 +145,7 @@ def _metrics(lines: Lines, pools: Rooms, prices: Mapping[str, float | None]) -> 
     running = sum(line.reason == "Running" for line in jobs)
     desired = sum(line.reason not in ("Dormant", "Completed") for line in jobs)
     connected = sum(line.ready == "True" for line in nodes)
-    capacity, claimed = (sum(room["vcpu"][part] for room in pools.values() if "vcpu" in room) for part in (0, 1))
+    capacity, claimed = (sum(usage["vcpu"][part] for usage in pools.values() if "vcpu" in usage) for part in (0, 1))
     moving = sum(not line.is_finished for line in lines.of("migration"))
     drains = sum(not line.is_finished for line in lines.of("drain"))
     metrics = [

@@ -217,7 +217,7 @@ class Pages:
     async def static(self, request: Request) -> Response:
         response = render.static(request.path_params["name"])
         if response is None:
-            raise Problem(404, "NotFound", "there is nothing at this path")
+            raise Problem(404, "NotFound", "path not found")
         return response
 
     async def token(self, request: Request) -> Response:
