@@ -21,6 +21,7 @@ from rmctl.api.http.audit import RefusedRequests
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.metrics import Metrics
 from rmctl.api.http.pages import session
+from rmctl.api.http.pages.display_names import canonical_page_path
 from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.pages.routes import refused
 from rmctl.api.http.problems import Problem
@@ -66,7 +67,7 @@ class AuthMiddleware:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        scope = {**scope, "path": raw_path(scope), "state": dict(scope.get("state") or {})}
+        scope = {**scope, "path": canonical_page_path(raw_path(scope)), "state": dict(scope.get("state") or {})}
         version = version_header(scope, self._services.server.version)
         stream = RevocableStream(scope, receive, send, self._find_caller, self._services.recheck_seconds)
 

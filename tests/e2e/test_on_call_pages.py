@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from rmctl.resources.conditions import condition
-from rmctl.resources.names import Ref
+from rmctl.resources.names import Ref, wire_of
 from rmctl.resources.records.agent_report import LogTail
 from rmctl.store import events, nodes, resources
 from rmctl.store.db.transaction import Tx
-from tests.support.browser import Browser, browser
+from tests.support.browser import Browser, BrowserError, browser
 from tests.support.builders import a_pool
 from tests.support.fleet import a_fleet
 from tests.support.http_serving import USER
 from tests.support.page_fleet import put
 from tests.support.page_scene import FAILING_JOB, HOSTILE_JOB, WAITING_JOB, Scene, a_scene
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.needs("chromium")
 AXE = (Path(__file__).parents[1] / "data" / "axe.min.js").read_text(encoding="utf-8")
@@ -250,3 +252,16 @@ def test_pages_stay_within_their_budget(scene):
     static = Path(__file__).parents[2] / "api" / "http" / "pages" / "static"
     assert (static / "style.css").stat().st_size <= 16 * 1024
     assert (static / "live.js").stat().st_size <= 6 * 1024
+
+
+def test_a_name_with_a_hash_sign_can_be_pasted_into_the_url(scene, page):
+    ref, key = Ref("note", wire_of("acme/site#12"), "default"), {"rmctl/key": "acme/site#12"}
+    scene.served.store.write(lambda tx: resources.create(tx, ref, {"text": "hello"}, annotations=key))
+    page.visit(f"{scene.home}/note/acme/site#12")
+
+    def heading() -> str:
+        with suppress(BrowserError):  # the script is loading the next page
+            return page.text("h1")
+        return ""
+
+    until(lambda: heading() == "note/acme/site#12")

@@ -40,7 +40,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kind import Kind
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.model import spelled
-from rmctl.resources.names import Ref, job_key, label_problem
+from rmctl.resources.names import Ref, label_problem
 from rmctl.resources.registry import BUILT_IN, BY_NAME, kind_named, kind_of_plural
 from rmctl.store import nodes, workflow_steps
 from rmctl.store import resources as stored
@@ -292,11 +292,9 @@ def place_of(kind: Kind) -> str:
 
 
 def ref_of(request: Request, kind: Kind) -> Ref:
-    """Return the resource that the URL refers to. A job can be given by its display name or its stored name."""
-    name = request.path_params["name"]
-    key = job_key(name) if kind.name == "job" else None
+    """Return the resource that the URL refers to. `canonical_page_path` has already resolved display names."""
     project = (request.query_params.get("project") or DEFAULT_PROJECT) if kind.namespaced else ""
-    return Ref(kind.name, key.wire if key else name, project)
+    return Ref(kind.name, request.path_params["name"], project)
 
 
 def _unknown_kind(word: str) -> Problem:

@@ -1,7 +1,7 @@
 "use strict";
 // Refreshes the page in place, preserving focus, selection, scroll position and typed text.
-const one = selector => document.querySelector(selector);
-const live = one("#live"), hint = one("#hint"), box = one("[data-follow]");
+const query = selector => document.querySelector(selector);
+const live = query("#live"), hint = query("#hint"), box = query("[data-follow]");
 const EVERY = 2000, SLOW = 3000, RARELY = 10000, AWAY = 60000, MOST_LINES = 5000;
 // `pending` is a newer version of the page that has not been fully applied yet.
 let tag = "", seen = Date.now(), heard = seen, lost = false, pending = null, held = false;
@@ -50,7 +50,7 @@ function show() {
   if (!getSelection().toString() || isAway()) {
     if (pending) {
       held = false;
-      for (const part of [".places", "#notices", "main", ".foot"]) update(one(part), pending.querySelector(part));
+      for (const part of [".places", "#notices", "main", ".foot"]) update(query(part), pending.querySelector(part));
       document.title = pending.title;
       if (!held) pending = null;
     }
@@ -69,11 +69,11 @@ function lose() {
 
 async function refresh() {
   const headers = {Accept: "text/html", "If-None-Match": tag};
-  const answer = await fetch(location.href, {headers, redirect: "error", cache: "no-store", signal: AbortSignal.timeout(AWAY)});
-  if (answer.status >= 500) return lose();
-  if (answer.status !== 304) {
-    pending = new DOMParser().parseFromString(await answer.text(), "text/html");
-    tag = answer.headers.get("ETag") || "";
+  const response = await fetch(location.href, {headers, redirect: "error", cache: "no-store", signal: AbortSignal.timeout(AWAY)});
+  if (response.status >= 500) return lose();
+  if (response.status !== 304) {
+    pending = new DOMParser().parseFromString(await response.text(), "text/html");
+    tag = response.headers.get("ETag") || "";
   }
   heard = Date.now();
   lost = false;
@@ -96,13 +96,13 @@ let unread = 0;
 
 function count(lines) {
   unread = isAtEnd() ? 0 : unread + lines;
-  write(one("#news"), unread ? unread + (unread === 1 ? " new line" : " new lines") : "");
+  write(query("#news"), unread ? unread + (unread === 1 ? " new line" : " new lines") : "");
 }
 
 async function readLog() {
-  const answer = await fetch(box.dataset.follow, {cache: "no-store"}), log = box.firstChild;
-  if (!answer.ok) return;
-  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+  const response = await fetch(box.dataset.follow, {cache: "no-store"}), log = box.firstChild;
+  if (!response.ok) return;
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   for (let part, lines = 0, first = true; !(part = await reader.read()).done; first = false) {
     const top = box.scrollTop + box.scrollHeight, follows = isAtEnd(), added = part.value.split("\n").length - 1;
     // Each stream starts with the log's tail, which replaces the current text.
@@ -119,14 +119,16 @@ async function readLog() {
 
 async function follow() {
   box.onscroll = () => count(0);
-  one("#news").onclick = () => { box.scrollTop = 0; };
+  query("#news").onclick = () => { box.scrollTop = 0; };
   for (; box.isConnected; await pause()) await readLog().catch(lose);
 }
 
 for (const event of ["pointermove", "keydown", "scroll"]) addEventListener(event, () => { seen = Date.now(); }, {passive: true});
 addEventListener("keydown", event => {
   if (event.key !== "/" || event.ctrlKey || event.metaKey || event.altKey || event.target.matches("input, select")) return;
-  if (one("#q")) event.preventDefault(), one("#q").focus();
+  if (query("#q")) event.preventDefault(), query("#q").focus();
 });
+// A name such as acme/site#12 reaches the server without its "#12", so retry with the "#" encoded.
+if (query("#status-404") && location.hash && !location.search) location.replace(location.href.replace("#", "%23"));
 if (box) follow();
 if (live) run();
