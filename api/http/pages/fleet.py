@@ -21,7 +21,9 @@ from rmctl.store.db.transaction import Tx
 
 MOST_ODD = 50
 MOST_SQUARES = 400
-"""Above this many nodes, the map shows a utilization histogram instead of a square per node."""
+"""With more nodes, the map shows a utilization histogram instead of a square per node."""
+MAX_NAMED_SQUARES = 50
+"""With more nodes, each node's name appears only in its square's tooltip."""
 STEPS = 10
 SHOWN = {"vcpu": "vCPU", "memory": "memory", "devices": "devices"}
 SIGNS = {"bad": "×", "unsure": "?", "idle": "…", "good": "–"}
@@ -31,6 +33,7 @@ NO_ROOM = Room()
 class Square(NamedTuple):
     """A node on the map. `fill` ranges from 0 to 10; `sign` and `look` are set if the node needs attention."""
 
+    name: str
     title: str
     fill: int
     sign: str
@@ -66,6 +69,7 @@ class Fleet(NamedTuple):
     pool: str
     """The pool that the page is filtered to, or empty."""
     devices: tuple[Model, ...]
+    shows_names: bool
 
 
 class View(NamedTuple):
@@ -117,6 +121,7 @@ def fleet(tx: Tx, lines: Lines, shown: str, pool: str = "") -> Fleet:
         tuple(_pools([pool] if pool else pools, nodes, tiers, view)),
         pool,
         count_models(tx, nodes),
+        len(nodes) <= MAX_NAMED_SQUARES,
     )
 
 
@@ -201,5 +206,5 @@ def _square(node: Line, view: View) -> Square:
     fill = _fill(usage)
     href = address("node", node.stored_name)
     if not view.is_odd(node):
-        return Square(f"{node.name}: {claimed}", fill, "", "", href)
-    return Square(f"{node.name}: {node.reason}, {claimed}", fill, SIGNS[look], look, href)
+        return Square(node.name, f"{node.name}: {claimed}", fill, "", "", href)
+    return Square(node.name, f"{node.name}: {node.reason}, {claimed}", fill, SIGNS[look], look, href)

@@ -108,6 +108,13 @@ def test_devices_are_counted_for_the_fleet_and_listed_for_their_node(scene):
     assert listed == [("booked", ["job/channel-00018/primary/encode"])] * 3 + [("unhealthy", [])]
 
 
+def test_only_a_small_map_labels_its_squares_with_node_names(scene):
+    def labels(pool: str) -> list[str]:
+        return re.findall(r"</i><span>([^<]+)</span></a>", text(scene, f"/fleet?pool={pool}"))
+
+    assert (sorted(labels("cloud")), labels("edge")) == (["spot-1", "spot-2", "spot-3", "spot-4", LONG], [])
+
+
 def test_a_large_map_counts_its_nodes_and_that_of_one_pool_draws_them(scene):
     counted, drawn = (
         data(scene, "/fleet")["pools"][2]["tiers"][0],
