@@ -31,7 +31,7 @@ NOT_PAUSED = ("job", "node")
 """Kinds that cannot be paused directly: a job is paused through its bundle, and a node is cordoned instead."""
 DRY_RUN = {"dryRun": "All"}
 TYPE_NAME_FROM = 10
-"""Deleting a bundle with at least this many jobs requires typing its name."""
+"""The minimum job count at which deleting a bundle requires typing its name."""
 MOST_LISTED = 50
 Form = Mapping[str, str]
 

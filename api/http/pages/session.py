@@ -18,7 +18,7 @@ from rmctl.store.db.transaction import Tx
 
 SESSION_SECONDS = 12 * 3600.0
 ACTING_SECONDS = 3600.0
-"""A session that allows actions becomes read-only after this long."""
+"""The age at which a session that allows actions becomes read-only."""
 ROLE = "viewer"
 
 
