@@ -182,7 +182,7 @@ def _check_keys(body: Any, allowed: Sequence[str], path: str) -> None:
 
 def undo_all(
     tx: Tx,
-    wishes: Sequence[Wish],
+    requests: Sequence[Wish],
     options: WriteOptions,
     caller: Caller,
     criteria: Sequence[str] = (),
@@ -190,7 +190,7 @@ def undo_all(
     planned: bool = False,
 ) -> list[tuple[Step, writes.Written]]:
     """Revert every resource. Raises one problem that lists all errors, or Unresolved for a custom kind."""
-    steps = batch.write_all((request.ref, partial(choose, tx, request)) for request in wishes)
+    steps = batch.write_all((request.ref, partial(choose, tx, request)) for request in requests)
     specs = {step.ref: step.target.document for step in steps}
     limits.check(specs, planned=planned)
     lookups = References(tx, specs, criteria=criteria)

@@ -105,16 +105,20 @@ def _check_outcome(tx: Tx, run: RunRecord, body: Document) -> None:
         raise bad_request(message, hint="rmctl runs resume RUN --value JSON, or --absent")
 
 
-def fork_run(tx: Tx, run: RunRecord, shown: str) -> RunRecord:
+def fork_run(tx: Tx, run: RunRecord, display_id: str) -> RunRecord:
     """Start a new run that reuses the completed steps."""
     owner = resources.by_uid(tx, run.uid)
     if owner is None or owner.deletion_timestamp is not None:
-        raise Problem(409, "Conflict", f'run "{shown}": its resource {run.owner} has been deleted or is being deleted')
+        raise Problem(
+            409, "Conflict", f'run "{display_id}": its resource {run.owner} has been deleted or is being deleted'
+        )
     newest = workflow_runs.find(tx, run.uid, run.key)
     if run.state in ACTIVE or newest is None or newest.state in ACTIVE:
-        raise Problem(409, "Conflict", f'run "{shown}": another attempt is active', hint="rmctl runs cancel RUN")
+        raise Problem(409, "Conflict", f'run "{display_id}": another attempt is active', hint="rmctl runs cancel RUN")
     if run.state == "interrupted" and run.run_id != newest.run_id:
-        message = f'run "{shown}": attempt {newest.attempt} has continued from its steps; fork that attempt instead'
+        message = (
+            f'run "{display_id}": attempt {newest.attempt} has continued from its steps; fork that attempt instead'
+        )
         raise Problem(409, "Conflict", message, hint=f"rmctl runs fork {newest.run_id}")
     return workflow_runs.create_attempt(tx, run, newest.attempt + 1)
 
