@@ -1,9 +1,9 @@
 "use strict";
-// Keeps a page fresh without taking the reader's place: focus, selection, scroll and typed text stay.
-const one = selector => document.querySelector(selector);
-const live = one("#live"), hint = one("#hint"), box = one("[data-follow]");
+// Refreshes the page in place, preserving focus, selection, scroll position and typed text.
+const query = selector => document.querySelector(selector);
+const live = query("#live"), hint = query("#hint"), box = query("[data-follow]");
 const EVERY = 2000, SLOW = 3000, RARELY = 10000, AWAY = 60000, MOST_LINES = 5000;
-// `pending` is a newer page that is not shown in full yet.
+// `pending` is a newer version of the page that has not been fully applied yet.
 let tag = "", seen = Date.now(), heard = seen, lost = false, pending = null, held = false;
 const pause = () => new Promise(done => setTimeout(done, EVERY));
 const isAway = () => Date.now() - seen > AWAY;
@@ -19,7 +19,7 @@ function age(seconds) {
   return Math.max(0, Math.floor(seconds / size)) + unit;
 }
 
-// Makes `old` like `fresh`, and touches only the differences.
+// Patches `old` to match `fresh`, changing only what differs.
 function update(old, fresh) {
   if (old.nodeType !== 1) return write(old, fresh.data);
   if (old === box || old.matches("input, select:focus, #news") || old.isEqualNode(fresh)) return;
@@ -32,7 +32,7 @@ function update(old, fresh) {
     if (node) update(node, next);
     return node || document.importNode(next, true);
   });
-  // Rows keep their order while somebody is at them.
+  // Do not reorder rows while the user is hovering over or focused on them.
   if (old.matches(":is(tbody, .causes):is(:hover, :focus-within)") && !isAway() && ids(old) !== ids(fresh)) {
     held = true;
     return;
@@ -40,7 +40,7 @@ function update(old, fresh) {
   for (const node of [...unused.values()].flat()) node.remove();
   let at = old.firstChild;
   for (const node of wanted) {
-    // A node that is moved loses its focus and scroll.
+    // Moving a node would reset its focus and scroll position.
     if (node === at || node === box || node.contains(document.activeElement)) at = node.nextSibling;
     else old.insertBefore(node, at);
   }
@@ -50,7 +50,7 @@ function show() {
   if (!getSelection().toString() || isAway()) {
     if (pending) {
       held = false;
-      for (const part of [".places", "#notices", "main", ".foot"]) update(one(part), pending.querySelector(part));
+      for (const part of [".places", "#notices", "main", ".foot"]) update(query(part), pending.querySelector(part));
       document.title = pending.title;
       if (!held) pending = null;
     }
@@ -58,7 +58,7 @@ function show() {
   }
   const at = new Date(heard).toISOString().slice(11, 19);
   write(live, lost ? "not connected" : "live, " + at);
-  write(hint, lost ? `Not connected since ${at}. This page is from then.` : pending ? "There are changes. Show them" : "");
+  write(hint, lost ? `Not connected since ${at}. This page may be out of date.` : pending ? "Updates available. Show them" : "");
   document.body.className = lost ? "stale" : "";
 }
 
@@ -69,11 +69,11 @@ function lose() {
 
 async function refresh() {
   const headers = {Accept: "text/html", "If-None-Match": tag};
-  const answer = await fetch(location.href, {headers, redirect: "error", cache: "no-store", signal: AbortSignal.timeout(AWAY)});
-  if (answer.status >= 500) return lose();
-  if (answer.status !== 304) {
-    pending = new DOMParser().parseFromString(await answer.text(), "text/html");
-    tag = answer.headers.get("ETag") || "";
+  const response = await fetch(location.href, {headers, redirect: "error", cache: "no-store", signal: AbortSignal.timeout(AWAY)});
+  if (response.status >= 500) return lose();
+  if (response.status !== 304) {
+    pending = new DOMParser().parseFromString(await response.text(), "text/html");
+    tag = response.headers.get("ETag") || "";
   }
   heard = Date.now();
   lost = false;
@@ -90,22 +90,22 @@ async function run() {
   }
 }
 
-// The box of a log is laid out from its end, where scrollTop is 0.
+// The log box uses a reversed layout, so scrollTop is 0 at the bottom.
 const isAtEnd = () => box.scrollTop > -4;
 let unread = 0;
 
 function count(lines) {
   unread = isAtEnd() ? 0 : unread + lines;
-  write(one("#news"), unread ? unread + (unread === 1 ? " new line" : " new lines") : "");
+  write(query("#news"), unread ? unread + (unread === 1 ? " new line" : " new lines") : "");
 }
 
 async function readLog() {
-  const answer = await fetch(box.dataset.follow, {cache: "no-store"}), log = box.firstChild;
-  if (!answer.ok) return;
-  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+  const response = await fetch(box.dataset.follow, {cache: "no-store"}), log = box.firstChild;
+  if (!response.ok) return;
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   for (let part, lines = 0, first = true; !(part = await reader.read()).done; first = false) {
     const top = box.scrollTop + box.scrollHeight, follows = isAtEnd(), added = part.value.split("\n").length - 1;
-    // Each stream begins with the last lines.
+    // Each stream starts with the log's tail, which replaces the current text.
     if (first) write(log, part.value);
     else log.append(part.value);
     if (!follows) box.scrollTop = top - box.scrollHeight;
@@ -119,14 +119,16 @@ async function readLog() {
 
 async function follow() {
   box.onscroll = () => count(0);
-  one("#news").onclick = () => { box.scrollTop = 0; };
+  query("#news").onclick = () => { box.scrollTop = 0; };
   for (; box.isConnected; await pause()) await readLog().catch(lose);
 }
 
 for (const event of ["pointermove", "keydown", "scroll"]) addEventListener(event, () => { seen = Date.now(); }, {passive: true});
 addEventListener("keydown", event => {
   if (event.key !== "/" || event.ctrlKey || event.metaKey || event.altKey || event.target.matches("input, select")) return;
-  if (one("#q")) event.preventDefault(), one("#q").focus();
+  if (query("#q")) event.preventDefault(), query("#q").focus();
 });
+// A name such as acme/site#12 reaches the server without its "#12", so retry with the "#" encoded.
+if (query("#status-404") && location.hash && !location.search) location.replace(location.href.replace("#", "%23"));
 if (box) follow();
 if (live) run();
