@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Any, NamedTuple
 
@@ -26,6 +27,8 @@ from rmctl.resources.records.messages import shortened
 
 MAX_EVENTS = 20
 MAX_EFFECTS = 10
+LONG_ID = re.compile(r"\b([0-9a-f]{12})[0-9a-f]{28}\b|(?<=\brun )([0-9a-f]{8})-[0-9a-f-]{27}\b")
+"""Matches a commit hash or a run ID, and captures its short form."""
 
 
 class Keeper(NamedTuple):
@@ -142,8 +145,9 @@ def _print_resource(session: Session, target: Target, summary: Summary, report: 
     _section("Labels", [safe(f"{key}={value}") for key, value in sorted((meta.get("labels") or {}).items())])
     _print_sections(session, [section for section in details if section["id"] != "children"])
     _section("Conditions", lines([_condition_cells(condition, world) for condition in conditions(document)]))
-    _section("Effects", lines([effect_cells(effect, world) for effect in _effects(session, document)[:MAX_EFFECTS]]))
-    _section("Runs", lines([run_cells(run, world) for run in _runs(session, document)]))
+    effects = _effects(session, document)[:MAX_EFFECTS]
+    _section("Effects", lines([_abbreviate(effect_cells(effect, world)) for effect in effects]))
+    _section("Runs", lines([_abbreviate(run_cells(run, world)) for run in _runs(session, document)]))
     for owner in meta.get("ownerReferences") or ():
         out(safe(f"Owner       {owner.get('kind')}/{owner.get('name')}"))
     if waits := _finalizer_rows(document, world):
@@ -153,7 +157,7 @@ def _print_resource(session: Session, target: Target, summary: Summary, report: 
         if meta.get("finalizers"):
             out(safe(f"Finalizers  {', '.join(meta['finalizers'])}"))
     recent = [event for event in events_of(session, target, 2 * MAX_EVENTS) if event.get("type") not in CHRONICLE]
-    _section("Events (newest first)", event_lines(recent[:MAX_EVENTS], world))
+    _section("Events (newest first)", _abbreviate(event_lines(recent[:MAX_EVENTS], world)))
     if effective:
         from rmctl.cli.effective import effective_lines
 
@@ -170,6 +174,11 @@ def _pairs(facts: Iterable[Document]) -> list[tuple[str, str]]:
         pair = (fact["label"], fact["text"])
         pairs += [*[blank] * (len(pairs) % 2), pair, blank] if fact.get("wide") else [pair]
     return pairs
+
+
+def _abbreviate(texts: Iterable[str]) -> list[str]:
+    """Shorten commit hashes, including those in request keys, and run IDs. `-o json` prints them in full."""
+    return [LONG_ID.sub(r"\1\2", text) for text in texts]
 
 
 def _condition_cells(condition: Document, world: World) -> tuple[str, ...]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 import tempfile
 import threading
@@ -270,6 +271,10 @@ def test_a_pull_request_goes_from_red_checks_to_merged(serving: Serving, fleet: 
     assert told.out.startswith(f"pull-request/acme/site#12 is merged as {serving.pull.merged[:12]}")
     assert "repair-pull-request" in told.out
     assert "EffectRecovered" in told.out
+    assert re.search(rf"\n\nRepository +{SITE} +Head +{HEAD[:12]}\nChecks +.*passed.*\nNext step +none\n", told.out)
+    assert f"repair:{SITE}:12:{HEAD[:12]}:1" in told.out
+    assert re.findall(r"[0-9a-f-]{36}", told.out) == []
+    assert HEAD in fleet.rmctl("describe", "pull-request", "acme/site#12", "-o", "json").out
     for path in (*fleet.folder.glob("*.db*"), *fleet.folder.glob("*.log")):
         assert b"sentinel-credential" not in path.read_bytes()
     events = fleet.rmctl("events", "-o", "json").out + fleet.rmctl("get", "effects", "-o", "json").out

@@ -2,12 +2,67 @@
 
 from __future__ import annotations
 
-from rmctl.api.http.presenters.base import Presenter
+from collections.abc import Iterable
+
+from rmctl.api.http.presenters.base import Presenter, joined
+from rmctl.api.http.presenters.report import Fact
 from rmctl.resources.kinds.custom import Defined
+
+SHORT_SHA_LENGTH = 12
+PUSH_A_FIX = "push a fix, then apply its commit as expectedHeadSha"
+NEXT_STEPS = {
+    "ChecksPending": "wait for the checks to finish",
+    "Repairing": "wait for the repair to finish",
+    "Reviewing": "wait for the review to finish",
+    "ApprovalPending": "ask a reviewer with write access to approve it",
+    "Merging": "wait for the merge to finish",
+    "EffectUnknown": "wait for rmctl to find out whether the merge succeeded",
+    "RateLimited": "wait for GitHub's rate limit to reset",
+    "HeadChanged": "review the new head, then apply it as expectedHeadSha",
+    "ReviewRejected": PUSH_A_FIX,
+    "RepairsExhausted": PUSH_A_FIX,
+    "Conflict": "resolve the conflicts, then apply the new commit as expectedHeadSha",
+    "NoWorkflow": "define the missing workflow, or name a different one in the spec",
+    "CheckoutUnusable": "point checkout at a git clone on the server",
+    "NotAuthorised": "give the server a valid GitHub token",
+    "MergeRejected": "fix the problem that GitHub reported; the merge will be retried",
+    "Closed": "reopen it on GitHub, or delete this resource",
+    "Merged": "none",
+}
+"""What the user should do, by Ready reason."""
 
 
 class PullRequestPresenter(Presenter[Defined]):
+    """Treats every field as optional, because a project can replace the kind with its own definition."""
+
     kind = "pull-request"
 
     def has_subject(self) -> bool:
         return self.ready.reason not in ("Merged", "Merging")
+
+    def facts(self) -> Iterable[Fact]:
+        spec, status = self.resource.document, self.resource.status.own
+        facts = (
+            Fact("Repository", str(spec.get("repository") or "")),
+            Fact("Head", _head(status.get("headSha"), spec.get("expectedHeadSha"))),
+            Fact("Checks", _checks(status.get("checks"), is_merged=self.ready.reason == "Merged"), wide=True),
+            Fact("Next step", NEXT_STEPS.get(self.ready.reason, ""), wide=True),
+        )
+        yield from (fact for fact in facts if fact.text)
+        yield from super().facts()
+
+
+def _head(reported: object, expected: object) -> str:
+    """Return the abbreviated head commit, and the expected commit if GitHub has not reported the same one."""
+    actual, wanted = (str(sha or "")[:SHORT_SHA_LENGTH] for sha in (reported, expected))
+    return actual if not expected or reported == expected else joined(actual, f"expected {wanted}")
+
+
+def _checks(counts: object, *, is_merged: bool) -> str:
+    """Summarize the required checks, as in `1 failed, 2 passed`. Empty until they have been read from GitHub."""
+    if not isinstance(counts, dict) or not counts:
+        return ""
+    states = [state for state in ("failed", "pending", "passed") if counts.get(state)]
+    summary = joined(*(f"{counts[state]} {state}" for state in states)) or "none"
+    is_outdated = is_merged and any(state != "passed" for state in states)  # polling stops at the merge
+    return f"{summary} (last recorded before the merge)" if is_outdated else summary
