@@ -9,7 +9,7 @@ PORT_TAKEN = "JOB_REJECTED_PORT_TAKEN"
 FOLDER_GONE = "JOB_REJECTED_NO_FOLDER"
 NOT_PREPARED = "JOB_REJECTED_NOT_PREPARED"
 AGENT_FAULT = "JOB_REJECTED_AGENT_FAULT"
-OTHER_FINGERPRINT = "EFFECT_FINGERPRINT_DIFFERS"
+FINGERPRINT_MISMATCH = "EFFECT_FINGERPRINT_DIFFERS"
 NOT_RUNNING = "HANDOVER_NOT_RUNNING"
 MOVE_OVER = "HANDOVER_MOVE_OVER"
 NOT_CONNECTED = "HANDOVER_NOT_CONNECTED"
@@ -24,7 +24,7 @@ class AgentError(Exception):
     exit_code = 1
 
 
-class Refusal(AgentError):
+class JobRejected(AgentError):
     """A job cannot be started. `detail` is the user-facing reason."""
 
     def __init__(self, code: str, detail: str) -> None:
@@ -33,14 +33,14 @@ class Refusal(AgentError):
         self.detail = detail
 
 
-class InvalidSpec(Refusal):
+class InvalidSpec(JobRejected):
     """The job spec is invalid, so no node can run it."""
 
     def __init__(self, detail: str) -> None:
         super().__init__(INVALID_SPEC, detail)
 
 
-class SettingsRefused(AgentError):
+class InvalidSettings(AgentError):
     """The agent cannot start with these settings."""
 
     def __init__(self, message: str, exit_code: int = 2) -> None:
@@ -48,7 +48,7 @@ class SettingsRefused(AgentError):
         self.exit_code = exit_code
 
 
-class JoinRefused(AgentError):
+class JoinRejected(AgentError):
     """The server rejected this node."""
 
     exit_code = 3

@@ -65,7 +65,7 @@ class Connection(HTTPConnection):
                 stream.sendall(data)
                 stream.shutdown(socket.SHUT_WR)
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Abort the current call from another thread. A Unix socket connection cannot be reopened afterwards."""
         self._aborted = True
         if (stream := self.sock) is not None:

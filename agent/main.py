@@ -18,8 +18,8 @@ import anyio
 import structlog
 
 from rmctl.agent import signals
-from rmctl.agent.containers.images import Images
-from rmctl.agent.errors import AgentError, JoinRefused, SettingsRefused, root_cause
+from rmctl.agent.containers.images import ImageManager
+from rmctl.agent.errors import AgentError, InvalidSettings, JoinRejected, root_cause
 from rmctl.agent.hardware import device_file, inventory
 from rmctl.agent.hardware.gpu_devices import GPU
 from rmctl.agent.hardware.gpus import Gpus
@@ -28,16 +28,16 @@ from rmctl.agent.jobs import log_space
 from rmctl.agent.jobs.admission import NodeResources
 from rmctl.agent.jobs.cleanup import shut_down
 from rmctl.agent.jobs.supervisor import Supervisor
-from rmctl.agent.notices import MetadataService, NoticeWatch, parse_address
+from rmctl.agent.notices import MetadataService, NoticeWatcher, parse_address
 from rmctl.agent.server import identity
 from rmctl.agent.server.commands import Commands
-from rmctl.agent.server.connection import Connection
+from rmctl.agent.server.connection import ServerConnection
 from rmctl.agent.server.epoch import EpochFile
-from rmctl.agent.server.identity import Trust
+from rmctl.agent.server.identity import TrustStore
 from rmctl.agent.server.journal import Journal
-from rmctl.agent.server.log_tails import Tails
+from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.server.outbox import Outbox
-from rmctl.agent.server.session import Parts, list_job_directories
+from rmctl.agent.server.session import AgentComponents, list_job_directories
 from rmctl.agent.settings import AgentSettings
 from rmctl.agent.shim.files import PRIVATE_FILE, PRIVATE_FOLDER, replace
 from rmctl.agent.shim.processes import boot_id
@@ -50,11 +50,11 @@ from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.version import VERSION
 
 EXIT_ENVIRONMENT = 5
-DEVICES_SECONDS = 2.0
+DEVICES_POLL_SECONDS = 2.0
 """How often the devices file is checked for changes."""
-FOLDER_SECONDS = 2.0
+DATA_DIRECTORY_POLL_SECONDS = 2.0
 """How often the agent checks that its data directory still exists."""
-NO_FOLDER = "its agent's data directory {data} is missing"
+DATA_DIRECTORY_MISSING = "its agent's data directory {data} is missing"
 MAX_ORPHANS = 10_000
 MAX_JOB_DIRECTORIES = 10_000
 """The limit for one Hello. Heartbeats report the remaining directories."""
@@ -66,7 +66,7 @@ log = structlog.get_logger()
 def main(settings: AgentSettings) -> int:
     """Run until SIGTERM or SIGINT and return the exit code. An error is printed as one line on stderr."""
     signals.reset_inherited()
-    return signals.run_below_init(lambda: _main(settings))
+    return signals.run_with_init(lambda: _main(settings))
 
 
 def stop_jobs(data: Path) -> int:
@@ -131,20 +131,20 @@ class Agent:
     def __init__(self, settings: AgentSettings) -> None:
         problem = label_problem(settings.node)
         if problem is not None:
-            raise SettingsRefused(f"--node: {problem}")
+            raise InvalidSettings(f"--node: {problem}")
         self._settings = settings = replace_settings(settings, data=settings.data.absolute())
         self._metadata = parse_address(settings.metadata) if settings.metadata else None
         relative = next((share for share in settings.shares if not share.startswith("/")), None)
         if relative is not None:
-            raise SettingsRefused(f'--share: "{relative}" is not an absolute path')
-        self._images = Images(settings.engine, settings.data / "images.json", self._engine_changed)
+            raise InvalidSettings(f'--share: "{relative}" is not an absolute path')
+        self._images = ImageManager(settings.engine, settings.data / "images.json", self._engine_changed)
         self._inventory = inventory.read_inventory(settings)
         self._token = identity.parse_token(settings.token) if settings.token else None
         settings.data.mkdir(mode=PRIVATE_FOLDER, parents=True, exist_ok=True)
         self._lock = _lock_folder(settings.data)
         self._credential_file = settings.data / "credential"
         if self._token is None and not self._credential_file.exists():
-            raise SettingsRefused(NOT_JOINED.format(node=settings.node), JoinRefused.exit_code)
+            raise InvalidSettings(NOT_JOINED.format(node=settings.node), JoinRejected.exit_code)
         self._credential = identity.load_credential(self._credential_file)
         self._journal = Journal(settings.data / "journal")
         self._outbox = Outbox(self._journal)
@@ -159,17 +159,19 @@ class Agent:
             tuple(map(Path, settings.shares)),
             self._list_gpus,
         )
-        self._tails = Tails(self._supervisor, self._outbox)
+        self._tails = LogShipper(self._supervisor, self._outbox)
         commands = Commands(self._journal, self._supervisor, self._tails, self._images)
         self._epoch = EpochFile(settings.data / "epoch")
-        parts = Parts(self._journal, self._outbox, self._supervisor, self._tails, commands, self._images, self._epoch)
-        trust = Trust(settings.data / "ca.pem", self._token.ca_sha256 if self._token is not None else "")
-        self._connection = Connection(settings.server, parts, trust, self._hello, self._receive_welcome)
+        parts = AgentComponents(
+            self._journal, self._outbox, self._supervisor, self._tails, commands, self._images, self._epoch
+        )
+        trust = TrustStore(settings.data / "ca.pem", self._token.ca_sha256 if self._token is not None else "")
+        self._connection = ServerConnection(settings.server, parts, trust, self._hello, self._receive_welcome)
         self._announced = False
 
     async def serve(self) -> None:
         """Adopt a previous agent's jobs, then maintain the server connection until cancelled."""
-        for line in self._journal.damaged:
+        for line in self._journal.corrupt_lines:
             log.error("skipped a corrupt journal line and saved it to journal.damaged", bytes=len(line))
         async with anyio.create_task_group() as watching:
             self._supervisor.open(watching)
@@ -179,7 +181,7 @@ class Agent:
             elif self._settings.gpus:
                 await watching.start(Gpus(self._update_gpus).watch)
             if self._metadata is not None:
-                watch = NoticeWatch(MetadataService(self._metadata), self._outbox.add_notice)
+                watch = NoticeWatcher(MetadataService(self._metadata), self._outbox.add_notice)
                 watching.start_soon(supervised, watch.run)
             await watching.start(self._images.watch)
             watching.start_soon(supervised, self._watch_folder)
@@ -191,15 +193,15 @@ class Agent:
     async def _watch_folder(self) -> None:
         """Report when the data directory is removed or replaced, and when it is restored."""
         while True:
-            await anyio.sleep(FOLDER_SECONDS)
-            problem = "" if self._owns_folder() else NO_FOLDER.format(data=self._settings.data)
+            await anyio.sleep(DATA_DIRECTORY_POLL_SECONDS)
+            problem = "" if self._owns_folder() else DATA_DIRECTORY_MISSING.format(data=self._settings.data)
             if problem != self._inventory.problem:
                 log.error(
                     "the data directory is missing" if problem else "the data directory is available again",
                     data=str(self._settings.data),
                 )
                 self._inventory.problem = problem
-                self._connection.renew()
+                self._connection.reconnect()
 
     def _owns_folder(self) -> bool:
         """Return True if the lock file in the data directory is still the one that this agent holds."""
@@ -221,20 +223,20 @@ class Agent:
         self._inventory.devices.extend(devices)
         if devices and DEVICE_LIMITS not in self._inventory.capabilities:
             self._inventory.capabilities.append(DEVICE_LIMITS)
-        self._connection.renew()
+        self._connection.reconnect()
 
     async def _watch_devices(self, path: Path) -> None:
         """Report the devices whenever the devices file changes. An invalid file is ignored."""
-        last_seen = device_file.stamp(path)
+        last_seen = device_file.change_marker(path)
         while True:
-            await anyio.sleep(DEVICES_SECONDS)
-            current = device_file.stamp(path)
+            await anyio.sleep(DEVICES_POLL_SECONDS)
+            current = device_file.change_marker(path)
             if current == last_seen:
                 continue
             last_seen = current
             try:
                 devices = device_file.read(path)
-            except SettingsRefused as error:
+            except InvalidSettings as error:
                 log.error("the devices file is invalid; keeping the previous devices", reason=str(error))
                 continue
             if devices != list(self._inventory.devices):
@@ -248,7 +250,7 @@ class Agent:
 
     def _engine_changed(self) -> None:
         """Report the new inventory, and remove containers left over from before the engine changed."""
-        self._connection.renew()
+        self._connection.reconnect()
         self._supervisor.sweep_containers()
 
     def _hello(self) -> wire.Hello:
@@ -297,7 +299,7 @@ def _lock_folder(data: Path) -> int:
     except BlockingIOError:
         holder = os.read(handle, 32).decode(errors="replace").strip()
         os.close(handle)
-        raise SettingsRefused(
+        raise InvalidSettings(
             f"another agent (pid {holder}) is using {data}: stop it, or use another data directory", EXIT_ENVIRONMENT
         ) from None
     os.ftruncate(handle, 0)

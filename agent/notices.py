@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import anyio
 import structlog
 
-from rmctl.agent.errors import AgentError, SettingsRefused
+from rmctl.agent.errors import AgentError, InvalidSettings
 from rmctl.agent.http_client import fetch
 from rmctl.agent.tasks import wait_in_thread
 from rmctl.api.proto import agent_pb2 as wire
@@ -27,7 +27,7 @@ ENDPOINT_VARIABLE = "AWS_EC2_METADATA_SERVICE_ENDPOINT"
 """Overrides that address, as it does in AWS's SDKs."""
 POLL_SECONDS = 5.0
 ANSWER_SECONDS = 2.0
-TOKEN_SECONDS = 21_600
+TOKEN_TTL_SECONDS = 21_600
 """The maximum token lifetime that the service allows. A token may expire earlier."""
 TOKEN = "/latest/api/token"  # noqa: S105 (a path)
 TOKEN_HEADER = "X-aws-ec2-metadata-token"  # noqa: S105 (a name)
@@ -43,7 +43,7 @@ OK, UNAUTHORIZED, NOT_FOUND = 200, 401, 404
 log = structlog.get_logger()
 
 
-class Unreadable(AgentError):
+class MetadataUnavailable(AgentError):
     """The metadata service returned no usable response, so it is unknown whether a notice is pending."""
 
 
@@ -63,8 +63,8 @@ def parse_address(text: str, environment: Mapping[str, str] = os.environ) -> Add
     plain = parts.path in ("", "/") and not (parts.query or parts.fragment or parts.username)
     if parts.scheme != "http" or not parts.hostname or not plain:
         if text == EC2:
-            raise SettingsRefused(f'{ENDPOINT_VARIABLE}: expected http://HOST[:PORT], got "{url}"')
-        raise SettingsRefused(f'--metadata: expected {EC2} or http://HOST[:PORT], got "{text}"')
+            raise InvalidSettings(f'{ENDPOINT_VARIABLE}: expected http://HOST[:PORT], got "{url}"')
+        raise InvalidSettings(f'--metadata: expected {EC2} or http://HOST[:PORT], got "{text}"')
     return Address(parts.hostname, port)
 
 
@@ -86,7 +86,7 @@ class MetadataService:
             return wire.Notice(kind="spotInterruption", deadline=_time(SPOT, action, "time"), at=self._now())
         try:
             maintenance = await self._find_maintenance()
-        except Unreadable:
+        except MetadataUnavailable:
             if (recommendation := await self._find_recommendation()) is None:
                 raise
             return recommendation
@@ -112,14 +112,14 @@ class MetadataService:
         if status == NOT_FOUND:
             return None
         if status != OK:
-            raise Unreadable(f"{path} returned HTTP {status}")
+            raise MetadataUnavailable(f"{path} returned HTTP {status}")
         return body
 
     async def _get_with_token(self, path: str) -> tuple[int, bytes]:
         if not self._token:
-            status, body = await self._request("PUT", TOKEN, {f"{TOKEN_HEADER}-ttl-seconds": str(TOKEN_SECONDS)})
+            status, body = await self._request("PUT", TOKEN, {f"{TOKEN_HEADER}-ttl-seconds": str(TOKEN_TTL_SECONDS)})
             if status != OK:
-                raise Unreadable(f"{TOKEN} returned HTTP {status}")
+                raise MetadataUnavailable(f"{TOKEN} returned HTTP {status}")
             self._token = body.decode("latin-1").strip()
         return await self._request("GET", path, {TOKEN_HEADER: self._token})
 
@@ -130,9 +130,9 @@ class MetadataService:
                     fetch, self._address, method, path, headers, self._timeout_seconds, MAX_BYTES
                 )
         except TimeoutError:
-            raise Unreadable(f"{path} timed out") from None
+            raise MetadataUnavailable(f"{path} timed out") from None
         except (OSError, HTTPException, ValueError) as error:
-            raise Unreadable(f"request to {path} failed: {type(error).__name__}") from error
+            raise MetadataUnavailable(f"request to {path} failed: {type(error).__name__}") from error
 
 
 def _time(path: str, body: bytes, field: str) -> float:
@@ -140,7 +140,7 @@ def _time(path: str, body: bytes, field: str) -> float:
     try:
         return timestamp(json.loads(body)[field])
     except (ValueError, LookupError, TypeError, RecursionError):
-        raise Unreadable(f"{path} returned no valid {field}") from None
+        raise MetadataUnavailable(f"{path} returned no valid {field}") from None
 
 
 def _maintenance_deadline(body: bytes, now: float) -> float | None:
@@ -158,11 +158,11 @@ def _maintenance_deadline(body: bytes, now: float) -> float | None:
                 elif start <= now + MAINTENANCE_LEAD_SECONDS:
                     deadlines.append(start)
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError):
-        raise Unreadable(f"{MAINTENANCE} returned an invalid event list") from None
+        raise MetadataUnavailable(f"{MAINTENANCE} returned an invalid event list") from None
     return min(deadlines, default=None)
 
 
-class NoticeWatch:
+class NoticeWatcher:
     """Reports each new interruption notice. Each distinct metadata service error is logged only once."""
 
     def __init__(self, service: MetadataService, report: Callable[[wire.Notice], None]) -> None:
@@ -179,7 +179,7 @@ class NoticeWatch:
     async def check(self) -> None:
         try:
             notice = await self._service.find_notice()
-        except Unreadable as problem:
+        except MetadataUnavailable as problem:
             if str(problem) not in self._problems:
                 self._problems.add(str(problem))
                 log.warning("cannot read the metadata service; interruption notices may be missed", reason=str(problem))

@@ -20,7 +20,7 @@ RUN_TIME = "RM_RUN_TIME"
 """The environment variable that holds the scheduled time of a cron job's run."""
 MEMBER = "RM_MEMBER"
 ON_DISCONNECT = ("replace", "stop", "hold")
-LOG_MIB = 50
+DEFAULT_LOG_MIB = 50
 """The default amount of output that a node retains per job."""
 
 
@@ -87,7 +87,7 @@ class Order:
     takes_over: bool = False
     """If True, the instance produces no output until another instance hands over to it."""
     container: Container = Container()
-    log_mib: int = LOG_MIB
+    log_mib: int = DEFAULT_LOG_MIB
     """The amount of output that the node retains."""
 
     @property
@@ -103,7 +103,7 @@ class Order:
 
     def to_document(self) -> Document:
         document = asdict(self)
-        unused = {"takes_over": False, "log_mib": LOG_MIB, "container": asdict(Container())}
+        unused = {"takes_over": False, "log_mib": DEFAULT_LOG_MIB, "container": asdict(Container())}
         for name, default in unused.items():
             if document[name] == default:
                 del document[name]  # version 0.1 agents cannot adopt a request with unknown fields
@@ -166,7 +166,7 @@ def from_wire(start: wire.Start) -> Order:
             start.container.image_digest,
             tuple(start.container.entrypoint),
         ),
-        log_mib=start.log_mib or LOG_MIB,
+        log_mib=start.log_mib or DEFAULT_LOG_MIB,
     )
     _validate(request)
     if start.run_as:
@@ -268,11 +268,11 @@ class Deferred:
     code: str = ""
 
 
-Final = Applied | Rejected
+FinalOutcome = Applied | Rejected
 Outcome = Applied | Rejected | Deferred
 
 
-def to_document(outcome: Final) -> Document:
+def to_document(outcome: FinalOutcome) -> Document:
     match outcome:
         case Applied(pid, detail):
             return {"applied": {"pid": pid, "detail": detail}}
@@ -280,7 +280,7 @@ def to_document(outcome: Final) -> Document:
             return {"rejected": {"code": code, "detail": detail}}
 
 
-def outcome_from_document(document: Document) -> Final:
+def outcome_from_document(document: Document) -> FinalOutcome:
     match document:
         case {"applied": {"pid": int(pid), "detail": str(detail)}}:
             return Applied(pid, detail)

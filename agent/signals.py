@@ -22,7 +22,7 @@ def reset_inherited() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
 
-def run_below_init(run: Callable[[], int]) -> int:
+def run_with_init(run: Callable[[], int]) -> int:
     """Run the agent and return its exit code.
 
     As PID 1, run it in a child process, while this process reaps reparented orphans and forwards signals.

@@ -47,7 +47,7 @@ class Image(NamedTuple):
 
     id: str
     tags: tuple[str, ...]
-    versions: tuple[str, ...]
+    repo_digests: tuple[str, ...]
     digest: str = ""
     """The digest of this platform's manifest, reported only by Podman. It differs from that of a manifest list."""
 
@@ -56,15 +56,15 @@ class EngineError(Exception):
     """The engine rejected or failed a call. The message comes from the engine."""
 
 
-class Unreachable(EngineError):
+class EngineUnreachable(EngineError):
     """The engine did not respond, or its response was incomplete."""
 
 
-class TimedOut(Unreachable):
+class TimedOut(EngineUnreachable):
     """The call exceeded its deadline. The engine may still complete it."""
 
 
-class Missing(EngineError):
+class EngineNotFound(EngineError):
     """The image or container does not exist."""
 
 
@@ -92,9 +92,9 @@ class Engine:
         """Close the connection. The next call reconnects."""
         self._connection.close()
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Abort the current call and fail all later ones. Safe to call from any thread."""
-        self._connection.cut()
+        self._connection.abort()
 
     def version(self) -> str:
         """Return the Docker or Podman version. Raises EngineError."""
@@ -112,7 +112,7 @@ class Engine:
             raise self._connection_error(error) from error
         return bool(self._podman_version)
 
-    def keeps_containers(self) -> bool:
+    def has_live_restore(self) -> bool:
         """Return True if containers survive an engine restart: always with Podman, and with Docker's live restore."""
         if self.is_podman():
             return True
@@ -134,7 +134,7 @@ class Engine:
                 container["Names"][0].lstrip("/") for container in self._request_json("GET", "/containers/json", query)
             )
         except (LookupError, AttributeError, TypeError) as error:
-            raise Unreachable(f"{self._path} returned an invalid container list") from error
+            raise EngineUnreachable(f"{self._path} returned an invalid container list") from error
 
     def list_volumes(self, label: str) -> tuple[str, ...]:
         """Return the names of the volumes with the label (`KEY=VALUE`). Raises EngineError."""
@@ -142,7 +142,7 @@ class Engine:
         try:
             return tuple(volume["Name"] for volume in response["Volumes"] or ())
         except (LookupError, TypeError) as error:
-            raise Unreachable(f"{self._path} returned an invalid volume list") from error
+            raise EngineUnreachable(f"{self._path} returned an invalid volume list") from error
 
     def create_volume(self, name: str, labels: Mapping[str, str]) -> None:
         """Create a volume if it does not exist. Raises EngineError."""
@@ -150,7 +150,7 @@ class Engine:
 
     def remove_volume(self, name: str) -> None:
         """Remove a volume if it exists. Raises EngineError, for example if the volume is in use."""
-        with suppress(Missing):
+        with suppress(EngineNotFound):
             self._request_json("DELETE", f"/volumes/{name}")
 
     def list_images(self) -> tuple[Image, ...]:
@@ -167,11 +167,11 @@ class Engine:
                 for image in images
             )
         except (AttributeError, KeyError, TypeError) as error:
-            raise Unreachable(f"{self._path} returned an invalid image list") from error
+            raise EngineUnreachable(f"{self._path} returned an invalid image list") from error
 
     def remove_image(self, image: str) -> None:
         """Remove an image if it exists. Raises EngineError, for example if the image is in use."""
-        with suppress(Missing):
+        with suppress(EngineNotFound):
             self._request_json("DELETE", f"/images/{image}")
 
     def list_used_images(self) -> frozenset[str]:
@@ -180,9 +180,9 @@ class Engine:
         try:
             return frozenset(_image_id(container["ImageID"]) for container in containers)
         except (KeyError, TypeError, AttributeError) as error:
-            raise Unreachable(f"{self._path} returned an invalid container list") from error
+            raise EngineUnreachable(f"{self._path} returned an invalid container list") from error
 
-    def find_folder(self) -> str:
+    def root_directory(self) -> str:
         """Return the host directory in which the engine stores images. Raises EngineError."""
         info = self._request_json("GET", "/info")
         return str(info.get("DockerRootDir") or "/") if isinstance(info, dict) else "/"
@@ -218,11 +218,11 @@ class Engine:
         """Return a container's state (`Running`, `ExitCode`, ...), or None if it does not exist. Raises EngineError."""
         try:
             container = self._request_json("GET", f"/containers/{name}/json")
-        except Missing:
+        except EngineNotFound:
             return None
         state = container.get("State") if isinstance(container, dict) else None
         if not isinstance(state, dict):
-            raise Unreachable(f"{self._path} returned an invalid container state")
+            raise EngineUnreachable(f"{self._path} returned an invalid container state")
         return state
 
     def image_of(self, name: str) -> str:
@@ -290,7 +290,7 @@ class Engine:
                 yield from self._frames(response)
             return int(self._request_json("GET", f"{exec_path}/json")["ExitCode"])
         except (KeyError, TypeError) as error:
-            raise Unreachable(f"{self._path} did not report the command's exit code") from error
+            raise EngineUnreachable(f"{self._path} did not report the command's exit code") from error
 
     def user_of_image(self, reference: str) -> str:
         """Return the image's default user; empty for root. Raises EngineError."""
@@ -306,7 +306,7 @@ class Engine:
 
     def remove_container(self, name: str) -> None:
         """Kill and remove a container and its anonymous volumes, if it exists. Raises EngineError."""
-        with suppress(Missing):
+        with suppress(EngineNotFound):
             self._request_json("DELETE", f"/containers/{name}", {"force": "1", "v": "1"})
 
     def _request_json(
@@ -354,7 +354,7 @@ class Engine:
         except (OSError, HTTPException) as error:
             raise self._connection_error(error) from error
         message = error_body.get("message") if isinstance(error_body, dict) else None
-        error_type = Missing if response.status == NOT_FOUND else EngineError
+        error_type = EngineNotFound if response.status == NOT_FOUND else EngineError
         raise error_type(str(message or f"{self._path} returned HTTP {response.status}")[:MAX_MESSAGE])
 
     def _negotiate_version(self) -> str:
@@ -391,7 +391,7 @@ class Engine:
                     yield report
                     continue
                 case _:
-                    failure = Unreachable(f"{self._path} returned an invalid progress report")
+                    failure = EngineUnreachable(f"{self._path} returned an invalid progress report")
             self.close()  # the rest of the response is unread
             raise failure
 
@@ -414,12 +414,12 @@ class Engine:
         except (OSError, HTTPException) as error:
             raise self._connection_error(error) from error
 
-    def _connection_error(self, error: Exception) -> Unreachable:
+    def _connection_error(self, error: Exception) -> EngineUnreachable:
         self.close()  # a late response must not be mistaken for the next call's response
         if isinstance(error, TimeoutError):
             return TimedOut(f"request to {self._path} timed out")
         reason = (error.strerror if isinstance(error, OSError) else None) or str(error) or type(error).__name__
-        return Unreachable(f"cannot reach the container engine at {self._path}: {reason}")
+        return EngineUnreachable(f"cannot reach the container engine at {self._path}: {reason}")
 
 
 def _encode(body: Mapping[str, Any] | bytes | None) -> tuple[bytes | None, dict[str, str]]:

@@ -15,29 +15,29 @@ import structlog
 from anyio import to_thread
 from anyio.abc import TaskGroup, TaskStatus
 
-from rmctl.agent.containers.engine import Engine, EngineError, Image, Unreachable
+from rmctl.agent.containers.engine import Engine, EngineError, EngineUnreachable, Image
 from rmctl.agent.containers.logins import find_login
-from rmctl.agent.containers.pulls import Progress, explain, is_lasting
-from rmctl.agent.containers.removal import PulledImages, is_full, references_of
-from rmctl.agent.errors import SettingsRefused
+from rmctl.agent.containers.pulls import PullProgress, explain, is_permanent
+from rmctl.agent.containers.removal import PulledImages, is_disk_nearly_full, references_of
+from rmctl.agent.errors import InvalidSettings
 from rmctl.agent.order import Applied, Deferred
 from rmctl.agent.tasks import supervised
 from rmctl.api.proto.translate import MOST_IMAGES
 from rmctl.resources.records.images import digest_of, name_of, short_reference
 
-CHECK_SECONDS = 60.0
+LIST_INTERVAL_SECONDS = 60.0
 """How often images are listed, to notice pulls and removals made outside the agent."""
 FIRST_SECONDS = 5.0
 """Timeout for the initial image list. The agent must manage its jobs even if the engine hangs."""
 LIST_SECONDS = 60.0
-PROGRESS_SECONDS = (1.0, 10.0)
+PROGRESS_POLL_SECONDS = (1.0, 10.0)
 """Bounds for the interval at which the server polls a pull's progress, which is a quarter of the elapsed time."""
-RETRY_SECONDS = 300.0
+PERMANENT_FAILURE_RETRY_SECONDS = 300.0
 """Retry delay after a permanent failure, which needs operator action."""
-SPACING_SECONDS = (5.0, 10.0, 20.0, 40.0, 60.0)
+BACKOFF_SECONDS = (5.0, 10.0, 20.0, 40.0, 60.0)
 """Retry delays after transient failures, by consecutive failure count. The last value repeats."""
 AT_ONCE = 2
-FAILED, LASTS = "PULL_FAILED", "PULL_REFUSED"
+PULL_FAILED, PULL_REFUSED = "PULL_FAILED", "PULL_REFUSED"
 NO_ENGINE = "this node has no container engine: install Docker or Podman, and enable its socket"
 T = TypeVar("T")
 log = structlog.get_logger()
@@ -49,7 +49,7 @@ SYSTEM_SOCKETS = (Path("/var/run/docker.sock"), Path("/run/podman/podman.sock"))
 
 
 @dataclass(frozen=True)
-class ImageAsk:
+class ImageRequest:
     """A request for an image that a job or spare needs.
 
     `login` is USER:PASSWORD, or empty to use the agent user's login. `caller` is the requesting effect or instance. A
@@ -72,19 +72,19 @@ class Pull:
     A `permanent` failure needs operator action.
     """
 
-    ask: ImageAsk
-    began: float
+    request: ImageRequest
+    started_at: float
     failures: int = 0
     """Consecutive failures, including this attempt."""
-    waits: bool = True
+    queued: bool = True
     """True while the pull is waiting for a free slot."""
-    progress: Progress = field(default_factory=Progress)
+    progress: PullProgress = field(default_factory=PullProgress)
     problem: str = ""
     retry_at: float = 0.0
-    lasting: bool = False
+    permanent: bool = False
 
 
-class Images:
+class ImageManager:
     """Lists the engine's images and pulls missing ones in the background.
 
     `setting` is the engine address, as in `AgentSettings.engine`; an invalid value raises InvalidSettings. `changed` is
@@ -122,7 +122,7 @@ class Images:
     @property
     def references(self) -> tuple[str, ...]:
         """Each image's tags (or a digest if it is untagged), plus every reference that the server requested it by."""
-        names = {name for image in self._images for name in image.tags or image.versions[:1]}
+        names = {name for image in self._images for name in image.tags or image.repo_digests[:1]}
         requested = filter(self._is_present, self._requested)
         return tuple(sorted(list(dict.fromkeys((*requested, *sorted(names))))[:MOST_IMAGES]))
 
@@ -132,7 +132,7 @@ class Images:
     def _find(self, reference: str) -> Image | None:
         digest = digest_of(reference)
         if digest:
-            matches = (image for image in self._images if digest in (image.digest, *map(digest_of, image.versions)))
+            matches = (image for image in self._images if digest in (image.digest, *map(digest_of, image.repo_digests)))
         else:
             matches = (image for image in self._images if reference in image.tags)
         return next(matches, None)
@@ -143,14 +143,14 @@ class Images:
         pinned = self._find(f"@{digest}") if digest else None
         return short_reference(reference) if pinned is None else pinned.id
 
-    async def version_of(self, container: str, reference: str) -> str:
+    async def container_digest(self, container: str, reference: str) -> str:
         """Return the digest of the image that a container was created from, or an empty string if it has none."""
         image_id, images = await self.call(lambda engine: (engine.image_of(container), engine.list_images()))
         image = next((candidate for candidate in images if candidate.id == image_id), None)
         if image is None:
             return ""
         name = name_of(reference)
-        digests = [digest_of(repo_digest) for repo_digest in image.versions if name_of(repo_digest) == name]
+        digests = [digest_of(repo_digest) for repo_digest in image.repo_digests if name_of(repo_digest) == name]
         return next((digest for digest in digests if digest != image.digest), image.digest)
 
     async def watch(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
@@ -161,7 +161,7 @@ class Images:
                 await self._list()
             task_status.started()
             while True:
-                await anyio.sleep(CHECK_SECONDS)
+                await anyio.sleep(LIST_INTERVAL_SECONDS)
                 await self._list()
                 removable = await self._find_removable()
                 self.removable = tuple(sorted({name for image in removable for name in references_of(image)}))
@@ -171,15 +171,15 @@ class Images:
         with anyio.move_on_after(FIRST_SECONDS):
             await self._list()
 
-    def pull(self, request: ImageAsk) -> Applied | Deferred:
+    def pull(self, request: ImageRequest) -> Applied | Deferred:
         """Start pulling an image unless it is present. Does not block; repeated calls report the pull's progress."""
         if request.digest:
             pulled = self._pull_reference(replace(request, image=f"{name_of(request.image)}@{request.digest}"))
-            if not (isinstance(pulled, Deferred) and pulled.code == LASTS):
+            if not (isinstance(pulled, Deferred) and pulled.code == PULL_REFUSED):
                 return pulled
         return self._pull_reference(request)
 
-    def _pull_reference(self, request: ImageAsk) -> Applied | Deferred:
+    def _pull_reference(self, request: ImageRequest) -> Applied | Deferred:
         reference = short_reference(request.image)
         self._requested.add(reference)
         pull = self._pulls.get(reference)
@@ -191,16 +191,18 @@ class Images:
             if (
                 pull is None
                 or self._now() >= pull.retry_at
-                or (request.caller, request.login) != (pull.ask.caller, pull.ask.login)
+                or (request.caller, request.login) != (pull.request.caller, pull.request.login)
             ):
                 pull = self._pulls[reference] = Pull(request, self._now(), 0 if pull is None else pull.failures)
                 assert self._tasks is not None
                 self._tasks.start_soon(supervised, self._pull, reference, pull)
         if pull.problem:
-            return Deferred(pull.problem, max(pull.retry_at - self._now(), 1.0), LASTS if pull.lasting else FAILED)
-        progress = "queued behind other images" if pull.waits and self._is_busy() else str(pull.progress)
-        shortest, longest = PROGRESS_SECONDS
-        delay = min(max((self._now() - pull.began) / 4, shortest), longest)
+            return Deferred(
+                pull.problem, max(pull.retry_at - self._now(), 1.0), PULL_REFUSED if pull.permanent else PULL_FAILED
+            )
+        progress = "queued behind other images" if pull.queued and self._is_busy() else str(pull.progress)
+        shortest, longest = PROGRESS_POLL_SECONDS
+        delay = min(max((self._now() - pull.started_at) / 4, shortest), longest)
         return Deferred(", ".join(filter(None, (f"pulling {reference}", progress))), delay)
 
     def remove(self, unneeded: Collection[str]) -> None:
@@ -224,13 +226,13 @@ class Images:
         if self.find_socket() is None or not await self._is_full():
             return ()
         try:
-            return self._pulled.choose(self._images, await self.call(Engine.list_used_images))
+            return self._pulled.list_unused(self._images, await self.call(Engine.list_used_images))
         except EngineError:
             return ()
 
     async def _is_full(self) -> bool:
         try:
-            return await self.call(is_full)
+            return await self.call(is_disk_nearly_full)
         except (EngineError, OSError):  # retried at the next check
             return False
 
@@ -240,17 +242,17 @@ class Images:
     async def _pull(self, reference: str, pull: Pull) -> None:
         assert self._pull_slots is not None
         async with self._pull_slots:
-            pull.waits = False
+            pull.queued = False
             problem = await self._attempt_pull(reference, pull)
         if problem:
             log.warning("cannot pull an image", image=reference, reason=problem)
             pull.failures += 1
-            backoff = SPACING_SECONDS[min(pull.failures, len(SPACING_SECONDS)) - 1]
-            pull.retry_at = self._now() + (RETRY_SECONDS if pull.lasting else backoff)
+            backoff = BACKOFF_SECONDS[min(pull.failures, len(BACKOFF_SECONDS)) - 1]
+            pull.retry_at = self._now() + (PERMANENT_FAILURE_RETRY_SECONDS if pull.permanent else backoff)
             pull.problem = problem
         else:
             log.info("pulled an image", image=reference)
-            self._last_pulled_for[reference] = pull.ask.caller
+            self._last_pulled_for[reference] = pull.request.caller
             del self._pulls[reference]
 
     async def _attempt_pull(self, reference: str, state: Pull) -> str:
@@ -258,13 +260,13 @@ class Images:
         path = self.find_socket()
         if path is None:
             return f"{reference}: {NO_ENGINE}"
-        if not state.ask.always:
+        if not state.request.always:
             await self._list()  # the list may be stale, or the previous listing may have timed out
             if self._is_present(reference):
                 return ""
         previous = self._find(reference)
         login = await to_thread.run_sync(
-            find_login, reference, self._environment, state.ask.login, abandon_on_cancel=True
+            find_login, reference, self._environment, state.request.login, abandon_on_cancel=True
         )
 
         def pull(engine: Engine) -> None:
@@ -274,8 +276,8 @@ class Images:
         try:
             await _call(Engine(path), pull)
         except EngineError as error:
-            state.lasting = is_lasting(str(error))
-            return explain(reference, str(error), has_login=bool(state.ask.login), helper_problem=login.problem)
+            state.permanent = is_permanent(str(error))
+            return explain(reference, str(error), has_login=bool(state.request.login), helper_problem=login.problem)
         await self._list()
         pulled = self._find(reference)
         if pulled is None:
@@ -299,7 +301,8 @@ class Images:
         self._problem = ""
         self._images = tuple(
             image._replace(
-                tags=tuple(map(short_reference, image.tags)), versions=tuple(map(short_reference, image.versions))
+                tags=tuple(map(short_reference, image.tags)),
+                repo_digests=tuple(map(short_reference, image.repo_digests)),
             )
             for image in images
         )
@@ -315,7 +318,7 @@ class Images:
         """Run blocking engine calls in a thread, aborting them on cancellation. Raises EngineError."""
         path = self.find_socket()
         if path is None:
-            raise Unreachable(NO_ENGINE)
+            raise EngineUnreachable(NO_ENGINE)
         return await _call(Engine(path), work)
 
 
@@ -340,13 +343,13 @@ async def _call(engine: Engine, work: Callable[[Engine], T]) -> T:
     try:
         return await to_thread.run_sync(run, abandon_on_cancel=True)
     finally:
-        engine.cut()
+        engine.abort()
 
 
 def check_engine(setting: str) -> None:
     """Raise InvalidSettings unless `setting` is empty, `none` or `unix:/PATH`."""
     if setting not in ("", DISABLED) and _socket_path(setting) is None:
-        raise SettingsRefused(f'--engine: expected unix:/PATH or {DISABLED}, got "{setting}"')
+        raise InvalidSettings(f'--engine: expected unix:/PATH or {DISABLED}, got "{setting}"')
 
 
 def list_sockets(setting: str, environment: Mapping[str, str]) -> tuple[Path, ...]:

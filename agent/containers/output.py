@@ -13,10 +13,10 @@ import time
 from collections.abc import Callable, Iterator
 
 TAIL_BYTES = 4096
-GAP = b"\n[rmctl: output may be missing here: the container engine was unavailable]\n"
+GAP_MARKER = b"\n[rmctl: output may be missing here: the container engine was unavailable]\n"
 
 
-class Relay:
+class OutputRelay:
     """Writes output and remembers the last bytes, to locate the resume position in the engine's log."""
 
     def __init__(self, write: Callable[[bytes], None]) -> None:
@@ -39,7 +39,7 @@ class Relay:
         position = self._find_resume_position(log)
         if position is None:
             missed = read_log(self._last_output_at)
-            self._write(GAP)
+            self._write(GAP_MARKER)
         else:
             missed = log[position:]
         self._write(missed)

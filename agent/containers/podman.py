@@ -7,7 +7,7 @@ from typing import Any
 
 GPU_KIND = "nvidia.com/gpu"
 """The Container Device Interface (CDI) kind that NVIDIA's toolkit uses for GPUs."""
-NAMES = {
+FIELD_NAMES = {
     "Image": "image",
     "Labels": "labels",
     "Entrypoint": "entrypoint",
@@ -23,7 +23,11 @@ def translate_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]
     host = settings["HostConfig"]
     binds = [_split_bind(bind) for bind in host["Binds"]]
     spec = {
-        **{podman_name: settings[docker_name] for docker_name, podman_name in NAMES.items() if docker_name in settings},
+        **{
+            podman_name: settings[docker_name]
+            for docker_name, podman_name in FIELD_NAMES.items()
+            if docker_name in settings
+        },
         "name": name,
         "create_working_dir": True,
         "env": dict(variable.split("=", 1) for variable in settings["Env"]),

@@ -16,11 +16,11 @@ NO_ACCESS = re.compile(
 EXPIRED = re.compile("authorization token has expired")
 NO_PLATFORM = re.compile("no matching manifest for|no match for platform|no image found in (manifest list|image index)")
 NO_IMAGE = re.compile("manifest unknown|name unknown|not found$")
-LASTING = (NO_SPACE, NO_ACCESS, EXPIRED, NO_PLATFORM, NO_IMAGE)
+PERMANENT_ERRORS = (NO_SPACE, NO_ACCESS, EXPIRED, NO_PLATFORM, NO_IMAGE)
 """Failures that need operator action. In the meantime, the pull may succeed on another node."""
 
 
-class Progress:
+class PullProgress:
     """Download progress of an image, aggregated from the engine's per-layer reports."""
 
     def __init__(self) -> None:
@@ -44,8 +44,8 @@ class Progress:
         return f"{sum(layer[0] for layer in layers) // MB} of {sum(layer[1] for layer in layers) // MB} MB"
 
 
-def is_lasting(error: str) -> bool:
-    return any(pattern.search(error) for pattern in LASTING)
+def is_permanent(error: str) -> bool:
+    return any(pattern.search(error) for pattern in PERMANENT_ERRORS)
 
 
 def explain(reference: str, error: str, *, has_login: bool = False, helper_problem: str = "") -> str:

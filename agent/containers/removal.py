@@ -12,7 +12,7 @@ import structlog
 from rmctl.agent.containers.engine import Engine, Image
 from rmctl.agent.shim.files import read_json, replace_json
 
-FULL = 0.85
+DISK_USAGE_THRESHOLD = 0.85
 """The disk usage fraction at which image removal starts."""
 log = structlog.get_logger()
 
@@ -33,7 +33,7 @@ class PulledImages:
         self._times[image] = self._now()
         self._store()
 
-    def choose(self, present: Sequence[Image], used: Collection[str]) -> tuple[Image, ...]:
+    def list_unused(self, present: Sequence[Image], used: Collection[str]) -> tuple[Image, ...]:
         """Return the pulled images that are still present and not used by any container, oldest first."""
         known = {image.id: image for image in present if image.id in self._times}
         if len(known) < len(self._times):
@@ -56,11 +56,11 @@ class PulledImages:
 
 def references_of(image: Image) -> frozenset[str]:
     """Return all references to an image. An image whose tag has moved may have only its digest."""
-    return frozenset((*image.tags, *image.versions)) or frozenset((image.digest,))
+    return frozenset((*image.tags, *image.repo_digests)) or frozenset((image.digest,))
 
 
-def is_full(engine: Engine) -> bool:
+def is_disk_nearly_full(engine: Engine) -> bool:
     """Return True if the image disk is nearly full. Raises EngineError, or OSError if the disk is inaccessible."""
-    disk = os.statvfs(engine.find_folder())
+    disk = os.statvfs(engine.root_directory())
     used = disk.f_blocks - disk.f_bfree
-    return used >= FULL * (used + disk.f_bavail)
+    return used >= DISK_USAGE_THRESHOLD * (used + disk.f_bavail)

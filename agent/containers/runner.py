@@ -22,20 +22,20 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from rmctl.agent.containers.engine import Engine, EngineError, TimedOut, Unreachable
-from rmctl.agent.containers.output import Relay
-from rmctl.agent.containers.volumes import hand_over_volumes
+from rmctl.agent.containers.engine import Engine, EngineError, EngineUnreachable, TimedOut
+from rmctl.agent.containers.output import OutputRelay
+from rmctl.agent.containers.volumes import chown_empty_volumes
 from rmctl.agent.shim.files import read_json, replace_json
-from rmctl.agent.shim.processes import boottime, marker, members
+from rmctl.agent.shim.processes import boottime, find_job_processes, marker
 from rmctl.resources.records.exits import ENGINE_RESTARTED, ExitCause
 
 AWAY_SECONDS = 60.0
 LOG_BYTES = 10 * 1024 * 1024
 """The size limit for the engine's own container log."""
-PAUSE_SECONDS = 0.5
-FAILED = 125
+RETRY_DELAY_SECONDS = 0.5
+EXIT_FAILED = 125
 """The exit code if the container cannot be run. Matches `docker run`."""
-KILLED = 128 + signal.SIGKILL
+EXIT_KILLED = 128 + signal.SIGKILL
 NOT_STARTED = ("created", "configured", "initialized")
 """The states that Docker and Podman report for a container that has not been started."""
 MIB = 1024 * 1024
@@ -55,9 +55,9 @@ def main(args: list[str]) -> int:
     try:
         return runner.run()
     except EngineError as error:
-        runner.explain("exited", str(error))
+        runner.record_cause("exited", str(error))
         print(f"rmctl: {error}", file=sys.stderr, flush=True)
-        return FAILED
+        return EXIT_FAILED
 
 
 class Runner:
@@ -80,7 +80,7 @@ class Runner:
         self._settings: Mapping[str, Any] = request["container"]
         self._stopping = threading.Event()
         self._was_unreachable = False
-        self._relay = Relay(partial(_write, 1))
+        self._relay = OutputRelay(partial(_write, 1))
 
     def run(self) -> int:
         """Run the container until it exits, and return its exit code. Raises EngineError.
@@ -100,21 +100,21 @@ class Runner:
                     self._relay.follow(stream, written)
                     state = self._state(engine)
                     if new_stream is not None and _is_running(state):  # the state may lag behind the end of the output
-                        time.sleep(PAUSE_SECONDS)
+                        time.sleep(RETRY_DELAY_SECONDS)
                         state = self._state(engine)
                     if not _is_running(state):
-                        self.explain(*self._cause(engine, state))
-                        return int(state.get("ExitCode", FAILED))
-            except Unreachable as error:
+                        self.record_cause(*self._cause(engine, state))
+                        return int(state.get("ExitCode", EXIT_FAILED))
+            except EngineUnreachable as error:
                 self._was_unreachable |= not isinstance(error, TimedOut)  # a slow engine has not restarted
-                if deadline is None or members(marker(self._name)):
+                if deadline is None or find_job_processes(marker(self._name)):
                     deadline = time.monotonic() + AWAY_SECONDS
                 if time.monotonic() > deadline:
                     if not self._started.exists():
                         raise
-                    self.explain("engineRestarted", ENGINE_RESTARTED)
-                    return FAILED
-            time.sleep(PAUSE_SECONDS)
+                    self.record_cause("engineRestarted", ENGINE_RESTARTED)
+                    return EXIT_FAILED
+            time.sleep(RETRY_DELAY_SECONDS)
 
     def stop(self) -> None:
         """Stop the container, retrying until the engine responds."""
@@ -123,12 +123,12 @@ class Runner:
             try:
                 with Engine(self._socket) as engine:
                     return engine.stop_container(self._name, self._grace)
-            except Unreachable:
-                time.sleep(PAUSE_SECONDS)
+            except EngineUnreachable:
+                time.sleep(RETRY_DELAY_SECONDS)
             except EngineError:
                 return None  # the container has exited or has not been created yet
 
-    def explain(self, cause: ExitCause, reason: str) -> None:
+    def record_cause(self, cause: ExitCause, reason: str) -> None:
         if reason:
             with suppress(OSError):  # a full disk must not change the exit code
                 replace_json(self._reason, {"cause": cause, "reason": reason})
@@ -157,8 +157,8 @@ class Runner:
             return
         binds = (bind.split(":") for bind in self._settings["HostConfig"]["Binds"])
         try:
-            hand_over_volumes(engine, self._name, [path for source, path, *_ in binds if source in self._volumes])
-        except Unreachable:
+            chown_empty_volumes(engine, self._name, [path for source, path, *_ in binds if source in self._volumes])
+        except EngineUnreachable:
             raise
         except EngineError as error:  # the job may not need to write there
             print(f"rmctl: cannot make the container's user the owner of its volumes: {error}", file=sys.stderr)
@@ -188,9 +188,9 @@ class Runner:
         limit = self._settings["HostConfig"]["Memory"] // MIB
         if state.get("OOMKilled") and state.get("ExitCode") != 0:  # also set if only a child process was killed
             return "outOfMemory", f"out of memory ({limit} MiB)" if limit else "out of memory"
-        if limit and state.get("ExitCode") == KILLED and engine.is_podman():  # Podman can miss an OOM kill
+        if limit and state.get("ExitCode") == EXIT_KILLED and engine.is_podman():  # Podman can miss an OOM kill
             return "outOfMemory", f"killed, probably out of memory ({limit} MiB)"
-        if self._was_unreachable and not engine.keeps_containers():
+        if self._was_unreachable and not engine.has_live_restore():
             return "engineRestarted", ENGINE_RESTARTED
         return "exited", ""
 
@@ -206,7 +206,7 @@ def clear(socket: Path, name: str) -> None:
         with suppress(EngineError), Engine(socket) as engine:
             engine.remove_container(name)
             return
-        time.sleep(PAUSE_SECONDS)
+        time.sleep(RETRY_DELAY_SECONDS)
 
 
 def execute(started: Path, name: str, command: list[str], stdin: bytes) -> int:
@@ -217,7 +217,7 @@ def execute(started: Path, name: str, command: list[str], stdin: bytes) -> int:
     record = read_json(started)
     if record is None:
         print("rmctl: the container is not running yet", file=sys.stderr, flush=True)
-        return FAILED
+        return EXIT_FAILED
     try:
         with Engine(Path(record["socket"])) as engine:
             env = [f"{EXEC_ID}={os.environ[EXEC_ID]}"] if EXEC_ID in os.environ else []
@@ -228,7 +228,7 @@ def execute(started: Path, name: str, command: list[str], stdin: bytes) -> int:
         return int(finished.value)
     except EngineError as error:
         print(f"rmctl: {error}", file=sys.stderr, flush=True)
-        return FAILED
+        return EXIT_FAILED
 
 
 def _write(stream: int, data: bytes) -> None:

@@ -19,7 +19,7 @@ MAX_LISTING_BYTES = 64 * 1024
 MAX_PASSWD_BYTES = 1024 * 1024
 
 
-def hand_over_volumes(engine: Engine, container: str, paths: Iterable[str]) -> None:
+def chown_empty_volumes(engine: Engine, container: str, paths: Iterable[str]) -> None:
     """Change the owner of each volume at `paths` that is empty and owned by root. Raises EngineError."""
     user = engine.user_of_container(container).partition(":")[0]
     if user in ("", "0", "root"):

@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from rmctl.agent.errors import SettingsRefused
+from rmctl.agent.errors import InvalidSettings
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import MOST_DEVICES, device_to_wire
 from rmctl.resources.devices import CLASS, CLASSES, ID, IDS, MOST_NUMA, Device
@@ -28,14 +28,14 @@ def read(path: Path) -> list[wire.Device]:
     try:
         text = path.read_bytes()
     except OSError as error:
-        raise SettingsRefused(f"--devices: {path}: {error.strerror}") from error
+        raise InvalidSettings(f"--devices: {path}: {error.strerror}") from error
     try:
         return [device_to_wire(device) for device in _parse_devices(_load(text))]
     except InvalidFile as error:
-        raise SettingsRefused(f"--devices: {path}: {error}") from None
+        raise InvalidSettings(f"--devices: {path}: {error}") from None
 
 
-def stamp(path: Path) -> tuple[int, int, int] | None:
+def change_marker(path: Path) -> tuple[int, int, int] | None:
     """Return a value that changes whenever the file does, or None if the file does not exist."""
     try:
         stat = path.stat()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psutil
 
-from rmctl.agent.errors import SettingsRefused
+from rmctl.agent.errors import InvalidSettings
 from rmctl.agent.hardware import device_file
 from rmctl.agent.settings import AgentSettings
 from rmctl.api.proto import agent_pb2 as wire
@@ -29,9 +29,9 @@ def read_inventory(settings: AgentSettings) -> wire.Inventory:
     try:
         capacity_milli = milli(capacity)
     except ValueError as error:
-        raise SettingsRefused(f"--capacity: {error}") from error
+        raise InvalidSettings(f"--capacity: {error}") from error
     if capacity_milli <= 0:
-        raise SettingsRefused("--capacity: must be greater than 0")
+        raise InvalidSettings("--capacity: must be greater than 0")
     cores = (
         settings.cores
         if settings.cores is not None

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from rmctl.agent.errors import NO_CAPACITY, PORT_TAKEN, Refusal
+from rmctl.agent.errors import NO_CAPACITY, PORT_TAKEN, JobRejected
 from rmctl.agent.order import Order
 from rmctl.resources.quantities import plain
 from rmctl.resources.records.effect import NO_RUNTIME, NOT_SHARED
@@ -19,8 +19,8 @@ PORT_KINDS = {
     "udp": (socket.SOCK_DGRAM, 0),
     "sctp": (socket.SOCK_STREAM, socket.IPPROTO_SCTP),
 }
-SHARE = "start its agent with --share"
-NOT_HERE = frozenset({errno.EPROTONOSUPPORT, errno.ESOCKTNOSUPPORT, errno.EAFNOSUPPORT})
+SHARE_HINT = "start its agent with --share"
+UNSUPPORTED_PROTOCOL_ERRNOS = frozenset({errno.EPROTONOSUPPORT, errno.ESOCKTNOSUPPORT, errno.EAFNOSUPPORT})
 """Errors for protocols that the kernel does not support. The job itself will fail to bind."""
 
 
@@ -36,18 +36,18 @@ class NodeResources:
 def admit(request: Order, node: NodeResources, alive: Sequence[Order], *, has_engine: bool = False) -> None:
     """Raise JobRejected if the job does not fit alongside the running jobs, or needs a missing container engine."""
     if request.image and not has_engine:
-        raise Refusal(NO_RUNTIME, f"image {request.image}: this node has no container engine")
+        raise JobRejected(NO_RUNTIME, f"image {request.image}: this node has no container engine")
     for unit, requested, total, used in (
         ("vcpu", request.capacity_milli, node.capacity_milli, sum(o.capacity_milli for o in alive)),
         ("cores", request.cores * 1000, node.cores * 1000, sum(o.cores for o in alive) * 1000),
         ("MiB", request.memory_mib * 1000, node.memory_mib * 1000, sum(o.memory_mib for o in alive) * 1000),
     ):
         if requested > total - used:
-            raise Refusal(NO_CAPACITY, f"{plain(total - used)} of {plain(requested)} {unit} free")
+            raise JobRejected(NO_CAPACITY, f"{plain(total - used)} of {plain(requested)} {unit} free")
     claimed = {port: other.job for other in alive for port in other.ports}
     for port in request.ports:
         if port in claimed:
-            raise Refusal(PORT_TAKEN, f"{port} is already declared by {claimed[port]}")
+            raise JobRejected(PORT_TAKEN, f"{port} is already declared by {claimed[port]}")
 
 
 def resolve_shares(request: Order, shares: Sequence[Path]) -> Order:
@@ -59,9 +59,11 @@ def resolve_shares(request: Order, shares: Sequence[Path]) -> Order:
             continue
         real = Path(source).resolve()
         if not any(real.is_relative_to(share.resolve()) for share in shares):
-            raise Refusal(NOT_SHARED, f"container.volumes: this node does not share {source}; {SHARE} {source}")
+            raise JobRejected(
+                NOT_SHARED, f"container.volumes: this node does not share {source}; {SHARE_HINT} {source}"
+            )
         if not real.is_dir():
-            raise Refusal(NOT_SHARED, f"container.volumes: {source} is not a directory on this node")
+            raise JobRejected(NOT_SHARED, f"container.volumes: {source} is not a directory on this node")
         volumes[path] = f"{real}{mode}"
     return replace(request, container=replace(request.container, volumes=volumes))
 
@@ -85,5 +87,5 @@ def _bind(family: socket.AddressFamily, protocol: str, address: str, number: int
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind((address, number))
     except OSError as error:
-        return None if error.errno in NOT_HERE else (error.strerror or str(error))
+        return None if error.errno in UNSUPPORTED_PROTOCOL_ERRNOS else (error.strerror or str(error))
     return None

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, replace
 
 import structlog
 
-from rmctl.agent.jobs.folders import ExitFile, Folder, JobFile
+from rmctl.agent.jobs.folders import ExitFile, InstanceDirectory, JobProcessRecord
 from rmctl.agent.jobs.launch import last_shim_error
 from rmctl.agent.order import Order, from_document
 from rmctl.agent.shim.files import read_json, replace_json
@@ -18,9 +18,9 @@ from rmctl.agent.shim.processes import (
     boot_id,
     boottime,
     exists,
-    lives,
+    find_job_processes,
+    is_running,
     marker,
-    members,
     shim_failed,
     signal_each,
     start_time,
@@ -34,14 +34,14 @@ READINESS_FILE = "readiness.json"
 
 
 @dataclass(frozen=True)
-class Found:
+class StoredInstance:
     """An instance reconstructed from its state files. Its state is `exited` if none of its processes remain."""
 
     order: Order
     facts: Instance
 
 
-def first_facts(request: Order, node: str) -> Instance:
+def initial_facts(request: Order, node: str) -> Instance:
     """Return an instance's initial status, before it starts."""
     return Instance(
         uid=request.job_uid,
@@ -60,7 +60,7 @@ def exited(facts: Instance, exit_record: ExitFile) -> Instance:
     return replace(facts, state="exited", **asdict(exit_record))
 
 
-def read_instance(folder: Folder, node: str) -> Found | None:
+def read_instance(folder: InstanceDirectory, node: str) -> StoredInstance | None:
     """Load an instance from its directory, or return None if it never ran. Blocks while a shim is starting the job."""
     document = folder.order()
     if document is None:
@@ -70,7 +70,7 @@ def read_instance(folder: Folder, node: str) -> Found | None:
     job = folder.job()
     if job is None:
         return None
-    facts = replace(first_facts(request, node), state="running", pid=job.pid, started_at=job.at, at=job.at)
+    facts = replace(initial_facts(request, node), state="running", pid=job.pid, started_at=job.at, at=job.at)
     ready_at = folder.ready_at()
     if ready_at is not None:
         facts = replace(facts, state="ready", ready_at=ready_at, at=ready_at)
@@ -80,16 +80,16 @@ def read_instance(folder: Folder, node: str) -> Found | None:
     progress = folder.handover()
     if progress is not None:
         facts = replace(facts, handover=progress["ready"])
-    if not alive and needs_clearing(folder, request):
-        return Found(request, replace(facts, state="stopping", at=time.time()))
+    if not alive and needs_container_removal(folder, request):
+        return StoredInstance(request, replace(facts, state="stopping", at=time.time()))
     if not alive:
-        return Found(request, exited(facts, determine_exit(folder)))
-    if folder.stop_asked or not exists(job.pid):  # the shim is still cleaning up
+        return StoredInstance(request, exited(facts, determine_exit(folder)))
+    if folder.stop_requested or not exists(job.pid):  # the shim is still cleaning up
         facts = replace(facts, state="stopping", at=time.time())
-    return Found(request, facts)
+    return StoredInstance(request, facts)
 
 
-def save_readiness(folder: Folder, *, ready: bool, detail: str) -> None:
+def save_readiness(folder: InstanceDirectory, *, ready: bool, detail: str) -> None:
     """Record that a ready instance has started failing its readiness probe, or has recovered."""
     try:
         replace_json(folder.path / READINESS_FILE, {"ready": ready, "detail": detail})
@@ -97,15 +97,15 @@ def save_readiness(folder: Folder, *, ready: bool, detail: str) -> None:
         log.warning("cannot write an instance's readiness state", instance=folder.path.name, error=str(error))
 
 
-def needs_clearing(folder: Folder, request: Order) -> bool:
+def needs_container_removal(folder: InstanceDirectory, request: Order) -> bool:
     """Return True if the shim was killed but its container may still be running, which a reboot rules out."""
     shim = folder.shim()
     return bool(request.image) and folder.exit() is None and shim is not None and shim.boot_id == boot_id()
 
 
-def _is_shim_running(folder: Folder) -> bool:
+def _is_shim_running(folder: InstanceDirectory) -> bool:
     """Return True if the shim and its job are running. Blocks until the shim has recorded the job."""
-    while folder.exit() is None and folder.has_living_shim():
+    while folder.exit() is None and folder.is_shim_running():
         shim = folder.shim()
         if shim is not None and shim.boot_id == boot_id() and folder.job() is not None:
             return True
@@ -113,7 +113,7 @@ def _is_shim_running(folder: Folder) -> bool:
     return False
 
 
-def determine_exit(folder: Folder) -> ExitFile:
+def determine_exit(folder: InstanceDirectory) -> ExitFile:
     """Determine how an instance exited. Kills processes that outlived the shim, and stores the result if possible."""
     written = folder.exit()
     if written is not None:
@@ -133,7 +133,7 @@ def determine_exit(folder: Folder) -> ExitFile:
     return exit_record
 
 
-def _exit_with_shim(folder: Folder, ran_seconds: float) -> ExitFile:
+def _exit_with_shim(folder: InstanceDirectory, ran_seconds: float) -> ExitFile:
     """Build the exit record for a shim that left none. If the shim crashed, the job's exit status is unknown."""
     error = last_shim_error(folder)
     if not error:
@@ -142,20 +142,20 @@ def _exit_with_shim(folder: Folder, ran_seconds: float) -> ExitFile:
     return ExitFile(None, None, time.time(), ran_seconds, shim_failed(error), "internalError")
 
 
-def _exit_by_reboot(job: JobFile | None) -> ExitFile:
+def _exit_by_reboot(job: JobProcessRecord | None) -> ExitFile:
     """Build the exit record for a job that was ended by a reboot. The boot time is used as the exit time."""
     at = time.time() - boottime()
     return ExitFile(None, None, at, 0.0 if job is None else max(0.0, at - job.at), RESTARTED, "nodeLost")
 
 
-def _kill_remaining(instance: str, job: JobFile | None) -> None:
+def _kill_remaining(instance: str, job: JobProcessRecord | None) -> None:
     """Kill the job's processes. With the shim gone, they are identified by PID, session and environment."""
     mark = marker(instance)
     same_process = job is not None and start_time(job.pid) in (None, job.start_time)
     session = job.pid if job is not None and same_process else None
     while True:
-        remaining = members(mark, session=session)
-        if job is not None and lives(job.pid, job.start_time):
+        remaining = find_job_processes(mark, session=session)
+        if job is not None and is_running(job.pid, job.start_time):
             remaining.append(job.pid)
         if not remaining:
             return

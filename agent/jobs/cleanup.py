@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.secret_memory import SecretMemory
 from rmctl.agent.order import from_document
 from rmctl.agent.shim.processes import STOPPED, boottime, signal_each, start_time
@@ -23,7 +23,7 @@ def stop_all(data: Path, *, grace: float = 5.0) -> int:
     """Stop all jobs in a data directory within about `grace` seconds, and return how many were running."""
     running = _running(data)
     for folder in running:
-        folder.ask_to_stop("stopped", STOPPED, grace)
+        folder.request_stop("stopped", STOPPED, grace)
     _terminate(running, timeout=float("inf"))
     SecretMemory(data).sweep(())
     return len(running)
@@ -36,23 +36,27 @@ def shut_down(data: Path) -> list[str]:
         request = folder.order()
         grace = 0.0 if request is None else from_document(request).stop_grace_seconds
         longest = max(longest, grace)
-        if not folder.stop_asked:
+        if not folder.stop_requested:
             with suppress(OSError):  # without a stop request, the shim still treats SIGTERM as a shutdown
-                folder.ask_to_stop("nodeShutdown", NODE_SHUTDOWN, grace)
+                folder.request_stop("nodeShutdown", NODE_SHUTDOWN, grace)
     remaining = [folder.path.name for folder in _terminate(running, timeout=longest + SHUTDOWN_MARGIN_SECONDS)]
     SecretMemory(data).sweep(remaining)
     return remaining
 
 
-def _running(data: Path) -> list[Folder]:
+def _running(data: Path) -> list[InstanceDirectory]:
     root = data / "instances"
-    return [folder for path in (root.iterdir() if root.is_dir() else ()) if (folder := Folder(path)).has_living_shim()]
+    return [
+        folder
+        for path in (root.iterdir() if root.is_dir() else ())
+        if (folder := InstanceDirectory(path)).is_shim_running()
+    ]
 
 
-def _terminate(folders: Sequence[Folder], *, timeout: float) -> Sequence[Folder]:
+def _terminate(folders: Sequence[InstanceDirectory], *, timeout: float) -> Sequence[InstanceDirectory]:
     """Send SIGTERM to each shim once it has recorded its PID. Return those still running after the timeout."""
     deadline, signalled = boottime() + timeout, set()
-    while (folders := [folder for folder in folders if folder.has_living_shim()]) and boottime() < deadline:
+    while (folders := [folder for folder in folders if folder.is_shim_running()]) and boottime() < deadline:
         for folder in folders:
             shim = None if folder in signalled else folder.shim()
             if shim is not None and start_time(shim.pid) == shim.start_time:

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from rmctl.agent.containers.runner import LOG_BYTES
 from rmctl.agent.jobs.environment import gpus_of
-from rmctl.agent.jobs.folders import Folder
-from rmctl.agent.jobs.launch import ROOT, START
+from rmctl.agent.jobs.folders import InstanceDirectory
+from rmctl.agent.jobs.launch import ISOLATED_PYTHON, ROOT
 from rmctl.agent.order import Order
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.images import JOB_FOLDER, split_mode
@@ -22,7 +22,7 @@ sys.path.append(sys.argv[1])
 from rmctl.agent.containers.runner import main
 sys.exit(main(sys.argv[2:]))
 """
-RUNNER = (*START, CODE, ROOT)
+RUNNER = (*ISOLATED_PYTHON, CODE, ROOT)
 LOG = {"Type": "json-file", "Config": {"max-size": str(LOG_BYTES)}}
 INSTANCE, OWNER, JOB = "rmctl.instance", "rmctl.agent", "rmctl.job"
 """Container and volume labels. The owner is the agent's data directory, because agents may share an engine."""
@@ -35,7 +35,7 @@ def runner_input(
     engine: Path,
     image: str,
     binds: Sequence[str],
-    own: Folder,
+    own: InstanceDirectory,
     address: str,
     owner: str,
     cpu_list: str,

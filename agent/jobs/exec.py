@@ -23,9 +23,9 @@ from rmctl.api.proto import agent_pb2 as wire
 OUTPUT_BYTES = 512 * 1024
 """The size limit for each of stdout and stderr. Further output is discarded."""
 LONGEST_SECONDS = 600.0
-NOT_RUN = 126
-PART_BYTES = 65536
-LAST_PARTS = 16
+EXIT_CANNOT_EXECUTE = 126
+CHUNK_BYTES = 65536
+DRAIN_CHUNKS = 16
 """Enough chunks to drain a full pipe after the command exits."""
 POLL_SECONDS = 0.05
 
@@ -41,7 +41,7 @@ class _OutputBuffer:
         """Read up to `max_chunks` chunks without blocking. Return False at end of file."""
         for _ in range(max_chunks):
             try:
-                chunk = os.read(stream, PART_BYTES)
+                chunk = os.read(stream, CHUNK_BYTES)
             except BlockingIOError:
                 return True
             if not chunk:
@@ -59,7 +59,7 @@ async def execute(instance: JobInstance, command: wire.Exec) -> wire.Executed:
         process, watchdog = await to_thread.run_sync(_spawn, instance, tuple(command.argv))
     except (OSError, ValueError) as error:
         message = f"{command.argv[0]}: {getattr(error, 'strerror', None) or error}\n"
-        return wire.Executed(code=NOT_RUN, error=message.encode())
+        return wire.Executed(code=EXIT_CANNOT_EXECUTE, error=message.encode())
     sinks = (_OutputBuffer(), _OutputBuffer())
     exited = False
     try:
@@ -72,7 +72,7 @@ async def execute(instance: JobInstance, command: wire.Exec) -> wire.Executed:
     code = process.wait()
     output, error_output = (instance.mask.apply(bytes(sink.data)) for sink in sinks)
     if instance.target.missing:
-        error_output = f"rmctl: warning: {instance.target.missing_note}\n".encode() + error_output
+        error_output = f"rmctl: warning: {instance.target.missing_warning}\n".encode() + error_output
     return wire.Executed(
         code=max(code, 0),
         signal=max(-code, 0),
@@ -131,13 +131,13 @@ def _communicate(process: subprocess.Popen[bytes], stdin: bytes, sinks: tuple[_O
         _kill(process)
         for stream, sink in outputs:
             if not stream.closed:
-                sink.fill(stream.fileno(), LAST_PARTS)
+                sink.fill(stream.fileno(), DRAIN_CHUNKS)
 
 
 def _feed(stream: int, data: bytes) -> bytes:
     """Write part of the input and return the remainder, which is empty if the command has closed its stdin."""
     try:
-        return data[os.write(stream, data[:PART_BYTES]) :]
+        return data[os.write(stream, data[:CHUNK_BYTES]) :]
     except BrokenPipeError:
         return b""
 

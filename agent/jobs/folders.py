@@ -14,7 +14,7 @@ from pathlib import Path
 
 import structlog
 
-from rmctl.agent.errors import InvalidSpec, Refusal
+from rmctl.agent.errors import InvalidSpec, JobRejected
 from rmctl.agent.shim.files import PRIVATE_FILE, PRIVATE_FOLDER, read_json, replace_json
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import NO_PROGRAM
@@ -27,7 +27,7 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
-class JobFile:
+class JobProcessRecord:
     """The job's main process. `started` is in seconds since boot, and `at` is wall-clock time."""
 
     pid: int
@@ -54,7 +54,7 @@ class ExitFile:
     """None if an older shim or agent recorded only a reason."""
 
 
-class Folder:
+class InstanceDirectory:
     """The state files of one instance. The last component of `path` is the instance ID."""
 
     def __init__(self, path: Path) -> None:
@@ -81,9 +81,9 @@ class Folder:
         record = read_json(self.path / "shim.json")
         return None if record is None else ShimFile(**record)
 
-    def job(self) -> JobFile | None:
+    def job(self) -> JobProcessRecord | None:
         record = read_json(self.path / "job.json")
-        return None if record is None else JobFile(**record)
+        return None if record is None else JobProcessRecord(**record)
 
     def exit(self) -> ExitFile | None:
         record = read_json(self.path / "exit.json")
@@ -96,7 +96,7 @@ class Folder:
         replace_json(self.path / "cause.json", {"cause": record.pop("cause"), "reason": exit_record.reason})
         replace_json(self.path / "exit.json", record)
 
-    def ask_to_stop(self, cause: ExitCause, reason: str, grace: float) -> None:
+    def request_stop(self, cause: ExitCause, reason: str, grace: float) -> None:
         replace_json(self.path / "stop.json", {"cause": cause, "reason": reason, "grace": grace})
 
     def recorded_cause(self) -> ExitCause | None:
@@ -108,7 +108,7 @@ class Folder:
         return CAUSES.get((read_json(self.path / name) or {}).get("cause", ""))
 
     @property
-    def stop_asked(self) -> bool:
+    def stop_requested(self) -> bool:
         return (self.path / "stop.json").exists()
 
     def ready_at(self) -> float | None:
@@ -126,11 +126,11 @@ class Folder:
         replace_json(self.path / "handover.json", progress)
 
     @property
-    def end_acknowledged(self) -> bool:
+    def exit_acknowledged(self) -> bool:
         """True if the server has stored this instance's exit."""
         return (self.path / "told").exists()
 
-    def set_end_acknowledged(self) -> None:
+    def set_exit_acknowledged(self) -> None:
         self._touch("told")
 
     @property
@@ -157,7 +157,7 @@ class Folder:
             return None
         return handle
 
-    def has_living_shim(self) -> bool:
+    def is_shim_running(self) -> bool:
         """Return True if a shim is running. This checks the lock rather than the PID, which may have been reused."""
         handle = self.lock()
         if handle is None:
@@ -186,7 +186,7 @@ def open_folder(jobs: Path, name: str, path: str, field: str = "workingDir") -> 
         except OSError as error:
             if error.errno in (errno.ELOOP, errno.ENOTDIR):
                 problem = f'{field}: "{component}" is not a directory inside the job directory'
-                raise Refusal(NO_PROGRAM, problem) from error
+                raise JobRejected(NO_PROGRAM, problem) from error
             if error.errno == errno.ENAMETOOLONG:
                 raise InvalidSpec(f"{field}: a path component is too long") from error
             raise

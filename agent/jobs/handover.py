@@ -29,7 +29,7 @@ from rmctl.agent.errors import (
     NOT_READY,
     NOT_RUNNING,
 )
-from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.order import Applied, Deferred, Outcome, Rejected
 from rmctl.agent.shim.files import PRIVATE_FOLDER
 from rmctl.api.proto.translate import MAX_HANDOVER_BYTES
@@ -56,7 +56,7 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
-class Progress:
+class HandoverProgress:
     """An instance's handover state, persisted in the instance directory.
 
     `over` is the latest move known to have finished. `paused_by` is the move that is pausing the output, or 0.
@@ -85,7 +85,7 @@ class Progress:
         return {"type": "apply", "position": self.start_at}
 
 
-def without_old_texts(instances: Sequence[Instance]) -> tuple[Instance, ...]:
+def trim_handover_payloads(instances: Sequence[Instance]) -> tuple[Instance, ...]:
     """Trim handover payloads so that the Hello stays within the message size limit.
 
     Up to MAX_HELLO_BYTES of payloads are retained, most recently started instances first. The moves of the remaining
@@ -99,23 +99,23 @@ def without_old_texts(instances: Sequence[Instance]) -> tuple[Instance, ...]:
     return tuple(i if i.id in retained or i.handover is None else replace(i, handover="") for i in instances)
 
 
-class Invalid(Exception):
+class InvalidLine(Exception):
     """A line from the job violates the protocol. The message describes the violation."""
 
 
 def read_answer(line: bytes | None, expected: str) -> str:
     """Parse a response of the expected type and return its string. None is an oversized line. Raises InvalidLine."""
     if line is None:
-        raise Invalid(f"the line is longer than {MAX_LINE_BYTES} bytes")
+        raise InvalidLine(f"the line is longer than {MAX_LINE_BYTES} bytes")
     try:
         response = json.loads(line)
     except (ValueError, RecursionError):
-        raise Invalid(f"the line is not valid JSON: {_abbreviate(line.decode(errors='replace'))}") from None
+        raise InvalidLine(f"the line is not valid JSON: {_abbreviate(line.decode(errors='replace'))}") from None
     if not isinstance(response, dict):
-        raise Invalid(f"expected an object with a type, got {_abbreviate(response)}")
+        raise InvalidLine(f"expected an object with a type, got {_abbreviate(response)}")
     if response.get("type") != expected:
         expectation = f'expected "{expected}"' if expected else "no response is expected"
-        raise Invalid(f"type: {expectation}, got {_abbreviate(response.get('type'))}")
+        raise InvalidLine(f"type: {expectation}, got {_abbreviate(response.get('type'))}")
     match expected:
         case "ready":
             return _validate_string("payload", response.get("payload", ""))
@@ -127,15 +127,15 @@ def read_answer(line: bytes | None, expected: str) -> str:
 
 def _validate_string(field: str, text: object) -> str:
     if not isinstance(text, str):
-        raise Invalid(f"{field}: expected a string, got {_abbreviate(text)}")
+        raise InvalidLine(f"{field}: expected a string, got {_abbreviate(text)}")
     try:
         size = len(text.encode())
     except UnicodeEncodeError:
-        raise Invalid(f"{field}: must not contain an unpaired surrogate") from None
+        raise InvalidLine(f"{field}: must not contain an unpaired surrogate") from None
     if size > MAX_HANDOVER_BYTES:
-        raise Invalid(f"{field}: must be at most {MAX_HANDOVER_BYTES} bytes, got {size}")
+        raise InvalidLine(f"{field}: must be at most {MAX_HANDOVER_BYTES} bytes, got {size}")
     if "\0" in text:
-        raise Invalid(f"{field}: must not contain a null character")
+        raise InvalidLine(f"{field}: must not contain a null character")
     return text
 
 
@@ -176,7 +176,7 @@ def _digest(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()[:NAME_LENGTH]
 
 
-def open_folder(folder: Path) -> None:
+def ensure_private_directory(folder: Path) -> None:
     """Create the directory, or verify that only this user can access it. Raises OSError."""
     folder.mkdir(mode=PRIVATE_FOLDER, exist_ok=True)
     stat = folder.lstat()
@@ -193,7 +193,7 @@ class Handover:
 
     def __init__(
         self,
-        folder: Folder,
+        folder: InstanceDirectory,
         path: Path,
         report: Callable[[str], Awaitable[None]],
         *,
@@ -209,9 +209,9 @@ class Handover:
         self._folders = (path.parent, path.parent.parent) if in_container else (path.parent,)
         """The socket's own directory, followed by the directory for all sockets if that is different."""
         self._response_timeout_seconds = answer_seconds
-        self.progress = Progress(**(folder.handover() or {}))
+        self.progress = HandoverProgress(**(folder.handover() or {}))
         self._server: asyncio.Server | None = None
-        self._connection: Connection | None = None
+        self._connection: JobConnection | None = None
         self._was_connected = False
         self._fault = ""
         """Why the job's response to the current pause request was invalid."""
@@ -224,7 +224,7 @@ class Handover:
         """Open the socket if necessary. Return False on failure, in which case the job cannot hand over."""
         if self._server is None and not self._ended:
             try:
-                open_folder(self._folders[-1])
+                ensure_private_directory(self._folders[-1])
                 self._path.parent.mkdir(exist_ok=True)
                 self._server = await asyncio.start_unix_server(self._serve_connection, self._path)
                 if self._in_container:  # may run as another user; the parent directory restricts access
@@ -328,7 +328,7 @@ class Handover:
             while not done() and not self._ended:
                 await self._changed.wait()
 
-    async def _store(self, progress: Progress) -> None:
+    async def _store(self, progress: HandoverProgress) -> None:
         """Persist the progress before acting on it. Raises OSError."""
         with anyio.CancelScope(shield=True):
             await to_thread.run_sync(self._folder.set_handover, asdict(progress))
@@ -350,7 +350,7 @@ class Handover:
         """Serve a connection, replacing any previous one."""
         if self._connection is not None:
             self._connection.close()
-        connection = self._connection = Connection(writer)
+        connection = self._connection = JobConnection(writer)
         self._was_connected = True
         self._send_desired_state()
         try:
@@ -369,16 +369,16 @@ class Handover:
             if self._connection is connection:
                 self._connection = None
 
-    async def _receive(self, connection: Connection, line: bytes | None) -> None:
+    async def _receive(self, connection: JobConnection, line: bytes | None) -> None:
         async with self._lock:
             pending = connection.asked
             is_current = pending is not None and pending == self.progress.instruction(takes_over=self._takes_over)
             response_type = ANSWERS[pending["type"]] if pending is not None else ""
             try:
                 text = read_answer(line, response_type)
-            except Invalid as fault:
+            except InvalidLine as fault:
                 log.warning("a job sent an invalid line", instance=self._folder.path.name, fault=str(fault))
-                connection.refuse(str(fault))
+                connection.reject(str(fault))
                 if is_current and response_type == "paused":
                     self._fault = str(fault)
                     self._notify()
@@ -401,7 +401,7 @@ class Handover:
                 await self._store(replace(self.progress, took_over=True))
 
 
-class Connection:
+class JobConnection:
     """A job's connection. Tracks the outstanding message and the last message that the job responded to."""
 
     def __init__(self, writer: asyncio.StreamWriter) -> None:
@@ -413,7 +413,7 @@ class Connection:
     def send(self, line: Document) -> None:
         self._writer.write(json.dumps(line).encode() + b"\n")
 
-    def refuse(self, fault: str) -> None:
+    def reject(self, fault: str) -> None:
         """Respond to an invalid line with an error, or disconnect if there have been too many."""
         self._faults += 1
         if self._faults > MAX_FAULTS:

@@ -17,16 +17,16 @@ from anyio import to_thread
 from anyio.abc import TaskGroup
 
 from rmctl.agent.containers.engine import Engine, EngineError
-from rmctl.agent.containers.images import Images
+from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.jobs import probes
-from rmctl.agent.jobs.adoption import determine_exit, exited, needs_clearing, save_readiness
-from rmctl.agent.jobs.folders import ExitFile, Folder
+from rmctl.agent.jobs.adoption import determine_exit, exited, needs_container_removal, save_readiness
+from rmctl.agent.jobs.folders import ExitFile, InstanceDirectory
 from rmctl.agent.jobs.handover import Handover
-from rmctl.agent.jobs.masking import NOTHING, Mask
+from rmctl.agent.jobs.masking import EMPTY_MASK, Mask
 from rmctl.agent.jobs.pinning import Pinning
 from rmctl.agent.jobs.probes import (
-    EAGER_SECONDS,
-    SETTLING_SECONDS,
+    DEFAULT_READY_DELAY_SECONDS,
+    STARTUP_PROBE_INTERVAL_SECONDS,
     Inconclusive,
     ProbeHealth,
     ProbeResult,
@@ -35,23 +35,32 @@ from rmctl.agent.jobs.probes import (
 )
 from rmctl.agent.order import Order, Probe
 from rmctl.agent.shim.files import read_json, replace_json
-from rmctl.agent.shim.processes import boot_id, boottime, exists, lives, marker, members, signal_each, start_time
+from rmctl.agent.shim.processes import (
+    boot_id,
+    boottime,
+    exists,
+    find_job_processes,
+    is_running,
+    marker,
+    signal_each,
+    start_time,
+)
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import ExitCause
 
-INSIST_SECONDS = 15.0
+KILL_DELAY_SECONDS = 15.0
 """If a job is still running this long after its grace period, the agent kills it and its shim."""
 POLL_SECONDS = 0.2
-CLEAR_SECONDS = 1.0
-SLOW_SECONDS = 10.0
+REMOVE_RETRY_SECONDS = 1.0
+SLOW_START_SECONDS = 10.0
 """If an instance is not ready after this long, the reason is reported."""
-STORE_SECONDS = 1.0
+WRITE_RETRY_SECONDS = 1.0
 """The delay before retrying a failed write of the exit record."""
 
 log = structlog.get_logger()
 
 DISOWNED_FILE = "disowned.json"
-ENGINE_SILENT = "the container engine is not responding"
+ENGINE_NOT_RESPONDING = "the container engine is not responding"
 
 Report = Callable[[Instance], Awaitable[None]]
 
@@ -62,14 +71,14 @@ class JobInstance:
     def __init__(
         self,
         request: Order,
-        folder: Folder,
+        folder: InstanceDirectory,
         facts: Instance,
         target: ProbeTarget,
         report: Report,
         *,
         socket: Path,
-        engine: Images | None = None,
-        mask: Mask = NOTHING,
+        engine: ImageManager | None = None,
+        mask: Mask = EMPTY_MASK,
         started: float = 0.0,
     ) -> None:
         self.order = request
@@ -91,14 +100,14 @@ class JobInstance:
         self._shim: subprocess.Popen[bytes] | None = None
         self._shim_pidfd: int | None = None
         self._tasks: TaskGroup | None = None
-        self._reporting = anyio.Lock()
+        self._report_lock = anyio.Lock()
         self._ready = anyio.Event()
         self.ended = anyio.Event()
         self.listed = False
         """True if the instance was included in a Hello."""
         self.watched = False
         """True if a task has been started to call `run`."""
-        self.recalled = False
+        self.exit_requested = False
         """True if a restored server has requested the exit, which was acknowledged only before the restore."""
         self.owner = "" if (folder.path / DISOWNED_FILE).exists() else request.job_uid
         """The UID of the job that owns the data in the job directory and volumes; empty after `disown`."""
@@ -131,7 +140,7 @@ class JobInstance:
 
     async def change(self, **changes: object) -> None:
         """Update `facts` and report the change."""
-        async with self._reporting:
+        async with self._report_lock:
             self.facts = replace(self.facts, at=time.time(), **changes)  # type: ignore[arg-type]
             await self._report(self.facts)
 
@@ -151,7 +160,7 @@ class JobInstance:
                 request = read_json(self.folder.path / "stop.json")
                 if request is not None:
                     self._signal_shim()
-                    tasks.start_soon(self._kill_after, request["grace"] + INSIST_SECONDS)
+                    tasks.start_soon(self._kill_after, request["grace"] + KILL_DELAY_SECONDS)
                 await self._wait_for_shim()
                 tasks.cancel_scope.cancel()
         finally:
@@ -162,7 +171,7 @@ class JobInstance:
         if self._shim_pidfd is not None:
             os.close(self._shim_pidfd)
             self._shim_pidfd = None
-        async with self._reporting:
+        async with self._report_lock:
             self.facts = exited(self.facts, exit_record)
             self.ended.set()
             await self._report(self.facts)
@@ -173,16 +182,16 @@ class JobInstance:
 
         The runner is killed first, because it could otherwise start the container after the removal.
         """
-        if self._engine is not None and needs_clearing(self.folder, self.order):
+        if self._engine is not None and needs_container_removal(self.folder, self.order):
             self._signal_process(signal.SIGKILL)
-        while self._engine is not None and needs_clearing(self.folder, self.order):
+        while self._engine is not None and needs_container_removal(self.folder, self.order):
             try:
                 await self._engine.call(lambda engine: engine.remove_container(self.order.instance))
             except EngineError as error:
                 if self.facts.reason != str(error):
                     log.warning("cannot remove a container", instance=self.facts.id, reason=str(error))
                     await self.change(state="stopping", reason=str(error))
-                await anyio.sleep(CLEAR_SECONDS)
+                await anyio.sleep(REMOVE_RETRY_SECONDS)
             else:
                 return
 
@@ -192,18 +201,18 @@ class JobInstance:
             with suppress(OSError):
                 await to_thread.run_sync(self.folder.set_exit, exit_record)
                 return
-            await anyio.sleep(STORE_SECONDS)
+            await anyio.sleep(WRITE_RETRY_SECONDS)
 
     async def stop(self, cause: ExitCause, reason: str, grace: float) -> None:
         """Request a stop and persist it before returning. Repeated calls can only shorten the grace period."""
         if self.ended.is_set():
             return
-        await to_thread.run_sync(self.folder.ask_to_stop, cause, reason, grace)
+        await to_thread.run_sync(self.folder.request_stop, cause, reason, grace)
         self._signal_shim()
         if self.facts.state not in ("stopping", "exited"):
             await self.change(state="stopping")
         if self._tasks is not None and not self.ended.is_set():
-            self._tasks.start_soon(self._kill_after, grace + INSIST_SECONDS)
+            self._tasks.start_soon(self._kill_after, grace + KILL_DELAY_SECONDS)
 
     async def signal(self, number: int) -> None:
         """Send a signal to the job's main process if it is still running. Raises EngineError."""
@@ -248,7 +257,7 @@ class JobInstance:
         if self._shim_pidfd is not None:
             await anyio.wait_readable(self._shim_pidfd)
         elif (shim := self.folder.shim()) is not None and shim.boot_id == boot_id():
-            while lives(shim.pid, shim.start_time):  # noqa: ASYNC110 - there is no pidfd to wait for
+            while is_running(shim.pid, shim.start_time):  # noqa: ASYNC110 - there is no pidfd to wait for
                 await anyio.sleep(POLL_SECONDS)
         if self._shim is not None:
             await to_thread.run_sync(self._shim.wait)
@@ -265,12 +274,12 @@ class JobInstance:
     async def _kill_after(self, seconds: float) -> None:
         await anyio.sleep(seconds)
         if self.order.image:  # only the engine can confirm that a container exited, so the shim must keep waiting
-            await self.change(reason=ENGINE_SILENT)
+            await self.change(reason=ENGINE_NOT_RESPONDING)
             return
         job, shim = self.folder.job(), self.folder.shim()
         log.warning("killing a job and its shim: the job did not stop in time", instance=self.facts.id)
         if job is not None and shim is not None and start_time(shim.pid) == shim.start_time:
-            pids = members(marker(self.facts.id), session=job.pid, root=shim.pid)
+            pids = find_job_processes(marker(self.facts.id), session=job.pid, root=shim.pid)
             signal_each([*pids, shim.pid], signal.SIGKILL)
 
     async def _probe_readiness(self) -> None:
@@ -291,7 +300,7 @@ class JobInstance:
     async def _probe(self, probe: Probe) -> ProbeResult:
         result = await run_probe(probe, self.target)
         if isinstance(result, str) and probe.exec and not await self._engine_responds():
-            result = Inconclusive(ENGINE_SILENT)
+            result = Inconclusive(ENGINE_NOT_RESPONDING)
         reason = result.reason if isinstance(result, Inconclusive) else ""
         if reason and reason != self._inconclusive:
             log.warning("ignoring an inconclusive probe", instance=self.facts.id, reason=reason)
@@ -315,10 +324,10 @@ class JobInstance:
 
     def _next_probe_delay(self, probe: Probe | None, age: float) -> float:
         if probe is None:
-            return POLL_SECONDS if self._health.ready else max(0.01, SETTLING_SECONDS - age)
+            return POLL_SECONDS if self._health.ready else max(0.01, DEFAULT_READY_DELAY_SECONDS - age)
         if self._health.ready:
             return probe.period_seconds
-        return max(0.01, min(probe.period_seconds, EAGER_SECONDS, probe.grace_seconds - age))
+        return max(0.01, min(probe.period_seconds, STARTUP_PROBE_INTERVAL_SECONDS, probe.grace_seconds - age))
 
     async def _probe_liveness(self, probe: Probe) -> None:
         """Run liveness probes, starting as soon as the instance is ready."""
@@ -351,7 +360,7 @@ class JobInstance:
             if self.facts.state == "running":  # a stop may have arrived in the meantime
                 await self.change(state="ready", ready=True, ready_at=now, not_ready_detail="", image_digest=digest)
         elif self.facts.state == "running" and health.detail != self.facts.not_ready_detail:
-            if self._age() >= SLOW_SECONDS:
+            if self._age() >= SLOW_START_SECONDS:
                 await self.change(not_ready_detail=health.detail)
         elif self.facts.state == "ready" and health.not_ready == self.facts.ready:
             ready, detail = not health.not_ready, health.detail if health.not_ready else ""
@@ -366,8 +375,8 @@ class JobInstance:
             try:
                 state = await self._engine.call(lambda engine: engine.find_container(self.order.instance))
             except EngineError:
-                if self.facts.not_ready_detail != ENGINE_SILENT:
-                    await self.change(not_ready_detail=ENGINE_SILENT)
+                if self.facts.not_ready_detail != ENGINE_NOT_RESPONDING:
+                    await self.change(not_ready_detail=ENGINE_NOT_RESPONDING)
                 return False
             if not (state or {}).get("Running"):
                 return False
@@ -378,7 +387,7 @@ class JobInstance:
         if self._engine is None:
             return None
         with suppress(EngineError):
-            return await self._engine.version_of(self.order.instance, self.order.image) or None
+            return await self._engine.container_digest(self.order.instance, self.order.image) or None
         return None
 
 

@@ -7,12 +7,12 @@ from pathlib import Path
 
 from anyio import to_thread
 
-from rmctl.agent.containers.images import Images
+from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.jobs import job_files
 from rmctl.agent.jobs.environment import resolve_files
-from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.instance import JobInstance
-from rmctl.agent.jobs.job_files import FileFolders
+from rmctl.agent.jobs.job_files import FileLocations
 from rmctl.agent.jobs.prepared import PreparedFiles
 from rmctl.agent.jobs.secret_memory import SecretMemory
 from rmctl.agent.order import JobFile, Order
@@ -21,7 +21,7 @@ from rmctl.agent.order import JobFile, Order
 class InstanceFiles:
     """`data` is the agent's data directory, and `jobs` is the parent of the job directories."""
 
-    def __init__(self, data: Path, jobs: Path, address: str, images: Images) -> None:
+    def __init__(self, data: Path, jobs: Path, address: str, images: ImageManager) -> None:
         self._jobs = jobs
         self._records = data / "files"
         self._address = address
@@ -29,7 +29,7 @@ class InstanceFiles:
         self._memory = SecretMemory(data)
         self.prepared = PreparedFiles(self._memory)
 
-    async def write(self, request: Order, folder: Folder, files: Sequence[JobFile]) -> Mapping[str, str]:
+    async def write(self, request: Order, folder: InstanceDirectory, files: Sequence[JobFile]) -> Mapping[str, str]:
         """Write a starting instance's files and return its container mounts.
 
         Raises JobRejected, EngineError and OSError.
@@ -49,7 +49,7 @@ class InstanceFiles:
         """Rewrite a running instance's files and send it a signal. Raises the same errors as `write`."""
         request = instance.order
         resolved = resolve_files(files, request, self._address)
-        await to_thread.run_sync(job_files.write_again, resolved, self._locations(request, instance.folder))
+        await to_thread.run_sync(job_files.rewrite, resolved, self._locations(request, instance.folder))
         await instance.signal(signal)
 
     async def remove_secrets(self, instance: str) -> None:
@@ -63,8 +63,8 @@ class InstanceFiles:
         """Remove a deleted job's file list. The files themselves are removed with the job directory."""
         self._record(name).unlink(missing_ok=True)
 
-    def _locations(self, request: Order, folder: Folder) -> FileFolders:
-        return FileFolders(self._jobs, request.folder_name, folder.path / "files", self._record(request.folder_name))
+    def _locations(self, request: Order, folder: InstanceDirectory) -> FileLocations:
+        return FileLocations(self._jobs, request.folder_name, folder.path / "files", self._record(request.folder_name))
 
     def _record(self, name: str) -> Path:
         return self._records / f"{name}.json"

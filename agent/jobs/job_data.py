@@ -19,7 +19,7 @@ import structlog
 from anyio import to_thread
 
 from rmctl.agent.containers.engine import Engine, EngineError
-from rmctl.agent.containers.images import Images
+from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.containers.purge import purge
 from rmctl.agent.jobs import containers, folders
 from rmctl.agent.order import Order
@@ -35,7 +35,7 @@ log = structlog.get_logger()
 class JobData:
     """`data` is the agent's data directory. Jobs are identified by their directory names."""
 
-    def __init__(self, data: Path, images: Images) -> None:
+    def __init__(self, data: Path, images: ImageManager) -> None:
         self._jobs = data / "jobs"
         self._deleted_volumes = data / "deleted-volumes"
         self._images = images

@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from rmctl.agent.errors import Refusal
+from rmctl.agent.errors import JobRejected
 from rmctl.agent.jobs.folders import open_folder
 from rmctl.agent.order import JobFile
 from rmctl.agent.shim.files import PRIVATE_FILE, PRIVATE_FOLDER, read_json, replace_json
@@ -24,15 +24,15 @@ MODE = 0o644
 SECRET_MODE = 0o400
 MOUNTED_SECRET_MODE = 0o444
 """Used if the container's user cannot be made the owner. The parent directory keeps other users out."""
-FULL = (errno.ENOSPC, errno.EDQUOT)
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 NO_SPACE = "no disk space left for the job's files"
 FIELD = "files"
-NEW = ".rmctl-new"
+TEMP_NAME = ".rmctl-new"
 """The temporary name of a file that is being written."""
 
 
 @dataclass(frozen=True)
-class FileFolders:
+class FileLocations:
     """The locations of one instance's files.
 
     `jobs` is the parent of all job directories, and `name` is this job's directory name. `mounts` holds the files that
@@ -42,12 +42,12 @@ class FileFolders:
 
     jobs: Path
     name: str
-    own: Path
+    mounts: Path
     record: Path
 
 
 def write(
-    files: Sequence[JobFile], folders: FileFolders, open_memory: Callable[[], Path], user: str | None = None
+    files: Sequence[JobFile], folders: FileLocations, open_memory: Callable[[], Path], user: str | None = None
 ) -> Mapping[str, str]:
     """Write an instance's files before it starts, and return its container mounts, keyed by container path.
 
@@ -65,25 +65,25 @@ def write(
                 if not file.path.startswith("/"):
                     _put(folders, file.path, "" if user is not None else secret_path)
             elif file.path.startswith("/"):
-                mounts[file.path] = str(_write_in_place(file, folders.own))
+                mounts[file.path] = str(_write_in_place(file, folders.mounts))
             else:
                 _put(folders, file.path, file.text)
     return mounts
 
 
-def write_again(files: Sequence[JobFile], folders: FileFolders) -> None:
+def rewrite(files: Sequence[JobFile], folders: FileLocations) -> None:
     """Rewrite a running instance's files, except for its secrets. Raises the same errors as `write`."""
     with _recorded(files, folders):
         for file in files:
             if file.secret:
                 continue
             if file.path.startswith("/"):
-                _write_in_place(file, folders.own)
+                _write_in_place(file, folders.mounts)
             else:
                 _put(folders, file.path, file.text)
 
 
-def masked(secrets: Mapping[str, str], files: Iterable[JobFile]) -> Mapping[str, str]:
+def secrets_to_mask(secrets: Mapping[str, str], files: Iterable[JobFile]) -> Mapping[str, str]:
     """Return all secrets to mask in a job's log, keyed by variable name or file path."""
     return {**secrets, **{file.path: file.text for file in files if file.secret}}
 
@@ -93,7 +93,7 @@ def _container_path(path: str) -> str:
 
 
 @contextmanager
-def _recorded(files: Sequence[JobFile], folders: FileFolders) -> Iterator[None]:
+def _recorded(files: Sequence[JobFile], folders: FileLocations) -> Iterator[None]:
     """Record the file list before writing, and afterwards remove the files that the job no longer declares."""
     record = read_json(folders.record) or {"paths": []}
     previous, paths = set(record["paths"]), {file.path for file in files if not file.path.startswith("/")}
@@ -107,35 +107,35 @@ def _recorded(files: Sequence[JobFile], folders: FileFolders) -> Iterator[None]:
                 _remove(folders, path)
             replace_json(folders.record, {"paths": sorted(paths)})
     except OSError as error:
-        raise (OSError(error.errno, NO_SPACE) if error.errno in FULL else error) from error
+        raise (OSError(error.errno, NO_SPACE) if error.errno in DISK_FULL_ERRNOS else error) from error
 
 
-def _put(folders: FileFolders, path: str, content: str | Path) -> None:
+def _put(folders: FileLocations, path: str, content: str | Path) -> None:
     """Atomically replace an entry in the job directory with a regular file, or with a symlink if given a Path."""
     with _parent(folders, path) as (parent, name):
         with suppress(FileNotFoundError):
-            os.unlink(NEW, dir_fd=parent)
+            os.unlink(TEMP_NAME, dir_fd=parent)
         try:
             if isinstance(content, Path):
-                os.symlink(content, NEW, dir_fd=parent)
+                os.symlink(content, TEMP_NAME, dir_fd=parent)
             else:
-                _create(NEW, content, MODE, parent=parent)
-            os.rename(NEW, name, src_dir_fd=parent, dst_dir_fd=parent)
+                _create(TEMP_NAME, content, MODE, parent=parent)
+            os.rename(TEMP_NAME, name, src_dir_fd=parent, dst_dir_fd=parent)
         except OSError as error:
             with suppress(OSError):
-                os.unlink(NEW, dir_fd=parent)
+                os.unlink(TEMP_NAME, dir_fd=parent)
             if isinstance(error, IsADirectoryError):
-                raise Refusal(NO_PROGRAM, f'{FIELD}: "{path}" is a directory on this node') from error
+                raise JobRejected(NO_PROGRAM, f'{FIELD}: "{path}" is a directory on this node') from error
             raise
 
 
-def _remove(folders: FileFolders, path: str) -> None:
-    with suppress(OSError, Refusal), _parent(folders, path) as (parent, name):
+def _remove(folders: FileLocations, path: str) -> None:
+    with suppress(OSError, JobRejected), _parent(folders, path) as (parent, name):
         os.unlink(name, dir_fd=parent)
 
 
 @contextmanager
-def _parent(folders: FileFolders, path: str) -> Iterator[tuple[int, str]]:
+def _parent(folders: FileLocations, path: str) -> Iterator[tuple[int, str]]:
     """Yield a descriptor of the file's parent directory, and the file's name."""
     parent_path, _, name = path.rpartition("/")
     handle = open_folder(folders.jobs, folders.name, parent_path, FIELD)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from rmctl.agent.errors import AGENT_FAULT
-from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.shim.child import SHIM_FAULT
 from rmctl.agent.shim.files import memory_file
 from rmctl.agent.shim.processes import shim_failed
@@ -21,13 +21,13 @@ from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM
 
 CODE = "import sys; sys.path.append(sys.argv[1]); from rmctl.agent.shim.main import main; sys.exit(main(sys.argv[2]))"
 ROOT = str(Path(__file__).absolute().parents[3])
-START = (sys.executable, "-I", "-S", "-X", "utf8", "-c")
+ISOLATED_PYTHON = (sys.executable, "-I", "-S", "-X", "utf8", "-c")
 """The command prefix for running Python code with only the standard library."""
-INTERPRETER = (*START, CODE, ROOT)
+SHIM_COMMAND = (*ISOLATED_PYTHON, CODE, ROOT)
 UMASK = 0o022
 SHIM_ERRORS = "shim.err"
 MAX_ERROR_LENGTH = 500
-REFUSALS = {
+REJECTION_CODES = {
     **dict.fromkeys((errno.ENOENT, errno.EACCES, errno.EPERM, errno.ENOEXEC), NO_PROGRAM),
     **dict.fromkeys((errno.ENOTDIR, errno.ELOOP, errno.EISDIR), NO_PROGRAM),
     **dict.fromkeys((errno.E2BIG, errno.ENAMETOOLONG, errno.EINVAL), INVALID_SPEC),
@@ -52,7 +52,7 @@ class NotLaunched:
 
 
 def launch(
-    folder: Folder,
+    folder: InstanceDirectory,
     *,
     command: tuple[str, ...],
     env: Mapping[str, str],
@@ -100,13 +100,13 @@ def launch(
     return _parse_response(folder, line, command[0], shim)
 
 
-def _spawn(folder: Folder, request: Document, pass_fds: tuple[int, ...]) -> subprocess.Popen[bytes]:
+def _spawn(folder: InstanceDirectory, request: Document, pass_fds: tuple[int, ...]) -> subprocess.Popen[bytes]:
     with (
         (folder.path / SHIM_ERRORS).open("ab") as errors,
         os.fdopen(memory_file(json.dumps(request).encode()), "rb") as stdin,
     ):
         return subprocess.Popen(
-            (*INTERPRETER, str(folder.path)),
+            (*SHIM_COMMAND, str(folder.path)),
             stdin=stdin,
             stdout=subprocess.PIPE,
             stderr=errors,
@@ -116,7 +116,9 @@ def _spawn(folder: Folder, request: Document, pass_fds: tuple[int, ...]) -> subp
         )
 
 
-def _parse_response(folder: Folder, line: bytes, program: str, shim: subprocess.Popen[bytes]) -> Launched | NotLaunched:
+def _parse_response(
+    folder: InstanceDirectory, line: bytes, program: str, shim: subprocess.Popen[bytes]
+) -> Launched | NotLaunched:
     try:
         response = json.loads(line)
     except ValueError:
@@ -131,10 +133,10 @@ def _parse_response(folder: Folder, line: bytes, program: str, shim: subprocess.
     shim.wait()
     if response["errno"] == SHIM_FAULT:
         return NotLaunched(shim_failed(response["error"]), AGENT_FAULT)
-    return NotLaunched(f"{program}: {response['error']}", REFUSALS.get(response["errno"], ""))
+    return NotLaunched(f"{program}: {response['error']}", REJECTION_CODES.get(response["errno"], ""))
 
 
-def last_shim_error(folder: Folder) -> str:
+def last_shim_error(folder: InstanceDirectory) -> str:
     """Return the last line of the shim's stderr, which names the exception if the shim crashed."""
     try:
         return (folder.path / SHIM_ERRORS).read_text(errors="replace").strip().rpartition("\n")[2][:MAX_ERROR_LENGTH]

@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from rmctl.agent.jobs import masking
-from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.masking import Mask
 from rmctl.agent.shim.files import read_json
-from rmctl.agent.shim.processes import lives, marker, members
+from rmctl.agent.shim.processes import find_job_processes, is_running, marker
 from rmctl.resources.canonical_json import Document
 
 
@@ -29,7 +29,7 @@ class LaunchContext:
     missing: tuple[str, ...] = ()
 
 
-def recover(folder: Folder, job_directory: Path, public: Mapping[str, str], key: bytes) -> LaunchContext:
+def recover(folder: InstanceDirectory, job_directory: Path, public: Mapping[str, str], key: bytes) -> LaunchContext:
     """Recover the context that a running instance was launched with. `public` is its environment without secrets.
 
     The shim keeps its launch request in memory. Older shims do not, so their secrets are read from the job's processes
@@ -45,9 +45,9 @@ def recover(folder: Folder, job_directory: Path, public: Mapping[str, str], key:
     return LaunchContext({**public, **secrets}, mask, tuple(name for name in variables if name not in secrets))
 
 
-def _read_launch_request(folder: Folder) -> Document | None:
+def _read_launch_request(folder: InstanceDirectory) -> Document | None:
     shim = folder.shim()
-    if shim is None or not lives(shim.pid, shim.start_time):
+    if shim is None or not is_running(shim.pid, shim.start_time):
         return None
     stdin = Path(f"/proc/{shim.pid}/fd/0")
     try:
@@ -56,11 +56,11 @@ def _read_launch_request(folder: Folder) -> Document | None:
         return None
 
 
-def _read_variables(folder: Folder, names: list[str]) -> dict[str, str]:
+def _read_variables(folder: InstanceDirectory, names: list[str]) -> dict[str, str]:
     """Read the named variables from the job's processes, where still present. The main process takes precedence."""
     job = folder.job()
-    main = _read_environment(job.pid) if job is not None and lives(job.pid, job.start_time) else {}
-    others = () if main.keys() >= set(names) else members(marker(folder.path.name))
+    main = _read_environment(job.pid) if job is not None and is_running(job.pid, job.start_time) else {}
+    others = () if main.keys() >= set(names) else find_job_processes(marker(folder.path.name))
     environments = ChainMap(main, *map(_read_environment, others))
     return {name: environments[name] for name in names if name in environments}
 

@@ -16,7 +16,7 @@ from rmctl.agent.jobs.folders import remove_or_log
 from rmctl.agent.jobs.logs import LogFile, list_files
 from rmctl.agent.shim import output
 
-CHECK_SECONDS = 60.0
+SWEEP_INTERVAL_SECONDS = 60.0
 LEAST_FREE = 0.05
 """The fraction of the disk to keep free."""
 KEPT_FILES = 2
@@ -33,7 +33,7 @@ async def watch(root: Path, space: int, alive: Callable[[], frozenset[str]]) -> 
             await to_thread.run_sync(sweep, root, space, alive(), time.time())
         except OSError as error:  # for example, a file was removed during the scan
             log.warning("cannot scan the job logs", error=str(error))
-        await anyio.sleep(CHECK_SECONDS)
+        await anyio.sleep(SWEEP_INTERVAL_SECONDS)
 
 
 def sweep(root: Path, space: int, alive: frozenset[str], now: float) -> None:
@@ -50,12 +50,12 @@ def sweep(root: Path, space: int, alive: frozenset[str], now: float) -> None:
     if excess <= 0:
         return
     files = [file for folder in folders for file in list_files(folder)]
-    for file in surplus(files, excess, alive):
+    for file in select_for_removal(files, excess, alive):
         log.info("removed an old log file", file=str(file.path), bytes=file.bytes)
         output.remove(file.folder, file.number)
 
 
-def surplus(files: list[LogFile], excess: int, alive: frozenset[str]) -> Iterator[LogFile]:
+def select_for_removal(files: list[LogFile], excess: int, alive: frozenset[str]) -> Iterator[LogFile]:
     """Select files to remove to free `excess` bytes: those of exited instances first, and oldest first."""
     jobs = [list(group) for _, group in groupby(files, key=lambda file: file.folder)]
     removable = [file for job in jobs for file in job[:-KEPT_FILES]]

@@ -15,7 +15,7 @@ from pathlib import Path
 from rmctl.agent.jobs.masking import needles
 from rmctl.agent.order import Order
 from rmctl.agent.shim.files import PRIVATE_FILE
-from rmctl.agent.shim.output import DELETED, TIMES_SECONDS, numbers
+from rmctl.agent.shim.output import DELETED, TIME_MARK_INTERVAL_SECONDS, list_file_numbers
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 
@@ -51,7 +51,7 @@ class LogFile:
 
 
 @dataclass(frozen=True)
-class LogOf:
+class InstanceLog:
     """A summary of one instance's output across all of its log files."""
 
     instance: str
@@ -62,7 +62,7 @@ class LogOf:
 
 
 @dataclass(frozen=True)
-class Part:
+class LogChunk:
     """A chunk of output. `position` is where the next chunk starts, and `at_end` is True if there is no more yet.
 
     `removed` counts requested bytes before this chunk that are no longer stored. After a gap, `data` starts on a line.
@@ -74,7 +74,7 @@ class Part:
     removed: int = 0
 
 
-def order_of_output(root: Path, request: Order, secrets: Mapping[str, str]) -> Document:
+def output_config(root: Path, request: Order, secrets: Mapping[str, str]) -> Document:
     """Return the configuration that the shim needs to write an instance's output."""
     return {
         "folder": str(root / request.folder_name),
@@ -94,7 +94,7 @@ def mark_deleted(folder: Path) -> None:
 def list_files(folder: Path) -> list[LogFile]:
     """Return a job's log files, oldest first, skipping any that are removed concurrently."""
     files: list[LogFile] = []
-    for number in numbers(folder):
+    for number in list_file_numbers(folder):
         path = folder / f"{number:06}.log"
         with suppress(OSError, ValueError, KeyError), path.with_suffix(".times").open("rb") as times:
             header, stat = json.loads(times.readline()), path.stat()
@@ -104,11 +104,11 @@ def list_files(folder: Path) -> list[LogFile]:
     return files
 
 
-def by_instance(files: list[LogFile]) -> Iterator[LogOf]:
+def by_instance(files: list[LogFile]) -> Iterator[InstanceLog]:
     """Yield a summary for each instance that wrote these files, oldest first."""
     for instance, group in groupby(files, key=lambda file: file.instance):
         instance_files = list(group)
-        yield LogOf(
+        yield InstanceLog(
             instance,
             instance_files[0].attempt,
             instance_files[0].began,
@@ -125,13 +125,13 @@ def read(
     last_lines: int | None = None,
     last_bytes: int | None = None,
     timestamps: bool = False,
-) -> Part:
+) -> LogChunk:
     """Read a chunk from `position`, or else from `since`, the last lines or bytes, or the beginning.
 
     `files` must belong to a single instance. Raises ValueError if `position` is malformed.
     """
     if not files:
-        return Part(b"", position, at_end=True)
+        return LogChunk(b"", position, at_end=True)
     if position:
         number, offset, *rest = map(int, position.split(":"))
         reached = rest[0] if rest else UNKNOWN
@@ -148,7 +148,7 @@ def read(
         begin = offset if file.number == number else 0
         gap = 0 if reached == UNKNOWN else max(0, file.before + begin - reached)
         if gap and remaining < limit:
-            return Part(b"".join(parts), f"{number}:{offset}:{reached}", at_end=False, removed=removed)
+            return LogChunk(b"".join(parts), f"{number}:{offset}:{reached}", at_end=False, removed=removed)
         data = _read(file, begin, remaining)
         skipped = data.find(b"\n") + 1 if gap else 0
         removed += gap + skipped
@@ -158,7 +158,7 @@ def read(
         remaining -= len(data)
         if not remaining:
             break
-    return Part(b"".join(parts), f"{number}:{offset}:{reached}", at_end=bool(remaining), removed=removed)
+    return LogChunk(b"".join(parts), f"{number}:{offset}:{reached}", at_end=bool(remaining), removed=removed)
 
 
 def _stamp_lines(files: list[LogFile], file: LogFile, offset: int, data: bytes) -> bytes:
@@ -207,7 +207,7 @@ def _find_time(files: list[LogFile], since: float) -> tuple[int, int]:
 
 def _offset_at(file: LogFile, since: float) -> int:
     """Output between two time marks was written within a second of the first, regardless of when the second is."""
-    return next((offset for offset, at in _times(file) if at > since - TIMES_SECONDS), file.bytes)
+    return next((offset for offset, at in _times(file) if at > since - TIME_MARK_INTERVAL_SECONDS), file.bytes)
 
 
 def _times(file: LogFile) -> Iterator[tuple[int, float]]:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rmctl.agent.shim.files import PRIVATE_FILE, read_json, replace, replace_json
-from rmctl.agent.shim.secrets import MASK, beginning_at_end
+from rmctl.agent.shim.secrets import MASK, partial_match_length
 
 LEAST = 6
 """In characters. Shorter secrets are not masked, because they also occur in ordinary text."""
@@ -55,7 +55,7 @@ def needles(values: Iterable[str]) -> tuple[bytes, ...]:
     return tuple(sorted(patterns, key=lambda text: (-len(text), text)))
 
 
-def remember(folder: Path, secrets: Mapping[str, str], key: bytes) -> None:
+def save_digests(folder: Path, secrets: Mapping[str, str], key: bytes) -> None:
     """Store the names and digests of an instance's secrets, so that a restarted agent can mask them."""
     if not secrets:
         return
@@ -72,7 +72,7 @@ def restore(folder: Path, key: bytes) -> Mask:
     """Rebuild the mask from the stored digests, for an instance whose secrets are unavailable."""
     record = read_json(folder / MASKS_FILE)
     if record is None:
-        return NOTHING
+        return EMPTY_MASK
     return Mask(digests=[Digest(int(length), str(digest)) for length, digest in record["digests"]], key=key)
 
 
@@ -109,8 +109,8 @@ def _mask_by_digest(data: bytes, digest: Digest, key: bytes) -> bytes:
 
 def _partial_length(data: bytes, needle: bytes) -> int:
     """Return the length of a partial secret at the end of `data`, or 0 if it is too short to matter."""
-    length = beginning_at_end(data, needle)
+    length = partial_match_length(data, needle)
     return length if length >= HELD_BACK else 0
 
 
-NOTHING = Mask()
+EMPTY_MASK = Mask()

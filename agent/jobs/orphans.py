@@ -10,7 +10,7 @@ from pathlib import Path
 from anyio import sleep, to_thread
 
 from rmctl.agent.order import Order
-from rmctl.agent.shim.processes import MARK, boottime, marker, members, signal_each
+from rmctl.agent.shim.processes import MARK, boottime, find_job_processes, marker, signal_each
 
 SHIM_MODULE = b"rmctl.agent.shim.main"
 SCAN_SECONDS = 0.05
@@ -60,5 +60,5 @@ def _find_processes(instances: Collection[str]) -> list[int]:
         pid
         for instance in instances
         if instance in running
-        for pid in members(marker(instance), root=running[instance])
+        for pid in find_job_processes(marker(instance), root=running[instance])
     ]

@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from operator import attrgetter
 
 from rmctl.agent.hardware.cpus import Cpu, format_cpu_list
-from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.shim.files import read_json, replace_json
 
 FILE = "pinning.json"
@@ -69,12 +69,12 @@ def _best_fit(cpus: Sequence[Cpu], count: int, levels: Sequence[Callable[[Cpu], 
     return chosen
 
 
-def save(folder: Folder, pinning: Pinning) -> None:
+def save(folder: InstanceDirectory, pinning: Pinning) -> None:
     """Raises OSError."""
     replace_json(folder.path / FILE, asdict(pinning))
 
 
-def load(folder: Folder, cores: int) -> Pinning:
+def load(folder: InstanceDirectory, cores: int) -> Pinning:
     """Load the pinning of a started instance that requested `cores` cores."""
     if not cores:
         return Pinning()

@@ -8,8 +8,8 @@ from dataclasses import asdict, dataclass, field
 import structlog
 from anyio import to_thread
 
-from rmctl.agent.errors import Refusal
-from rmctl.agent.jobs.job_files import masked
+from rmctl.agent.errors import JobRejected
+from rmctl.agent.jobs.job_files import secrets_to_mask
 from rmctl.agent.jobs.secret_memory import SecretMemory
 from rmctl.agent.order import JobFile, Order, from_document
 from rmctl.agent.shim.files import read_json, replace_json
@@ -28,8 +28,8 @@ class Prepared:
     files: Sequence[JobFile] = ()
 
     @property
-    def masked(self) -> Mapping[str, str]:
-        return masked(self.secrets, self.files)
+    def secrets_to_mask(self) -> Mapping[str, str]:
+        return secrets_to_mask(self.secrets, self.files)
 
 
 class PreparedFiles:
@@ -48,7 +48,7 @@ class PreparedFiles:
         }
         try:
             await to_thread.run_sync(lambda: replace_json(self._memory.open(request.instance) / FILE, document))
-        except (OSError, Refusal) as error:
+        except (OSError, JobRejected) as error:
             log.warning("cannot save a prepared instance", instance=request.instance, error=str(error))
 
     async def load_all(self) -> list[tuple[Order, Prepared]]:

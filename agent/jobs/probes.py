@@ -22,19 +22,19 @@ from rmctl.agent.http_client import fetch
 from rmctl.agent.jobs.environment import url_host
 from rmctl.agent.jobs.pinning import inherited_affinity
 from rmctl.agent.order import Probe
-from rmctl.agent.shim.processes import members, never_ready, not_alive, signal_each
+from rmctl.agent.shim.processes import find_job_processes, never_ready, not_alive, signal_each
 from rmctl.agent.tasks import wait_in_thread
 
 ANSWER_SECONDS = 5.0
-END_SECONDS = 0.05
+KILL_WAIT_SECONDS = 0.05
 """How long to wait for a probe's killed processes to exit before searching for any that left its session."""
-END_ATTEMPTS = 20
+KILL_ATTEMPTS = 20
 """The search is repeated because it misses a process during exec. One that clears its environment is never found."""
-SETTLING_SECONDS = 1.0
+DEFAULT_READY_DELAY_SECONDS = 1.0
 """A job without a readiness probe becomes ready after this long."""
-EAGER_SECONDS = 1.0
+STARTUP_PROBE_INTERVAL_SECONDS = 1.0
 """The maximum interval between readiness probes until the job is ready, regardless of the configured period."""
-EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN, errno.ENOBUFS)
+EXHAUSTION_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN, errno.ENOBUFS)
 """Errors indicating that the agent has run out of file descriptors, memory or processes."""
 
 
@@ -66,7 +66,7 @@ class ProbeTarget:
     cpus: tuple[int, ...] = ()
 
     @property
-    def missing_note(self) -> str:
+    def missing_warning(self) -> str:
         return f"{', '.join(self.missing)} not set because an older agent started this job: restart the job"
 
 
@@ -74,7 +74,9 @@ async def run_probe(probe: Probe, target: ProbeTarget) -> ProbeResult:
     if probe.exec:
         result = await _exec(probe.exec, target)
         return (
-            Inconclusive(f"{result}; {target.missing_note}") if isinstance(result, str) and target.missing else result
+            Inconclusive(f"{result}; {target.missing_warning}")
+            if isinstance(result, str) and target.missing
+            else result
         )
     if probe.tcp:
         return await _tcp(target.address, probe.tcp)
@@ -118,7 +120,7 @@ async def _exec(argv: tuple[str, ...], target: ProbeTarget) -> ProbeResult:
             code = await wait_in_thread(command.process.wait)
     finally:
         with anyio.CancelScope(shield=True):
-            await to_thread.run_sync(command.end)
+            await to_thread.run_sync(command.terminate)
     if code is None:
         return f"{argv[0]} timed out"
     return None if code == 0 else f"{argv[0]} exited with code {code}"
@@ -126,7 +128,7 @@ async def _exec(argv: tuple[str, ...], target: ProbeTarget) -> ProbeResult:
 
 def _exhausted(error: BaseException) -> Inconclusive | None:
     for cause in (error, error.__cause__):  # anyio wraps the error of a connection attempt
-        if isinstance(cause, OSError) and cause.errno in EXHAUSTED:
+        if isinstance(cause, OSError) and cause.errno in EXHAUSTION_ERRNOS:
             return Inconclusive(f"the agent cannot run the probe: {cause.strerror}")
     return None
 
@@ -161,16 +163,16 @@ class ProbeCommand:
         finally:
             os.close(write_end)
 
-    def end(self) -> None:
+    def terminate(self) -> None:
         """Kill any remaining processes and wait for them to exit."""
         if self.process.poll() is None or not self._all_exited(0):
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
-        for _ in range(END_ATTEMPTS):
-            if self._all_exited(END_SECONDS):
+        for _ in range(KILL_ATTEMPTS):
+            if self._all_exited(KILL_WAIT_SECONDS):
                 break
-            signal_each(members(f"RM_PROBE={self._id}".encode()), signal.SIGKILL)
+            signal_each(find_job_processes(f"RM_PROBE={self._id}".encode()), signal.SIGKILL)
         os.close(self._pipe)
 
     def _all_exited(self, seconds: float) -> bool:
@@ -190,11 +192,11 @@ class ProbeHealth:
 
     ready: bool = False
     not_ready: bool = False
-    misses: int = 0
-    lively_misses: int = 0
+    readiness_failures: int = 0
+    liveness_failures: int = 0
     failed: str = ""
     detail: str = ""
-    lively: bool = False
+    liveness_succeeded: bool = False
     """True if a liveness probe has ever succeeded."""
 
 
@@ -203,7 +205,7 @@ def after_time(health: ProbeHealth, readiness: Probe | None, age: float) -> Prob
     if health.ready or health.failed:
         return health
     if readiness is None:
-        return replace(health, ready=age >= SETTLING_SECONDS)
+        return replace(health, ready=age >= DEFAULT_READY_DELAY_SECONDS)
     if age >= readiness.grace_seconds:
         return replace(health, failed=never_ready(readiness.grace_seconds, health.detail))
     return health
@@ -212,13 +214,15 @@ def after_time(health: ProbeHealth, readiness: Probe | None, age: float) -> Prob
 def after_readiness_probe(health: ProbeHealth, probe: Probe, problem: ProbeResult) -> ProbeHealth:
     """Apply a readiness probe result; `problem` is None on success. Failures never stop the instance."""
     if problem is None:
-        return replace(health, ready=True, not_ready=False, misses=0, detail="")
+        return replace(health, ready=True, not_ready=False, readiness_failures=0, detail="")
     if isinstance(problem, Inconclusive):
         return health if health.ready else replace(health, detail=problem.reason)
     if not health.ready:
         return replace(health, detail=problem)
-    failures = health.misses + 1
-    return replace(health, misses=failures, not_ready=health.not_ready or failures >= probe.failures, detail=problem)
+    failures = health.readiness_failures + 1
+    return replace(
+        health, readiness_failures=failures, not_ready=health.not_ready or failures >= probe.failures, detail=problem
+    )
 
 
 def after_liveness_probe(health: ProbeHealth, probe: Probe, problem: ProbeResult, age: float) -> ProbeHealth:
@@ -227,13 +231,13 @@ def after_liveness_probe(health: ProbeHealth, probe: Probe, problem: ProbeResult
     Failures count only once the instance is ready. Until the first success, they are also ignored for `graceSeconds`.
     """
     if not health.ready:
-        return replace(health, lively_misses=0)
+        return replace(health, liveness_failures=0)
     if problem is None:
-        return replace(health, lively_misses=0, lively=True)
+        return replace(health, liveness_failures=0, liveness_succeeded=True)
     if isinstance(problem, Inconclusive):
         return health
-    if not health.lively and age < probe.grace_seconds:
+    if not health.liveness_succeeded and age < probe.grace_seconds:
         return replace(health, detail=problem)
-    failures = health.lively_misses + 1
+    failures = health.liveness_failures + 1
     failed = not_alive(problem) if failures >= probe.failures else health.failed
-    return replace(health, lively_misses=failures, failed=failed, detail=problem)
+    return replace(health, liveness_failures=failures, failed=failed, detail=problem)

@@ -11,15 +11,15 @@ from contextlib import suppress
 from pathlib import Path
 from threading import Lock
 
-from rmctl.agent.errors import Refusal
+from rmctl.agent.errors import JobRejected
 from rmctl.agent.shim.files import PRIVATE_FOLDER
 from rmctl.resources.records.effect import NO_PROGRAM
 
-IN_MEMORY = ("tmpfs", "ramfs")
-NO_MEMORY = "files: this node has no in-memory file system for secrets; mount a tmpfs at /dev/shm"
+MEMORY_FILE_SYSTEMS = ("tmpfs", "ramfs")
+NO_TMPFS = "files: this node has no in-memory file system for secrets; mount a tmpfs at /dev/shm"
 
 
-def usual_places() -> tuple[Path, ...]:
+def default_roots() -> tuple[Path, ...]:
     runtime_dir = os.environ.get("XDG_RUNTIME_DIR")
     return (Path("/dev/shm"), *([Path(runtime_dir)] if runtime_dir else []))  # noqa: S108  ownership is checked
 
@@ -30,13 +30,13 @@ class SecretMemory:
     def __init__(self, data: Path, roots: Sequence[Path] | None = None) -> None:
         digest = hashlib.sha256(os.fsencode(data.absolute())).hexdigest()[:16]
         self._lock = Lock()
-        self._folders = [root / f"rmctl-{os.getuid()}-{digest}" for root in roots or usual_places()]
+        self._folders = [root / f"rmctl-{os.getuid()}-{digest}" for root in roots or default_roots()]
 
     def open(self, instance: str) -> Path:
         """Create an instance's directory. Raises JobRejected if the node has no in-memory file system, or OSError."""
         folder = next((folder for folder in self._folders if is_in_memory(folder.parent)), None)
         if folder is None:
-            raise Refusal(NO_PROGRAM, NO_MEMORY)
+            raise JobRejected(NO_PROGRAM, NO_TMPFS)
         with self._lock:
             for path in (folder, folder / instance):
                 path.mkdir(mode=PRIVATE_FOLDER, exist_ok=True)
@@ -80,4 +80,4 @@ def is_in_memory(path: Path) -> bool:
         return False
     number = f"{os.major(device)}:{os.minor(device)}"
     kinds = (mount.partition(" - ")[2].split(" ")[0] for mount in mounts if mount.split(" ")[2] == number)
-    return next(kinds, "") in IN_MEMORY
+    return next(kinds, "") in MEMORY_FILE_SYSTEMS

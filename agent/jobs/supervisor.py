@@ -14,14 +14,14 @@ from anyio import CancelScope, Lock, sleep, to_thread
 from anyio.abc import TaskGroup
 
 from rmctl.agent.containers.engine import Engine, EngineError
-from rmctl.agent.containers.images import LASTS, ImageAsk, Images
-from rmctl.agent.errors import FOLDER_GONE, NOT_PREPARED, PORT_TAKEN, Refusal
+from rmctl.agent.containers.images import PULL_REFUSED, ImageManager, ImageRequest
+from rmctl.agent.errors import FOLDER_GONE, NOT_PREPARED, PORT_TAKEN, JobRejected
 from rmctl.agent.hardware.cpus import list_allowed_cpus
 from rmctl.agent.jobs import admission, containers, environment, folders, launch_context, logs, masking, pinning
 from rmctl.agent.jobs.admission import NodeResources, admit
-from rmctl.agent.jobs.adoption import first_facts, read_instance
-from rmctl.agent.jobs.folders import Folder
-from rmctl.agent.jobs.handover import SOCKET, remove_sockets, socket_path, without_old_texts
+from rmctl.agent.jobs.adoption import initial_facts, read_instance
+from rmctl.agent.jobs.folders import InstanceDirectory
+from rmctl.agent.jobs.handover import SOCKET, remove_sockets, socket_path, trim_handover_payloads
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.instance_files import InstanceFiles
 from rmctl.agent.jobs.instance_table import InstanceTable
@@ -68,7 +68,7 @@ class Supervisor:
         address: str,
         resources: NodeResources,
         report: Report,
-        images: Images,
+        images: ImageManager,
         shares: Sequence[Path] = (),
         list_gpus: Callable[[], Collection[str]] = tuple,
     ) -> None:
@@ -82,7 +82,7 @@ class Supervisor:
         self._address = address
         self._resources = resources
         self._list_gpus = list_gpus
-        self._cgroup_root = cgroups.delegated()
+        self._cgroup_root = cgroups.delegated_root()
         """The parent cgroup for memory and CPU limits; empty if none is delegated to the agent."""
         self._report = report
         self._images = images
@@ -123,11 +123,11 @@ class Supervisor:
         reportable = [
             instance
             for instance in self.instances()
-            if instance.facts.alive or instance.recalled or not instance.folder.end_acknowledged
+            if instance.facts.alive or instance.exit_requested or not instance.folder.exit_acknowledged
         ]
         for instance in reportable:
             instance.listed = True
-        return without_old_texts([instance.facts for instance in reportable])
+        return trim_handover_payloads([instance.facts for instance in reportable])
 
     async def adopt(self) -> None:
         """Adopt a previous agent's instances, and report those that have exited in the meantime."""
@@ -135,7 +135,7 @@ class Supervisor:
         paths = sorted(self._instances.iterdir())
         await to_thread.run_sync(remove_sockets, self._data, [path.name for path in paths])
         for path in paths:
-            await self._adopt(Folder(path))
+            await self._adopt(InstanceDirectory(path))
         for request, prepared in await self._files.prepared.load_all():
             if self._table.find(request.instance) is None:
                 await self._mark_prepared(self._add_instance(request, prepared), prepared)
@@ -145,7 +145,7 @@ class Supervisor:
         await self._files.sweep_secrets(self.alive() | self.orphans)
         await to_thread.run_sync(cgroups.sweep, self._cgroup_root)
 
-    async def _adopt(self, folder: Folder) -> None:
+    async def _adopt(self, folder: InstanceDirectory) -> None:
         stored = await to_thread.run_sync(read_instance, folder, self._node)
         if stored is None:
             log.info("removed an instance that was never started", instance=folder.path.name)
@@ -168,14 +168,14 @@ class Supervisor:
             self._watch(instance)
         else:
             instance.ended.set()
-            if not folder.end_acknowledged:
+            if not folder.exit_acknowledged:
                 await self._report(stored.facts)
 
     async def start(
         self,
         request: Order,
         secrets: Mapping[str, str],
-        image: ImageAsk | None = None,
+        image: ImageRequest | None = None,
         *,
         files: Sequence[JobFile] = (),
         prepare: bool = False,
@@ -199,11 +199,11 @@ class Supervisor:
             request = admission.resolve_shares(environment.resolve_references(request, self._address), self._shares)
             resolved = environment.resolve_files(files, request, self._address)
             prepared = Prepared(self._admit(request, secrets), secrets, resolved)
-        except Refusal as rejection:
+        except JobRejected as rejection:
             return Rejected(rejection.code, rejection.detail)
         pulled = Applied() if image is None else self._images.pull(image)
         if isinstance(pulled, Deferred):
-            return Rejected(NO_IMAGE, pulled.detail) if pulled.code == LASTS else pulled
+            return Rejected(NO_IMAGE, pulled.detail) if pulled.code == PULL_REFUSED else pulled
         instance = self._add_instance(request, prepared)
         if prepare:
             await self._files.prepared.save(request, prepared)
@@ -213,10 +213,10 @@ class Supervisor:
 
     def _add_instance(self, request: Order, prepared: Prepared) -> JobInstance:
         folder, context = (
-            Folder(self._instances / request.instance),
-            LaunchContext(prepared.env, Mask(prepared.masked.values())),
+            InstanceDirectory(self._instances / request.instance),
+            LaunchContext(prepared.env, Mask(prepared.secrets_to_mask.values())),
         )
-        instance = self._new_instance(request, folder, first_facts(request, self._node), context)
+        instance = self._new_instance(request, folder, initial_facts(request, self._node), context)
         self._table.add(instance)
         return instance
 
@@ -364,24 +364,24 @@ class Supervisor:
                 return outcome
         return None
 
-    async def follow_restore(self, expected: Iterable[str], lost_jobs: Iterable[str]) -> None:
+    async def handle_restore(self, expected: Iterable[str], lost_jobs: Iterable[str]) -> None:
         """Prepare the next Hello for a server that was restored from a backup. Raises OSError.
 
         The `expected` instances are listed even if their exits were acknowledged. `lost_jobs` holds the UIDs of jobs
         that were created after the backup and never deleted, so their data must still be there if they are reapplied.
         """
         for instance in filter(None, map(self._table.find, expected)):
-            instance.recalled = True
+            instance.exit_requested = True
         lost = set(lost_jobs)
         for instance in self.instances():
             if instance.owner in lost:
                 await instance.disown()
 
-    def acknowledge_end(self, instance_id: str) -> None:
+    def acknowledge_exit(self, instance_id: str) -> None:
         """Record that the server has stored an instance's exit."""
         instance = self._table.find(instance_id)
         if instance is not None:
-            instance.folder.set_end_acknowledged()
+            instance.folder.set_exit_acknowledged()
 
     def _admit(self, request: Order, secrets: Mapping[str, str]) -> dict[str, str]:
         """Check that the job fits on this node, and return its environment. Raises JobRejected."""
@@ -397,7 +397,7 @@ class Supervisor:
         cwd = await to_thread.run_sync(folders.open_folder, self._jobs, request.folder_name, relative_cwd)
         try:
             await to_thread.run_sync(folder.create, request.to_document())
-            await to_thread.run_sync(masking.remember, folder.path, prepared.masked, self._key)
+            await to_thread.run_sync(masking.save_digests, folder.path, prepared.secrets_to_mask, self._key)
             problem = await to_thread.run_sync(admission.find_taken_port, request.ports, self._address)
             if problem is not None:
                 return Rejected(PORT_TAKEN, problem)
@@ -416,7 +416,7 @@ class Supervisor:
                 runner_input = self._runner_input(instance, prepared.secrets, mounts, has_socket=has_socket)
             else:
                 limits = (request.memory_mib, instance.pinning.cpu_list)
-                group = await to_thread.run_sync(cgroups.make, self._cgroup_root, request.instance, *limits)
+                group = await to_thread.run_sync(cgroups.create, self._cgroup_root, request.instance, *limits)
             result = await to_thread.run_sync(
                 lambda: launch(
                     folder,
@@ -425,7 +425,7 @@ class Supervisor:
                     cwd=cwd,
                     grace=request.stop_grace_seconds,
                     fence=fence,
-                    output=logs.order_of_output(self.logs, request, prepared.masked),
+                    output=logs.output_config(self.logs, request, prepared.secrets_to_mask),
                     group=group,
                     cpus=() if runner_input else instance.pinning.cpus,
                     text=runner_input,
@@ -462,7 +462,7 @@ class Supervisor:
         """Return the container runner's input. Raises JobRejected if the engine has disappeared."""
         request, engine = instance.order, self._images.find_socket()
         if engine is None:
-            raise Refusal(NO_RUNTIME, f"image {request.image}: this node has no container engine")
+            raise JobRejected(NO_RUNTIME, f"image {request.image}: this node has no container engine")
         socket = f"{SOCKET_FOLDER}/{SOCKET}" if has_socket else ""
         env = environment.build(request, secrets, {}, address=self._address, socket=socket, node_gpus=self._list_gpus())
         binds = [f"{self._jobs / request.folder_name}:{JOB_FOLDER}"]
@@ -490,7 +490,9 @@ class Supervisor:
             request, secrets, os.environ, address=self._address, socket=socket, node_gpus=node_gpus
         )
 
-    def _new_instance(self, request: Order, folder: Folder, facts: Instance, context: LaunchContext) -> JobInstance:
+    def _new_instance(
+        self, request: Order, folder: InstanceDirectory, facts: Instance, context: LaunchContext
+    ) -> JobInstance:
         tcp = next((int(port.partition("/")[0]) for port in request.ports if port.endswith("/tcp")), 0)
         directory = self._jobs / request.folder_name
         if request.image:  # the container has its own environment
@@ -548,7 +550,7 @@ class Supervisor:
         ended = [
             instance
             for instance in self._table.in_directory(request.folder_name)
-            if instance.ended.is_set() and instance.folder.end_acknowledged
+            if instance.ended.is_set() and instance.folder.exit_acknowledged
         ]
         for instance in sorted(ended, key=lambda instance: instance.facts.at)[:-1]:
             await self._remove(instance)
@@ -558,7 +560,7 @@ async def _to_outcome(work: Awaitable[Outcome | None]) -> Outcome:
     """Await `work` and return its outcome, converting expected errors to Rejected or Deferred."""
     try:
         return await work or Applied()
-    except Refusal as rejection:
+    except JobRejected as rejection:
         return Rejected(rejection.code, rejection.detail)
     except EngineError as error:
         return Deferred(str(error), RETRY_SECONDS)

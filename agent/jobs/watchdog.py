@@ -11,7 +11,7 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress
 
-from rmctl.agent.jobs.launch import START
+from rmctl.agent.jobs.launch import ISOLATED_PYTHON
 
 CODE = """\
 import contextlib, os, signal, subprocess, sys
@@ -40,7 +40,7 @@ class Watchdog:
         """
         cleanup = (*wrapper, "sh", "-c", KILL_MARKED, mark) if wrapper else ()
         self._process = subprocess.Popen(
-            (*START, CODE, *cleanup),
+            (*ISOLATED_PYTHON, CODE, *cleanup),
             env={"PATH": os.defpath},
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,

@@ -10,14 +10,14 @@ import structlog
 from anyio import to_thread
 
 from rmctl.agent.containers.engine import EngineError
-from rmctl.agent.containers.images import ImageAsk, Images
-from rmctl.agent.errors import AGENT_FAULT, NOT_RUNNING, OTHER_FINGERPRINT, Refusal
+from rmctl.agent.containers.images import ImageManager, ImageRequest
+from rmctl.agent.errors import AGENT_FAULT, FINGERPRINT_MISMATCH, NOT_RUNNING, JobRejected
 from rmctl.agent.jobs import logs
 from rmctl.agent.jobs.exec import execute
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS, Supervisor
 from rmctl.agent.order import SAFE_ID, Applied, Deferred, Outcome, Rejected, files_from_wire, folder_name, from_wire
 from rmctl.agent.server.journal import Journal
-from rmctl.agent.server.log_tails import Tails
+from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.shim.processes import STOPPED
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.records.effect import STOPPED_FIRST, UNSUPPORTED
@@ -30,7 +30,7 @@ HANDOVERS = ("pause", "apply", "resume")
 class Commands:
     """Executes commands, serializing those for the same instance in arrival order."""
 
-    def __init__(self, journal: Journal, supervisor: Supervisor, tails: Tails, images: Images) -> None:
+    def __init__(self, journal: Journal, supervisor: Supervisor, tails: LogShipper, images: ImageManager) -> None:
         self._journal = journal
         self._supervisor = supervisor
         self._tails = tails
@@ -87,7 +87,7 @@ class Commands:
     async def _execute_once(self, command: wire.Command, is_connected: Callable[[], bool]) -> Outcome:
         entry = self._journal.find(command.effect_id)
         if entry is not None and entry.fingerprint != command.fingerprint:
-            return Rejected(OTHER_FINGERPRINT, "the same effect was requested before with different content")
+            return Rejected(FINGERPRINT_MISMATCH, "the same effect was requested before with different content")
         if entry is not None and entry.result is not None:
             return entry.result
         kind = command.WhichOneof("action") or ""
@@ -196,12 +196,12 @@ class Commands:
     async def _start(self, start: wire.Start) -> Outcome:
         try:
             request = from_wire(start)
-        except Refusal as rejection:
+        except JobRejected as rejection:
             return Rejected(rejection.code, rejection.detail)
         container = start.container
         image = None
         if request.image:
-            image = ImageAsk(
+            image = ImageRequest(
                 request.image, container.login, container.always_pull, request.instance, container.image_digest
             )
         files = files_from_wire(start.files)
@@ -223,8 +223,8 @@ def _journal_write_failed(error: OSError) -> Deferred:
     return Deferred("the agent cannot write to its journal", RETRY_SECONDS)
 
 
-def _image_request(command: wire.Command) -> ImageAsk:
-    return ImageAsk(command.pull.image, command.pull.login, command.pull.always, command.effect_id)
+def _image_request(command: wire.Command) -> ImageRequest:
+    return ImageRequest(command.pull.image, command.pull.login, command.pull.always, command.effect_id)
 
 
 def _unsupported(command: str) -> Rejected:
@@ -238,7 +238,7 @@ def _subject(command: wire.Command) -> str:
     return instance if SAFE_ID.fullmatch(instance) else command.effect_id
 
 
-def _instance_output(instance_log: logs.LogOf) -> wire.InstanceOutput:
+def _instance_output(instance_log: logs.InstanceLog) -> wire.InstanceOutput:
     return wire.InstanceOutput(
         instance_id=instance_log.instance,
         attempt=instance_log.attempt,

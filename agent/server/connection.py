@@ -15,19 +15,19 @@ from anyio import CancelScope, create_task_group, move_on_after, sleep, to_threa
 from anyio.abc import TaskGroup
 from grpc import aio
 
-from rmctl.agent.errors import JoinRefused, NewEpoch, SettingsRefused, StreamLost
-from rmctl.agent.server.identity import SERVER_NAME, Trust, shown_by
-from rmctl.agent.server.session import Parts, Session
+from rmctl.agent.errors import InvalidSettings, JoinRejected, NewEpoch, StreamLost
+from rmctl.agent.server.identity import SERVER_NAME, TrustStore, fetch_certificate_chain
+from rmctl.agent.server.session import AgentComponents, Session
 from rmctl.api.listeners import is_loopback
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 
-FIRST_PAUSE_SECONDS = 0.5
-QUICK_ATTEMPTS = 8
+INITIAL_DELAY_SECONDS = 0.5
+FAST_RETRIES = 8
 """The number of fast retries after the first attempt. Together they cover the restart of a large server."""
-ROUND_SECONDS = 9.0
+RETRY_INTERVAL_SECONDS = 9.0
 """The retry interval while the server is down. Agents spread their attempts across it."""
-SETTLING_SECONDS = 5.0
+IDLE_WAIT_SECONDS = 5.0
 """How long a Hello waits for running commands. Instances whose commands take longer are reported as starting."""
 MESSAGE_BYTES = 4 * 1024 * 1024
 SOCKET_PATH_BYTES = 107
@@ -38,7 +38,7 @@ OPTIONS = (
     ("grpc.enable_http_proxy", 0),
     ("grpc.http2.bdp_probe", 0),  # otherwise every heartbeat response triggers a ping
 )
-FAILOVER = (
+FAILOVER_OPTIONS = (
     ("grpc.keepalive_time_ms", 2000),
     ("grpc.keepalive_timeout_ms", 3000),
     ("grpc.http2.ping_timeout_ms", 3000),
@@ -46,12 +46,12 @@ FAILOVER = (
     ("grpc.min_reconnect_backoff_ms", 2000),  # acts as the connect timeout
 )
 """With several servers configured, the agent abandons an unresponsive one within five seconds."""
-REFUSED = frozenset({grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED})
+REJECTION_CODES = frozenset({grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED})
 
 log = structlog.get_logger()
 
-Hello = Callable[[], wire.Hello]
-Joined = Callable[[wire.Welcome], None]
+HelloFactory = Callable[[], wire.Hello]
+WelcomeCallback = Callable[[wire.Welcome], None]
 
 
 class Target(NamedTuple):
@@ -67,14 +67,14 @@ def target(address: str) -> Target:
     if address.startswith("unix:"):
         path = address.removeprefix("unix:").removeprefix("//")
         if len(path.encode()) > SOCKET_PATH_BYTES:
-            raise SettingsRefused(
+            raise InvalidSettings(
                 f"--server: socket path is {len(path.encode())} bytes; the limit is {SOCKET_PATH_BYTES}"
             )
         return Target(f"unix:{quote(path)}")  # gRPC parses this as a URI, where # starts a fragment
     rest = address.removeprefix("tls://")
     host, _, port = rest.rpartition(":")
     if not host or not port.isascii() or not port.isdigit() or not 1 <= int(port) <= 65535:
-        raise SettingsRefused(f'--server: expected unix:/path or HOST:PORT, got "{address}"')
+        raise InvalidSettings(f'--server: expected unix:/path or HOST:PORT, got "{address}"')
     bare = host.strip("[]")
     if rest == address and is_loopback(bare):
         return Target(rest)
@@ -87,7 +87,7 @@ def targets(addresses: str) -> list[Target]:
     return [target(address) for address in re.split(separator, addresses)]
 
 
-class Connection:
+class ServerConnection:
     """Keeps the agent connected to a server.
 
     `welcome` is called after each Welcome. If the server rejects the node before the first Welcome, the agent exits;
@@ -95,10 +95,12 @@ class Connection:
     tries them in random order and stays with the first one that responds.
     """
 
-    def __init__(self, address: str, parts: Parts, trust: Trust, hello: Hello, welcome: Joined) -> None:
+    def __init__(
+        self, address: str, parts: AgentComponents, trust: TrustStore, hello: HelloFactory, welcome: WelcomeCallback
+    ) -> None:
         self._targets = deque(targets(address))
         random.shuffle(self._targets)
-        self._options = (*OPTIONS, *FAILOVER) if len(self._targets) > 1 else OPTIONS
+        self._options = (*OPTIONS, *FAILOVER_OPTIONS) if len(self._targets) > 1 else OPTIONS
         self._untried = len(self._targets)
         self._trust = trust
         self._parts = parts
@@ -106,7 +108,7 @@ class Connection:
         self._welcome = welcome
         self._was_welcomed = False
         self._session_scope: CancelScope | None = None
-        self._delays = pauses(random.uniform)
+        self._delays = reconnect_delays(random.uniform)
 
     @property
     def _target(self) -> Target:
@@ -124,18 +126,18 @@ class Connection:
         self._targets.rotate()
         self._untried -= 1
         if self._untried:
-            return next(pauses(random.uniform))
+            return next(reconnect_delays(random.uniform))
         self._untried = len(self._targets)
         return next(self._delays)
 
-    def renew(self) -> None:
+    def reconnect(self) -> None:
         """Reconnect in order to send a new Hello after an inventory change."""
         if self._session_scope is not None:
             self._session_scope.cancel()
 
     async def _connect(self, work: TaskGroup) -> str:
         """Run one session and return the reason why it ended."""
-        with move_on_after(SETTLING_SECONDS):
+        with move_on_after(IDLE_WAIT_SECONDS):
             await self._parts.commands.wait_until_idle()
         errors: list[BaseException] = []
         try:
@@ -152,15 +154,15 @@ class Connection:
                 return "the inventory changed; reconnecting to report it"
         for error in errors:
             if isinstance(error, NewEpoch):
-                self._delays = pauses(random.uniform)
-            if isinstance(error, aio.AioRpcError) and error.code() in REFUSED and not self._was_welcomed:
-                raise JoinRefused(f"{error.code().name}: {error.details()}")
+                self._delays = reconnect_delays(random.uniform)
+            if isinstance(error, aio.AioRpcError) and error.code() in REJECTION_CODES and not self._was_welcomed:
+                raise JoinRejected(f"{error.code().name}: {error.details()}")
         if (
             not self._was_welcomed
             and not self._target.host
             and await to_thread.run_sync(_expects_tls, self._target.name)
         ):
-            raise SettingsRefused(f"--server: {self._target.name} requires TLS: use --server tls://{self._target.name}")
+            raise InvalidSettings(f"--server: {self._target.name} requires TLS: use --server tls://{self._target.name}")
         return "; ".join(_describe(error) for error in errors)
 
     async def _channel(self) -> aio.Channel:
@@ -176,7 +178,7 @@ class Connection:
     def _on_welcome(self, welcome: wire.Welcome) -> None:
         self._was_welcomed = True
         self._untried = len(self._targets)
-        self._delays = pauses(random.uniform, round_seconds(welcome.fence_seconds))
+        self._delays = reconnect_delays(random.uniform, retry_interval_seconds(welcome.fence_seconds))
         self._welcome(welcome)
 
 
@@ -184,26 +186,26 @@ def _expects_tls(address: str) -> bool:
     """Return True if the server at `unix:/path` or HOST:PORT expects TLS."""
     host, _, port = address.rpartition(":")
     try:
-        return not address.startswith("unix:") and bool(shown_by(host.strip("[]"), int(port)))
+        return not address.startswith("unix:") and bool(fetch_certificate_chain(host.strip("[]"), int(port)))
     except OSError:
         return False
 
 
-def round_seconds(fence_seconds: float) -> float:
+def retry_interval_seconds(fence_seconds: float) -> float:
     """Return the retry interval, shortened if necessary so that the node's pool does not declare it lost."""
-    within = fence_seconds / 2 if fence_seconds else ROUND_SECONDS
-    return max(FIRST_PAUSE_SECONDS, min(ROUND_SECONDS, within))
+    within = fence_seconds / 2 if fence_seconds else RETRY_INTERVAL_SECONDS
+    return max(INITIAL_DELAY_SECONDS, min(RETRY_INTERVAL_SECONDS, within))
 
 
-def pauses(draw: Callable[[float, float], float], within: float = ROUND_SECONDS) -> Iterator[float]:
+def reconnect_delays(draw: Callable[[float, float], float], within: float = RETRY_INTERVAL_SECONDS) -> Iterator[float]:
     """Yield the delay before each connection attempt, forever. `draw` returns a random number within a range.
 
     The first delays are short, because the server may just be restarting. The next is uniformly distributed over
     `within`, so that a thousand agents do not reconnect at the same time.
     """
-    yield draw(0, FIRST_PAUSE_SECONDS)
-    for _ in range(QUICK_ATTEMPTS):
-        yield draw(FIRST_PAUSE_SECONDS, min(2 * FIRST_PAUSE_SECONDS, within))
+    yield draw(0, INITIAL_DELAY_SECONDS)
+    for _ in range(FAST_RETRIES):
+        yield draw(INITIAL_DELAY_SECONDS, min(2 * INITIAL_DELAY_SECONDS, within))
     yield draw(0, within)
     while True:
         yield draw(0.95 * within, within)

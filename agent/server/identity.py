@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import grpc
 
-from rmctl.agent.errors import JoinRefused, SettingsRefused
+from rmctl.agent.errors import InvalidSettings, JoinRejected
 from rmctl.agent.shim.files import replace
 
 TOKEN = re.compile(r"([A-Za-z0-9_-]{16,128})(?:\.([0-9a-f]{64}))?", re.ASCII)
@@ -34,7 +34,7 @@ def parse_token(text: str) -> Token:
     """Parse a join token. Raises InvalidSettings, without including the token in the message."""
     match = TOKEN.fullmatch(text.strip())
     if match is None:
-        raise SettingsRefused("the join token is malformed: create one with `rmctl node token NODE`")
+        raise InvalidSettings("the join token is malformed: create one with `rmctl node token NODE`")
     return Token(match[1], match[2] or "")
 
 
@@ -50,7 +50,7 @@ def load_credential(path: Path) -> str:
     return credential
 
 
-class Trust:
+class TrustStore:
     """The server's CA certificate, which is stored once it has been verified against the join token's digest."""
 
     def __init__(self, path: Path, digest: str) -> None:
@@ -75,18 +75,18 @@ class Trust:
         if stored and self._digest in ("", _digest(ssl.PEM_cert_to_DER_cert(stored.decode()))):
             return stored
         if not self._digest:
-            raise SettingsRefused(
+            raise InvalidSettings(
                 f"--server: {host} is a remote host: the first connection needs a join token that identifies its CA"
             )
-        matching = next((der for der in shown_by(host, port) if _digest(der) == self._digest), None)
+        matching = next((der for der in fetch_certificate_chain(host, port) if _digest(der) == self._digest), None)
         if matching is None:
-            raise JoinRefused(f"{host}:{port} is not the server that issued the join token: its CA does not match")
+            raise JoinRejected(f"{host}:{port} is not the server that issued the join token: its CA does not match")
         pem = ssl.DER_cert_to_PEM_cert(matching).encode()
         replace(self._path, pem)
         return pem
 
 
-def shown_by(host: str, port: int) -> list[bytes]:
+def fetch_certificate_chain(host: str, port: int) -> list[bytes]:
     """Fetch a server's certificate chain in DER, without verifying it or sending any data. Raises OSError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False

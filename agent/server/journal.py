@@ -19,12 +19,12 @@ from pathlib import Path
 
 import structlog
 
-from rmctl.agent.order import Final, outcome_from_document, to_document
+from rmctl.agent.order import FinalOutcome, outcome_from_document, to_document
 from rmctl.agent.shim.files import PRIVATE_FILE
 from rmctl.agent.shim.files import replace as replace_file
 from rmctl.resources.canonical_json import Document
 
-KEPT_COMMANDS = 4096
+RETAINED_COMMANDS = 4096
 """Compaction retains this many completed commands, and the same number of incomplete ones."""
 COMPACT_BYTES = 1024 * 1024
 
@@ -38,17 +38,17 @@ class Entry:
     kind: str
     fingerprint: str
     instance: str
-    result: Final | None = None
+    result: FinalOutcome | None = None
 
 
 class Journal:
     """The journal file and its in-memory state. `last_report` is the latest report's sequence number, starting at 1."""
 
-    def __init__(self, path: Path, *, kept: int = KEPT_COMMANDS, compact_bytes: int = COMPACT_BYTES) -> None:
+    def __init__(self, path: Path, *, kept: int = RETAINED_COMMANDS, compact_bytes: int = COMPACT_BYTES) -> None:
         self._path = path
         self._max_commands = kept
         self._compact_bytes = self._compact_at = compact_bytes
-        self._writing = threading.Lock()
+        self._write_lock = threading.Lock()
         """Serializes writers, and is held during disk I/O."""
         self._state_lock = threading.Lock()
         """Held during lookups, and by the writer while it updates the fields below."""
@@ -57,7 +57,7 @@ class Journal:
         """The latest effect for each command kind and instance."""
         self._reports: dict[int, Document] = {}
         self.last_report = 0
-        self.damaged: list[bytes] = []
+        self.corrupt_lines: list[bytes] = []
         self._load()
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, PRIVATE_FILE)
         self._compact()
@@ -84,16 +84,16 @@ class Journal:
     def record_command(self, effect: str, kind: str, fingerprint: str, instance: str) -> None:
         """Record a command before it is executed. Raises OSError if the disk is full."""
         record = {"t": "command", "effect": effect, "kind": kind, "fingerprint": fingerprint, "instance": instance}
-        with self._writing:
+        with self._write_lock:
             self._commit(record)
 
-    def record_result(self, effect: str, result: Final) -> None:
-        with self._writing:
+    def record_result(self, effect: str, result: FinalOutcome) -> None:
+        with self._write_lock:
             self._commit({"t": "result", "effect": effect, "result": to_document(result)})
 
     def add_report(self, body: Document) -> int:
         """Store a report and return its sequence number. On a full disk, keep it in memory and raise OSError."""
-        with self._writing:
+        with self._write_lock:
             record = {"t": "report", "seq": self.last_report + 1, "body": body}
             try:
                 self._commit(record)
@@ -104,7 +104,7 @@ class Journal:
 
     def acknowledge(self, seq: int) -> list[Document]:
         """Drop the reports up to `seq`, which the server has stored, and return them."""
-        with self._writing:
+        with self._write_lock:
             done = dict(takewhile(lambda report: report[0] <= seq, self._reports.items()))
             if done:
                 self._commit({"t": "acknowledged", "seq": max(done)})
@@ -139,11 +139,11 @@ class Journal:
                 if record is not None:
                     self._apply(record)
                 elif line:
-                    self.damaged.append(line)
-            if self.damaged and data.endswith(self.damaged[-1]):
-                self.damaged.pop()  # a torn write from a crash, which the agent never acted on
-        if self.damaged:
-            replace_file(self._path.with_name("journal.damaged"), b"\n".join(self.damaged) + b"\n")
+                    self.corrupt_lines.append(line)
+            if self.corrupt_lines and data.endswith(self.corrupt_lines[-1]):
+                self.corrupt_lines.pop()  # a torn write from a crash, which the agent never acted on
+        if self.corrupt_lines:
+            replace_file(self._path.with_name("journal.damaged"), b"\n".join(self.corrupt_lines) + b"\n")
 
     def _apply(self, record: Document) -> None:
         """Apply a new or replayed record to the in-memory state."""

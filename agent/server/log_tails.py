@@ -10,16 +10,16 @@ from anyio import to_thread
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.server.outbox import Outbox
-from rmctl.agent.shim.output import TAIL_BYTES, Tail, mark, read_tail
+from rmctl.agent.shim.output import TAIL_BYTES, Tail, change_marker, read_tail
 from rmctl.api.proto import agent_pb2 as wire
 
-CHECK_SECONDS = 1.0
+POLL_INTERVAL_SECONDS = 1.0
 
 Mark = tuple[int, int, int]
 NO_OUTPUT: Mark = (0, 0, 0)
 
 
-class Tails:
+class LogShipper:
     """Sends log tails and tracks which ones the server has acknowledged."""
 
     def __init__(self, supervisor: Supervisor, outbox: Outbox) -> None:
@@ -41,7 +41,7 @@ class Tails:
         for number in [number for number in self._pending if number <= seq]:
             instance_id, shipped = self._pending.pop(number)
             instance = self._supervisor.find(instance_id)
-            if instance is not None and not instance.facts.alive and mark(instance.folder.path) == shipped:
+            if instance is not None and not instance.facts.alive and change_marker(instance.folder.path) == shipped:
                 instance.folder.set_output_acknowledged()
 
     async def run(self) -> None:
@@ -55,11 +55,11 @@ class Tails:
                 else:
                     self._complete.add(instance)
             self._drop_removed()
-            await anyio.sleep(CHECK_SECONDS)
+            await anyio.sleep(POLL_INTERVAL_SECONDS)
 
     async def ship(self, instance: JobInstance) -> None:
         """Send the tail if it changed since it was last sent."""
-        current = mark(instance.folder.path)
+        current = change_marker(instance.folder.path)
         if current == self._shipped.get(instance.facts.id, NO_OUTPUT):
             if not instance.facts.alive and (instance.facts.id, current) not in self._pending.values():
                 self._complete.add(instance)
@@ -91,7 +91,7 @@ class Tails:
 
 
 def _has_unacknowledged_output(instance: JobInstance) -> bool:
-    return not instance.folder.output_acknowledged and mark(instance.folder.path) != NO_OUTPUT
+    return not instance.folder.output_acknowledged and change_marker(instance.folder.path) != NO_OUTPUT
 
 
 def _read_masked_tail(instance: JobInstance) -> Tail:

@@ -14,13 +14,13 @@ import structlog
 from anyio import to_thread
 from anyio.abc import TaskGroup
 
-from rmctl.agent.containers.images import Images
+from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import NewEpoch, StreamLost
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.server.commands import Commands
 from rmctl.agent.server.epoch import EpochFile
 from rmctl.agent.server.journal import Journal
-from rmctl.agent.server.log_tails import Tails
+from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.server.outbox import Outbox, instance_of
 from rmctl.agent.shim.files import write_fence
 from rmctl.agent.shim.processes import boottime
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 WELCOME_SECONDS = 10.0
 MISSED_HEARTBEATS = 3
-TICKS = 5
+TICKS_PER_INTERVAL = 5
 """The number of points in each interval at which a fleet's heartbeats are aligned."""
 DIRECTORY_CHECK_SECONDS = 60.0
 """How often the agent checks with the server that the jobs with data on this node still exist."""
@@ -45,15 +45,15 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
-class Parts:
+class AgentComponents:
     """The long-lived agent components that a session uses."""
 
     journal: Journal
     outbox: Outbox
     supervisor: Supervisor
-    tails: Tails
+    tails: LogShipper
     commands: Commands
-    images: Images
+    images: ImageManager
     epoch: EpochFile
 
 
@@ -61,7 +61,7 @@ class Session:
     """One connection. Commands run in the task group `work`, so that they survive a broken connection."""
 
     def __init__(
-        self, parts: Parts, work: TaskGroup, hello: wire.Hello, joined: Callable[[wire.Welcome], None]
+        self, parts: AgentComponents, work: TaskGroup, hello: wire.Hello, joined: Callable[[wire.Welcome], None]
     ) -> None:
         self._parts = parts
         self._work = work
@@ -180,7 +180,7 @@ class Session:
 
     async def _handle_restore(self, welcome: wire.Welcome) -> None:
         try:
-            await self._parts.supervisor.follow_restore(welcome.restored.instances, welcome.restored.lost_jobs)
+            await self._parts.supervisor.handle_restore(welcome.restored.instances, welcome.restored.lost_jobs)
         except OSError as error:
             raise StreamLost(f"cannot switch to the server's new epoch: {error}") from error
         self._parts.epoch.announce(welcome.epoch)
@@ -249,7 +249,7 @@ class Session:
             return
         for facts in map(instance_of, bodies):
             if not facts.alive:
-                self._parts.supervisor.acknowledge_end(facts.id)
+                self._parts.supervisor.acknowledge_exit(facts.id)
 
 
 def list_job_directories(supervisor: Supervisor) -> list[wire.JobFolder]:
@@ -262,7 +262,7 @@ def until_heartbeat(interval: float, now: float) -> float:
 
     Nodes with synchronized clocks then send in bursts. A wakeup costs the server more than handling a heartbeat does.
     """
-    tick = interval / TICKS
+    tick = interval / TICKS_PER_INTERVAL
     return interval - now % tick if tick else 0.0
 
 

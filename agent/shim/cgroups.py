@@ -9,19 +9,19 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-OWN = "agent"
+AGENT_CGROUP = "agent"
 """The name of the agent's own cgroup."""
 HIERARCHY = "/sys/fs/cgroup"
 MIB = 1024 * 1024
 
 
-def delegated(own: str = "/proc/self/cgroup", hierarchy: str = HIERARCHY) -> str:
+def delegated_root(own: str = "/proc/self/cgroup", hierarchy: str = HIERARCHY) -> str:
     """Return the cgroup under which the agent can create memory-limited cgroups, or an empty string."""
     try:
         with open(own, encoding="ascii") as file:
             path = next((line[3:].strip() for line in file if line.startswith("0::")), "")
         parent, name = os.path.split(path)
-        if name != OWN:
+        if name != AGENT_CGROUP:
             return ""
         root = hierarchy + parent
         with open(os.path.join(root, "cgroup.controllers"), encoding="ascii") as file:
@@ -33,7 +33,7 @@ def delegated(own: str = "/proc/self/cgroup", hierarchy: str = HIERARCHY) -> str
     return root
 
 
-def make(root: str, instance: str, memory_mib: int, cpu_list: str = "") -> str:
+def create(root: str, instance: str, memory_mib: int, cpu_list: str = "") -> str:
     """Create an instance's cgroup. Return an empty string on failure, in which case it runs without limits."""
     if not root or not (memory_mib or cpu_list):
         return ""
@@ -63,7 +63,7 @@ def enter(path: str) -> None:
         return
 
 
-def exceeded(path: str) -> str:
+def oom_reason(path: str) -> str:
     """Return the exit reason if the cgroup was OOM-killed, or an empty string."""
     try:
         with open(os.path.join(path, "memory.events"), encoding="ascii") as file:

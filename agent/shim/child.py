@@ -15,7 +15,7 @@ from typing import Any
 
 from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.files import memory_file, replace_json
-from rmctl.agent.shim.processes import boottime, marker, members, signal_each, start_time
+from rmctl.agent.shim.processes import boottime, find_job_processes, marker, signal_each, start_time
 
 PR_SET_PDEATHSIG = 1
 FAILED_TO_RUN = 127
@@ -90,7 +90,7 @@ class Child:
             cgroups.enter(self._request["group"])
         if cpus := self._request.get("cpus"):  # an older agent may still be running while its package is upgraded
             os.sched_setaffinity(0, cpus)
-        os.dup2(input_of(self._request), 0)
+        os.dup2(open_stdin(self._request), 0)
         os.dup2(self._output_end, 1)
         os.dup2(self._output_end, 2)
 
@@ -122,7 +122,7 @@ class Child:
             signal_group(self.pid, signal.SIGTERM)
 
     def kill(self) -> None:
-        signal_each([self.pid, *self.others()], signal.SIGKILL)
+        signal_each([self.pid, *self.list_processes()], signal.SIGKILL)
 
     def reap(self) -> None:
         """Reap exited processes, including the job's orphaned descendants."""
@@ -137,12 +137,12 @@ class Child:
                 self.status = status
                 self.ended = (time.time(), boottime())
 
-    def others(self) -> list[int]:
+    def list_processes(self) -> list[int]:
         """Return all of the job's running processes, including the main process if it has not exited."""
-        return members(self._mark, session=self.pid, root=os.getpid())
+        return find_job_processes(self._mark, session=self.pid, root=os.getpid())
 
 
-def input_of(request: dict[str, Any]) -> int:
+def open_stdin(request: dict[str, Any]) -> int:
     """Return a descriptor for the job's standard input: an in-memory file, or /dev/null if there is no input."""
     return memory_file(request["input"].encode()) if request["input"] else os.open("/dev/null", os.O_RDONLY)
 

@@ -30,7 +30,7 @@ from contextlib import suppress
 from typing import Any
 
 from rmctl.agent.shim import cgroups
-from rmctl.agent.shim.child import Child, input_of
+from rmctl.agent.shim.child import Child, open_stdin
 from rmctl.agent.shim.files import read_fence, read_json, replace_json, reserve
 from rmctl.agent.shim.output import Writer
 from rmctl.agent.shim.processes import FENCED, boot_id, boottime, signal_each, start_time, stopped_in_background
@@ -67,7 +67,7 @@ def main(folder: str) -> int:
         _respond({"errno": failure[0], "error": failure[1]})
         return 1
     _respond({"pid": child.pid})
-    Watch(folder, request, child, wakeup_fd).run()
+    JobMonitor(folder, request, child, wakeup_fd).run()
     _explain_exit(child, request["group"], folder)
     if request["clear"]:
         _run_cleanup(request)
@@ -96,7 +96,7 @@ def _respond(value: object) -> None:
 
 def _run_cleanup(request: dict[str, Any]) -> None:
     """Run the cleanup command, which removes anything that outlives the job's processes, and wait for it."""
-    command, handle = request["clear"], input_of(request)
+    command, handle = request["clear"], open_stdin(request)
     pid = os.posix_spawnp(command[0], command, request["env"], file_actions=[(os.POSIX_SPAWN_DUP2, handle, 0)])
     os.waitpid(pid, 0)
 
@@ -106,7 +106,7 @@ def _explain_exit(child: Child, group: str, folder: str) -> None:
     if child.cause is not None:
         return
     killed = os.waitstatus_to_exitcode(child.status or 0) == -signal.SIGKILL
-    if group and killed and (reason := cgroups.exceeded(group)):
+    if group and killed and (reason := cgroups.oom_reason(group)):
         child.record_cause("outOfMemory", reason)
     elif (record := read_json(os.path.join(folder, "reason.json"))) is not None:
         child.record_cause(record.get("cause", ""), record["reason"])
@@ -123,7 +123,7 @@ def _exit_record(child: Child) -> dict[str, Any]:
     }
 
 
-class Watch:
+class JobMonitor:
     """Waits for the job to exit, and stops it on request or when the fence expires."""
 
     def __init__(self, folder: str, request: dict[str, Any], child: Child, wakeup_fd: int) -> None:
@@ -155,7 +155,7 @@ class Watch:
     def _has_ended(self) -> bool:
         if self._child.status is None:
             return False
-        remaining = self._child.others()
+        remaining = self._child.list_processes()
         now = boottime()
         if self._strays_at is None:
             if remaining and self._child.status == 0 and not self._child.reason:

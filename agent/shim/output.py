@@ -27,8 +27,8 @@ FILES = 4
 LINE_RESERVE_DIVISOR = 8
 """A file is rotated at the first line break in its last eighth. Only longer lines are split, at the size limit."""
 TAIL_BYTES = 64 * 1024
-NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC
-TIMES_SECONDS = 1.0
+CREATE_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC
+TIME_MARK_INTERVAL_SECONDS = 1.0
 """How often a time mark is recorded for the output."""
 DELETED = "deleted"
 """A marker file for a deleted job. The agent removes marked directories after a retention period."""
@@ -112,13 +112,13 @@ class Writer:
         os.makedirs(self._folder, PRIVATE_FOLDER, exist_ok=True)
         with suppress(FileNotFoundError):
             os.unlink(os.path.join(self._folder, DELETED))
-        number = max(numbers(self._folder), default=0) + 1
+        number = max(list_file_numbers(self._folder), default=0) + 1
         path = os.path.join(self._folder, f"{number:06}")
         before = self._before + self._size + self._lost
-        times = os.open(f"{path}.times", NEW, PRIVATE_FILE)
+        times = os.open(f"{path}.times", CREATE_FLAGS, PRIVATE_FILE)
         try:
             os.write(times, json.dumps({**self._facts, "began": time.time(), "before": before}).encode() + b"\n")
-            file = os.open(f"{path}.log", NEW, PRIVATE_FILE)
+            file = os.open(f"{path}.log", CREATE_FLAGS, PRIVATE_FILE)
         except OSError:
             os.close(times)
             os.unlink(f"{path}.times")
@@ -141,7 +141,7 @@ class Writer:
 
     def _write_time_mark(self) -> None:
         now = time.time()
-        if abs(now - self._last_mark_at) >= TIMES_SECONDS:
+        if abs(now - self._last_mark_at) >= TIME_MARK_INTERVAL_SECONDS:
             self._last_mark_at = now
             os.write(self._times, f"{self._size} {now:.3f}\n".encode())
 
@@ -151,7 +151,7 @@ def _lost_line(count: int, since: float, until: float, problem: str) -> bytes:
     return f"\n[rmctl: {count} bytes of output were lost from {begin} to {end}: {problem}]\n".encode()
 
 
-def numbers(folder: str | os.PathLike[str]) -> list[int]:
+def list_file_numbers(folder: str | os.PathLike[str]) -> list[int]:
     """Return the numbers of the files in a job's log directory, in ascending order."""
     try:
         names = os.listdir(folder)
@@ -169,7 +169,7 @@ def remove(folder: str | os.PathLike[str], number: int) -> None:
 
 def _trim(folder: str, keep: int) -> None:
     """Remove the oldest files until the rest total at most `keep` bytes. The newest file is never removed."""
-    file_numbers = numbers(folder)
+    file_numbers = list_file_numbers(folder)
     sizes = {number: os.stat(os.path.join(folder, f"{number:06}.log")).st_size for number in file_numbers}
     for number in file_numbers[:-1]:
         if sum(sizes.values()) <= keep:
@@ -185,7 +185,7 @@ class Tail(NamedTuple):
     truncated: bool
 
 
-def mark(folder: str | os.PathLike[str]) -> tuple[int, int, int]:
+def change_marker(folder: str | os.PathLike[str]) -> tuple[int, int, int]:
     """Return a value that changes whenever output is written. Cheap enough to call every second."""
     try:
         stat = os.stat(os.path.join(folder, "log"))

@@ -19,7 +19,7 @@ MARK = b"RM_INSTANCE="
 """The environment variable that holds the instance ID. All of a job's processes inherit it."""
 
 
-class Stat(NamedTuple):
+class ProcessStat(NamedTuple):
     """Fields of /proc/PID/stat. `start_time`, in clock ticks since boot, guards against PID reuse."""
 
     state: str
@@ -38,11 +38,11 @@ def boot_id() -> str:
         return file.read().strip()
 
 
-def stat(pid: int) -> Stat | None:
+def stat(pid: int) -> ProcessStat | None:
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             fields = file.read().rsplit(b")", 1)[1].split()
-        return Stat(fields[0].decode(), int(fields[1]), int(fields[3]), int(fields[19]))
+        return ProcessStat(fields[0].decode(), int(fields[1]), int(fields[3]), int(fields[19]))
     except (OSError, IndexError):
         return None
 
@@ -52,7 +52,7 @@ def start_time(pid: int) -> int | None:
     return None if process is None else process.start_time
 
 
-def lives(pid: int, started: int) -> bool:
+def is_running(pid: int, started: int) -> bool:
     """Return True if the process with this PID and start time is running and is not a zombie."""
     process = stat(pid)
     return process is not None and process.start_time == started and process.state not in "ZX"
@@ -77,7 +77,7 @@ def marker(instance: str) -> bytes:
     return MARK + os.fsencode(instance)
 
 
-def carries(pid: int, mark: bytes) -> bool:
+def has_marker(pid: int, mark: bytes) -> bool:
     try:
         with open(f"/proc/{pid}/environ", "rb") as file:
             return mark in file.read().split(b"\0")
@@ -85,7 +85,7 @@ def carries(pid: int, mark: bytes) -> bool:
         return False
 
 
-def members(mark: bytes, *, session: int | None = None, root: int | None = None) -> list[int]:
+def find_job_processes(mark: bytes, *, session: int | None = None, root: int | None = None) -> list[int]:
     """Return a job's running processes: those that have its marker, are in its session, or descend from `root`.
 
     `root` is the job's shim. Neither it nor the calling process is included.
@@ -96,11 +96,15 @@ def members(mark: bytes, *, session: int | None = None, root: int | None = None)
         for pid, process in processes.items()
         if process.state not in "ZX"
         and pid not in (root, os.getpid())
-        and (process.session == session or carries(pid, mark) or (root is not None and _descends(pid, root, processes)))
+        and (
+            process.session == session
+            or has_marker(pid, mark)
+            or (root is not None and _descends(pid, root, processes))
+        )
     ]
 
 
-def _descends(pid: int, root: int, processes: dict[int, Stat]) -> bool:
+def _descends(pid: int, root: int, processes: dict[int, ProcessStat]) -> bool:
     seen: set[int] = set()
     while pid in processes and pid not in seen:
         seen.add(pid)

@@ -22,7 +22,7 @@ class SecretFilter:
         if not self._needles:
             return data
         data = self._replace(self._rest + data)
-        held_back = max(beginning_at_end(data, needle) for needle in self._needles)
+        held_back = max(partial_match_length(data, needle) for needle in self._needles)
         self._rest = data[len(data) - held_back :]
         return data[: len(data) - held_back]
 
@@ -37,7 +37,7 @@ class SecretFilter:
         return data
 
 
-def beginning_at_end(data: bytes, needle: bytes) -> int:
+def partial_match_length(data: bytes, needle: bytes) -> int:
     """Return the length of the longest suffix of `data` that is a proper prefix of `needle`."""
     end = data[-(len(needle) - 1) :]
     at = end.find(needle[:1])

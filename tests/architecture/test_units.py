@@ -38,7 +38,7 @@ def settings(file: str) -> dict[str, str]:
 def test_stopping_the_agent_unit_does_not_kill_its_jobs() -> None:
     unit = service("agent")
     assert (unit["KillMode"], unit["Delegate"], unit["OOMPolicy"]) == ("process", "yes", "continue")
-    assert unit["DelegateSubgroup"] == cgroups.OWN
+    assert unit["DelegateSubgroup"] == cgroups.AGENT_CGROUP
     assert (unit["Restart"], unit["TasksMax"]) == ("always", "infinity")
 
 

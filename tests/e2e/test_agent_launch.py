@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.launch import Launched, NotLaunched, launch
 from rmctl.agent.shim.files import write_fence
 from rmctl.agent.shim.processes import boottime
 from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM
 
 
-def start(path: Path, *command: str, fence: Path | None = None) -> tuple[Folder, Launched | NotLaunched]:
-    folder = Folder(path / "i-1")
+def start(path: Path, *command: str, fence: Path | None = None) -> tuple[InstanceDirectory, Launched | NotLaunched]:
+    folder = InstanceDirectory(path / "i-1")
     folder.create({})
     cwd = os.open(path, os.O_RDONLY)
     output = {"folder": str(path / "output"), "keep": 2**20, "facts": {}, "secrets": []}
@@ -39,7 +39,7 @@ def test_a_launch_fails_for_a_missing_program_or_an_invalid_spec(
     tmp_path: Path, command: tuple[str, ...], reason: str, code: str
 ):
     folder, result = start(tmp_path, *command)
-    assert (result, folder.has_living_shim(), folder.job()) == (NotLaunched(reason, code), False, None)
+    assert (result, folder.is_shim_running(), folder.job()) == (NotLaunched(reason, code), False, None)
 
 
 def test_a_locked_instance_is_not_started_again(tmp_path: Path):
@@ -48,12 +48,12 @@ def test_a_locked_instance_is_not_started_again(tmp_path: Path):
     try:
         assert start(tmp_path, "touch", "again")[1] == NotLaunched("this instance is being started")
     finally:
-        folder.ask_to_stop("stopped", "stopped as asked", 0)
+        folder.request_stop("stopped", "stopped as asked", 0)
         first.shim.terminate()
         first.shim.wait()
     exit_status = folder.exit()
     assert exit_status is not None
-    assert (exit_status.signal, exit_status.reason, folder.has_living_shim(), (tmp_path / "again").exists()) == (
+    assert (exit_status.signal, exit_status.reason, folder.is_shim_running(), (tmp_path / "again").exists()) == (
         15,
         "stopped as asked",
         False,

@@ -14,7 +14,7 @@ import pytest
 from anyio import to_thread
 
 from rmctl.agent.containers.engine import Engine
-from rmctl.agent.shim.processes import SHIM_LOST, marker, members
+from rmctl.agent.shim.processes import SHIM_LOST, find_job_processes, marker
 from rmctl.controllers.providers.agent_commands import ExecJob, Handover, StartJob
 from rmctl.resources.records.effect import Applied, Deferred
 from tests.architecture.tree import ROOT
@@ -108,7 +108,7 @@ async def test_an_exec_in_a_container_is_killed_on_timeout_or_agent_death(world:
     job = a_job(world, site, "exec busybox sleep 1000")
     await start(world, job)
     await world.state(job, "ready")
-    baseline = set(members(marker(job.instance)))
+    baseline = set(find_job_processes(marker(job.instance)))
     for name, seconds in (("timeout", 3.0), ("kill", 600.0)):
         command = ExecJob(name, job.instance, ("sh", "-c", f"busybox sleep 1000 & : >/rmctl/{name}; wait"), seconds)
         async with anyio.create_task_group() as tasks:
@@ -116,7 +116,7 @@ async def test_an_exec_in_a_container_is_killed_on_timeout_or_agent_death(world:
             await to_thread.run_sync(until, (world.work(job) / name).exists)
             if name == "kill":
                 await agent.kill()
-        await to_thread.run_sync(until, lambda: set(members(marker(job.instance))) == baseline)
+        await to_thread.run_sync(until, lambda: set(find_job_processes(marker(job.instance))) == baseline)
 
 
 async def test_a_container_supports_handover_and_receives_signals(world: World, site: Site):

@@ -13,10 +13,10 @@ import anyio
 import pytest
 from anyio import to_thread
 
-from rmctl.agent.containers.images import Images
+from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.containers.runner import Runner, clear
-from rmctl.agent.jobs.adoption import first_facts
-from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.jobs.adoption import initial_facts
+from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.probes import ProbeTarget
 from rmctl.agent.shim.files import replace_json
@@ -122,12 +122,12 @@ def test_a_stop_waits_for_the_engine(tmp_path: Path) -> None:
 
 @pytest.mark.anyio
 async def test_a_signal_is_sent_to_the_container_and_not_to_its_runner(tmp_path: Path) -> None:
-    command, docker, images = an_order(image="nginx"), FakeDocker(), Images(f"unix:{tmp_path}/s")
+    command, docker, images = an_order(image="nginx"), FakeDocker(), ImageManager(f"unix:{tmp_path}/s")
     docker.containers[command.instance] = {"Running": True}
     target = ProbeTarget(tmp_path, {}, "127.0.0.1", 0)
-    facts = first_facts(command, "node-a")
+    facts = initial_facts(command, "node-a")
     socket = tmp_path / "sockets" / "job"
-    instance = JobInstance(command, Folder(tmp_path), facts, target, unheard, socket=socket, engine=images)
+    instance = JobInstance(command, InstanceDirectory(tmp_path), facts, target, unheard, socket=socket, engine=images)
     with served(docker, tmp_path / "s"):
         await instance.signal(1)
     assert docker.calls == ["GET _ping", "POST kill"]
@@ -153,7 +153,7 @@ async def test_a_container_becomes_ready_only_if_it_is_still_running(
     tmp_path: Path, state: dict[str, Any], reported: list[str]
 ) -> None:
     """This process stands in for the shim and the runner, which have not noticed the exit yet."""
-    command, docker, folder = an_order(image="nginx"), FakeDocker(), Folder(tmp_path)
+    command, docker, folder = an_order(image="nginx"), FakeDocker(), InstanceDirectory(tmp_path)
     docker.containers[command.instance] = state
     identity = {"pid": os.getpid(), "start_time": start_time(os.getpid())}
     replace_json(tmp_path / "shim.json", {**identity, "boot_id": boot_id()})
@@ -164,8 +164,11 @@ async def test_a_container_becomes_ready_only_if_it_is_still_running(
     async def report(facts: Instance) -> None:
         states.append(facts.state)
 
-    facts, target = replace(first_facts(command, "node-a"), state="running"), ProbeTarget(tmp_path, {}, "127.0.0.1", 0)
-    images = Images(f"unix:{tmp_path}/s")
+    facts, target = (
+        replace(initial_facts(command, "node-a"), state="running"),
+        ProbeTarget(tmp_path, {}, "127.0.0.1", 0),
+    )
+    images = ImageManager(f"unix:{tmp_path}/s")
     instance = JobInstance(command, folder, facts, target, report, socket=tmp_path / "job", engine=images)
     with served(docker, tmp_path / "s"):
         async with anyio.create_task_group() as tasks:

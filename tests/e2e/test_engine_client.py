@@ -16,7 +16,7 @@ from typing import NamedTuple
 import pytest
 
 from rmctl.agent.containers.engine import FRAME, PULL_TIMEOUT_SECONDS, Engine, EngineError, TimedOut
-from rmctl.agent.containers.volumes import hand_over_volumes
+from rmctl.agent.containers.volumes import chown_empty_volumes
 
 OK = b"HTTP/1.1 200 OK\r\n\r\n"
 UPGRADED = b"HTTP/1.1 101 UPGRADED\r\n\r\n"
@@ -194,7 +194,7 @@ def test_an_empty_root_owned_volume_is_chowned_to_the_container_user(
 ):
     responses = [ping(), response({"Config": {"User": user}}), *archives, response(b"")]
     with scripted(tmp_path / "s", *responses) as requests, Engine(tmp_path / "s") as engine:
-        hand_over_volumes(engine, "c", ["/var/db/"])
+        chown_empty_volumes(engine, "c", ["/var/db/"])
     written = []
     for request in (request for request in requests if request.line.startswith("PUT")):
         with tarfile.open(fileobj=BytesIO(request.body)) as tar:

@@ -17,7 +17,7 @@ import pytest
 from anyio import to_thread
 
 from rmctl.agent.jobs.cleanup import stop_all
-from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.handover import socket_path
 from rmctl.controllers.providers.agent_commands import Handover, StartJob, StopJob
 from rmctl.resources.records.agent_report import Instance
@@ -141,7 +141,7 @@ class Moves:
 
     async def recorded(self, job: StartJob, node: str, field: str, value: int | str) -> None:
         """Wait until the agent has persisted this value."""
-        folder = Folder(self.world.folder / node / "instances" / job.instance)
+        folder = InstanceDirectory(self.world.folder / node / "instances" / job.instance)
         while (folder.handover() or {}).get(field) != value:
             await anyio.lowlevel.checkpoint()
 
@@ -150,7 +150,7 @@ class Moves:
         self.agents[node] = await self.world.agent(node)
 
     def pid(self, job: StartJob, node: str) -> int:
-        process = Folder(self.world.folder / node / "instances" / job.instance).job()
+        process = InstanceDirectory(self.world.folder / node / "instances" / job.instance).job()
         assert process is not None
         return process.pid
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from rmctl.agent.errors import SettingsRefused
+from rmctl.agent.errors import InvalidSettings
 from rmctl.agent.notices import (
     ENDPOINT_VARIABLE,
     MAINTENANCE,
@@ -16,7 +16,7 @@ from rmctl.agent.notices import (
     SPOT,
     TOKEN,
     MetadataService,
-    NoticeWatch,
+    NoticeWatcher,
     parse_address,
 )
 from rmctl.api.proto import agent_pb2 as wire
@@ -39,7 +39,7 @@ class Watched:
         self.reported: list[wire.Notice] = []
         self.now = NOW
         service = MetadataService(parse_address(server.url), now=lambda: self.now, **options)
-        self._watch = NoticeWatch(service, self.reported.append)
+        self._watch = NoticeWatcher(service, self.reported.append)
 
     async def check(self) -> list[str]:
         """Polls once, and returns the failure reasons that were logged."""
@@ -117,7 +117,7 @@ async def test_the_endpoint_variable_overrides_only_the_ec2_address():
     environment = {ENDPOINT_VARIABLE: "http://127.0.0.1:1338/"}
     assert parse_address("ec2", environment) == ("127.0.0.1", 1338)
     assert parse_address("http://127.0.0.2", environment) == ("127.0.0.2", 80)
-    with pytest.raises(SettingsRefused) as raised:
+    with pytest.raises(InvalidSettings) as raised:
         parse_address("ec2", {ENDPOINT_VARIABLE: "127.0.0.1"})
     assert str(raised.value) == f'{ENDPOINT_VARIABLE}: expected http://HOST[:PORT], got "127.0.0.1"'
 
@@ -211,6 +211,6 @@ async def test_an_unreachable_service_is_logged_once_and_polled_again():
     ],
 )
 async def test_an_invalid_address_is_rejected_with_the_option_name(text: str):
-    with pytest.raises(SettingsRefused) as raised:
+    with pytest.raises(InvalidSettings) as raised:
         parse_address(text)
     assert str(raised.value) == f'--metadata: "{text}" is neither ec2 nor http://HOST[:PORT]'

@@ -6,7 +6,7 @@ import json
 from collections import Counter
 from typing import Any
 
-from rmctl.agent.shim.processes import lives, start_time
+from rmctl.agent.shim.processes import is_running, start_time
 from tests.support.fleet import Fleet, a_fleet
 
 SETTINGS = """\
@@ -61,8 +61,8 @@ def test_a_service_runs_once_on_every_node_and_no_drain_waits_for_it() -> None:
         (pid,) = (job["status"]["pid"] for job in jobs(fleet) if job["status"]["node"] == "b")
         started = start_time(pid)
         assert started is not None
-        assert lives(pid, started)
+        assert is_running(pid, started)
         deleted = fleet.rmctl("delete", "node/b")
         assert deleted.code == 0, deleted.err
-        assert not lives(pid, started)
+        assert not is_running(pid, started)
         assert [job["metadata"]["name"] for job in jobs(fleet)] == ["ship.primary.a"]

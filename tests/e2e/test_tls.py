@@ -19,9 +19,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from grpc import aio
 
-from rmctl.agent.errors import JoinRefused, SettingsRefused
+from rmctl.agent.errors import InvalidSettings, JoinRejected
 from rmctl.agent.server.connection import target
-from rmctl.agent.server.identity import SERVER_NAME, Trust, shown_by
+from rmctl.agent.server.identity import SERVER_NAME, TrustStore, fetch_certificate_chain
 from rmctl.api.certificate_authority import Authority
 from tests.support.cli_runs import Ran
 from tests.support.fleet import COMMAND, Fleet, a_fleet
@@ -241,22 +241,22 @@ async def test_an_agent_sends_nothing_to_an_impostor(tmp_path):
     await server.start()
     try:
         (tmp_path / "ca.pem").write_bytes(ours.pem)
-        credentials = Trust(tmp_path / "ca.pem", ours.digest).credentials("127.0.0.1", port)
+        credentials = TrustStore(tmp_path / "ca.pem", ours.digest).credentials("127.0.0.1", port)
         options = (("grpc.ssl_target_name_override", SERVER_NAME),)
         async with aio.secure_channel(f"127.0.0.1:{port}", credentials, options=options) as channel:
             with pytest.raises(aio.AioRpcError) as raised:
                 await channel.unary_unary("/rmctl.agent.v1.Agents/Session")(b"secret")
         assert (raised.value.code(), received) == (grpc.StatusCode.UNAVAILABLE, [])
-        with pytest.raises(JoinRefused):
-            await anyio.to_thread.run_sync(Trust(tmp_path / "new.pem", ours.digest).credentials, "127.0.0.1", port)
-        assert len(await anyio.to_thread.run_sync(shown_by, "127.0.0.1", port)) == 2
+        with pytest.raises(JoinRejected):
+            await anyio.to_thread.run_sync(TrustStore(tmp_path / "new.pem", ours.digest).credentials, "127.0.0.1", port)
+        assert len(await anyio.to_thread.run_sync(fetch_certificate_chain, "127.0.0.1", port)) == 2
     finally:
         await server.stop(None)
 
 
 def test_a_remote_server_is_not_trusted_without_a_ca_digest(tmp_path):
-    with pytest.raises(SettingsRefused, match="the first connection needs a join token that names its CA"):
-        Trust(tmp_path / "ca.pem", "").credentials("198.51.100.7", 7443)
+    with pytest.raises(InvalidSettings, match="the first connection needs a join token that names its CA"):
+        TrustStore(tmp_path / "ca.pem", "").credentials("198.51.100.7", 7443)
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from rmctl.agent.containers.engine import Engine, Unreachable
+from rmctl.agent.containers.engine import Engine, EngineUnreachable
 from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.jobs import handover
 from rmctl.agent.jobs.environment import fill
@@ -149,7 +149,7 @@ def check_handover(data: bytes) -> None:
         for answer in ("", *handover.ANSWERS.values()):
             try:
                 text = handover.read_answer(line, answer)
-            except handover.Invalid as fault:
+            except handover.InvalidLine as fault:
                 text = str(fault)
             else:
                 sent = json.loads(line or b"")
@@ -186,7 +186,7 @@ def check_frames(data: bytes) -> None:
     assert _output(_Socket(_chunks(stream, sizes)).makefile()) == expected
     body = b"".join(b"%x\r\n%s\r\n" % (len(chunk), chunk) for chunk in _chunks(stream, sizes))
     assert _output(_response(body + b"0\r\n\r\n", sizes)) == expected
-    with suppress(Unreachable):
+    with suppress(EngineUnreachable):
         received = _output(_response(body[: len(body) // 2], sizes))
         assert received == expected[: len(received)]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from rmctl.agent.errors import NO_CAPACITY, NOT_PREPARED, NOT_RUNNING, OTHER_FINGERPRINT, PORT_TAKEN
+from rmctl.agent.errors import FINGERPRINT_MISMATCH, NO_CAPACITY, NOT_PREPARED, NOT_RUNNING, PORT_TAKEN
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS
 from rmctl.agent.server.session import Heartbeats
 from rmctl.api.agents.messages import Hello
@@ -345,7 +345,7 @@ class SimAgent:
     def _execute_once(self, session: Session, command: Command, *, slow: bool) -> Answer:
         entry = self._journal.get(command.effect)
         if entry is not None and entry[0] != command.fingerprint:
-            return Rejected("this effect was ordered before with another content", OTHER_FINGERPRINT)
+            return Rejected("this effect was ordered before with another content", FINGERPRINT_MISMATCH)
         if entry is not None and entry[1] is not None:
             return entry[1]
         starts = isinstance(command, (StartJob, StartPrepared))

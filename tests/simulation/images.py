@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rmctl.agent.containers.images import LASTS
+from rmctl.agent.containers.images import PULL_REFUSED
 from rmctl.resources.records.effect import Applied, Deferred
 from rmctl.resources.records.images import digest_of
 
@@ -43,7 +43,7 @@ class ImageCache:
     def pull(self, image: str, *, always: bool) -> Applied | Deferred:
         """Return immediately, as the real agent does: `Deferred` until the pull has finished."""
         if image == MISSING_IMAGE:
-            return Deferred(f"{image}: its registry has no such image", REFUSED_RETRY_SECONDS, LASTS)
+            return Deferred(f"{image}: its registry has no such image", REFUSED_RETRY_SECONDS, PULL_REFUSED)
         now = self._world.scheduler.monotonic
         arrival = self._arrivals.setdefault(image, now + self._world.random.choice(PULL_SECONDS))
         if arrival > now:

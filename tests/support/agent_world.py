@@ -20,7 +20,7 @@ import anyio
 from anyio import to_thread
 
 from rmctl.agent.jobs.cleanup import stop_all
-from rmctl.agent.shim.processes import lives, stat
+from rmctl.agent.shim.processes import is_running, stat
 from rmctl.api.agents.reports import AgentFacts
 from rmctl.api.agents.service import AgentService, forget_command
 from rmctl.controllers.providers.agent_commands import Command, StartJob, StopJob
@@ -331,7 +331,7 @@ def attempt(job: StartJob, number: int) -> StartJob:
 
 def alive(pid: int) -> bool:
     process = stat(pid)
-    return process is not None and lives(pid, process.start_time)
+    return process is not None and is_running(pid, process.start_time)
 
 
 async def gone(pid: int) -> None:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from rmctl.agent.containers.engine import Engine, Unreachable
+from rmctl.agent.containers.engine import Engine, EngineUnreachable
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.records.effect import Answer, Deferred
 from tests.support.agent_world import World, a_world
@@ -141,7 +141,7 @@ class Site:
         environment = {**self.environment, "CONTAINERS_STORAGE_CONF": storage, "TMPDIR": str(folder)}
         mount = f"mount -t tmpfs -o size=10m tmpfs {folder} && exec podman system service --time 0 unix://{socket_path}"
         with _running(["unshare", "-m", "sh", "-c", mount], environment, self.folder / "small.log") as process:
-            _wait_for(process, lambda: _list_images(socket_path), Unreachable)
+            _wait_for(process, lambda: _list_images(socket_path), EngineUnreachable)
             yield socket_path
 
     def _file(self, name: str, text: str) -> str:
@@ -178,7 +178,7 @@ def running_engine(
     if apart:
         command = ["unshare", "--net", "sh", "-c", f"busybox ip link set lo up && exec {shlex.join(command)}"]
     with _running(command, site.environment, site.folder / "engine.log") as process:
-        _wait_for(process, lambda: _list_images(path), Unreachable)
+        _wait_for(process, lambda: _list_images(path), EngineUnreachable)
         yield process
 
 

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 import grpc
 from grpc import aio
 
-from rmctl.agent.server.connection import OPTIONS, pauses
+from rmctl.agent.server.connection import OPTIONS, reconnect_delays
 from rmctl.agent.server.session import until_heartbeat
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
@@ -97,10 +97,10 @@ class Fakes:
             self._busy.clear()
 
     async def _run_agent(self, name: str) -> None:
-        backoff = pauses(random.uniform)
+        backoff = reconnect_delays(random.uniform)
         while True:
             if await self._run_session(name):
-                backoff = pauses(random.uniform)
+                backoff = reconnect_delays(random.uniform)
             await asyncio.sleep(next(backoff))
 
     async def _run_session(self, name: str) -> bool:

@@ -14,7 +14,7 @@ from contextlib import suppress
 import grpc
 from grpc import aio
 
-from rmctl.agent.server.connection import OPTIONS, pauses
+from rmctl.agent.server.connection import OPTIONS, reconnect_delays
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 from rmctl.cli.client import paths
@@ -64,11 +64,11 @@ class Node:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def live(self) -> None:
-        backoff = pauses(CHANCE.uniform)
+        backoff = reconnect_delays(CHANCE.uniform)
         while True:
             with suppress(grpc.RpcError, asyncio.InvalidStateError):
                 await self._run_session()
-                backoff = pauses(CHANCE.uniform)
+                backoff = reconnect_delays(CHANCE.uniform)
             await asyncio.sleep(next(backoff))
 
     async def _run_session(self) -> None:

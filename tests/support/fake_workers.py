@@ -13,7 +13,7 @@ from typing import Literal
 import grpc
 from grpc import aio
 
-from rmctl.agent.server.connection import OPTIONS, pauses
+from rmctl.agent.server.connection import OPTIONS, reconnect_delays
 from rmctl.agent.server.session import until_heartbeat
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
@@ -155,11 +155,11 @@ class Workers:
         await asyncio.gather(self._tasks[name], return_exceptions=True)
 
     async def _run_agent(self, worker: Worker) -> None:
-        backoff = pauses(random.uniform)
+        backoff = reconnect_delays(random.uniform)
         while True:
             with suppress(grpc.RpcError, asyncio.InvalidStateError):
                 await self._connect(worker)
-                backoff = pauses(random.uniform)
+                backoff = reconnect_delays(random.uniform)
             await asyncio.sleep(next(backoff))
 
     async def _connect(self, worker: Worker) -> None:

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from rmctl.agent.jobs import logs
-from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.launch import Launched, launch
 from tests.support.full_disk import Disk
 from tests.support.waiting import until
@@ -31,7 +31,7 @@ say("after")
 
 def main(folder: Path) -> dict[str, object]:
     disk = Disk(folder / "disk")
-    instance = Folder(folder / "i-1")
+    instance = InstanceDirectory(folder / "i-1")
     instance.create({})
     facts = {"uid": "u", "instance": "i-1", "attempt": 1}
     output = {"folder": str(folder / "disk" / "output"), "keep": 2**26, "facts": facts, "secrets": [SECRET]}

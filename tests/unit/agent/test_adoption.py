@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from rmctl.agent.jobs.adoption import read_instance
-from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.shim.processes import boot_id, start_time
 from rmctl.resources.records.agent_report import Instance
@@ -19,15 +19,15 @@ GONE = 2**22 - 3
 """An unused pid, above the kernel's default maximum."""
 
 
-def a_folder(path: Path, **files: Any) -> Folder:
-    folder = Folder(path / "u1-1-1")
+def a_folder(path: Path, **files: Any) -> InstanceDirectory:
+    folder = InstanceDirectory(path / "u1-1-1")
     folder.create(an_order(ports=("8101/tcp",)).to_document())
     for name, content in files.items():
         replace_json(folder.path / f"{name}.json", content)
     return folder
 
 
-def seen(folder: Folder) -> Instance | None:
+def seen(folder: InstanceDirectory) -> Instance | None:
     instance = read_instance(folder, "node-a")
     return None if instance is None else instance.facts
 
@@ -38,7 +38,7 @@ EXIT = {"code": 3, "signal": None, "at": 107.5, "ran_seconds": 7.5, "reason": ""
 
 
 def test_a_directory_without_a_start_request_is_ignored(tmp_path: Path):
-    folder = Folder(tmp_path / "u1-1-1")
+    folder = InstanceDirectory(tmp_path / "u1-1-1")
     folder.path.mkdir()
     assert seen(folder) is None
 

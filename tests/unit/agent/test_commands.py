@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.agent.containers.images import Images
+from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.jobs.admission import NodeResources
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.order import Applied, Outcome
 from rmctl.agent.server.commands import Commands
 from rmctl.agent.server.journal import Journal
-from rmctl.agent.server.log_tails import Tails
+from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.server.outbox import Outbox
 from rmctl.api.proto import agent_pb2 as wire
 
@@ -38,9 +38,9 @@ class Stopping(Supervisor):
 async def test_a_stop_that_cannot_be_journaled_is_executed_and_reported_as_deferred(tmp_path: Path) -> None:
     journal = FullJournal(tmp_path / "journal")
     outbox = Outbox(journal)
-    images = Images("none")
+    images = ImageManager("none")
     supervisor = Stopping(tmp_path, "node-a", "127.0.0.1", NodeResources(4000, 4, 1024), outbox.report, images)
-    commands = Commands(journal, supervisor, Tails(supervisor, outbox), images)
+    commands = Commands(journal, supervisor, LogShipper(supervisor, outbox), images)
     stop = await commands.execute(wire.Command(effect_id="e1", stop=wire.Stop(instance_id="i1")))
     start = await commands.execute(wire.Command(effect_id="e2", start=wire.Start(instance_id="i2")))
     assert (stop.outcome, start.outcome) == (wire.Result.DEFERRED, wire.Result.DEFERRED)

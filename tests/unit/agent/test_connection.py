@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.agent.errors import SettingsRefused
+from rmctl.agent.errors import InvalidSettings
 from rmctl.agent.server.connection import Target, target
 from rmctl.agent.server.identity import Token, load_credential, parse_token
 
@@ -40,7 +40,7 @@ def test_remote_and_tls_scheme_addresses_are_dialed_over_tls(address: str, diall
     ],
 )
 def test_invalid_addresses_are_rejected(address: str, words: str):
-    with pytest.raises(SettingsRefused, match=words):
+    with pytest.raises(InvalidSettings, match=words):
         target(address)
 
 
@@ -53,7 +53,7 @@ def test_a_token_may_include_a_ca_digest():
 
 @pytest.mark.parametrize("text", ["", "short", "with space" * 3, f"{'a' * 43}.abc", f"{'a' * 43}.{DIGEST}.x"])
 def test_a_malformed_token_is_rejected_without_being_echoed(text: str):
-    with pytest.raises(SettingsRefused) as refusal:
+    with pytest.raises(InvalidSettings) as refusal:
         parse_token(text)
     assert str(refusal.value) == "the join token is malformed: create one with `rmctl node token NODE`"
 

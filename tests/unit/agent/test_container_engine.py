@@ -11,8 +11,8 @@ import pytest
 
 from rmctl.agent.containers.images import check_engine, list_sockets
 from rmctl.agent.containers.logins import find_login
-from rmctl.agent.containers.pulls import Progress, explain, is_lasting
-from rmctl.agent.errors import SettingsRefused
+from rmctl.agent.containers.pulls import PullProgress, explain, is_permanent
+from rmctl.agent.errors import InvalidSettings
 
 USUAL = ["/var/run/docker.sock", "/run/podman/podman.sock"]
 OWN = ["/run/user/7/docker.sock", "/run/user/7/podman/podman.sock"]
@@ -46,7 +46,7 @@ def test_engine_precedence_is_setting_then_docker_host_then_default_sockets(
 
 @pytest.mark.parametrize("setting", ["tcp://engine.invalid:2375", "unix:", "unix:relative", "/srv/e.sock"])
 def test_an_engine_that_is_not_a_local_socket_is_rejected(setting: str):
-    with pytest.raises(SettingsRefused, match=f'--engine: "{setting}" is neither unix:/PATH nor none'):
+    with pytest.raises(InvalidSettings, match=f'--engine: "{setting}" is neither unix:/PATH nor none'):
         check_engine(setting)
 
 
@@ -73,7 +73,7 @@ def test_a_login_is_looked_up_by_registry(tmp_path: Path):
 
 def test_progress_adds_up_the_layers():
     """Uses Docker's event format, in which extracting a layer restarts its byte count."""
-    progress = Progress()
+    progress = PullProgress()
     for layer, status, current, total in (
         ("a", "Pulling fs layer", None, None),
         ("a", "Downloading", 10_000_000, 40_000_000),
@@ -83,7 +83,7 @@ def test_progress_adds_up_the_layers():
     ):
         detail = {} if current is None else {"current": current, "total": total}
         progress.add({"id": layer, "status": status, "progressDetail": detail})
-    assert (str(progress), str(Progress())) == ("70 of 100 MB", "")
+    assert (str(progress), str(PullProgress())) == ("70 of 100 MB", "")
 
 
 @pytest.mark.parametrize(
@@ -121,12 +121,12 @@ def test_a_rejected_job_login_is_identified_in_the_error(error: str):
 )
 def test_an_image_for_another_architecture_is_a_permanent_failure(error: str):
     reason = "nginx:1: the image has no build for this node's CPU architecture"
-    assert (is_lasting(error), explain("nginx:1", error)) == (True, reason)
+    assert (is_permanent(error), explain("nginx:1", error)) == (True, reason)
 
 
 def test_an_expired_login_is_a_permanent_failure():
     error = "reading manifest 1 in shop.example/api: denied: Your authorization token has expired."
-    assert is_lasting(error)
+    assert is_permanent(error)
     assert explain("shop.example/api:1", error, has_login=True) == (
         "shop.example/api:1: the job's container.login for shop.example has expired; set its secret again"
     )
@@ -144,4 +144,4 @@ def test_an_expired_login_is_a_permanent_failure():
     ],
 )
 def test_a_denial_is_permanent_only_if_it_comes_from_the_registry(error: str, *, lasting: bool):
-    assert is_lasting(error) == lasting
+    assert is_permanent(error) == lasting

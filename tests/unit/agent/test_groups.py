@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.launch import Launched, launch
 from rmctl.agent.shim import cgroups
 
@@ -37,7 +37,7 @@ def a_group(root: Path, *, kills: int = 0) -> Path:
 
 def test_an_agent_in_a_delegated_subgroup_can_create_sibling_cgroups(tmp_path: Path):
     proc_cgroup, hierarchy, unit = a_machine(tmp_path)
-    assert cgroups.delegated(proc_cgroup, hierarchy) == str(unit)
+    assert cgroups.delegated_root(proc_cgroup, hierarchy) == str(unit)
     assert (unit / "cgroup.subtree_control").read_text() == "+memory"
 
 
@@ -48,23 +48,23 @@ def test_an_agent_in_a_delegated_subgroup_can_create_sibling_cgroups(tmp_path: P
 )
 def test_no_cgroups_are_created_without_delegation(tmp_path: Path, machine: dict[str, str]):
     proc_cgroup, hierarchy, _ = a_machine(tmp_path, **machine)
-    assert cgroups.delegated(proc_cgroup, hierarchy) == ""
-    assert cgroups.delegated(str(tmp_path / "none"), hierarchy) == ""
-    assert cgroups.make("", "i-1", 512) == ""
+    assert cgroups.delegated_root(proc_cgroup, hierarchy) == ""
+    assert cgroups.delegated_root(str(tmp_path / "none"), hierarchy) == ""
+    assert cgroups.create("", "i-1", 512) == ""
 
 
 def test_the_cgroup_memory_limit_is_the_jobs_request(tmp_path: Path):
     group = a_group(tmp_path)
-    assert cgroups.make(str(tmp_path), "i-1", 512) == str(group)
+    assert cgroups.create(str(tmp_path), "i-1", 512) == str(group)
     written = {name: (group / name).read_text() for name in ("memory.max", "memory.oom.group", "memory.swap.max")}
     assert written == {"memory.max": str(512 * MIB), "memory.oom.group": "1", "memory.swap.max": "0"}
-    assert cgroups.make(str(tmp_path), "i-2", 0) == ""
+    assert cgroups.create(str(tmp_path), "i-2", 0) == ""
 
 
 def test_a_pinned_job_gets_a_cpuset_and_no_memory_limit(tmp_path: Path):
     _, _, unit = a_machine(tmp_path)
     group = a_group(unit)
-    assert cgroups.make(str(unit), "i-1", 0, "2-3") == str(group)
+    assert cgroups.create(str(unit), "i-1", 0, "2-3") == str(group)
     files = (unit / "cgroup.subtree_control", group / "cpuset.cpus", group / "memory.max", group / "memory.swap.max")
     assert [file.read_text() for file in files] == ["+cpuset", "2-3", "", ""]
 
@@ -72,12 +72,12 @@ def test_a_pinned_job_gets_a_cpuset_and_no_memory_limit(tmp_path: Path):
 def test_the_memory_limit_applies_without_the_cpuset_controller(tmp_path: Path):
     group = a_group(tmp_path)
     (group / "cpuset.cpus").unlink()
-    assert cgroups.make(str(tmp_path), "i-1", 512, "2-3") == str(group)
+    assert cgroups.create(str(tmp_path), "i-1", 512, "2-3") == str(group)
     assert (group / "memory.max").read_text() == str(512 * MIB)
 
 
 def test_a_job_runs_without_a_cgroup_if_the_kernel_provides_none(tmp_path: Path):
-    assert cgroups.make(str(tmp_path), "i-1", 512) == ""
+    assert cgroups.create(str(tmp_path), "i-1", 512) == ""
     assert not (tmp_path / "job-i-1").exists()
 
 
@@ -102,8 +102,8 @@ def test_a_job_joins_its_cgroup_and_an_oom_kill_is_reported(
     tmp_path: Path, kills: int, number: signal.Signals, reason: str
 ):
     group = a_group(tmp_path, kills=kills)
-    assert cgroups.make(str(tmp_path), "i-1", 512) == str(group)
-    folder = Folder(tmp_path / "i-1")
+    assert cgroups.create(str(tmp_path), "i-1", 512) == str(group)
+    folder = InstanceDirectory(tmp_path / "i-1")
     folder.create({})
     cwd = os.open(tmp_path, os.O_RDONLY)
     command = ("sh", "-c", f"kill -{number.value} $$")

@@ -13,7 +13,7 @@ import anyio
 import pytest
 from anyio import to_thread
 
-from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.handover import Handover as AgentSide
 from rmctl.agent.order import Applied, Outcome
 from rmctl.handover import Handover
@@ -30,7 +30,7 @@ async def ignore(_payload: str) -> None:
 async def talk(folder: Path, job: Callable[[Handover], Any], command: Callable[[AgentSide], Any], **kind: Any) -> Any:
     """Run a job in a thread concurrently with a server command, and return both results."""
     (folder / "i1").mkdir()
-    agent = AgentSide(Folder(folder / "i1"), folder / "sockets" / "i1", ignore, **kind)
+    agent = AgentSide(InstanceDirectory(folder / "i1"), folder / "sockets" / "i1", ignore, **kind)
     assert await agent.open()
     results: dict[str, Any] = {}
     client = Handover(str(folder / "sockets" / "i1"))
@@ -78,7 +78,7 @@ async def test_a_job_that_connects_during_a_pause_responds_at_its_next_checkpoin
     outputs: list[int] = []
 
     def job(handover: Handover) -> str | None:
-        until(lambda: Folder(tmp_path / "i1").handover() is not None)
+        until(lambda: InstanceDirectory(tmp_path / "i1").handover() is not None)
         position = handover.start()
         outputs.append(1)
         payloads: list[str] = []

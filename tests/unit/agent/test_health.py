@@ -70,7 +70,7 @@ def test_consecutive_liveness_failures_fail_the_job():
 def test_the_grace_period_applies_until_the_first_liveness_success():
     """The grace period counts from the instance's start, regardless of other restarts."""
     early = alive(*[(BAD, 5.0 * n) for n in range(1, 12)])
-    assert (early.failed, early.lively_misses) == ("", 0)
+    assert (early.failed, early.liveness_failures) == ("", 0)
     assert alive((BAD, 60), (BAD, 65), start=early).failed == ""
     assert alive((BAD, 60), (BAD, 65), (BAD, 70), start=early).failed == f"no longer alive: {BAD}"
     assert alive((None, 10), (BAD, 15), (BAD, 20), (BAD, 25)).failed == f"no longer alive: {BAD}"

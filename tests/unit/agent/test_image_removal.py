@@ -19,13 +19,13 @@ def test_unused_images_pulled_by_the_agent_are_removed_oldest_first(tmp_path: Pa
     for image in images[:3]:
         pulled.add(image.id)
     for tracker in (pulled, PulledImages(tmp_path / "images.json")):
-        assert [image.id for image in tracker.choose(images, {"used"})] == ["old", "new"]
+        assert [image.id for image in tracker.list_unused(images, {"used"})] == ["old", "new"]
 
 
 def test_an_image_that_was_removed_and_pulled_manually_is_no_longer_managed(tmp_path: Path) -> None:
     pulled = PulledImages(tmp_path / "images.json")
     pulled.add("a")
-    assert (pulled.choose([], ()), pulled.choose([an_image("a")], ())) == ((), ())
+    assert (pulled.list_unused([], ()), pulled.list_unused([an_image("a")], ())) == ((), ())
 
 
 def test_an_untagged_image_is_referenced_by_its_digest() -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.agent.errors import SettingsRefused
+from rmctl.agent.errors import InvalidSettings
 from rmctl.agent.hardware import inventory
 from rmctl.agent.hardware.inventory import read_inventory
 from rmctl.agent.settings import AgentSettings
@@ -51,7 +51,7 @@ def test_capacity_may_exceed_the_hardware_and_is_rounded_down_for_cores(
 
 @pytest.mark.parametrize("capacity", [0, -1, 0.0001])
 def test_a_capacity_below_one_millicore_is_rejected(tmp_path: Path, capacity: float):
-    with pytest.raises(SettingsRefused, match=r"^--capacity: "):
+    with pytest.raises(InvalidSettings, match=r"^--capacity: "):
         read_inventory(settings(tmp_path, capacity=capacity))
 
 
@@ -114,7 +114,7 @@ def test_devices_are_read_from_a_file(tmp_path: Path):
 def test_an_invalid_devices_file_is_rejected_with_the_field_path(tmp_path: Path, document: Any, said: str):
     path = tmp_path / "devices.json"
     path.write_text(json.dumps(document))
-    with pytest.raises(SettingsRefused, match=f"^--devices: {re.escape(str(path))}: {re.escape(said)}"):
+    with pytest.raises(InvalidSettings, match=f"^--devices: {re.escape(str(path))}: {re.escape(said)}"):
         read_inventory(settings(tmp_path, devices=path))
 
 
@@ -122,12 +122,12 @@ def test_an_invalid_devices_file_is_rejected_with_the_field_path(tmp_path: Path,
 def test_a_devices_file_with_invalid_json_is_rejected(tmp_path: Path, content: str):
     path = tmp_path / "devices.json"
     path.write_text(content)
-    with pytest.raises(SettingsRefused, match="expected JSON"):
+    with pytest.raises(InvalidSettings, match="expected JSON"):
         read_inventory(settings(tmp_path, devices=path))
 
 
 def test_a_missing_devices_file_is_rejected(tmp_path: Path):
-    with pytest.raises(SettingsRefused, match="No such file"):
+    with pytest.raises(InvalidSettings, match="No such file"):
         read_inventory(settings(tmp_path, devices=tmp_path / "none.json"))
 
 
@@ -176,5 +176,5 @@ def test_the_machine_id_is_read_from_the_operating_system(tmp_path: Path, monkey
 def test_a_devices_file_with_deep_nesting_or_duplicate_keys_is_rejected(tmp_path: Path, text: str, said: str) -> None:
     path = tmp_path / "devices.json"
     path.write_text(text)
-    with pytest.raises(SettingsRefused, match=re.escape(said)):
+    with pytest.raises(InvalidSettings, match=re.escape(said)):
         read_inventory(settings(tmp_path, devices=path))

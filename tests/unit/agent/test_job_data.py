@@ -13,7 +13,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from rmctl.agent.containers.engine import EngineError
-from rmctl.agent.containers.images import Images
+from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.jobs.job_data import JobData
 from rmctl.agent.order import Container
 from tests.support.privileges import unprivileged
@@ -26,7 +26,7 @@ RENAMED = f".deleted-1-{NAME}"
 
 def job_data(data: Path) -> JobData:
     """The JobData of a newly started agent that has no container engine."""
-    return JobData(data, Images("none"))
+    return JobData(data, ImageManager("none"))
 
 
 def leave_file(data: Path, name: str = NAME) -> Path:

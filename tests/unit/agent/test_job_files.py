@@ -11,9 +11,9 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from rmctl.agent.errors import InvalidSpec, Refusal
+from rmctl.agent.errors import InvalidSpec, JobRejected
 from rmctl.agent.jobs import job_files
-from rmctl.agent.jobs.job_files import FileFolders, write, write_again
+from rmctl.agent.jobs.job_files import FileLocations, rewrite, write
 from rmctl.agent.jobs.secret_memory import SecretMemory
 from rmctl.agent.order import JobFile
 
@@ -38,8 +38,8 @@ print(said, (disk / "jobs" / "j" / "a").read_text(), Path(mounts["/a"]).read_tex
 
 
 @pytest.fixture
-def folders(tmp_path: Path) -> FileFolders:
-    return FileFolders(tmp_path / "jobs", NAME, tmp_path / "own", tmp_path / "files" / f"{NAME}.json")
+def folders(tmp_path: Path) -> FileLocations:
+    return FileLocations(tmp_path / "jobs", NAME, tmp_path / "own", tmp_path / "files" / f"{NAME}.json")
 
 
 @pytest.fixture
@@ -52,23 +52,23 @@ def no_memory() -> Path:
     raise AssertionError
 
 
-def tree(folders: FileFolders) -> dict[str, str]:
+def tree(folders: FileLocations) -> dict[str, str]:
     root = folders.jobs / NAME
     return {str(path.relative_to(root)): path.read_text() for path in sorted(root.rglob("*")) if path.is_file()}
 
 
-def test_files_are_written_and_replaced_by_later_versions(folders: FileFolders):
+def test_files_are_written_and_replaced_by_later_versions(folders: FileLocations):
     write([JobFile("a", "1"), JobFile("conf/b", "2"), JobFile("conf/c", "3")], folders, no_memory)
     assert tree(folders) == {"a": "1", "conf/b": "2", "conf/c": "3"}
     (folders.jobs / NAME / "own").write_text("of the job")
     write([JobFile("a", "")], folders, no_memory)
     assert tree(folders) == {"a": "", "own": "of the job"}
-    write_again([JobFile("a", "4"), JobFile("d", "5")], folders)
-    write_again([JobFile("a", "4")], folders)
+    rewrite([JobFile("a", "4"), JobFile("d", "5")], folders)
+    rewrite([JobFile("a", "4")], folders)
     assert tree(folders) == {"a": "4", "own": "of the job"}
 
 
-def test_a_secret_is_a_symlink_to_a_private_in_memory_file(folders: FileFolders, memory: SecretMemory):
+def test_a_secret_is_a_symlink_to_a_private_in_memory_file(folders: FileLocations, memory: SecretMemory):
     files = [JobFile("tls/key", "private", secret=True)]
     assert write(files, folders, lambda: memory.open("i")) == {}
     link = folders.jobs / NAME / "tls" / "key"
@@ -80,7 +80,7 @@ def test_a_secret_is_a_symlink_to_a_private_in_memory_file(folders: FileFolders,
     )
     assert not any("private" in path.read_text() for path in folders.jobs.parent.rglob("*.json"))
 
-    write_again([JobFile("tls/key", "", secret=True), JobFile("a", "1")], folders)
+    rewrite([JobFile("tls/key", "", secret=True), JobFile("a", "1")], folders)
     assert link.read_text() == "private"
 
     memory.open("other")
@@ -91,7 +91,7 @@ def test_a_secret_is_a_symlink_to_a_private_in_memory_file(folders: FileFolders,
 
 
 def test_a_node_without_an_in_memory_file_system_rejects_secrets(tmp_path: Path):
-    with pytest.raises(Refusal, match="no file system in memory for secrets") as rejected:
+    with pytest.raises(JobRejected, match="no file system in memory for secrets") as rejected:
         SecretMemory(tmp_path, [Path("/proc"), tmp_path / "none"]).open("i")
     assert rejected.value.code == "JOB_REJECTED_NO_PROGRAM"
 
@@ -103,7 +103,7 @@ def test_secrets_are_not_written_to_a_directory_that_others_can_access(memory: S
         memory.open("i")
 
 
-def test_a_container_mounts_secrets_and_files_with_absolute_paths(folders: FileFolders, memory: SecretMemory):
+def test_a_container_mounts_secrets_and_files_with_absolute_paths(folders: FileLocations, memory: SecretMemory):
     files = [
         JobFile("conf", "1"),
         JobFile("/etc/app.conf", "a long text"),
@@ -120,52 +120,52 @@ def test_a_container_mounts_secrets_and_files_with_absolute_paths(folders: FileF
 
     mounted = Path(mounts["/etc/app.conf"])
     inode = mounted.stat().st_ino
-    write_again([JobFile("/etc/app.conf", "short")], folders)
+    rewrite([JobFile("/etc/app.conf", "short")], folders)
     assert (mounted.read_text(), mounted.stat().st_ino) == ("short", inode)
 
 
 @pytest.mark.parametrize(("user", "mode"), [("", 0o400), ("0", 0o400), ("postgres", 0o444)])
-def test_a_container_can_read_its_secrets(folders: FileFolders, memory: SecretMemory, user: str, mode: int):
+def test_a_container_can_read_its_secrets(folders: FileLocations, memory: SecretMemory, user: str, mode: int):
     mounts = write([JobFile("/key", "private", secret=True)], folders, lambda: memory.open("i"), user=user)
     assert Path(mounts["/key"]).stat().st_mode & 0o777 == mode
 
 
-def test_a_secret_is_owned_by_the_container_user(folders: FileFolders, memory: SecretMemory):
+def test_a_secret_is_owned_by_the_container_user(folders: FileLocations, memory: SecretMemory):
     mounts = write([JobFile("/key", "private", secret=True)], folders, lambda: memory.open("i"), user="999:999")
     stat = Path(mounts["/key"]).stat()
     assert (stat.st_uid, stat.st_mode & 0o777) == ((999, 0o400) if os.getuid() == 0 else (os.getuid(), 0o444))
 
 
 @pytest.mark.parametrize("path", ["../x", "a/../../x", "~/x"])
-def test_a_path_that_escapes_the_job_directory_is_rejected(folders: FileFolders, path: str):
+def test_a_path_that_escapes_the_job_directory_is_rejected(folders: FileLocations, path: str):
     with pytest.raises(InvalidSpec, match="files: must stay inside the job directory"):
         write([JobFile(path, "1")], folders, no_memory)
 
 
-def test_symlinks_created_by_the_job_are_not_followed(folders: FileFolders, tmp_path: Path):
+def test_symlinks_created_by_the_job_are_not_followed(folders: FileLocations, tmp_path: Path):
     outside = tmp_path / "outside"
     outside.mkdir()
     (outside / "kept").write_text("kept")
     (folders.jobs / NAME).mkdir(parents=True)
     (folders.jobs / NAME / "link").symlink_to(outside)
     (folders.jobs / NAME / "file").symlink_to(outside / "kept")
-    with pytest.raises(Refusal, match='files: "link" is not a folder inside the job directory'):
+    with pytest.raises(JobRejected, match='files: "link" is not a folder inside the job directory'):
         write([JobFile("link/x", "1")], folders, no_memory)
     write([JobFile("file", "1")], folders, no_memory)
     assert [(path.name, path.read_text()) for path in outside.iterdir()] == [("kept", "kept")]
     assert (folders.jobs / NAME / "file").read_text() == "1"
 
 
-def test_a_conflicting_directory_is_reported_and_nothing_is_left_behind(folders: FileFolders):
+def test_a_conflicting_directory_is_reported_and_nothing_is_left_behind(folders: FileLocations):
     (folders.jobs / NAME / "a" / "b").mkdir(parents=True)
-    with pytest.raises(Refusal, match='files: "a/b" is a folder on this node'):
+    with pytest.raises(JobRejected, match='files: "a/b" is a folder on this node'):
         write([JobFile("a/b", "1")], folders, no_memory)
     assert [path.name for path in (folders.jobs / NAME / "a").iterdir()] == ["b"]
 
 
 def test_all_secrets_of_a_job_are_masked():
     files = [JobFile("a", "plain"), JobFile("k", "private", secret=True)]
-    assert job_files.masked({"KEY": "hidden"}, files) == {"KEY": "hidden", "k": "private"}
+    assert job_files.secrets_to_mask({"KEY": "hidden"}, files) == {"KEY": "hidden", "k": "private"}
 
 
 @pytest.mark.needs("user-namespaces")

@@ -14,15 +14,15 @@ import pytest
 from anyio.abc import SocketStream
 from anyio.streams.buffered import BufferedByteReceiveStream
 
-from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.handover import (
     MAX_FAULTS,
     MAX_LINE_BYTES,
     Handover,
-    Progress,
+    HandoverProgress,
     remove_sockets,
     socket_path,
-    without_old_texts,
+    trim_handover_payloads,
 )
 from rmctl.agent.order import Applied, Deferred, Outcome, Rejected
 from rmctl.resources.records.agent_report import Instance
@@ -55,7 +55,7 @@ class Agent:
     """The agent's handover state for one instance, in isolation."""
 
     def __init__(self, folder: Path, **settings: Any) -> None:
-        self.folder = Folder(folder / "i1")
+        self.folder = InstanceDirectory(folder / "i1")
         self.folder.path.mkdir(exist_ok=True)
         self.path = folder / "sockets" / "i1"
         self.reported: list[str] = []
@@ -103,22 +103,22 @@ async def both(command: Any, line: dict[str, Any], job: Job) -> tuple[Outcome, d
 @pytest.mark.parametrize(
     ("progress", "takes_over", "line"),
     [
-        (Progress(), False, {"type": "start"}),
-        (Progress(over=2, paused_by=3, payload="p"), False, {"type": "pause", "move": 3, "payload": "p"}),
-        (Progress(paused_by=3, payload="p", position="7"), False, {"type": "pause", "move": 3, "payload": "p"}),
-        (Progress(), True, {"type": "takeOver"}),
-        (Progress(ready="p"), True, {"type": "takeOver"}),
-        (Progress(ready="p", start_at="7"), True, {"type": "apply", "position": "7"}),
-        (Progress(ready="p", start_at="7", took_over=True), True, {"type": "start"}),
+        (HandoverProgress(), False, {"type": "start"}),
+        (HandoverProgress(over=2, paused_by=3, payload="p"), False, {"type": "pause", "move": 3, "payload": "p"}),
+        (HandoverProgress(paused_by=3, payload="p", position="7"), False, {"type": "pause", "move": 3, "payload": "p"}),
+        (HandoverProgress(), True, {"type": "takeOver"}),
+        (HandoverProgress(ready="p"), True, {"type": "takeOver"}),
+        (HandoverProgress(ready="p", start_at="7"), True, {"type": "apply", "position": "7"}),
+        (HandoverProgress(ready="p", start_at="7", took_over=True), True, {"type": "start"}),
         (
-            Progress(ready="p", start_at="7", took_over=True, paused_by=4),
+            HandoverProgress(ready="p", start_at="7", took_over=True, paused_by=4),
             True,
             {"type": "pause", "move": 4, "payload": ""},
         ),
     ],
 )
 async def test_a_job_receives_the_current_state_when_it_connects(
-    tmp_path: Path, progress: Progress, takes_over: bool, line: dict[str, Any]
+    tmp_path: Path, progress: HandoverProgress, takes_over: bool, line: dict[str, Any]
 ):
     """The state survives an agent restart."""
     agent = Agent(tmp_path, takes_over=takes_over)
@@ -161,7 +161,7 @@ async def test_a_target_that_has_not_taken_over_is_not_paused(tmp_path: Path):
 
 async def test_apply_is_deferred_until_the_target_confirms(tmp_path: Path):
     agent = Agent(tmp_path, takes_over=True, answer_seconds=0.0)
-    agent.handover.progress = Progress(ready="p")
+    agent.handover.progress = HandoverProgress(ready="p")
     outcome = await agent.handover.apply("7")
     assert outcome == Deferred("the job has not confirmed yet that it takes over", 1.0)
 
@@ -176,7 +176,7 @@ async def test_pause_and_resume_apply_only_to_their_own_migration(tmp_path: Path
         assert await agent.handover.pause(2, "") == over[1]
         await agent.handover.resume(2)
         assert await agent.handover.pause(3, "") == paused
-        assert agent.make().progress == Progress(over=2, paused_by=3, position="7")
+        assert agent.make().progress == HandoverProgress(over=2, paused_by=3, position="7")
         again, received = await both(agent.handover.pause(4, "q"), {"type": "paused", "position": "7"}, job)
         assert (again, received) == (paused, {"type": "pause", "move": 4, "payload": "q"})
 
@@ -207,7 +207,7 @@ async def test_a_pause_is_rejected_if_the_job_never_connected(tmp_path: Path):
     reason = f"the job cannot hand over: it has not connected to its RM_JOB_SOCKET; {OVERLAP}"
     async with agent.serving():
         assert await agent.handover.pause(1, "") == Rejected("HANDOVER_NOT_CONNECTED", reason)
-    assert agent.make().progress == Progress(over=1)
+    assert agent.make().progress == HandoverProgress(over=1)
 
 
 async def test_a_job_resumes_after_the_pause_times_out(tmp_path: Path):
@@ -292,7 +292,7 @@ async def test_a_full_disk_delays_a_resume_but_not_the_job(tmp_path: Path):
         assert await job.hears() == {"type": "start"}
         obstacle.rmdir()
         assert await agent.handover.resume(1) == Applied()
-        assert agent.make().progress == Progress(over=1)
+        assert agent.make().progress == HandoverProgress(over=1)
 
 
 def test_a_hello_includes_only_the_newest_handover_payloads():
@@ -302,7 +302,7 @@ def test_a_hello_includes_only_the_newest_handover_payloads():
         Instance("u", f"i{at}", "primary", "n", 1, "ready", started_at=at, handover=text)
         for text, at in [*payloads, (None, 99.0)]
     ]
-    texts = [instance.handover for instance in without_old_texts(instances)]
+    texts = [instance.handover for instance in trim_handover_payloads(instances)]
     assert texts == ["", "", *["x" * 65536] * 16, None]
 
 
@@ -321,7 +321,7 @@ async def test_a_containers_socket_directory_survives_an_agent_restart(tmp_path:
     data.mkdir()
     own_socket, other = (socket_path(data, name, in_container=True) for name in ("i1", "i2"))
     assert len(str(own_socket)) == len(str(socket_path(data, "i1")))
-    first = Handover(Folder(tmp_path), own_socket, report, in_container=True)
+    first = Handover(InstanceDirectory(tmp_path), own_socket, report, in_container=True)
     assert await first.open()
     assert first._server is not None
     first._server.close()  # as when the agent is killed
@@ -330,7 +330,7 @@ async def test_a_containers_socket_directory_survives_an_agent_restart(tmp_path:
     socket_path(data, "i3").touch()
     remove_sockets(data, ["i1"])
     assert list(own_socket.parent.parent.iterdir()) == [own_socket.parent]
-    second = Handover(Folder(tmp_path), own_socket, report, in_container=True)
+    second = Handover(InstanceDirectory(tmp_path), own_socket, report, in_container=True)
     assert await second.open()
     modes = [path.stat().st_mode & 0o777 for path in (own_socket.parent.parent, own_socket.parent, own_socket)]
     assert (own_socket.parent.stat().st_ino, modes) == (mounted, [0o700, 0o755, 0o666])

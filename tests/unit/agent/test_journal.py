@@ -60,7 +60,7 @@ def test_a_torn_last_line_is_truncated(tmp_path: Path, cut: int):
     reopened = Journal(path)
     survived = [(1, {"n": 1}), (2, {"n": 2})] if cut == 1 else [(1, {"n": 1})]
     assert reopened.reports_after(0) == survived
-    assert (reopened.damaged, reopened.add_report({"n": 9})) == ([], len(survived) + 1)
+    assert (reopened.corrupt_lines, reopened.add_report({"n": 9})) == ([], len(survived) + 1)
     reopened.close()
     assert Journal(path).reports_after(0)[-1][1] == {"n": 9}
 
@@ -110,7 +110,7 @@ def test_a_full_disk_leaves_no_partial_line(tmp_path: Path, room: int):
     journal.record_command("e2", "start", "f2", "i2")
     journal.close()
     reopened = Journal(path)
-    assert (reopened.find("e1"), reopened.find("e2"), reopened.damaged) == (None, Entry("start", "f2", "i2"), [])
+    assert (reopened.find("e1"), reopened.find("e2"), reopened.corrupt_lines) == (None, Entry("start", "f2", "i2"), [])
 
 
 @pytest.mark.parametrize("padding", range(0, 200, 25))
@@ -157,5 +157,5 @@ def test_lookups_do_not_wait_for_the_disk(tmp_path: Path):
     """The event loop looks entries up while worker threads write."""
     journal = Journal(tmp_path / "journal")
     journal.record_command("e", "start", "f", "i")
-    with journal._writing:
+    with journal._write_lock:
         assert (journal.start_of("i"), journal.was_stopped("i"), journal.reports_after(0)) == ("e", False, [])

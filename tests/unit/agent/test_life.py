@@ -8,7 +8,7 @@ import anyio
 import anyio.lowlevel
 import pytest
 
-from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.probes import ProbeTarget
 from rmctl.resources.records.agent_report import Instance
@@ -26,18 +26,18 @@ async def test_a_second_stop_during_cleanup_is_harmless(tmp_path: Path) -> None:
         reported.append(facts)
 
     order = an_order()
-    folder = Folder(tmp_path / order.instance)
+    folder = InstanceDirectory(tmp_path / order.instance)
     folder.create({})
     facts = Instance("u1", order.instance, "primary", "n", 1, "stopping")
     job_instance = JobInstance(order, folder, facts, TARGET, report, socket=tmp_path / "s")
-    async with job_instance._reporting, anyio.create_task_group() as tasks:
+    async with job_instance._report_lock, anyio.create_task_group() as tasks:
         tasks.start_soon(job_instance.run)
         while folder.exit() is None:
             await anyio.lowlevel.checkpoint()
         await job_instance.stop("stopped", "again", 0.0)
-        job_instance._reporting.release()
+        job_instance._report_lock.release()
         await job_instance.ended.wait()
-        await job_instance._reporting.acquire()
+        await job_instance._report_lock.acquire()
     assert [instance.state for instance in reported] == ["exited"]
 
 
@@ -49,7 +49,7 @@ async def test_an_exit_that_cannot_be_written_is_reported_immediately_and_writte
         reported.append(facts)
 
     order = an_order()
-    folder = Folder(tmp_path / order.instance)
+    folder = InstanceDirectory(tmp_path / order.instance)
     folder.create({})
     obstacle = folder.path / "exit.json.new"
     obstacle.mkdir()

@@ -16,7 +16,7 @@ def a_file(job: str, number: int, *, instance: str = "old", changed: float = 0.0
 
 
 def removed(files: list[LogFile], excess: int, alive: frozenset[str] = frozenset()) -> list[tuple[str, int]]:
-    return [(str(file.folder), file.number) for file in log_space.surplus(files, excess, alive)]
+    return [(str(file.folder), file.number) for file in log_space.select_for_removal(files, excess, alive)]
 
 
 def test_the_oldest_files_are_removed_until_enough_space_is_free():

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rmctl.agent.jobs.masking import MASK, NOTHING, Digest, Mask, digest_of, load_key, remember, restore
+from rmctl.agent.jobs.masking import EMPTY_MASK, MASK, Digest, Mask, digest_of, load_key, restore, save_digests
 
 KEY = b"k" * 32
 
@@ -36,7 +36,7 @@ def test_a_secret_is_masked_at_any_position(mask: Mask, text: bytes, shown: byte
 @pytest.mark.req("S19")
 def test_short_secrets_are_not_masked() -> None:
     assert Mask(["ok", "12345"]).apply(b"all is ok, 12345 times") == b"all is ok, 12345 times"
-    assert NOTHING.longest == 0
+    assert EMPTY_MASK.longest == 0
 
 
 def test_each_line_of_a_multiline_secret_is_masked_separately() -> None:
@@ -70,9 +70,9 @@ def test_the_persisted_mask_does_not_contain_the_secret(tmp_path: Path) -> None:
     assert load_key(tmp_path) == key
     folder = tmp_path / "instance"
     folder.mkdir()
-    remember(folder, {"TOKEN": "sesame-open", "PIN": "12"}, key)
+    save_digests(folder, {"TOKEN": "sesame-open", "PIN": "12"}, key)
     written = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
     assert b"sesame" not in written
     assert restore(folder, key).apply(b"sesame-open") == MASK
     assert restore(folder, b"another key" * 3).apply(b"sesame-open") == b"sesame-open"
-    assert restore(tmp_path, key) is NOTHING
+    assert restore(tmp_path, key) is EMPTY_MASK

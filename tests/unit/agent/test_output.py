@@ -10,7 +10,7 @@ import pytest
 
 from rmctl.agent.jobs import logs
 from rmctl.agent.shim import output
-from rmctl.agent.shim.output import TAIL_BYTES, Tail, Writer, mark, read_tail
+from rmctl.agent.shim.output import TAIL_BYTES, Tail, Writer, change_marker, read_tail
 
 MIB = 1024 * 1024
 
@@ -50,7 +50,7 @@ def no_room(*_: object) -> int:
 
 
 def test_the_tail_is_empty_without_output(tmp_path: Path):
-    assert (read_tail(tmp_path), mark(tmp_path)) == (Tail(b"", truncated=False), (0, 0, 0))
+    assert (read_tail(tmp_path), change_marker(tmp_path)) == (Tail(b"", truncated=False), (0, 0, 0))
 
 
 def test_short_output_is_not_truncated(tmp_path: Path):
@@ -100,10 +100,10 @@ def test_an_unterminated_line_is_split_at_the_file_size_limit(tmp_path: Path):
 
 def test_a_mark_changes_when_something_is_written(tmp_path: Path):
     log_writer = writer(tmp_path, keep=4 * MIB)
-    marks = [mark(tmp_path / "u.1.1")]
+    marks = [change_marker(tmp_path / "u.1.1")]
     for _ in range(3):
         log_writer.write(b"x" * MIB)
-        marks.append(mark(tmp_path / "u.1.1"))
+        marks.append(change_marker(tmp_path / "u.1.1"))
     assert len(set(marks)) == 4
 
 

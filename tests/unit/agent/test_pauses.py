@@ -7,8 +7,13 @@ from itertools import accumulate
 
 import pytest
 
-from rmctl.agent.server.connection import FIRST_PAUSE_SECONDS, ROUND_SECONDS, pauses, round_seconds
-from rmctl.agent.server.session import TICKS, until_heartbeat
+from rmctl.agent.server.connection import (
+    INITIAL_DELAY_SECONDS,
+    RETRY_INTERVAL_SECONDS,
+    reconnect_delays,
+    retry_interval_seconds,
+)
+from rmctl.agent.server.session import TICKS_PER_INTERVAL, until_heartbeat
 
 AGENTS = 1000
 
@@ -18,7 +23,7 @@ def returns(outage_seconds: float, seed: int) -> list[float]:
     uniform = random.Random(seed).uniform
     delays = []
     for _ in range(AGENTS):
-        dials = accumulate(pauses(uniform))
+        dials = accumulate(reconnect_delays(uniform))
         delays.append(next(at - outage_seconds for at in dials if at >= outage_seconds))
     return delays
 
@@ -29,7 +34,7 @@ def test_reconnects_are_spread_evenly_after_an_outage(away):
     delays = sorted(returns(away, seed=7))
     peak = max(sum(start <= at < start + 1 for at in delays) for start in (0.0, *delays))
     assert peak <= 0.15 * AGENTS
-    assert delays[-1] <= ROUND_SECONDS
+    assert delays[-1] <= RETRY_INTERVAL_SECONDS
 
 
 @pytest.mark.parametrize("away", [0.1, 1.0, 2.5, 4.0])
@@ -42,11 +47,13 @@ def test_heartbeats_are_sent_in_groups_and_never_late(interval):
     uniform = random.Random(7).uniform
     waits = {now: until_heartbeat(interval, now) for now in (uniform(0, interval) for _ in range(AGENTS))}
     assert all(0.8 * interval < wait <= interval for wait in waits.values())
-    assert len({round(now + wait, 6) for now, wait in waits.items()}) == TICKS
+    assert len({round(now + wait, 6) for now, wait in waits.items()}) == TICKS_PER_INTERVAL
 
 
-@pytest.mark.parametrize(("fence", "within"), [(0.0, ROUND_SECONDS), (40.0, ROUND_SECONDS), (3.0, 1.5), (0.1, 0.5)])
+@pytest.mark.parametrize(
+    ("fence", "within"), [(0.0, RETRY_INTERVAL_SECONDS), (40.0, RETRY_INTERVAL_SECONDS), (3.0, 1.5), (0.1, 0.5)]
+)
 def test_a_short_fence_timeout_caps_the_reconnect_backoff(fence: float, within: float):
-    assert round_seconds(fence) == within
-    waits = pauses(lambda low, high: high, round_seconds(fence))
-    assert max(next(waits) for _ in range(20)) <= max(within, FIRST_PAUSE_SECONDS)
+    assert retry_interval_seconds(fence) == within
+    waits = reconnect_delays(lambda low, high: high, retry_interval_seconds(fence))
+    assert max(next(waits) for _ in range(20)) <= max(within, INITIAL_DELAY_SECONDS)

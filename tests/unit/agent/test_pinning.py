@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rmctl.agent.containers.engine import Engine
-from rmctl.agent.containers.images import Images
+from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.hardware.cpus import Cpu, format_cpu_list, read_topology
 from rmctl.agent.jobs import pinning
 from rmctl.agent.jobs.admission import NodeResources
@@ -110,7 +110,7 @@ class Node:
     @asynccontextmanager
     async def supervisor(self, cores: int = len(ALLOWED)) -> AsyncIterator[Supervisor]:
         resources = NodeResources(4000, cores, 1024)
-        supervisor = Supervisor(self._data, "node-a", "127.0.0.1", resources, self._report, Images("none"))
+        supervisor = Supervisor(self._data, "node-a", "127.0.0.1", resources, self._report, ImageManager("none"))
         async with anyio.create_task_group() as tasks:
             supervisor.open(tasks)
             await supervisor.adopt()

@@ -11,16 +11,16 @@ import grpc
 import pytest
 from grpc import aio
 
-from rmctl.agent.containers.images import Images
+from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import StreamLost
 from rmctl.agent.jobs.admission import NodeResources
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.server.commands import Commands
 from rmctl.agent.server.epoch import EpochFile
 from rmctl.agent.server.journal import Journal
-from rmctl.agent.server.log_tails import Tails
+from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.server.outbox import Outbox
-from rmctl.agent.server.session import Parts, Session
+from rmctl.agent.server.session import AgentComponents, Session
 from rmctl.agent.shim.files import read_fence
 from rmctl.agent.shim.processes import boottime
 from rmctl.api.proto import agent_pb2 as wire
@@ -61,18 +61,18 @@ class Stub:
         return Call(self._serve)
 
 
-class Held(Images):
+class Held(ImageManager):
     references = ()
 
 
 @pytest.fixture
-def parts(tmp_path: Path) -> Parts:
+def parts(tmp_path: Path) -> AgentComponents:
     journal = Journal(tmp_path / "journal")
     outbox = Outbox(journal)
     images = Held("none")
     supervisor = Supervisor(tmp_path, "node-a", "127.0.0.1", NodeResources(4000, 4, 1024), outbox.report, images)
-    tails = Tails(supervisor, outbox)
-    return Parts(
+    tails = LogShipper(supervisor, outbox)
+    return AgentComponents(
         journal,
         outbox,
         supervisor,
@@ -83,12 +83,12 @@ def parts(tmp_path: Path) -> Parts:
     )
 
 
-async def talk(parts: Parts, serve: Serve) -> str:
+async def talk(parts: AgentComponents, serve: Serve) -> str:
     """Run one session, and return the reason that it ended."""
     return await talk_over(parts, Stub(serve))
 
 
-async def talk_over(parts: Parts, stub: Any) -> str:
+async def talk_over(parts: AgentComponents, stub: Any) -> str:
     hello = wire.Hello(node="node-a", report_seq=parts.journal.last_report)
     reasons: list[str] = []
     try:
@@ -123,7 +123,7 @@ def kinds(ups: list[wire.Up]) -> list[str | None]:
     return [up.WhichOneof("message") for up in ups]
 
 
-async def test_hello_is_sent_first_and_heartbeats_follow_the_welcome(parts: Parts):
+async def test_hello_is_sent_first_and_heartbeats_follow_the_welcome(parts: AgentComponents):
     received: list[wire.Up] = []
 
     def record(response: wire.Down | None) -> Callable[[wire.Up], wire.Down | None]:
@@ -138,7 +138,7 @@ async def test_hello_is_sent_first_and_heartbeats_follow_the_welcome(parts: Part
     assert [up.heartbeat.seq for up in received[1:]] == [1, 2]
 
 
-async def test_a_heartbeat_includes_the_nodes_images_only_if_they_changed(parts: Parts):
+async def test_a_heartbeat_includes_the_nodes_images_only_if_they_changed(parts: AgentComponents):
     """A server that does not support the field gets the images from the next Hello."""
     received: list[tuple[bool, list[str]]] = []
 
@@ -155,7 +155,7 @@ async def test_a_heartbeat_includes_the_nodes_images_only_if_they_changed(parts:
     assert received == [(False, []), (True, ["a:1", "b:1"]), (False, []), (False, []), (True, []), (False, [])]
 
 
-async def test_the_fence_counts_from_the_send_time_of_the_acknowledged_message(parts: Parts):
+async def test_the_fence_counts_from_the_send_time_of_the_acknowledged_message(parts: AgentComponents):
     """Not from the acknowledgement's arrival, nor from a later heartbeat that is still unacknowledged."""
     fences: list[tuple[float, float, float]] = []
 
@@ -176,7 +176,7 @@ async def test_the_fence_counts_from_the_send_time_of_the_acknowledged_message(p
     assert [before <= counted <= received_at for before, counted, received_at in fences] == [True, True]
 
 
-async def test_the_session_times_out_if_heartbeats_are_not_acknowledged(parts: Parts):
+async def test_the_session_times_out_if_heartbeats_are_not_acknowledged(parts: AgentComponents):
     async def serve(up: AsyncIterator[wire.Up]) -> AsyncIterator[wire.Down]:
         await anext(up)
         yield WELCOME
@@ -186,7 +186,7 @@ async def test_the_session_times_out_if_heartbeats_are_not_acknowledged(parts: P
     assert await talk(parts, serve) == "timed out: the server did not acknowledge the heartbeats"
 
 
-async def test_the_session_ends_if_the_stream_closes_before_the_welcome(parts: Parts):
+async def test_the_session_ends_if_the_stream_closes_before_the_welcome(parts: AgentComponents):
     assert await talk(parts, serving(lambda _up: None)) == "the stream ended"
 
 
@@ -194,7 +194,7 @@ def an_instance(number: int) -> Instance:
     return Instance("u", f"i{number}", "primary", "node-a", number, "running", job="b.primary.web", ports=("1/tcp",))
 
 
-async def test_reports_are_resent_until_acknowledged(parts: Parts):
+async def test_reports_are_resent_until_acknowledged(parts: AgentComponents):
     """The Welcome acknowledges the reports in the Hello. Later reports are resent on the next connection."""
     await parts.outbox.report(an_instance(1))
 
@@ -226,7 +226,7 @@ async def test_reports_are_resent_until_acknowledged(parts: Parts):
     assert [seq for seq, _ in parts.journal.reports_after(0)] == [2, 3]
 
 
-async def test_a_notice_is_resent_until_a_later_heartbeat_is_acknowledged(parts: Parts):
+async def test_a_notice_is_resent_until_a_later_heartbeat_is_acknowledged(parts: AgentComponents):
     """This is safe because the server handles a stream's messages in order."""
     parts.outbox.add_notice(wire.Notice(kind="spotInterruption", deadline=9))
     received: list[list[str | None]] = []
@@ -244,7 +244,7 @@ async def test_a_notice_is_resent_until_a_later_heartbeat_is_acknowledged(parts:
     assert received == [once, once, ["hello", *["heartbeat"] * 4]]
 
 
-async def test_a_commands_result_is_sent_and_journaled(parts: Parts):
+async def test_a_commands_result_is_sent_and_journaled(parts: AgentComponents):
     command = wire.Command(effect_id="e", fingerprint="f", stop=wire.Stop(instance_id="i"))
     results: list[wire.Result] = []
 
@@ -282,7 +282,7 @@ class Twice:
             received.append(await anext(up))
 
 
-async def test_a_closed_stream_does_not_consume_the_next_streams_messages(parts: Parts, tmp_path: Path):
+async def test_a_closed_stream_does_not_consume_the_next_streams_messages(parts: AgentComponents, tmp_path: Path):
     """Uses real gRPC, which does not cancel a sending task when its call ends."""
     serving = Twice()
     server = aio.server()
@@ -301,7 +301,7 @@ async def test_a_closed_stream_does_not_consume_the_next_streams_messages(parts:
     ]
 
 
-async def test_an_unsupported_command_is_rejected_by_name(parts: Parts):
+async def test_an_unsupported_command_is_rejected_by_name(parts: AgentComponents):
     command = wire.Command(effect_id="e", fingerprint="f")
     command.handover.SetInParent()
     result = await parts.commands.execute(command)
@@ -316,21 +316,21 @@ def a_stop(effect: str = "e", fingerprint: str = "f") -> wire.Command:
     return wire.Command(effect_id=effect, fingerprint=fingerprint, stop=wire.Stop(instance_id="u-1-1"))
 
 
-async def test_a_repeated_effect_with_a_different_fingerprint_is_rejected(parts: Parts):
+async def test_a_repeated_effect_with_a_different_fingerprint_is_rejected(parts: AgentComponents):
     first = await parts.commands.execute(a_stop())
     other = await parts.commands.execute(a_stop(fingerprint="g"))
     again = await parts.commands.execute(a_stop())
     assert (first == again, first.outcome, other.code) == (True, wire.Result.APPLIED, "EFFECT_FINGERPRINT_DIFFERS")
 
 
-async def test_a_start_that_arrives_after_its_stop_is_rejected(parts: Parts):
+async def test_a_start_that_arrives_after_its_stop_is_rejected(parts: AgentComponents):
     await parts.commands.execute(a_stop("u:stop/1/1"))
     start = wire.Start(instance_id="u-1-1", job="b.primary.web", command=["true"])
     result = await parts.commands.execute(wire.Command(effect_id="u:start/1/1", fingerprint="f", start=start))
     assert (result.outcome, result.code) == (wire.Result.REJECTED, "JOB_REJECTED_CANCELLED")
 
 
-async def test_a_start_is_deferred_if_its_stream_has_closed(parts: Parts):
+async def test_a_start_is_deferred_if_its_stream_has_closed(parts: AgentComponents):
     """With a slow disk, a newer Hello may already have reported that the instance does not exist."""
     start = wire.Start(job_uid="u", instance_id="u-1-1", instance_key="primary", job="b.primary.web", command=["true"])
     command = wire.Command(effect_id="u:start/1/1", fingerprint="f", start=start)
@@ -341,7 +341,7 @@ async def test_a_start_is_deferred_if_its_stream_has_closed(parts: Parts):
     assert entry.result is None
 
 
-async def test_a_deferred_start_is_rejected_after_its_stop(parts: Parts):
+async def test_a_deferred_start_is_rejected_after_its_stop(parts: AgentComponents):
     start = wire.Start(job_uid="u", instance_id="u-1-1", instance_key="primary", job="b.primary.web", command=["true"])
     start.defer_start = True
     command = wire.Command(effect_id="u:prepare/1/1", fingerprint="f", start=start)

@@ -13,17 +13,17 @@ import anyio
 import pytest
 from anyio import to_thread
 
-from rmctl.agent.containers.images import Images
+from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import AGENT_FAULT, root_cause
 from rmctl.agent.jobs.admission import NodeResources
 from rmctl.agent.jobs.cleanup import stop_all
-from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.launch import NotLaunched, launch
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.order import Applied, Deferred, Order, Probe
 from rmctl.agent.server.commands import Commands
 from rmctl.agent.server.journal import Journal
-from rmctl.agent.server.log_tails import Tails
+from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.server.outbox import Outbox
 from rmctl.agent.tasks import TaskFailed, supervised
 from rmctl.api.proto import agent_pb2 as wire
@@ -43,7 +43,7 @@ class Node:
         self.data = data
         self.faults: list[str] = []
         self.reports: list[Instance] = []
-        self.images = Images("none")
+        self.images = ImageManager("none")
         self.supervisor = Supervisor(data, "node-a", "127.0.0.1", RESOURCES, self._report, self.images)
         self._reported = anyio.Event()
 
@@ -120,7 +120,7 @@ async def test_a_watcher_that_keeps_failing_stops_the_agent(tmp_path: Path) -> N
 async def test_a_start_that_fails_after_the_launch_is_adopted_and_not_repeated(tmp_path: Path) -> None:
     async with a_node(tmp_path) as node:
         journal = Journal(tmp_path / "journal")
-        commands = Commands(journal, node.supervisor, Tails(node.supervisor, Outbox(journal)), node.images)
+        commands = Commands(journal, node.supervisor, LogShipper(node.supervisor, Outbox(journal)), node.images)
         instance = touching("a").instance
         start = wire.Start(job_uid="a", instance_id=instance, job=JOB, command=["sh", "-c", "echo $$ >> pids; exit 3"])
         command = wire.Command(effect_id="e", start=start)
@@ -135,7 +135,7 @@ async def test_a_start_that_fails_after_the_launch_is_adopted_and_not_repeated(t
 
 
 def test_a_shim_error_before_the_job_starts_is_reported_as_an_agent_fault(tmp_path: Path) -> None:
-    folder, cwd = Folder(tmp_path), os.open(tmp_path, os.O_RDONLY)
+    folder, cwd = InstanceDirectory(tmp_path), os.open(tmp_path, os.O_RDONLY)
     try:
         result = launch(folder, command=("true",), env={}, cwd=cwd, grace=0, fence=None, output={}, text="\ud800")
     finally:
@@ -170,7 +170,7 @@ async def test_a_new_job_waits_for_a_deleted_job_with_the_same_name_to_stop(tmp_
 async def test_data_that_cannot_be_removed_is_remembered_and_blocks_a_new_job(tmp_path: Path) -> None:
     """The engine that holds a container's volumes is unavailable, and their removal cannot be recorded."""
     (tmp_path / "deleted-volumes").touch()
-    folder = Folder(tmp_path / "instances" / "old-1-1")
+    folder = InstanceDirectory(tmp_path / "instances" / "old-1-1")
     folder.create(an_order(job_uid="old", instance="old-1-1", image="db:1").to_document())
     (folder.path / "job.json").write_text('{"pid": 0, "start_time": 1, "at": 1, "started": 1}')
     (folder.path / "exit.json").write_text('{"code": 0, "signal": null, "at": 2, "ran_seconds": 1, "reason": ""}')
@@ -185,7 +185,7 @@ async def test_data_that_cannot_be_removed_is_remembered_and_blocks_a_new_job(tm
 async def test_a_new_job_inherits_the_data_of_a_job_lost_in_a_restore(tmp_path: Path) -> None:
     async with a_node(tmp_path) as node:
         await node.run(touching("lost"))
-        await node.supervisor.follow_restore((), ("lost",))
+        await node.supervisor.handle_restore((), ("lost",))
     async with a_node(tmp_path) as node:
         assert node.supervisor.list_job_directories() == [("default", JOB, "")]
         await node.run(touching("new"))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.agent.errors import InvalidSpec, Refusal
+from rmctl.agent.errors import InvalidSpec, JobRejected
 from rmctl.agent.jobs import folders
 
 NAME = "b.primary.j"
@@ -44,7 +44,7 @@ def test_a_symlink_out_of_the_job_directory_is_not_followed(tmp_path: Path):
     (tmp_path / "jobs" / NAME).mkdir(parents=True)
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "jobs" / NAME / "link").symlink_to(tmp_path / "elsewhere")
-    with pytest.raises(Refusal, match="not a folder inside the job directory"):
+    with pytest.raises(JobRejected, match="not a folder inside the job directory"):
         opened(tmp_path / "jobs", "link/x")
     assert list((tmp_path / "elsewhere").iterdir()) == []
 
@@ -52,7 +52,7 @@ def test_a_symlink_out_of_the_job_directory_is_not_followed(tmp_path: Path):
 def test_a_path_through_a_regular_file_is_rejected(tmp_path: Path):
     (tmp_path / NAME).mkdir()
     (tmp_path / NAME / "file").touch()
-    with pytest.raises(Refusal, match="not a folder inside the job directory"):
+    with pytest.raises(JobRejected, match="not a folder inside the job directory"):
         opened(tmp_path, "file")
 
 

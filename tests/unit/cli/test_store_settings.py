@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.agent.errors import SettingsRefused
+from rmctl.agent.errors import InvalidSettings
 from rmctl.agent.server.connection import targets
 from rmctl.cli.server.settings import read
 from rmctl.resources.validation import Invalid
@@ -45,5 +45,5 @@ def test_commas_separate_servers_but_not_the_parts_of_a_path(given: str, names: 
 
 
 def test_an_invalid_address_in_a_list_is_reported() -> None:
-    with pytest.raises(SettingsRefused, match='"two" is neither'):
+    with pytest.raises(InvalidSettings, match='"two" is neither'):
         targets("one:1,two")
