@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, field, replace
 
 from rmctl.agent.errors import InvalidSpec
 from rmctl.api.proto import agent_pb2 as wire
-from rmctl.api.proto.translate import TOO_OLD, TOO_OLD_FOR_FILES
+from rmctl.api.proto.translate import TOO_OLD_FOR_FILES, TOO_OLD_FOR_HANDOVER
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import JobKey, job_key, label_problem
 from rmctl.resources.records.images import DIGEST, split_mode
@@ -183,7 +183,7 @@ def _environment(start: wire.Start) -> dict[str, str]:
 
     Passing these as variables keeps the stored request free of fields that version 0.1 agents do not recognize.
     """
-    understood = {TOO_OLD: start.takes_over, TOO_OLD_FOR_FILES: bool(start.files)}
+    understood = {TOO_OLD_FOR_HANDOVER: start.takes_over, TOO_OLD_FOR_FILES: bool(start.files)}
     env = {name: text for name, text in start.env.items() if not understood.get(name)}
     extra = {RUN_TIME: start.run_time, MEMBER: str(start.member) if start.member > 1 else ""}
     return env | {name: value for name, value in extra.items() if value}

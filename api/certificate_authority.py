@@ -23,11 +23,11 @@ SERVER_NAME = "server.rmctl"
 AUTHORITY_DAYS = 3650
 SERVER_DAYS = 365
 RENEW_DAYS = 30
-BACKDATED = dt.timedelta(hours=1)
+CLOCK_SKEW_ALLOWANCE = dt.timedelta(hours=1)
 """Allows for clock skew between machines."""
 
 
-class Signed(NamedTuple):
+class IssuedCertificate(NamedTuple):
     """A PEM-encoded private key and certificate. `der` is the DER encoding of the certificate."""
 
     key: bytes
@@ -90,7 +90,7 @@ class Authority:
         """Return TLS credentials for the gRPC server. Agents authenticate with a token, not a client certificate."""
         return grpc.dynamic_ssl_server_credentials(self._configuration(), self._configuration)
 
-    def certify(self, name: str, role: str, seconds: float) -> Signed:
+    def certify(self, name: str, role: str, seconds: float) -> IssuedCertificate:
         """Issue a client certificate. Permissions are looked up on each request, not read from the certificate."""
         uri = x509.UniformResourceIdentifier(f"spiffe://rmctl/user/{name}/{role}")
         return self._sign(name, [uri], ExtendedKeyUsageOID.CLIENT_AUTH, seconds / 86400)
@@ -113,7 +113,7 @@ class Authority:
 
     def _sign(
         self, common_name: str, names: Sequence[x509.GeneralName], usage: x509.ObjectIdentifier, days: float
-    ) -> Signed:
+    ) -> IssuedCertificate:
         key = ec.generate_private_key(ec.SECP256R1())
         assert isinstance(self._key, ec.EllipticCurvePrivateKey)
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
@@ -127,7 +127,7 @@ class Authority:
             .add_extension(issuer, critical=False)
             .sign(self._key, hashes.SHA256())
         )
-        return Signed(
+        return IssuedCertificate(
             _key_pem(key),
             certificate.public_bytes(serialization.Encoding.PEM),
             certificate.public_bytes(serialization.Encoding.DER),
@@ -176,7 +176,7 @@ def _builder(common_name: str, days: float, key: ec.EllipticCurvePrivateKey) -> 
         .subject_name(_common_name(common_name))
         .serial_number(x509.random_serial_number())
         .public_key(key.public_key())
-        .not_valid_before(now - BACKDATED)
+        .not_valid_before(now - CLOCK_SKEW_ALLOWANCE)
         .not_valid_after(now + dt.timedelta(days=days))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )

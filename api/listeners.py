@@ -9,7 +9,7 @@ SECURE = ("https://", "tls://")
 PLAIN = ("http://",)
 
 
-class AddressRefused(Exception):
+class InvalidListenAddress(Exception):
     """A listen address is malformed or not allowed."""
 
 
@@ -35,9 +35,9 @@ def listener(text: str) -> Listener:
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
     is_malformed = not bare or not port.isascii() or not port.isdigit() or int(port) > 65535
     if is_malformed or any(c in bare for c in "/@[]% ") or (":" in bare and bare == host):
-        raise AddressRefused(f'"{text}" is not a valid address: expected HOST:PORT, with a port from 1 to 65535')
+        raise InvalidListenAddress(f'"{text}" is not a valid address: expected HOST:PORT, with a port from 1 to 65535')
     if text.startswith(PLAIN) and not is_loopback(bare):
-        raise AddressRefused(f'"{text}": plain HTTP is only allowed on loopback; use https://')
+        raise InvalidListenAddress(f'"{text}": plain HTTP is only allowed on loopback; use https://')
     return Listener(bare, int(port), tls or not is_loopback(bare))
 
 

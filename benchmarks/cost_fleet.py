@@ -163,7 +163,7 @@ class Agent:
         greeting = self._fleet.facts.hello(Hello(self._node, "boot", inventory, join_token=self._token))
         assert isinstance(greeting, Welcomed), greeting
         self._fleet.connections.register(self._node, self)
-        self._fleet.facts.hurry_all([self._node])
+        self._fleet.facts.retry_effects([self._node])
 
     def disconnect(self) -> None:
         assert not self._running, f"{self._node} was terminated while running {', '.join(self._running)}"

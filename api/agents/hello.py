@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from rmctl.api.agents.instances import Standing, put_instance, put_newer, standing, wake_job
-from rmctl.api.agents.join import Identified, NotAllowed, NotKnown, identify
+from rmctl.api.agents.instances import Ownership, check_ownership, put_instance, put_newer, wake_job
+from rmctl.api.agents.join import Identified, PermissionDenied, Unauthenticated, identify
 from rmctl.api.agents.messages import Hello, JobFolder
 from rmctl.api.agents.old_agents import retry_refused_jobs
 from rmctl.controllers.fleet import restart_audit
@@ -30,9 +30,9 @@ from rmctl.store.maintenance.epochs import Epoch
 DRIVER_KIND_PREFIX = "rmctl/driver-kind."
 REPORTED_PREFIXES = (CAPABILITY_PREFIX, DRIVER_PREFIX, DRIVER_KIND_PREFIX)
 """Each Hello replaces the labels with these prefixes."""
-UNCHANGED_SECONDS = 5.0
+UNCHANGED_NODE_DELAY_SECONDS = 5.0
 """Delays the reconcile of a node that reconnects unchanged, so that a restarted server welcomes all agents first."""
-ADDRESS_KEPT = (
+ADDRESS_UNCHANGED = (
     "the agent reports the address {}, but the node keeps the address that it joined with, {}; "
     "to change the address, join the machine as a new node: rmctl node join OTHER-NAME"
 )
@@ -68,7 +68,7 @@ class Welcomed:
     """Instances that would be in `superseded` if effects were not held."""
     stale_folders: tuple[JobFolder, ...] = ()
     """The node's directories that belong to deleted jobs."""
-    kept_jobs: tuple[str, ...] = ()
+    existing_jobs: tuple[str, ...] = ()
     """The UIDs of existing jobs that have a directory on the node."""
     heartbeat_seconds: float = Disconnect().beat_seconds
     """The longest interval between heartbeats that the node's pool allows."""
@@ -93,12 +93,12 @@ class Restored:
     lost_jobs: tuple[str, ...]
 
 
-Greeting = Welcomed | NotKnown | NotAllowed | StaleDatabase | Restored
+HelloResult = Welcomed | Unauthenticated | PermissionDenied | StaleDatabase | Restored
 
 
 def accept_hello(
     tx: Tx, hello: Hello, epoch: Epoch, spare_credential: str, machine_token: Callable[[str], str] | None = None
-) -> Greeting:
+) -> HelloResult:
     identity = identify(tx, hello, spare_credential, machine_token)
     before = nodes.facts(tx, hello.node)
     if not isinstance(identity, Identified):
@@ -125,7 +125,9 @@ def accept_hello(
     superseded = _store_instances(tx, hello, claims, missing)
     retry_refused_jobs(tx, hello, before)
     unchanged = before is not None and not restarted and before.inventory == hello.inventory
-    queue.enqueue(tx, node.ref, tx.now + (UNCHANGED_SECONDS if unchanged and node.status.phase == "running" else 0.0))
+    queue.enqueue(
+        tx, node.ref, tx.now + (UNCHANGED_NODE_DELAY_SECONDS if unchanged and node.status.phase == "running" else 0.0)
+    )
     existing_jobs, stale_folders = _partition_directories(tx, hello.kept, claims)
     held = pauses.find_hold(tx) is not None
     if epoch.number:
@@ -136,7 +138,7 @@ def accept_hello(
         credential=identity.credential,
         strays=tuple(i for i in hello.instances if i.id in superseded) if held else (),
         stale_folders=() if held else stale_folders,
-        kept_jobs=existing_jobs,
+        existing_jobs=existing_jobs,
         heartbeat_seconds=limits.beat_seconds,
     )
 
@@ -182,7 +184,7 @@ def _store_facts(tx: Tx, hello: Hello, before: NodeFacts | None, limits: Disconn
     if before is not None:
         known = before.inventory
         if inventory.address != known.address:
-            message = ADDRESS_KEPT.format(inventory.address or "none", known.address or "none")
+            message = ADDRESS_UNCHANGED.format(inventory.address or "none", known.address or "none")
             warn(tx, hello.node, "NodeAddressKept", message)
         inventory = replace(
             inventory,
@@ -233,7 +235,9 @@ def _store_instances(tx: Tx, hello: Hello, claims: Sequence[JobClaim], missing: 
         key = instance.uid, instance.id
         known = stored.get(key)
         ownership = (
-            standing(tx, hello.node, *key) if known is None else Standing(known, ours=True, claimed=key in claimed)
+            check_ownership(tx, hello.node, *key)
+            if known is None
+            else Ownership(known, ours=True, claimed=key in claimed)
         )
         if ownership.ours:
             put_newer(tx, instance, known)

@@ -15,7 +15,7 @@ ANSWER_SECONDS = 0.5
 RANK = {state: rank for rank, state in enumerate(("prepared", "starting", "running", "ready", "stopping", "exited"))}
 
 
-class Standing(NamedTuple):
+class Ownership(NamedTuple):
     """What the store records about a reported instance and its relationship to the reporting node."""
 
     known: Instance | None
@@ -28,11 +28,11 @@ class Standing(NamedTuple):
     """True if the instance has an allocation on the node."""
 
 
-def standing(tx: Tx, node: str, uid: str, instance: str) -> Standing:
+def check_ownership(tx: Tx, node: str, uid: str, instance: str) -> Ownership:
     known = next((i for i in nodes.list_instances(tx, uid=uid) if i.id == instance), None)
     claims = [claim for claim in ledger.list_allocations(tx, uid=uid) if claim.node == node]
     ours = bool(claims) or _has_start_command(tx, node, uid, instance) if known is None else known.node == node
-    return Standing(known, ours, any(claim.instance == instance for claim in claims))
+    return Ownership(known, ours, any(claim.instance == instance for claim in claims))
 
 
 def _has_start_command(tx: Tx, node: str, uid: str, instance: str) -> bool:

@@ -15,7 +15,7 @@ from rmctl.store.db.transaction import Tx
 
 DEFAULT_POOL = "default"
 MIN_CREDENTIAL = 40
-NOT_KNOWN = "the node's credential or join token is not valid"
+INVALID_CREDENTIAL = "the node's credential or join token is not valid"
 
 
 @dataclass(frozen=True)
@@ -27,18 +27,18 @@ class Identified:
 
 
 @dataclass(frozen=True)
-class NotKnown:
+class Unauthenticated:
     """Neither the credential nor the token is valid. The message does not reveal whether the node exists."""
 
     node: str
 
     @property
     def text(self) -> str:
-        return f"{NOT_KNOWN}; create a new join token: rmctl node token {self.node}"
+        return f"{INVALID_CREDENTIAL}; create a new join token: rmctl node token {self.node}"
 
 
 @dataclass(frozen=True)
-class NotAllowed:
+class PermissionDenied:
     """The credential or token is valid, but not for this request."""
 
     text: str
@@ -46,7 +46,7 @@ class NotAllowed:
 
 def identify(
     tx: Tx, hello: Hello, spare_credential: str, machine_token: Callable[[str], str] | None = None
-) -> Identified | NotKnown | NotAllowed:
+) -> Identified | Unauthenticated | PermissionDenied:
     """Authenticate the node by its credential, or let it join. Writes nothing unless it returns Identified.
 
     `machine_token` maps a launch effect's ID to the join token of the cloud instance that this server launched.
@@ -54,7 +54,7 @@ def identify(
     owner = node_credentials.node_of(tx, hello.credential) if hello.credential else None
     if owner is not None:
         if owner != hello.node:
-            return NotAllowed(f"this credential is not for node {hello.node}")
+            return PermissionDenied(f"this credential is not for node {hello.node}")
         return Identified(joined=False)
     launched_here = machine_token is not None and _is_launched_machine(tx, hello, machine_token)
     if launched_here:
@@ -79,26 +79,26 @@ def _add_agent_labels(tx: Tx, hello: Hello) -> None:
     resources.replace(tx, node, labels={**_without_system_labels(hello.inventory.labels), **node.labels})
 
 
-def _join(tx: Tx, hello: Hello) -> NotKnown | NotAllowed | None:
+def _join(tx: Tx, hello: Hello) -> Unauthenticated | PermissionDenied | None:
     """Consume the join token and create the node. On failure, write nothing and return the reason."""
     token = node_credentials.join_token(tx, hello.join_token) if hello.join_token else None
     if token is None:
-        return NotKnown(hello.node)
+        return Unauthenticated(hello.node)
     if token.node != hello.node:
-        return NotAllowed(f"this join token is not for node {hello.node}")
+        return PermissionDenied(f"this join token is not for node {hello.node}")
     if hello.credential and len(hello.credential) < MIN_CREDENTIAL:
-        return NotAllowed(f"the credential is too short: it needs at least {MIN_CREDENTIAL} characters")
+        return PermissionDenied(f"the credential is too short: it needs at least {MIN_CREDENTIAL} characters")
     if token.pool and hello.pool and token.pool != hello.pool:
-        return NotAllowed(f"this join token is for pool {token.pool}, not {hello.pool}")
+        return PermissionDenied(f"this join token is for pool {token.pool}, not {hello.pool}")
     ref = Ref("node", hello.node)
     pool = token.pool or hello.pool or DEFAULT_POOL
     existing = resources.find(tx, ref)
     if existing is not None and existing.spec.pool != pool and (token.pool or hello.pool):
-        return NotAllowed(f"node {hello.node} is in pool {existing.spec.pool} and cannot move to pool {pool}")
+        return PermissionDenied(f"node {hello.node} is in pool {existing.spec.pool} and cannot move to pool {pool}")
     if existing is None and not resources.contains(tx, Ref("pool", pool)):
-        return NotAllowed(f"pool {pool} does not exist")
+        return PermissionDenied(f"pool {pool} does not exist")
     if not node_credentials.spend(tx, hello.join_token):
-        return NotKnown(hello.node)
+        return Unauthenticated(hello.node)
     if existing is None:
         spec = {"pool": pool, "provider": "agent"} | ({"zone": hello.inventory.zone} if hello.inventory.zone else {})
         resources.create(tx, ref, spec, labels=_without_system_labels(hello.inventory.labels) | token.labels)

@@ -11,8 +11,8 @@ from google.protobuf.message import DecodeError
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import (
     MAX_HANDOVER_BYTES,
-    TOO_OLD,
     TOO_OLD_FOR_FILES,
+    TOO_OLD_FOR_HANDOVER,
     instance_from_wire,
     inventory_from_wire,
 )
@@ -279,7 +279,7 @@ def _start(command: StartJob) -> wire.Start:
         working_dir=spec.working_dir,
         env={
             **spec.env,
-            **({TOO_OLD: ""} if command.takes_over else {}),
+            **({TOO_OLD_FOR_HANDOVER: ""} if command.takes_over else {}),
             **({TOO_OLD_FOR_FILES: ""} if command.files else {}),
         },
         secret_env=dict(command.secrets),

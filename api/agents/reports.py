@@ -10,8 +10,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from rmctl.api.agents.hello import Greeting, Welcomed, accept_hello, find_stale_folders, warn
-from rmctl.api.agents.instances import put_newer, standing
+from rmctl.api.agents.hello import HelloResult, Welcomed, accept_hello, find_stale_folders, warn
+from rmctl.api.agents.instances import check_ownership, put_newer
 from rmctl.api.agents.messages import Hello, JobFolder, stop_stray
 from rmctl.controllers.fleet import interruptions
 from rmctl.controllers.providers.agent_commands import StopJob
@@ -32,8 +32,8 @@ from rmctl.store.store import Store, notes_of
 
 NAMED_IMAGES = 5
 """The maximum number of images that an event lists by name."""
-QUIET = frozenset({"silent", "lost"})
-TAKEOVERS, WITHIN_SECONDS = 5, 60.0
+UNRESPONSIVE_PHASES = frozenset({"silent", "lost"})
+TAKEOVERS, TAKEOVER_WINDOW_SECONDS = 5, 60.0
 """A reconnecting agent replaces its old stream once. Two agents that share a credential do so repeatedly."""
 DUPLICATE_AGENT = (
     "two agents are using this node's credential and keep disconnecting each other; "
@@ -77,7 +77,7 @@ class AgentFacts:
             for node in resources.list_all(tx, "node"):
                 self._track_unresponsive(node)
 
-    def hello_all(self, hellos: Sequence[Hello]) -> list[Greeting | BaseException]:
+    def hello_all(self, hellos: Sequence[Hello]) -> list[HelloResult | BaseException]:
         """Authenticate the nodes and store their inventories and instances in one write. Hellos fail independently."""
         requests = self._store.write_all([partial(self._accept, hello=hello) for hello in hellos])
         return [
@@ -85,16 +85,16 @@ class AgentFacts:
             for hello, request in zip(hellos, requests, strict=True)
         ]
 
-    def _record_hello(self, hello: Hello, result: Greeting, now: float) -> Greeting:
+    def _record_hello(self, hello: Hello, result: HelloResult, now: float) -> HelloResult:
         if isinstance(result, Welcomed):
             if self._duplicates.connected(hello.node, now):
                 self._store.write_all([lambda tx: warn(tx, hello.node, "NodeContested", DUPLICATE_AGENT)])
             self._strays[hello.node] = result.strays
             deleted = {folder.uid for folder in result.stale_folders}
-            self._job_folders.add(hello.node, *({i.uid for i in hello.instances} - deleted), *result.kept_jobs)
+            self._job_folders.add(hello.node, *({i.uid for i in hello.instances} - deleted), *result.existing_jobs)
         return result
 
-    def _accept(self, tx: Tx, hello: Hello) -> tuple[Greeting, float]:
+    def _accept(self, tx: Tx, hello: Hello) -> tuple[HelloResult, float]:
         return accept_hello(tx, hello, self.epoch, secrets.token_urlsafe(32), self._machine_token), tx.now
 
     def strays(self) -> tuple[Instance, ...]:
@@ -136,7 +136,7 @@ class AgentFacts:
     def log_tail(self, node: str, tail: LogTail) -> None:
         """Store an instance's log tail. It is ignored unless the instance belongs to the node."""
         self._store.write(
-            lambda tx: nodes.put_log_tail(tx, tail) if standing(tx, node, tail.uid, tail.instance).ours else None
+            lambda tx: nodes.put_log_tail(tx, tail) if check_ownership(tx, node, tail.uid, tail.instance).ours else None
         )
 
     def notice(self, node: str, document: Document) -> None:
@@ -163,7 +163,7 @@ class AgentFacts:
         with self._store.read() as tx:
             return find_stale_folders(tx, folders)
 
-    def hurry_all(self, names: Sequence[str]) -> list[BaseException | None]:
+    def retry_effects(self, names: Sequence[str]) -> list[BaseException | None]:
         """Retry the effects that are waiting for these nodes or have an unknown outcome. Return each node's error."""
         return [
             request.error for request in self._store.write_all([partial(_retry_effects, node=name) for name in names])
@@ -183,7 +183,7 @@ class AgentFacts:
                 self._forget(node, JobFolder(ref.project, ref.name, deleted.resource.uid))
 
     def _track_unresponsive(self, node: Resource[Any, Any]) -> None:
-        if node.status.phase in QUIET:
+        if node.status.phase in UNRESPONSIVE_PHASES:
             self._unresponsive.add(node.name)
         else:
             self._unresponsive.discard(node.name)
@@ -210,7 +210,7 @@ def _store_reports(tx: Tx, reports: Sequence[Report]) -> list[StopJob | None]:
 
 
 def _store_report(tx: Tx, node: str, instance: Instance) -> StopJob | None:
-    ownership = standing(tx, node, instance.uid, instance.id)
+    ownership = check_ownership(tx, node, instance.uid, instance.id)
     if ownership.ours:
         put_newer(tx, instance, ownership.known)
     may_run = not instance.alive or (ownership.ours and ownership.claimed)
@@ -276,7 +276,7 @@ class DuplicateAgents:
             return False
         takeovers = self._takeovers[node]
         takeovers.append(now)
-        duplicate = len(takeovers) == TAKEOVERS and 0 <= now - takeovers[0] <= WITHIN_SECONDS
+        duplicate = len(takeovers) == TAKEOVERS and 0 <= now - takeovers[0] <= TAKEOVER_WINDOW_SECONDS
         if duplicate:
             takeovers.clear()
         return duplicate

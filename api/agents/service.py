@@ -21,8 +21,8 @@ from anyio import to_thread
 from grpc import aio
 
 from rmctl.api.agents.batching import Batcher, SharedWrites, results_or_errors
-from rmctl.api.agents.hello import Greeting, Restored, StaleDatabase, Welcomed
-from rmctl.api.agents.join import NotAllowed, NotKnown
+from rmctl.api.agents.hello import HelloResult, Restored, StaleDatabase, Welcomed
+from rmctl.api.agents.join import PermissionDenied, Unauthenticated
 from rmctl.api.agents.messages import (
     Hello,
     JobFolder,
@@ -38,7 +38,7 @@ from rmctl.api.agents.messages import (
 )
 from rmctl.api.agents.old_agents import Translator, translator_for
 from rmctl.api.agents.reports import AgentFacts, Report, ReportResult
-from rmctl.api.listeners import AddressRefused, listener
+from rmctl.api.listeners import InvalidListenAddress, listener
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import images_from_wire
 from rmctl.controllers.providers.agent_commands import Command, ForgetJob
@@ -100,7 +100,7 @@ def build(
     facts = AgentFacts(store, lambda node, folder: connections.tell(node, forget_command(folder)), machine_token)
     service = AgentService(facts, connections, heartbeat_seconds=heartbeat_seconds)
     if store.server:
-        store.subscribe(partial(follow_servers, store.server, connections, service.ask_anew))
+        store.subscribe(partial(follow_servers, store.server, connections, service.resync))
     return service
 
 
@@ -146,7 +146,7 @@ class AgentService:
         self._resyncs = 0
         self.ports: tuple[int, ...] = ()
 
-    def ask_anew(self) -> None:
+    def resync(self) -> None:
         """Close every stream, so that the agents reconnect, report their instances, and learn which ones to stop."""
         self._resyncs += 1
         self._connections.close(RESYNC)
@@ -167,13 +167,15 @@ class AgentService:
         """
         targets = [target(address) for address in addresses]
         if credentials is None and any(tls for _, tls in targets):
-            raise AddressRefused("remote agents require TLS, but this server has no certificate")
+            raise InvalidListenAddress("remote agents require TLS, but this server has no certificate")
         self._limiter = anyio.CapacityLimiter(WRITES_AT_ONCE)
         self._disconnect_limiter = anyio.CapacityLimiter(WRITES_AT_ONCE)
         """Disconnects have their own limiter, so that thousands of them cannot starve connected nodes' heartbeats."""
         self._heartbeats = SharedWrites[str, None](self._store_heartbeats, HEARTBEATS_AT_ONCE, GATHER_SECONDS)
-        self._hellos = SharedWrites[Hello, Greeting](partial(self._write, self._facts.hello_all), HELLOS_AT_ONCE)
-        self._effect_retries = SharedWrites[str, None](partial(self._write, self._facts.hurry_all), HEARTBEATS_AT_ONCE)
+        self._hellos = SharedWrites[Hello, HelloResult](partial(self._write, self._facts.hello_all), HELLOS_AT_ONCE)
+        self._effect_retries = SharedWrites[str, None](
+            partial(self._write, self._facts.retry_effects), HEARTBEATS_AT_ONCE
+        )
         self._reports = Batcher[tuple[Report, _Stream]](
             partial(store_reports, partial(self._write, self._facts.report_all))
         )
@@ -238,7 +240,7 @@ class AgentService:
         finally:
             self._streams.discard(stream)
             with anyio.CancelScope(shield=True):
-                await stream.reported()
+                await stream.wait_for_reports()
                 async with lock:
                     if self._connections.unregister(hello.node, stream):
                         log.info("node disconnected", node=hello.node)
@@ -260,9 +262,9 @@ class AgentService:
     async def _welcome(self, hello: Hello) -> wire.Welcome:
         epoch = wire.Epoch(store_id=self._facts.epoch.store_id, number=self._facts.epoch.number)
         match await self._hellos.store(hello):
-            case NotKnown(text=text):
+            case Unauthenticated(text=text):
                 raise StreamEnded(grpc.StatusCode.UNAUTHENTICATED, text)
-            case NotAllowed(text=text):
+            case PermissionDenied(text=text):
                 raise StreamEnded(grpc.StatusCode.PERMISSION_DENIED, text)
             case StaleDatabase(text=text):
                 log.error("rejecting a node", node=hello.node, reason=text)
@@ -322,7 +324,7 @@ class AgentService:
                 await stream.write(wire.Down(ack=ack))
             case "report":
                 seq, instance = parse_report(up.report, node, self._now())
-                await stream.may_report()
+                await stream.admit_report()
                 self._reports.add((Report(node, seq, instance), stream))
             case "log_tail":
                 await self._write(self._facts.log_tail, node, parse_log_tail(up.log_tail, self._now()))
@@ -345,7 +347,7 @@ class AgentService:
     async def _retry_after_late_results(self, nodes: list[str]) -> None:
         """Retry the effects of nodes that responded after their command had timed out."""
         with suppress(StoreError):  # the effects are retried later anyway
-            await self._write(self._facts.hurry_all, sorted(set(nodes)))
+            await self._write(self._facts.retry_effects, sorted(set(nodes)))
 
     async def _store_heartbeats(self, nodes: list[str]) -> list[None]:
         await self._write(self._facts.heartbeats, nodes)
@@ -363,7 +365,7 @@ def target(address: str) -> tuple[str, bool]:
     path = address.removeprefix("unix:").removeprefix("//")
     length = len(os.fsencode(path))
     if length > SOCKET_PATH_BYTES:
-        raise AddressRefused(f"socket path is {length} bytes; the limit is {SOCKET_PATH_BYTES}")
+        raise InvalidListenAddress(f"socket path is {length} bytes; the limit is {SOCKET_PATH_BYTES}")
     return f"unix:{quote(path)}", False
 
 
@@ -376,7 +378,9 @@ def bind(server: aio.Server, address: str, credentials: grpc.ServerCredentials |
         else:
             port = server.add_secure_port(address, credentials)
     except RuntimeError as error:
-        raise AddressRefused(f"cannot listen on {address}: it is in use, or not an address of this machine") from error
+        raise InvalidListenAddress(
+            f"cannot listen on {address}: it is in use, or not an address of this machine"
+        ) from error
     finally:
         os.umask(previous_umask)
     if address.startswith("unix:"):
@@ -442,7 +446,7 @@ class _Stream:
         self._callbacks: deque[tuple[int, Callable[[], None]]] = deque()
         """Callbacks, each with the number of reports that must be finished before it runs."""
 
-    async def may_report(self) -> None:
+    async def admit_report(self) -> None:
         """Wait until there is capacity for another report, and count it as received."""
         await self._has_capacity.wait()
         self._received += 1
@@ -477,7 +481,7 @@ class _Stream:
         else:
             call()
 
-    async def reported(self) -> None:
+    async def wait_for_reports(self) -> None:
         """Wait until every report has been stored or has failed."""
         await self._drained.wait()
 

@@ -11,7 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from rmctl.api.http import messages
-from rmctl.api.http.audit import RefusedRequests
+from rmctl.api.http.audit import DeniedRequestLog
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.explain.why import Why
 from rmctl.api.http.guard import guarded
@@ -38,7 +38,7 @@ from rmctl.api.http.operations.undo import UndoRoutes
 from rmctl.api.http.operations.users import UserRoutes
 from rmctl.api.http.operations.webhooks import WebhookRoutes
 from rmctl.api.http.operations.workflow_runs import WorkflowRunRoutes
-from rmctl.api.http.pages.routes import Pages, refused
+from rmctl.api.http.pages.routes import Pages, error_page
 from rmctl.api.http.pages.session import is_page
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources.batch import BatchRoutes
@@ -64,7 +64,7 @@ def build(services: Services) -> Starlette:
     threads = Threads(services.store)
     hub = Hub(services.store)
     metrics = Metrics(services, threads, hub)
-    refused_requests = RefusedRequests(threads)
+    refused_requests = DeniedRequestLog(threads)
     records = RecordRoutes(threads, hub)
 
     async def respond(request: Request, error: Exception) -> Response:
@@ -74,7 +74,7 @@ def build(services: Services) -> Starlette:
         if is_page(request.url.path):
             if problem.code == 403 and not _is_limited(request):  # most sessions are read-only
                 problem.hint = problem.hint or "rmctl open --act"
-            return refused(request, problem, services.server)
+            return error_page(request, problem, services.server)
         return messages.error_response(problem)
 
     @asynccontextmanager

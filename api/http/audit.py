@@ -50,7 +50,7 @@ def record_write(
     resource: Resource[Any, Any],
     outcome: str,
     *,
-    spec_moved: bool = True,
+    spec_changed: bool = True,
     repeats: int | None = None,
 ) -> None:
     """Audit a write, add the new generation to the resource's history, and set up its undo guard.
@@ -65,13 +65,13 @@ def record_write(
             verb = f"created generation {resource.generation}"
         case "deleted":
             verb = "requested the deletion"
-        case _ if spec_moved:
+        case _ if spec_changed:
             verb = f"applied generation {resource.generation}"
         case _:
             verb = "changed labels or annotations"
     add = events.add_new if outcome == "created" else events.add
     add(tx, resource.ref, resource.uid, _event(verb, caller.name, "", {}))
-    if spec_moved and outcome != "deleted":
+    if spec_changed and outcome != "deleted":
         generations.record(tx, resource, caller.name, repeats)
         if outcome == "configured" and repeats is None:
             guard_rollout(tx, caller, resource)
@@ -89,7 +89,7 @@ def read_reason(body: Any, *, required: bool = True) -> str:
     return reason
 
 
-class RefusedRequests:
+class DeniedRequestLog:
     """Records denied requests in the audit log.
 
     Requests without a valid token are aggregated into one event, so that unauthenticated clients cannot fill the store.
@@ -101,14 +101,14 @@ class RefusedRequests:
         self._timer: asyncio.TimerHandle | None = None
         self._flush_tasks: set[asyncio.Task[int]] = set()
 
-    async def record_known(self, caller: Caller, message: str, method: str, path: str) -> None:
+    async def record_authenticated(self, caller: Caller, message: str, method: str, path: str) -> None:
         """Record a denied request from an authenticated caller. The event is committed before this returns."""
         log.warning("refused", by=caller.name, role=caller.role, method=method, path=printable(path), reason=message)
         payload = {"by": caller.name, "role": caller.role, "method": method, "path": printable(path)}
         event = Event(AUDIT, f"refused: {message}", "Warning", payload)
         await self._threads.write(lambda tx: events.add(tx, SERVER, SERVER_UID, event))
 
-    def record_unknown(self, method: str, path: str) -> None:
+    def record_unauthenticated(self, method: str, path: str) -> None:
         """Count a request that has no valid token. The event is written at the next flush."""
         log.warning("refused", by="unknown", method=method, path=printable(path), reason="no valid token")
         self._unauthenticated_count += 1

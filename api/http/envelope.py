@@ -23,7 +23,7 @@ printable, quoted = model.printable, model.quoted
 MAX_LABELS = 64
 MAX_ANNOTATION_BYTES = 256 * 1024
 DEFAULT_PROJECT = "default"
-MAX_PLACES = 3
+MAX_HINT_DIRECTORIES = 3
 TOP_FIELDS = ("apiVersion", "kind", "metadata", "spec", "status")
 METADATA_FIELDS = ("name", "project", "namespace", "labels", "annotations", "uid", "resourceVersion")
 SERVER_FIELDS = (
@@ -147,8 +147,8 @@ def _custom_kind_hint(kind_name: object) -> str:
     directories = [str(directory) for list_directories in registry.PLACES for directory in list_directories()]
     if not directories:
         return "custom kinds can only be resolved by the server"
-    more = f" or {len(directories) - MAX_PLACES} more" if len(directories) > MAX_PLACES else ""
-    return f"a custom kind is defined by {kind_name}.resource_manager.py in {', '.join(directories[:MAX_PLACES])}{more}"
+    more = f" or {len(directories) - MAX_HINT_DIRECTORIES} more" if len(directories) > MAX_HINT_DIRECTORIES else ""
+    return f"a custom kind is defined by {kind_name}.resource_manager.py in {', '.join(directories[:MAX_HINT_DIRECTORIES])}{more}"
 
 
 def _name(metadata: Mapping[str, Any], kind: Kind | None, expected: str | None, errors: list[FieldError]) -> str:

@@ -11,7 +11,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import messages, projects, roles
-from rmctl.api.http.audit import RefusedRequests
+from rmctl.api.http.audit import DeniedRequestLog
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.problems import Denied, Problem, bad_request
 from rmctl.api.http.roles import Permission, Reach
@@ -22,7 +22,7 @@ Endpoint = Callable[[Request], Awaitable[Response]]
 SAFE_METHODS = ("GET", "HEAD")
 
 
-def guarded(route: Route, refused_requests: RefusedRequests) -> Route:
+def guarded(route: Route, refused_requests: DeniedRequestLog) -> Route:
     """Wrap a route in its access checks.
 
     A route that is not listed in `roles` is admin-only, denies project-scoped tokens, and rejects dry runs.
@@ -31,8 +31,8 @@ def guarded(route: Route, refused_requests: RefusedRequests) -> Route:
 
     @wraps(endpoint)
     async def checked(request: Request) -> Response:
-        permission = roles.need(route.path, request.method)
-        if route.path in roles.OPEN:
+        permission = roles.permission_for(route.path, request.method)
+        if route.path in roles.PUBLIC_PATHS:
             await _check_dry_run(request, permission, in_body=False)  # a webhook's body is sender-defined
             return await endpoint(request)
         caller = messages.caller(request)
@@ -41,7 +41,7 @@ def guarded(route: Route, refused_requests: RefusedRequests) -> Route:
             await _check_dry_run(request, permission, in_body=True)
             return await endpoint(request)
         except Denied as denied:
-            await refused_requests.record_known(caller, denied.message, request.method, request.url.path)
+            await refused_requests.record_authenticated(caller, denied.message, request.method, request.url.path)
             raise
 
     return Route(route.path, checked, methods=list(route.methods) if route.methods else None)
@@ -51,11 +51,11 @@ def authorize(caller: Caller, permission: Permission, path: Mapping[str, str], q
     """Check the caller's access, given the request's path and query parameters. Raises Denied."""
     plural = printable(path.get("plural", ""))
     if not roles.allows(caller, permission):
-        raise roles.refusal(caller, permission, plural)
+        raise roles.denied(caller, permission, plural)
     if not caller.is_limited or permission.reach is Reach.NO_PROJECT:
         return
     if permission.reach is Reach.FLEET:
-        raise projects.refusal(caller, permission.action(plural))
+        raise projects.denied(caller, permission.action(plural))
     if permission.reach is Reach.FILTERED:
         # The route always filters its results. This check only turns a confusingly empty list into an error.
         subject = kind_named(query.get("for", "").partition("/")[0])
@@ -67,7 +67,7 @@ def authorize(caller: Caller, permission: Permission, path: Mapping[str, str], q
     if kind is not None and not kind.namespaced:
         is_redacted = permission.redacts and kind.name in projects.SHARED_KINDS
         if not is_redacted:
-            raise projects.refusal(caller, permission.action(kind.plural))
+            raise projects.denied(caller, permission.action(kind.plural))
         return
     source = path if permission.reach is Reach.PATH else query
     projects.check_project(caller, source.get("project") or DEFAULT_PROJECT)

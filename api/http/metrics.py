@@ -45,7 +45,7 @@ COUNTERS = {
     "rm_reconcile_failures_total": "Reconciles that failed with an error.",
     "rm_alerts_failed_total": "Alert notifications that could not be delivered.",
 }
-BY_EVENT = {
+COUNTERS_BY_EVENT = {
     "PlacementFailed": ("rm_placements_attempted_total", "rm_placements_failed_total"),
     "BundleBroken": ("rm_bundles_broken_total",),
     "JobDropped": ("rm_jobs_dropped_total",),
@@ -57,7 +57,7 @@ BY_EVENT = {
 COUNTED = frozenset({Reserved, EventRecorded, EffectFinished})
 RESTART_CAUSES = ("failed", "lost", "reclaimed", "moved")
 DISPATCHES = frozenset({"StartJob", "PrepareJob", "RunNode"})
-REFUSED_BY_AGENT = "JOB_REJECTED"
+REJECTED_BY_AGENT = "JOB_REJECTED"
 
 
 class Metrics:
@@ -144,11 +144,11 @@ def counter_names(notification: object) -> tuple[str, ...]:
         case Reserved():
             return ("rm_placements_attempted_total",)
         case EventRecorded(type=type_):
-            return BY_EVENT.get(type_, ())
+            return COUNTERS_BY_EVENT.get(type_, ())
         case EffectFinished(kind=kind, state="applied") if kind in DISPATCHES:
             return ("rm_placements_succeeded_total",)
         case EffectFinished(kind=kind, state="rejected", code=code) if kind in DISPATCHES and code != "cancelled":
-            rejected = code.startswith(REFUSED_BY_AGENT)
+            rejected = code.startswith(REJECTED_BY_AGENT)
             return ("rm_jobs_rejected_total",) if rejected else ("rm_placements_dispatch_failed_total",)
         case _:
             return ()

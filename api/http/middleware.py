@@ -17,13 +17,13 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from rmctl.api.http import messages, roles
-from rmctl.api.http.audit import RefusedRequests
+from rmctl.api.http.audit import DeniedRequestLog
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.metrics import Metrics
 from rmctl.api.http.pages import session
 from rmctl.api.http.pages.display_names import canonical_page_path
 from rmctl.api.http.pages.render import HOME
-from rmctl.api.http.pages.routes import refused
+from rmctl.api.http.pages.routes import error_page
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
@@ -55,7 +55,7 @@ class AuthMiddleware:
     """
 
     def __init__(
-        self, app: ASGIApp, services: Services, threads: Threads, metrics: Metrics, refused_requests: RefusedRequests
+        self, app: ASGIApp, services: Services, threads: Threads, metrics: Metrics, refused_requests: DeniedRequestLog
     ) -> None:
         self._app = app
         self._services = services
@@ -101,7 +101,7 @@ class AuthMiddleware:
             return redirect
         page = session.is_page(scope["path"])
         if page and not is_unix_socket(scope):
-            problem = session.refusal_reason(scope, self._services.hosts)
+            problem = session.rejection_reason(scope, self._services.hosts)
             if problem:
                 return self._deny(scope, Problem(403, "Forbidden", problem))
             token = session.page_token(scope)
@@ -109,7 +109,7 @@ class AuthMiddleware:
                 return await self._log_in(scope, token)
         caller = await self._find_caller(scope)
         if caller is None and not is_public(scope["path"]):
-            self._refused_requests.record_unknown(scope["method"], scope["path"])
+            self._refused_requests.record_unauthenticated(scope["method"], scope["path"])
             hint = "rmctl open" if page else ""
             return self._deny(scope, Problem(401, "Unauthorized", "a valid token is required", hint=hint))
         scope["state"]["caller"] = caller
@@ -122,7 +122,7 @@ class AuthMiddleware:
             return session.redirect_with_session(scope, secret)
         if await self._threads.read(lambda tx: session.find_caller(tx, session.session_cookie(scope))) is not None:
             return session.without_token(scope)
-        self._refused_requests.record_unknown(scope["method"], scope["path"])
+        self._refused_requests.record_unauthenticated(scope["method"], scope["path"])
         if await self._threads.read(lambda tx: credentials.has_lost_parent(tx, token)):
             message = "this login link is no longer valid: the token or certificate that created it was replaced"
         else:
@@ -132,7 +132,7 @@ class AuthMiddleware:
     def _deny(self, scope: Scope, problem: Problem) -> Response:
         if not session.is_page(scope["path"]):
             return messages.error_response(problem)
-        return refused(Request(scope), problem, self._services.server)
+        return error_page(Request(scope), problem, self._services.server)
 
     async def _find_caller(self, scope: Scope) -> Caller | None:
         """Like `_identify`, but also accept a browser session on web UI paths."""
@@ -234,7 +234,7 @@ class RevocableStream:
 
 
 def is_public(path: str) -> bool:
-    return path in roles.OPEN or path.startswith((f"{HOME}/static/", "/webhooks/"))
+    return path in roles.PUBLIC_PATHS or path.startswith((f"{HOME}/static/", "/webhooks/"))
 
 
 def is_unix_socket(scope: Scope) -> bool:

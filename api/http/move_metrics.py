@@ -12,8 +12,8 @@ from rmctl.resources.kinds.migration import Migration, Strategy
 from rmctl.store.notifications import EventRecorded, ResourceWritten
 from rmctl.store.store import Store
 
-BUCKETS = (1, 2, 5, 10, 30, 60, 120, 300, 600, 1800)
-ENDS = ("MigrationCompleted", "MigrationAborted")
+DURATION_BUCKETS_SECONDS = (1, 2, 5, 10, 30, 60, 120, 300, 600, 1800)
+END_EVENTS = ("MigrationCompleted", "MigrationAborted")
 """Every migration records one of these events in the same commit as its outcome."""
 
 
@@ -24,7 +24,11 @@ class MoveMetrics:
         labels = ("strategy", "outcome")
         self._moves = Counter("rm_moves", "Finished migrations by strategy and outcome.", labels, registry=registry)
         self._seconds = Histogram(
-            "rm_move_seconds", "Duration of successful moves.", ("strategy",), buckets=BUCKETS, registry=registry
+            "rm_move_seconds",
+            "Duration of successful moves.",
+            ("strategy",),
+            buckets=DURATION_BUCKETS_SECONDS,
+            registry=registry,
         )
         for strategy in get_args(Strategy):
             self._seconds.labels(strategy)
@@ -47,7 +51,7 @@ def finished(notifications: Sequence[object]) -> Iterator[Migration]:
     ended = {
         notification.ref
         for notification in notifications
-        if isinstance(notification, EventRecorded) and notification.type in ENDS
+        if isinstance(notification, EventRecorded) and notification.type in END_EVENTS
     }
     written = (
         {

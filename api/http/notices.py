@@ -30,15 +30,15 @@ def pause_warnings(tx: Tx) -> tuple[str, ...]:
     return (notice[0].lower() + notice[1:],) if notice else ()
 
 
-def turn_notice(tx: Tx, ref: Ref) -> str:
+def bulk_apply_notice(tx: Tx, ref: Ref) -> str:
     """Return a notice, without a final period, if the resource is queued in a large apply. Otherwise return ""."""
     remaining = queue.count_bulk_with(tx, ref)
     bundles = counted(remaining, "bundle", "bundles")
     return f"{ref} is queued in a large apply, with {bundles} still to start" if remaining else ""
 
 
-def turn_warnings(tx: Tx, ref: Ref) -> tuple[str, ...]:
-    notice = turn_notice(tx, ref)
+def bulk_apply_warnings(tx: Tx, ref: Ref) -> tuple[str, ...]:
+    notice = bulk_apply_notice(tx, ref)
     return (f"{notice}; run `rmctl reconcile {ref}` to start it now",) if notice else ()
 
 

@@ -58,7 +58,7 @@ Bundle authors need pool names, labels and capacity. Messages are omitted becaus
 """
 
 
-def refusal(caller: Caller, action: str, *, hint: str = "") -> Denied:
+def denied(caller: Caller, action: str, *, hint: str = "") -> Denied:
     """Return the 403 for a project-scoped caller. `action` completes the phrase "may not …"."""
     names = sorted(caller.projects or ())
     scope = f"project{'s' * (len(names) != 1)} {', '.join(names)}"
@@ -67,16 +67,16 @@ def refusal(caller: Caller, action: str, *, hint: str = "") -> Denied:
 
 def check_project(caller: Caller, project: str) -> None:
     """Raise a 403 problem if the caller cannot access the project, without revealing whether it has resources."""
-    if not caller.sees(project):
+    if not caller.can_access(project):
         hint = f"select a project with -p {min(caller.projects or ())}"
-        raise refusal(caller, f'access project "{printable(project)}"', hint=hint)
+        raise denied(caller, f'access project "{printable(project)}"', hint=hint)
 
 
 def check_refs(caller: Caller, refs: Iterable[Ref]) -> None:
     """Raise a 403 problem unless all of the resources are in the caller's projects."""
     for ref in refs if caller.is_limited else ():
         if not ref.project:
-            raise refusal(caller, f"access {printable(str(ref))}, which is cluster-scoped")
+            raise denied(caller, f"access {printable(str(ref))}, which is cluster-scoped")
         check_project(caller, ref.project)
 
 
@@ -84,9 +84,9 @@ def check_spec(caller: Caller, spec: Spec) -> None:
     """Raise a 403 problem if a project-scoped caller writes a spec that affects other projects."""
     match spec:
         case AlertSpec(scope="all") if caller.is_limited:
-            raise refusal(caller, "write an alert with `scope: all`")
+            raise denied(caller, "write an alert with `scope: all`")
         case ReservationSpec(preempts=True) if caller.is_limited:
-            raise refusal(caller, "write a reservation with `preempts: true`")
+            raise denied(caller, "write a reservation with `preempts: true`")
         case _:
             pass
 

@@ -26,12 +26,12 @@ class PeerProtocol(H11Protocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        send_at_once(transport)
+        set_tcp_nodelay(transport)
         identity = {"peer": peer_of(transport), "certificate": certificate_of(transport)}
         self.app_state = {**self.app_state, **{key: value for key, value in identity.items() if value is not None}}
 
 
-def send_at_once(transport: asyncio.BaseTransport) -> None:
+def set_tcp_nodelay(transport: asyncio.BaseTransport) -> None:
     """Disable Nagle's algorithm, which delays the body by 40 ms while it waits for the headers to be acknowledged.
 
     asyncio disables it only on sockets created with IPPROTO_TCP.

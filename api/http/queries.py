@@ -47,7 +47,7 @@ class Listing:
     after: tuple[str, str] | None = None
     revision: int | None = None
     """The first page's revision. Set only on subsequent pages."""
-    text: str = ""
+    query_id: str = ""
     """Identifies the query, so that a continue token from a different query is rejected."""
 
 
@@ -90,7 +90,7 @@ def listing(query: Query, scope: str, kind: str = "") -> Listing:
 
 def continue_token(listing: Listing, project: str, name: str, revision: int) -> str:
     """Return the continue token for the page that starts after (project, name)."""
-    raw = json.dumps({"after": [project, name], "rv": revision, "of": listing.text})
+    raw = json.dumps({"after": [project, name], "rv": revision, "of": listing.query_id})
     return base64.urlsafe_b64encode(raw.encode()).decode().rstrip("=")
 
 

@@ -19,7 +19,7 @@ RULES_REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews"
 USER_REVIEWS = "/apis/authentication.k8s.io/v1/selfsubjectreviews"
 ROLES = ("viewer", "operator", "admin")
 """Ordered from least to most privileged. Each role includes the previous ones. The `agent` role has no access."""
-OPEN = ("/healthz", "/livez", "/readyz", "/ui/static/{name}", "/webhooks/{project}/{name}")
+PUBLIC_PATHS = ("/healthz", "/livez", "/readyz", "/ui/static/{name}", "/webhooks/{project}/{name}")
 """Paths that need no authentication. Static files are public because the login error page needs its stylesheet."""
 
 
@@ -171,7 +171,7 @@ UNLISTED = Permission("admin", "use this")
 """The permission for any route that is missing from the table."""
 
 
-def need(path: str, method: str) -> Permission:
+def permission_for(path: str, method: str) -> Permission:
     """Return the permission for a route's path template and method. HEAD is treated as GET."""
     methods = PERMISSIONS.get(path, {})
     return methods.get("GET" if method == "HEAD" else method, UNLISTED)
@@ -181,7 +181,7 @@ def allows(caller: Caller, permission: Permission) -> bool:
     return caller.role in ROLES and ROLES.index(caller.role) >= ROLES.index(permission.role)
 
 
-def refusal(caller: Caller, permission: Permission, plural: str = "") -> Denied:
+def denied(caller: Caller, permission: Permission, plural: str = "") -> Denied:
     """Return the 403 for a caller without the required role. `plural` is the request's kind."""
     action = permission.action(plural)
     return Denied(f'{caller.role} "{caller.name}" may not {action}: this requires the {permission.role} role')

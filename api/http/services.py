@@ -64,7 +64,7 @@ class Caller:
     def is_limited(self) -> bool:
         return self.projects is not None
 
-    def sees(self, project: str) -> bool:
+    def can_access(self, project: str) -> bool:
         """Return True if the caller can access `project`. Scoped callers cannot access "", the fleet-wide project."""
         return self.projects is None or project in self.projects
 
@@ -117,8 +117,8 @@ class Services:
     plan: Planner = lambda _tx, _bundle, _traced, _scratch: ()
     criteria: Sequence[str] = ()
     """The criteria that pool rankings may use."""
-    foresee: ReservationPlanner = lambda _tx, _reservation, _scratch: {}
-    foresee_drain: DrainPlanner = lambda _tx, _nodes, _spec: {"jobs": [], "warnings": []}
+    preview_reservation: ReservationPlanner = lambda _tx, _reservation, _scratch: {}
+    preview_drain: DrainPlanner = lambda _tx, _nodes, _spec: {"jobs": [], "warnings": []}
     plan_service: ServicePlanner = lambda _tx, _service, _scratch: ()
     buy_spares: SparePlanner = lambda _tx, _spares, _scratch: ""
     replay: Replayer = lambda _tx, _event: None
@@ -140,7 +140,7 @@ class Services:
     """Fetches the catalogs that a pool would get, by tier. None if the server has no cloud provider."""
     secrets: SecretFiles | None = None
     """Storage for secret values. None if this server does not store secrets."""
-    lend: Callable[[Ref, Path, Path], None] | None = None
+    attach_dev_session: Callable[[Ref, Path, Path], None] | None = None
     """Delegates a kind's reconciles to a development session, given its project, file and socket.
 
     Raises Undefined or DevSessionRejected.

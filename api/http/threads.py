@@ -21,11 +21,11 @@ from rmctl.store.errors import Failed, OutcomeUnknown, RehearsalOutdated
 from rmctl.store.store import Store
 
 T = TypeVar("T")
-READERS = 4
+READER_THREADS = 4
 MAX_ATTEMPTS = 5
 """After this many attempts at a write, its definition file is assumed to be changing continuously."""
 RETRY_SECONDS = 1.0
-WRITERS = 32
+WRITER_THREADS = 32
 """Writer threads only wait for the group commit, in which many writes share one transaction."""
 DRAFT_THREADS = 2
 MAX_DRY_RUNS = 64
@@ -113,8 +113,8 @@ class Threads:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._readers = ThreadPoolExecutor(READERS, "http-read")
-        self._writers = ThreadPoolExecutor(WRITERS, "http-write")
+        self._readers = ThreadPoolExecutor(READER_THREADS, "http-read")
+        self._writers = ThreadPoolExecutor(WRITER_THREADS, "http-write")
         self._dry_runs = _DraftPool(store, "http-plan")
         self._prevalidations = _DraftPool(store, "http-rehearse")
         """Separate from the dry-run pool, so that viewers cannot delay real writes."""
@@ -126,7 +126,7 @@ class Threads:
 
         return await asyncio.get_running_loop().run_in_executor(self._readers, snapshot)
 
-    async def write(self, fn: Callable[[Tx], T], *, dry_run: bool = False, rehearse: bool = False) -> T:
+    async def write(self, fn: Callable[[Tx], T], *, dry_run: bool = False, prevalidate: bool = False) -> T:
         """Run `fn` in a write transaction. A dry run uses a `Draft` instead, and never involves the writer.
 
         With `prevalidate`, `fn` first runs on a draft, so a rejected request never takes the write lock. For an
@@ -140,7 +140,7 @@ class Threads:
             return await self._dry_runs.run(fn)
         reads = ReadSet()
         with_read_ahead = partial(_with_read_ahead, fn, reads)
-        while rehearse:
+        while prevalidate:
             await self._prevalidations.run(fn, reads)
             with suppress(RehearsalOutdated):
                 return await self.run_writing(partial(_write_resolved, self._store.write, with_read_ahead))

@@ -17,12 +17,12 @@ from rmctl.store.specs import generations, undo_guards
 from rmctl.store.specs.undo_guards import Guard, Member
 
 MAX_TIMEOUT_SECONDS = 366 * 86_400
-NOT_UNDONE = ("restartedAt",)
+ONE_SHOT_FIELDS = ("restartedAt",)
 """Spec fields that request a one-time action. An undo does not revert them."""
 
 
 def undone_fields(spec: Document) -> Document:
-    return {key: value for key, value in spec.items() if key not in NOT_UNDONE}
+    return {key: value for key, value in spec.items() if key not in ONE_SHOT_FIELDS}
 
 
 def read_undo_timeout(field: object) -> float | None:

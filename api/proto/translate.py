@@ -25,7 +25,7 @@ MAX_VERSION = 63
 MAX_TEXT = 128
 MAX_PROBLEM = 512
 """Longer names, addresses and messages from a node are truncated."""
-TOO_OLD = "RM_AGENT_TOO_OLD_FOR_HANDOVER"
+TOO_OLD_FOR_HANDOVER = "RM_AGENT_TOO_OLD_FOR_HANDOVER"
 """A variable set when starting a handover target. Agents without handover support reject its reserved prefix."""
 TOO_OLD_FOR_FILES = "RM_AGENT_TOO_OLD_FOR_FILES"
 """The equivalent variable for starting a job that has files."""

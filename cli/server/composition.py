@@ -318,18 +318,18 @@ class Server:
             plan=lambda tx, bundle, traced, planned: preview(tx, bundle, self._manager.fleet, planned, traced=traced),
             plan_service=lambda tx, service, planned: preview_service(tx, service, self._manager.fleet, planned),
             criteria=self._manager.fleet.scheduling.criteria,
-            foresee=lambda tx, reservation, planned: preview_reservation(
+            preview_reservation=lambda tx, reservation, planned: preview_reservation(
                 tx, reservation, self._manager.fleet, planned.view
             ),
             buy_spares=lambda tx, spares, planned: buy_spares(tx, spares, self._manager.fleet, planned),
-            foresee_drain=lambda tx, nodes, spec: preview_drain(tx, nodes, spec, self._manager.fleet),
+            preview_drain=lambda tx, nodes, spec: preview_drain(tx, nodes, spec, self._manager.fleet),
             replay=lambda tx, event: replay(tx, event, self._manager.fleet),
             secrets=self._secrets,
-            lend=self._definitions.lend,
+            attach_dev_session=self._definitions.lend,
             shape=self._definitions.shapes.find_shape,
             shapes=self._definitions.shapes.list_shared,
             execute=self._execute,
-            resumed=self._agents.ask_anew,
+            resumed=self._agents.resync,
             strays=self._agents.strays,
             compare_machines=self._audit.compare,
             settle_machines=self._audit.settle,

@@ -77,7 +77,7 @@ def run(
 def _serve(
     data: Path, settings: ServerSettings, scheduling: Scheduling, plugins: PluginHost, clouds: Sequence[Cloud]
 ) -> int:
-    from rmctl.api.listeners import AddressRefused
+    from rmctl.api.listeners import InvalidListenAddress
     from rmctl.cli.server import composition
     from rmctl.cli.server import logging as server_log
     from rmctl.store.errors import Corrupt, Failed, Owned, StoreError
@@ -98,7 +98,7 @@ def _serve(
         return _fail(f"{location}{(error.strerror or str(error)).lower()}", 5)
     except Owned as error:
         return _fail(f"{error}: stop it with `rmctl server stop`, or choose another directory with --data", 5)
-    except (StoreError, AddressRefused) as error:
+    except (StoreError, InvalidListenAddress) as error:
         return _fail(str(error), 5)
     return 0
 
@@ -114,10 +114,10 @@ def _path_problem(data: Path) -> str | None:
 
 
 def _address_problem(address: str) -> str | None:
-    from rmctl.api.listeners import AddressRefused, listener
+    from rmctl.api.listeners import InvalidListenAddress, listener
 
     try:
         listener(address)
-    except AddressRefused as error:
+    except InvalidListenAddress as error:
         return str(error)
     return None

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field
 
-from rmctl.api.listeners import AddressRefused, listener
+from rmctl.api.listeners import InvalidListenAddress, listener
 from rmctl.cli.server.store_url import store_problem
 from rmctl.controllers.definitions import shipped
 from rmctl.controllers.definitions.files.discovery import Folders
@@ -244,7 +244,7 @@ def _store_problems(settings: ServerSettings) -> Iterator[FieldError]:
     if settings.peer_address:
         try:
             listener(settings.peer_address)
-        except AddressRefused as error:
+        except InvalidListenAddress as error:
             yield FieldError("settings.peerAddress", str(error))
 
 

@@ -413,7 +413,7 @@ class Deferral(Frozen):
     reason: DeferralReason
     """Why it is postponed. `Busy`: another job holds the permit. `LastReady`: no other job of its entry is ready.
     `RunningToCompletion`: the current run has not finished. `NoFit`, `NoImage`, `NoSecret`: the new instance would be
-    unable to start. `Pulling`, `Reloading`, `Replacing`, `Moving`: work is in progress. `FilesRefused`,
+    unable to start. `Pulling`, `Reloading`, `Replacing`, `MigrationRow`: work is in progress. `FilesRefused`,
     `ReplacementFailed`: the change has failed."""
     message: str
     """A human-readable explanation, with a suggested fix."""

@@ -16,7 +16,7 @@ from grpc import aio
 from rmctl.agent.server import connection
 from rmctl.api.agents.messages import hello_of
 from rmctl.api.agents.service import WRITES_AT_ONCE, AgentService, bind, build, target
-from rmctl.api.listeners import AddressRefused
+from rmctl.api.listeners import InvalidListenAddress
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 from rmctl.controllers.providers.agent_commands import StopJob
@@ -223,13 +223,13 @@ async def test_a_listener_on_loopback_is_served_too(world: World):
     ],
 )
 async def test_an_invalid_address_is_rejected(address: str, words: str):
-    with pytest.raises(AddressRefused, match=words):
+    with pytest.raises(InvalidListenAddress, match=words):
         target(address)
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0:7071", "example.org:7071", "tls://127.0.0.1:7071"])
 async def test_non_loopback_and_tls_listeners_require_a_certificate(world: World, address: str):
-    with pytest.raises(AddressRefused, match="need TLS"):
+    with pytest.raises(InvalidListenAddress, match="need TLS"):
         await build(world.store, Connections()).start([address])
 
 
@@ -238,7 +238,7 @@ async def test_an_address_in_use_is_reported(world: World):
     await first.start(["127.0.0.1:0"])
     second: AgentService = build(world.store, Connections())
     try:
-        with pytest.raises(AddressRefused, match="cannot listen on"):
+        with pytest.raises(InvalidListenAddress, match="cannot listen on"):
             await second.start([f"127.0.0.1:{first.ports[0]}"])
     finally:
         await first.stop(0)

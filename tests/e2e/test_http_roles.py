@@ -74,11 +74,11 @@ def test_every_route_enforces_the_role_table(served, role):
     wrong = []
     for route in served.app.routes:
         for method in sorted(route.methods or ("GET", "DELETE")):
-            required = roles.need(route.path, method)
-            listed = route.path in roles.OPEN or required is not roles.UNLISTED
+            required = roles.permission_for(route.path, method)
+            listed = route.path in roles.PUBLIC_PATHS or required is not roles.UNLISTED
             assert listed, f"{method} {route.path} is missing from the role table"
             code = call(served, secret, method, route.path.format(**MEANINGS)).status_code
-            allowed = route.path in roles.OPEN or (
+            allowed = route.path in roles.PUBLIC_PATHS or (
                 role != "agent" and CALLERS.index(role) >= CALLERS.index(required.role)
             )
             if (code == 403) == allowed or code == 401:
@@ -97,7 +97,7 @@ def test_a_viewer_can_plan_a_reservation_but_not_create_it(served):
 
 
 def test_an_unlisted_route_requires_admin(served):
-    assert [roles.allows(roles.Caller("x", role), roles.need("/new", "GET")) for role in (*CALLERS, "")] == [
+    assert [roles.allows(roles.Caller("x", role), roles.permission_for("/new", "GET")) for role in (*CALLERS, "")] == [
         False,
         False,
         True,

@@ -9,7 +9,7 @@ from typing import Any
 import httpx
 import pytest
 
-from rmctl.api.http.pages.parts.charts import Part, bar
+from rmctl.api.http.pages.parts.charts import Segment, bar
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, Inventory, NodeFacts
 from rmctl.store import nodes, resources
@@ -230,12 +230,12 @@ def test_requests_proxied_to_the_socket_must_authenticate(served):
 @pytest.mark.parametrize(
     ("amounts", "parts"),
     [
-        ((4, 4, 1), (Part("claimed", 0.0, 60.0), Part("free", 60.0, 180.0))),
-        ((4, 3, 1), (Part("claimed", 0.0, 60.0), Part("free", 60.0, 120.0), Part("kept", 180.0, 60.0))),
-        ((4, 4, 4), (Part("claimed", 0.0, 240.0),)),
-        ((4, 2, 3), (Part("claimed", 0.0, 180.0), Part("kept", 180.0, 60.0))),
-        ((2, 2, 3), (Part("claimed", 0.0, 240.0),)),
-        ((0, 0, 0), (Part("kept", 0.0, 240.0),)),
+        ((4, 4, 1), (Segment("claimed", 0.0, 60.0), Segment("free", 60.0, 180.0))),
+        ((4, 3, 1), (Segment("claimed", 0.0, 60.0), Segment("free", 60.0, 120.0), Segment("kept", 180.0, 60.0))),
+        ((4, 4, 4), (Segment("claimed", 0.0, 240.0),)),
+        ((4, 2, 3), (Segment("claimed", 0.0, 180.0), Segment("kept", 180.0, 60.0))),
+        ((2, 2, 3), (Segment("claimed", 0.0, 240.0),)),
+        ((0, 0, 0), (Segment("kept", 0.0, 240.0),)),
     ],
 )
 def test_a_capacity_bars_parts_fill_its_width(amounts, parts):

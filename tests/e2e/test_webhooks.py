@@ -176,7 +176,7 @@ def test_a_burst_is_coalesced_into_one_queue_row_and_few_writes(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Uses 16 concurrent senders, and a batching window long enough to coalesce them on a slow machine."""
-    monkeypatch.setattr(webhooks, "TOGETHER_SECONDS", 1.0)
+    monkeypatch.setattr(webhooks, "BATCH_WINDOW_SECONDS", 1.0)
     bodies = [json.dumps({**PAYLOAD, "number": number}).encode() for number in range(128)]
     url = f"http://127.0.0.1:{served.port}/webhooks/default/standard"
 
@@ -208,7 +208,7 @@ def test_deliveries_can_be_filtered_by_header(served: Served) -> None:
 
 @pytest.mark.req("T53")
 def test_deliveries_are_counted_in_the_status_with_few_writes(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(webhooks, "TELL_SECONDS", 0.2)
+    monkeypatch.setattr(webhooks, "STATUS_WRITE_INTERVAL_SECONDS", 0.2)
     webhook = Ref("webhook", "standard", "default")
 
     def mark_reconciled(tx: Any) -> None:

@@ -6,9 +6,9 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from rmctl.api.http.operations.undo import Wish, undo_all
+from rmctl.api.http.operations.undo import UndoRequest, undo_all
 from rmctl.api.http.operations.undo_verdict import Wait, verdict_of
-from rmctl.api.http.operations.undo_watcher import _refuse, settle
+from rmctl.api.http.operations.undo_watcher import _record_rejection, settle
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.services import Caller
@@ -26,7 +26,7 @@ POLL_SECONDS = 1.0
 def undo(ref: Ref, tx: Tx) -> None:
     """Run `rmctl undo`, which is rejected if no earlier generation became ready."""
     with suppress(Problem):
-        tx.attempt(lambda part: undo_all(part, [Wish(ref)], WriteOptions("rmctl", caller=CALLER), CALLER))
+        tx.attempt(lambda part: undo_all(part, [UndoRequest(ref)], WriteOptions("rmctl", caller=CALLER), CALLER))
 
 
 def watch_guards(world: World) -> None:
@@ -43,6 +43,6 @@ def _settle(guard_id: str, tx: Tx) -> str | None:
     try:
         tx.attempt(partial(settle, guard_id=guard_id, options=WriteOptions("rmctl", caller=CALLER)))
     except Problem as problem:
-        _refuse(tx, guard_id, problem.message)
+        _record_rejection(tx, guard_id, problem.message)
     guard = undo_guards.find(tx, guard_id)
     return None if guard is None or guard.outcome is None else guard.outcome.state

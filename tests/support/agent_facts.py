@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.api.agents.hello import Greeting
+from rmctl.api.agents.hello import HelloResult
 from rmctl.api.agents.messages import Hello
 from rmctl.api.agents.reports import AgentFacts, Report
 from rmctl.controllers.providers.agent_commands import StopJob
@@ -12,7 +12,7 @@ from rmctl.resources.records.agent_report import Instance
 class UnbatchedFacts(AgentFacts):
     """Sends single-item batches, and raises the item's error."""
 
-    def hello(self, hello: Hello) -> Greeting:
+    def hello(self, hello: Hello) -> HelloResult:
         (greeting,) = self.hello_all([hello])
         if isinstance(greeting, BaseException):
             raise greeting
@@ -27,6 +27,6 @@ class UnbatchedFacts(AgentFacts):
 
 def hurry(facts: AgentFacts, node: str) -> None:
     """Raises StreamMoved."""
-    (error,) = facts.hurry_all([node])
+    (error,) = facts.retry_effects([node])
     if error is not None:
         raise error

@@ -83,8 +83,8 @@ class Watched(AgentFacts):
         super().log_tail(node, tail)
         self._notify()
 
-    def hurry_all(self, names: Sequence[str]) -> Any:
-        errors = super().hurry_all(names)
+    def retry_effects(self, names: Sequence[str]) -> Any:
+        errors = super().retry_effects(names)
         self.arrivals.update(names)
         self._notify()
         return errors

@@ -222,7 +222,7 @@ class CascadeStage:
                 hello = Hello(agent.node, "boot-1", inventory, join_token=join_token(instance.tags[EFFECT_TAG]))
                 self._connections.register(agent.node, agent)
                 assert isinstance(self._facts.hello(hello), Welcomed)
-                self._facts.hurry_all([agent.node])
+                self._facts.retry_effects([agent.node])
         for agent in self.agents.values():
             if agent.made.ended and self._connections.unregister(agent.node, agent):
                 self._facts.disconnected(agent.node)

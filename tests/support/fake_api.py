@@ -133,7 +133,7 @@ def presented(request: Request, document: dict[str, Any]) -> dict[str, Any]:
         return document
     include: Any = request.query.get("includeObject", "Metadata")
     if "items" not in document:
-        return tables.of_one(document, now=time.time(), include=include)
+        return tables.single_row_table(document, now=time.time(), include=include)
     metadata = document.get("metadata") or {}
     return tables.table(document["items"], now=time.time(), include=include, metadata=metadata)
 

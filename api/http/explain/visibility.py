@@ -11,7 +11,7 @@ from rmctl.resources.records.messages import ask_administrator
 from rmctl.resources.registry import kind_named
 
 FLEET_VERBS = frozenset({"node", "drain", "evict", "interrupt", "cordon", "uncordon", "doctor", "audit"})
-READING_VERBS = ("get", "describe")
+READ_VERBS = ("get", "describe")
 
 
 def for_limited_caller(report: Report) -> Report:
@@ -42,7 +42,7 @@ def permitted_step(command: str) -> str:
     match command.split():
         case ["rmctl", "why", target] if _fleet_kind(target) in SHARED_KINDS:
             return f"rmctl describe {target}"
-        case ["rmctl", verb, target, *_] if verb in READING_VERBS and _fleet_kind(target) in SHARED_KINDS:
+        case ["rmctl", verb, target, *_] if verb in READ_VERBS and _fleet_kind(target) in SHARED_KINDS:
             return command
         case ["rmctl", verb, *words] if verb in FLEET_VERBS or [verb, *words] == ["resume", "server"]:
             return ask_administrator(command)

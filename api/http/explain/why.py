@@ -10,7 +10,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import messages
 from rmctl.api.http.explain.visibility import for_limited_caller
-from rmctl.api.http.notices import RESUME, pause_notice, turn_notice
+from rmctl.api.http.notices import RESUME, bulk_apply_notice, pause_notice
 from rmctl.api.http.presentation import with_live_status
 from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.registry import present
@@ -44,7 +44,7 @@ class Why(RouteGroup):
             resource, explanation = resources.get(tx, ref), None
             if isinstance(resource, Job) and resource.status.phase == "pending" and not resource.deleting:
                 explanation = self._services.explain(tx, resource)
-            return build_report(tx, resource, Sources(explanation, self._services.foresee_drain))
+            return build_report(tx, resource, Sources(explanation, self._services.preview_drain))
 
         report = await self._threads.read(read)
         return messages.json_response(
@@ -65,7 +65,7 @@ def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_
     )
     children = tuple(present(child, tx.now).status_row() for child in resources.children(tx, resource.uid))
     details = (*presenter.details(tx), Section("children", "Children", children))
-    if turn_message := turn_notice(tx, resource.ref):
+    if turn_message := bulk_apply_notice(tx, resource.ref):
         sentence, steps = f"{turn_message}.", (f"rmctl reconcile {resource.ref}",)
     if pause := pause_notice(tx):
         sentence = sentence if sources.announces_pause else f"{sentence.rstrip('.')}. {pause}"

@@ -28,16 +28,16 @@ METHODS = {
     "delete": "DELETE",
 }
 COLLECTION_VERBS = ("list", "watch", "create")
-CORE = {
+CORE_KIND_VERBS = {
     "nodes": (("get", "list", "watch", "patch"), "core nodes can only be read, cordoned and labelled"),
     "events": (("list", "watch"), "events are read-only"),
     "services": (("list",), "rmctl has no services"),
 }
 """For each core kind, the supported verbs and the reason for rejecting any other verb."""
-SUBRESOURCES = ("log", "exec", "why", "reconcile", "removal")
+JOB_SUBRESOURCES = ("log", "exec", "why", "reconcile", "removal")
 ANY = "*"
 SCALE_METHODS = ("GET", "PUT", "PATCH")
-MEDIA = "application/vnd.kubernetes.protobuf"
+PROTOBUF_MEDIA_TYPE = "application/vnd.kubernetes.protobuf"
 MAGIC = b"k8s\x00"
 
 
@@ -47,7 +47,7 @@ def routes() -> list[Route]:
         Route(roles.ACCESS_REVIEWS, review_access, methods=["POST"]),
         Route(roles.RULES_REVIEWS, review_rules, methods=["POST"]),
         Route(roles.USER_REVIEWS, review_user, methods=["POST"]),
-        *(Route(path, refuse_scale, methods=list(SCALE_METHODS)) for path in scales),
+        *(Route(path, reject_scale, methods=list(SCALE_METHODS)) for path in scales),
     ]
 
 
@@ -104,7 +104,9 @@ async def review_user(request: Request) -> Response:
 def _resource_rules(caller: Caller, namespace: str) -> list[Document]:
     """Return one rule per group of kinds that allow the same verbs."""
     checked = [("rmctl", kind.plural, "") for kind in all_kinds()] + [("rmctl", "secrets", "")]
-    checked += [("rmctl", "jobs", subresource) for subresource in SUBRESOURCES] + [("", plural, "") for plural in CORE]
+    checked += [("rmctl", "jobs", subresource) for subresource in JOB_SUBRESOURCES] + [
+        ("", plural, "") for plural in CORE_KIND_VERBS
+    ]
     resources_by_rule: dict[tuple[str, tuple[str, ...]], list[str]] = {}
     for group, plural, subresource in checked:
         attributes = {"group": group, "resource": plural, "subresource": subresource, "namespace": namespace}
@@ -121,7 +123,7 @@ def _resource_rules(caller: Caller, namespace: str) -> list[Document]:
 
 def _path_rules(caller: Caller) -> list[Document]:
     """Return the rules for paths that are not specific to a kind, with `*` in place of each path parameter."""
-    paths_by_verbs: dict[tuple[str, ...], list[str]] = {("get",): list(roles.OPEN)}
+    paths_by_verbs: dict[tuple[str, ...], list[str]] = {("get",): list(roles.PUBLIC_PATHS)}
     for path, methods in roles.PERMISSIONS.items():
         if any(part in path for part in ("{plural}", "/jobs/", "/secrets", "/api/v1/", "/scale")):
             continue
@@ -134,7 +136,7 @@ def _path_rules(caller: Caller) -> list[Document]:
     ]
 
 
-async def refuse_scale(request: Request) -> Response:
+async def reject_scale(request: Request) -> Response:
     plural = request.path_params["plural"]
     if not _is_served(plural):
         raise Problem(404, "NotFound", "path not found")
@@ -154,8 +156,8 @@ def _check_resource(caller: Caller, attributes: Mapping[str, str]) -> tuple[bool
     path = f"{roles.ROOT}/{{plural}}" + ("" if verb in COLLECTION_VERBS and not subresource else "/{name}")
     if plural == "secrets" and not subresource:
         return _check_secrets(caller, verb, project)
-    if group == "" and plural in CORE and not subresource:
-        verbs, denial = CORE[plural]
+    if group == "" and plural in CORE_KIND_VERBS and not subresource:
+        verbs, denial = CORE_KIND_VERBS[plural]
         if verb not in verbs:
             return False, f"{denial}; use {plural}.rmctl" if _is_served(plural) else denial
         path = f"/api/v1/{plural}" + ("" if verb in COLLECTION_VERBS else "/{name}")
@@ -190,7 +192,7 @@ def _check_path(caller: Caller, path: str, verb: str) -> tuple[bool, str]:
     if ANY in (path, verb):
         return _check_wildcard(caller)
     method = METHODS.get(verb, verb.upper())
-    if method == "GET" and any(compile_path(template)[0].match(path) for template in roles.OPEN):
+    if method == "GET" and any(compile_path(template)[0].match(path) for template in roles.PUBLIC_PATHS):
         return True, ""
     for template, methods in roles.PERMISSIONS.items():
         if (matched := compile_path(template)[0].match(path)) and method in methods:
@@ -204,7 +206,7 @@ def _check_wildcard(caller: Caller) -> tuple[bool, str]:
 
 
 def _check_route(caller: Caller, path: str, method: str, parameters: Mapping[str, str]) -> tuple[bool, str]:
-    return _check_permission(caller, roles.need(path, method), parameters)
+    return _check_permission(caller, roles.permission_for(path, method), parameters)
 
 
 def _check_permission(caller: Caller, permission: roles.Permission, parameters: Mapping[str, str]) -> tuple[bool, str]:
@@ -216,7 +218,7 @@ def _check_permission(caller: Caller, permission: roles.Permission, parameters: 
 
 
 async def _read_review(request: Request, kind: str) -> Any:
-    if messages.media_type(request) == MEDIA:
+    if messages.media_type(request) == PROTOBUF_MEDIA_TYPE:
         return parse_review(await messages.body(request), kind)
     return await messages.document(request)
 

@@ -168,4 +168,4 @@ def _table(items: list[Document], now: float, include: tables.Include, metadata:
         }
         for event in items
     ]
-    return tables.of_rows(COLUMNS, rows, metadata)
+    return tables.table_from_rows(COLUMNS, rows, metadata)

@@ -15,7 +15,7 @@ from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources import lists, patches, tables, watches, writes
 from rmctl.api.http.resources.endpoints import RouteGroup, included_objects, read_watch, write_options
 from rmctl.api.http.resources.references import References
-from rmctl.api.http.resources.tables import Include, object_of, of_rows
+from rmctl.api.http.resources.tables import Include, object_of, table_from_rows
 from rmctl.api.http.resources.uncordoning import uncordon
 from rmctl.api.http.resources.writes import Patch
 from rmctl.api.http.services import Services
@@ -37,7 +37,7 @@ from rmctl.store.resource_rows import AnyResource
 METADATA_FIELDS = ("labels", "annotations", "uid", "resourceVersion")
 """The metadata fields allowed in a core node patch: labels, annotations and preconditions."""
 READ_ONLY = "only unschedulable, labels and annotations are writable on a core node; patch nodes.rmctl for other fields"
-UNKNOWN_FACTS = (
+UNSUPPORTED_NODE_INFO = (
     "architecture",
     "containerRuntimeVersion",
     "kernelVersion",
@@ -51,7 +51,7 @@ SERVICES = ("/api/v1/services", "/api/v1/namespaces/{project}/services")
 NAMESPACES = ("/api/v1/namespaces", "/api/v1/namespaces/{project}")
 
 
-class Uncordoned(Exception):
+class UncordonRequired(Exception):
     """A patch uncordons a draining node, which requires more than a field update."""
 
 
@@ -66,7 +66,7 @@ class CoreNodeRoutes(RouteGroup):
         return [
             Route("/api/v1/nodes", self.collection, methods=["GET"]),
             Route("/api/v1/nodes/{name}", self.node, methods=["GET", "PATCH"]),
-            *(Route(path, self.refuse_write, methods=["POST", "PUT", "DELETE"]) for path in NODES),
+            *(Route(path, self.reject_write, methods=["POST", "PUT", "DELETE"]) for path in NODES),
             *(Route(path, self.services, methods=["GET"]) for path in SERVICES),
             *(Route(path, self.namespaces, methods=["GET", "POST", "PUT", "PATCH", "DELETE"]) for path in NAMESPACES),
             Route("/api/v1/pods", self.pods),
@@ -104,7 +104,7 @@ class CoreNodeRoutes(RouteGroup):
             return messages.json_response(self._table(request, [document], {}))
         return messages.json_response(core_node(document))
 
-    async def refuse_write(self, _request: Request) -> Response:
+    async def reject_write(self, _request: Request) -> Response:
         hint = "kubectl delete nodes.rmctl NODE"  # repeated in the message: kubectl does not print hints
         message = f"core nodes can only be read, cordoned and labelled; to remove a node, run: {hint}"
         raise Problem(405, "MethodNotAllowed", message, hint=hint)
@@ -114,7 +114,7 @@ class CoreNodeRoutes(RouteGroup):
         if queries.flag(request.query_params, "watch"):
             raise Problem(405, "MethodNotAllowed", "services cannot be watched: rmctl has no services")
         if tables.accepts_table(request.headers.get("accept", "")):
-            return messages.json_response(tables.of_rows(("Name",), (), {}))
+            return messages.json_response(tables.table_from_rows(("Name",), (), {}))
         return messages.json_response({"kind": "ServiceList", "apiVersion": "v1", "metadata": {}, "items": []})
 
     async def namespaces(self, _request: Request) -> Response:
@@ -148,10 +148,10 @@ class CoreNodeRoutes(RouteGroup):
         def patch_and_audit(tx: Tx) -> Document:
             try:
                 written = writes.change(tx, ref, patch, options, References(tx))
-            except Uncordoned:
+            except UncordonRequired:
                 uncordon(tx, ref.name, options, caller.name, abort_moves=False)
                 return show(tx, resources.get(tx, ref))
-            audit.record_write(tx, caller, written.resource, written.outcome, spec_moved=written.spec_moved)
+            audit.record_write(tx, caller, written.resource, written.outcome, spec_changed=written.spec_changed)
             return show(tx, written.resource)
 
         return await self._threads.write(patch_and_audit, dry_run=options.dry_run)
@@ -178,7 +178,7 @@ def core_node(document: Document) -> Document:
             "allocatable": _quantities(capacity, "cap"),
             "addresses": [{"type": "InternalIP", "address": status["address"]}] if status.get("address") else [],
             "nodeInfo": {
-                **dict.fromkeys(UNKNOWN_FACTS, ""),
+                **dict.fromkeys(UNSUPPORTED_NODE_INFO, ""),
                 "machineID": status.get("machineId", ""),
                 "bootID": status.get("bootId", ""),
                 "kubeletVersion": status.get("agentVersion", ""),
@@ -224,7 +224,7 @@ def node_patch(change: Callable[[Document], Document]) -> Patch:
         if _read_only_fields(after) != _read_only_fields(before):
             raise Invalid([FieldError("spec", READ_ONLY)])
         if drained and not core_spec.get("unschedulable"):
-            raise Uncordoned
+            raise UncordonRequired
         spec = dict(live.document)
         if bool(core_spec.get("unschedulable")) != live.spec.cordoned:
             spec = {key: value for key, value in spec.items() if key not in ("cordoned", "cordonReason")}
@@ -251,7 +251,7 @@ def _editable_core_node(live: AnyResource, spec: Document) -> Document:
 def table(documents: list[Document], *, now: float, include: Include, metadata: Document) -> Document:
     """Render serialized rmctl nodes as the core node table that kubectl prints."""
     rows = [_row(core_node(document), now, include) for document in documents]
-    return of_rows(("Name", "Status", "Roles", "Age", "Version"), rows, metadata)
+    return table_from_rows(("Name", "Status", "Roles", "Age", "Version"), rows, metadata)
 
 
 def _row(node: Document, now: float, include: Include) -> Document:

@@ -8,7 +8,7 @@ from rmctl.api.http.openapi.schemas import META, metadata, path_item
 from rmctl.resources.canonical_json import Document
 
 PREFIX = "io.k8s.api.core.v1."
-TEXT: Document = {"type": "string"}
+STRING: Document = {"type": "string"}
 NODE = {
     "spec": {
         "type": "object",
@@ -18,12 +18,12 @@ NODE = {
 }
 EVENT = {
     "involvedObject": {"type": "object", "description": "The resource involved: kind, namespace, name and uid."},
-    "reason": {**TEXT, "description": "The event type in PascalCase, as shown by rmctl events."},
-    "message": TEXT,
-    "type": {**TEXT, "enum": ["Normal", "Warning"]},
+    "reason": {**STRING, "description": "The event type in PascalCase, as shown by rmctl events."},
+    "message": STRING,
+    "type": {**STRING, "enum": ["Normal", "Warning"]},
     "count": {"type": "integer"},
-    "firstTimestamp": {**TEXT, "format": "date-time"},
-    "lastTimestamp": {**TEXT, "format": "date-time"},
+    "firstTimestamp": {**STRING, "format": "date-time"},
+    "lastTimestamp": {**STRING, "format": "date-time"},
 }
 KINDS: tuple[tuple[str, str, str, Document, bool], ...] = (
     ("nodes", "Node", "The node fields that kubectl cordon needs; see nodes.rmctl for the rest.", NODE, False),
@@ -43,8 +43,8 @@ def document() -> Document:
             "type": "object",
             "description": description,
             "properties": {
-                "apiVersion": TEXT,
-                "kind": TEXT,
+                "apiVersion": STRING,
+                "kind": STRING,
                 "metadata": {"allOf": [{"$ref": f"#/components/schemas/{META}"}]},
                 **properties,
             },

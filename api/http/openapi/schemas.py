@@ -15,17 +15,19 @@ from rmctl.resources.metadata import Metadata, OwnerReference
 PREFIX = "rmctl.v1."
 REFERENCE = "#/components/schemas/" + PREFIX + "{model}"
 META = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"
-LOCAL = "#/$defs/"
-BRACES = re.compile(r"\{(\w+)\}")
+LOCAL_REF_PREFIX = "#/$defs/"
+PATH_PARAMETER = re.compile(r"\{(\w+)\}")
 MAX_DEPTH = 32
 MAX_MODELS = 500
-TEXTS = frozenset({"description", "format", "pattern"})
-NUMBERS = frozenset(
+STRING_KEYWORDS = frozenset({"description", "format", "pattern"})
+NUMBER_KEYWORDS = frozenset(
     "minimum maximum exclusiveMinimum exclusiveMaximum multipleOf minLength maxLength minItems maxItems".split()
 )
-FLAGS = frozenset({"uniqueItems", "additionalProperties", "writeOnly", "x-kubernetes-preserve-unknown-fields"})
-LISTS = frozenset({"anyOf", "allOf", "oneOf"})
-PLAIN = (str, int, float, bool, type(None))
+BOOLEAN_KEYWORDS = frozenset(
+    {"uniqueItems", "additionalProperties", "writeOnly", "x-kubernetes-preserve-unknown-fields"}
+)
+COMBINATOR_KEYWORDS = frozenset({"anyOf", "allOf", "oneOf"})
+SCALAR_TYPES = (str, int, float, bool, type(None))
 TYPES = frozenset({"object", "array", "string", "integer", "number", "boolean", "null"})
 ENVELOPE = {"apiVersion": "The API group and version: `rmctl/v1`.", "kind": "The kind of the resource."}
 ANY_FIELDS: Document = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
@@ -50,7 +52,8 @@ def manifest_schema(kind: str, description: str) -> Document:
 def path_item(path: str, operations: Document) -> Document:
     """Build a path item from its operations, declaring each `{name}` in the path as a parameter."""
     parameters = [
-        {"name": name, "in": "path", "required": True, "schema": {"type": "string"}} for name in BRACES.findall(path)
+        {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
+        for name in PATH_PARAMETER.findall(path)
     ]
     return {**operations, "parameters": parameters} if parameters else operations
 
@@ -141,7 +144,7 @@ def _sanitize(schema: Any, names: Mapping[str, str], depth: int = 0) -> Document
     """Drop anything that is not valid JSON Schema: a single invalid keyword makes clients reject the whole document."""
     if not isinstance(schema, dict) or depth > MAX_DEPTH:
         return {}
-    model = str(schema.get("$ref", "")).removeprefix(LOCAL)
+    model = str(schema.get("$ref", "")).removeprefix(LOCAL_REF_PREFIX)
     if model in names:
         return {"$ref": REFERENCE.format(model=names[model].removeprefix(PREFIX))}
     result: Document = {}
@@ -155,21 +158,21 @@ def _sanitize(schema: Any, names: Mapping[str, str], depth: int = 0) -> Document
 def _sanitize_value(key: str, value: Any, names: Mapping[str, str], depth: int) -> Any:
     """Return the sanitized value, or None if it must be dropped."""
     match value:
-        case str() if key in TEXTS or (key == "type" and value in TYPES):
+        case str() if key in STRING_KEYWORDS or (key == "type" and value in TYPES):
             return value
-        case bool() if key in FLAGS:
+        case bool() if key in BOOLEAN_KEYWORDS:
             return value
-        case int() | float() if key in NUMBERS and not isinstance(value, bool):
+        case int() | float() if key in NUMBER_KEYWORDS and not isinstance(value, bool):
             return value
         case dict() if key in ("items", "additionalProperties"):
             return _sanitize(value, names, depth + 1)
         case dict() if key == "properties":
             return {name: _sanitize(inner, names, depth + 1) for name, inner in value.items()}
-        case list() if key in LISTS and value:
+        case list() if key in COMBINATOR_KEYWORDS and value:
             return [_sanitize(inner, names, depth + 1) for inner in value]
         case list() if key == "required" and value and all(isinstance(name, str) for name in value):
             return list(value)
-        case list() if key == "enum" and value and all(isinstance(option, PLAIN) for option in value):
+        case list() if key == "enum" and value and all(isinstance(option, SCALAR_TYPES) for option in value):
             return list(value)
         case str() | int() | float() if key in ("default", "const"):
             return value

@@ -120,12 +120,12 @@ PARAMETERS = {
     "patch": (*WRITE_PARAMETERS, "force"),
     "delete": ("dryRun", "propagationPolicy", "gracePeriodSeconds"),
 }
-NUMBERS = ("limit", "gracePeriodSeconds")
-FLAGS = ("watch", "allowWatchBookmarks", "force")
+INTEGER_PARAMETERS = ("limit", "gracePeriodSeconds")
+BOOLEAN_PARAMETERS = ("watch", "allowWatchBookmarks", "force")
 
 
 def _parameter(name: str) -> Document:
-    type_ = "integer" if name in NUMBERS else "boolean" if name in FLAGS else "string"
+    type_ = "integer" if name in INTEGER_PARAMETERS else "boolean" if name in BOOLEAN_PARAMETERS else "string"
     return {"name": name, "in": "query", "schema": {"type": type_, "uniqueItems": True}}
 
 

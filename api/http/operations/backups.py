@@ -22,7 +22,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import backups
 from rmctl.store.maintenance.backups import Verified
 
-PART_BYTES = 1024 * 1024
+CHUNK_BYTES = 1024 * 1024
 SHA256 = re.compile(r"[0-9a-f]{64}")
 MAX_FILE_NAME = 1024
 MAX_UNCONFIRMED = 8
@@ -40,8 +40,8 @@ class BackupRoutes(RouteGroup):
     def routes(self) -> list[Route]:
         return [
             Route(f"{ROOT}/backup", self.last, methods=["GET"]),
-            Route(f"{ROOT}/backup", self.make, methods=["POST"]),
-            Route(f"{ROOT}/backup/kept", self.kept, methods=["POST"]),
+            Route(f"{ROOT}/backup", self.create, methods=["POST"]),
+            Route(f"{ROOT}/backup/kept", self.confirm, methods=["POST"]),
         ]
 
     async def last(self, _request: Request) -> Response:
@@ -50,7 +50,7 @@ class BackupRoutes(RouteGroup):
         backup = {} if latest is None else {**latest, "at": rfc3339(float(latest["at"]))}
         return messages.json_response({"kind": "Backup", "apiVersion": "rmctl/v1", **backup})
 
-    async def make(self, request: Request) -> Response:
+    async def create(self, request: Request) -> Response:
         await messages.body(request)
         folder = self._services.store.folder
         if folder is None:
@@ -72,7 +72,7 @@ class BackupRoutes(RouteGroup):
         }
         return StreamingResponse(_read_chunks(file), media_type="application/vnd.sqlite3", headers=headers)
 
-    async def kept(self, request: Request) -> Response:
+    async def confirm(self, request: Request) -> Response:
         """Record a backup. It counts only once the client has received and saved the whole file."""
         sha256, file_name = read_confirmation(await messages.document(request))
         verified = self._unconfirmed.get(sha256)
@@ -99,7 +99,7 @@ class BackupRoutes(RouteGroup):
 
 async def _read_chunks(file: BinaryIO) -> AsyncIterator[bytes]:
     with file:
-        while chunk := await asyncio.to_thread(file.read, PART_BYTES):
+        while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
             yield chunk
 
 

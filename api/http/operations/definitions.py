@@ -55,14 +55,14 @@ class DefinitionRoutes(RouteGroup):
         for name in ("file", "socket"):
             if not isinstance(fields.get(name), str) or not Path(fields[name]).is_absolute():
                 raise bad_request(f"{name}: expected an absolute path")
-        if self._services.lend is None or not is_unix_socket(request.scope):
+        if self._services.attach_dev_session is None or not is_unix_socket(request.scope):
             raise Problem(
                 403, "Forbidden", f"{printable(kind)}: a development session requires the server's Unix socket"
             )
         kind = stored_name(kind)
         try:
             await asyncio.to_thread(
-                self._services.lend, Ref(kind, "", project), Path(fields["file"]), Path(fields["socket"])
+                self._services.attach_dev_session, Ref(kind, "", project), Path(fields["file"]), Path(fields["socket"])
             )
         except NotLent as error:
             raise Problem(409, "Conflict", str(error), hint=error.hint) from None

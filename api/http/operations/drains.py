@@ -46,7 +46,7 @@ class DrainRoutes(RouteGroup):
 
         def preview(tx: Tx) -> Document:
             check_nodes(tx, nodes)
-            return {"kind": "DrainPreview", "apiVersion": "rmctl/v1", **self._services.foresee_drain(tx, nodes, spec)}
+            return {"kind": "DrainPreview", "apiVersion": "rmctl/v1", **self._services.preview_drain(tx, nodes, spec)}
 
         def drain(tx: Tx) -> tuple[Document, tuple[str, ...]]:
             check_nodes(tx, nodes)

@@ -52,7 +52,7 @@ class InterruptionRoutes(RouteGroup):
             if spec.kind != "spot-interruption":
                 return []
             drain = DrainSpec(node=nodes[0], force=True, reason=spec.kind, strategies=spec.strategies)
-            return list(self._services.foresee_drain(tx, nodes, drain)["warnings"])
+            return list(self._services.preview_drain(tx, nodes, drain)["warnings"])
 
         outages = await self._threads.read(preview)
         result, warnings = await self._threads.write(interrupt)

@@ -18,13 +18,13 @@ from rmctl.api.http.operations.undo_verdict import Wait, verdict_of
 from rmctl.api.http.problems import Problem, bad_request, being_deleted, conflict, not_found
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import batch, field_ownership, limits, writes
-from rmctl.api.http.resources.admission import copy_fleet, foresee
+from rmctl.api.http.resources.admission import copy_fleet, preview_admission
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, ref_of, write_options
 from rmctl.api.http.resources.planning import plan_document
 from rmctl.api.http.resources.references import References, warn_of_empty_volumes
 from rmctl.api.http.roles import action_paths
 from rmctl.api.http.services import Caller
-from rmctl.api.http.undo_guarding import NOT_UNDONE, undone_fields
+from rmctl.api.http.undo_guarding import ONE_SHOT_FIELDS, undone_fields
 from rmctl.controllers.expansion import template_names
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.differences import differences
@@ -47,19 +47,19 @@ MAX_RESOURCES = 5000
 
 
 @dataclass(frozen=True)
-class Wish:
+class UndoRequest:
     """A request to revert one resource, by default to the most recent different spec that became ready.
 
-    `present` is an optional precondition: the generation that the caller expects to be current.
+    `expected_generation` is an optional precondition: the generation that the caller expects to be current.
     """
 
     ref: Ref
     to: int | None = None
-    present: int | None = None
+    expected_generation: int | None = None
 
 
 @dataclass(frozen=True)
-class Step:
+class UndoStep:
     """A resource and the generation to revert it to. `live` is None if the resource was deleted."""
 
     ref: Ref
@@ -80,7 +80,7 @@ class UndoRoutes(RouteGroup):
 
     async def undo(self, request: Request) -> Response:
         """Revert all the resources atomically. A dry run returns the same response as a plan."""
-        undo_requests, dry_run = read_wishes(await messages.document(request))
+        undo_requests, dry_run = read_undo_requests(await messages.document(request))
         options = write_options(request)
         dry_run = dry_run or options.dry_run
         caller = messages.caller(request)
@@ -91,19 +91,19 @@ class UndoRoutes(RouteGroup):
             reverted = undo_all(tx, undo_requests, options, caller, self._services.criteria, planned=dry_run)
             results = [written for _, written in reverted]
             if fleet is not None:
-                document = plan_document(results, foresee(tx, self._services, fleet, results, caller))
+                document = plan_document(results, preview_admission(tx, self._services, fleet, results, caller))
             else:
                 document = {"kind": "BatchResult", "items": [batch.result_document(written) for written in results]}
             for (step, written), item in zip(reverted, document["items"], strict=True):
                 item.update(_generations(step, written))
             item_warnings = [
-                batch.about(written.resource.ref, text) for written in results for text in written.warnings
+                batch.prefix_warning(written.resource.ref, text) for written in results for text in written.warnings
             ]
             return {"apiVersion": "rmctl/v1", **document}, (*pause_warnings(tx), *item_warnings)
 
         # The request size says nothing about how large the resulting write is.
-        rehearse = len(undo_requests) > 1 or undo_requests[0].ref.kind in limits.ALWAYS_REHEARSED
-        result, warnings = await self._threads.write(undo, dry_run=dry_run, rehearse=rehearse)
+        rehearse = len(undo_requests) > 1 or undo_requests[0].ref.kind in limits.ALWAYS_PREVALIDATED
+        result, warnings = await self._threads.write(undo, dry_run=dry_run, prevalidate=rehearse)
         return messages.json_response(result, warnings=warnings)
 
     async def guard(self, request: Request) -> Response:
@@ -115,18 +115,18 @@ class UndoRoutes(RouteGroup):
         return messages.json_response(await self._threads.read(lambda tx: history_document(tx, ref)))
 
 
-def result_of(step: Step, written: writes.Written) -> Document:
+def result_of(step: UndoStep, written: writes.WriteResult) -> Document:
     return batch.result_document(written) | _generations(step, written)
 
 
-def _generations(step: Step, written: writes.Written) -> Document:
+def _generations(step: UndoStep, written: writes.WriteResult) -> Document:
     return {"repeats": step.target.number, "generation": written.resource.generation}
 
 
 def guard_document(tx: Tx, guard_id: str, caller: Caller) -> Document:
     """Return a guard's outcome, or what it is waiting for. Raises a 404 problem if there is no such guard."""
     guard = undo_guards.find(tx, guard_id)
-    if guard is None or not all(caller.sees(member.ref.project) for member in guard.members):
+    if guard is None or not all(caller.can_access(member.ref.project) for member in guard.members):
         raise Problem(404, "NotFound", f'undo guard "{guard_id}" not found; outcomes are retained for one day')
     document: Document = {"kind": "UndoGuard", "apiVersion": "rmctl/v1", "id": guard.id}
     if guard.outcome is not None:
@@ -138,7 +138,7 @@ def guard_document(tx: Tx, guard_id: str, caller: Caller) -> Document:
     return document | {"state": state, "suspended": verdict.suspended is not None, "message": verdict.message}
 
 
-def read_wishes(body: Any) -> tuple[list[Wish], bool]:
+def read_undo_requests(body: Any) -> tuple[list[UndoRequest], bool]:
     """Return (undo requests, dry-run flag). Raises a 400 problem if the body is invalid."""
     _check_keys(body, KEYS, "")
     items = body.get("resources")
@@ -153,7 +153,7 @@ def read_wishes(body: Any) -> tuple[list[Wish], bool]:
     return requests, dry_run
 
 
-def _read_undo_request(item: Any, path: str) -> Wish:
+def _read_undo_request(item: Any, path: str) -> UndoRequest:
     _check_keys(item, ITEM_KEYS, f"{path}: ")
     for key in ("kind", "name"):
         if not isinstance(item.get(key), str) or not item[key]:
@@ -169,7 +169,7 @@ def _read_undo_request(item: Any, path: str) -> Wish:
         if number is not None and (not isinstance(number, int) or isinstance(number, bool) or number < 1):
             raise bad_request(f"{path}.{key}: expected a generation number (a positive integer)")
     ref = Ref(kind.name, printable(item["name"]), project if kind.namespaced else "")
-    return Wish(ref, item.get("to"), item.get("from"))
+    return UndoRequest(ref, item.get("to"), item.get("from"))
 
 
 def _check_keys(body: Any, allowed: Sequence[str], path: str) -> None:
@@ -182,15 +182,15 @@ def _check_keys(body: Any, allowed: Sequence[str], path: str) -> None:
 
 def undo_all(
     tx: Tx,
-    requests: Sequence[Wish],
+    requests: Sequence[UndoRequest],
     options: WriteOptions,
     caller: Caller,
     criteria: Sequence[str] = (),
     *,
     planned: bool = False,
-) -> list[tuple[Step, writes.Written]]:
+) -> list[tuple[UndoStep, writes.WriteResult]]:
     """Revert every resource. Raises one problem that lists all errors, or Unresolved for a custom kind."""
-    steps = batch.write_all((request.ref, partial(choose, tx, request)) for request in requests)
+    steps = batch.write_all((request.ref, partial(choose_generation, tx, request)) for request in requests)
     specs = {step.ref: step.target.document for step in steps}
     limits.check(specs, planned=planned)
     lookups = References(tx, specs, criteria=criteria)
@@ -198,7 +198,7 @@ def undo_all(
     return list(zip(steps, written, strict=True))
 
 
-def choose(tx: Tx, request: Wish) -> Step:
+def choose_generation(tx: Tx, request: UndoRequest) -> UndoStep:
     """Choose the generation to revert to. Raises a problem if there is none."""
     ref = request.ref
     _check_kind(ref)
@@ -208,21 +208,21 @@ def choose(tx: Tx, request: Wish) -> Step:
     if subject is None:
         raise Problem(404, "NotFound", f"{not_found(ref).message}, and was not deleted within the last day", ref=ref)
     current = subject.generation
-    if request.present is not None and (live is None or request.present != current):
+    if request.expected_generation is not None and (live is None or request.expected_generation != current):
         state = f"is now at generation {current}" if live is not None else "has been deleted"
         raise conflict(ref, f"{state}, so it was not reverted", hint=f"rmctl history {ref}")
     history = generations.of(tx, subject.uid)
     if request.to is not None:
-        return Step(
+        return UndoStep(
             ref, live, deleted, _generation_by_number(ref, history, request.to, current if live is not None else None)
         )
     if live is None:
-        return Step(ref, live, deleted, history[0])
+        return UndoStep(ref, live, deleted, history[0])
     if live.deletion_timestamp is not None:
         if ref.kind != "bundle":
             raise being_deleted(ref, live.deletion_timestamp)
-        return Step(ref, live, None, _current_generation(tx, live, history))
-    return Step(ref, live, None, _newest_ready(live, history))
+        return UndoStep(ref, live, None, _current_generation(tx, live, history))
+    return UndoStep(ref, live, None, _newest_ready(live, history))
 
 
 def _check_kind(ref: Ref) -> None:
@@ -270,7 +270,7 @@ def _newest_ready(live: AnyResource, history: Sequence[Generation]) -> Generatio
     )
 
 
-def _revert(tx: Tx, step: Step, options: WriteOptions, caller: Caller, lookups: References) -> writes.Written:
+def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, lookups: References) -> writes.WriteResult:
     """Write the earlier spec and restore its field ownership."""
     target, live = step.target, step.live
     if live is None:
@@ -280,7 +280,9 @@ def _revert(tx: Tx, step: Step, options: WriteOptions, caller: Caller, lookups: 
         resources.cancel_deletion(tx, live, live.document)
         restored = resources.get(tx, step.ref)
         audit.record(tx, step.ref, live.uid, "cancelled the deletion", by=caller.name)
-        return writes.Written(restored, "configured", warn_of_empty_volumes(tx, restored, lookups), spec_moved=False)
+        return writes.WriteResult(
+            restored, "configured", warn_of_empty_volumes(tx, restored, lookups), spec_changed=False
+        )
     else:
         written = _replace(tx, live, target, options, lookups)
     resource = written.resource
@@ -292,7 +294,9 @@ def _revert(tx: Tx, step: Step, options: WriteOptions, caller: Caller, lookups: 
     return written
 
 
-def _restore(tx: Tx, step: Step, deleted: Deleted, options: WriteOptions, lookups: References) -> writes.Written:
+def _restore(
+    tx: Tx, step: UndoStep, deleted: Deleted, options: WriteOptions, lookups: References
+) -> writes.WriteResult:
     labels = {key: value for key, value in deleted.labels.items() if not key.startswith(SYSTEM)}
     desired = {"spec": step.target.document, "labels": labels, "annotations": dict(deleted.annotations)}
     written = writes.restore(tx, step.ref, desired, options, lookups, generation=deleted.generation + 1)
@@ -304,8 +308,8 @@ def _restore(tx: Tx, step: Step, deleted: Deleted, options: WriteOptions, lookup
 
 def _replace(
     tx: Tx, live: AnyResource, target: Generation, options: WriteOptions, lookups: References
-) -> writes.Written:
-    preserved = {key: live.document[key] for key in NOT_UNDONE if key in live.document}
+) -> writes.WriteResult:
+    preserved = {key: live.document[key] for key in ONE_SHOT_FIELDS if key in live.document}
     annotations = dict(live.annotations)
     applied = [
         owned_fields.get("annotations", {}).get(field_ownership.LAST_APPLIED) for owned_fields in target.owners.values()
@@ -317,7 +321,7 @@ def _replace(
         "labels": dict(live.labels),
         "annotations": annotations,
     }
-    written = writes.set_back(tx, live, desired, options, lookups)
+    written = writes.roll_back(tx, live, desired, options, lookups)
     current_owners = managed_fields.everything(tx, live.uid)
     for manager in current_owners.keys() | target.owners.keys():
         owned = _restored_ownership(current_owners.get(manager, {}), target.owners.get(manager, {}), annotations)
@@ -329,7 +333,7 @@ def _replace(
 
 def _restored_ownership(current: Document, former: Document, annotations: Document) -> Document:
     """Return a manager's fields after the undo: its former spec fields, and its current labels and annotations."""
-    preserved = {key: value for key, value in current.get("spec", {}).items() if key in NOT_UNDONE}
+    preserved = {key: value for key, value in current.get("spec", {}).items() if key in ONE_SHOT_FIELDS}
     spec = {**undone_fields(former.get("spec", {})), **preserved}
     metadata = {part: value for part, value in current.items() if part != "spec"}
     if field_ownership.LAST_APPLIED in metadata.get("annotations", {}):

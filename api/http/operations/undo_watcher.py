@@ -14,7 +14,7 @@ from functools import partial
 
 import structlog
 
-from rmctl.api.http.operations.undo import Wish, result_of, undo_all
+from rmctl.api.http.operations.undo import UndoRequest, result_of, undo_all
 from rmctl.api.http.operations.undo_verdict import Undo, Verdict, Wait, verdict_of
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
@@ -33,7 +33,7 @@ POLL_SECONDS = 0.25
 IDLE_POLL_SECONDS = 60.0
 """Fallback poll interval, in case another server's notification about a new guard is lost."""
 ERROR_BACKOFF_SECONDS = 2.0
-REST_PER_READ_SECOND = 10
+SLEEP_PER_READ_SECOND = 10
 """Seconds to sleep per second spent reading, so that guards with thousands of members cannot saturate a CPU."""
 TRANSIENT_CODES = (429, 500, 503, 504)
 
@@ -62,7 +62,7 @@ class UndoWatcher:
         """Settle every open guard. Return the seconds until the next round, or None if no guard is open."""
         started = time.monotonic()
         verdicts = await self._threads.read(_open_verdicts)
-        delay = max(POLL_SECONDS, (time.monotonic() - started) * REST_PER_READ_SECOND)
+        delay = max(POLL_SECONDS, (time.monotonic() - started) * SLEEP_PER_READ_SECOND)
         for guard, verdict in verdicts:
             try:
                 await self._settle(guard, verdict)
@@ -76,11 +76,11 @@ class UndoWatcher:
             return
         write = partial(settle, guard_id=guard.id, options=WriteOptions("rmctl"), criteria=self._services.criteria)
         try:
-            await self._threads.write(write, rehearse=isinstance(verdict, Undo))
+            await self._threads.write(write, prevalidate=isinstance(verdict, Undo))
         except Problem as problem:
             if problem.code in TRANSIENT_CODES:
                 raise
-            await self._threads.write(partial(_refuse, guard_id=guard.id, refusal=problem.message))
+            await self._threads.write(partial(_record_rejection, guard_id=guard.id, refusal=problem.message))
 
 
 def _notify_on_new_generation(
@@ -132,7 +132,7 @@ def _undo(tx: Tx, guard: Guard, undo: Undo, options: WriteOptions, criteria: Seq
     """Revert an apply to the generations it replaced, or a single rollout to the last generation that was ready."""
     caller = Caller(guard.by, "operator", None if guard.projects is None else frozenset(guard.projects))
     requests = [
-        Wish(member.ref, None if guard.timeout_seconds is None else member.generation - 1, member.generation)
+        UndoRequest(member.ref, None if guard.timeout_seconds is None else member.generation - 1, member.generation)
         for member in guard.members
         if member.changed
     ]
@@ -142,7 +142,7 @@ def _undo(tx: Tx, guard: Guard, undo: Undo, options: WriteOptions, criteria: Seq
     return Outcome(state="undone", failure=undo.failure, culprit=undo.culprit, items=items)
 
 
-def _refuse(tx: Tx, guard_id: str, refusal: str) -> None:
+def _record_rejection(tx: Tx, guard_id: str, refusal: str) -> None:
     guard = undo_guards.find(tx, guard_id)
     undo = None if guard is None or guard.outcome is not None else verdict_of(tx, guard)
     if guard is not None and isinstance(undo, Undo):

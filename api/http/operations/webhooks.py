@@ -47,16 +47,16 @@ BODY_SECONDS = 30.0
 MAX_SEEN = 20_000
 """Maximum number of delivery IDs cached for deduplication."""
 TIMESTAMP = re.compile("[0-9]{1,12}")
-TOGETHER_SECONDS = 0.05
+BATCH_WINDOW_SECONDS = 0.05
 """Deliveries that arrive within this window are batched into one write."""
 log = structlog.get_logger("rmctl.webhook")
 Outcome = Literal["received", "refused", "unmatched"]
 """The delivery counters in a webhook's status."""
-TELL_SECONDS = 10.0
+STATUS_WRITE_INTERVAL_SECONDS = 10.0
 """Minimum interval between writes to a webhook's status."""
 
 
-def refusal() -> Problem:
+def rejection() -> Problem:
     """Return the same error for an unknown name, a bad signature and a stale timestamp, to avoid leaking which."""
     return Problem(404, "NotFound", "no webhook accepts this delivery")
 
@@ -81,7 +81,7 @@ class WebhookRoutes(RouteGroup):
         ref = Ref("webhook", request.path_params["name"], request.path_params["project"])
         webhook = await self._threads.read(lambda tx: resources.find(tx, ref))
         if not isinstance(webhook, Webhook) or webhook.deleting:
-            raise refusal()
+            raise rejection()
         try:
             id_ = self._verify(webhook, request.headers, body)
         except Problem:
@@ -112,23 +112,23 @@ class WebhookRoutes(RouteGroup):
         source, secrets = webhook.spec.secret, self._services.secrets
         value = None if secrets is None else secrets.value(webhook.project, source.secret, source.key)
         if not value:
-            raise refusal()
+            raise rejection()
         if webhook.spec.signature == "github":
             expected = "sha256=" + hmac.new(value.encode(), body, hashlib.sha256).hexdigest()
             provided = headers.get("x-hub-signature-256", "")
             if not hmac.compare_digest(expected.encode(), provided.encode()):
-                raise refusal()
+                raise rejection()
             return expected  # GitHub's delivery ID header is not signed
         id_, timestamp = headers.get("webhook-id", ""), headers.get("webhook-timestamp", "")
         signed = f"{id_}.{timestamp}.".encode() + body
         expected = base64.b64encode(hmac.new(_signing_key(value), signed, hashlib.sha256).digest()).decode()
         signatures = headers.get("webhook-signature", "").split(" ")
         if not any(hmac.compare_digest(f"v1,{expected}".encode(), signature.encode()) for signature in signatures):
-            raise refusal()
+            raise rejection()
         if not id_ or not TIMESTAMP.fullmatch(timestamp):
-            raise refusal()
+            raise rejection()
         if abs(self._services.now() - int(timestamp)) > webhook.spec.replay_seconds:
-            raise refusal()
+            raise rejection()
         return id_
 
     def _is_new(self, key: tuple[str, str], seconds: float) -> bool:
@@ -154,7 +154,7 @@ class WebhookRoutes(RouteGroup):
 
     async def _flush(self) -> None:
         while self._waiting:
-            await asyncio.sleep(TOGETHER_SECONDS)
+            await asyncio.sleep(BATCH_WINDOW_SECONDS)
             waiting, self._waiting = self._waiting, []
             due, self._due = sorted(self._due), set()
             received, self._received = sorted(self._received), set()
@@ -225,7 +225,7 @@ async def _read_body(request: Request) -> bytes:
 
 
 @dataclass
-class Count:
+class DeliveryCounts:
     """A webhook's delivery counts since its status was last written. `last_at` is in Unix seconds."""
 
     numbers: Counter[Outcome] = field(default_factory=Counter)
@@ -237,11 +237,11 @@ class DeliveryCounter:
 
     def __init__(self, threads: Threads) -> None:
         self._threads = threads
-        self._counts: dict[tuple[Ref, str], Count] = {}
+        self._counts: dict[tuple[Ref, str], DeliveryCounts] = {}
         self._writing: asyncio.Task[None] | None = None
 
     def count(self, webhook: Resource[Any, Any], at: float, outcome: Outcome) -> None:
-        count = self._counts.setdefault((webhook.ref, webhook.uid), Count())
+        count = self._counts.setdefault((webhook.ref, webhook.uid), DeliveryCounts())
         count.numbers[outcome] += 1
         count.last_at = max(count.last_at, at)
         if self._writing is None or self._writing.done():
@@ -256,13 +256,13 @@ class DeliveryCounter:
                 log.warning("failed to write delivery counts", error=str(error))
                 unwritten = counts
             for key, count in unwritten.items():
-                newer = self._counts.setdefault(key, Count())
+                newer = self._counts.setdefault(key, DeliveryCounts())
                 newer.numbers += count.numbers
                 newer.last_at = max(newer.last_at, count.last_at)
-            await asyncio.sleep(TELL_SECONDS)
+            await asyncio.sleep(STATUS_WRITE_INTERVAL_SECONDS)
 
 
-def _store_counts(tx: Tx, counts: dict[tuple[Ref, str], Count]) -> dict[tuple[Ref, str], Count]:
+def _store_counts(tx: Tx, counts: dict[tuple[Ref, str], DeliveryCounts]) -> dict[tuple[Ref, str], DeliveryCounts]:
     """Add the counts to each webhook's status.
 
     Return the counts for webhooks whose latest spec has not been reconciled: writing their status here would

@@ -45,7 +45,7 @@ class WorkflowRunRoutes(RouteGroup):
                 runs, remaining = workflow_runs.list_of(tx, uid), 0
             else:
                 runs, remaining = workflow_runs.list_all(tx, project=project, begins=prefix, projects=caller.projects)
-            visible = [run for run in runs if caller.sees(run.owner.project)]
+            visible = [run for run in runs if caller.can_access(run.owner.project)]
             items = [run_document(tx, run) for run in visible if project in ("", run.owner.project)]
             if remaining:
                 metadata["remainingItemCount"] = remaining

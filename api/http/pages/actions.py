@@ -13,7 +13,7 @@ from starlette.requests import Request
 from rmctl.api.http import roles
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages.calls import MERGE_PATCH, call
-from rmctl.api.http.pages.render import HOME, address
+from rmctl.api.http.pages.render import HOME, page_url
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.services import Caller
@@ -25,18 +25,18 @@ from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.registry import stored_kind
 from rmctl.store.pauses import PAUSED
 
-MANAGER = "rmctl-verbs"
+FIELD_MANAGER = "rmctl-verbs"
 """The CLI's field manager, so that an action owns the same fields as the equivalent command."""
-NOT_PAUSED = ("job", "node")
+UNPAUSABLE_KINDS = ("job", "node")
 """Kinds that cannot be paused directly: a job is paused through its bundle, and a node is cordoned instead."""
 DRY_RUN = {"dryRun": "All"}
-TYPE_NAME_FROM = 10
+CONFIRM_BY_NAME_MIN_JOBS = 10
 """The minimum job count at which deleting a bundle requires typing its name."""
 MOST_LISTED = 50
 Form = Mapping[str, str]
 
 
-class Offer(NamedTuple):
+class ActionButton(NamedTuple):
     """An action button: its label and the URL of its confirmation page."""
 
     title: str
@@ -52,7 +52,7 @@ class Field(NamedTuple):
     required: bool = False
 
 
-class Question(NamedTuple):
+class Confirmation(NamedTuple):
     """A confirmation prompt, based on a dry run. `rows` lists the affected resources and what will happen to each."""
 
     sentence: str
@@ -86,7 +86,7 @@ class Target(NamedTuple):
     def page(self) -> str:
         """The URL of the target's page. Runs and the server are not resources, so they are special cases."""
         special = {"run": f"{HOME}/runs/{quote(self.name)}", "server": HOME}
-        return special.get(self.kind) or address(self.kind, self.name, self.project)
+        return special.get(self.kind) or page_url(self.kind, self.name, self.project)
 
     @property
     def title(self) -> str:
@@ -104,36 +104,36 @@ class Target(NamedTuple):
         return (self.document.get(part) or {}).get(name)
 
 
-Ask = Callable[[Request, Target], Awaitable[Question]]
-Do = Callable[[Request, Target, Form], Awaitable[str]]
+ConfirmFunction = Callable[[Request, Target], Awaitable[Confirmation]]
+RunFunction = Callable[[Request, Target, Form], Awaitable[str]]
 
 
 @dataclass(frozen=True)
 class Action:
-    """An action. `fits` tests whether it applies to a target; `do` runs it and returns a message with an undo hint."""
+    """An action. `applies_to` tests whether it applies to a target; `run` runs it and returns a message with an undo hint."""
 
     title: str
     role: str
-    fits: Callable[[Target], bool]
-    ask: Ask
-    do: Do
+    applies_to: Callable[[Target], bool]
+    confirm: ConfirmFunction
+    run: RunFunction
 
 
 async def patch(request: Request, target: Target, body: Document, *, dry_run: bool = False) -> tuple[str, ...]:
     """Patch the resource the same way as the CLI, and return the warnings."""
-    query = {"fieldManager": MANAGER, **(DRY_RUN if dry_run else {})}
+    query = {"fieldManager": FIELD_MANAGER, **(DRY_RUN if dry_run else {})}
     response = await call(request, "PATCH", target.path, body, query=query, media=MERGE_PATCH)
     return response.warnings
 
 
-async def _confirm_restart(request: Request, target: Target) -> Question:
+async def _confirm_restart(request: Request, target: Target) -> Confirmation:
     warnings = await patch(request, target, _restart_patch(target), dry_run=True)
     if target.kind == "job":
-        return Question("The job will be restarted, possibly on another node.", (), warnings)
+        return Confirmation("The job will be restarted, possibly on another node.", (), warnings)
     active = [job for job in target.jobs if job not in target.stopped]
     rows = _job_rows(active, "will be restarted")
     rows += _job_rows(sorted(target.stopped), "will stay stopped until you start it")
-    return Question(f"{counted(len(active), 'job', 'jobs')} will be restarted.", rows, warnings)
+    return Confirmation(f"{counted(len(active), 'job', 'jobs')} will be restarted.", rows, warnings)
 
 
 def _job_rows(jobs: Sequence[str], outcome: str) -> tuple[tuple[str, str], ...]:
@@ -151,10 +151,10 @@ async def _restart(request: Request, target: Target, _form: Form) -> str:
     return f"{target.title} is being restarted."
 
 
-async def _confirm_stop(request: Request, target: Target) -> Question:
+async def _confirm_stop(request: Request, target: Target) -> Confirmation:
     warnings = await patch(request, target, {"spec": {"active": False}}, dry_run=True)
     sentence = "The job will not restart until you start it. Its current process keeps running until it exits."
-    return Question(sentence, (), warnings, (Field("now", "Also stop the process now", "tick"),))
+    return Confirmation(sentence, (), warnings, (Field("now", "Also stop the process now", "tick"),))
 
 
 async def _stop(request: Request, target: Target, form: Form) -> str:
@@ -165,18 +165,18 @@ async def _stop(request: Request, target: Target, form: Form) -> str:
     return f"{target.title} {result}. To undo: `rmctl start {people(target.name)}`."
 
 
-async def _confirm_stop_now(request: Request, target: Target) -> Question:
+async def _confirm_stop_now(request: Request, target: Target) -> Confirmation:
     warnings = await patch(request, target, _restart_patch(target), dry_run=True)
-    return Question("The process will be stopped now. The job will not restart until you start it.", (), warnings)
+    return Confirmation("The process will be stopped now. The job will not restart until you start it.", (), warnings)
 
 
 async def _stop_now(request: Request, target: Target, _form: Form) -> str:
     return await _stop(request, target, {"now": "1"})
 
 
-async def _confirm_start(request: Request, target: Target) -> Question:
+async def _confirm_start(request: Request, target: Target) -> Confirmation:
     warnings = await patch(request, target, {"spec": {"active": True}}, dry_run=True)
-    return Question("The job will be scheduled and started, and restarted whenever it exits.", (), warnings)
+    return Confirmation("The job will be scheduled and started, and restarted whenever it exits.", (), warnings)
 
 
 async def _start(request: Request, target: Target, _form: Form) -> str:
@@ -184,10 +184,10 @@ async def _start(request: Request, target: Target, _form: Form) -> str:
     return f"{target.title} is starting. To undo: `rmctl stop {people(target.name)}`."
 
 
-async def _confirm_cordon(request: Request, target: Target) -> Question:
+async def _confirm_cordon(request: Request, target: Target) -> Confirmation:
     warnings = await patch(request, target, {"spec": {"cordoned": True}}, dry_run=True)
     sentence = f"The node will stop accepting jobs. {counted(len(target.jobs), 'job', 'jobs')} will stay on it."
-    return Question(sentence, (), warnings, (Field("reason", "Reason (visible to others)"),))
+    return Confirmation(sentence, (), warnings, (Field("reason", "Reason (visible to others)"),))
 
 
 async def _cordon(request: Request, target: Target, form: Form) -> str:
@@ -195,10 +195,10 @@ async def _cordon(request: Request, target: Target, form: Form) -> str:
     return f"{target.title} is cordoned. To undo: `rmctl uncordon {target.name}`."
 
 
-async def _confirm_uncordon(request: Request, target: Target) -> Question:
+async def _confirm_uncordon(request: Request, target: Target) -> Confirmation:
     response = await call(request, "POST", f"{ROOT}/nodes/uncordon", {"nodes": [target.name]}, query=DRY_RUN)
     rows = tuple((str(job["job"]), str(job["message"])) for item in response.body["items"] for job in item["jobs"])
-    return Question("The node will accept new jobs again. Any drain will be cancelled.", rows, response.warnings)
+    return Confirmation("The node will accept new jobs again. Any drain will be cancelled.", rows, response.warnings)
 
 
 async def _uncordon(request: Request, target: Target, _form: Form) -> str:
@@ -206,7 +206,7 @@ async def _uncordon(request: Request, target: Target, _form: Form) -> str:
     return f"{target.title} is schedulable again. To undo: `rmctl cordon {target.name}`."
 
 
-async def _confirm_drain(request: Request, target: Target) -> Question:
+async def _confirm_drain(request: Request, target: Target) -> Confirmation:
     response = await call(request, "POST", f"{ROOT}/nodes/drain", {"nodes": [target.name]}, query=DRY_RUN)
     jobs = response.body["jobs"]
     unschedulable = sum(not job.get("fits") for job in jobs)
@@ -219,7 +219,7 @@ async def _confirm_drain(request: Request, target: Target) -> Question:
         Field("reason", "Reason (visible to others)"),
         Field("timeout", "Timeout", "30 minutes,1 hour,4 hours"),
     )
-    return Question(sentence, tuple(map(_drain_row, jobs[:MOST_LISTED])), response.warnings, fields)
+    return Confirmation(sentence, tuple(map(_drain_row, jobs[:MOST_LISTED])), response.warnings, fields)
 
 
 def _drain_row(job: Document) -> tuple[str, str]:
@@ -243,10 +243,10 @@ async def _drain(request: Request, target: Target, form: Form) -> str:
     return f"{target.title} is being drained. To undo: `rmctl uncordon {target.name}`."
 
 
-async def _confirm_pause(request: Request, target: Target) -> Question:
+async def _confirm_pause(request: Request, target: Target) -> Confirmation:
     warnings = await patch(request, target, _pause_patch("x"), dry_run=True)
     sentence = "Reconciliation stops until you resume it. Jobs keep running, but are not restarted if they exit."
-    return Question(sentence, (), warnings, (Field("reason", "Reason (visible to others)", required=True),))
+    return Confirmation(sentence, (), warnings, (Field("reason", "Reason (visible to others)", required=True),))
 
 
 def _pause_patch(reason: str | None) -> Document:
@@ -258,9 +258,9 @@ async def _pause(request: Request, target: Target, form: Form) -> str:
     return f"{target.title} is paused. To undo: `rmctl resume {target.title}`."
 
 
-async def _confirm_resume(request: Request, target: Target) -> Question:
+async def _confirm_resume(request: Request, target: Target) -> Confirmation:
     warnings = await patch(request, target, _pause_patch(None), dry_run=True)
-    return Question("Reconciliation will resume from the current state.", (), warnings)
+    return Confirmation("Reconciliation will resume from the current state.", (), warnings)
 
 
 async def _resume(request: Request, target: Target, _form: Form) -> str:
@@ -268,8 +268,10 @@ async def _resume(request: Request, target: Target, _form: Form) -> str:
     return f"{target.title} has been resumed."
 
 
-async def _confirm_reconcile(_request: Request, _target: Target) -> Question:
-    return Question("The resource will be reconciled now. This happens automatically; you are only skipping the wait.")
+async def _confirm_reconcile(_request: Request, _target: Target) -> Confirmation:
+    return Confirmation(
+        "The resource will be reconciled now. This happens automatically; you are only skipping the wait."
+    )
 
 
 async def _reconcile(request: Request, target: Target, _form: Form) -> str:
@@ -277,21 +279,21 @@ async def _reconcile(request: Request, target: Target, _form: Form) -> str:
     return f"{target.title} is being reconciled."
 
 
-async def _confirm_delete(request: Request, target: Target) -> Question:
+async def _confirm_delete(request: Request, target: Target) -> Confirmation:
     response = await call(request, "DELETE", target.path, query=DRY_RUN)
     jobs = len(target.jobs)
     sentence = f"{counted(jobs, 'job', 'jobs')} will also be deleted." if jobs else "Nothing else will be deleted."
     name = Field("name", f"Type {target.name} to confirm", required=True)
-    return Question(
+    return Confirmation(
         sentence,
         _job_rows(target.jobs, "will be deleted"),
         response.warnings,
-        (name,) if jobs >= TYPE_NAME_FROM else (),
+        (name,) if jobs >= CONFIRM_BY_NAME_MIN_JOBS else (),
     )
 
 
 async def _delete(request: Request, target: Target, form: Form) -> str:
-    if len(target.jobs) >= TYPE_NAME_FROM and form.get("name") != target.name:
+    if len(target.jobs) >= CONFIRM_BY_NAME_MIN_JOBS and form.get("name") != target.name:
         raise bad_request(f'name: expected {target.name}, got "{printable(form.get("name", ""))}"')
     metadata = target.document["metadata"]
     preconditions = {"uid": metadata["uid"], "resourceVersion": metadata["resourceVersion"]}
@@ -299,14 +301,14 @@ async def _delete(request: Request, target: Target, form: Form) -> str:
     return f"{target.title} is being deleted. To undo within one day: `rmctl undo {target.title}`."
 
 
-async def _confirm_migrate(request: Request, target: Target) -> Question:
+async def _confirm_migrate(request: Request, target: Target) -> Confirmation:
     warnings = await _create_migration(request, target, {}, DRY_RUN)
     sentence = f"The job will move off {target.field('status', 'node')} if another node has enough capacity."
     fields = (
         Field("node", "Target node (leave empty for the best fit)"),
         Field("reason", "Reason (visible to others)"),
     )
-    return Question(sentence, (), warnings, fields)
+    return Confirmation(sentence, (), warnings, fields)
 
 
 async def _migrate(request: Request, target: Target, form: Form) -> str:
@@ -319,12 +321,12 @@ async def _create_migration(request: Request, target: Target, form: Form, query:
     spec = {name: value for name, value in requested.items() if value}
     body = {"apiVersion": "rmctl/v1", "kind": "migration", "metadata": {"name": secrets.token_hex(4)}, "spec": spec}
     path = f"{ROOT}/namespaces/{quote(target.project)}/migrations"
-    return (await call(request, "POST", path, body, query={"fieldManager": MANAGER, **query})).warnings
+    return (await call(request, "POST", path, body, query={"fieldManager": FIELD_MANAGER, **query})).warnings
 
 
-async def _confirm_abort(_request: Request, target: Target) -> Question:
+async def _confirm_abort(_request: Request, target: Target) -> Confirmation:
     sentence = f"The migration will be aborted, and job/{target.field('spec', 'job')} will stay on its node."
-    return Question(sentence, fields=(Field("reason", "Reason (visible to others)", required=True),))
+    return Confirmation(sentence, fields=(Field("reason", "Reason (visible to others)", required=True),))
 
 
 async def _abort(request: Request, target: Target, form: Form) -> str:
@@ -377,7 +379,7 @@ ACTIONS: Mapping[str, Action] = {
     ),
     "drain": Action("Drain", "operator", lambda it: it.kind == "node", _confirm_drain, _drain),
     "pause": Action(
-        "Pause", "operator", lambda it: it.kind not in NOT_PAUSED and not _is_paused(it), _confirm_pause, _pause
+        "Pause", "operator", lambda it: it.kind not in UNPAUSABLE_KINDS and not _is_paused(it), _confirm_pause, _pause
     ),
     "resume": Action("Resume", "operator", _is_paused, _confirm_resume, _resume),
     "reconcile": Action("Reconcile", "operator", lambda _target: True, _confirm_reconcile, _reconcile),
@@ -385,15 +387,17 @@ ACTIONS: Mapping[str, Action] = {
 }
 
 
-def offered(caller: Caller, target: Target, actions: Mapping[str, Action] = ACTIONS) -> tuple[Offer, ...]:
+def available_actions(
+    caller: Caller, target: Target, actions: Mapping[str, Action] = ACTIONS
+) -> tuple[ActionButton, ...]:
     """Return the actions that the caller's role permits on a resource in its current state."""
     if (target.document["metadata"].get("deletionTimestamp")) is not None:
         return ()
     page, separator, query = target.page.partition("?")
     return tuple(
-        Offer(action.title, f"{page}/{name}{separator}{query}")
+        ActionButton(action.title, f"{page}/{name}{separator}{query}")
         for name, action in actions.items()
-        if allows(caller, action) and action.fits(target)
+        if allows(caller, action) and action.applies_to(target)
     )
 
 

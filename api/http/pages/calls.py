@@ -16,7 +16,7 @@ from starlette.types import Message, Receive, Scope, Send
 from rmctl.api.http import messages
 from rmctl.api.http.problems import Problem
 
-AGENT = b"rmctl-pages"
+USER_AGENT = b"rmctl-pages"
 JSON = b"application/json"
 MERGE_PATCH = b"application/merge-patch+json"
 WARNING = re.compile(r'299 - "((?:[^"\\]|\\.)*)"')
@@ -112,6 +112,6 @@ def _api_scope(request: Request, method: str, path: str, query: Mapping[str, str
         "raw_path": path.encode(),
         "root_path": "",
         "query_string": urlencode({name: value for name, value in query.items() if value}).encode(),
-        "headers": [(b"content-type", media), (b"accept", JSON), (b"user-agent", AGENT)],
+        "headers": [(b"content-type", media), (b"accept", JSON), (b"user-agent", USER_AGENT)],
         "state": {"caller": messages.caller(request)},
     }

@@ -14,11 +14,11 @@ from rmctl.store.capacity import usage
 from rmctl.store.capacity.usage import DAY_SECONDS, IDLE, Account, Share
 from rmctl.store.db.transaction import Tx
 
-DAYS = 30
+CHART_DAYS = 30
 MOST_IDLE = 20
 
 
-class Sum(NamedTuple):
+class CostTotal(NamedTuple):
     """A cost total. `per_hour` is the current rate; `today` and `month` are accumulated costs."""
 
     name: str
@@ -28,19 +28,19 @@ class Sum(NamedTuple):
     month: float
 
 
-class Limit(NamedTuple):
+class SpendingLimit(NamedTuple):
     pool: str
     per_hour: float
     limit: float
     percent: int
 
 
-class Day(NamedTuple):
+class DailyCost(NamedTuple):
     date: str
     cost: float
 
 
-class Idle(NamedTuple):
+class IdleInstance(NamedTuple):
     """An instance with no jobs. `since` is 0 if unknown."""
 
     node: str
@@ -54,13 +54,13 @@ class Cost(NamedTuple):
     """The cost page's data. `unpriced` instances count as free. Idle instances are charged to the unnamed project."""
 
     sentence: str
-    total: Sum
+    total: CostTotal
     unpriced: int
-    limits: tuple[Limit, ...]
-    days: tuple[Day, ...]
-    tiers: tuple[Sum, ...]
-    projects: tuple[Sum, ...]
-    idle: tuple[Idle, ...]
+    limits: tuple[SpendingLimit, ...]
+    days: tuple[DailyCost, ...]
+    tiers: tuple[CostTotal, ...]
+    projects: tuple[CostTotal, ...]
+    idle: tuple[IdleInstance, ...]
     more_idle: int
 
 
@@ -69,26 +69,26 @@ class Charges(NamedTuple):
     today: Mapping[Account, float]
     month: Mapping[Account, float]
 
-    def sum_of(self, name: str, name_of: Callable[[Account], str]) -> Sum:
+    def total_for(self, name: str, name_of: Callable[[Account], str]) -> CostTotal:
         shares = [share for share in self.shares if name_of(share.account) == name]
         today, month = (
             sum(cost for account, cost in costs.items() if name_of(account) == name)
             for costs in (self.today, self.month)
         )
-        return Sum(
+        return CostTotal(
             name, len({share.node for share in shares}), sum(share.per_hour or 0.0 for share in shares), today, month
         )
 
-    def sums(self, name_of: Callable[[Account], str]) -> tuple[Sum, ...]:
+    def totals(self, name_of: Callable[[Account], str]) -> tuple[CostTotal, ...]:
         names = {*map(name_of, self.month), *(name_of(share.account) for share in self.shares)}
-        return tuple(self.sum_of(name, name_of) for name in sorted(names, key=lambda name: (name == IDLE, name)))
+        return tuple(self.total_for(name, name_of) for name in sorted(names, key=lambda name: (name == IDLE, name)))
 
 
 def cost(tx: Tx, lines: Lines) -> Cost:
     today, shares = usage.day_of(tx.now), usage.list_shares(tx)
     month = today - (datetime.fromtimestamp(today, UTC).day - 1) * DAY_SECONDS
     charges = Charges(shares, usage.costs_by_account(tx, today), usage.costs_by_account(tx, month))
-    total = charges.sum_of("all", lambda _account: "all")
+    total = charges.total_for("all", lambda _account: "all")
     unpriced = len({share.node for share in shares if share.per_hour is None})
     idle = sorted(
         (share for share in shares if share.account.project == IDLE), key=lambda share: -(share.per_hour or 0.0)
@@ -99,42 +99,44 @@ def cost(tx: Tx, lines: Lines) -> Cost:
         unpriced,
         _limits(tx, charges),
         _days(tx, today),
-        charges.sums(lambda account: f"{account.pool}/{account.tier}"),
-        charges.sums(lambda account: account.project),
+        charges.totals(lambda account: f"{account.pool}/{account.tier}"),
+        charges.totals(lambda account: account.project),
         _idle(tx, lines, idle[:MOST_IDLE]),
         max(0, len(idle) - MOST_IDLE),
     )
 
 
-def _sentence(total: Sum, unpriced: int) -> str:
+def _sentence(total: CostTotal, unpriced: int) -> str:
     if not total.machines:
         return "No cloud instances are running."
     machines = counted(total.machines, "cloud instance costs", "cloud instances cost")
     return f"{machines} {'at least ' if unpriced else ''}{total.per_hour:,.2f} per hour."
 
 
-def _limits(tx: Tx, charges: Charges) -> tuple[Limit, ...]:
+def _limits(tx: Tx, charges: Charges) -> tuple[SpendingLimit, ...]:
     limits = []
     for pool in resources.list_all(tx, "pool"):
         limit = pool.spec.limits.spend_per_hour
         if limit is not None:
-            price = charges.sum_of(pool.name, lambda account: account.pool).per_hour
-            limits.append(Limit(pool.name, price, limit, round(price / limit * 100) if limit else 100))
+            price = charges.total_for(pool.name, lambda account: account.pool).per_hour
+            limits.append(SpendingLimit(pool.name, price, limit, round(price / limit * 100) if limit else 100))
     return tuple(limits)
 
 
-def _days(tx: Tx, today: int) -> tuple[Day, ...]:
-    days = range(today - (DAYS - 1) * DAY_SECONDS, today + 1, DAY_SECONDS)
+def _days(tx: Tx, today: int) -> tuple[DailyCost, ...]:
+    days = range(today - (CHART_DAYS - 1) * DAY_SECONDS, today + 1, DAY_SECONDS)
     costs = usage.costs_by_day(tx, days[0])
-    return tuple(Day(datetime.fromtimestamp(day, UTC).date().isoformat(), costs.get(day, 0.0)) for day in days)
+    return tuple(DailyCost(datetime.fromtimestamp(day, UTC).date().isoformat(), costs.get(day, 0.0)) for day in days)
 
 
-def _idle(tx: Tx, lines: Lines, shares: Sequence[Share]) -> tuple[Idle, ...]:
+def _idle(tx: Tx, lines: Lines, shares: Sequence[Share]) -> tuple[IdleInstance, ...]:
     nodes, prices = (
         {line.stored_name: line for line in lines.of("node")},
         {share.node: share.per_hour for share in shares},
     )
     return tuple(
-        Idle(node.name, node.status.instance_type or "", prices[node.name], node.status.idle_since or 0.0, line.message)
+        IdleInstance(
+            node.name, node.status.instance_type or "", prices[node.name], node.status.idle_since or 0.0, line.message
+        )
         for line, node in read_resources(tx, (nodes[name] for name in prices if name in nodes))
     )

@@ -10,13 +10,13 @@ from typing import NamedTuple
 from rmctl.api.http.explain.visibility import for_limited_caller
 from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.pages.parts.attempts import Attempt, last_output, list_attempts
-from rmctl.api.http.pages.parts.charts import Hour, hour
-from rmctl.api.http.pages.parts.columns import Named
+from rmctl.api.http.pages.parts.charts import RestartChart, restart_chart
+from rmctl.api.http.pages.parts.columns import CustomColumn
 from rmctl.api.http.pages.parts.devices import NodeDevice, list_devices
-from rmctl.api.http.pages.parts.entries import Entry, Event, Room, entries, events_of, rooms
+from rmctl.api.http.pages.parts.entries import Entry, EventRow, Room, entries, events_of, rooms
 from rmctl.api.http.pages.parts.funnel import Stage, funnel
 from rmctl.api.http.pages.parts.trends import DAY, MONTH, Trend, read_trends
-from rmctl.api.http.pages.render import address
+from rmctl.api.http.pages.render import page_url
 from rmctl.api.http.presentation import show
 from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.registry import present
@@ -53,7 +53,7 @@ class Cell(NamedTuple):
     href: str
 
 
-class Evidence(NamedTuple):
+class ReportSection(NamedTuple):
     """A report section, containing either table `rows` or a program's `printed` output."""
 
     id: str
@@ -118,13 +118,13 @@ class Detail(NamedTuple):
     owned_title: str
     owned: tuple[Entry, ...]
     more_owned: int
-    sections: tuple[Evidence, ...]
+    sections: tuple[ReportSection, ...]
     steps: tuple[str, ...]
     conditions: tuple[Condition, ...]
     rooms: tuple[Room, ...]
-    restarts: Hour | None
+    restarts: RestartChart | None
     effects: tuple[Effect, ...]
-    events: tuple[Event, ...]
+    events: tuple[EventRow, ...]
     document: Document
     funnel: tuple[Stage, ...]
     devices: tuple[NodeDevice, ...]
@@ -133,7 +133,7 @@ class Detail(NamedTuple):
 
 
 def detail(
-    tx: Tx, lines: Lines, resource: AnyResource, explanation: Explanation | None, named: Sequence[Named] = ()
+    tx: Tx, lines: Lines, resource: AnyResource, explanation: Explanation | None, named: Sequence[CustomColumn] = ()
 ) -> Detail:
     report = build_report(
         tx, resource, Sources(explanation, list_pool=partial(_list_pool, lines), announces_pause=True)
@@ -166,7 +166,7 @@ def detail(
         steps=report.steps,
         conditions=_conditions(resource, tx.now),
         rooms=rooms(tx, [resource]),
-        restarts=None if restarts is None else hour(restarts.at, tx.now, restarts.ceiling or 0),
+        restarts=None if restarts is None else restart_chart(restarts.at, tx.now, restarts.ceiling or 0),
         effects=_effects(tx, resource.uid),
         events=events_of(tx, events.list_for(tx, uid=resource.uid, limit=MAX_EVENTS, without=CHRONICLE)),
         document=document,
@@ -200,14 +200,14 @@ def _list_pool(lines: Lines, pool: str) -> tuple[Sequence[Row], Sequence[Row]]:
 def _owner(tx: Tx, resource: AnyResource) -> tuple[str, str]:
     """Return the owner's display name and URL, or two empty strings if there is no owner."""
     owner = resources.by_uid(tx, resource.owner) if resource.owner is not None else None
-    return ("", "") if owner is None else (shown(owner.ref.kind, owner.key), address(*owner.ref))
+    return ("", "") if owner is None else (shown(owner.ref.kind, owner.key), page_url(*owner.ref))
 
 
 def _facts(resource: AnyResource, report: Report, columns: Sequence[Fact]) -> tuple[Fact, ...]:
     reported = (*report.facts, *report.more_facts)
     facts = (
         *columns,
-        *(Fact(fact.label, fact.text, address(*fact.ref) if fact.ref else "") for fact in reported),
+        *(Fact(fact.label, fact.text, page_url(*fact.ref) if fact.ref else "") for fact in reported),
         Fact("Project", resource.project),
         Fact("Labels", ", ".join(f"{key}={value}" for key, value in sorted(resource.labels.items()))),
     )
@@ -233,15 +233,15 @@ def _format_value(value: object) -> str:
     return text if len(text) <= MAX_VALUE_LENGTH else f"{text[:MAX_VALUE_LENGTH]}…"
 
 
-def _report_section(section: Section) -> Evidence:
+def _report_section(section: Section) -> ReportSection:
     if section.is_output:
-        return Evidence(section.id, section.title, (), "\n".join(map(str, section.rows)))
+        return ReportSection(section.id, section.title, (), "\n".join(map(str, section.rows)))
     rows = ((row,) if isinstance(row, str) else row for row in section.rows)
-    return Evidence(section.id, section.title, tuple(tuple(map(_cell, row)) for row in rows), "")
+    return ReportSection(section.id, section.title, tuple(tuple(map(_cell, row)) for row in rows), "")
 
 
 def _cell(text: str) -> Cell:
-    return Cell(str(text), address(*text.ref) if isinstance(text, Link) else "")
+    return Cell(str(text), page_url(*text.ref) if isinstance(text, Link) else "")
 
 
 def _conditions(resource: AnyResource, now: float) -> tuple[Condition, ...]:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages.parts.devices import Model, count_models
 from rmctl.api.http.pages.parts.entries import Row, read_rows
-from rmctl.api.http.pages.render import address, format_vcpu
+from rmctl.api.http.pages.render import format_vcpu, page_url
 from rmctl.api.http.presenters.base import Tiers
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import read_tiers
@@ -24,8 +24,8 @@ MOST_SQUARES = 400
 """With more nodes, the map shows a utilization histogram instead of a square per node."""
 MAX_NAMED_SQUARES = 50
 """With more nodes, each node's name appears only in its square's tooltip."""
-STEPS = 10
-SHOWN = {"vcpu": "vCPU", "memory": "memory", "devices": "devices"}
+FILL_LEVELS = 10
+MAP_RESOURCES = {"vcpu": "vCPU", "memory": "memory", "devices": "devices"}
 SIGNS = {"bad": "×", "unsure": "?", "idle": "…", "good": "–"}
 NO_ROOM = Room()
 
@@ -72,19 +72,19 @@ class Fleet(NamedTuple):
     shows_names: bool
 
 
-class View(NamedTuple):
+class MapInputs(NamedTuple):
     """The inputs for drawing the map."""
 
     rooms: Rooms
     devices: Mapping[str, tuple[DeviceCount, ...]]
     prices: Mapping[str, float | None]
-    closed: frozenset[str]
+    unschedulable: frozenset[str]
     shown: str
     now: float
     has_squares: bool
 
-    def is_odd(self, node: Line) -> bool:
-        return node.ready != "True" or node.stored_name in self.closed
+    def needs_attention(self, node: Line) -> bool:
+        return node.ready != "True" or node.stored_name in self.unschedulable
 
     def room(self, node: Line) -> Room:
         """Return the node's capacity and usage for the resource that the map is showing."""
@@ -96,13 +96,13 @@ class View(NamedTuple):
 
 def fleet(tx: Tx, lines: Lines, shown: str, pool: str = "") -> Fleet:
     """Build the fleet page. Raises a 400 problem if `shown` or `pool` is invalid."""
-    if shown not in SHOWN:
-        raise bad_request(f'show: expected one of {", ".join(SHOWN)}, got "{printable(shown)}"')
+    if shown not in MAP_RESOURCES:
+        raise bad_request(f'show: expected one of {", ".join(MAP_RESOURCES)}, got "{printable(shown)}"')
     pools = sorted(line.stored_name for line in lines.of("pool"))
     if pool and pool not in pools:
         raise bad_request(f'pool: expected one of {", ".join(pools)}, got "{printable(pool)}"')
     nodes = [node for node in lines.of("node") if pool in ("", node.pool)]
-    view = View(
+    view = MapInputs(
         fleet_rooms.of_nodes(tx),
         fleet_rooms.devices_of_nodes(tx),
         fleet_rooms.prices(tx),
@@ -112,7 +112,7 @@ def fleet(tx: Tx, lines: Lines, shown: str, pool: str = "") -> Fleet:
         len(nodes) <= MOST_SQUARES,
     )
     tiers = read_tiers(tx)
-    odd = sorted((node for node in nodes if view.is_odd(node)), key=lambda node: (node.ready, node.name))
+    odd = sorted((node for node in nodes if view.needs_attention(node)), key=lambda node: (node.ready, node.name))
     return Fleet(
         _sentence(nodes),
         shown,
@@ -145,7 +145,7 @@ def _sentence(nodes: Sequence[Line]) -> str:
     return f"{connected:,} of {len(nodes):,} nodes {'is' if connected == 1 else 'are'} connected."
 
 
-def _pools(pools: Sequence[str], nodes: Sequence[Line], tiers: Tiers, view: View) -> list[PoolTiers]:
+def _pools(pools: Sequence[str], nodes: Sequence[Line], tiers: Tiers, view: MapInputs) -> list[PoolTiers]:
     grouped: dict[str, dict[str, list[Line]]] = {pool: {} for pool in pools}
     for node in nodes:
         tier = node.tier or tiers.get(node.pool) or ""
@@ -156,11 +156,11 @@ def _pools(pools: Sequence[str], nodes: Sequence[Line], tiers: Tiers, view: View
     ]
 
 
-def _tier(name: str, nodes: Sequence[Line], view: View) -> TierRoom:
+def _tier(name: str, nodes: Sequence[Line], view: MapInputs) -> TierRoom:
     rooms = [view.rooms.get(node.stored_name, {}).get("vcpu", NO_ROOM) for node in nodes]
     capacity, claimed = sum(usage.capacity for usage in rooms), sum(usage.claimed for usage in rooms)
     prices = [view.prices[node.stored_name] or 0.0 for node in nodes if node.stored_name in view.prices]
-    healthy = [node for node in nodes if not view.is_odd(node)]
+    healthy = [node for node in nodes if not view.needs_attention(node)]
     fills = Counter(_fill(view.room(node)) for node in healthy)
     return TierRoom(
         name,
@@ -170,11 +170,11 @@ def _tier(name: str, nodes: Sequence[Line], view: View) -> TierRoom:
         _devices(nodes, view),
         f"{sum(prices):,.2f} per hour" if prices else "",
         tuple(_square(node, view) for node in nodes) if view.has_squares else (),
-        () if view.has_squares else tuple(fills[fill] for fill in range(STEPS + 1)),
+        () if view.has_squares else tuple(fills[fill] for fill in range(FILL_LEVELS + 1)),
     )
 
 
-def _largest_fit(nodes: Sequence[Line], view: View) -> str:
+def _largest_fit(nodes: Sequence[Line], view: MapInputs) -> str:
     """Describe the free vCPU and memory on the node with the most free vCPU. A job cannot span nodes."""
     rooms = [view.rooms.get(node.stored_name, {}) for node in nodes]
     best = max(rooms, key=lambda usage: usage.get("vcpu", NO_ROOM).free, default=None)
@@ -184,7 +184,7 @@ def _largest_fit(nodes: Sequence[Line], view: View) -> str:
     return f"{best['vcpu'].free / 1000:g} vCPU" + (f" and {memory / 1024:,.0f} GiB" if memory else "")
 
 
-def _devices(nodes: Sequence[Line], view: View) -> str:
+def _devices(nodes: Sequence[Line], view: MapInputs) -> str:
     """Summarize each device class, as in `3 of 8 gpu free`."""
     totals: dict[str, tuple[int, int]] = {}
     for node in nodes:
@@ -195,16 +195,16 @@ def _devices(nodes: Sequence[Line], view: View) -> str:
 
 
 def _fill(usage: Room) -> int:
-    return min(STEPS, -(-usage.claimed * STEPS // usage.capacity)) if usage.capacity else 0
+    return min(FILL_LEVELS, -(-usage.claimed * FILL_LEVELS // usage.capacity)) if usage.capacity else 0
 
 
-def _square(node: Line, view: View) -> Square:
+def _square(node: Line, view: MapInputs) -> Square:
     usage, look = view.room(node), node.look(view.now)
     unit = 1000 if view.shown == "vcpu" else 1024 if view.shown == "memory" else 1
     name = {"vcpu": "vCPU", "memory": "GiB", "devices": "devices"}[view.shown]
     claimed = f"{usage.claimed / unit:g} of {usage.capacity / unit:g} {name} claimed"
     fill = _fill(usage)
-    href = address("node", node.stored_name)
-    if not view.is_odd(node):
+    href = page_url("node", node.stored_name)
+    if not view.needs_attention(node):
         return Square(node.name, f"{node.name}: {claimed}", fill, "", "", href)
     return Square(node.name, f"{node.name}: {node.reason}, {claimed}", fill, SIGNS[look], look, href)

@@ -26,7 +26,7 @@ NONCE_LENGTH = 16
 FORM = "application/x-www-form-urlencoded"
 
 
-class Purpose(NamedTuple):
+class TokenBinding(NamedTuple):
     """The session, action and resource version that a token is bound to."""
 
     reader: str
@@ -35,7 +35,7 @@ class Purpose(NamedTuple):
     version: str
 
 
-class Forms:
+class FormSigner:
     """Signs forms and result messages with a key from the store, so that they are valid on every server."""
 
     def __init__(self, threads: Threads, new_secret: Callable[[], str]) -> None:
@@ -43,11 +43,11 @@ class Forms:
         self._new_secret = new_secret
         self._key = ""
 
-    async def issue(self, purpose: Purpose, now: float) -> str:
+    async def issue(self, purpose: TokenBinding, now: float) -> str:
         label = f"{int(now) + VALID_SECONDS}.{self._new_secret()[:NONCE_LENGTH]}"
         return f"{label}.{await self._sign('form', *purpose, label)}"
 
-    async def spend(self, token: str, purpose: Purpose, now: float) -> str:
+    async def consume(self, token: str, purpose: TokenBinding, now: float) -> str:
         """Consume a single-use token. Return the reason it is rejected, or an empty string if it is valid."""
         label, _, digest = token.rpartition(".")
         expires = label.partition(".")[0]
@@ -87,7 +87,7 @@ class Forms:
         return hmac.new(self._key.encode(), "\0".join(parts).encode(), hashlib.sha256).hexdigest()
 
 
-def reader_of(request: Request) -> str:
+def viewer_id(request: Request) -> str:
     """Identify the viewer by browser session, falling back to the caller's name."""
     cookie = session.session_cookie(request.scope)
     return hashlib.sha256(cookie.encode()).hexdigest() if cookie else f"caller {messages.caller(request).name}"

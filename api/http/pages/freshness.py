@@ -21,12 +21,12 @@ class Stamp(NamedTuple):
     revision: int
     paused: bool
     minute: int
-    beside: int
+    unversioned: int
 
 
-def stamp(tx: Tx, beside: Hashable) -> Stamp:
-    """Compute a page's stamp. `beside` covers the page content that can change without a new revision."""
-    return Stamp(changes.head(tx), pauses.find_hold(tx) is not None, int(tx.now // VALID_SECONDS), hash(beside))
+def stamp(tx: Tx, unversioned: Hashable) -> Stamp:
+    """Compute a page's stamp. `unversioned` covers the page content that can change without a new revision."""
+    return Stamp(changes.head(tx), pauses.find_hold(tx) is not None, int(tx.now // VALID_SECONDS), hash(unversioned))
 
 
 class Known:

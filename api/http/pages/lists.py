@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 from rmctl.api.http import queries
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages import search
-from rmctl.api.http.pages.parts.columns import Named
+from rmctl.api.http.pages.parts.columns import CustomColumn
 from rmctl.api.http.pages.parts.entries import Row, read_rows
 from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.presenters.registry import presenter_class
@@ -22,12 +22,12 @@ from rmctl.resources.kind import Kind
 from rmctl.resources.names import label_problem
 from rmctl.store.db.transaction import Tx
 
-ROWS = 50
+DEFAULT_ROWS = 50
 MOST_ROWS = 200
 ATTENTION = "attention"
 """The state filter that selects every resource with a problem."""
 LOOKS = ("bad", "unsure", "idle", "good")
-SORTS: Mapping[str, Callable[[Line, float], Any]] = {
+SORT_KEYS: Mapping[str, Callable[[Line, float], Any]] = {
     "state": lambda line, now: LOOKS.index(line.look(now)),
     "name": lambda _line, _now: 0,
     "since": lambda line, _now: -line.since,
@@ -56,7 +56,7 @@ class Column(NamedTuple):
     href: str
 
 
-class Listed(NamedTuple):
+class ListPage(NamedTuple):
     """A list page's data. `first` and `next` are pagination URLs, empty if there is no such page."""
 
     kind: str
@@ -79,7 +79,7 @@ class Listed(NamedTuple):
     runs_instances: bool
 
 
-class Wanted(NamedTuple):
+class ListParams(NamedTuple):
     """The list parameters from a URL's query string."""
 
     query: str
@@ -89,10 +89,10 @@ class Wanted(NamedTuple):
     rows: int
     after: str
 
-    def address(self, kind: Kind, **changes: str) -> str:
+    def url(self, kind: Kind, **changes: str) -> str:
         """Return this list's URL with `changes` applied. It starts at the first row unless `after` is given."""
         fields = {"q": self.query, "state": self.state, "project": self.project, "sort": self.sort, **changes}
-        if self.rows != ROWS:
+        if self.rows != DEFAULT_ROWS:
             fields["rows"] = str(self.rows)
         query = urlencode(
             {name: value for name, value in fields.items() if value and (name, value) != ("sort", "state")}
@@ -100,21 +100,21 @@ class Wanted(NamedTuple):
         return f"{HOME}/{kind.plural}{'?' if query else ''}{query}"
 
 
-def wanted(query: Mapping[str, str]) -> Wanted:
+def parse_params(query: Mapping[str, str]) -> ListParams:
     """Parse the list parameters. Raises a 400 problem if any is invalid."""
     sort = query.get("sort") or "state"
-    if sort.removeprefix("-") not in SORTS:
-        raise bad_request(f'sort: expected one of {", ".join(SORTS)}, got "{printable(sort)}"')
-    rows = queries.number(query, "rows") or ROWS
+    if sort.removeprefix("-") not in SORT_KEYS:
+        raise bad_request(f'sort: expected one of {", ".join(SORT_KEYS)}, got "{printable(sort)}"')
+    rows = queries.number(query, "rows") or DEFAULT_ROWS
     if rows > MOST_ROWS:
         raise bad_request(f"rows: must be at most {MOST_ROWS}")
     project = query.get("project", "")
     if project and label_problem(project):
         raise bad_request(f"project: {label_problem(project)}")
-    return Wanted(query.get("q", "").strip(), query.get("state", ""), project, sort, rows, query.get("after", ""))
+    return ListParams(query.get("q", "").strip(), query.get("state", ""), project, sort, rows, query.get("after", ""))
 
 
-def listed(tx: Tx, lines: Lines, kind: Kind, params: Wanted, named: Sequence[Named] = ()) -> Listed:
+def list_page(tx: Tx, lines: Lines, kind: Kind, params: ListParams, named: Sequence[CustomColumn] = ()) -> ListPage:
     """Build a list page. Raises a 400 problem if the search or the pagination cursor is invalid."""
     now, all_lines = tx.now, lines.of(kind.name)
     matches: Sequence[Line] = all_lines
@@ -127,7 +127,7 @@ def listed(tx: Tx, lines: Lines, kind: Kind, params: Wanted, named: Sequence[Nam
     start = _start(filtered, position_of, params.after, reverse=params.sort.startswith("-"))
     page = filtered[start : start + params.rows]
     has_more = start + len(page) < len(filtered)
-    return Listed(
+    return ListPage(
         kind.name,
         kind.plural,
         _sentence(kind, len(all_lines), sum(line.kind == kind.name for line in lines.problems(now))),
@@ -142,8 +142,8 @@ def listed(tx: Tx, lines: Lines, kind: Kind, params: Wanted, named: Sequence[Nam
         read_rows(tx, page, named),
         len(filtered),
         start,
-        params.address(kind) if start else "",
-        params.address(kind, after=_token(position_of(page[-1]))) if has_more else "",
+        params.url(kind) if start else "",
+        params.url(kind, after=_encode_cursor(position_of(page[-1]))) if has_more else "",
         presenter_class(kind.name).runs_instances,
     )
 
@@ -154,7 +154,7 @@ def _has_state(line: Line, state: str, now: float) -> bool:
 
 def _sort(lines: list[Line], sort: str, now: float) -> Callable[[Line], tuple[Any, ...]]:
     """Sort index-ordered lines in place, and return a function that gives a line's sort position."""
-    sort_key = SORTS[sort.removeprefix("-")]
+    sort_key = SORT_KEYS[sort.removeprefix("-")]
     lines.sort(key=lambda line: sort_key(line, now))
     if sort.startswith("-"):
         lines.reverse()
@@ -172,7 +172,7 @@ def _start(lines: Sequence[Line], position_of: Callable[[Line], tuple[Any, ...]]
         raise _invalid_cursor() from None
 
 
-def _token(position: tuple[Any, ...]) -> str:
+def _encode_cursor(position: tuple[Any, ...]) -> str:
     return base64.urlsafe_b64encode(json.dumps(position, separators=(",", ":")).encode()).decode().rstrip("=")
 
 
@@ -199,7 +199,7 @@ def _sentence(kind: Kind, total: int, problems: int) -> str:
 
 
 def _chips(
-    kind: Kind, all_lines: Sequence[Line], matches: Sequence[Line], params: Wanted, now: float
+    kind: Kind, all_lines: Sequence[Line], matches: Sequence[Line], params: ListParams, now: float
 ) -> tuple[Chip, ...]:
     """Return a filter for each of the kind's states, even those with no matches, so that the filters do not shift."""
     counts = dict.fromkeys(sorted({line.reason for line in all_lines}), 0)
@@ -209,11 +209,11 @@ def _chips(
     states = (("", "All", len(matches)), (ATTENTION, "Need attention", problems))
     chips = [*states, *((reason, reason, number) for reason, number in counts.items() if reason != "-")]
     return tuple(
-        Chip(text, number, params.address(kind, state=state), state == params.state) for state, text, number in chips
+        Chip(text, number, params.url(kind, state=state), state == params.state) for state, text, number in chips
     )
 
 
-def _columns(kind: Kind, params: Wanted) -> tuple[Column, ...]:
+def _columns(kind: Kind, params: ListParams) -> tuple[Column, ...]:
     titles = {
         "name": kind.name.replace("-", " ").capitalize(),
         "state": "State",
@@ -225,7 +225,7 @@ def _columns(kind: Kind, params: Wanted) -> tuple[Column, ...]:
     return tuple(_column(kind, params, name, title) for name, title in titles.items())
 
 
-def _column(kind: Kind, params: Wanted, name: str, title: str) -> Column:
+def _column(kind: Kind, params: ListParams, name: str, title: str) -> Column:
     if params.sort == name:
-        return Column(name, title, "ascending", params.address(kind, sort=f"-{name}"))
-    return Column(name, title, "descending" if params.sort == f"-{name}" else "", params.address(kind, sort=name))
+        return Column(name, title, "ascending", params.url(kind, sort=f"-{name}"))
+    return Column(name, title, "descending" if params.sort == f"-{name}" else "", params.url(kind, sort=name))

@@ -13,7 +13,7 @@ from starlette.types import Message, Receive, Scope, Send
 
 from rmctl.api.http import queries
 from rmctl.api.http.pages.calls import Answer, Forwarded, call
-from rmctl.api.http.pages.parts.output import Cleaner, mark
+from rmctl.api.http.pages.parts.output import OutputCleaner, highlight
 from rmctl.api.http.pages.render import HEADERS, HOME
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources.endpoints import ROOT
@@ -24,22 +24,22 @@ from rmctl.resources.wire import to_wire
 from rmctl.store import nodes, resources
 from rmctl.store.db.transaction import Tx
 
-SHOWN_BYTES = 128 * 1024
-SHOWN_BYTES_OF_EACH = 8 * 1024
+TAIL_BYTES = 128 * 1024
+TAIL_BYTES_PER_ATTEMPT = 8 * 1024
 """The limit per attempt when the page shows all attempts."""
 MOST_QUERY = 200
 
 
-class Attempt(NamedTuple):
+class AttemptOption(NamedTuple):
     number: int
     text: str
 
 
-class Known(NamedTuple):
+class JobAttempts(NamedTuple):
     """A job and its attempts, newest first."""
 
     document: Document
-    attempts: tuple[Attempt, ...]
+    attempts: tuple[AttemptOption, ...]
 
 
 class Log(NamedTuple):
@@ -49,7 +49,7 @@ class Log(NamedTuple):
     page: str
     sentence: str
     reason: str
-    attempts: tuple[Attempt, ...]
+    attempts: tuple[AttemptOption, ...]
     attempt: int | str
     query: str
     only: bool
@@ -64,26 +64,26 @@ class Log(NamedTuple):
     notice: str
 
 
-def find(tx: Tx, ref: Ref) -> Known:
+def find(tx: Tx, ref: Ref) -> JobAttempts:
     """Load a job and its attempts. Raises NotFound."""
     job = resources.get(tx, ref)
     newest = sorted(
         nodes.list_instances(tx, uid=job.uid), key=lambda instance: instance.started_at or instance.at, reverse=True
     )
-    attempts: dict[int, Attempt] = {}
+    attempts: dict[int, AttemptOption] = {}
     for instance in newest:
-        attempts.setdefault(instance.attempt, Attempt(instance.attempt, f"{instance.state} on {instance.node}"))
-    return Known(to_wire(job), tuple(attempts.values()))
+        attempts.setdefault(instance.attempt, AttemptOption(instance.attempt, f"{instance.state} on {instance.node}"))
+    return JobAttempts(to_wire(job), tuple(attempts.values()))
 
 
-async def read(request: Request, ref: Ref, job: Known, now: float) -> Log:
+async def read(request: Request, ref: Ref, job: JobAttempts, now: float) -> Log:
     """Fetch the log and build the page's data. Raises a problem if the log cannot be read."""
     query = request.query_params
     attempt = "all" if query.get("attempt") == "all" else queries.number(query, "attempt") or 0
     search_text = query.get("q", "")[:MOST_QUERY]
     attempt_query = {"attempt": str(attempt)} if attempt else {}
     timestamps_query = _timestamps_query(query)
-    size = SHOWN_BYTES_OF_EACH if attempt == "all" else SHOWN_BYTES
+    size = TAIL_BYTES_PER_ATTEMPT if attempt == "all" else TAIL_BYTES
     try:
         response = await call(
             request,
@@ -97,7 +97,7 @@ async def read(request: Request, ref: Ref, job: Known, now: float) -> Log:
             raise
         response, notice = Answer({}, b"", None), f"No output is available for attempt {attempt}."
     only = queries.flag(query, "only")
-    highlighted = mark(Cleaner().clean(response.content, last=True), search_text, only=only)
+    highlighted = highlight(OutputCleaner().clean(response.content, last=True), search_text, only=only)
     page, project = f"{HOME}/job/{quote(ref.name)}", {"project": ref.project} if ref.project != "default" else {}
     presenter = presenter_of(job.document, now)
     return Log(
@@ -151,19 +151,19 @@ def text(request: Request, ref: Ref) -> Response:
     """Stream new lines with escape sequences removed, or download the raw output as a file."""
     query = request.query_params
     if queries.flag(query, "follow"):
-        return Followed(
-            request, _path(ref), {"follow": "true", "tailBytes": str(SHOWN_BYTES), **_timestamps_query(query)}, HEADERS
+        return FollowedLogResponse(
+            request, _path(ref), {"follow": "true", "tailBytes": str(TAIL_BYTES), **_timestamps_query(query)}, HEADERS
         )
     name = f"{ref.name}.{query['attempt']}.log" if query.get("attempt", "").isdigit() else f"{ref.name}.log"
     headers = {**HEADERS, "Content-Disposition": f'attachment; filename="{quote(name)}"'}
     return Forwarded(request, _path(ref), _attempt_query(query), headers)
 
 
-class Followed(Forwarded):
+class FollowedLogResponse(Forwarded):
     """Streams a log, starting with its tail so that no lines are lost between the page load and the stream."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        cleaner = Cleaner()
+        cleaner = OutputCleaner()
 
         async def send_clean(message: Message) -> None:
             if message["type"] == "http.response.body":

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from rmctl.api.http.notices import pause_notice
 from rmctl.api.http.pages.parts.charts import Bar, Span, Timeline, bar, timeline
 from rmctl.api.http.pages.parts.entries import Entry, entries, read_resources
-from rmctl.api.http.pages.render import address
+from rmctl.api.http.pages.render import page_url
 from rmctl.api.http.presenters.drain import JOB_ORDER
 from rmctl.api.http.summary import counted
 from rmctl.controllers.fleet.status_index import Line, Lines
@@ -26,7 +26,7 @@ MOST_JOBS = 50
 """Maximum jobs listed per drain."""
 
 
-class Moving(NamedTuple):
+class MigrationRow(NamedTuple):
     """A migration's job, source and target nodes, and phase timeline."""
 
     name: str
@@ -42,7 +42,7 @@ class Moving(NamedTuple):
     drawn: Timeline | None
 
 
-class Leaving(NamedTuple):
+class DrainJobRow(NamedTuple):
     """A job on a draining node."""
 
     job: str
@@ -51,14 +51,14 @@ class Leaving(NamedTuple):
     reason: str
 
 
-class Drained(NamedTuple):
+class DrainRow(NamedTuple):
     """A drain that has not yet succeeded. `line` is its `rmctl get` row; `more` is the number of jobs omitted."""
 
     line: Entry
     node: str
     reason: str
     moved: Bar
-    jobs: tuple[Leaving, ...]
+    jobs: tuple[DrainJobRow, ...]
     more: int
 
 
@@ -68,17 +68,17 @@ class Moves(NamedTuple):
     sentence: str
     pause: str
     step: str
-    drains: tuple[Drained, ...]
+    drains: tuple[DrainRow, ...]
     interruptions: tuple[Entry, ...]
-    moving: tuple[Moving, ...]
-    ended: tuple[Moving, ...]
+    moving: tuple[MigrationRow, ...]
+    ended: tuple[MigrationRow, ...]
     over: tuple[Entry, ...]
     more: int
 
 
 def moves(tx: Tx, lines: Lines) -> Moves:
     """Build the moves page across all projects, reading only the resources that it displays."""
-    drains, interruptions, migrations = (_open(lines, kind) for kind in ("drain", "interruption", "migration"))
+    drains, interruptions, migrations = (_unfinished(lines, kind) for kind in ("drain", "interruption", "migration"))
     open_drains = [_drain_row(tx, drain) for drain in _read(tx, drains)]
     sentence, step = _headline(open_drains, len(interruptions), len(migrations))
     finished = [*_finished(lines, "drain"), *_finished(lines, "interruption")]
@@ -95,7 +95,7 @@ def moves(tx: Tx, lines: Lines) -> Moves:
     )
 
 
-def _open(lines: Lines, kind: str) -> list[Line]:
+def _unfinished(lines: Lines, kind: str) -> list[Line]:
     return _newest_first(line for line in lines.of(kind) if not line.is_finished)
 
 
@@ -111,7 +111,7 @@ def _read(tx: Tx, lines: Sequence[Line]) -> list[Any]:
     return [resource for _, resource in read_resources(tx, lines[:MOST_MOVES])]
 
 
-def _headline(drains: Sequence[Drained], interruptions: int, migrations: int) -> tuple[str, str]:
+def _headline(drains: Sequence[DrainRow], interruptions: int, migrations: int) -> tuple[str, str]:
     """Return the headline and suggested command. Jobs that cannot leave their node take priority."""
     for drain in drains:
         stuck = [job for job in drain.jobs if job.state == "stuck"]
@@ -124,28 +124,28 @@ def _headline(drains: Sequence[Drained], interruptions: int, migrations: int) ->
     return (f"{', '.join(parts)}." if parts else "No jobs are moving."), ""
 
 
-def _drain_row(tx: Tx, drain: Drain) -> Drained:
+def _drain_row(tx: Tx, drain: Drain) -> DrainRow:
     total, moved = drain.status.counts.total, drain.status.counts.moved
     jobs = sorted(drain.status.jobs, key=lambda job: (JOB_ORDER.index(job.status), job.job_id))
     listed = tuple(
-        Leaving(job.job_id, address(*job_ref(job.job_id, job.project)), job.status, job.reason)
+        DrainJobRow(job.job_id, page_url(*job_ref(job.job_id, job.project)), job.status, job.reason)
         for job in jobs[:MOST_JOBS]
     )
     progress = bar(total, total, moved, f"{moved} of {total} jobs moved")
-    return Drained(entries(tx, [drain])[0], drain.name, drain.spec.reason, progress, listed, len(jobs) - len(listed))
+    return DrainRow(entries(tx, [drain])[0], drain.name, drain.spec.reason, progress, listed, len(jobs) - len(listed))
 
 
-def _migration_row(migration: Migration, now: float) -> Moving:
+def _migration_row(migration: Migration, now: float) -> MigrationRow:
     spec, status = migration.spec, migration.status
     spans = list(_spans(status, now))
     took = format_duration(spans[-1].end - spans[0].start) if spans else "-"
     abortable = conditions.find(status.conditions, "Abortable")
     is_irreversible = not status.outcome and (abortable is None or abortable.status != "True")
-    return Moving(
+    return MigrationRow(
         migration.name,
-        address(*migration.ref),
+        page_url(*migration.ref),
         spec.job,
-        address(*job_ref(spec.job, migration.project)),
+        page_url(*job_ref(spec.job, migration.project)),
         status.source_node or "-",
         status.target_node or spec.target_node_id or "-",
         status.strategy or spec.strategy or "-",

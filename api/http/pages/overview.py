@@ -8,8 +8,8 @@ from typing import NamedTuple
 from rmctl.api.http.explain.visibility import permitted_step
 from rmctl.api.http.notices import RESUME, pause_notice
 from rmctl.api.http.pages.parts.causes import MAX_CAUSES, Cause, causes, headline
-from rmctl.api.http.pages.parts.entries import Entry, Event, Room, entries, events_of, read_resources, rooms
-from rmctl.api.http.pages.parts.trends import DAY_BY_HOURS, Trend, read_trends
+from rmctl.api.http.pages.parts.entries import Entry, EventRow, Room, entries, events_of, read_resources, rooms
+from rmctl.api.http.pages.parts.trends import DAY_HOURLY, Trend, read_trends
 from rmctl.api.http.pages.render import HOME, format_vcpu
 from rmctl.api.http.summary import counted
 from rmctl.controllers.fleet.status_index import Line, Lines
@@ -26,14 +26,14 @@ MOST_NODES = 200
 EVENTS = 8
 AMONG = 1000
 """How many recent events to scan for those caused by users or failures."""
-OPENED = "issued a token for the web pages"
+PAGE_TOKEN_AUDIT_VERB = "issued a token for the web pages"
 NAMED = 3
 """Maximum corrupt rows listed by name."""
 RESERVATION_ORDER = 40
 """Sorts reservations before bundles, as `rmctl get resources` does."""
 
 
-class Figure(NamedTuple):
+class Metric(NamedTuple):
     """A headline metric: its title, value, caption, and a link to the list behind it."""
 
     title: str
@@ -72,10 +72,10 @@ class Overview(NamedTuple):
     step: str
     causes: tuple[Cause, ...]
     more_causes: int
-    figures: tuple[Figure, ...]
+    figures: tuple[Metric, ...]
     pools: tuple[PoolRoom, ...]
     kinds: tuple[KindCount, ...]
-    events: tuple[Event, ...]
+    events: tuple[EventRow, ...]
     revision: int
 
 
@@ -104,17 +104,21 @@ def overview(tx: Tx, lines: Lines) -> Overview:
         ranked[:MAX_CAUSES],
         max(0, len(ranked) - MAX_CAUSES),
         metrics if lines.limited_to is None else metrics[:1],  # the rest are fleet-wide
-        _pool_capacities(lines, pools, read_trends(tx, DAY_BY_HOURS)),
+        _pool_capacities(lines, pools, read_trends(tx, DAY_HOURLY)),
         _count_kinds(lines, map(stored_kind, lines.by_kind), tx.now),
         _recent_events(tx, lines.limited_to),
         lines.revision,
     )
 
 
-def _recent_events(tx: Tx, projects: frozenset[str] | None) -> tuple[Event, ...]:
+def _recent_events(tx: Tx, projects: frozenset[str] | None) -> tuple[EventRow, ...]:
     """Return recent notable events, excluding web UI sign-ins."""
     if projects is None:
-        recent = [event for event in events.latest(tx, 3 * EVENTS, AMONG) if event.payload.get("verb") != OPENED]
+        recent = [
+            event
+            for event in events.latest(tx, 3 * EVENTS, AMONG)
+            if event.payload.get("verb") != PAGE_TOKEN_AUDIT_VERB
+        ]
     else:
         recent = [event for event in events.latest(tx, AMONG, AMONG) if event.ref.project in projects]
     return events_of(tx, recent[:EVENTS])
@@ -140,7 +144,7 @@ def _summary(lines: Lines, ranked: Sequence[Cause]) -> tuple[str, str, str]:
     return f"All is well: {jobs}{where}.", lead, ""
 
 
-def _metrics(lines: Lines, pools: Rooms, prices: Mapping[str, float | None]) -> tuple[Figure, ...]:
+def _metrics(lines: Lines, pools: Rooms, prices: Mapping[str, float | None]) -> tuple[Metric, ...]:
     jobs, nodes = lines.of("job"), lines.of("node")
     running = sum(line.reason == "Running" for line in jobs)
     desired = sum(line.reason not in ("Dormant", "Completed") for line in jobs)
@@ -149,20 +153,20 @@ def _metrics(lines: Lines, pools: Rooms, prices: Mapping[str, float | None]) -> 
     moving = sum(not line.is_finished for line in lines.of("migration"))
     drains = sum(not line.is_finished for line in lines.of("drain"))
     metrics = [
-        Figure("Jobs running", f"{running:,}", f"of {desired:,} desired", f"{HOME}/jobs?state=Running"),
-        Figure("Nodes connected", f"{connected:,}", f"of {len(nodes):,}", f"{HOME}/fleet"),
-        Figure(
+        Metric("Jobs running", f"{running:,}", f"of {desired:,} desired", f"{HOME}/jobs?state=Running"),
+        Metric("Nodes connected", f"{connected:,}", f"of {len(nodes):,}", f"{HOME}/fleet"),
+        Metric(
             "vCPU claimed",
             _percent(claimed, capacity),
             f"{format_vcpu(claimed)} of {format_vcpu(capacity)}",
             f"{HOME}/fleet",
         ),
-        Figure("Jobs moving", f"{moving:,}", counted(drains, "node draining", "nodes draining"), f"{HOME}/moves"),
+        Metric("Jobs moving", f"{moving:,}", counted(drains, "node draining", "nodes draining"), f"{HOME}/moves"),
     ]
     if prices:
         spent = sum(price or 0.0 for price in prices.values())
         machines = counted(len(prices), "instance", "instances")
-        metrics.append(Figure("Cost", f"{spent:,.2f}", f"per hour, {machines}", f"{HOME}/cost"))
+        metrics.append(Metric("Cost", f"{spent:,.2f}", f"per hour, {machines}", f"{HOME}/cost"))
     return tuple(metrics)
 
 

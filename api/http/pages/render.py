@@ -23,12 +23,12 @@ from rmctl.resources.records.messages import scoped
 from rmctl.resources.registry import BY_NAME, kind_named, kind_of_plural
 
 FOLDER = Path(__file__).parent
-POLICY = (
+CONTENT_SECURITY_POLICY = (
     "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; "
     "form-action 'self'; frame-ancestors 'none'; base-uri 'none'"
 )
 HEADERS = {
-    "Content-Security-Policy": POLICY,
+    "Content-Security-Policy": CONTENT_SECURITY_POLICY,
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
     "Cross-Origin-Opener-Policy": "same-origin",
@@ -37,7 +37,7 @@ HEADERS = {
 }
 STATIC = {"style.css": "text/css", "live.js": "text/javascript", "icon.svg": "image/svg+xml"}
 HOME = "/ui"
-PLACES = (
+NAVIGATION = (
     ("", "Overview"),
     ("jobs", "Jobs"),
     ("fleet", "Fleet"),
@@ -53,7 +53,7 @@ LEAST_COMPRESSED = 1024
 
 def render(name: str, **values: Any) -> str:
     frame = {
-        "places": PLACES,
+        "places": NAVIGATION,
         "place": None,
         "is_live": True,
         "pause": "",
@@ -67,7 +67,7 @@ def render(name: str, **values: Any) -> str:
     return _templates().get_template(f"{name}.html").render(**{**frame, **values})
 
 
-def tag_of(text: str) -> str:
+def etag(text: str) -> str:
     """Return a page's ETag. Ages are excluded, because the page's script keeps them up to date."""
     stable = AGES.sub(r"\1", text)
     return f'W/"{hashlib.sha256(stable.encode()).hexdigest()[:24]}"'
@@ -77,7 +77,7 @@ def response(text: str, request_headers: Mapping[str, str], status: int = 200) -
     """Return the page, or a 304 response if the client's ETag matches. `asked` holds the request headers."""
     if status != 200:
         return plain_response(text, status)
-    tag = tag_of(text)
+    tag = etag(text)
     if request_headers.get("if-none-match") == tag:
         return not_modified(tag)
     body, headers = text.encode(), {**HEADERS, "ETag": tag, "Vary": "Accept, Accept-Encoding"}
@@ -113,7 +113,7 @@ def _templates() -> Environment:
         loader=FileSystemLoader(FOLDER / "templates"),
         autoescape=True,
         undefined=StrictUndefined,
-        finalize=visible,
+        finalize=escape_invisible,
         trim_blocks=True,
         lstrip_blocks=True,
     )
@@ -121,8 +121,8 @@ def _templates() -> Environment:
         "pretty": pretty,
         "age": _age,
         "instant": _instant,
-        "log_address": log_address,
-        "marked": marked,
+        "log_address": log_url,
+        "marked": format_code,
         "may_open": _may_open,
         "scoped": scoped,
         "money": "{:,.2f}".format,
@@ -143,7 +143,7 @@ def _may_open(context: Any, href: str) -> bool:
         return True
     path = href.partition("?")[0]
     if path in roles.PERMISSIONS:
-        return roles.need(path, "GET").reach is not roles.Reach.FLEET
+        return roles.permission_for(path, "GET").reach is not roles.Reach.FLEET
     word = path.removeprefix(f"{HOME}/").partition("/")[0]
     kind = kind_named(word) or kind_of_plural(word)
     return kind is None or kind.namespaced
@@ -153,7 +153,7 @@ def _instant(at: float) -> str:
     return rfc3339(float(int(at)))
 
 
-def visible(value: Any) -> Any:
+def escape_invisible(value: Any) -> Any:
     """Escape invisible and bidirectional control characters."""
     if not isinstance(value, str) or value.isprintable():
         return value
@@ -170,7 +170,7 @@ def pretty(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False, indent=2)
 
 
-def address(kind: str, name: str, project: str = "") -> str:
+def page_url(kind: str, name: str, project: str = "") -> str:
     """Return the URL of a resource's page, or an empty string for subjects that have none, such as the server."""
     if kind not in BY_NAME:
         return ""
@@ -178,15 +178,15 @@ def address(kind: str, name: str, project: str = "") -> str:
     return f"{path}?{urlencode({'project': project})}" if project and project != "default" else path
 
 
-def marked(text: str) -> Markup:
+def format_code(text: str) -> Markup:
     """Render the backtick-quoted commands in `text` as <code> elements."""
-    parts = [escape(visible(part)) for part in text.split("`")]
+    parts = [escape(escape_invisible(part)) for part in text.split("`")]
     return Markup("").join(
         Markup("<code>{}</code>").format(part) if index % 2 else part for index, part in enumerate(parts)
     )
 
 
-def log_address(page: str) -> str:
+def log_url(page: str) -> str:
     """Return the URL of a job's log, given the URL of its page."""
     path, separator, query = page.partition("?")
     return f"{path}/log{separator}{query}"

@@ -13,17 +13,17 @@ from starlette.routing import Route
 from rmctl.api.http import audit, messages, projects
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.pages import lists, logs, render
-from rmctl.api.http.pages.acting import Acting, read_target
-from rmctl.api.http.pages.actions import ACTIONS, Action, Target, offered
+from rmctl.api.http.pages.action_handler import ActionHandler, read_target
+from rmctl.api.http.pages.actions import ACTIONS, Action, Target, available_actions
 from rmctl.api.http.pages.cost import cost
 from rmctl.api.http.pages.detail import Detail, detail
 from rmctl.api.http.pages.fleet import fleet
-from rmctl.api.http.pages.forms import reader_of
+from rmctl.api.http.pages.forms import viewer_id
 from rmctl.api.http.pages.frame import read_frame
 from rmctl.api.http.pages.freshness import Known, stamp
 from rmctl.api.http.pages.moves import moves
-from rmctl.api.http.pages.overview import OPENED, kinds, overview, resources
-from rmctl.api.http.pages.parts.columns import Named, find_columns
+from rmctl.api.http.pages.overview import PAGE_TOKEN_AUDIT_VERB, kinds, overview, resources
+from rmctl.api.http.pages.parts.columns import CustomColumn, find_columns
 from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.pages.run_actions import RUN_ACTIONS, SERVER_ACTIONS, read_run, read_server
 from rmctl.api.http.pages.runs import RunDetail, run_detail, runs
@@ -50,7 +50,7 @@ from rmctl.store.errors import StoreError
 
 TOKEN_SECONDS = 600.0
 MAX_TOKEN_SECONDS = 7 * 86400.0
-UNPRINTED = (
+HTML_ONLY_FIELDS = (
     "href",
     "job_href",
     "bar",
@@ -74,7 +74,7 @@ class Pages:
         self._threads = threads
         self._index = services.status_index
         self._etags = Known()
-        self._actions = Acting(services, threads)
+        self._actions = ActionHandler(services, threads)
 
     def routes(self) -> list[Route]:
         return [
@@ -109,7 +109,7 @@ class Pages:
         def read(tx: Tx) -> Document:
             lines = self._index.read(tx).within(messages.caller(request).projects)
             listed = resources(tx, lines, project, problems=problems, everything=everything)
-            return plain(overview(tx, lines)) | plain(listed)
+            return to_json(overview(tx, lines)) | to_json(listed)
 
         return messages.json_response({"kind": "Overview", "apiVersion": "rmctl/v1", **await self._threads.read(read)})
 
@@ -118,9 +118,9 @@ class Pages:
         if kind is None:
             return self._error_page(request, _unknown_kind(request.path_params["plural"]))
         if not kind.namespaced and messages.caller(request).is_limited:
-            raise projects.refusal(messages.caller(request), f"read {kind.plural}")
+            raise projects.denied(messages.caller(request), f"read {kind.plural}")
         try:
-            params = lists.wanted(request.query_params)
+            params = lists.parse_params(request.query_params)
         except Problem as problem:
             return self._error_page(request, problem)
         first_project = min(
@@ -128,10 +128,10 @@ class Pages:
         )  # each project can define a custom kind differently
         columns = await self._find_columns(kind, params.project or first_project)
         return await self._show(
-            request, "list", place_of(kind), lambda tx, lines: lists.listed(tx, lines, kind, params, columns)
+            request, "list", nav_entry_for(kind), lambda tx, lines: lists.list_page(tx, lines, kind, params, columns)
         )
 
-    async def _find_columns(self, kind: Kind, project: str) -> tuple[Named, ...]:
+    async def _find_columns(self, kind: Kind, project: str) -> tuple[CustomColumn, ...]:
         if kind.name in BUILT_IN:
             return ()
         return await asyncio.to_thread(find_columns, self._services.shape, kind, project or DEFAULT_PROJECT)
@@ -160,7 +160,7 @@ class Pages:
                 return ()
             return tuple(tail.text for tail in nodes.list_log_tails(tx, stored.get(tx, ref).uid))
 
-        return await self._show(request, "detail", place_of(kind), read, output)
+        return await self._show(request, "detail", nav_entry_for(kind), read, output)
 
     async def act(self, request: Request) -> Response:
         kind = kind_named(request.path_params["kind"])
@@ -178,7 +178,7 @@ class Pages:
 
     async def _act(self, request: Request, read: Callable[[Tx], Target], actions: Mapping[str, Action]) -> Response:
         try:
-            return await self._actions.answer(request, read, actions)
+            return await self._actions.handle(request, read, actions)
         except (Problem, StoreError) as error:
             return self._error_page(request, messages.problem_of(error))
 
@@ -230,7 +230,7 @@ class Pages:
             api_tokens.issue(
                 tx, raw, purpose, caller.name, caller.role, ttl=ttl, projects=caller.projects, parent=caller.credential
             )
-            audit.record_server_action(tx, OPENED, by=caller.name)
+            audit.record_server_action(tx, PAGE_TOKEN_AUDIT_VERB, by=caller.name)
             return credentials.expiry(tx, ttl, caller.credential)
 
         expires = rfc3339(float(int(await self._threads.write(write))))
@@ -252,7 +252,7 @@ class Pages:
         caller, as_json = messages.caller(request), wants_json(request)
         page = (str(request.url), caller.name, caller.role, *sorted(caller.projects or ()))
         tag = request.headers.get("if-none-match", "")
-        done = await self._actions.forms.open_message(reader_of(request), request.query_params.get("done", ""))
+        done = await self._actions.forms.open_message(viewer_id(request), request.query_params.get("done", ""))
 
         def snapshot(tx: Tx) -> str | Document | None:
             now = stamp(tx, read_unversioned(tx))
@@ -261,15 +261,17 @@ class Pages:
             lines = self._index.read(tx).within(caller.projects)
             data = read(tx, lines)
             if as_json:
-                return {"kind": name.capitalize(), "apiVersion": "rmctl/v1", **plain(data)}
+                return {"kind": name.capitalize(), "apiVersion": "rmctl/v1", **to_json(data)}
             frame = {**read_frame(tx, lines), "place": nav_entry, "caller": caller, "done": done}
             match data:
                 case Detail():
-                    frame["offered"] = offered(caller, Target(data.document, (), tx.now))
+                    frame["offered"] = available_actions(caller, Target(data.document, (), tx.now))
                 case RunDetail():
-                    frame["offered"] = offered(caller, read_run(tx, request.path_params["run"], caller), RUN_ACTIONS)
+                    frame["offered"] = available_actions(
+                        caller, read_run(tx, request.path_params["run"], caller), RUN_ACTIONS
+                    )
             text = render.render(name, server=self._services.server, **{name: data}, **frame)
-            self._etags.remember(page, render.tag_of(text), now)
+            self._etags.remember(page, render.etag(text), now)
             return text
 
         try:
@@ -283,10 +285,10 @@ class Pages:
         return messages.json_response(text)
 
     def _error_page(self, request: Request, problem: Problem) -> Response:
-        return refused(request, problem, self._services.server)
+        return error_page(request, problem, self._services.server)
 
 
-def place_of(kind: Kind) -> str:
+def nav_entry_for(kind: Kind) -> str:
     """Return the navigation entry that a kind belongs to."""
     return {"job": "jobs", "node": "fleet", "pool": "fleet"}.get(kind.name, "kinds")
 
@@ -301,7 +303,7 @@ def _unknown_kind(word: str) -> Problem:
     return Problem(404, "NotFound", f'unknown kind "{printable(word)}"')
 
 
-def refused(request: Request, problem: Problem, server: ServerInfo) -> Response:
+def error_page(request: Request, problem: Problem, server: ServerInfo) -> Response:
     """Render an error as HTML or JSON, depending on the Accept header."""
     if wants_json(request):
         return messages.error_response(problem)
@@ -318,14 +320,14 @@ def wants_json(request: Request) -> bool:
     return html < 0 or 0 <= json < html
 
 
-def plain(value: Any) -> Document:
+def to_json(value: Any) -> Document:
     """Convert a named tuple to JSON, omitting links and charts."""
-    return {name: _json_value(field) for name, field in value._asdict().items() if name not in UNPRINTED}
+    return {name: _json_value(field) for name, field in value._asdict().items() if name not in HTML_ONLY_FIELDS}
 
 
 def _json_value(value: Any) -> Any:
     if hasattr(value, "_asdict"):
-        return plain(value)
+        return to_json(value)
     if isinstance(value, Mapping):
         return dict(value)
     return [_json_value(item) for item in value] if isinstance(value, tuple | list) else value

@@ -9,7 +9,7 @@ from typing import Any
 from starlette.requests import Request
 
 from rmctl.api.http.envelope import printable
-from rmctl.api.http.pages.actions import Action, Field, Form, Question, Target
+from rmctl.api.http.pages.actions import Action, Confirmation, Field, Form, Target
 from rmctl.api.http.pages.calls import call
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import ROOT
@@ -42,11 +42,11 @@ def _state(target: Target) -> object:
     return target.field("status", "state")
 
 
-async def _confirm_approve(_request: Request, target: Target) -> Question:
+async def _confirm_approve(_request: Request, target: Target) -> Confirmation:
     step = target.field("status", "waitsFor")
     if target.field("status", "checkpoint"):
-        return Question(f"Step {step} will be approved, and the run will continue.", fields=(REASON,))
-    return Question(
+        return Confirmation(f"Step {step} will be approved, and the run will continue.", fields=(REASON,))
+    return Confirmation(
         f"Step {step} may have already run. It will be marked as done with this result.", fields=(VALUE, REASON)
     )
 
@@ -61,16 +61,16 @@ async def _approve(request: Request, target: Target, form: Form) -> str:
     return await _control(request, target, form, body, "has been resumed")
 
 
-async def _confirm_cancel(_request: Request, _target: Target) -> Question:
-    return Question("The run will stop now. Completed steps are not rolled back.", fields=(REASON,))
+async def _confirm_cancel(_request: Request, _target: Target) -> Confirmation:
+    return Confirmation("The run will stop now. Completed steps are not rolled back.", fields=(REASON,))
 
 
 async def _cancel(request: Request, target: Target, form: Form) -> str:
     return await _control(request, target, form, {"do": "cancel"}, "has been cancelled")
 
 
-async def _confirm_fork(_request: Request, _target: Target) -> Question:
-    return Question("A new run will continue from the last completed step.", fields=(REASON,))
+async def _confirm_fork(_request: Request, _target: Target) -> Confirmation:
+    return Confirmation("A new run will continue from the last completed step.", fields=(REASON,))
 
 
 async def _fork(request: Request, target: Target, form: Form) -> str:
@@ -82,8 +82,8 @@ async def _control(request: Request, target: Target, form: Form, body: dict[str,
     return f"The run {outcome}."
 
 
-async def _confirm_resume(_request: Request, _target: Target) -> Question:
-    return Question("The server will start and stop jobs again, and immediately process any pending work.")
+async def _confirm_resume(_request: Request, _target: Target) -> Confirmation:
+    return Confirmation("The server will start and stop jobs again, and immediately process any pending work.")
 
 
 async def _resume(request: Request, _target: Target, _form: Form) -> str:
@@ -91,8 +91,8 @@ async def _resume(request: Request, _target: Target, _form: Form) -> str:
     return "The server has been resumed. To undo: `rmctl pause server --reason WHY`."
 
 
-async def _confirm_pause(_request: Request, _target: Target) -> Question:
-    return Question(
+async def _confirm_pause(_request: Request, _target: Target) -> Confirmation:
+    return Confirmation(
         "The server will not start or stop anything until you resume it. Running jobs keep running.", fields=(REASON,)
     )
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rmctl.api.http.pages.parts.charts import WIDTH, Part
-from rmctl.api.http.pages.render import HOME, address
+from rmctl.api.http.pages.parts.charts import WIDTH, Segment
+from rmctl.api.http.pages.render import HOME, page_url
 from rmctl.api.http.summary import counted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.names import shown
@@ -43,7 +43,7 @@ class Step(NamedTuple):
     look: str
     took: str
     error: str
-    bar: Part
+    bar: Segment
 
 
 class Runs(NamedTuple):
@@ -83,7 +83,7 @@ def _run(tx: Tx, run: RunRecord) -> Run:
         run.workflow,
         run.key,
         shown(run.owner.kind, key),
-        address(run.owner.kind, run.owner.name, run.owner.project),
+        page_url(run.owner.kind, run.owner.name, run.owner.project),
         run.state,
         LOOKS.get(run.state, "idle"),
         run.created_at,
@@ -111,7 +111,7 @@ def _step(step: StepRecord, start: float, end: float, now: float) -> Step:
     x = min(max(step.started_at - start, 0.0) / duration, 1.0) * WIDTH
     width = min(max((ended - step.started_at) / duration * WIDTH, LEAST_WIDTH), WIDTH)
     kind = "failed" if step.state == "failed" else "claimed"
-    bar = Part(kind, round(min(x, WIDTH - width), 1), round(width, 1))
+    bar = Segment(kind, round(min(x, WIDTH - width), 1), round(width, 1))
     took = format_duration(ended - step.started_at)
     return Step(step.name, step.state, LOOKS.get(step.state, "idle"), took, shortened(step.error or ""), bar)
 

@@ -12,8 +12,8 @@ from rmctl.controllers.fleet.status_index import Line
 
 TERM = re.compile(r'(-?)(?:([A-Za-z]+)([:<>=]))?("[^"]*"?|\S*)')
 MAX_SEARCH = 500
-Test = Callable[[Line, float], bool]
-TEXTS: Mapping[str, Callable[[Line], str]] = {
+Predicate = Callable[[Line, float], bool]
+STRING_FIELDS: Mapping[str, Callable[[Line], str]] = {
     "name": lambda line: line.name,
     "node": lambda line: line.node,
     "pool": lambda line: line.pool,
@@ -21,11 +21,11 @@ TEXTS: Mapping[str, Callable[[Line], str]] = {
     "state": lambda line: line.reason,
     "why": lambda line: line.message,
 }
-NUMBERS: Mapping[str, Callable[[Line, float], float]] = {
+NUMERIC_FIELDS: Mapping[str, Callable[[Line, float], float]] = {
     "restarts": lambda line, _now: line.restarts,
     "minutes": lambda line, now: (now - line.since) / 60 if line.since else 0.0,
 }
-EXACT = ("node", "pool", "project", "state")
+EXACT_MATCH_FIELDS = ("node", "pool", "project", "state")
 """Fields that require an exact match. The others match substrings."""
 FIELDS = "name: node: pool: project: state: why: label: is:problem restarts> minutes>"
 
@@ -37,7 +37,7 @@ class BadSearch(Problem):
         super().__init__(400, "BadRequest", f"search: {reason}")
 
 
-def parse(text: str) -> list[Test]:
+def parse(text: str) -> list[Predicate]:
     """Parse a query into one predicate per term; a line must satisfy all of them. Raises BadSearch."""
     if len(text) > MAX_SEARCH:
         raise BadSearch(f"must be at most {MAX_SEARCH} characters")
@@ -51,19 +51,19 @@ def _terms(text: str) -> Iterable[tuple[str, str, str, str]]:
             yield minus, field.lower(), sign, value.strip('"')
 
 
-def _negated(test: Test) -> Test:
+def _negated(test: Predicate) -> Predicate:
     return lambda line, now: not test(line, now)
 
 
-def _term(field: str, sign: str, value: str) -> Test:
+def _term(field: str, sign: str, value: str) -> Predicate:
     needle = value.lower()
     if not field:
         return _name(needle)
-    if field in NUMBERS:
+    if field in NUMERIC_FIELDS:
         return _number(field, sign, value)
-    if sign == ":" and field in TEXTS:
-        read = TEXTS[field]
-        if field in EXACT:
+    if sign == ":" and field in STRING_FIELDS:
+        read = STRING_FIELDS[field]
+        if field in EXACT_MATCH_FIELDS:
             return lambda line, _now: read(line).lower() == needle
         return lambda line, _now: needle in read(line).lower()
     if sign == ":" and field == "label" and value:
@@ -74,7 +74,7 @@ def _term(field: str, sign: str, value: str) -> Test:
     raise BadSearch(f'unknown filter "{printable(field + sign + value)}"; valid filters are {FIELDS}')
 
 
-def _name(needle: str) -> Test:
+def _name(needle: str) -> Predicate:
     """Match a substring of the name. As in the CLI, a `KIND/` prefix is allowed and a job's role can be omitted."""
     if "/" not in needle:
         return lambda line, _now: needle in line.name.lower()
@@ -86,9 +86,9 @@ def _name(needle: str) -> Test:
     return matches
 
 
-def _number(field: str, sign: str, value: str) -> Test:
+def _number(field: str, sign: str, value: str) -> Predicate:
     compare = {">": gt, "<": lt}.get(sign, eq)
     if not value.isascii() or not value.isdigit() or len(value) > 15:
         raise BadSearch(f'{field}{sign} requires a non-negative integer, got "{printable(value)}"')
-    read, number = NUMBERS[field], int(value)
+    read, number = NUMERIC_FIELDS[field], int(value)
     return lambda line, now: bool(compare(read(line, now), number))

@@ -19,7 +19,7 @@ from rmctl.store.db.transaction import Tx
 SESSION_SECONDS = 12 * 3600.0
 ACTING_SECONDS = 3600.0
 """The age at which a session that allows actions becomes read-only."""
-ROLE = "viewer"
+READ_ONLY_ROLE = "viewer"
 
 
 def redirect_to_pages(scope: Scope) -> Response | None:
@@ -34,7 +34,7 @@ def is_page(path: str) -> bool:
     return path == HOME or path.startswith(f"{HOME}/")
 
 
-def refusal_reason(scope: Scope, names: Sequence[str]) -> str:
+def rejection_reason(scope: Scope, names: Sequence[str]) -> str:
     """Return why a cross-site request or an unknown Host is rejected, or an empty string if the request is allowed."""
     host, origin = _header(scope, b"host").lower(), _header(scope, b"origin").lower()
     if scope["method"] == "POST" and (not origin or _header(scope, b"sec-fetch-site") not in ("", "same-origin")):
@@ -75,7 +75,7 @@ def start_session(tx: Tx, token: str, session: str) -> Caller | None:
     grant = api_tokens.spend(tx, token)
     if grant is None:
         return None
-    role = grant.role if grant.purpose == "acting-page" else ROLE
+    role = grant.role if grant.purpose == "acting-page" else READ_ONLY_ROLE
     api_tokens.issue(
         tx, session, "session", grant.name, role, ttl=SESSION_SECONDS, projects=grant.projects, parent=grant.parent
     )
@@ -87,7 +87,7 @@ def find_caller(tx: Tx, session: str) -> Caller | None:
     grant = api_tokens.find(tx, session, "session") if session else None
     if grant is None:
         return None
-    role = grant.role if tx.now - grant.created_at < ACTING_SECONDS else ROLE
+    role = grant.role if tx.now - grant.created_at < ACTING_SECONDS else READ_ONLY_ROLE
     return Caller(grant.name, role, grant.projects, grant.parent)
 
 

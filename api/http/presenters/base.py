@@ -132,7 +132,7 @@ class Presenter(Generic[R]):
     def command(self, verb: str) -> str:
         return f"rmctl {verb} {shlex.quote(self.title)}"
 
-    def holds(self, type_: str) -> Condition | None:
+    def true_condition(self, type_: str) -> Condition | None:
         """Return the condition of this type if its status is True, otherwise None."""
         condition = conditions.find(self.resource.status.conditions, type_)
         return condition if condition is not None and condition.status == "True" else None

@@ -35,7 +35,7 @@ class BundlePresenter(Presenter[Bundle]):
         return f"start it with `rmctl start {first.people}`{expiry}"
 
     def has_subject(self) -> bool:
-        status, stalled = self.resource.status, self.holds("Stalled")
+        status, stalled = self.resource.status, self.true_condition("Stalled")
         is_invalid = stalled is not None and stalled.reason == "InvalidSpec"
         has_halted = self.ready.reason == "RollingOut" and status.rollout.halt is not None
         return not (self.ready.reason == "Dormant" or status.broken or is_invalid or has_halted)

@@ -36,7 +36,7 @@ def steps(tx: Tx, job: Job) -> tuple[Row, ...]:
     return tuple((_time_of_day(at), text) for at, text in sorted(timeline, key=lambda step: step[0]))
 
 
-def choice(tx: Tx, job: Job) -> tuple[Row, ...]:
+def placement_rows(tx: Tx, job: Job) -> tuple[Row, ...]:
     """Return the chosen node, the runners-up and the rejection counts by reason, as of the placement decision."""
     decision = _decision(tx, job)
     ranked = decision.payload.get("ranked") if decision is not None else None

@@ -29,7 +29,7 @@ from rmctl.store.db.transaction import Tx
 OUTPUT_LINES = 5
 MAX_RUNS = 5
 RUN_PROBLEMS = ("RunFailed", "RunMissed")
-START_REFUSALS = ("NoProgram", "NoImage", "NotShared")
+NON_CAPACITY_REASONS = ("NoProgram", "NoImage", "NotShared")
 """Reasons for which more capacity would not help: the nodes that have capacity are missing something else."""
 
 
@@ -45,7 +45,7 @@ class JobPresenter(Presenter[Job]):
         detail = (cron and self._cron_detail(cron)) or self._instance_detail()
         move = self.resource.status.move
         # While the job is stopping or starting, the message already names both nodes.
-        if move is not None and self.holds("Moving") and self.ready.reason not in ("Stopping", "Starting"):
+        if move is not None and self.true_condition("Moving") and self.ready.reason not in ("Stopping", "Starting"):
             target = f" to {move.target_node}" if move.target_node else ""
             progress = joined(f"moving{target}, {move.phase}", move.reason, separator=": ")
             detail = progress if self.ready.reason == "Moving" else f"{detail}; {progress}"
@@ -152,7 +152,7 @@ class JobPresenter(Presenter[Job]):
             case "Dormant":
                 is_manual = job.spec.start_mode == "manual" and not _is_stopped(job)
                 return "startMode manual" if is_manual else f"stopped, {self._no_restart}"
-            case "NoFit" | "Provisioning" if unschedulable := self.holds("Unschedulable"):
+            case "NoFit" | "Provisioning" if unschedulable := self.true_condition("Unschedulable"):
                 return unschedulable.message or self.ready.message
             case "CrashLooping" | "Recovering":
                 ended = (_exit_status(status.last_exit) or status.last_exit.reason) if status.last_exit else ""
@@ -166,7 +166,7 @@ class JobPresenter(Presenter[Job]):
         if plan.sentence.rstrip(".") not in self.sentence():
             yield Section("planned", "Current placement result", (plan.sentence,))
         yield Section("refused-nodes", "Why each node was rejected", tuple(plan.nodes))
-        if _stored_reason(self.resource) not in START_REFUSALS:
+        if _stored_reason(self.resource) not in NON_CAPACITY_REASONS:
             rows = (Advice(f"{n}. {text}", command or "") for n, (text, command) in enumerate(plan.would_fit, 1))
             yield Section("would-fit", "Would fit if", tuple(rows))
 
@@ -313,7 +313,7 @@ def _evidence(tx: Tx, job: Job, migration: Migration | None) -> Iterator[Section
     yield from [moves.must_leave(tx, job)] if migration is None else moves.sections(tx, migration)
     if (deferred := job.status.deferred) is not None:
         yield Section("deferred", "Deferred", ((deferred.cause, deferred.reason, deferred.message),))
-    yield permits.around(tx, job)
+    yield permits.relevant_to(tx, job)
     yield from launch_sections(tx, job)
     runs = (job.status.schedule or Clock()).runs[:MAX_RUNS]
     rows = tuple((rfc3339(run.time), run.outcome, run.node or "-", run.detail + _skipped(run)) for run in runs)
@@ -323,7 +323,7 @@ def _evidence(tx: Tx, job: Job, migration: Migration | None) -> Iterator[Section
         yield last_output(tx, job)
     if job.status.node and (ready := conditions.find(job.status.conditions, "Ready")) and ready.status == "True":
         yield Section("history", "Startup timeline", history.steps(tx, job))
-        yield Section("choice", "Why this node", history.choice(tx, job))
+        yield Section("choice", "Why this node", history.placement_rows(tx, job))
 
 
 def launch_sections(tx: Tx, job: Job) -> list[Section]:

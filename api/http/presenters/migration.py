@@ -30,7 +30,9 @@ class MigrationPresenter(Presenter[Migration]):
             return f"{spec.job}, from {status.source_node} in {self._duration}"
         if status.outcome:
             return f"{spec.job}, {status.outcome}: {status.reason}"
-        state = joined(spec.job, status.strategy or spec.strategy, "can be aborted" if self.holds("Abortable") else "")
+        state = joined(
+            spec.job, status.strategy or spec.strategy, "can be aborted" if self.true_condition("Abortable") else ""
+        )
         return joined(state, status.reason, separator=": ")
 
     def predicate(self) -> str:

@@ -102,7 +102,7 @@ class NodePresenter(Presenter[Node]):
         return Findings(sections, steps, _termination_failure(node, termination) if termination else "")
 
     def _usage(self) -> str:
-        vcpu, devices = self.resource.status.capacity.get("vcpu"), self.holds("DevicesUnhealthy")
+        vcpu, devices = self.resource.status.capacity.get("vcpu"), self.true_condition("DevicesUnhealthy")
         claimed = f"{vcpu.reserved:g} of {vcpu.cap:g} vcpu claimed" if vcpu else ""
         claims = joined(claimed, counted(len(self.resource.status.jobs), "job"))
         return joined(claims, devices.message if devices else "", separator="; ")

@@ -29,7 +29,7 @@ def held_by(jobs: Iterable[Job], now: float) -> Section:
     return Section("permits", "Permits", rows)
 
 
-def around(tx: Tx, job: Job) -> Section:
+def relevant_to(tx: Tx, job: Job) -> Section:
     """List the job's own permit, plus its siblings' permits if it is waiting for them."""
     busy = job.status.deferred is not None and job.status.deferred.reason == "Busy"
     return held_by([job, *(_siblings(tx, job) if busy else ())], tx.now)

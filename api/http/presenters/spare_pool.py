@@ -17,7 +17,7 @@ class SparePoolPresenter(Presenter[SparePool]):
     kind = "spare-pool"
 
     def detail(self) -> str:
-        stalled = self.holds("Stalled")
+        stalled = self.true_condition("Stalled")
         if self.ready.reason not in ("AtTarget", "Provisioning", "Underflow"):
             return self.ready.message
         return joined(
@@ -38,7 +38,7 @@ class SparePoolPresenter(Presenter[SparePool]):
         name, nodes = self.resource.name, self.resource.status.nodes
         rows = tuple((Link(Ref("node", node.name)), *self._state(node)) for node in nodes)
         sections = [Section("spares", "Spares", rows)]
-        if stalled := self.holds("Stalled"):
+        if stalled := self.true_condition("Stalled"):
             verb = "describe" if stalled.reason == "NoAccess" else "edit"
             kind = "spare-pool" if stalled.reason == "InvalidShape" else "pool"
             return Findings(sections, (f"rmctl {verb} {kind}/{name}",))

@@ -33,7 +33,7 @@ MACHINE_FIELDS = (
 """The fields of a planned instance that are visible to a project-scoped caller."""
 
 
-class Foresight(NamedTuple):
+class AdmissionPreview(NamedTuple):
     """The placement preview for an apply. An apply with errors is rejected and gets no preview.
 
     `items` holds the placements for each written resource, in order. `launches` holds the instances to launch and their
@@ -53,15 +53,15 @@ def copy_fleet(tx: Tx, services: Services) -> FleetView:
         return services.copy_fleet()
 
 
-def foresee(
+def preview_admission(
     tx: Tx,
     services: Services,
     fleet: FleetView,
-    results: Sequence[writes.Written],
+    results: Sequence[writes.WriteResult],
     caller: Caller,
     *,
     traced: bool = False,
-) -> Foresight:
+) -> AdmissionPreview:
     """Place the resources written in `tx` in order, allocating capacity for each before placing the next.
 
     `fleet` must come from `copy_fleet`.
@@ -86,7 +86,7 @@ def foresee(
                     if preview.answer == "unschedulable"
                 ]
             case Reservation() as reservation:
-                item["preview"] = reservation_preview = services.foresee(tx, reservation, scratch)
+                item["preview"] = reservation_preview = services.preview_reservation(tx, reservation, scratch)
                 if caller.is_limited:  # lists other projects' reservations, which the caller cannot preempt
                     reservation_preview.pop("preemptible", None)
                 if not reservation_preview.get("fits", True):
@@ -106,7 +106,7 @@ def foresee(
         ]
         launches["spend"] = []
     kind = "noCapacity" if unplaceable else "ok"
-    return Foresight(tuple(items), launches, {"kind": kind, "unplaceable": unplaceable})
+    return AdmissionPreview(tuple(items), launches, {"kind": kind, "unplaceable": unplaceable})
 
 
 def _ref_document(ref: Ref) -> Document:

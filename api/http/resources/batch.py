@@ -18,7 +18,7 @@ from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import Cause, Denied, Problem, TimedOut, bad_request, combine, translate
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import limits, writes
-from rmctl.api.http.resources.admission import Foresight, copy_fleet, foresee
+from rmctl.api.http.resources.admission import AdmissionPreview, copy_fleet, preview_admission
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.services import Caller
@@ -39,13 +39,13 @@ from rmctl.store.specs.generations import OPERATIONS
 T = TypeVar("T")
 MAX_DOCUMENTS = 5000
 KEYS = ("documents", "fieldManager", "force", "dryRun", "project", "undoOnFailure")
-Refusals = list[tuple[int, Problem]]
+DocumentProblems = list[tuple[int, Problem]]
 
 
 class Batch(NamedTuple):
     options: WriteOptions
     submissions: list[Submission]
-    rehearse: bool
+    prevalidate: bool
 
 
 class BatchRoutes(RouteGroup):
@@ -68,32 +68,40 @@ class BatchRoutes(RouteGroup):
         # It can run more than once: first on a draft if the batch is large, and again after each `Unresolved`, which
         # requests a result from a definition file (see `_write_resolved` in threads.py). It must therefore have no side
         # effects outside the store. An exception rolls back all of its writes and becomes the response.
-        def apply_and_audit(tx: Tx) -> tuple[list[writes.Written], Foresight | None, tuple[str, ...], list[str]]:
+        def apply_and_audit(
+            tx: Tx,
+        ) -> tuple[list[writes.WriteResult], AdmissionPreview | None, tuple[str, ...], list[str]]:
             fleet = copy_fleet(tx, self._services) if wants_admission else None
             written = apply(tx, submissions, options, self._services.criteria, audited=caller, replay=replay)
-            changed = [(result.resource, result.outcome == "configured" and result.spec_moved) for result in written]
+            changed = [(result.resource, result.outcome == "configured" and result.spec_changed) for result in written]
             return (
                 written,
-                None if fleet is None else foresee(tx, self._services, fleet, written, caller),
+                None if fleet is None else preview_admission(tx, self._services, fleet, written, caller),
                 pause_warnings(tx),
                 guard_batch(tx, caller, changed, options.undo_timeout_seconds) if not options.dry_run else [],
             )
 
         written, preview, pause_notices, guards = await self._threads.write(
-            apply_and_audit, dry_run=options.dry_run, rehearse=rehearse
+            apply_and_audit, dry_run=options.dry_run, prevalidate=rehearse
         )
         respond = partial(_response, written, preview, pause_notices, guards)
         return await asyncio.to_thread(respond) if rehearse else respond()
 
 
-def new_replay() -> Replay[writes.Written]:
+def new_replay() -> Replay[writes.WriteResult]:
     return Replay(lambda written, resource: changed(written, resource=resource))
 
 
 def _response(
-    written: Sequence[writes.Written], preview: Foresight | None, pause_notices: Sequence[str], guards: list[str]
+    written: Sequence[writes.WriteResult],
+    preview: AdmissionPreview | None,
+    pause_notices: Sequence[str],
+    guards: list[str],
 ) -> Response:
-    warnings = [*pause_notices, *(about(result.resource.ref, text) for result in written for text in result.warnings)]
+    warnings = [
+        *pause_notices,
+        *(prefix_warning(result.resource.ref, text) for result in written for text in result.warnings),
+    ]
     body: Document = {"kind": "BatchResult", "apiVersion": "rmctl/v1", "items": list(map(result_document, written))}
     if preview is not None:
         body["admission"] = preview.admission
@@ -111,12 +119,12 @@ async def read_request(request: Request, *, planned: bool) -> Batch:
         submissions = read_submissions(documents, project)
         specs = {submission.ref: submission.spec for submission in submissions}
         projects.check_refs(messages.caller(request), specs)
-        return Batch(options, submissions, limits.needs_rehearsal(specs, limits.check(specs, planned=planned)))
+        return Batch(options, submissions, limits.needs_prevalidation(specs, limits.check(specs, planned=planned)))
 
     return await messages.parse_with(read, await messages.body(request))
 
 
-def about(ref: Ref, warning: str) -> str:
+def prefix_warning(ref: Ref, warning: str) -> str:
     return warning if warning.startswith(f"{ref} ") else f"{ref}: {warning}"
 
 
@@ -156,7 +164,7 @@ def read_batch(body: Any, options: WriteOptions) -> tuple[WriteOptions, Sequence
 def read_submissions(documents: Sequence[object], project: str | None = None) -> list[Submission]:
     """Parse the envelopes without accessing the store. Raises a single problem with the errors of all documents."""
     submissions: list[Submission] = []
-    problems: Refusals = []
+    problems: DocumentProblems = []
     for index, document in enumerate(documents):
         try:
             submissions.append(envelope.read(_with_default_project(document, project)))
@@ -176,8 +184,8 @@ def apply(
     criteria: Sequence[str] = (),
     *,
     audited: Caller | None = None,
-    replay: Replay[writes.Written] | None = None,
-) -> list[writes.Written]:
+    replay: Replay[writes.WriteResult] | None = None,
+) -> list[writes.WriteResult]:
     """Apply all documents atomically, and return the results in document order.
 
     The writes are audited as `audited`. `replay` carries them over from the dry run to the real write.
@@ -187,13 +195,13 @@ def apply(
     """
     lookups = References(tx, {submission.ref: submission.spec for submission in submissions}, criteria=criteria)
 
-    def write(submission: Submission) -> writes.Written:
+    def write(submission: Submission) -> writes.WriteResult:
         written = writes.apply(tx, submission, options, lookups, yielding=True)
         if audited is not None:
-            audit.record_write(tx, audited, written.resource, written.outcome, spec_moved=written.spec_moved)
+            audit.record_write(tx, audited, written.resource, written.outcome, spec_changed=written.spec_changed)
         return written
 
-    def write_or_replay(submission: Submission) -> writes.Written:
+    def write_or_replay(submission: Submission) -> writes.WriteResult:
         ref = submission.ref
         if replay is None or ref.kind in OPERATIONS:  # their deadlines are relative to the write time
             return write(submission)
@@ -207,7 +215,7 @@ def apply(
 def write_all(calls: Iterable[tuple[Ref, Callable[[], T]]]) -> list[T]:
     """Perform one write per resource and return the results. Raises the same errors as `apply`."""
     written: list[T] = []
-    problems: Refusals = []
+    problems: DocumentProblems = []
     unresolved: list[Unresolved] = []
     for index, (ref, write) in enumerate(calls):
         try:
@@ -233,7 +241,7 @@ def _resolve_all(unresolved: Sequence[Unresolved]) -> None:
         error.resolve()
 
 
-def result_document(written: writes.Written) -> Document:
+def result_document(written: writes.WriteResult) -> Document:
     ref = written.resource.ref
     result: Document = {"kind": ref.kind, "name": ref.name, "outcome": written.outcome}
     if written.resource.key != ref.name:
@@ -248,7 +256,7 @@ def result_document(written: writes.Written) -> Document:
         result["deletes"] = [job.to_document() for job in written.interrupted.deletes]
     if written.changes:
         result["changes"] = [change.model_dump(mode="json", by_alias=True) for change in written.changes]
-    if written.outcome == "configured" and written.spec_moved:
+    if written.outcome == "configured" and written.spec_changed:
         result["replaced"] = written.resource.generation - 1
     hint = written.hint or _schedule_hint(written.resource)
     if hint:
@@ -274,9 +282,9 @@ def _with_default_project(document: object, project: str | None) -> object:
     return {**document, "metadata": {**metadata, "project": project}}
 
 
-def _find_duplicates(submissions: Sequence[Submission]) -> Refusals:
+def _find_duplicates(submissions: Sequence[Submission]) -> DocumentProblems:
     first: dict[Ref, int] = {}
-    problems: Refusals = []
+    problems: DocumentProblems = []
     for index, submission in enumerate(submissions):
         earlier = first.setdefault(submission.ref, index)
         if earlier != index:

@@ -32,7 +32,7 @@ def warn_of_template_users(tx: Tx, deleted: AnyResource, caller: Caller) -> tupl
     """Return a warning if the deleted resource is a template that is still used by bundles or node services."""
     if deleted.ref.kind != "template":
         return ()
-    refs = (ref for ref in referrers.find(tx, deleted.ref) if ref.kind != "node" and caller.sees(ref.project))
+    refs = (ref for ref in referrers.find(tx, deleted.ref) if ref.kind != "node" and caller.can_access(ref.project))
     users = [str(ref) for ref in refs if (user := resources.find(tx, ref)) is not None and not user.deleting]
     if not users:
         return ()

@@ -10,7 +10,7 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from rmctl.api.http import audit, envelope, json_yaml, messages, presentation, projects, queries
-from rmctl.api.http.notices import list_warnings, pause_warnings, turn_warnings
+from rmctl.api.http.notices import bulk_apply_warnings, list_warnings, pause_warnings
 from rmctl.api.http.presentation import show
 from rmctl.api.http.presenters.base import NO_TIERS, Tiers
 from rmctl.api.http.problems import Problem, bad_request, not_found
@@ -88,7 +88,7 @@ class ResourceRoutes(RouteGroup):
         corrupt: dict[Ref, None] = {}
         page, tiers, notices = await self._threads.read(read)
         warnings = list(notices)
-        omitted = [ref for ref in corrupt if caller.sees(ref.project)]
+        omitted = [ref for ref in corrupt if caller.can_access(ref.project)]
         warnings += [f"{ref} was omitted: {presentation.CORRUPT}; {presentation.recovery_hint(ref)}" for ref in omitted]
         metadata: Document = {"resourceVersion": str(page.revision)}
         if page.token:
@@ -119,7 +119,10 @@ class ResourceRoutes(RouteGroup):
         as_table = tables.accepts_table(request.headers.get("accept", ""))
 
         def read(tx: Tx) -> tuple[Document, Warnings]:
-            return show(tx, resources.get(tx, ref)), (*pause_warnings(tx), *turn_warnings(tx, ref)) if as_table else ()
+            return show(tx, resources.get(tx, ref)), (
+                *pause_warnings(tx),
+                *bulk_apply_warnings(tx, ref),
+            ) if as_table else ()
 
         document, warnings = await self._threads.read(read)
         return await self._respond(request, projects.redact(document, messages.caller(request)), warnings=warnings)
@@ -161,17 +164,17 @@ class ResourceRoutes(RouteGroup):
     async def _write(self, request: Request, options: WriteOptions, write: writes.Write) -> Response:
         caller = messages.caller(request)
 
-        def write_and_audit(tx: Tx) -> tuple[writes.Written, Document, Warnings]:
+        def write_and_audit(tx: Tx) -> tuple[writes.WriteResult, Document, Warnings]:
             written = write(tx)
-            audit.record_write(tx, caller, written.resource, written.outcome, spec_moved=written.spec_moved)
+            audit.record_write(tx, caller, written.resource, written.outcome, spec_changed=written.spec_changed)
             return written, show(tx, written.resource), pause_warnings(tx)
 
         rehearse = (
-            kind_of(request).name in limits.ALWAYS_REHEARSED
+            kind_of(request).name in limits.ALWAYS_PREVALIDATED
             or len(await messages.body(request)) > limits.SMALL_BODY_BYTES
         )
         written, document, pause_notices = await self._threads.write(
-            write_and_audit, dry_run=options.dry_run, rehearse=rehearse
+            write_and_audit, dry_run=options.dry_run, prevalidate=rehearse
         )
         code = 201 if written.outcome == "created" else 200
         response = await self._respond(
@@ -197,7 +200,7 @@ class ResourceRoutes(RouteGroup):
 
         def delete_and_audit(tx: Tx) -> tuple[Document, Warnings]:
             if orphan:
-                writes.refuse_orphans(tx, ref)
+                writes.reject_orphaning(tx, ref)
             before, after = writes.delete(tx, ref, uid=preconditions.get("uid"), resource_version=version)
             if not before.deleting:
                 audit.record_write(tx, caller, before, "deleted")
@@ -226,7 +229,7 @@ class ResourceRoutes(RouteGroup):
 
         def shape(document: Document) -> Document:
             visible = projects.redact(document, messages.caller(request))
-            return tables.of_one(visible, now=now(), include=include, tiers=tiers) if as_table else visible
+            return tables.single_row_table(visible, now=now(), include=include, tiers=tiers) if as_table else visible
 
         watch = read_watch(request.query_params, kind, project, listing, shape)
         lines = await watches.stream(watch, self._threads, self._hub)
@@ -246,7 +249,7 @@ class ResourceRoutes(RouteGroup):
             tiers = await self._tiers(kind_of(request))
             now, include = self._services.now(), included_objects(request)
             facts = messages.caller(request).is_limited
-            document = tables.of_one(document, now=now, include=include, tiers=tiers, facts=facts)
+            document = tables.single_row_table(document, now=now, include=include, tiers=tiers, facts=facts)
         return messages.json_response(document, code, warnings=warnings)
 
 

@@ -19,7 +19,7 @@ LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
 Owners = Mapping[str, Document]
 
 
-class KeptField(NamedTuple):
+class RetainedField(NamedTuple):
     """A field that retains another manager's value (`standing`) instead of the requested value (`asked`)."""
 
     field: str
@@ -42,7 +42,7 @@ def manifest_path(path: merge.Path) -> str:
     return ".".join(path if path[0] == "spec" else ("metadata", *path))
 
 
-def sort_conflicts(
+def partition_conflicts(
     conflicts: tuple[merge.FieldConflict, ...], last_applied: Mapping[str, Any], desired: Mapping[str, Any]
 ) -> tuple[tuple[merge.FieldConflict, ...], ...]:
     """Partition conflicts into (fields to skip, fields to take over, fields to reject).
@@ -62,11 +62,11 @@ def sort_conflicts(
     return tuple(skipped), tuple(taken), tuple(rejected)
 
 
-def kept_fields(
+def retained_fields(
     skipped: Iterable[merge.FieldConflict], desired: Mapping[str, Any], current: Mapping[str, Any]
-) -> tuple[KeptField, ...]:
+) -> tuple[RetainedField, ...]:
     return tuple(
-        KeptField(
+        RetainedField(
             manifest_path(conflict.path),
             _value_at(desired, conflict.path),
             _value_at(current, conflict.path),

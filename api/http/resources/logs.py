@@ -18,7 +18,7 @@ from rmctl.api.http import keepalive, queries
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
-from rmctl.api.http.resources.node_output import NodeOutput, Reading, Source, Unanswered, gap
+from rmctl.api.http.resources.node_output import NodeOutput, OutputReader, Source, Unanswered, gap
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads, changed_within
 from rmctl.controllers.providers.agent_commands import ReadOutput
@@ -32,13 +32,13 @@ POLL_SECONDS = 0.5
 """New output does not change any revision, so it must be polled for."""
 OVERLAP_BYTES = 1024
 """How much of the previously sent output is used to find the resume point in newer output."""
-MISSING = b"[rmctl: output skipped: the job is writing more than 64 KiB per second]\n"
+GAP_NOTICE = b"[rmctl: output skipped: the job is writing more than 64 KiB per second]\n"
 TEXT = "text/plain; charset=utf-8"
-STARTS = ("StartJob", "PrepareJob")
+START_EFFECTS = ("StartJob", "PrepareJob")
 
 
 @dataclass(frozen=True)
-class Wanted:
+class LogOptions:
     """The options of a log request. An `attempt` of None selects the latest attempt."""
 
     attempt: int | Literal["previous", "all"] | None = None
@@ -55,7 +55,7 @@ class Wanted:
 
 
 @dataclass(frozen=True)
-class Known:
+class JobLogInfo:
     """A job's stored log tail and the nodes it has run on, current node first."""
 
     uid: str
@@ -65,7 +65,7 @@ class Known:
     nodes: tuple[str, ...]
 
 
-class Newest(NamedTuple):
+class LatestInstance(NamedTuple):
     """A job's latest instance and the nodes it has run on, most recent first."""
 
     instance: str | None
@@ -100,7 +100,7 @@ class LogRoutes:
         )
         queried_nodes = job_info.nodes[:1] if options.attempt is None else job_info.nodes
         sources, missing = await self._output.find(command, queried_nodes)
-        selected = choose(sources, options.attempt, job_info.running)
+        selected = select_sources(sources, options.attempt, job_info.running)
         if not selected and isinstance(options.attempt, int) and not missing:
             attempts = ", ".join(str(source.attempt) for source in sources) or "none"
             raise Problem(404, "NotFound", f"{ref}: no output for attempt {options.attempt}; available: {attempts}")
@@ -127,14 +127,14 @@ class LogRoutes:
         return Response(text, media_type=TEXT, headers=headers)
 
     async def _stream(
-        self, command: ReadOutput, job_info: Known, sources: list[Source], options: Wanted
+        self, command: ReadOutput, job_info: JobLogInfo, sources: list[Source], options: LogOptions
     ) -> AsyncGenerator[bytes, None]:
         command = replace(command, last_lines=options.last_lines, last_bytes=options.last_bytes)
         reader = None
         for source in sources:
             if len(sources) > 1:
                 yield _title(source)
-            reader = Reading(self._output, source, command, options.gap_mark)
+            reader = OutputReader(self._output, source, command, options.gap_mark)
             try:
                 async for data in reader.to_end():
                     yield data
@@ -148,7 +148,7 @@ class LogRoutes:
                 yield data
 
     async def _follow(
-        self, command: ReadOutput, job_info: Known, reader: Reading | None, options: Wanted
+        self, command: ReadOutput, job_info: JobLogInfo, reader: OutputReader | None, options: LogOptions
     ) -> AsyncGenerator[bytes, None]:
         """Stream new output from the current instance and its successors, until the job is deleted.
 
@@ -176,14 +176,16 @@ class LogRoutes:
                 if reader is None or latest.instance != reader.source.instance:
                     sources, _ = await self._output.find(command, latest.nodes[:1])
                 if sources and (reader is None or sources[-1].began > reader.source.began):
-                    reader = Reading(self._output, sources[-1], command, options.gap_mark)
+                    reader = OutputReader(self._output, sources[-1], command, options.gap_mark)
                 elif ended:
                     return
 
-    async def _follow_stored(self, job_info: Known, text: bytes, options: Wanted) -> AsyncGenerator[bytes, None]:
+    async def _follow_stored(
+        self, job_info: JobLogInfo, text: bytes, options: LogOptions
+    ) -> AsyncGenerator[bytes, None]:
         """Like `_follow`, but poll the stored 64 KiB tail. Used for nodes whose agents cannot return output."""
         last = job_info.tail
-        gap_notice = gap(0, options.gap_mark, line_open=False) if options.gap_mark else MISSING
+        gap_notice = gap(0, options.gap_mark, line_open=False) if options.gap_mark else GAP_NOTICE
         yield text
         with self._hub.stream() as changed:
             while not self._hub.closed:
@@ -204,7 +206,7 @@ class LogRoutes:
                     return
 
 
-def read_query(query: Mapping[str, str], now: float) -> Wanted:
+def read_query(query: Mapping[str, str], now: float) -> LogOptions:
     """Parse the query parameters of a log request. Raises a 400 problem.
 
     The parameters are: one of `attempt`, `previous` or `all`; `sinceSeconds` or `sinceTime`; `tailLines` or
@@ -230,7 +232,7 @@ def read_query(query: Mapping[str, str], now: float) -> Wanted:
         queries.flag(query, "follow"),
     )
     until_end = queries.flag(query, "untilEnd")
-    return Wanted(
+    return LogOptions(
         "all" if everything else "previous" if previous else number,
         since,
         lines,
@@ -242,7 +244,7 @@ def read_query(query: Mapping[str, str], now: float) -> Wanted:
     )
 
 
-def choose(sources: list[Source], attempt: int | str | None, running: str | None) -> list[Source]:
+def select_sources(sources: list[Source], attempt: int | str | None, running: str | None) -> list[Source]:
     """Return the requested instances, oldest first. `previous` selects the latest instance that is not `running`."""
     match attempt:
         case "all":
@@ -264,7 +266,7 @@ def _title(source: Source) -> bytes:
     return f"[rmctl: attempt {source.attempt} on {source.node}, from {rfc3339(float(int(source.began)))}]\n".encode()
 
 
-def _source_headers(selected: list[Source], options: Wanted) -> dict[str, str]:
+def _source_headers(selected: list[Source], options: LogOptions) -> dict[str, str]:
     """Return the response headers. `Truncated` marks a response with only the tail, and `Bytes` is the full size."""
     if len(selected) != 1:
         return {}
@@ -275,7 +277,7 @@ def _source_headers(selected: list[Source], options: Wanted) -> dict[str, str]:
     return headers
 
 
-def _apply_tail_limit(text: bytes, options: Wanted) -> bytes:
+def _apply_tail_limit(text: bytes, options: LogOptions) -> bytes:
     """Trim the stored output to the requested number of lines or bytes."""
     if options.last_lines is not None:
         lines = text.splitlines(keepends=True)
@@ -290,7 +292,7 @@ def _tail_headers(tail: LogTail | None) -> dict[str, str]:
     return {**headers, **({"Rmctl-Log-Truncated": "true"} if tail.truncated else {})}
 
 
-def new_output(before: bytes, current: bytes, gap_notice: bytes = MISSING) -> bytes:
+def new_output(before: bytes, current: bytes, gap_notice: bytes = GAP_NOTICE) -> bytes:
     """Return the part of `current` that follows `before`. Both are tails of the same growing log.
 
     If they do not overlap, emit `gap_notice` and resume at the next complete line.
@@ -305,7 +307,7 @@ def new_output(before: bytes, current: bytes, gap_notice: bytes = MISSING) -> by
     return (b"" if before.endswith(b"\n") else b"\n") + gap_notice + (complete_lines if newline else current)
 
 
-def _find(tx: Tx, ref: Ref, attempt: int | str | None) -> Known:
+def _find(tx: Tx, ref: Ref, attempt: int | str | None) -> JobLogInfo:
     job = resources.get(tx, ref)
     alive = [
         instance
@@ -317,7 +319,7 @@ def _find(tx: Tx, ref: Ref, attempt: int | str | None) -> Known:
     if isinstance(attempt, int):
         tails = tuple(tail for tail in tails if tail.attempt == attempt)
     tail = select_tail(tails, previous=attempt == "previous" and running is not None)
-    return Known(job.uid, running, tail, _newest(tx, job.uid).nodes)
+    return JobLogInfo(job.uid, running, tail, _newest(tx, job.uid).nodes)
 
 
 def _has_ended(tx: Tx, uid: str) -> bool:
@@ -326,19 +328,21 @@ def _has_ended(tx: Tx, uid: str) -> bool:
     return job is None or job.status.phase in ("completed", "dropped")
 
 
-def _find_newest(tx: Tx, uid: str) -> Newest | None:
+def _find_newest(tx: Tx, uid: str) -> LatestInstance | None:
     """Return the job's latest instance, or None if the job was deleted."""
     return None if resources.by_uid(tx, uid) is None else _newest(tx, uid)
 
 
-def _newest(tx: Tx, uid: str) -> Newest:
+def _newest(tx: Tx, uid: str) -> LatestInstance:
     instances = [instance for instance in nodes.list_instances(tx, uid=uid) if instance.state != "prepared"]
     latest = sorted(instances, key=lambda instance: (instance.alive, instance.started_at or 0.0), reverse=True)
     older = [
-        effect.target for effect in reversed(effects.list_of(tx, uid)) if effect.kind in STARTS and effect.attempts
+        effect.target
+        for effect in reversed(effects.list_of(tx, uid))
+        if effect.kind in START_EFFECTS and effect.attempts
     ]
     node_names = tuple(dict.fromkeys([*(instance.node for instance in latest), *older]))
-    return Newest(latest[0].id if latest else None, node_names)
+    return LatestInstance(latest[0].id if latest else None, node_names)
 
 
 def _current(tx: Tx, uid: str) -> tuple[bool, LogTail | None]:

@@ -72,7 +72,7 @@ class NodeOutput:
         return dict(response.detail)
 
 
-class Reading:
+class OutputReader:
     """Reads one instance's output in chunks, including output that is written later.
 
     Output that was discarded before it could be read is replaced by a notice, or by the client's `gap_mark`.

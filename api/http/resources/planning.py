@@ -13,7 +13,7 @@ from starlette.routing import Route
 from rmctl.api.http import messages, queries, roles
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.resources import batch, writes
-from rmctl.api.http.resources.admission import Foresight, copy_fleet, foresee
+from rmctl.api.http.resources.admission import AdmissionPreview, copy_fleet, preview_admission
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
@@ -37,9 +37,9 @@ class CatalogPreviews:
         self._preview = services.preview_catalogs
         self._thread = ThreadPoolExecutor(1, "http-catalog")
 
-    def are_open_to(self, caller: Caller) -> bool:
+    def is_allowed_for(self, caller: Caller) -> bool:
         """Return True if the caller could apply a pool. Lookups require this, as they use the server's credentials."""
-        may_apply = roles.allows(caller, roles.need(f"{ROOT}/batch", "POST")) and not caller.is_limited
+        may_apply = roles.allows(caller, roles.permission_for(f"{ROOT}/batch", "POST")) and not caller.is_limited
         return self._preview is not None and may_apply
 
     async def look_up(self, pools: Sequence[Pool]) -> dict[str, Catalogs]:
@@ -79,7 +79,7 @@ class PlanRoutes(RouteGroup):
             written = (result.resource for result in results if has_new_spec(tx, result.resource.ref))
             return [pool for pool in written if isinstance(pool, Pool) and pool.spec.elastic_tier is not None]
 
-        needs_catalogs = self._catalogs.are_open_to(caller) and any(item.ref.kind == "pool" for item in submissions)
+        needs_catalogs = self._catalogs.is_allowed_for(caller) and any(item.ref.kind == "pool" for item in submissions)
         pools = await self._threads.write(changed_pools, dry_run=True) if needs_catalogs else []
         catalogs = await self._catalogs.look_up(pools) if pools else {}
 
@@ -88,8 +88,10 @@ class PlanRoutes(RouteGroup):
             for name, previewed in catalogs.items():
                 use_in_draft(tx, name, previewed)
             results = batch.apply(tx, submissions, options, self._services.criteria)
-            warnings = [batch.about(result.resource.ref, text) for result in results for text in result.warnings]
-            plan = plan_document(results, foresee(tx, self._services, fleet, results, caller, traced=traced))
+            warnings = [
+                batch.prefix_warning(result.resource.ref, text) for result in results for text in result.warnings
+            ]
+            plan = plan_document(results, preview_admission(tx, self._services, fleet, results, caller, traced=traced))
             placements = (placement for item in plan["items"] for placement in item.get("placements", ()))
             warnings += [f"{job['job']} {text}" for job in placements for text in job.get("warnings", ())]
             if summaries := catalog_summaries(pools, catalogs):
@@ -100,7 +102,7 @@ class PlanRoutes(RouteGroup):
         return await self._threads.write(apply_and_preview, dry_run=True)
 
 
-def plan_document(results: Sequence[writes.Written], preview: Foresight) -> Document:
+def plan_document(results: Sequence[writes.WriteResult], preview: AdmissionPreview) -> Document:
     """Build the plan: each write's outcome and placements, the instances to launch, and the admission result."""
     items = [{**batch.result_document(written), **item} for written, item in zip(results, preview.items, strict=True)]
     return {"kind": "Plan", "apiVersion": "rmctl/v1", "items": items, **preview.bought, "admission": preview.admission}

@@ -14,7 +14,7 @@ from rmctl.api.http import messages, queries
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
-from rmctl.api.http.resources.watches import BATCH, POLL_SECONDS, check_log, json_line
+from rmctl.api.http.resources.watches import CHANGE_BATCH_SIZE, POLL_SECONDS, check_log, json_line
 from rmctl.api.http.services import Caller
 from rmctl.api.http.threads import Hub, Threads, changed_within
 from rmctl.resources.canonical_json import Document
@@ -44,7 +44,7 @@ class Scope:
 
     def includes(self, ref: Ref) -> bool:
         selected = self.ref in (None, ref) and (self.project is None or ref.project in (self.project, ""))
-        return selected and self.caller.sees(ref.project)
+        return selected and self.caller.can_access(ref.project)
 
 
 class RecordRoutes:
@@ -133,9 +133,9 @@ class RecordRoutes:
         def read(tx: Tx) -> tuple[tuple[changes.Change, ...], dict[Ref, str], int]:
             check_log(tx, position)
             project = scope.ref.project if scope.ref else None
-            batch = changes.since(tx, position, kind="event", project=project, limit=BATCH)
+            batch = changes.since(tx, position, kind="event", project=project, limit=CHANGE_BATCH_SIZE)
             keys = resources.keys_of(tx, map(_subject, batch))
-            return batch, keys, batch[-1].revision if len(batch) == BATCH else changes.head(tx)
+            return batch, keys, batch[-1].revision if len(batch) == CHANGE_BATCH_SIZE else changes.head(tx)
 
         with self._hub.stream() as changed:
             for document in first:
@@ -228,7 +228,7 @@ def effect_document(effect: EffectRecord, key: str | None = None) -> Document:
 def get_run(tx: Tx, run_id: str, caller: Caller) -> RunRecord:
     """Return a workflow run. Raises a 404 problem if it does not exist or the caller cannot see its project."""
     run = workflow_runs.by_id(tx, run_id)
-    if run is None or not caller.sees(run.owner.project):
+    if run is None or not caller.can_access(run.owner.project):
         raise Problem(404, "NotFound", f'run "{printable(run_id)}": not found')
     return run
 

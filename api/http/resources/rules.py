@@ -32,26 +32,28 @@ IMMUTABLE: Mapping[str, tuple[str, ...]] = {
     "node": ("pool",),
     "migration": ("job", "strategy", "targetNodeId", "overrideReservation", "force"),
 }
-VERBS = "rmctl-verbs"
+VERBS_MANAGER = "rmctl-verbs"
 """The field manager for the start, stop, restart and cordon commands."""
-WRITABLE_OF_A_JOB = frozenset({("spec", "active"), ("spec", "restartedAt"), ("annotations", PAUSED), ("annotations",)})
+WRITABLE_JOB_FIELDS = frozenset(
+    {("spec", "active"), ("spec", "restartedAt"), ("annotations", PAUSED), ("annotations",)}
+)
 MAX_USERS = 3
 """The maximum number of dependents named in a deletion error. The rest are only counted."""
-UNCONDITIONAL = "to write it anyway, remove metadata.uid and metadata.resourceVersion from the document"
-STEP = re.compile(r"\.?([^.\[\]]+)|\[(\d+)\]")
+UNCONDITIONAL_WRITE_HINT = "to write it anyway, remove metadata.uid and metadata.resourceVersion from the document"
+PATH_SEGMENT = re.compile(r"\.?([^.\[\]]+)|\[(\d+)\]")
 
 
 def check_preconditions(live: AnyResource | None, submission: Submission) -> None:
     """Raise a conflict if the submission's uid or resource version does not match the live resource."""
     ref = submission.ref
     if submission.uid and live is None:
-        raise conflict(ref, f"no longer exists (have uid {submission.uid})", hint=UNCONDITIONAL)
+        raise conflict(ref, f"no longer exists (have uid {submission.uid})", hint=UNCONDITIONAL_WRITE_HINT)
     if submission.uid and live is not None and submission.uid != live.uid:
         message = f"has been deleted and recreated (have uid {submission.uid}, now {live.uid})"
-        raise conflict(ref, message, hint=UNCONDITIONAL)
+        raise conflict(ref, message, hint=UNCONDITIONAL_WRITE_HINT)
     version = submission.resource_version
     if version is not None and (live is None or version != live.resource_version):
-        raise stale(ref, version, None if live is None else live.resource_version, hint=UNCONDITIONAL)
+        raise stale(ref, version, None if live is None else live.resource_version, hint=UNCONDITIONAL_WRITE_HINT)
 
 
 def ignored_fields(live: AnyResource | None, submission: Submission) -> list[str]:
@@ -99,7 +101,7 @@ def job_write_problem(live: AnyResource | None, ref: Ref, before: Document, afte
     owner = live.belongs_to if isinstance(live, Job) else f"bundle/{key.bundle}" if key else "its bundle"
     if live is None:
         return forbidden(ref, f"jobs can only be created by {owner}", hint="rmctl apply -f BUNDLE.yaml")
-    forbidden_paths = sorted(merge.changed(before, after) - WRITABLE_OF_A_JOB)
+    forbidden_paths = sorted(merge.changed(before, after) - WRITABLE_JOB_FIELDS)
     if forbidden_paths:
         path = manifest_path(forbidden_paths[0])
         return forbidden(
@@ -187,7 +189,7 @@ def check_spec(
 
 
 def _steps(path: str) -> list[str | int]:
-    return [int(step[2]) if step[2] else step[1] for step in STEP.finditer(path)]
+    return [int(step[2]) if step[2] else step[1] for step in PATH_SEGMENT.finditer(path)]
 
 
 def _remove(value: Any, steps: list[str | int]) -> None:

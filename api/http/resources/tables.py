@@ -55,7 +55,7 @@ def table(
     }
 
 
-def of_one(
+def single_row_table(
     document: Document, *, now: float, include: Include = "Metadata", tiers: Tiers = NO_TIERS, facts: bool = False
 ) -> Document:
     """Render a single resource as a Table whose row includes a `sentence`. A watch bookmark has no rows.
@@ -82,7 +82,7 @@ def _row(document: Document, presenter: Presenter[Any], include: Include, tiers:
     return {"cells": cells, "object": object_of(document, include)}
 
 
-def of_rows(columns: Sequence[str], rows: Sequence[Document], metadata: Document) -> Document:
+def table_from_rows(columns: Sequence[str], rows: Sequence[Document], metadata: Document) -> Document:
     """Build a Table with string columns and no column descriptions."""
     return {
         "kind": "Table",

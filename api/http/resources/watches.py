@@ -20,7 +20,7 @@ from rmctl.store import changes
 from rmctl.store.changes import Change
 from rmctl.store.db.transaction import Tx
 
-BATCH = 500
+CHANGE_BATCH_SIZE = 500
 POLL_SECONDS = 5.0
 """The fallback interval for polling the change log, in case a commit notification is missed."""
 BOOKMARK_SECONDS = 30.0
@@ -58,7 +58,7 @@ class Position:
 
     revision: int
     known: set[tuple[str, str]]
-    unsure: int = 0
+    uncertain_until: int = 0
 
 
 async def stream(watch: Watch, threads: Threads, hub: Hub) -> AsyncIterator[bytes]:
@@ -116,14 +116,14 @@ def start(tx: Tx, watch: Watch) -> tuple[Position, list[Document]]:
     if watch.revision is None:
         return Position(head, known), []
     check_log(tx, watch.revision)
-    return Position(watch.revision, known, unsure=head), []
+    return Position(watch.revision, known, uncertain_until=head), []
 
 
 def next_events(tx: Tx, watch: Watch, position: Position) -> tuple[list[tuple[str, Document]], bool]:
     """Return (events, caught up). The position advances only after all reads have succeeded."""
     check_log(tx, position.revision)
-    batch = changes.since(tx, position.revision, kind=watch.kind.name, project=watch.project, limit=BATCH)
-    caught_up = len(batch) < BATCH
+    batch = changes.since(tx, position.revision, kind=watch.kind.name, project=watch.project, limit=CHANGE_BATCH_SIZE)
+    caught_up = len(batch) < CHANGE_BATCH_SIZE
     enriched = [replace(change, document=with_agent_facts(tx, change.document)) for change in batch]
     position.revision = changes.head(tx) if caught_up else batch[-1].revision
     return [event for change in enriched if (event := _event(watch, position, change))], caught_up
@@ -144,7 +144,7 @@ def _event(watch: Watch, position: Position, change: Change) -> tuple[str, Docum
         return None
     key = (change.ref.project, change.ref.name)
     was_known = key in position.known
-    is_uncertain = change.revision <= position.unsure
+    is_uncertain = change.revision <= position.uncertain_until
     matches = is_document_selected(change.document, watch.listing.labels, watch.listing.fields)
     if change.type != "DELETED" and matches:
         position.known.add(key)

@@ -60,7 +60,7 @@ MAX_SPEC_BYTES = 1024 * 1024
 
 
 @dataclass(frozen=True)
-class Written:
+class WriteResult:
     """The result of a write."""
 
     resource: AnyResource
@@ -68,14 +68,14 @@ class Written:
     warnings: tuple[str, ...] = ()
     interrupted: Interrupted = UNINTERRUPTED
     hint: str = ""
-    kept: tuple[field_ownership.KeptField, ...] = ()
+    kept: tuple[field_ownership.RetainedField, ...] = ()
     """Fields that retained another manager's value."""
     changes: tuple[SpareChange, ...] = ()
     """For a spare pool, the fields that changed."""
-    spec_moved: bool = True
+    spec_changed: bool = True
     """Whether the write created a new generation."""
 
-    def with_warnings(self, warnings: Iterable[str]) -> Written:
+    def with_warnings(self, warnings: Iterable[str]) -> WriteResult:
         return replace_with(self, warnings=(*self.warnings, *warnings))
 
 
@@ -94,15 +94,15 @@ class _MergeResult(NamedTuple):
 
     fields: Document
     owners: Mapping[str, str]
-    kept: tuple[field_ownership.KeptField, ...] = ()
+    kept: tuple[field_ownership.RetainedField, ...] = ()
     moved: bool = True
     """Whether the spec changes."""
 
 
-Write = Callable[[Tx], Written]
+Write = Callable[[Tx], WriteResult]
 
 
-def create(tx: Tx, submission: Submission, options: WriteOptions, lookups: References) -> Written:
+def create(tx: Tx, submission: Submission, options: WriteOptions, lookups: References) -> WriteResult:
     """Create a resource. Raises Problem, with reason AlreadyExists if the name is taken."""
     live = resources.find(tx, submission.ref)
     if live is not None:
@@ -117,10 +117,10 @@ def create(tx: Tx, submission: Submission, options: WriteOptions, lookups: Refer
     written, store_warnings = _store(tx, submission.ref, None, desired, options, lookups)
     owners = field_ownership.after_apply({}, options.manager, field_ownership.owned_fields(written))
     managed_fields.put(tx, written.uid, options.manager, owners[options.manager])
-    return Written(written, "created", (*warnings, *store_warnings, *_warn_of_pause(tx, written)))
+    return WriteResult(written, "created", (*warnings, *store_warnings, *_warn_of_pause(tx, written)))
 
 
-def replace(tx: Tx, submission: Submission, options: WriteOptions, lookups: References) -> Written:
+def replace(tx: Tx, submission: Submission, options: WriteOptions, lookups: References) -> WriteResult:
     """Replace a resource, preserving its system labels. Raises Problem, with reason NotFound if it does not exist."""
     live = get_live(tx, submission.ref, None)
     rules.check_preconditions(live, submission)
@@ -132,7 +132,7 @@ def replace(tx: Tx, submission: Submission, options: WriteOptions, lookups: Refe
 
 def apply(
     tx: Tx, submission: Submission, options: WriteOptions, lookups: References, *, yielding: bool = False
-) -> Written:
+) -> WriteResult:
     """Three-way merge the submission with the live resource and this manager's last applied state.
 
     Raises Problem, with reason Conflict if another manager owns a field that would change. With `yielding`, such a
@@ -154,7 +154,7 @@ def apply(
     managed_fields.put_texts(tx, written.uid, merged.owners)
     warnings += [*store_warnings, *_warn_of_pause(tx, written)]
     if live is None:
-        return Written(written, "created", tuple(warnings))
+        return WriteResult(written, "created", tuple(warnings))
     if written.generation != live.generation:
         warnings += _warn_of_undone(tx, undone, written)
     result = _result(tx, live, written, warnings, options, lookups)
@@ -187,7 +187,7 @@ def _merge(
     others = {name: fields for name, fields in owners.items() if name != manager}
     current = field_ownership.owned_fields(live)
     conflicts = merge.conflicts(current, desired, others)
-    skipped, taken, rejected = field_ownership.sort_conflicts(
+    skipped, taken, rejected = field_ownership.partition_conflicts(
         conflicts, managed_fields.parse_last_applied(rows, manager), desired
     )
     if not yielding or options.force:
@@ -199,12 +199,12 @@ def _merge(
     return _MergeResult(
         field_ownership.update_last_applied(live, manager, desired, merged),
         changed_rows(field_ownership.after_apply(owners, manager, applied, [conflict.path for conflict in taken])),
-        field_ownership.kept_fields(skipped, desired, current),
+        field_ownership.retained_fields(skipped, desired, current),
         not merge.same(live.document, merged.get("spec") or {}),
     )
 
 
-def change(tx: Tx, ref: Ref, patch: Patch, options: WriteOptions, lookups: References) -> Written:
+def change(tx: Tx, ref: Ref, patch: Patch, options: WriteOptions, lookups: References) -> WriteResult:
     """Patch the live resource. Raises Problem or NotFound."""
     live = resources.get(tx, ref)
     submission, desired = patch(tx, live)
@@ -215,7 +215,7 @@ def change(tx: Tx, ref: Ref, patch: Patch, options: WriteOptions, lookups: Refer
     return _update(tx, live, desired, options, lookups, rules.ignored_fields(live, submission))
 
 
-def set_back(tx: Tx, live: AnyResource, desired: Document, options: WriteOptions, lookups: References) -> Written:
+def roll_back(tx: Tx, live: AnyResource, desired: Document, options: WriteOptions, lookups: References) -> WriteResult:
     """Roll a resource back to an earlier state. The caller must update field ownership. Raises Problem."""
     written, warnings = _store(tx, live.ref, live, desired, options, lookups)
     return _result(tx, live, written, [*warnings, *_warn_of_pause(tx, written)], options, lookups)
@@ -223,10 +223,10 @@ def set_back(tx: Tx, live: AnyResource, desired: Document, options: WriteOptions
 
 def restore(
     tx: Tx, ref: Ref, desired: Document, options: WriteOptions, lookups: References, *, generation: int
-) -> Written:
+) -> WriteResult:
     """Recreate a deleted resource. The caller must restore field ownership. Raises Problem."""
     written, warnings = _store(tx, ref, None, desired, options, lookups, generation)
-    return Written(written, "created", (*warnings, *_warn_of_pause(tx, written)))
+    return WriteResult(written, "created", (*warnings, *_warn_of_pause(tx, written)))
 
 
 def delete(
@@ -253,7 +253,7 @@ def get_live(tx: Tx, ref: Ref, uid: object) -> AnyResource:
     return live
 
 
-def refuse_orphans(tx: Tx, ref: Ref) -> None:
+def reject_orphaning(tx: Tx, ref: Ref) -> None:
     """Raise a conflict if the resource owns other resources, because deletion always cascades."""
     live = resources.find(tx, ref)
     owned = resources.children(tx, live.uid) if live is not None else ()
@@ -264,14 +264,14 @@ def refuse_orphans(tx: Tx, ref: Ref) -> None:
 
 def _update(
     tx: Tx, live: AnyResource, desired: Document, options: WriteOptions, lookups: References, warnings: list[str]
-) -> Written:
+) -> WriteResult:
     before = field_ownership.owned_fields(live)
     manager = options.manager
     if live.ref.kind == "job":
         problem = rules.job_write_problem(live, live.ref, before, desired)
         if problem:
             raise problem
-        manager = rules.VERBS
+        manager = rules.VERBS_MANAGER
     written, store_warnings = _store(tx, live.ref, live, desired, options, lookups)
     if written is not live:
         field_ownership.store_update(
@@ -381,16 +381,18 @@ def _check_size(ref: Ref, spec: Document) -> None:
 
 def _result(
     tx: Tx, live: AnyResource, written: AnyResource, warnings: list[str], options: WriteOptions, lookups: References
-) -> Written:
+) -> WriteResult:
     # The report reads every affected job. It is only informational, so the dry run's result is recent enough.
     inputs = (live.uid, live.generation, written.document, written is live)
     report = partial(_affected_jobs, tx, live, written)
     stopped, interrupted = options.memo.recall(("jobs", live.ref), inputs, lookups, report)
     if written is live:
-        return Written(live, "unchanged", (*warnings, *stopped), hint=_hint_for_unchanged(live))
+        return WriteResult(live, "unchanged", (*warnings, *stopped), hint=_hint_for_unchanged(live))
     spec_changed = written.generation != live.generation
     changes = _spare_changes(live, written) if live.ref.kind == "spare-pool" else ()
-    return Written(written, "configured", (*warnings, *stopped), interrupted, changes=changes, spec_moved=spec_changed)
+    return WriteResult(
+        written, "configured", (*warnings, *stopped), interrupted, changes=changes, spec_changed=spec_changed
+    )
 
 
 def _affected_jobs(tx: Tx, live: AnyResource, written: AnyResource, lookups: Lookups) -> tuple[list[str], Interrupted]:

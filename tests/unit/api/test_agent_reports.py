@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from rmctl.api.agents.hello import Restored, StaleDatabase
-from rmctl.api.agents.join import NotAllowed, NotKnown
+from rmctl.api.agents.join import PermissionDenied, Unauthenticated
 from rmctl.api.agents.messages import Hello, JobFolder
-from rmctl.api.agents.reports import TAKEOVERS, WITHIN_SECONDS, DuplicateAgents, Welcomed
+from rmctl.api.agents.reports import TAKEOVER_WINDOW_SECONDS, TAKEOVERS, DuplicateAgents, Welcomed
 from rmctl.api.http.operations.diagnosis import describe_agents
 from rmctl.cli.diagnosis import connections
 from rmctl.controllers.providers.agent_commands import StopJob
@@ -176,7 +176,7 @@ def test_a_changed_address_is_not_stored_and_causes_a_warning(store: Store, fact
     ],
 )
 def test_every_invalid_credential_gets_the_same_response(store: Store, facts: UnbatchedFacts, wrong: dict[str, str]):
-    assert facts.hello(a_hello(**wrong)) == NotKnown("node-a")
+    assert facts.hello(a_hello(**wrong)) == Unauthenticated("node-a")
     with store.read() as tx:
         assert (resources.find(tx, NODE), nodes.facts(tx, "node-a")) == (None, None)
 
@@ -184,21 +184,21 @@ def test_every_invalid_credential_gets_the_same_response(store: Store, facts: Un
 @pytest.mark.req("B94")
 def test_a_join_token_works_once(facts: UnbatchedFacts):
     facts.hello(a_hello())
-    assert facts.hello(a_hello(credential="d" * 43)) == NotKnown("node-a")
+    assert facts.hello(a_hello(credential="d" * 43)) == Unauthenticated("node-a")
     assert facts.hello(a_hello()) == Welcomed(fence_seconds=40.0)
 
 
 @pytest.mark.req("B94")
 def test_a_join_token_expires_after_fifteen_minutes(facts: UnbatchedFacts, clock: Clocked):
     clock.time += 15 * 60
-    assert facts.hello(a_hello()) == NotKnown("node-a")
+    assert facts.hello(a_hello()) == Unauthenticated("node-a")
 
 
 @pytest.mark.req("B95")
 def test_another_nodes_token_or_credential_is_rejected(facts: UnbatchedFacts):
-    assert facts.hello(a_hello(node="node-b")) == NotAllowed("this join token is not for node node-b")
+    assert facts.hello(a_hello(node="node-b")) == PermissionDenied("this join token is not for node node-b")
     facts.hello(a_hello())
-    assert facts.hello(a_hello(node="node-b")) == NotAllowed("this credential is not for node node-b")
+    assert facts.hello(a_hello(node="node-b")) == PermissionDenied("this credential is not for node node-b")
 
 
 @pytest.mark.parametrize(
@@ -209,14 +209,14 @@ def test_another_nodes_token_or_credential_is_rejected(facts: UnbatchedFacts):
     ],
 )
 def test_a_rejected_join_leaves_the_token_valid(facts: UnbatchedFacts, fields: dict[str, str], words: str):
-    assert facts.hello(a_hello(**fields)) == NotAllowed(words)
+    assert facts.hello(a_hello(**fields)) == PermissionDenied(words)
     assert isinstance(facts.hello(a_hello()), Welcomed)
 
 
 def test_joining_a_missing_pool_is_rejected(store: Store, facts: UnbatchedFacts):
     store.write(lambda tx: node_credentials.issue_join(tx, "u" * 43, "node-b"))
     hello = a_hello(node="node-b", join_token="u" * 43, credential="e" * 43)
-    assert facts.hello(hello) == NotAllowed("pool default does not exist")
+    assert facts.hello(hello) == PermissionDenied("pool default does not exist")
     assert facts.hello(replace(hello, pool="local")) == Welcomed(fence_seconds=40.0)
 
 
@@ -465,7 +465,7 @@ def test_the_hello_response_lists_the_directories_of_deleted_jobs(store: Store, 
     deleted, older = JobFolder("default", "b.primary.gone"), JobFolder("default", JOB.name, "an-older-uid")
     welcome = facts.hello(a_hello(kept=(current, unknown, deleted, older)))
     assert isinstance(welcome, Welcomed)
-    assert (welcome.stale_folders, welcome.kept_jobs) == ((deleted, older), (uid, uid))
+    assert (welcome.stale_folders, welcome.existing_jobs) == ((deleted, older), (uid, uid))
 
 
 def test_an_orphan_counts_as_running_until_a_hello_omits_it(store: Store, facts: UnbatchedFacts):
@@ -587,7 +587,7 @@ def test_a_clean_reconnect_is_not_a_duplicate_agent() -> None:
 
 def test_infrequent_takeovers_are_not_a_duplicate_agent() -> None:
     duplicates = DuplicateAgents()
-    assert not any(duplicates.connected("a", n * WITHIN_SECONDS) for n in range(3 * TAKEOVERS))
+    assert not any(duplicates.connected("a", n * TAKEOVER_WINDOW_SECONDS) for n in range(3 * TAKEOVERS))
 
 
 def test_takeovers_are_counted_per_node() -> None:

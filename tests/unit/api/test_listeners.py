@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.api.listeners import AddressRefused, listener
+from rmctl.api.listeners import InvalidListenAddress, listener
 
 
 @pytest.mark.parametrize(
@@ -45,10 +45,10 @@ def test_listeners_use_tls_except_on_loopback(text, host, port, tls):
     ],
 )
 def test_invalid_addresses_are_rejected(text):
-    with pytest.raises(AddressRefused, match="is not HOST:PORT with a port of 1 to 65535"):
+    with pytest.raises(InvalidListenAddress, match="is not HOST:PORT with a port of 1 to 65535"):
         listener(text)
 
 
 def test_plain_http_is_allowed_only_on_loopback():
-    with pytest.raises(AddressRefused, match="plain HTTP is allowed on loopback only"):
+    with pytest.raises(InvalidListenAddress, match="plain HTTP is allowed on loopback only"):
         listener("http://198.51.100.7:80")

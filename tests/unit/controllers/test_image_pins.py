@@ -11,7 +11,7 @@ import pytest
 
 from rmctl.api.http import audit
 from rmctl.api.http.envelope import read
-from rmctl.api.http.operations.undo import Wish, history_document, undo_all
+from rmctl.api.http.operations.undo import UndoRequest, history_document, undo_all
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import batch
 from rmctl.api.http.resources.references import EXPERIMENTS
@@ -65,7 +65,7 @@ class Site:
         return self._step(write)
 
     def undo(self, ref: Ref, to: int) -> Site:
-        return self._step(lambda tx: undo_all(tx, [Wish(ref, to)], WriteOptions("rmctl"), ANA))
+        return self._step(lambda tx: undo_all(tx, [UndoRequest(ref, to)], WriteOptions("rmctl"), ANA))
 
     def join(self, node: str) -> Site:
         status = NodeStatus(phase="running")

@@ -104,7 +104,7 @@ def test_a_reconnecting_node_costs_no_per_job_statements(way: OneThread) -> None
     reconciles = way.passes.ran
     with recorded(way.store) as statements:
         welcome = way.facts.hello(hello)
-    assert (welcome.superseded, len(welcome.kept_jobs), way.passes.ran) == ((), JOBS, reconciles)
+    assert (welcome.superseded, len(welcome.existing_jobs), way.passes.ran) == ((), JOBS, reconciles)
     assert len(statements) <= 10
 
 

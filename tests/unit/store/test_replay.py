@@ -52,7 +52,7 @@ class Apply:
         self._read_ahead = partial(ReadAhead, draft.read_set)
         return self
 
-    def __call__(self, tx: Tx) -> list[writes.Written]:
+    def __call__(self, tx: Tx) -> list[writes.WriteResult]:
         numbers = count()
         tx.new_uuid = lambda: (
             f"{self._options.manager}-{len(self._submissions)}-{self._submissions[0].ref}-{next(numbers)}"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rmctl.api.http.pages.parts.charts import WIDTH, Part
-from rmctl.api.http.pages.parts.output import Cleaner
-from rmctl.api.http.pages.render import log_address
+from rmctl.api.http.pages.parts.charts import WIDTH, Segment
+from rmctl.api.http.pages.parts.output import OutputCleaner
+from rmctl.api.http.pages.render import log_url
 from rmctl.api.http.presenters.job import exit_cells
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.agent_report import Instance
@@ -27,7 +27,7 @@ class Attempt(NamedTuple):
     took: str
     ended: str
     look: str
-    bar: Part
+    bar: Segment
 
 
 def list_attempts(tx: Tx, uid: str, page: str) -> tuple[Attempt, ...]:
@@ -36,13 +36,13 @@ def list_attempts(tx: Tx, uid: str, page: str) -> tuple[Attempt, ...]:
     instances = sorted(started, key=_started_at, reverse=True)
     first = min(map(_started_at, instances), default=tx.now)
     scale = WIDTH / max(tx.now - first, 1.0)
-    log, separator, query = log_address(page).partition("?")
+    log, separator, query = log_url(page).partition("?")
     attempts: list[Attempt] = []
     for instance in instances:
         start, number = _started_at(instance), instance.attempt
         seconds = (tx.now if instance.alive else max(instance.at, start)) - start
         width = max(seconds * scale, MIN_BAR_WIDTH)
-        bar = Part("claimed", round(min((start - first) * scale, WIDTH - width), 1), round(width, 1))
+        bar = Segment("claimed", round(min((start - first) * scale, WIDTH - width), 1), round(width, 1))
         look = "bad" if not instance.alive and (instance.code != 0 or instance.signal is not None) else "good"
         ended = instance.state if instance.alive else exit_cells(instance)[-1]
         # Attempt numbers start over at 1 after a restart, and a log link resolves to the newest with that number.
@@ -59,4 +59,4 @@ def _started_at(instance: Instance) -> float:
 
 def last_output(tx: Tx, uid: str) -> str:
     tails = nodes.list_log_tails(tx, uid)
-    return "\n".join(Cleaner().clean(tails[0].text, last=True).splitlines()[-OUTPUT_LINES:]) if tails else ""
+    return "\n".join(OutputCleaner().clean(tails[0].text, last=True).splitlines()[-OUTPUT_LINES:]) if tails else ""

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 from urllib.parse import urlencode
 
-from rmctl.api.http.pages.render import HOME, address
+from rmctl.api.http.pages.render import HOME, page_url
 from rmctl.controllers.fleet.status_index import Line, Lines
 from rmctl.resources.records.messages import scoped
 from rmctl.resources.registry import BUILT_IN, stored_kind
@@ -127,7 +127,7 @@ def _detail(line: Line) -> str:
 
 
 def _address(line: Line) -> str:
-    return address(line.kind, line.stored_name, line.project)
+    return page_url(line.kind, line.stored_name, line.project)
 
 
 def headline(ranked: Sequence[Cause]) -> str:

@@ -12,10 +12,10 @@ HEIGHT = 14
 GAP = 1.0
 HOUR = 3600.0
 HOUR_WIDTH = 480.0
-MINUTES = (60, 45, 30, 15, 0)
+AXIS_MINUTES = (60, 45, 30, 15, 0)
 
 
-class Part(NamedTuple):
+class Segment(NamedTuple):
     """A bar segment. `x` and `width` are SVG units; `kind` is "claimed", "free" or "kept"; `label` names the owner."""
 
     kind: str
@@ -27,31 +27,31 @@ class Part(NamedTuple):
 class Bar(NamedTuple):
     """A stacked bar. `label` describes it for screen readers."""
 
-    parts: tuple[Part, ...]
+    parts: tuple[Segment, ...]
     label: str
     width: float = WIDTH
     height: int = HEIGHT
 
 
-class Claimed(NamedTuple):
+class JobShare(NamedTuple):
     """One job's share of a capacity bar."""
 
     amount: float
     label: str
 
 
-def bar(total: float, cap: float, claimed: float, label: str, claims: Sequence[Claimed] = ()) -> Bar:
+def bar(total: float, cap: float, claimed: float, label: str, claims: Sequence[JobShare] = ()) -> Bar:
     """Build a capacity bar. All amounts use the same unit. If `claimed` exceeds `total`, it fills the whole bar.
 
     `claims` are drawn as separate segments if they add up to `claimed`.
     """
     extent = max(total, cap, claimed, 0.0)
     if extent == 0:
-        return Bar((Part("kept", 0.0, WIDTH),), label)
+        return Bar((Segment("kept", 0.0, WIDTH),), label)
     edges = (0.0, min(claimed, extent), max(min(cap, extent), min(claimed, extent)), extent)
     positions = [round(edge / extent * WIDTH, 1) for edge in edges]
     parts = [
-        Part(kind, x, round(end - x, 1))
+        Segment(kind, x, round(end - x, 1))
         for kind, x, end in zip(("claimed", "free", "kept"), positions, positions[1:], strict=False)
     ]
     if abs(sum(claim.amount for claim in claims) - claimed) < 0.001 and claims:
@@ -59,12 +59,12 @@ def bar(total: float, cap: float, claimed: float, label: str, claims: Sequence[C
     return Bar(tuple(part for part in parts if part.width > 0), label)
 
 
-def _claimed_parts(claims: Sequence[Claimed], extent: float) -> list[Part]:
+def _claimed_parts(claims: Sequence[JobShare], extent: float) -> list[Segment]:
     parts, x = [], 0.0
     for claim in claims:
         width = claim.amount / extent * WIDTH
         gap = GAP if width > 2 * GAP else 0.0
-        parts.append(Part("claimed", round(x, 1), round(width - gap, 1), claim.label))
+        parts.append(Segment("claimed", round(x, 1), round(width - gap, 1), claim.label))
         x += width
     return parts
 
@@ -74,7 +74,7 @@ class Mark(NamedTuple):
     label: str
 
 
-class Hour(NamedTuple):
+class RestartChart(NamedTuple):
     """A chart of the last hour: a mark per restart, an axis in minutes, and a label for screen readers."""
 
     marks: tuple[Mark, ...]
@@ -84,17 +84,18 @@ class Hour(NamedTuple):
     height: int = 34
 
 
-def hour(restarts: Sequence[float], now: float, ceiling: int) -> Hour | None:
+def restart_chart(restarts: Sequence[float], now: float, ceiling: int) -> RestartChart | None:
     """Chart the restarts in the last hour, or return None if there were none. `restarts` are Unix timestamps."""
     recent = [at for at in sorted(restarts) if 0 <= now - at <= HOUR]
     if not recent:
         return None
     marks = tuple(Mark(round((1 - (now - at) / HOUR) * HOUR_WIDTH, 1), f"{format_age(now - at)} ago") for at in recent)
     scale = tuple(
-        Mark(round((1 - minutes / 60) * HOUR_WIDTH, 1), f"-{minutes}m" if minutes else "now") for minutes in MINUTES
+        Mark(round((1 - minutes / 60) * HOUR_WIDTH, 1), f"-{minutes}m" if minutes else "now")
+        for minutes in AXIS_MINUTES
     )
     times = ", ".join(mark.label for mark in marks)
-    return Hour(marks, scale, f"{len(recent)} of {ceiling} restarts in the last hour: {times}")
+    return RestartChart(marks, scale, f"{len(recent)} of {ceiling} restarts in the last hour: {times}")
 
 
 class Span(NamedTuple):
@@ -113,7 +114,7 @@ class Span(NamedTuple):
 class Timeline(NamedTuple):
     """Consecutive phases, with widths proportional to their durations. `spoken` is the text alternative."""
 
-    parts: tuple[Part, ...]
+    parts: tuple[Segment, ...]
     spoken: str
     label: str
     width: float = WIDTH
@@ -128,5 +129,5 @@ def timeline(spans: Sequence[Span], label: str) -> Timeline:
     for span in spans:
         x, width = (span.start - start) * scale, (span.end - span.start) * scale
         gap = GAP if width > 2 * GAP and span is not spans[-1] else 0.0
-        parts.append(Part(span.kind, round(x, 1), round(width - gap, 1), span.text))
+        parts.append(Segment(span.kind, round(x, 1), round(width - gap, 1), span.text))
     return Timeline(tuple(part for part in parts if part.width > 0), ", ".join(span.text for span in spans), label)

@@ -13,11 +13,11 @@ from rmctl.resources.resource import Resource
 from rmctl.resources.wire import status_document
 
 MOST_COLUMNS = 5
-KEY = "column"
+SCHEMA_KEY = "column"
 """The schema key that marks a field as a column: `Field(json_schema_extra={"column": "Replicas"})`."""
 
 
-class Named(NamedTuple):
+class CustomColumn(NamedTuple):
     """A field that lists show as a column. `part` is "spec" or "status"."""
 
     title: str
@@ -30,7 +30,7 @@ class Named(NamedTuple):
         return "" if value is None else value if isinstance(value, str) else canonical(value)
 
 
-def find_columns(shape: Callable[[Ref], Shape] | None, kind: Kind, project: str) -> tuple[Named, ...]:
+def find_columns(shape: Callable[[Ref], Shape] | None, kind: Kind, project: str) -> tuple[CustomColumn, ...]:
     """Read the columns from the kind's definition file. The first call can take several seconds."""
     if shape is None or kind.name in BUILT_IN:
         return ()
@@ -41,9 +41,9 @@ def find_columns(shape: Callable[[Ref], Shape] | None, kind: Kind, project: str)
     return tuple(column for part in ("spec", "status") for column in _columns_in(part, parts.get(part)))[:MOST_COLUMNS]
 
 
-def _columns_in(part: str, schema: Any) -> Iterator[Named]:
+def _columns_in(part: str, schema: Any) -> Iterator[CustomColumn]:
     fields = schema.get("properties") if isinstance(schema, dict) else None
     for name, field in fields.items() if isinstance(fields, dict) else ():
-        title = field.get(KEY) if isinstance(field, dict) else None
+        title = field.get(SCHEMA_KEY) if isinstance(field, dict) else None
         if isinstance(title, str) and title:
-            yield Named(title, part, name)
+            yield CustomColumn(title, part, name)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from rmctl.api.http.pages.render import address
+from rmctl.api.http.pages.render import page_url
 from rmctl.controllers.fleet.status_index import Line
 from rmctl.resources.devices import WHOLE
 from rmctl.resources.names import shown
@@ -67,7 +67,7 @@ def list_devices(tx: Tx, node: str) -> tuple[NodeDevice, ...]:
             allocation.starts_at if allocation.starts_at and allocation.starts_at > tx.now else 0.0,
         )
         for booking in allocation.devices:
-            href = address(owner.kind, owner.name, owner.project)
+            href = page_url(owner.kind, owner.name, owner.project)
             user = User(shown(owner.kind, owner.name), booking.units * 100 / WHOLE, future_start, href)
             users.setdefault(booking.device, []).append(user)
     devices = []

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from rmctl.api.http.pages.parts.charts import Bar, Claimed, bar
-from rmctl.api.http.pages.parts.columns import Named
-from rmctl.api.http.pages.render import address
+from rmctl.api.http.pages.parts.charts import Bar, JobShare, bar
+from rmctl.api.http.pages.parts.columns import CustomColumn
+from rmctl.api.http.pages.render import page_url
 from rmctl.api.http.presenters.base import NO_TIERS, Tiers
 from rmctl.api.http.presenters.node import UNITS
 from rmctl.api.http.presenters.registry import present
@@ -77,7 +77,7 @@ class Room(NamedTuple):
     more: int = 0
 
 
-class Event(NamedTuple):
+class EventRow(NamedTuple):
     ago: str
     severity: str
     type: str
@@ -97,7 +97,7 @@ def read_resources(tx: Tx, lines: Iterable[Line]) -> list[tuple[Line, AnyResourc
     return [stored[uid] for uid in uids if uid in stored]
 
 
-def read_rows(tx: Tx, lines: Iterable[Line], named: Sequence[Named] = ()) -> tuple[Row, ...]:
+def read_rows(tx: Tx, lines: Iterable[Line], named: Sequence[CustomColumn] = ()) -> tuple[Row, ...]:
     stored = read_resources(tx, lines)
     return tuple(
         Row(entry, line, line.look(tx.now), tuple(column.read(resource) for column in named))
@@ -118,7 +118,7 @@ def _entry(resource: AnyResource, now: float, tiers: Tiers) -> Entry:
     else:
         look = "good" if ready == "True" else "idle"
     age = format_age(now - int(resource.created_at))
-    return Entry(presenter.title, ready, reason, age, where, detail, address(*resource.ref), look)
+    return Entry(presenter.title, ready, reason, age, where, detail, page_url(*resource.ref), look)
 
 
 def rooms(tx: Tx, stored: Iterable[AnyResource]) -> tuple[Room, ...]:
@@ -141,28 +141,28 @@ def _node_capacity(node: Node, allocations: Sequence[Allocation]) -> Room:
         _job_allocation(allocation)
         for allocation in sorted(allocations, key=lambda allocation: (allocation.owner.project, allocation.owner.name))
     ]
-    claims = [Claimed(float(job.vcpu), f"{job.job}: {job.vcpu} vcpu") for job in jobs]
+    claims = [JobShare(float(job.vcpu), f"{job.job}: {job.vcpu} vcpu") for job in jobs]
     claimed, free, cap = (f"{amount:g}" for amount in (vcpu.reserved, max(0.0, vcpu.cap - vcpu.reserved), vcpu.cap))
     chart = bar(vcpu.total, vcpu.cap, vcpu.reserved, f"{node.name}: {claimed} of {cap} vcpu claimed", claims)
     listed = tuple(jobs[:MAX_JOBS_PER_NODE])
-    return Room(node.name, chart, claimed, free, cap, others, address(*node.ref), listed, len(jobs) - len(listed))
+    return Room(node.name, chart, claimed, free, cap, others, page_url(*node.ref), listed, len(jobs) - len(listed))
 
 
 def _job_allocation(allocation: Allocation) -> Held:
     owner = allocation.owner
     name = shown(owner.kind, owner.name).partition("/")[2]
-    return Held(name, f"{allocation.capacity_milli / 1000:g}", address(*owner))
+    return Held(name, f"{allocation.capacity_milli / 1000:g}", page_url(*owner))
 
 
-def events_of(tx: Tx, records: Sequence[EventRecord]) -> tuple[Event, ...]:
+def events_of(tx: Tx, records: Sequence[EventRecord]) -> tuple[EventRow, ...]:
     """Format events for display, preserving their order."""
     rows = []
     keys = resources.keys_of(tx, (record.ref for record in records))
     for record in records:
         event = event_document(record, keys.get(record.ref))
         count_suffix = f" (×{event['count']})" if event["count"] > 1 else ""
-        href = address(event["kind"], event["name"], event["project"])
+        href = page_url(event["kind"], event["name"], event["project"])
         ago = format_age(tx.now - record.last_at)
         message = f"{shortened(event['message'])}{count_suffix}"
-        rows.append(Event(ago, event["severity"], event["type"], event["for"], message, href, record.last_at))
+        rows.append(EventRow(ago, event["severity"], event["type"], event["for"], message, href, record.last_at))
     return tuple(rows)

@@ -8,21 +8,21 @@ from typing import NamedTuple
 
 from markupsafe import Markup, escape
 
-from rmctl.api.http.pages.render import visible
+from rmctl.api.http.pages.render import escape_invisible
 
 ESCAPES = re.compile(r"\x1b(?:\[[0-9;:<=>?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\^_])")
 LONGEST_ESCAPE = 200
 """Longer escape sequences are displayed as text."""
 
 
-class Found(NamedTuple):
+class Highlighted(NamedTuple):
     """The highlighted text, and the number of lines that match the search."""
 
     text: Markup
     matches: int
 
 
-class Cleaner:
+class OutputCleaner:
     """Cleans streamed output, whose chunks may end in the middle of a character or an escape sequence."""
 
     def __init__(self) -> None:
@@ -45,13 +45,13 @@ def _incomplete_suffix(text: str) -> str:
 
 def _clean(text: str) -> str:
     plain = ESCAPES.sub("", text).replace("\r\n", "\n").replace("\r", "\n")
-    return str(visible(plain))
+    return str(escape_invisible(plain))
 
 
-def mark(text: str, query: str, *, only: bool) -> Found:
+def highlight(text: str, query: str, *, only: bool) -> Highlighted:
     """Highlight matches for `query`. If `only` is set, omit lines that do not match."""
     if not query:
-        return Found(escape(text), 0)
+        return Highlighted(escape(text), 0)
     pattern, lines, matches = re.compile(re.escape(query), re.IGNORECASE), [], 0
     for line in text.splitlines():
         parts, end = [], 0
@@ -61,4 +61,4 @@ def mark(text: str, query: str, *, only: bool) -> Found:
         matches += bool(parts)
         if parts or not only:
             lines.append(Markup("").join([*parts, escape(line[end:])]))
-    return Found(Markup("\n").join(lines), matches)
+    return Highlighted(Markup("\n").join(lines), matches)

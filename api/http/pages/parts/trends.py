@@ -20,7 +20,7 @@ class Period(NamedTuple):
 
 
 DAY = Period("24 hours", usage.SAMPLE_SECONDS, 96)
-DAY_BY_HOURS = Period("24 hours", 3600, 24)
+DAY_HOURLY = Period("24 hours", 3600, 24)
 MONTH = Period("30 days", 6 * 3600, 120)
 
 

@@ -84,7 +84,7 @@ def stored(served: Served) -> dict[str, Any]:
 
 
 def test_an_undeclared_route_rejects_limited_tokens_and_dry_runs():
-    assert roles.need("/new", "POST") == roles.Permission("admin", "use this", Reach.FLEET, False, False)
+    assert roles.permission_for("/new", "POST") == roles.Permission("admin", "use this", Reach.FLEET, False, False)
 
 
 def test_a_dry_run_never_writes_and_is_rejected_where_unsupported(served):
@@ -94,12 +94,12 @@ def test_a_dry_run_never_writes_and_is_rejected_where_unsupported(served):
         if method not in WRITES:
             continue
         responses = [served.client.request(method, path, params={"dryRun": "All"}, json=body)]
-        if template not in roles.OPEN and not roles.need(template, method).dry_run:
+        if template not in roles.PUBLIC_PATHS and not roles.permission_for(template, method).dry_run:
             responses.append(served.client.request(method, path, json={**body, "dryRun": ["All"]}))
         rejected = {
             response.status_code == 400 and "does not support dry runs" in response.text for response in responses
         }
-        if rejected != {not roles.need(template, method).dry_run}:
+        if rejected != {not roles.permission_for(template, method).dry_run}:
             violations.append((method, path))
     assert (violations, served.store.writer.commits, served.stopped.is_set()) == ([], commits, False)
 
@@ -154,14 +154,14 @@ def test_conflicting_dry_run_parameters_are_rejected(served):
 def test_no_route_shows_or_changes_anything_outside_the_projects_of_a_limited_token(served, ana):
     before, violations = stored(served), []
     for template, method, path in requests(served, "bank"):
-        reach = roles.need(template, method).reach
+        reach = roles.permission_for(template, method).reach
         for query in ({}, {"project": "bank"}, {"project": "shop"}):
             if reach is Reach.QUERY and query == {"project": "shop"} and "/node/" not in path:
                 continue  # its own project
             if reach in (Reach.FLEET, Reach.NO_PROJECT) and query:
                 continue
             response = ana.request(method, path, params=query, json={"nodes": ["n1"], "value": "v", "reason": "r"})
-            must_reject = template not in roles.OPEN and reach in (Reach.FLEET, Reach.PATH, Reach.QUERY)
+            must_reject = template not in roles.PUBLIC_PATHS and reach in (Reach.FLEET, Reach.PATH, Reach.QUERY)
             is_node = (method, path) == ("GET", f"{API}/nodes/n1") or "/namespaces/bank/nodes/" in path
             if SECRET in response.text or (must_reject and not is_node and response.status_code != 403):
                 violations.append((method, path, query, response.status_code))

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.resources.logs import has_earlier
-from rmctl.api.http.resources.node_output import NodeOutput, Reading, Source
+from rmctl.api.http.resources.node_output import NodeOutput, OutputReader, Source
 from rmctl.controllers.providers.agent_commands import ReadOutput
 from rmctl.resources.records.effect import Applied
 
@@ -29,7 +29,7 @@ def read(chunks: list[tuple[bytes, int]], mark: str) -> bytes:
 
     async def collect() -> bytes:
         services: Any = SimpleNamespace(execute=execute, token=lambda: "t")
-        reading = Reading(NodeOutput(services), source(1, 5.0), ReadOutput("", "default", "j", "u"), mark)
+        reading = OutputReader(NodeOutput(services), source(1, 5.0), ReadOutput("", "default", "j", "u"), mark)
         return b"".join([data async for data in reading.to_end()])
 
     return asyncio.run(collect())

@@ -14,7 +14,7 @@ import httpx
 import pytest
 
 from rmctl.api.http.pages import session
-from rmctl.api.http.pages.forms import VALID_SECONDS, Forms, Purpose
+from rmctl.api.http.pages.forms import VALID_SECONDS, FormSigner, TokenBinding
 from rmctl.api.http.pages.session import ACTING_SECONDS
 from rmctl.api.http.services import Caller
 from rmctl.resources.names import Ref
@@ -143,18 +143,18 @@ def test_deleting_a_large_bundle_requires_typing_its_name(served):
 
 @pytest.mark.anyio
 async def test_a_form_token_is_single_use_across_servers_and_expires_after_ten_minutes(served):
-    first, second = (Forms(served.app.state.threads, secrets.token_urlsafe) for _ in range(2))
-    purpose, now = Purpose("ben", "/ui/x", "uid", "1"), float(int(time.time()))
+    first, second = (FormSigner(served.app.state.threads, secrets.token_urlsafe) for _ in range(2))
+    purpose, now = TokenBinding("ben", "/ui/x", "uid", "1"), float(int(time.time()))
     token = await first.issue(purpose, now)
-    assert await second.spend(token, purpose, now + VALID_SECONDS) == "the question is older than 10 minutes"
-    assert await second.spend(token, purpose, now - 1 + VALID_SECONDS) == ""
+    assert await second.consume(token, purpose, now + VALID_SECONDS) == "the question is older than 10 minutes"
+    assert await second.consume(token, purpose, now - 1 + VALID_SECONDS) == ""
     for forms in (first, second):
-        assert await forms.spend(token, purpose, now - 1 + VALID_SECONDS) == "this form has been sent already"
+        assert await forms.consume(token, purpose, now - 1 + VALID_SECONDS) == "this form has been sent already"
 
 
 @pytest.mark.anyio
 async def test_an_action_result_is_shown_on_any_server_but_only_to_its_user(served):
-    first, second = (Forms(served.app.state.threads, secrets.token_urlsafe) for _ in range(2))
+    first, second = (FormSigner(served.app.state.threads, secrets.token_urlsafe) for _ in range(2))
     sealed = await first.seal_message("ben", "bundle/ch-1 is being restarted.")
     opened = [await second.open_message(*args) for args in (("ben", sealed), ("eve", sealed), ("ben", f"A{sealed}"))]
     assert opened == ["bundle/ch-1 is being restarted.", "", ""]

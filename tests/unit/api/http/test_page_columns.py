@@ -8,7 +8,7 @@ import pytest
 from pydantic import Field
 
 from rmctl import Spec, Status
-from rmctl.api.http.pages.lists import listed, wanted
+from rmctl.api.http.pages.lists import list_page, parse_params
 from rmctl.api.http.pages.parts.columns import MOST_COLUMNS, find_columns
 from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.controllers.registry import WATCHES
@@ -43,7 +43,7 @@ def test_annotated_fields_become_list_columns(tmp_path):
         spec = {"targetBranch": "<b>next</b>"}
         store.write(lambda tx: resources.create(tx, Ref("deployment", "one", "default"), spec))
         with store.read() as tx:
-            listing = listed(tx, StatusIndex().read(tx), kind, wanted({}), columns)
+            listing = list_page(tx, StatusIndex().read(tx), kind, parse_params({}), columns)
     assert (listing.named, listing.rows[0].columns) == (("Branch", "Version", "Steps"), ("<b>next</b>", "", ""))
 
 

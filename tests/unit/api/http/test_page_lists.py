@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.pages import lists, search
-from rmctl.api.http.pages.lists import Listed, listed, wanted
+from rmctl.api.http.pages.lists import ListPage, list_page, parse_params
 from rmctl.api.http.pages.overview import overview
 from rmctl.api.http.pages.parts.causes import causes, headline
 from rmctl.api.http.problems import Problem
@@ -39,12 +39,12 @@ def fleet(tmp_path_factory) -> Iterator[Any]:
         yield SimpleNamespace(store=store, index=StatusIndex())
 
 
-def ask(fleet: Any, **query: str) -> Listed:
+def ask(fleet: Any, **query: str) -> ListPage:
     with fleet.store.read() as tx:
-        return listed(tx, fleet.index.read(tx), JOB, wanted(query))
+        return list_page(tx, fleet.index.read(tx), JOB, parse_params(query))
 
 
-def names(page: Listed) -> list[str]:
+def names(page: ListPage) -> list[str]:
     return [row.line.name.partition("/")[0] for row in page.rows]
 
 
@@ -89,7 +89,7 @@ def test_an_invalid_search_is_rejected(query):
 @pytest.mark.parametrize("query", [{"sort": "colour"}, {"rows": "201"}, {"project": "A b"}, {"rows": "x"}])
 def test_invalid_query_parameters_are_rejected(query):
     with pytest.raises(Problem):
-        wanted(query)
+        parse_params(query)
 
 
 @pytest.mark.parametrize("after", ["x", "W10x", "bnVsbA", "e30", "WyIxIl0"])
@@ -98,7 +98,7 @@ def test_an_invalid_cursor_is_rejected(fleet, after):
         ask(fleet, after=after)
 
 
-@pytest.mark.parametrize("sort", [*lists.SORTS, *(f"-{name}" for name in lists.SORTS)])
+@pytest.mark.parametrize("sort", [*lists.SORT_KEYS, *(f"-{name}" for name in lists.SORT_KEYS)])
 def test_pagination_returns_each_row_once_in_every_sort_order(fleet, sort):
     query = {"q": "channel-00", "sort": sort, "rows": "200"}
     seen, page = [], ask(fleet, **query)
@@ -138,7 +138,7 @@ def test_a_list_page_reads_only_its_own_rows(fleet):
     with fleet.store.read() as tx:
         fleet.index.read(tx)
         counted = Counted(tx)
-        listed(counted, fleet.index.read(counted), JOB, wanted({"q": "channel", "sort": "name"}))
+        list_page(counted, fleet.index.read(counted), JOB, parse_params({"q": "channel", "sort": "name"}))
     assert (counted.statements, counted.rows) == (2, 51)
 
 

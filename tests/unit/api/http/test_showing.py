@@ -8,7 +8,7 @@ import pytest
 
 from rmctl.api.http.openapi.v3 import document
 from rmctl.api.http.resources.endpoints import read_tiers
-from rmctl.api.http.resources.logs import MISSING, new_output
+from rmctl.api.http.resources.logs import GAP_NOTICE, new_output
 from rmctl.api.http.resources.tables import accepts_table
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.registry import KINDS
@@ -134,9 +134,9 @@ def test_following_a_log_tail_skips_overlapping_output(before, now, new):
 @pytest.mark.parametrize(
     ("before", "now", "new"),
     [
-        (b"1\n2\n", b"7\n8\n9", MISSING + b"8\n9"),
-        (b"1\n2", b"7\n8\n9", b"\n" + MISSING + b"8\n9"),
-        (b"1\n2", b"789", b"\n" + MISSING + b"789"),
+        (b"1\n2\n", b"7\n8\n9", GAP_NOTICE + b"8\n9"),
+        (b"1\n2", b"7\n8\n9", b"\n" + GAP_NOTICE + b"8\n9"),
+        (b"1\n2", b"789", b"\n" + GAP_NOTICE + b"789"),
     ],
 )
 def test_following_a_log_tail_marks_gaps_and_resumes_at_a_line_boundary(before, now, new):

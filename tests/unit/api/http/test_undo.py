@@ -11,7 +11,7 @@ import pytest
 
 from rmctl.api.http.envelope import read
 from rmctl.api.http.operations import undo
-from rmctl.api.http.operations.undo import Wish
+from rmctl.api.http.operations.undo import UndoRequest
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import batch
@@ -77,7 +77,7 @@ def apply(store: Store, ref: Ref, spec: dict[str, Any], manager: str = "rmctl", 
 
     def write(tx: Any) -> tuple[str, ...]:
         (written,) = batch.apply(tx, [submission], WriteOptions(manager, force=True))
-        undo.audit.record_write(tx, ANA, written.resource, written.outcome, spec_moved=written.spec_moved)
+        undo.audit.record_write(tx, ANA, written.resource, written.outcome, spec_changed=written.spec_changed)
         return written.warnings
 
     return store.write(write)
@@ -96,7 +96,9 @@ def become(store: Store, ref: Ref, *, ready: bool = True, message: str = "") -> 
 
 def go_back(store: Store, ref: Ref, to: int | None = None, present: int | None = None) -> Any:
     """Undo, and return the restored generation number and the write result."""
-    ((step, written),) = store.write(lambda tx: undo.undo_all(tx, [Wish(ref, to, present)], WriteOptions("rmctl"), ANA))
+    ((step, written),) = store.write(
+        lambda tx: undo.undo_all(tx, [UndoRequest(ref, to, present)], WriteOptions("rmctl"), ANA)
+    )
     return step.target.number, written
 
 
@@ -230,12 +232,12 @@ def test_nothing_is_written_if_one_resource_cannot_be_restored(fleet: Store) -> 
     numbered(fleet, other, 2)
     fleet.write(lambda tx: resources.request_deletion(tx, resources.get(tx, cloud)))
     before = state(fleet, other)
-    requests = [Wish(other), Wish(SITE)]
+    requests = [UndoRequest(other), UndoRequest(SITE)]
     with pytest.raises(Problem, match='no pool "cloud"'):
         fleet.write(lambda tx: undo.undo_all(tx, requests, WriteOptions("rmctl"), ANA))
     assert state(fleet, other) == before
 
-    fleet.write(lambda tx: undo.undo_all(tx, [*requests, Wish(cloud)], WriteOptions("rmctl"), ANA))
+    fleet.write(lambda tx: undo.undo_all(tx, [*requests, UndoRequest(cloud)], WriteOptions("rmctl"), ANA))
     assert state(fleet, SITE)[0]["pool"] == "cloud"
 
 
@@ -290,16 +292,19 @@ def test_undo_cancels_a_pending_deletion(fleet: Store) -> None:
 @pytest.mark.parametrize(
     ("wish", "error"),
     [
-        (Wish(SITE, to=2), "is at generation 2 already"),
-        (Wish(SITE, to=9), "generation 9 is not kept: 1 can be restored"),
-        (Wish(SITE, to=1, present=1), "is at generation 2 by now: not set back"),
-        (Wish(Ref("job", "site.primary.web", "default")), "belongs to its bundle"),
-        (Wish(Ref("drain", "n")), "a drain has no history, and cannot be undone"),
-        (Wish(Ref("pool", "local")), "has no earlier generation"),
-        (Wish(Ref("bundle", "x", "default")), "not found in project default, and not deleted within the last day"),
+        (UndoRequest(SITE, to=2), "is at generation 2 already"),
+        (UndoRequest(SITE, to=9), "generation 9 is not kept: 1 can be restored"),
+        (UndoRequest(SITE, to=1, expected_generation=1), "is at generation 2 by now: not set back"),
+        (UndoRequest(Ref("job", "site.primary.web", "default")), "belongs to its bundle"),
+        (UndoRequest(Ref("drain", "n")), "a drain has no history, and cannot be undone"),
+        (UndoRequest(Ref("pool", "local")), "has no earlier generation"),
+        (
+            UndoRequest(Ref("bundle", "x", "default")),
+            "not found in project default, and not deleted within the last day",
+        ),
     ],
 )
-def test_a_rejected_undo_reports_the_reason(fleet: Store, wish: Wish, error: str) -> None:
+def test_a_rejected_undo_reports_the_reason(fleet: Store, wish: UndoRequest, error: str) -> None:
     numbered(fleet, SITE, 2)
     with pytest.raises(Problem) as raised:
         fleet.write(lambda tx: undo.undo_all(tx, [wish], WriteOptions("rmctl"), ANA))
@@ -321,7 +326,7 @@ def test_a_rejected_undo_reports_the_reason(fleet: Store, wish: Wish, error: str
 )
 def test_bad_requests_name_the_field(body: Any, error: str) -> None:
     with pytest.raises(Problem) as raised:
-        undo.read_wishes(body)
+        undo.read_undo_requests(body)
     assert error in raised.value.message
 
 

@@ -56,7 +56,7 @@ class Server:
         def write(tx: Any) -> list[str]:
             written = batch.apply(tx, list(map(read, documents)), WriteOptions("rmctl"))
             for result in written:
-                audit.record_write(tx, ANA, result.resource, result.outcome, spec_moved=result.spec_moved)
+                audit.record_write(tx, ANA, result.resource, result.outcome, spec_changed=result.spec_changed)
             return guard_batch(
                 tx, ANA, [(result.resource, result.outcome == "configured") for result in written], timeout
             )

@@ -10,8 +10,8 @@ from starlette.responses import RedirectResponse, Response
 
 from rmctl.api.http import messages
 from rmctl.api.http.pages import forms, render
-from rmctl.api.http.pages.actions import ACTIONS, Action, Question, Target
-from rmctl.api.http.pages.forms import Forms, Purpose, reader_of
+from rmctl.api.http.pages.actions import ACTIONS, Action, Confirmation, Target
+from rmctl.api.http.pages.forms import FormSigner, TokenBinding, viewer_id
 from rmctl.api.http.pages.frame import read_frame
 from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import Problem
@@ -29,7 +29,7 @@ HEADERS = {**render.HEADERS, "Referrer-Policy": "same-origin"}
 """Browsers omit the Origin header when submitting a form from a page with a no-referrer policy."""
 
 
-class Ask(NamedTuple):
+class ConfirmationPage(NamedTuple):
     """The data for a confirmation page. `refused` is the reason the previous submission was rejected."""
 
     title: str
@@ -37,36 +37,36 @@ class Ask(NamedTuple):
     path: str
     back: str
     token: str
-    question: Question
+    question: Confirmation
     refused: str
 
 
-class Acting:
+class ActionHandler:
     """Runs actions on behalf of callers whose role permits them."""
 
     def __init__(self, services: Services, threads: Threads) -> None:
         self._index = services.status_index
         self._services = services
         self._threads = threads
-        self.forms = Forms(threads, services.token)
+        self.forms = FormSigner(threads, services.token)
 
-    async def answer(
+    async def handle(
         self, request: Request, read: Callable[[Tx], Target], actions: Mapping[str, Action] = ACTIONS
     ) -> Response:
         """Show the confirmation page, or run the action on POST. Raises a problem if the action is unavailable."""
         action = actions.get(request.path_params["action"])
         target = await self._threads.read(read)
-        if action is None or not action.fits(target):
+        if action is None or not action.applies_to(target):
             raise Problem(404, "NotFound", f"{target.title}: this action is not currently available")
         if request.method != "POST":
             return await self._confirm(request, action, target)
         form = await forms.read(request)
-        now, reader = self._services.now(), reader_of(request)
-        rejection = await self.forms.spend(form.get("token", ""), _purpose(request, target), now)
+        now, reader = self._services.now(), viewer_id(request)
+        rejection = await self.forms.consume(form.get("token", ""), _purpose(request, target), now)
         if rejection:
             return await self._confirm(request, action, target, rejection)
         try:
-            message = scoped(await action.do(request, target, form), target.project)
+            message = scoped(await action.run(request, target, form), target.project)
         except Problem as problem:
             return await self._confirm(request, action, target, problem.message)
         separator = "&" if "?" in target.page else "?"
@@ -74,19 +74,19 @@ class Acting:
         return RedirectResponse(f"{target.page}{separator}done={sealed}", 303, HEADERS)
 
     async def _confirm(self, request: Request, action: Action, target: Target, rejection: str = "") -> Response:
-        question = await action.ask(request, target)
+        question = await action.confirm(request, target)
         token = await self.forms.issue(_purpose(request, target), self._services.now())
         path = request.url.path + (f"?{request.url.query}" if request.url.query else "")
-        ask = Ask(action.title, target.title, path, target.page, token, question, rejection)
+        ask = ConfirmationPage(action.title, target.title, path, target.page, token, question, rejection)
         caller = messages.caller(request)
         frame = await self._threads.read(lambda tx: read_frame(tx, self._index.read(tx).within(caller.projects)))
         frame |= {"server": self._services.server, "caller": caller, "is_live": False}
         return render.plain_response(render.render("ask", ask=ask, **frame), 409 if rejection else 200, HEADERS)
 
 
-def _purpose(request: Request, target: Target) -> Purpose:
+def _purpose(request: Request, target: Target) -> TokenBinding:
     metadata: Document = target.document["metadata"]
-    return Purpose(reader_of(request), request.url.path, metadata["uid"], metadata["resourceVersion"])
+    return TokenBinding(viewer_id(request), request.url.path, metadata["uid"], metadata["resourceVersion"])
 
 
 def read_target(tx: Tx, ref: Ref) -> Target:
