@@ -114,11 +114,11 @@ class FleetReader(Reader):
         """Return the schedulable nodes that have not connected since the server started, and True if none has."""
         return self._fleet.unheard_nodes(pool)
 
-    def line(self, pool: str, own: Ref) -> Sequence[Reservation]:
+    def pending_reservations(self, pool: str, own: Ref) -> Sequence[Reservation]:
         """Return the pool's pending reservations, oldest first. Paused reservations other than `own` are excluded."""
         return tuple(
             reservation
-            for reservation in self._fleet.line(pool)
+            for reservation in self._fleet.pending_reservations(pool)
             if PAUSED not in reservation.annotations or reservation.ref == own
         )
 

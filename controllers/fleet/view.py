@@ -140,7 +140,7 @@ class Fleet:
         with self.planning():
             return self.view.copy()
 
-    def line(self, pool: str) -> tuple[Reservation, ...]:
+    def pending_reservations(self, pool: str) -> tuple[Reservation, ...]:
         """Return the pool's pending reservations, oldest first."""
         reservations = [entry for entry in self.backlog(pool) if isinstance(entry, Reservation)]
         return tuple(

@@ -193,7 +193,7 @@ def test_a_tls_mismatch_between_client_and_listener_is_explained(doors):
 def test_an_agent_joins_over_tls_and_pins_the_ca(doors):
     fleet = doors.fleet
     agent = fleet.agent("node-t", "--capacity", "2", "--server", f"tls://127.0.0.1:{doors.agents}")
-    assert agent.line.startswith("rmctl agent ready   node-t")
+    assert agent.pending_reservations.startswith("rmctl agent ready   node-t")
     assert (fleet.folder / "agents" / "node-t" / "ca.pem").read_bytes() == (doors.tls / "ca.pem").read_bytes()
     assert fleet.rmctl("wait", "node/node-t", "--for=Ready", "--timeout", "60s").code == 0
     agent.popen.terminate()

@@ -55,7 +55,7 @@ AGENTS_SECONDS = 1.0
 BROKEN_CHECK_SECONDS = 1.0
 RETRY_SECONDS = 30.0
 """Retry interval for an unschedulable job that nothing else enqueues."""
-LONG_LINE = 1000
+LARGE_BACKLOG = 1000
 """Above this backlog size, each job retries less often, so that the pool's total retry rate stays constant."""
 AFTER_RESERVATION_SECONDS = 1.0
 """Head start that jobs waiting for a reservation's capacity get over the job that is leaving it."""
@@ -417,13 +417,13 @@ def _next_plan_at(builder: DecisionBuilder) -> float:
     """Return when to retry. Nothing enqueues a job when a skipped tier reopens; a large backlog retries anyway."""
     view = builder.view
     times = [builder.now + retry_seconds(view.waiting_jobs)]
-    if view.waiting_jobs <= LONG_LINE:
+    if view.waiting_jobs <= LARGE_BACKLOG:
         times += [entry.until for entry in view.supply.sold_out if entry.code == SKIPPED]
     return min(times)
 
 
 def retry_seconds(waiting_jobs: int) -> float:
-    return RETRY_SECONDS * max(1.0, waiting_jobs / LONG_LINE)
+    return RETRY_SECONDS * max(1.0, waiting_jobs / LARGE_BACKLOG)
 
 
 def _jobs_to_enqueue(builder: DecisionBuilder, *, only_untried: bool = False) -> tuple[Ref, ...]:

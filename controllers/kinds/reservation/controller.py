@@ -61,7 +61,7 @@ class ReservationView:
     asked_by: Sequence[str] = ()
     """Higher-priority reservations that are asking to preempt this reservation."""
     scheduling: Scheduling = PLAIN
-    line: Sequence[Reservation] = ()
+    backlog: Sequence[Reservation] = ()
     """The pool's pending reservations, oldest first."""
     jobs: Sequence[Ref] = ()
     """The holder's jobs, and the jobs running inside the reservation."""
@@ -91,7 +91,7 @@ class ReservationController:
             lost=requests.lost_nodes(reader, allocations),
             fleet=reader.fleet(),
             scheduling=reader.scheduling(),
-            line=reader.line(resource.spec.pool, resource.ref),
+            backlog=reader.pending_reservations(resource.spec.pool, resource.ref),
             occupied=preempting.occupied(reader, resource) if resource.spec.preempts else NOTHING_OCCUPIED,
             asked_by=preempting.preempting(reader, resource) if allocations else (),
             jobs=requests.jobs_of(reader, resource, allocations),
@@ -182,7 +182,7 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
 
 def _queue_with(resource: Reservation, view: ReservationView) -> list[Reservation]:
     """Return the pool's pending reservations, substituting this reconcile's copy of `resource`."""
-    return [resource if queued.uid == resource.uid else queued for queued in view.line]
+    return [resource if queued.uid == resource.uid else queued for queued in view.backlog]
 
 
 def _book(view: ReservationView, placed: Placed, booking: Decision, victims: Sequence[str] = ()) -> Decision:

@@ -23,7 +23,7 @@ from rmctl.resources.records.allocation import Allocation
 class PlacerContext:
     """A placer's inputs, other than the reservation. Placers never read the clock or generate their own randomness.
 
-    `line` holds the pool's pending reservations, oldest first, excluding paused ones.
+    `backlog` holds the pool's pending reservations, oldest first, excluding paused ones.
     """
 
     fleet: FleetView
@@ -31,7 +31,7 @@ class PlacerContext:
     now: float
     seed: int = 0
     excluded: Mapping[str, str] = field(default_factory=dict)
-    line: Sequence[Reservation] = ()
+    backlog: Sequence[Reservation] = ()
     scheduling: Scheduling = PLAIN
 
 
@@ -110,7 +110,7 @@ class PoolLease:
     def place(self, reservation: Reservation, context: PlacerContext) -> Outcome:
         if reservation.spec.gang is not None:
             return Inline().place(reservation, context)
-        return self._batch(reservation, [queued for queued in context.line if queued.spec.gang is None], context)
+        return self._batch(reservation, [queued for queued in context.backlog if queued.spec.gang is None], context)
 
     def _batch(self, reservation: Reservation, waiting: list[Reservation], context: PlacerContext) -> Outcome:
         """Place up to `max_batch` reservations, oldest first and including this one, on the remaining capacity."""

@@ -216,7 +216,7 @@ def test_offers_stop_when_no_job_fits(pool):
 
 @pytest.mark.parametrize(("jobs", "seconds"), [(5, 30), (10, 30), (25, 75)])
 def test_jobs_in_a_long_backlog_retry_less_often(pool, monkeypatch, jobs, seconds):
-    monkeypatch.setattr(placement, "LONG_LINE", 10)
+    monkeypatch.setattr(placement, "LARGE_BACKLOG", 10)
     pool.store.write(lambda tx: [submit(tx, f"b{number}") for number in range(jobs)])
     pool.wait(2)
     with pool.store.read() as tx:

@@ -42,7 +42,7 @@ def line(store: Store, own: str) -> list[str]:
     fleet = Fleet(store)
     fleet.hydrate()
     with store.read() as tx:
-        return [entry.name for entry in FleetReader(tx, fleet, 0.0).line("local", ref(own))]
+        return [entry.name for entry in FleetReader(tx, fleet, 0.0).pending_reservations("local", ref(own))]
 
 
 @pytest.mark.req("P14")
