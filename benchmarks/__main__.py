@@ -48,7 +48,7 @@ def main(args: list[str]) -> int:
         measure = importlib.import_module(f"benchmarks.{name}").measure
         for result in measure(int(amount)) if amount else measure():
             verdict = {True: "yes", False: "no", None: "-"}[result.ok]
-            print(f"{result.name:<30}{result.figure:<60}{result.goal:<40}{verdict}", flush=True)
+            print(f"{result.name:<30}{result.measured:<60}{result.goal:<40}{verdict}", flush=True)
             missed |= result.ok is False
     return int(missed)
 

@@ -21,7 +21,7 @@ import httpx
 import psutil
 from grpc import aio
 
-from benchmarks.figures import Figure
+from benchmarks.results import Result
 from rmctl.agent.server.connection import OPTIONS
 from rmctl.agent.server.session import until_heartbeat
 from rmctl.api.agents import service
@@ -33,7 +33,7 @@ SETTLE_SECONDS = 8.0
 IDLE_SECONDS = 10.0
 BURST_SECONDS = 4.0
 ROUNDS = 3
-AWAY_SECONDS = float(os.environ.get("RM_BENCH_AWAY", "20"))
+DOWNTIME_SECONDS = float(os.environ.get("RM_BENCH_AWAY", "20"))
 MAX_SHARE_PER_SECOND = 0.15
 ECHO = """
 import asyncio, grpc, json, sys
@@ -53,7 +53,7 @@ asyncio.run(serve())
 """
 
 
-class Running:
+class ReadyProcess:
     """A subprocess. The constructor blocks until it reports that it is ready."""
 
     def __init__(self, *args: str) -> None:
@@ -70,24 +70,24 @@ class Running:
         return int(self.process.memory_info().rss)
 
     @property
-    def busy_seconds(self) -> float:
+    def cpu_seconds(self) -> float:
         times = self.process.cpu_times()
         return float(times.user + times.system)
 
-    def end(self) -> None:
+    def stop(self) -> None:
         self._popen.terminate()
         self._popen.wait()
 
 
-def a_server(folder: Path) -> Running:
-    return Running("-m", "rmctl", "server", "--data", str(folder))
+def start_server(folder: Path) -> ReadyProcess:
+    return ReadyProcess("-m", "rmctl", "server", "--data", str(folder))
 
 
-def an_echo(folder: Path) -> Running:
-    return Running("-c", ECHO, f"unix:{folder}/echo.sock", json.dumps(service.OPTIONS))
+def start_echo_server(folder: Path) -> ReadyProcess:
+    return ReadyProcess("-c", ECHO, f"unix:{folder}/echo.sock", json.dumps(service.OPTIONS))
 
 
-def measure() -> list[Figure]:
+def measure() -> list[Result]:
     with tempfile.TemporaryDirectory(prefix="rmbench-") as name:
         folder = Path(name)
         names = [f"node-{number:05d}" for number in range(AGENTS)]
@@ -95,9 +95,9 @@ def measure() -> list[Figure]:
         return asyncio.run(_run(folder, names))
 
 
-async def _run(folder: Path, names: list[str]) -> list[Figure]:
+async def _run(folder: Path, names: list[str]) -> list[Result]:
     fakes = Fakes(f"unix:{folder}/agents.sock", names)
-    server = await asyncio.to_thread(a_server, folder)
+    server = await asyncio.to_thread(start_server, folder)
     await asyncio.sleep(SETTLE_SECONDS)
     baseline = server.memory
     async with fakes.running():
@@ -106,54 +106,54 @@ async def _run(folder: Path, names: list[str]) -> list[Figure]:
         connect_seconds = time.monotonic() - began
         await asyncio.sleep(SETTLE_SECONDS)
         bytes_per_agent = (server.memory - baseline) / len(names)
-        busy = server.busy_seconds
+        busy = server.cpu_seconds
         await asyncio.sleep(IDLE_SECONDS)
-        idle = (server.busy_seconds - busy) / IDLE_SECONDS
+        idle = (server.cpu_seconds - busy) / IDLE_SECONDS
         ratio, stored, bare = await _compare_with_echo(folder, fakes)
-        await asyncio.to_thread(server.end)
-        await asyncio.sleep(AWAY_SECONDS)
+        await asyncio.to_thread(server.stop)
+        await asyncio.sleep(DOWNTIME_SECONDS)
         fakes.arrivals.clear()
-        server = await asyncio.to_thread(a_server, folder)
+        server = await asyncio.to_thread(start_server, folder)
         gets, stop = _measure_gets(folder)
         began = time.monotonic()
         await asyncio.wait_for(fakes.all_connected(), 300)
         reconnect_seconds = time.monotonic() - began
         stop.set()
         lost = await asyncio.to_thread(_count_lost_nodes, folder)
-    await asyncio.to_thread(server.end)
+    await asyncio.to_thread(server.stop)
     echo_bytes, echo_idle = await _idle_echo(folder, len(names))
     share = _busiest_second(fakes.arrivals)
     return [
-        Figure(
+        Result(
             "agents: memory",
             f"{bytes_per_agent / 1000:.0f} KB per agent, {len(names)} agents",
             "≤ 60 KB",
             bytes_per_agent <= 60_000,
         ),
-        Figure("agents: idle", f"{idle:.1%} of a core, {len(names) / 5:.0f} heartbeats/s", "≤ 3 %", idle <= 0.03),
-        Figure("agents: idle echo", f"{echo_bytes / 1000:.0f} KB per stream, {echo_idle:.1%} of a core", "", None),
-        Figure(
+        Result("agents: idle", f"{idle:.1%} of a core, {len(names) / 5:.0f} heartbeats/s", "≤ 3 %", idle <= 0.03),
+        Result("agents: idle echo", f"{echo_bytes / 1000:.0f} KB per stream, {echo_idle:.1%} of a core", "", None),
+        Result(
             "agents: heartbeats",
             f"{ratio:.2f} × ({stored:.0f} stored, {bare:.0f} echoed/s)",
             "≥ 0.5 × echo",
             ratio >= 0.5,
         ),
-        Figure("agents: connect", f"all connected in {connect_seconds:.1f} s", "", None),
-        Figure(
+        Result("agents: connect", f"all connected in {connect_seconds:.1f} s", "", None),
+        Result(
             "agents: reconnect",
-            f"all reconnected in {reconnect_seconds:.1f} s after {AWAY_SECONDS:.0f} s",
+            f"all reconnected in {reconnect_seconds:.1f} s after {DOWNTIME_SECONDS:.0f} s",
             "≤ 10 s",
             reconnect_seconds <= 10,
         ),
-        Figure("reconnect: spread", f"{share:.0%} in the busiest second", "≤ 15 %", share <= MAX_SHARE_PER_SECOND),
-        Figure("reconnect: get", f"slowest {max(gets):.2f} s of {len(gets)}", "< 1 s", max(gets) < 1),
-        Figure("reconnect: lost", f"{lost} nodes", "0", lost == 0),
+        Result("reconnect: spread", f"{share:.0%} in the busiest second", "≤ 15 %", share <= MAX_SHARE_PER_SECOND),
+        Result("reconnect: get", f"slowest {max(gets):.2f} s of {len(gets)}", "< 1 s", max(gets) < 1),
+        Result("reconnect: lost", f"{lost} nodes", "0", lost == 0),
     ]
 
 
 async def _compare_with_echo(folder: Path, fakes: Fakes) -> tuple[float, float, float]:
     """Return (ratio, heartbeats per second, echoed messages per second), from alternating runs."""
-    echo = await asyncio.to_thread(an_echo, folder)
+    echo = await asyncio.to_thread(start_echo_server, folder)
     rates = []
     for _ in range(ROUNDS):
         async with fakes.in_a_hurry():
@@ -161,7 +161,7 @@ async def _compare_with_echo(folder: Path, fakes: Fakes) -> tuple[float, float, 
             await asyncio.sleep(BURST_SECONDS)
             stored = (fakes.acknowledged - before) / BURST_SECONDS
         rates.append((stored, await _echo_rate(f"unix:{folder}/echo.sock", len(fakes.names))))
-    echo.end()
+    echo.stop()
     return sorted((stored / bare, stored, bare) for stored, bare in rates)[ROUNDS // 2]
 
 
@@ -176,14 +176,14 @@ async def _echo_rate(address: str, streams: int) -> float:
 
 async def _idle_echo(folder: Path, streams: int) -> tuple[float, float]:
     """Return gRPC's own overhead at the heartbeat rate, as (bytes of memory per stream, fraction of a core)."""
-    echo = await asyncio.to_thread(an_echo, folder)
+    echo = await asyncio.to_thread(start_echo_server, folder)
     baseline = echo.memory
     async with _echo_streams(f"unix:{folder}/echo.sock", streams, pause=HEARTBEAT_SECONDS):
         await asyncio.sleep(SETTLE_SECONDS)
-        busy = echo.busy_seconds
+        busy = echo.cpu_seconds
         await asyncio.sleep(IDLE_SECONDS)
-        overhead = (echo.memory - baseline) / streams, (echo.busy_seconds - busy) / IDLE_SECONDS
-    echo.end()
+        overhead = (echo.memory - baseline) / streams, (echo.cpu_seconds - busy) / IDLE_SECONDS
+    echo.stop()
     return overhead
 
 

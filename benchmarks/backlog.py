@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from benchmarks.figures import Figure
-from benchmarks.served import SHARE, run_apart, served
+from benchmarks.results import Result
+from benchmarks.served import JOB_VCPU, run_in_subprocess, served
 from rmctl.controllers.kinds.job.placement import retry_seconds
 
 ROOM = 200
 
 
-def measure(jobs: int = 1000) -> Iterator[Figure]:
-    yield from run_apart(_run, max(jobs, 2 * ROOM))
+def measure(jobs: int = 1000) -> Iterator[Result]:
+    yield from run_in_subprocess(_run, max(jobs, 2 * ROOM))
 
 
-async def _run(jobs: int) -> list[Figure]:
-    async with served(2, ROOM * SHARE) as server:
+async def _run(jobs: int) -> list[Result]:
+    async with served(2, ROOM * JOB_VCPU) as server:
         await server.rmctl("cordon", "node-1")
         await server.burst(ROOM)
         await server.add_backlog(jobs)
@@ -26,14 +26,14 @@ async def _run(jobs: int) -> list[Figure]:
         await server.add_backlog(2 * ROOM, first=jobs)
         idle = await server.idle(retry_seconds(jobs))
     return [
-        Figure(
+        Result(
             "node uncordoned", f"{uncordon_seconds:.1f} s until {ROOM} of {jobs:,} pending jobs are running", "", None
         ),
-        Figure(
+        Result(
             "jobs deleted one by one",
             f"{delete_seconds:.1f} s for {ROOM}, {cpu_seconds * 1000:.0f} ms of CPU time per job",
             "",
             None,
         ),
-        Figure("idle with a backlog", f"{idle:.1%} of a core for {jobs:,} jobs", "", None),
+        Result("idle with a backlog", f"{idle:.1%} of a core for {jobs:,} jobs", "", None),
     ]

@@ -9,23 +9,23 @@ from statistics import mean
 from benchmarks import cost_fleet
 from benchmarks.cost_prices import TYPES, InstanceType, bill, lower_bound
 from benchmarks.cost_workloads import Job, burst, day, shrink
-from benchmarks.figures import Figure
+from benchmarks.results import Result
 
 SEEDS = 5
 GOALS = ((burst, 1.75), (day, 1.40), (shrink, 1.35))
 BASELINE = next(type_ for type_ in TYPES if type_.name == "m6i.4xlarge")
 
 
-def measure(seeds: int = SEEDS) -> Iterator[Figure]:
+def measure(seeds: int = SEEDS) -> Iterator[Result]:
     """The goals apply to the mean, so they are only checked with at least `SEEDS` seeds."""
     for workload, goal in GOALS:
         samples = {seed: workload(Random(seed)) for seed in range(1, seeds + 1)}
         bounds = [lower_bound(jobs, TYPES) for jobs in samples.values()]
-        yield Figure(f"cost: {workload.__name__}", f"lower bound ${mean(bounds):.2f}", "", None)
+        yield Result(f"cost: {workload.__name__}", f"lower bound ${mean(bounds):.2f}", "", None)
         ratio, text = _compare(samples, bounds, TYPES)
-        yield Figure("  cheapest", text, f"≤ {goal:.2f} × the bound", ratio <= goal if seeds >= SEEDS else None)
+        yield Result("  cheapest", text, f"≤ {goal:.2f} × the bound", ratio <= goal if seeds >= SEEDS else None)
         _, text = _compare(samples, bounds, [BASELINE])
-        yield Figure(f"  {BASELINE.name} only", text, "", None)
+        yield Result(f"  {BASELINE.name} only", text, "", None)
 
 
 def _compare(

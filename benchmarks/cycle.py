@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from benchmarks.figures import Figure, interleaved
 from benchmarks.floor import describe_floor, floor_of
 from benchmarks.peers import Peer, peer
 from benchmarks.raw import raw_store, raw_writes
+from benchmarks.results import Result, interleaved
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
@@ -47,7 +47,7 @@ class OneEffect:
         return Decision(status, effects=() if view else (Effect("Run", "run/1/1", "agents", {"x": 1}),))
 
 
-class Instant:
+class InstantDriver:
     provider = "agents"
     creates: frozenset[str] = frozenset()
 
@@ -69,7 +69,7 @@ class Cycles:
             self.store,
             environment,
             {"pool": OneEffect()},
-            [Instant()],
+            [InstantDriver()],
             effect_workers=WORKERS,
         )
         for start in range(0, keys, 100):
@@ -107,7 +107,7 @@ class Cycles:
             self._done.set()
 
 
-def measure() -> Iterator[Figure]:
+def measure() -> Iterator[Result]:
     best = 0.0
     for flight, min_ratio, max_commits in ((10, 0.8, 0.5), (100, 2.0, None)):
         figure, cycles = _against_commits(flight, min_ratio, max_commits)
@@ -117,7 +117,7 @@ def measure() -> Iterator[Figure]:
     yield _against_dbos()
 
 
-def _against_commits(flight: int, min_ratio: float, max_commits: float | None) -> tuple[Figure, float]:
+def _against_commits(flight: int, min_ratio: float, max_commits: float | None) -> tuple[Result, float]:
     with tempfile.TemporaryDirectory() as folder:
         raw = raw_store(Path(folder))
         cycles = Cycles(Path(folder) / "data", flight, KEYS * ROUNDS)
@@ -129,10 +129,10 @@ def _against_commits(flight: int, min_ratio: float, max_commits: float | None) -
     ok = rate / ceiling >= min_ratio and (max_commits is None or commits <= max_commits)
     goal = f"≥ {min_ratio} × one commit" + (f", ≤ {max_commits} commits per key" if max_commits else "")
     text = f"{rate / ceiling:.2f} × ({rate:.0f} of {ceiling:.0f}/s), {commits:.2f} commits per key"
-    return Figure(f"cycle: {flight} in flight", text, goal, ok), rate
+    return Result(f"cycle: {flight} in flight", text, goal, ok), rate
 
 
-def _against_floor() -> Figure:
+def _against_floor() -> Result:
     with tempfile.TemporaryDirectory() as folder:
         cycles = Cycles(Path(folder), 100, KEYS * ROUNDS)
         floor = floor_of(cycles.store, cycles.run, KEYS, ROUNDS)
@@ -140,7 +140,7 @@ def _against_floor() -> Figure:
     return describe_floor("cycle", floor)
 
 
-def _against_dbos() -> Figure:
+def _against_dbos() -> Result:
     with tempfile.TemporaryDirectory() as folder, peer("dbos", Path(folder)) as dbos:
         cycles = Cycles(Path(folder) / "data", 100, KEYS * 3)
         if isinstance(dbos, Peer):
@@ -150,7 +150,7 @@ def _against_dbos() -> Figure:
             (ours,) = interleaved(3, cycles.run)
             theirs, text = None, f"{ours:.0f}/s; DBOS {DBOS_FLOOR}: {dbos}"
         cycles.stop()
-    return Figure("cycle: against DBOS", text, "≥ 10 ×", None if theirs is None else ours / theirs >= 10)
+    return Result("cycle: against DBOS", text, "≥ 10 ×", None if theirs is None else ours / theirs >= 10)
 
 
 def _ref(number: int) -> Ref:

@@ -7,7 +7,7 @@ from random import Random
 from statistics import median
 from time import thread_time
 
-from benchmarks.figures import Figure, percentile
+from benchmarks.results import Result, percentile
 from rmctl.placement import (
     Amounts,
     Ask,
@@ -26,10 +26,10 @@ from rmctl.placement import (
 )
 from rmctl.resources.selectors import parse_devices
 
-NODES, CARDS, WARM_UP, ROUNDS, JUDGED = 10_000, 8, 200, 1_200, 6
+NODES, CARDS, WARM_UP, ROUNDS, CHECKED_PLACEMENTS = 10_000, 8, 200, 1_200, 6
 POLICY = PoolPolicy(tiers=(TierPolicy(name="local"),))
 MODELS = (("H100", "80"), ("A100", "40"), ("L4", "24"))
-KINDS = (
+REQUEST_SHAPES = (
     (1, "gpuModel = H100", "any"),
     (2, "vramGiB >= 40", "nvlink-all"),
     (4, "gpuModel in (H100, A100)", "nvlink-all"),
@@ -90,46 +90,51 @@ def timed(request: Request, fleet: FleetView, planner: Callable[..., object]) ->
     return thread_time() - began, placement.answer  # type: ignore[attr-defined]
 
 
-def measure() -> list[Figure]:
+def measure() -> list[Result]:
     """Place long-running jobs, and check a sample of the results against the full plan."""
     fleet = a_fleet(Random(5))
     index_seconds: list[float] = []
     plan_seconds: list[float] = []
     mismatches = 0
     for number in range(ROUNDS):
-        request = a_request(number, *KINDS[number % len(KINDS)])
+        request = a_request(number, *REQUEST_SHAPES[number % len(REQUEST_SHAPES)])
         seconds, result = timed(request, fleet, place)
         index_seconds.append(seconds)
-        if number % (ROUNDS // JUDGED) == 0:
+        if number % (ROUNDS // CHECKED_PLACEMENTS) == 0:
             seconds, planned = timed(request, fleet, plan)
             plan_seconds.append(seconds)
             mismatches += planned != result
         if isinstance(result, Placed):
             fleet.put_claim(claim_for(request, result.node, f"new/{number}", result.devices))
     placed = median(index_seconds[WARM_UP:])
-    failed, same = refused(fleet)
-    window, slowest, no_window, windows_right = windows(fleet)
+    failed, same = time_unschedulable(fleet)
+    window, slowest, no_window, windows_right = time_windows(fleet)
     mismatches += (not same) + (not windows_right)
     return [
-        Figure(
+        Result(
             "gpu: placed",
             f"{placed * 1e6:.0f} µs, full plan {median(plan_seconds) * 1e3:.0f} ms",
             "≤ 150 µs",
             placed <= 150e-6,
         ),
-        Figure("gpu: unschedulable", f"{failed * 1e6:.0f} µs", "≤ 500 µs", failed <= 500e-6),
-        Figure(
+        Result("gpu: unschedulable", f"{failed * 1e6:.0f} µs", "≤ 500 µs", failed <= 500e-6),
+        Result(
             "gpu: any future window",
             f"{window * 1e6:.0f} µs, p90 {slowest * 1e6:.0f} µs",
             "≤ 1000 µs",
             window <= 1e-3,
         ),
-        Figure("gpu: no free window", f"{no_window * 1e6:.0f} µs", "≤ 1000 µs", no_window <= 1e-3),
-        Figure("gpu: same result", f"{JUDGED + 2 - mismatches} of {JUDGED + 2}", "all", mismatches == 0),
+        Result("gpu: no free window", f"{no_window * 1e6:.0f} µs", "≤ 1000 µs", no_window <= 1e-3),
+        Result(
+            "gpu: same result",
+            f"{CHECKED_PLACEMENTS + 2 - mismatches} of {CHECKED_PLACEMENTS + 2}",
+            "all",
+            mismatches == 0,
+        ),
     ]
 
 
-def refused(fleet: FleetView) -> tuple[float, bool]:
+def time_unschedulable(fleet: FleetView) -> tuple[float, bool]:
     """Return the median time to explain an unschedulable request, and whether the full plan agrees."""
     seconds = []
     for number in range(ROUNDS // 4):
@@ -142,7 +147,7 @@ def refused(fleet: FleetView) -> tuple[float, bool]:
     return median(seconds), place(request, fleet, POLICY).answer == plan(request, fleet, POLICY).answer
 
 
-def windows(fleet: FleetView) -> tuple[float, float, float, bool]:
+def time_windows(fleet: FleetView) -> tuple[float, float, float, bool]:
     """Time placements in future windows. Each request has its own window, and each node has three future bookings."""
     random = Random(7)
     for number in range(NODES):

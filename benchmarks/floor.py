@@ -12,8 +12,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from benchmarks.figures import Figure, busy_seconds
-from benchmarks.one_thread import BATCH, OneThread
+from benchmarks.one_thread import BATCH, SingleThreadedServer
+from benchmarks.results import Result, cpu_seconds
 from rmctl.store.store import Store
 
 BATCHES = 9
@@ -26,7 +26,7 @@ class Floor(NamedTuple):
     """Units of work per second, with the CPU time and statement count per unit."""
 
     rate: float
-    busy_seconds: float
+    cpu_seconds: float
     statements: float
     work_seconds: float
     """CPU time per unit, including the Python code around the statements."""
@@ -68,14 +68,14 @@ def recorded(store: Store) -> Iterator[Statements]:
 
 def measure_floor(batches: int = BATCHES) -> Floor:
     """Measure the floor for taking a job from bundle creation to running."""
-    with tempfile.TemporaryDirectory() as folder, closing(OneThread(Path(folder))) as server:
+    with tempfile.TemporaryDirectory() as folder, closing(SingleThreadedServer(Path(folder))) as server:
         server.run()
         return floor_of(server.store, server.run, BATCH, batches)
 
 
-def describe_floor(name: str, floor: Floor) -> Figure:
-    text = f"{floor.work_seconds * 1e6:.0f} µs per unit, {floor.busy_seconds * 1e6:.0f} µs of it in SQL"
-    return Figure(f"{name} CPU time", f"{text} ({floor.statements:.0f} statements)", "", None)
+def describe_floor(name: str, floor: Floor) -> Result:
+    text = f"{floor.work_seconds * 1e6:.0f} µs per unit, {floor.cpu_seconds * 1e6:.0f} µs of it in SQL"
+    return Result(f"{name} CPU time", f"{text} ({floor.statements:.0f} statements)", "", None)
 
 
 def floor_of(store: Store, work: Callable[[], object], units: int, batches: int) -> Floor:
@@ -92,9 +92,9 @@ def floor_of(store: Store, work: Callable[[], object], units: int, batches: int)
             before = driver.total_changes
         for _ in range(batches):
             with recorded(store) as statements:
-                total = busy_seconds(work)
+                total = cpu_seconds(work)
             began = time.perf_counter()
-            sql = busy_seconds(partial(_replay, copy, statements))
+            sql = cpu_seconds(partial(_replay, copy, statements))
             rate = units / (time.perf_counter() - began)
             floors.append(Floor(rate, sql / units, len(statements) / units, total / units))
         assert copy.total_changes == driver.total_changes - before, "the replay diverged from the store"

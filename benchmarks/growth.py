@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 
-from benchmarks.figures import Figure
+from benchmarks.results import Result
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.auth import node_credentials
@@ -23,9 +23,9 @@ IDLE_MINUTES = 5
 SETTLE_SECONDS = 30
 
 
-def measure(nodes: int = 300) -> Iterator[Figure]:
+def measure(nodes: int = 300) -> Iterator[Result]:
     for size in (nodes // 10, nodes):
-        world, results = World(1, PROFILE), list[Figure]()
+        world, results = World(1, PROFILE), list[Result]()
         world.play(partial(_scenario, world, size, results.append), limit=10**8)
         yield from results
 
@@ -41,7 +41,7 @@ def _count_writes(world: World) -> Counter[str]:
     return counts
 
 
-def _scenario(world: World, size: int, report: Callable[[Figure], None]) -> None:
+def _scenario(world: World, size: int, report: Callable[[Result], None]) -> None:
     world.scheduler.sleep(1)
     counts, store = _count_writes(world), world.server.store
 
@@ -51,7 +51,7 @@ def _scenario(world: World, size: int, report: Callable[[Figure], None]) -> None
             counts["reconciles"] += server.manager.passes.ran
             server.manager.passes.ran = 0
         text = ", ".join(f"{counts[key] / units:.1f} {key}" for key in ("reconciles", "rows", "notification bytes"))
-        report(Figure(f"{size} nodes: {name}", text, "", None))
+        report(Result(f"{size} nodes: {name}", text, "", None))
         counts.clear()
 
     for name in (f"node-{number}" for number in range(size)):

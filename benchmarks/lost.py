@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from statistics import median
 
-from benchmarks.figures import Figure
-from benchmarks.served import run_apart, served
+from benchmarks.results import Result
+from benchmarks.served import run_in_subprocess, served
 
 NODES, BUNDLES, JOBS = 10, 10, 10
 VCPU = 11.0
@@ -16,11 +16,11 @@ GOAL_SECONDS = 1.0
 DISCONNECT = {"silentSeconds": 3, "lostSeconds": 5}
 
 
-def measure() -> Iterator[Figure]:
-    durations = [run_apart(_round) for _ in range(ROUNDS)]
+def measure() -> Iterator[Result]:
+    durations = [run_in_subprocess(_round) for _ in range(ROUNDS)]
     p50, worst = median(durations), max(durations)
     text = f"p50 {p50:.2f} s of {ROUNDS}, worst {worst:.2f} s; {BUNDLES * JOBS} jobs, {NODES} nodes"
-    yield Figure("lost node → rescheduled", text, f"≤ {GOAL_SECONDS:g} s", p50 <= GOAL_SECONDS)
+    yield Result("lost node → rescheduled", text, f"≤ {GOAL_SECONDS:g} s", p50 <= GOAL_SECONDS)
 
 
 async def _round() -> float:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-from benchmarks.figures import Figure
+from benchmarks.results import Result
 from rmctl.cli.client.address import Address
 from rmctl.cli.client.http import Client
 from rmctl.controllers.registry import WATCHES
@@ -27,7 +27,7 @@ POOL = {"tiers": [{"name": "local", "kind": "local-servers", "scaleOut": "fixed"
 GOAL_MB = 250
 
 
-def measure() -> Iterator[Figure]:
+def measure() -> Iterator[Result]:
     with a_fleet() as fleet:
         store = Store.open(fleet.folder, Threads(), WATCHES)
         store.write(lambda tx: resources.create(tx, Ref("pool", "default"), POOL))
@@ -42,7 +42,7 @@ def measure() -> Iterator[Figure]:
         Client(Address("unix", str(fleet.folder / "rmctl.sock"))).get("/apis/rmctl/v1/jobs")
         used = _resident(server.pid)
     text = f"{used:.0f} MB, {fresh:.0f} MB at startup"
-    yield Figure("memory: 10,000 resources", text, f"≤ {GOAL_MB} MB", used <= GOAL_MB)
+    yield Result("memory: 10,000 resources", text, f"≤ {GOAL_MB} MB", used <= GOAL_MB)
 
 
 def _nodes(tx: Tx, first: int) -> None:

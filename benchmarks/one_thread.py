@@ -12,7 +12,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from benchmarks.figures import Figure, busy_seconds
+from benchmarks.results import Result, cpu_seconds
 from rmctl.api.agents.messages import Hello
 from rmctl.api.agents.reports import Report
 from rmctl.controllers.fleet.domain import FleetDomain
@@ -37,7 +37,7 @@ NODES = 100
 BATCH = 100
 
 
-class Stepped(Threads):
+class SteppedEnvironment(Threads):
     """An environment without background tasks: the caller advances the clock and runs each task's work itself."""
 
     def __init__(self) -> None:
@@ -66,7 +66,7 @@ class Inbox(NamedTuple):
     def close(self, reason: str) -> None: ...
 
 
-class OneThread:
+class SingleThreadedServer:
     """A server whose agents answer all commands in one batch. It is deterministic down to the SQL statements."""
 
     def __init__(
@@ -77,7 +77,7 @@ class OneThread:
         together: int = 10**6,
         controllers: Iterable[Any] = CONTROLLERS,
     ) -> None:
-        clock = self.clock = Stepped()
+        clock = self.clock = SteppedEnvironment()
         self.store = Store.open(folder, clock, WATCHES)
         names = [f"node-{number}" for number in range(nodes)]
         prepare(self.store, names)
@@ -148,7 +148,7 @@ class OneThread:
         self.store.close()
 
 
-class Timed:
+class TimedController:
     """A controller wrapper that accumulates the CPU time spent in `decide`."""
 
     def __init__(self, controller: Any) -> None:
@@ -163,18 +163,21 @@ class Timed:
         return decision
 
 
-def measure(jobs: int = 1000) -> Iterator[Figure]:
-    timed = list(map(Timed, CONTROLLERS))
-    with tempfile.TemporaryDirectory() as folder, closing(OneThread(Path(folder), controllers=timed)) as server:
+def measure(jobs: int = 1000) -> Iterator[Result]:
+    timed = list(map(TimedController, CONTROLLERS))
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        closing(SingleThreadedServer(Path(folder), controllers=timed)) as server,
+    ):
         server.run()
         before = sum(controller.seconds for controller in timed)
-        batches = [busy_seconds(server.run) for _ in range(0, jobs, BATCH)]
+        batches = [cpu_seconds(server.run) for _ in range(0, jobs, BATCH)]
     ms_per_job, share = (
         median(batches) / BATCH * 1000,
         (sum(controller.seconds for controller in timed) - before) / sum(batches),
     )
-    yield Figure("single-threaded", f"{ms_per_job:.2f} ms of CPU time per job, without sockets", "", None)
-    yield Figure("  of which", f"{ms_per_job * share:.2f} ms in its four pure decisions", "", None)
+    yield Result("single-threaded", f"{ms_per_job:.2f} ms of CPU time per job, without sockets", "", None)
+    yield Result("  of which", f"{ms_per_job * share:.2f} ms in its four pure decisions", "", None)
 
 
 def _create(tx: Tx, name: str) -> None:

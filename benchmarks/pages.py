@@ -10,7 +10,7 @@ from http.client import HTTPConnection
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.figures import Figure, percentile
+from benchmarks.results import Result, percentile
 from rmctl.api.http.pages.freshness import VALID_SECONDS
 from rmctl.api.http.pages.render import FOLDER
 from rmctl.resources.names import Ref
@@ -27,7 +27,7 @@ REFRESH_SECONDS = {"in use": 2, "left open": 10}
 KIB = {"jobs": (40, 5), "nodes": (40, 5), "search": (40, 5)}
 """Size budgets for list pages, as (uncompressed, compressed)."""
 OTHER_KIB = (60, 8)
-QUESTIONS = ("restart", "drain")
+CONFIRMATION_PAGES = ("restart", "drain")
 """Confirmation pages, which are neither compressed nor refreshed."""
 
 
@@ -66,13 +66,13 @@ class Reader:
         self._connection.close()
 
 
-def measure(nodes: int = NODES) -> Iterator[Figure]:
+def measure(nodes: int = NODES) -> Iterator[Result]:
     for name, max_kib in (("style.css", 16), ("live.js", 6)):
         size = (FOLDER / "static" / name).stat().st_size / 1024
-        yield Figure(f"pages {name}", f"{size:.1f} KiB", f"≤ {max_kib} KiB", size <= max_kib)
+        yield Result(f"pages {name}", f"{size:.1f} KiB", f"≤ {max_kib} KiB", size <= max_kib)
     with a_scene(JOBS, nodes) as scene:
         with closing(Reader(scene)) as reader:
-            yield Figure("pages first request", f"{reader.get('').milliseconds:.0f} ms, builds the index", "", None)
+            yield Result("pages first request", f"{reader.get('').milliseconds:.0f} ms, builds the index", "", None)
             for name in scene.pages:
                 yield _page(scene, reader, name)
             yield _refresh(reader)
@@ -81,7 +81,7 @@ def measure(nodes: int = NODES) -> Iterator[Figure]:
         yield from _paints(scene)
 
 
-def _page(scene: Scene, reader: Reader, name: str) -> Figure:
+def _page(scene: Scene, reader: Reader, name: str) -> Result:
     """Time one page. A job is updated before each request, so that no response comes from the cache."""
     responses = []
     for _ in range(ROUNDS):
@@ -95,7 +95,7 @@ def _page(scene: Scene, reader: Reader, name: str) -> Figure:
         responses[-1].sent / 1024,
     )
     max_plain, max_sent = KIB.get(name, OTHER_KIB)
-    return Figure(
+    return Result(
         f"pages {name}",
         f"p50 {p50:.0f} ms, p99 {p99:.0f} ms, {plain:.0f} KiB, {sent:.1f} KiB sent",
         f"≤ 50 ms, 150 ms, {max_plain} KiB, {max_sent} KiB",
@@ -107,18 +107,18 @@ def _change(tx: Tx) -> None:
     resources.replace(tx, resources.get(tx, Ref("job", FAILING_JOB, "default")), annotations={"at": str(tx.now)})
 
 
-def _refresh(reader: Reader) -> Figure:
+def _refresh(reader: Reader) -> Result:
     tag = reader.get("/jobs").tag
     responses = [reader.get("/jobs", tag) for _ in range(ROUNDS)]
     p50, sent = median(response.milliseconds for response in responses), max(response.sent for response in responses)
-    return Figure(
+    return Result(
         "pages not modified", f"p50 {p50:.1f} ms, {sent} bytes", "≤ 5 ms, 300 bytes", p50 <= 5 and sent <= 300
     )
 
 
-def _open_pages(scene: Scene, reader: Reader, state: str) -> Figure:
+def _open_pages(scene: Scene, reader: Reader, state: str) -> Result:
     """Poll distinct pages for one cache lifetime. This thread is the client; all other threads count as the server."""
-    live = [path for name, path in scene.pages.items() if name not in (*QUESTIONS, "log")]
+    live = [path for name, path in scene.pages.items() if name not in (*CONFIRMATION_PAGES, "log")]
     paths = [*live, *(f"/jobs?q={number}" for number in range(OPEN_PAGES - len(live)))]
     tags = {path: reader.get(path).tag for path in paths}
     began, before = time.monotonic(), time.process_time() - time.thread_time()
@@ -126,10 +126,10 @@ def _open_pages(scene: Scene, reader: Reader, state: str) -> Figure:
         tags[path] = reader.get(path, tags[path]).tag
         time.sleep(max(0.0, began + number * REFRESH_SECONDS[state] / len(paths) - time.monotonic()))
     share = (time.process_time() - time.thread_time() - before) / (time.monotonic() - began)
-    return Figure(f"pages {len(paths)} {state}", f"{share:.1%} of a core", "≤ 2%", share <= 0.02)
+    return Result(f"pages {len(paths)} {state}", f"{share:.1%} of a core", "≤ 2%", share <= 0.02)
 
 
-def _paints(scene: Scene) -> Iterator[Figure]:
+def _paints(scene: Scene) -> Iterator[Result]:
     with browser() as page:
         page.show(1440, 900, dark=False)
         page.visit(scene.login())
@@ -141,4 +141,4 @@ def _paints(scene: Scene) -> Iterator[Figure]:
             loaded = page.evaluate("performance.getEntriesByType('resource').map(one => one.renderBlockingStatus)")
             p50, requests = median(times), 1 + loaded.count("blocking")
             text = f"p50 {p50:.0f} ms, after {requests} requests"
-            yield Figure(f"pages paint {name}", text, "≤ 400 ms, 2 requests", p50 <= 400 and requests <= 2)
+            yield Result(f"pages paint {name}", text, "≤ 400 ms, 2 requests", p50 <= 400 and requests <= 2)

@@ -10,7 +10,7 @@ from statistics import median
 from time import thread_time
 from typing import NamedTuple
 
-from benchmarks.figures import Figure, percentile
+from benchmarks.results import Result, percentile
 from rmctl.placement import (
     Amounts,
     Claim,
@@ -112,8 +112,8 @@ class Run(NamedTuple):
     index: float
     p99: float
     write: float
-    judged: int
-    wrong: int
+    checks: int
+    mismatches: int
 
 
 def run(nodes: int, placements: int, checks: int) -> Run:
@@ -151,7 +151,7 @@ def run(nodes: int, placements: int, checks: int) -> Run:
     )
 
 
-def refused(nodes: int) -> tuple[float, bool]:
+def time_unschedulable(nodes: int) -> tuple[float, bool]:
     """Return the median time to explain an unschedulable request after a write, and whether the full plan agrees."""
     random = Random(nodes)
     fleet = a_fleet(nodes, random)
@@ -165,30 +165,30 @@ def refused(nodes: int) -> tuple[float, bool]:
     return median(seconds), placement.answer == plan(request, fleet, POLICY).answer
 
 
-def measure() -> list[Figure]:
+def measure() -> list[Result]:
     """Alternate between the linear scan and the index on the same fleet.
 
     The scan evicts the CPU caches, but runs too rarely to affect the index's 99th percentile.
     """
     small, large = run(10_000, 6_000, 20), run(100_000, 4_000, 10)
     growth = large.index / small.index
-    unschedulable, same = refused(10_000)
-    mismatches, checks = small.wrong + large.wrong + (not same), small.judged + large.judged
+    unschedulable, same = time_unschedulable(10_000)
+    mismatches, checks = small.mismatches + large.mismatches + (not same), small.checks + large.checks
     return [
         against_loop("placement: 10,000 nodes", small, 100),
         against_loop("placement: 100,000 nodes", large, 1000),
-        Figure("placement: 10,000 p99", f"{small.p99 * 1e6:.0f} µs", "≤ 100 µs", small.p99 <= 100e-6),
-        Figure("placement: 100,000 p99", f"{large.p99 * 1e6:.0f} µs", "-", None),
-        Figure("placement: growth", f"{growth:.2f} × from 10,000 to 100,000", "≤ 2 ×", growth <= 2),
-        Figure(
+        Result("placement: 10,000 p99", f"{small.p99 * 1e6:.0f} µs", "≤ 100 µs", small.p99 <= 100e-6),
+        Result("placement: 100,000 p99", f"{large.p99 * 1e6:.0f} µs", "-", None),
+        Result("placement: growth", f"{growth:.2f} × from 10,000 to 100,000", "≤ 2 ×", growth <= 2),
+        Result(
             "placement: unschedulable", f"{unschedulable * 1e6:.0f} µs at 10,000", "≤ 500 µs", unschedulable <= 500e-6
         ),
-        Figure("placement: view update", f"{small.write * 1e6:.0f} and {large.write * 1e6:.0f} µs", "-", None),
-        Figure("placement: same result", f"{checks + 1 - mismatches} of {checks + 1}", "all", mismatches == 0),
+        Result("placement: view update", f"{small.write * 1e6:.0f} and {large.write * 1e6:.0f} µs", "-", None),
+        Result("placement: same result", f"{checks + 1 - mismatches} of {checks + 1}", "all", mismatches == 0),
     ]
 
 
-def against_loop(name: str, timings: Run, goal: float) -> Figure:
+def against_loop(name: str, timings: Run, goal: float) -> Result:
     ratio = timings.loop / timings.index
     text = f"{ratio:.0f} × the scan: {timings.index * 1e6:.0f} µs, {timings.loop * 1e3:.1f} ms"
-    return Figure(name, text, f"≥ {goal:.0f} × the scan", ratio >= goal)
+    return Result(name, text, f"≥ {goal:.0f} × the scan", ratio >= goal)

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import psycopg
 
-from benchmarks.cycle import DOCUMENT, Instant, OneEffect
-from benchmarks.figures import Figure, interleaved
+from benchmarks.cycle import DOCUMENT, InstantDriver, OneEffect
 from benchmarks.interpreter import configure_like_server
 from benchmarks.peers import Peer, peer
+from benchmarks.results import Result, interleaved
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
@@ -53,7 +53,7 @@ class Reconciler:
         self._done = environment.signal()
         self.store.subscribe(self._count)
         kinds = {"pool": OneEffect()}
-        Manager(self.store, environment, kinds, [Instant()], effect_workers=32, membership=membership).start()
+        Manager(self.store, environment, kinds, [InstantDriver()], effect_workers=32, membership=membership).start()
 
     def _count(self, notifications: list[object]) -> None:
         self._open -= {
@@ -100,7 +100,7 @@ def _callers(write: Callable[[int, int], object]) -> int:
     return CALLERS * WRITES
 
 
-def _writes(url: str, folder: Path) -> Figure:
+def _writes(url: str, folder: Path) -> Result:
     with ExitStack() as stack:
         store = stack.enter_context(closing(postgres.open_store(url, folder, Threads())))
         drivers = [stack.enter_context(psycopg.connect(url, autocommit=True)) for _ in range(CALLERS)]
@@ -110,10 +110,10 @@ def _writes(url: str, folder: Path) -> Figure:
             lambda: _callers(lambda caller, value: store.write(lambda tx: meta.put(tx, f"own{caller}", value))),
         )
     text = f"{ours / raw:.2f} × ({ours:.0f} of {raw:.0f} writes/s)"
-    return Figure(f"postgres: {CALLERS} callers", text, "≥ 0.7 × the bare driver", ours / raw >= 0.7)
+    return Result(f"postgres: {CALLERS} callers", text, "≥ 0.7 × the bare driver", ours / raw >= 0.7)
 
 
-def measure() -> Iterator[Figure]:
+def measure() -> Iterator[Result]:
     with ExitStack() as stack:
         database = stack.enter_context(closing(postgres.Postgres()))
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -128,7 +128,7 @@ def measure() -> Iterator[Figure]:
         if isinstance(other, Peer):
             sides[f"procrastinate {other.version}"] = lambda: other.work(CYCLES)
         else:
-            yield Figure("postgres: procrastinate", f"not measured: {other}", "", None)
+            yield Result("postgres: procrastinate", f"not measured: {other}", "", None)
         rates = interleaved(ROUNDS, *sides.values())
     for name, rate in zip(sides, rates, strict=True):
-        yield Figure("postgres: cycles", f"{name}: {rate:.0f}/s, {rate / rates[0]:.2f} × SQLite", "", None)
+        yield Result("postgres: cycles", f"{name}: {rate:.0f}/s, {rate / rates[0]:.2f} × SQLite", "", None)

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
-from benchmarks.figures import Figure, interleaved
 from benchmarks.floor import describe_floor, floor_of
 from benchmarks.peers import Peer, peer
+from benchmarks.results import Result, interleaved
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref
@@ -72,7 +72,7 @@ class Items:
         return Ref("item", f"item-{next(self._names)}", "default")
 
 
-def measure() -> Iterator[Figure]:
+def measure() -> Iterator[Result]:
     with tempfile.TemporaryDirectory() as folder, peer("huey", Path(folder)) as huey:
         items = Items(Path(folder) / "data")
         for callers, per_caller, min_ratio in CALLERS:
@@ -85,16 +85,16 @@ def measure() -> Iterator[Figure]:
     yield _against_backlog()
 
 
-def _against(huey: Peer | str, items: Items, callers: int, per_caller: int, min_ratio: float) -> Figure:
+def _against(huey: Peer | str, items: Items, callers: int, per_caller: int, min_ratio: float) -> Result:
     name, goal = f"queue: {callers} caller{'s' * (callers > 1)}", f"≥ {min_ratio} × huey"
     if isinstance(huey, str):
         (ours,) = interleaved(ROUNDS, lambda: items.work(callers, per_caller))
-        return Figure(name, f"{ours:.0f}/s; no huey: {huey}", goal, None)
+        return Result(name, f"{ours:.0f}/s; no huey: {huey}", goal, None)
     theirs, ours = interleaved(ROUNDS, lambda: huey.work(callers, per_caller), lambda: items.work(callers, per_caller))
-    return Figure(name, f"{ours / theirs:.2f} × huey {huey.version} ({theirs:.0f}/s)", goal, ours >= min_ratio * theirs)
+    return Result(name, f"{ours / theirs:.2f} × huey {huey.version} ({theirs:.0f}/s)", goal, ours >= min_ratio * theirs)
 
 
-def _against_backlog() -> Figure:
+def _against_backlog() -> Result:
     """Compare the throughput of eight callers under a long backlog and a short one."""
     with tempfile.TemporaryDirectory() as folder:
         short, long = Items(Path(folder) / "short", SHORT), Items(Path(folder) / "long", BACKLOG)
@@ -103,4 +103,4 @@ def _against_backlog() -> Figure:
         short.store.close()
         long.store.close()
     text = f"{many / few:.2f} × at {BACKLOG:,} ready ({many:.0f} of {few:.0f}/s)"
-    return Figure("queue: backlog", text, f"≥ 0.8 × the rate at {SHORT:,}", many >= 0.8 * few)
+    return Result("queue: backlog", text, f"≥ 0.8 × the rate at {SHORT:,}", many >= 0.8 * few)

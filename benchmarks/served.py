@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, TypeVar
 import psutil
 
 from benchmarks.interpreter import configure_like_server
-from benchmarks.one_thread import BATCH, OneThread
+from benchmarks.one_thread import BATCH, SingleThreadedServer
 from rmctl.api.http.resources.batch import MAX_DOCUMENTS
 from rmctl.api.proto.translate import instance_to_wire
 from rmctl.controllers.fleet.retention import CHORES
@@ -35,10 +35,10 @@ from tests.support.fake_workers import Workers
 from tests.support.fleet import Fleet, a_fleet
 
 T = TypeVar("T")
-SHARE = 0.1
+JOB_VCPU = 0.1
 """vCPUs requested per job."""
 LONGEST_SECONDS = 600.0
-LOOK_SECONDS = 0.02
+POLL_SECONDS = 0.02
 SETTLE_SECONDS = 1.0
 JOB_CHANGES = """
     SELECT revision, uid, json_extract(document, '$.status.node'), json_extract(document, '$.status.phase')
@@ -52,7 +52,7 @@ class Burst(NamedTuple):
 
     placed: float
     running: float
-    busy_seconds: float
+    cpu_seconds: float
     loop_seconds: float
     """CPU time per job on the event loop thread."""
     kernel_seconds: float
@@ -66,10 +66,10 @@ class Restart(NamedTuple):
 
     ready: float
     adopted: float
-    busy_seconds: float
+    cpu_seconds: float
 
 
-class Served:
+class ServerUnderTest:
     """A server under test, observed through a separate database connection that sees only durable writes."""
 
     def __init__(self, fleet: Fleet, pid: int, workers: Workers, database: sqlite3.Connection) -> None:
@@ -95,7 +95,7 @@ class Served:
             before = self._times()
             first = "SELECT min(at) FROM changes WHERE revision > ? AND kind = 'bundle'"
             while (began := self._value(first, revision)) is None:  # noqa: ASYNC110 - another process writes
-                await asyncio.sleep(LOOK_SECONDS)
+                await asyncio.sleep(POLL_SECONDS)
             first_ran, placed, running = await self._follow(revision, jobs)
             await self._wait_for_empty_queue()
         per_job = [(now - then) / jobs for now, then in zip(self._times(), before, strict=True)]
@@ -162,13 +162,13 @@ class Served:
     async def _wait_for_empty_queue(self) -> None:
         due = "SELECT EXISTS (SELECT 1 FROM queue WHERE lane IN (0, 2) AND available_at < ?)"
         while self._value(due, time.time()):  # noqa: ASYNC110 - another process writes
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
     async def _follow(self, revision: int, jobs: int, but: str = "") -> tuple[float, float, float]:
         """Return the Unix times at which the first job ran, all were placed, and all ran, ignoring the node `but`."""
         placed, running, first_at, placed_at = set[str](), set[str](), 0.0, 0.0
         while len(running) < jobs:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             rows = self._database.execute(JOB_CHANGES, (revision,)).fetchall()
             revision = rows[-1][0] if rows else revision
             placed |= {uid for _, uid, node, _ in rows if node and node != but}
@@ -193,7 +193,9 @@ class Served:
 
 
 @asynccontextmanager
-async def served(nodes: int, vcpu: float, disconnect: Document | None = None, jobs: int = 0) -> AsyncIterator[Served]:
+async def served(
+    nodes: int, vcpu: float, disconnect: Document | None = None, jobs: int = 0
+) -> AsyncIterator[ServerUnderTest]:
     """Yield an idle server with connected nodes and `jobs` running jobs. `disconnect` is the pool's setting."""
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
@@ -208,7 +210,7 @@ async def served(nodes: int, vcpu: float, disconnect: Document | None = None, jo
             prepare_folder(fleet.folder, names)
         pid = await _start_server(fleet)
         with closing(sqlite3.connect(f"file:{fleet.folder}/state.db?mode=ro", uri=True)) as database:
-            server = Served(fleet, pid, workers, database)
+            server = ServerUnderTest(fleet, pid, workers, database)
             if disconnect is not None:
                 await server.apply([document("pool", "default", {**a_pool(), "disconnect": disconnect})])
             async with workers.running():
@@ -217,7 +219,7 @@ async def served(nodes: int, vcpu: float, disconnect: Document | None = None, jo
 
 
 def _bundle(jobs: int) -> Document:
-    entries = (a_job_entry(f"j{number}", requirements={"requiredCapacity": SHARE}) for number in range(jobs))
+    entries = (a_job_entry(f"j{number}", requirements={"requiredCapacity": JOB_VCPU}) for number in range(jobs))
     return a_bundle(*entries, pool="default")
 
 
@@ -230,7 +232,7 @@ async def _start_server(fleet: Fleet) -> int:
 
 def fill_folder(folder: Path, nodes: int, vcpu: float, jobs: int) -> None:
     """Create a server data directory with `jobs` running jobs."""
-    with closing(OneThread(folder, nodes, vcpu)) as server:
+    with closing(SingleThreadedServer(folder, nodes, vcpu)) as server:
         for first in range(0, jobs, BATCH):
             server.run(min(BATCH, jobs - first))
         server.wait(SETTLE_SECONDS)
@@ -243,7 +245,7 @@ def _assign_instances(folder: Path, workers: Workers) -> None:
             workers.workers[instance.node].inherit("default", instance_to_wire(instance))
 
 
-def run_apart(scenario: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
+def run_in_subprocess(scenario: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
     """Run `scenario` in a new process. Otherwise gRPC would deliver leftover stream events to the next event loop."""
     with ProcessPoolExecutor(1, get_context("spawn"), configure_like_server) as process:
         return process.submit(_run, scenario, *arguments).result()

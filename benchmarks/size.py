@@ -14,7 +14,7 @@ from statistics import median
 
 from sqlalchemy import insert
 
-from benchmarks.figures import Figure, interleaved, percentile
+from benchmarks.results import Result, interleaved, percentile
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref
@@ -27,7 +27,7 @@ from rmctl.store.resource_rows import AnyResource, checksum, row_of, with_texts
 from rmctl.store.store import Store
 
 ROWS = 200_000
-FEW = 10_000
+BASELINE_ROWS = 10_000
 FILL = 20_000
 READS = 2_000
 PAGE = 500
@@ -38,10 +38,12 @@ DOCUMENT = {"images": [f"registry.example/team/image-{number:03}:NUMBER" for num
 TEMPLATES = ("template", "default")
 INSERT = prepared(insert(table))
 BY_NAME = "SELECT * FROM resources WHERE kind = 'template' AND project = 'default' AND name = ?"
-SOME = "SELECT * FROM resources WHERE kind = 'template' AND project = 'default' AND name > ? ORDER BY name LIMIT ?"
+SELECT_PAGE = (
+    "SELECT * FROM resources WHERE kind = 'template' AND project = 'default' AND name > ? ORDER BY name LIMIT ?"
+)
 
 
-class Filled:
+class PopulatedStore:
     """A store with many templates, and a plain sqlite3 connection to its database."""
 
     def __init__(self, folder: Path, rows: int) -> None:
@@ -72,27 +74,27 @@ class Filled:
         self.store.close()
 
 
-def measure(rows: int = ROWS) -> Iterator[Figure]:
+def measure(rows: int = ROWS) -> Iterator[Result]:
     """The goals are for a million rows: `size=1000000`."""
     with tempfile.TemporaryDirectory() as folder:
-        many = Filled(Path(folder) / "many", rows)
-        few = Filled(Path(folder) / "few", FEW)
+        many = PopulatedStore(Path(folder) / "many", rows)
+        few = PopulatedStore(Path(folder) / "few", BASELINE_ROWS)
         label = f"size: {rows:,}"
         yield _gets(f"{label} get", many)
         yield _pages(f"{label} page", many)
         small, large = interleaved(ROUNDS, few.updates, many.updates)
         share = large / small
-        text_ = f"{share:.2f} × the rate at {FEW:,} ({large:.0f} of {small:.0f}/s)"
-        yield Figure(f"{label} update", text_, "≥ 0.5 ×", share >= 0.5)
+        text_ = f"{share:.2f} × the rate at {BASELINE_ROWS:,} ({large:.0f} of {small:.0f}/s)"
+        yield Result(f"{label} update", text_, "≥ 0.5 ×", share >= 0.5)
         log = (many.folder / f"{DATABASE}-wal").stat().st_size / 2**20
         tail_ms = percentile(many.waits, 0.999) * 1e3
         ok = log <= 64 and tail_ms <= 25
-        yield Figure(f"{label} log", f"{log:.1f} MB, write p99.9 {tail_ms:.1f} ms", "≤ 64 MB, ≤ 25 ms", ok)
+        yield Result(f"{label} log", f"{log:.1f} MB, write p99.9 {tail_ms:.1f} ms", "≤ 64 MB, ≤ 25 ms", ok)
         many.close()
         few.close()
 
 
-def _gets(label: str, filled: Filled) -> Figure:
+def _gets(label: str, filled: PopulatedStore) -> Result:
     def raw(name: str) -> object:
         return filled.raw.execute(BY_NAME, (name,)).fetchone()
 
@@ -101,12 +103,12 @@ def _gets(label: str, filled: Filled) -> Figure:
             filled.names(READS), raw, lambda name: resources.find(tx, Ref("template", name, "default"))
         )
     summary = f"{ours / theirs:.1f} × raw SQL ({ours * 1e6:.0f} of {theirs * 1e6:.0f} µs)"
-    return Figure(label, summary, "p50 ≤ 3 ×", ours <= 3 * theirs)
+    return Result(label, summary, "p50 ≤ 3 ×", ours <= 3 * theirs)
 
 
-def _pages(label: str, filled: Filled) -> Figure:
+def _pages(label: str, filled: PopulatedStore) -> Result:
     def raw(name: str) -> object:
-        return filled.raw.execute(SOME, (name, PAGE)).fetchall()
+        return filled.raw.execute(SELECT_PAGE, (name, PAGE)).fetchall()
 
     with filled.store.read() as tx:
         after = filled.names(READS // 50)
@@ -114,7 +116,7 @@ def _pages(label: str, filled: Filled) -> Figure:
             after, raw, lambda name: list(map(listing.text_of, listing.page(tx, *TEMPLATES, ("default", name), PAGE)))
         )
     summary = f"{ours / theirs:.1f} × raw SQL ({ours * 1e3:.1f} of {theirs * 1e3:.1f} ms)"
-    return Figure(label, summary, "p50 ≤ 2 ×", ours <= 2 * theirs)
+    return Result(label, summary, "p50 ≤ 2 ×", ours <= 2 * theirs)
 
 
 def _alternate(names: list[str], *sides: Callable[[str], object]) -> list[float]:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from statistics import median
 
-from benchmarks.figures import Figure, percentile
+from benchmarks.results import Result, percentile
 from rmctl.cli.client.address import Address
 from rmctl.cli.client.http import MERGE, Client
 from rmctl.cli.errors import ServerRefused
@@ -20,7 +20,7 @@ from tests.support.builders import a_bundle, a_job_entry
 from tests.support.fleet import Fleet, a_fleet
 
 STARTS = 25
-CHANGES_A_SECOND = 100
+CHANGES_PER_SECOND = 100
 BUNDLES = "/apis/rmctl/v1/namespaces/default/bundles"
 TEMPLATES = "/apis/rmctl/v1/namespaces/default/templates"
 SHIM = (sys.executable, "-c", "import rmctl.agent.shim.main")
@@ -71,7 +71,7 @@ class Starter:
         return True
 
 
-def measure() -> Iterator[Figure]:
+def measure() -> Iterator[Result]:
     with a_fleet() as fleet:
         fleet.server()
         fleet.agent("mybox", "--capacity", "4")
@@ -79,7 +79,7 @@ def measure() -> Iterator[Figure]:
         starter.start()
         yield _result("start: idle", *_measure_starts(starter))
         with _changes(fleet):
-            yield _result(f"start: {CHANGES_A_SECOND} changes/s", *_measure_starts(starter))
+            yield _result(f"start: {CHANGES_PER_SECOND} changes/s", *_measure_starts(starter))
 
 
 def _measure_starts(starter: Starter) -> tuple[list[float], list[float]]:
@@ -93,10 +93,10 @@ def _measure_starts(starter: Starter) -> tuple[list[float], list[float]]:
     return starts, shims
 
 
-def _result(name: str, starts: list[float], shims: list[float]) -> Figure:
+def _result(name: str, starts: list[float], shims: list[float]) -> Result:
     p50, bare, p90 = median(starts), median(shims), percentile(starts, 0.9)
     text = f"p50 {p50 * 1e3:.0f} ms, {p50 / bare:.2f} × a bare shim; p90 {p90 * 1e3:.0f} ms"
-    return Figure(name, text, f"≤ {GOAL_SECONDS * 1e3:.0f} ms", p50 <= GOAL_SECONDS)
+    return Result(name, text, f"≤ {GOAL_SECONDS * 1e3:.0f} ms", p50 <= GOAL_SECONDS)
 
 
 @contextmanager
@@ -113,7 +113,7 @@ def _changes(fleet: Fleet) -> Iterator[None]:
 
     def change() -> None:
         number = 0
-        while not done.wait(1 / CHANGES_A_SECOND):
+        while not done.wait(1 / CHANGES_PER_SECOND):
             number += 1
             labels = {"metadata": {"labels": {"n": str(number)}}}
             client.send("PATCH", f"{TEMPLATES}/busy", labels, content_type=MERGE)

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from sqlalchemy import bindparam, text, update
 
-from benchmarks.figures import Figure, interleaved, percentile
 from benchmarks.raw import raw_store, raw_writes
+from benchmarks.results import Result, interleaved, percentile
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.store.db.statements import prepared
@@ -23,7 +23,7 @@ WRITES = 300
 ROUNDS = 7
 
 
-def measure() -> list[Figure]:
+def measure() -> list[Result]:
     with tempfile.TemporaryDirectory() as folder:
         store = Store.open(Path(folder), Threads(), WATCHES)
         store.write(lambda tx: tx.write(text("INSERT INTO meta VALUES ('n', 0)")))
@@ -40,14 +40,14 @@ def measure() -> list[Figure]:
         raw.close()
         store.close()
     return [
-        Figure(
+        Result(
             "write: one caller",
             f"{single / baseline:.2f} × raw sqlite3 ({baseline:.0f}/s)",
             "≥ 0.70 ×",
             single / baseline >= 0.70,
         ),
-        Figure("write: 8 callers", f"{eight / baseline:.2f} × raw", "≥ 2.5 ×", eight / baseline >= 2.5),
-        Figure(
+        Result("write: 8 callers", f"{eight / baseline:.2f} × raw", "≥ 2.5 ×", eight / baseline >= 2.5),
+        Result(
             "write: 64 callers",
             f"{many / baseline:.2f} × raw, p99 {p99:.1f} ms",
             "≥ 5 ×, p99 ≤ 15 ms",

@@ -8,8 +8,8 @@ from random import Random
 from statistics import median
 from time import thread_time
 
-from benchmarks.figures import Figure
 from benchmarks.placement import POLICY, a_fleet, requests
+from benchmarks.results import Result
 from rmctl.placement import Amounts, FleetView, Request
 from rmctl.placement.explain.suggestions import would_fit
 from rmctl.placement.explain.trace import trace
@@ -17,7 +17,7 @@ from rmctl.placement.explain.trace import trace
 ROUNDS = 3
 
 
-def measure(nodes: int = 10_000) -> Iterator[Figure]:
+def measure(nodes: int = 10_000) -> Iterator[Result]:
     random = Random(nodes)
     fleet = a_fleet(nodes, random)
     plain = replace(next(requests(random)), labels={}, ports=())
@@ -26,7 +26,7 @@ def measure(nodes: int = 10_000) -> Iterator[Figure]:
         "no such label": replace(plain, labels={"rmctl/cap.sdi": "*"}),
     }.items():
         seconds = median(_explain(request, fleet) for _ in range(ROUNDS))
-        yield Figure(f"why: {name}", f"{seconds:.2f} s at {nodes:,} nodes", "", None)
+        yield Result(f"why: {name}", f"{seconds:.2f} s at {nodes:,} nodes", "", None)
 
 
 def _explain(request: Request, fleet: FleetView) -> float:

@@ -204,11 +204,11 @@ class Trial:
 
         Raises AssertionError if the effect is not applied inside the `with` block.
         """
-        self._runners.fatal, self._runners.died = effect, False
+        self._runners.crash_effect, self._runners.died = effect, False
         try:
             yield
         finally:
-            self._runners.fatal = ""
+            self._runners.crash_effect = ""
         if not self._runners.died:
             raise AssertionError(f"no crash was simulated: effect {effect} was never applied")
 
@@ -226,19 +226,19 @@ class ThreadRunners:
     def __init__(self, definition: Definition, clock: Threads) -> None:
         self._definition = definition
         self._clock = clock
-        self.fatal = ""
+        self.crash_effect = ""
         self.died = False
 
     def find(self, ref: Ref) -> Source:
         return Source(Path(f"{ref.kind}.resource_manager.py"), "in this process")
 
-    def take(self, _path: Path, _digest: str, _project: str) -> _ThreadRunner:
-        return _ThreadRunner(self._definition, self._clock, self.fatal, self._record_death)
+    def acquire(self, _path: Path, _digest: str, _project: str) -> _ThreadRunner:
+        return _ThreadRunner(self._definition, self._clock, self.crash_effect, self._record_death)
 
     def _record_death(self) -> None:
         self.died = True
 
-    def give_back(self, runner: Any, _response: Document) -> None:
+    def release(self, runner: Any, _response: Document) -> None:
         runner.end()
 
     def retire(self, runner: Any, *, now: bool = False) -> None:  # noqa: ARG002  there is no process to kill
@@ -287,7 +287,7 @@ class _ThreadRunner:
     def exit_description(self) -> str:
         return "the runner was killed by signal 9"
 
-    def whereabouts(self) -> str:
+    def location_suffix(self) -> str:
         return ""
 
     def end(self) -> None:

@@ -35,7 +35,7 @@ class RunnerPool:
         self._load_failures: dict[tuple[Path, str], tuple[float, str]] = {}
         self._closed = False
 
-    def take(self, path: Path, digest: str, project: str = "") -> Process | DevRunner:
+    def acquire(self, path: Path, digest: str, project: str = "") -> Process | DevRunner:
         """Return a development session or a runner for this file and digest. Raises InvalidDefinition."""
         terminal = self.dev_sessions.connect(project, path)
         if terminal is not None:
@@ -55,7 +55,7 @@ class RunnerPool:
             runner.end()
         return match or self._start_unless_broken(path, digest)
 
-    def give_back(self, process: Process | DevRunner, response: Document) -> None:
+    def release(self, process: Process | DevRunner, response: Document) -> None:
         """Return a runner to the pool, unless it was interrupted or its last response marks it as not reusable.
 
         A runner that still has `busy` threads is killed. Beyond MAX_IDLE runners, the longest-idle one is stopped.

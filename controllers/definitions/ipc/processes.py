@@ -134,7 +134,7 @@ class Process(ChildProcess):
         how = f"killed by signal {-code}" if code < 0 else f"exited with code {code}"
         return f"the runner was {how}{self._last_line()}" if code < 0 else f"the runner {how}{self._last_line()}"
 
-    def whereabouts(self) -> str:
+    def location_suffix(self) -> str:
         """Return ", at FILE:LINE" for where the reconcile was interrupted, or "" if unknown."""
         locations = [line for line in self.tail.splitlines() if line.startswith(WAS_AT)]
         return f", at {locations[-1].removeprefix(WAS_AT)}" if locations else ""

@@ -42,7 +42,7 @@ class DevRunner:
     def exit_description(self) -> str:
         return "the terminal running this reconcile was closed"
 
-    def whereabouts(self) -> str:
+    def location_suffix(self) -> str:
         return ""
 
     def end(self, *, now: bool = False) -> None:  # noqa: ARG002  there is no process to kill

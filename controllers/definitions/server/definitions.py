@@ -100,7 +100,7 @@ class Definitions:
     def ask(self, ref: Ref, file: Source, request: Document) -> Document:
         """Send a request to a runner that has loaded the file, and return its response. Raises Undefined."""
         try:
-            runner = self._pool.take(file.path, file.digest, ref.project)
+            runner = self._pool.acquire(file.path, file.digest, ref.project)
         except Unusable as error:
             raise Undefined(ref, str(error)) from error
         try:
@@ -112,7 +112,7 @@ class Definitions:
         if response is None:
             self._pool.retire(runner)
             raise Undefined(ref, f"{file.path}: timed out: no response after {self._pool.limits.load_seconds:g} s")
-        self._pool.give_back(runner, response)
+        self._pool.release(runner, response)
         return response
 
 

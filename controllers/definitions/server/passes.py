@@ -71,14 +71,14 @@ class Runner(Protocol):
     @property
     def channel(self) -> RunnerChannel: ...
     def exit_description(self) -> str: ...
-    def whereabouts(self) -> str: ...
+    def location_suffix(self) -> str: ...
 
 
 class RunnerSource(Protocol):
     """The subset of `RunnerPool` that the reconciler uses."""
 
-    def take(self, path: Path, digest: str, project: str, /) -> Any: ...
-    def give_back(self, process: Any, reply: Document, /) -> None: ...
+    def acquire(self, path: Path, digest: str, project: str, /) -> Any: ...
+    def release(self, process: Any, reply: Document, /) -> None: ...
     def retire(self, process: Any, *, now: bool = False) -> None: ...
     def close(self) -> None: ...
 
@@ -203,7 +203,7 @@ class DefinitionPasses:
         source = self._definitions.find(ref)
         while True:
             try:
-                return source, self._pool.take(source.path, source.digest, ref.project)
+                return source, self._pool.acquire(source.path, source.digest, ref.project)
             except Unusable:
                 latest = self._definitions.find(ref)
                 if latest == source or self._stopping:
@@ -228,7 +228,7 @@ class DefinitionPasses:
             self._pool.retire(runner, now=True)
             raise
         else:
-            self._pool.give_back(runner, reply)
+            self._pool.release(runner, reply)
             return result
         finally:
             with suppress(ClaimLost):
@@ -249,7 +249,7 @@ class DefinitionPasses:
                 self._quota.record_missed_deadline(claim.ref)
                 self._pool.retire(runner)
                 raise ExpectedFailure(
-                    f"timed out after {runner.deadline:g} s{runner.whereabouts()}: the runner was stopped"
+                    f"timed out after {runner.deadline:g} s{runner.location_suffix()}: the runner was stopped"
                 )
             if reply is None:
                 self._store.write(partial(queue.renew, claim=claim, lease=self._lease))

@@ -288,7 +288,7 @@ class Run:
         """Execute the run. An outcome with `result` or `failed` is final, and any other can be resumed."""
         self._replay(recorded, record)
         try:
-            runner = pool.take(self._path, source(self._path).digest)
+            runner = pool.acquire(self._path, source(self._path).digest)
         except Unusable as error:
             return {"unusable": str(error)}
         assert isinstance(runner, Process)
@@ -307,7 +307,7 @@ class Run:
         finally:
             with self._lock:
                 self._runner = None
-        pool.give_back(runner, outcome)
+        pool.release(runner, outcome)
         return without(outcome, "spent", "busy")
 
     def _attach(self, runner: Process) -> None:

@@ -62,7 +62,7 @@ class StoreEngine:
         return True
 
     def carry(self, run: RunRecord, path: Path) -> Document:
-        runner = self._pool.take(path, source(path).digest)
+        runner = self._pool.acquire(path, source(path).digest)
         assert isinstance(runner, Process)
         self._running[run.run_id] = runner
         try:
@@ -77,7 +77,7 @@ class StoreEngine:
             raise
         finally:
             self._running.pop(run.run_id, None)
-        self._pool.give_back(runner, outcome)
+        self._pool.release(runner, outcome)
         return outcome
 
     def interrupt(self, run_id: str) -> None:

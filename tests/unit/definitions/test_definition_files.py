@@ -163,7 +163,7 @@ def test_definitions_can_import_sibling_modules(tmp_path: Path) -> None:
 class SavingPool(RunnerPool):
     """Modifies the file whenever a runner is about to load it."""
 
-    def take(self, path: Path, _digest: str, _project: str = "") -> Any:
+    def acquire(self, path: Path, _digest: str, _project: str = "") -> Any:
         path.write_text(path.read_text() + "#")
         raise Unusable("changed since it was hashed")
 

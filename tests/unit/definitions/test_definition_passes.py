@@ -661,7 +661,7 @@ class SavedMeanwhile(ThreadRunners):
     def find(self, ref: Ref) -> Source:
         return Source(super().find(ref).path, self.digest)
 
-    def take(self, path: Path, digest: str, project: str) -> Any:
+    def acquire(self, path: Path, digest: str, project: str) -> Any:
         self.digest = "new"
         if digest == "old":
             raise Unusable("changed since it was hashed")

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from benchmarks.one_thread import OneThread
+from benchmarks.one_thread import SingleThreadedServer
 from rmctl.controllers.fleet import backlog
 from rmctl.controllers.kinds.job import placement
 from rmctl.resources.names import Ref
@@ -23,7 +23,7 @@ SLOTS = 40
 OTHER = Ref("job", "other.primary.j", "default")
 
 
-class FullPool(OneThread):
+class FullPool(SingleThreadedServer):
     """One node with SLOTS vCPUs, fully allocated until the test releases claims."""
 
     def __init__(self, directory):

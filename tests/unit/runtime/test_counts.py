@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.cycle import Instant, OneEffect
+from benchmarks.cycle import InstantDriver, OneEffect
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import WATCHES
@@ -43,7 +43,7 @@ class Cycle:
         fleet.hydrate()
         self._passes = Passes(self.store, FleetDomain(fleet, clock), clock, {"pool": OneEffect()}, started_at=1000.0)
         self._workers = EffectWorkers(
-            self.store, FleetDomain(fleet, clock), clock, Instant(), workers=16, started_at=1000.0
+            self.store, FleetDomain(fleet, clock), clock, InstantDriver(), workers=16, started_at=1000.0
         )
         self._passes.start()
         self._workers.start()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.one_thread import OneThread
+from benchmarks.one_thread import SingleThreadedServer
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.node.lifecycle import REST_SECONDS
 from rmctl.resources.names import Ref
@@ -29,7 +29,7 @@ def calls(work: Callable[[], object]) -> int:
     return sum(entry.callcount for entry in profile.getstats())
 
 
-def calls_of_pass(server: OneThread, ref: Ref, phase: str) -> int:
+def calls_of_pass(server: SingleThreadedServer, ref: Ref, phase: str) -> int:
     with server.store.read() as tx:
         assert resources.get(tx, ref).status.phase == phase
 
@@ -48,7 +48,7 @@ def counted(tmp_path_factory: pytest.TempPathFactory) -> dict[int, dict[str, int
 
 
 def _count(folder: Path, nodes: int) -> dict[str, int]:
-    with closing(OneThread(folder, nodes)) as server:
+    with closing(SingleThreadedServer(folder, nodes)) as server:
         counts = {"start": calls(lambda: server.run(1))}
         huge = a_bundle(a_job_entry("j", requirements={"requiredCapacity": 100}), pool="default")
         server.store.write(lambda tx: resources.create(tx, Ref("bundle", "huge", "default"), huge))
@@ -67,7 +67,7 @@ def test_a_reconcile_makes_no_per_node_calls(counted: dict[int, dict[str, int]],
 
 
 def test_server_startup_does_not_parse_running_jobs(tmp_path: Path) -> None:
-    with closing(OneThread(tmp_path, nodes=1)) as server:
+    with closing(SingleThreadedServer(tmp_path, nodes=1)) as server:
         server.run(FEW)
         profile = cProfile.Profile()
         profile.runcall(Fleet(server.store).hydrate)

@@ -13,7 +13,7 @@ import pytest
 from sqlalchemy import event
 
 from benchmarks.floor import measure_floor, recorded
-from benchmarks.one_thread import OneThread
+from benchmarks.one_thread import SingleThreadedServer
 from rmctl.api.agents.instances import ANSWER_SECONDS
 from rmctl.api.agents.messages import Hello, JobFolder
 from rmctl.controllers.runtime.passes import GATHER_SECONDS
@@ -26,13 +26,13 @@ JOBS = 20
 
 
 @pytest.fixture
-def way(tmp_path: Path) -> Iterator[OneThread]:
-    with closing(OneThread(tmp_path, nodes=1)) as server:
+def way(tmp_path: Path) -> Iterator[SingleThreadedServer]:
+    with closing(SingleThreadedServer(tmp_path, nodes=1)) as server:
         server.run(JOBS)
         yield server
 
 
-def test_a_job_costs_four_reconciles_and_few_statements(way: OneThread) -> None:
+def test_a_job_costs_four_reconciles_and_few_statements(way: SingleThreadedServer) -> None:
     """The bundle and the job are each reconciled twice. Seven of the revisions are events."""
     statements: list[str] = []
     with way.store.read() as tx:
@@ -49,7 +49,7 @@ def test_a_job_costs_four_reconciles_and_few_statements(way: OneThread) -> None:
     assert not any(statement.startswith("SAVEPOINT") for statement in statements)
 
 
-def test_hot_paths_use_only_prepared_statements(way: OneThread) -> None:
+def test_hot_paths_use_only_prepared_statements(way: SingleThreadedServer) -> None:
     """Building a statement on the fly is 50 times slower than running a prepared statement."""
     built: list[str] = []
     event.listen(way.store.engine, "before_cursor_execute", lambda _c, _cursor, sql, *_: built.append(sql))
@@ -67,7 +67,7 @@ def test_hot_paths_use_only_prepared_statements(way: OneThread) -> None:
 def test_the_reconcile_loop_waits_for_a_batch_only_when_the_queue_is_empty(
     tmp_path: Path, keys: int, passes: int
 ) -> None:
-    with closing(OneThread(tmp_path, nodes=0, together=10)) as server:
+    with closing(SingleThreadedServer(tmp_path, nodes=0, together=10)) as server:
         server.clock.time += 1
         before = server.passes.ran
         server.store.write(lambda tx: [queue.enqueue(tx, Ref("pool", f"p{number}")) for number in range(keys)])
@@ -81,7 +81,7 @@ def test_the_benchmark_baseline_runs_every_per_job_statement() -> None:
 
 
 @pytest.mark.parametrize("answered", [True, False])
-def test_a_report_waits_briefly_for_the_start_response(way: OneThread, answered: bool) -> None:
+def test_a_report_waits_briefly_for_the_start_response(way: SingleThreadedServer, answered: bool) -> None:
     way.create(1)
     way.clock.time += GATHER_SECONDS
     reconciles = way.passes.ran
@@ -94,7 +94,7 @@ def test_a_report_waits_briefly_for_the_start_response(way: OneThread, answered:
     assert way.phases() == {"running": JOBS + 1}
 
 
-def test_a_reconnecting_node_costs_no_per_job_statements(way: OneThread) -> None:
+def test_a_reconnecting_node_costs_no_per_job_statements(way: SingleThreadedServer) -> None:
     way.wait(1.0)
     way.clock.time += 1
     with way.store.read() as tx:
@@ -108,7 +108,7 @@ def test_a_reconnecting_node_costs_no_per_job_statements(way: OneThread) -> None
     assert len(statements) <= 10
 
 
-def test_changing_a_pool_enqueues_its_nodes(way: OneThread) -> None:
+def test_changing_a_pool_enqueues_its_nodes(way: SingleThreadedServer) -> None:
     def change(tx) -> None:
         pool = resources.get(tx, Ref("pool", "default"))
         resources.replace(tx, pool, document={**pool.document, "disconnect": {"lostSeconds": 90}})

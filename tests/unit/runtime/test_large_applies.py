@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from benchmarks.one_thread import OneThread, Stepped
+from benchmarks.one_thread import SingleThreadedServer, SteppedEnvironment
 from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.problems import translate
 from rmctl.controllers.fleet.domain import FleetDomain
@@ -24,7 +24,7 @@ TOGETHER = 2 * CLAIM_BATCH_SIZE
 
 @pytest.fixture
 def server(tmp_path):
-    with closing(OneThread(tmp_path, nodes=1, together=TOGETHER)) as server:
+    with closing(SingleThreadedServer(tmp_path, nodes=1, together=TOGETHER)) as server:
         server.create(BUNDLES)
         yield server
 
@@ -77,7 +77,7 @@ def test_a_large_apply_is_not_starved_by_other_keys(server):
 
 def test_a_large_apply_resumes_after_a_server_restart(server, tmp_path):
     server.close()
-    clock = Stepped()
+    clock = SteppedEnvironment()
     clock.time = server.clock.time
     with closing(Store.open(tmp_path, clock, WATCHES)) as store:
         fleet = Fleet(store)

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from benchmarks.one_thread import OneThread
+from benchmarks.one_thread import SingleThreadedServer
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import queue, resources
@@ -19,7 +19,7 @@ OTHER = Ref("job", "other.primary.app", "default")
 
 @pytest.mark.parametrize("first", [PRIMARY, BACKUP])
 def test_replicas_that_were_both_pending_land_on_different_nodes(tmp_path, first):
-    with closing(OneThread(tmp_path, nodes=2, vcpu=2)) as fleet:
+    with closing(SingleThreadedServer(tmp_path, nodes=2, vcpu=2)) as fleet:
         claims = [Allocation(node, node, OTHER, node, "default", node, 2000) for node in ("node-0", "node-1")]
         fleet.store.write(lambda tx: [ledger.reserve(tx, claim) for claim in claims])
         entry = a_job_entry("app", requirements={"requiredCapacity": 1})

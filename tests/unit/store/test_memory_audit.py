@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from sqlalchemy import delete, insert, update
 
-from benchmarks.one_thread import OneThread
+from benchmarks.one_thread import SingleThreadedServer
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect
 from rmctl.store import effects, resources
@@ -24,8 +24,8 @@ JOB = Ref("job", "b0.primary.j", "default")
 
 
 @pytest.fixture
-def server(tmp_path: Path) -> Iterator[OneThread]:
-    with closing(OneThread(tmp_path, nodes=1)) as server:
+def server(tmp_path: Path) -> Iterator[SingleThreadedServer]:
+    with closing(SingleThreadedServer(tmp_path, nodes=1)) as server:
         server.run(1)
         server.store.write(lambda tx: resources.labelled(tx, "job", "rmctl/bundle", "b0"))
         yield server
@@ -36,7 +36,7 @@ def differing(store: Store) -> list[str]:
     return sorted(finding.where.partition(" of ")[0] for finding in memory_audit.verify(store.writer))
 
 
-def test_a_healthy_server_has_no_findings(server: OneThread) -> None:
+def test_a_healthy_server_has_no_findings(server: SingleThreadedServer) -> None:
     effect = Effect("Other", "other/1", "nobody", {"pair": (1, 2)})
     server.store.write(lambda tx: effects.record(tx, resources.get(tx, JOB), effect))
     assert differing(server.store) == []
@@ -57,13 +57,13 @@ def test_a_healthy_server_has_no_findings(server: OneThread) -> None:
         (update(tables.resources).values(owner=None), [str(JOB), "owned"]),
     ],
 )
-def test_an_externally_modified_row_is_detected(server: OneThread, change: Any, found: list[str]) -> None:
+def test_an_externally_modified_row_is_detected(server: SingleThreadedServer, change: Any, found: list[str]) -> None:
     with bypass_writer(server.store) as tx:
         tx.write(change)
     assert differing(server.store) == found
 
 
-def test_stale_negative_cache_entries_are_detected_in_every_batch(server: OneThread) -> None:
+def test_stale_negative_cache_entries_are_detected_in_every_batch(server: SingleThreadedServer) -> None:
     refs = [Ref("pool", f"p{number:03}") for number in range(memory_audit.AT_ONCE + 1)]
     server.store.write(lambda tx: [resources.find(tx, ref) for ref in refs])
     with bypass_writer(server.store) as tx:

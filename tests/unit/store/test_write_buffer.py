@@ -14,7 +14,7 @@ from sqlalchemy import func, select, update
 from structlog.testing import capture_logs
 
 from benchmarks.cycle import OneEffect
-from benchmarks.one_thread import Stepped
+from benchmarks.one_thread import SteppedEnvironment
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import WATCHES
@@ -267,7 +267,7 @@ def test_each_prepared_query_declares_every_table_that_it_reads():
 @pytest.mark.needs("postgres")
 def test_a_lost_connection_does_not_count_as_a_failed_reconcile(tmp_path, losses):
     """The first attempt defers its rows, and the second uses savepoints."""
-    clock, remaining = Stepped(), [None] * losses
+    clock, remaining = SteppedEnvironment(), [None] * losses
 
     class Losing(OneEffect):
         def decide(self, resource, view, facts):

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 
-class Figure(NamedTuple):
+class Result(NamedTuple):
     """A result with its goal. `ok` is None if there is no goal."""
 
     name: str
-    figure: str
+    measured: str
     goal: str
     ok: bool | None
 
@@ -23,7 +23,7 @@ def rate(work: Callable[[], int]) -> float:
     return done / (time.perf_counter() - began)
 
 
-def busy_seconds(work: Callable[[], object]) -> float:
+def cpu_seconds(work: Callable[[], object]) -> float:
     """Return the CPU time that this process uses while running `work`."""
     began = time.process_time()
     work()
