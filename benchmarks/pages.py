@@ -11,7 +11,7 @@ from statistics import median
 from typing import NamedTuple
 
 from benchmarks.results import Result, percentile
-from rmctl.api.http.pages.freshness import VALID_SECONDS
+from rmctl.api.http.pages.etag_cache import CACHE_TTL_SECONDS
 from rmctl.api.http.pages.render import FOLDER
 from rmctl.resources.names import Ref
 from rmctl.store import resources
@@ -122,7 +122,7 @@ def _open_pages(scene: Scene, reader: Reader, state: str) -> Result:
     paths = [*live, *(f"/jobs?q={number}" for number in range(OPEN_PAGES - len(live)))]
     tags = {path: reader.get(path).tag for path in paths}
     began, before = time.monotonic(), time.process_time() - time.thread_time()
-    for number, path in enumerate(paths * (VALID_SECONDS // REFRESH_SECONDS[state]), 1):
+    for number, path in enumerate(paths * (CACHE_TTL_SECONDS // REFRESH_SECONDS[state]), 1):
         tags[path] = reader.get(path, tags[path]).tag
         time.sleep(max(0.0, began + number * REFRESH_SECONDS[state] / len(paths) - time.monotonic()))
     share = (time.process_time() - time.thread_time() - before) / (time.monotonic() - began)

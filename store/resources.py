@@ -332,7 +332,7 @@ def remove_if_free(tx: Tx, resource: AnyResource) -> bool:
         return False
     if tx.execute(_has_active_runs, {"u": resource.uid}).scalar_one():
         return False
-    generations.keep_deleted(tx, resource)
+    generations.retain_deleted(tx, resource)
     RESOURCES.delete(tx, resource)
     tx.watches.written(tx, "removal", resource)
     queue.remove(tx, resource.ref)

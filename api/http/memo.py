@@ -24,7 +24,7 @@ class Memo:
     def __init__(self) -> None:
         self._entries: dict[Hashable, _Entry] = {}
 
-    def recall(self, key: Hashable, inputs: object, lookups: Lookups, compute: Callable[[Lookups], T]) -> T:
+    def get_or_compute(self, key: Hashable, inputs: object, lookups: Lookups, compute: Callable[[Lookups], T]) -> T:
         """Return the cached result, or call `compute`. Do not modify the result. Exceptions are not cached."""
         entry = self._entries.get(key)
         if entry is None or entry.inputs != inputs or not _reads_unchanged(entry.reads, lookups):
@@ -32,7 +32,7 @@ class Memo:
             entry = self._entries[key] = _Entry(inputs, recorder.reads, compute(cast("Lookups", recorder)))
         return cast("T", entry.result)
 
-    def holds(self, key: Hashable, lookups: Lookups) -> bool:
+    def is_valid(self, key: Hashable, lookups: Lookups) -> bool:
         """Return True if the lookups behind a cached result are unchanged, or if `key` is not cached."""
         entry = self._entries.get(key)
         return entry is None or _reads_unchanged(entry.reads, lookups)

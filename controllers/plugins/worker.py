@@ -51,7 +51,7 @@ class Desk:
             self._run = PluginRun([_without(plugin, plan.away) for plugin in self._plugins])
         assert self._plan is not None
         request, run = self._plan.request, self._run
-        run.forget()
+        run.clear_cache()
         match query:
             case AskAboutNode(node):
                 rejection = run.refusal(request, node)

@@ -28,7 +28,7 @@ from rmctl.resources.selectors import ANYTHING, Selector, formatted
 
 TopologyRule = Literal["any", "nvlink-all"]
 MOST_ASKS = 8
-MOST_REMEMBERED = 65_536
+MAX_CACHED_MATCHES = 65_536
 MOST_TOLD = 120
 """Longer selectors are truncated in rejection reasons."""
 SCORES = tuple(SCALE * tenths // 10 for tenths in (5, 0, 2, 4, 6, 8, 10))
@@ -118,7 +118,7 @@ def match_devices(
     key = (want, free, labels, binpack)
     verdict: DeviceVerdict | None = memo.get(key)
     if verdict is None:
-        if len(memo) >= MOST_REMEMBERED:
+        if len(memo) >= MAX_CACHED_MATCHES:
             memo.clear()
         verdict = memo[key] = _match(layout, free, want, labels, binpack=binpack)
     return verdict

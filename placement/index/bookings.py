@@ -19,7 +19,7 @@ from rmctl.placement.node import Claim, NodeView
 MOST_ATOMS = 16
 MOST_CLAIMS = 32
 MOST_VERDICTS = 1 << 22
-SPARE_AMOUNTS = 1024
+EXTRA_CACHED_AMOUNTS = 1024
 """The number of distinct amount combinations to cache, in addition to four per node."""
 FEWEST = 64
 
@@ -120,7 +120,7 @@ class Calendar:
         self._facts[row] = amounts, device_type
         self._base[row] = sum(1 << index for index, units in enumerate(untimed_free) if units <= 0)
         self._book(row, timed, {name: 1 << index for index, name in enumerate(board.ids)})
-        if len(self._amount_ids) > 4 * len(self.names) + SPARE_AMOUNTS or self._filled > self._max_verdicts:
+        if len(self._amount_ids) > 4 * len(self.names) + EXTRA_CACHED_AMOUNTS or self._filled > self._max_verdicts:
             self._reset()
             for other, facts in enumerate(self._facts):
                 self._index_row(other, *facts)

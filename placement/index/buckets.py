@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 
 HELD_BY = "\0"
 """Prefixes a node's exclusive owner in a bucket key. The message is built later, as it depends on the project."""
-MOST_ORDERS = 32
-MOST_REMEMBERED = 8192
-MOST_COUNTS = 32
+MAX_CACHED_ORDERS = 32
+MAX_CACHED_MEASURES = 8192
+MAX_CACHED_COUNTS = 32
 MOST_MOVES = 4096
 RUN = 512
 
@@ -89,9 +89,9 @@ class BucketIndex:
             self.calendar.drop(name)
         self._remove_from_bucket(name)
 
-    def make_room(self) -> None:
+    def evict_counts_if_full(self) -> None:
         """Clear the cached counts if the cache is full."""
-        if len(self.refusal_counts) >= MOST_COUNTS:
+        if len(self.refusal_counts) >= MAX_CACHED_COUNTS:
             self._clear_counts()
 
     def _put_in_calendar(self, node: NodeView, group: NodeClass) -> None:
@@ -203,7 +203,7 @@ class ClassBuckets:
     def order(self, asked: Figures, *, binpack: bool, blend: Blend | None) -> BucketOrder:
         bucket_order = self.orders.get((asked, binpack, blend))
         if bucket_order is None:
-            if len(self.orders) >= MOST_ORDERS:
+            if len(self.orders) >= MAX_CACHED_ORDERS:
                 self.orders.clear()
             bucket_order = self.orders[asked, binpack, blend] = BucketOrder(asked, binpack=binpack, blend=blend)
             for key, bucket in self.buckets.items():
@@ -257,7 +257,7 @@ class BucketOrder:
         """Return the bucket's packing score, blended with topology if needed, or None if the request does not fit."""
         cache = self._measures
         if key not in cache:
-            if len(cache) >= MOST_REMEMBERED:
+            if len(cache) >= MAX_CACHED_MEASURES:
                 cache.clear()
             cache[key] = self._measure(*key)
         return cache[key]

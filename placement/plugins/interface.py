@@ -57,7 +57,7 @@ class PluginRun:
         self._request_cache: tuple[Request, Request] | None = None
         self._node_cache: tuple[NodeView, NodeView] | None = None
 
-    def forget(self) -> None:
+    def clear_cache(self) -> None:
         """Clear all cached results, because nodes may have changed."""
         self._rejections.clear()
         self._scores.clear()

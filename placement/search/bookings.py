@@ -20,7 +20,7 @@ from rmctl.placement.search.bucket_search import BucketSearch
 from rmctl.placement.search.ranked_classes import RankedClass, RankedClasses
 from rmctl.placement.search.refusal_counts import BucketReasons
 
-MOST_KEPT = 64
+MAX_CACHE_ENTRIES = 64
 FEW = 8
 """The number of tied node groups to select incrementally before falling back to sorting all remaining nodes."""
 NOT_KEPT = -1
@@ -165,7 +165,7 @@ class WindowQuery:
         memo = self.calendar.memo
         value: Cached | None = memo.get(kind)
         if value is None:
-            if len(memo) >= MOST_KEPT:
+            if len(memo) >= MAX_CACHE_ENTRIES:
                 memo.clear()
             value = memo[kind] = factory()
         return value

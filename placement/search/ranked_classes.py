@@ -15,7 +15,7 @@ from rmctl.placement.node import NodeView
 from rmctl.placement.policy import Ranking
 from rmctl.placement.request import Request, label_text
 
-MOST_KEPT = 512
+MAX_CACHED_RANKINGS = 512
 
 
 class RankedClass(NamedTuple):
@@ -69,7 +69,7 @@ def ranked_classes(request: Request, context: PlanContext, ranking: Ranking, ind
     ranked: RankedClasses | None = index.ranked_classes.get(kind)
     if ranked is None:
         ranked = _rank_classes(request, context, ranking, index)
-        if len(index.ranked_classes) >= MOST_KEPT:
+        if len(index.ranked_classes) >= MAX_CACHED_RANKINGS:
             index.ranked_classes.clear()
         index.ranked_classes[kind] = ranked
     return ranked

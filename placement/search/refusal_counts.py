@@ -146,7 +146,7 @@ def refusal_counts(reasons: BucketReasons, bucket_index: BucketIndex) -> Refusal
     kind = reasons.kind
     counts: RefusalCounts | None = bucket_index.refusal_counts.get(kind)
     if counts is None:
-        bucket_index.make_room()
+        bucket_index.evict_counts_if_full()
         counts = bucket_index.refusal_counts[kind] = RefusalCounts(reasons, bucket_index)
     else:
         counts.catch_up(bucket_index)

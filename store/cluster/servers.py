@@ -14,7 +14,7 @@ from rmctl.store.db.tables import servers as table
 from rmctl.store.db.transaction import Tx
 
 LEASE_SECONDS = 10.0
-KEPT_SECONDS = 900.0
+LOST_RETENTION_SECONDS = 900.0
 """How long a lost server stays listed, and can still catch up on the commits that it missed."""
 _all = prepared(select(table).order_by(table.c.started_at, table.c.id))
 _put = insert(table)
@@ -91,7 +91,7 @@ def trim(tx: Tx) -> None:
         if server.lost_at is not None:
             workflow_runs.release_of(tx, server.id)
             streams.release_of(tx, server.id)
-    tx.write(delete(table).where(table.c.lost_at < tx.now - KEPT_SECONDS))
+    tx.write(delete(table).where(table.c.lost_at < tx.now - LOST_RETENTION_SECONDS))
     commits.trim(tx, min(server.position for server in list_all(tx)))
 
 

@@ -12,7 +12,7 @@ from rmctl.store.db.tables import credentials, effects, events, labels, queue, r
 from rmctl.store.db.transaction import Tx
 from rmctl.store.effects import OPEN
 
-KEPT_EFFECTS = 20
+RETAINED_EFFECTS = 20
 """Effects retained per kind for each existing owner, regardless of age, because the owner's reconciles read them."""
 NAME = "swept"
 Keys = Sequence[tuple[Any, ...]]
@@ -23,7 +23,7 @@ def old_effects(tx: Tx, before: float) -> Keys:
     rank = func.row_number().over(partition_by=(effects.c.uid, effects.c.kind), order_by=effects.c.created_at.desc())
     ranked = select(effects.c.uid, effects.c.key, effects.c.completed_at, rank.label("rank")).subquery()
     old = select(ranked.c.uid, ranked.c.key).where(
-        ranked.c.completed_at < before, or_(ranked.c.rank > KEPT_EFFECTS, ~_exists(ranked.c.uid))
+        ranked.c.completed_at < before, or_(ranked.c.rank > RETAINED_EFFECTS, ~_exists(ranked.c.uid))
     )
     return [tuple(row) for row in tx.execute(old)]
 
@@ -37,7 +37,7 @@ def old_effects_of(tx: Tx, kind: str, label: str, before: float) -> Keys:
         .where(effects.c.uid.in_(owners))
         .subquery()
     )
-    old = select(ranked.c.uid, ranked.c.key).where(ranked.c.completed_at < before, ranked.c.rank > KEPT_EFFECTS)
+    old = select(ranked.c.uid, ranked.c.key).where(ranked.c.completed_at < before, ranked.c.rank > RETAINED_EFFECTS)
     return [tuple(row) for row in tx.execute(old)]
 
 

@@ -15,7 +15,7 @@ from rmctl.store.errors import Refused, StoreError
 from rmctl.store.maintenance import backups
 
 log = structlog.get_logger("rmctl.store")
-KEPT = 2
+RETAINED_BACKUPS = 2
 """Backups retained per schema revision. Each retry of an interrupted migration creates another."""
 
 
@@ -34,7 +34,7 @@ def keep(engine: Engine, folder: Path, revision: str, schema: Schema, now: float
             staged.unlink()
         message = f"cannot migrate the database from schema {revision} to {schema.head}, because the backup failed"
         raise Refused(f"{message}: {error}") from error
-    for old in _of_schema(path.parent, revision)[KEPT:]:
+    for old in _of_schema(path.parent, revision)[RETAINED_BACKUPS:]:
         old.unlink()
     rows = verified.rows["resources"]
     log.warning("migrating the database", schema=revision, to=schema.head, backup=str(path), resources=rows)

@@ -24,10 +24,10 @@ from rmctl.store.db.tables import undo_guards
 from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import managed_fields
 
-KEPT = 10
+RETAINED_GENERATIONS = 10
 """Generations retained per resource, including the current one."""
-MAX_PINS_PER_ENTRY = KEPT
-KEPT_DELETED_SECONDS = 86_400.0
+MAX_PINS_PER_ENTRY = RETAINED_GENERATIONS
+DELETED_RETENTION_SECONDS = 86_400.0
 OPERATIONS = frozenset(kind.name for kind in KINDS if kind.one_shot)
 WITHOUT_HISTORY = OPERATIONS | {kind.name for kind in KINDS if not kind.applied}
 NOT_RESTORED = WITHOUT_HISTORY | {kind.name for kind in KINDS if kind.has_agent}
@@ -127,8 +127,8 @@ def record(tx: Tx, resource: AnyResource, by: str, repeats: int | None = None) -
         return
     values = {**_row(resource), "applied": "{}", "written_by": by, "at": tx.now, "repeats": repeats}
     tx.defer(_insert, values)
-    if resource.generation > KEPT:
-        tx.defer(_trim, {"b_uid": resource.uid, "b_oldest": resource.generation - KEPT})
+    if resource.generation > RETAINED_GENERATIONS:
+        tx.defer(_trim, {"b_uid": resource.uid, "b_oldest": resource.generation - RETAINED_GENERATIONS})
 
 
 def close(tx: Tx, old: AnyResource) -> None:
@@ -251,7 +251,7 @@ def mark_undone(tx: Tx, uid: str, target: int, by: str) -> None:
     tx.write(_undo_newer, {"b_uid": uid, "b_target": target, "undone_by": by, "undone_at": tx.now})
 
 
-def keep_deleted(tx: Tx, resource: AnyResource) -> None:
+def retain_deleted(tx: Tx, resource: AnyResource) -> None:
     """Retain the history of a resource that is being removed, replacing that of any earlier resource with its name."""
     ref = resource.ref
     if (
@@ -283,7 +283,7 @@ def keep_deleted(tx: Tx, resource: AnyResource) -> None:
 def find_deleted(tx: Tx, ref: Ref) -> Deleted | None:
     """Return the most recently deleted resource with this name, if it was deleted within the last day."""
     row = tx.execute(_find_deleted, _name(ref)).first()
-    if row is None or row.at <= tx.now - KEPT_DELETED_SECONDS:
+    if row is None or row.at <= tx.now - DELETED_RETENTION_SECONDS:
         return None
     return Deleted(row.uid, row.generation, json.loads(row.labels), json.loads(row.annotations), row.at)
 
@@ -296,7 +296,7 @@ def adopt(tx: Tx, ref: Ref, old_uid: str, new_uid: str) -> None:
 
 def drop_deleted(tx: Tx, most: int) -> int:
     """Purge up to `limit` resources that were deleted more than a day ago, and return the number purged."""
-    old = select(deleted_table.c.uid).where(deleted_table.c.at <= tx.now - KEPT_DELETED_SECONDS).limit(most)
+    old = select(deleted_table.c.uid).where(deleted_table.c.at <= tx.now - DELETED_RETENTION_SECONDS).limit(most)
     uids = list(tx.execute(old).scalars())
     if uids:
         tx.write(delete(table).where(table.c.uid.in_(uids)))

@@ -24,7 +24,7 @@ IN_LOG = '"spec":{"$text":"'
 DIGEST_FIELD = re.compile(r'"digest": ?"([^"]*)"')
 LARGE = 8192
 """The maximum length, in characters, of a spec that is stored inline."""
-KEPT_SECONDS = 3600.0
+RETENTION_SECONDS = 3600.0
 """How long a text is retained after it was last assigned to a job."""
 _put = insert(table)
 _insert = prepared(
@@ -71,7 +71,7 @@ def _digest_of_spec(document: Document) -> str | None:
 
 def unused(tx: Tx) -> Sequence[str]:
     """Return the digests of old texts that no spec, open effect or revision refers to."""
-    old = set(tx.execute(select(table.c.digest).where(table.c.at < tx.now - KEPT_SECONDS)).scalars())
+    old = set(tx.execute(select(table.c.digest).where(table.c.at < tx.now - RETENTION_SECONDS)).scalars())
     if not old:
         return ()
     specs = select(resources.c.spec).where(resources.c.spec.contains('"digest"'))
@@ -87,4 +87,4 @@ def unused(tx: Tx) -> Sequence[str]:
 
 def drop(tx: Tx, digests: Sequence[str]) -> None:
     """Delete texts, except those that were assigned to a job after `unused` returned them."""
-    tx.write(delete(table).where(table.c.digest.in_(digests), table.c.at < tx.now - KEPT_SECONDS))
+    tx.write(delete(table).where(table.c.digest.in_(digests), table.c.at < tx.now - RETENTION_SECONDS))

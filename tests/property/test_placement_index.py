@@ -77,7 +77,7 @@ def test_the_index_stays_exact_under_cache_eviction(source):
     """With tiny limits, few indexes and sort orders are cached, and every port gets an index."""
     with (
         patch.multiple(pool_index, MOST_BUCKET_INDEXES=2, MOST_CLASSES=-40, MOST_PASSES=0),
-        patch.object(buckets, "MOST_ORDERS", 1),
+        patch.object(buckets, "MAX_CACHED_ORDERS", 1),
     ):
         world = source.world()
         fleet = world.fleet()

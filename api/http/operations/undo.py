@@ -372,7 +372,7 @@ def history_document(tx: Tx, ref: Ref) -> Document:
     if deleted is not None:
         document |= {
             "deletedAt": rfc3339(deleted.at),
-            "restorableUntil": rfc3339(deleted.at + generations.KEPT_DELETED_SECONDS),
+            "restorableUntil": rfc3339(deleted.at + generations.DELETED_RETENTION_SECONDS),
         }
     return document
 

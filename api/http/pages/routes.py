@@ -17,10 +17,10 @@ from rmctl.api.http.pages.action_handler import ActionHandler, read_target
 from rmctl.api.http.pages.actions import ACTIONS, Action, Target, available_actions
 from rmctl.api.http.pages.cost import cost
 from rmctl.api.http.pages.detail import Detail, detail
+from rmctl.api.http.pages.etag_cache import ETagCache, stamp
 from rmctl.api.http.pages.fleet import fleet
 from rmctl.api.http.pages.forms import viewer_id
 from rmctl.api.http.pages.frame import read_frame
-from rmctl.api.http.pages.freshness import Known, stamp
 from rmctl.api.http.pages.moves import moves
 from rmctl.api.http.pages.overview import PAGE_TOKEN_AUDIT_VERB, kinds, overview, resources
 from rmctl.api.http.pages.parts.columns import CustomColumn, find_columns
@@ -73,7 +73,7 @@ class Pages:
         self._services = services
         self._threads = threads
         self._index = services.status_index
-        self._etags = Known()
+        self._etags = ETagCache()
         self._actions = ActionHandler(services, threads)
 
     def routes(self) -> list[Route]:

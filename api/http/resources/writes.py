@@ -146,7 +146,7 @@ def apply(
     warnings = rules.ignored_fields(live, submission)
     rows = {} if live is None else managed_fields.texts(tx, live.uid)
     inputs = None if live is None else (live.uid, live.generation, live.labels, live.annotations, rows)
-    merged = options.memo.recall(
+    merged = options.memo.get_or_compute(
         ("merge", ref), inputs, lookups, lambda _: _merge(submission, live, rows, options, yielding=yielding)
     )
     undone = () if live is None else generations.list_undone(tx, live)
@@ -163,7 +163,7 @@ def apply(
 
 def is_still_admitted(ref: Ref, options: WriteOptions, lookups: References) -> bool:
     """Return True if the lookups made while prevalidating this write are still current."""
-    return options.memo.holds(("spec", ref), lookups)
+    return options.memo.is_valid(("spec", ref), lookups)
 
 
 def _merge(
@@ -310,7 +310,11 @@ def _store(
     if moved:
         check = partial(_check_spec, ref, live, spec, options)
         inputs = (spec, None if live is None else live.document)
-        checked = options.memo.recall(("spec", ref), inputs, lookups, check) if ref.kind in BUILT_IN else check(lookups)
+        checked = (
+            options.memo.get_or_compute(("spec", ref), inputs, lookups, check)
+            if ref.kind in BUILT_IN
+            else check(lookups)
+        )
     if errors or checked.errors:
         raise invalid([*errors, *checked.errors], ref)
     spec, warnings = checked.document, list(checked.warnings)
@@ -385,7 +389,7 @@ def _result(
     # The report reads every affected job. It is only informational, so the dry run's result is recent enough.
     inputs = (live.uid, live.generation, written.document, written is live)
     report = partial(_affected_jobs, tx, live, written)
-    stopped, interrupted = options.memo.recall(("jobs", live.ref), inputs, lookups, report)
+    stopped, interrupted = options.memo.get_or_compute(("jobs", live.ref), inputs, lookups, report)
     if written is live:
         return WriteResult(live, "unchanged", (*warnings, *stopped), hint=_hint_for_unchanged(live))
     spec_changed = written.generation != live.generation

@@ -18,9 +18,9 @@ from rmctl.resources.kind import Shape, Undefined, Unresolved
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import FieldError, Invalid
 
-MOST_ANSWERS = 1024
+MAX_CACHED_PROPOSALS = 1024
 Key = tuple[Path, str, str]
-MOST_SHAPES = 256
+MAX_CACHED_SCHEMAS = 256
 AT_ONCE = 4
 
 
@@ -94,7 +94,7 @@ class Definitions:
             raise Undefined(ref, f"{file.path}: returned an invalid response while validating the spec")
         with self._lock:
             self._cache[file.path, file.digest, fingerprint(spec)] = proposal
-            while len(self._cache) > MOST_ANSWERS:
+            while len(self._cache) > MAX_CACHED_PROPOSALS:
                 self._cache.popitem(last=False)
 
     def ask(self, ref: Ref, file: Source, request: Document) -> Document:
@@ -126,7 +126,7 @@ def _proposal(response: Document) -> Document | None:
             return None
 
 
-class Shapes:
+class SchemaCache:
     """Loads the JSON Schemas of custom kinds, and caches them by file digest."""
 
     def __init__(self, folders: Folders, definitions: Definitions) -> None:
@@ -164,7 +164,7 @@ class Shapes:
         shape = Shape(ref.kind, file.digest, response["schemas"], str(response.get("description", "")))
         with self._lock:
             self._cache[ref.kind, file.digest] = shape
-            while len(self._cache) > MOST_SHAPES:
+            while len(self._cache) > MAX_CACHED_SCHEMAS:
                 self._cache.popitem(last=False)
         return shape
 

@@ -8,7 +8,7 @@ from rmctl.controllers.definitions.files.discovery import Folders
 from rmctl.controllers.definitions.files.watching import FileWatch
 from rmctl.controllers.definitions.ipc.processes import Limits, reap
 from rmctl.controllers.definitions.runner_pool import NotLent, RunnerPool
-from rmctl.controllers.definitions.server.definitions import Definitions, Shapes
+from rmctl.controllers.definitions.server.definitions import Definitions, SchemaCache
 from rmctl.controllers.definitions.server.passes import DefinitionPasses
 from rmctl.controllers.definitions.workflows.dbos_engine import DbosEngine
 from rmctl.controllers.definitions.workflows.scheduler import WORKERS, RunScheduler
@@ -45,7 +45,7 @@ class DefinitionHost:
         self._pid_directory = None if store.folder is None else store.folder.absolute() / "runners"
         self._pool = RunnerPool(limits, self._pid_directory, environment.monotonic)
         self.definitions = Definitions(folders, self._pool)
-        self.shapes = Shapes(folders, self.definitions)
+        self.shapes = SchemaCache(folders, self.definitions)
         engines: list[WorkflowEngine] = [StoreEngine(store, environment, self._pool)]
         if self._pid_directory is not None:
             engines.append(

@@ -16,7 +16,7 @@ from rmctl.resources.names import Ref
 
 VERBS = ("active",)
 """Fields set by `rmctl start` and `rmctl stop`, which the bundle never overwrites."""
-MOST_REMEMBERED = 1024
+MAX_CACHED_EXPANSIONS = 1024
 """Maximum number of bundles whose expansion is cached. The oldest entry is evicted first."""
 
 
@@ -96,6 +96,6 @@ class ExpansionCache:
             return cached.expected
         expected = expand(bundle.name, bundle.spec, templates)
         self._entries[bundle.uid] = _CacheEntry(bundle.document, templates, expected)
-        if len(self._entries) > MOST_REMEMBERED:
+        if len(self._entries) > MAX_CACHED_EXPANSIONS:
             self._entries.pop(next(iter(self._entries)), None)
         return expected

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from rmctl.controllers.expansion import expand
-from rmctl.controllers.kinds.bundle.jobs import MOST_REMEMBERED, ExpansionCache
+from rmctl.controllers.kinds.bundle.jobs import MAX_CACHED_EXPANSIONS, ExpansionCache
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec, BundleStatus
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import Ref
@@ -49,7 +49,7 @@ def test_invalid_spec_raises_on_every_call() -> None:
 def test_cache_size_is_bounded() -> None:
     cache = ExpansionCache()
     first = cache.expanded(a_known_bundle("0", jobs=1), {})
-    for number in range(1, MOST_REMEMBERED + 1):
+    for number in range(1, MAX_CACHED_EXPANSIONS + 1):
         cache.expanded(a_known_bundle(str(number), jobs=1), {})
     again = cache.expanded(a_known_bundle("0", jobs=1), {})
     assert again == first

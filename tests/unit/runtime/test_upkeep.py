@@ -71,7 +71,7 @@ def messages(kept: Kept) -> list[str]:
 
 
 def test_old_finished_effects_are_deleted_except_the_newest_of_a_live_owner(kept: Kept) -> None:
-    for number in range(retention.KEPT_EFFECTS + 3):
+    for number in range(retention.RETAINED_EFFECTS + 3):
         kept.clock.time += 1.0
         kept.finished(POOL, f"start/1/{number:02}")
     kept.finished(OTHER, "gone/1/1")
@@ -80,14 +80,14 @@ def test_old_finished_effects_are_deleted_except_the_newest_of_a_live_owner(kept
     kept.finished(POOL, "new/1/1")
     kept.store.write(lambda tx: resources.drop_finalizers(tx, resources.get(tx, OTHER)))
     kept.upkeep.sweep()
-    newest = [f"start/1/{number:02}" for number in range(4, retention.KEPT_EFFECTS + 3)]
+    newest = [f"start/1/{number:02}" for number in range(4, retention.RETAINED_EFFECTS + 3)]
     assert effect_keys(kept) == ["gone/1/1", "new/1/1", "open/1/1", *newest]
 
 
 def test_effects_are_retained_per_kind(kept: Kept) -> None:
     """A node pulls images often, but its instance is launched only once."""
     kept.finished(POOL, "run/1", "RunMachine")
-    pulls = [f"pull/{number:02}" for number in range(retention.KEPT_EFFECTS + 1)]
+    pulls = [f"pull/{number:02}" for number in range(retention.RETAINED_EFFECTS + 1)]
     for key in pulls:
         kept.clock.time += 1.0
         kept.finished(POOL, key, "PullImage")
@@ -235,11 +235,11 @@ def test_a_cron_job_retains_only_its_newest_effects_and_those_of_the_last_hour(k
     job = Ref("job", "ch.primary.dump", "default")
     document = a_job_spec(jobName="dump", schedule={"cron": "* * * * *"})
     kept.store.write(lambda tx: resources.create(tx, job, document, labels={SCHEDULE_LABEL: "true"}))
-    for number in range(retention.KEPT_EFFECTS + 5):
+    for number in range(retention.RETAINED_EFFECTS + 5):
         kept.clock.time += 60.0
         kept.finished(job, f"start/1/{number:02}")
         kept.finished(POOL, f"start/1/{number:02}")
     kept.clock.time += CRON_RUN_RETENTION_SECONDS
     kept.upkeep.run_chores()
-    newest = [f"start/1/{number:02}" for number in range(retention.KEPT_EFFECTS + 5)]
+    newest = [f"start/1/{number:02}" for number in range(retention.RETAINED_EFFECTS + 5)]
     assert effect_keys(kept) == sorted([*newest, *newest[5:]])

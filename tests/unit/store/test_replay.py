@@ -103,7 +103,7 @@ def test_a_replay_stores_the_same_as_an_ordinary_apply(store, plain, monkeypatch
     monkeypatch.setattr(events.TITLES, "max_rows", 0)
     monkeypatch.setattr(events, "KEEP_NORMAL", 2)
     monkeypatch.setattr(events, "KEEP_AUDIT", 3)
-    monkeypatch.setattr(generations, "KEPT", 2)
+    monkeypatch.setattr(generations, "RETAINED_GENERATIONS", 2)
     for program, label in ("aa", "aa", "ba", "bb", "bc", "cd", "dd"):
         apply_to_both(store, plain, [a_document("pool", "local"), *bundles(3, program, label), template(program)])
 
@@ -167,7 +167,7 @@ def test_a_large_apply_takes_few_statements_in_the_writer(store, monkeypatch, to
     """Every resource is at its event and generation limits, so each new row evicts an old row."""
     monkeypatch.setattr(events, "KEEP_NORMAL", 1)
     monkeypatch.setattr(events, "KEEP_AUDIT", 1)
-    monkeypatch.setattr(generations, "KEPT", 1)
+    monkeypatch.setattr(generations, "RETAINED_GENERATIONS", 1)
     store.write(Apply([a_document("pool", "local"), *bundles(64)]))
     request = Apply(bundles(64, "b", "b")).rehearse(store)
     if touched:

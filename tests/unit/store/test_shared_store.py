@@ -240,7 +240,7 @@ def test_commits_are_retained_temporarily_for_a_lost_server(a, b, clock) -> None
     first, _ = join(a, clock), join(b, clock)
     outlive(first, clock)
     assert postgres.query(a.url, "SELECT min(number) FROM commits") == [(1,)]
-    clock.time += servers.KEPT_SECONDS
+    clock.time += servers.LOST_RETENTION_SECONDS
     first.renew()
     outlive(first, clock)
     assert postgres.query(a.url, "SELECT count(*) FROM commits") == [(2,)]

@@ -36,7 +36,7 @@ def test_content_is_retained_while_a_job_or_a_pending_effect_references_it(store
     sweep(store)
     assert known(store) == ["job", "effect", "none"]
 
-    clock.time += texts.KEPT_SECONDS + 1
+    clock.time += texts.RETENTION_SECONDS + 1
     store.write(lambda tx: texts.put(tx, {"new": "4"}))
     sweep(store)
     assert known(store) == ["job", "effect", "new"]
@@ -48,7 +48,7 @@ def test_content_is_retained_while_a_job_or_a_pending_effect_references_it(store
 
 def test_content_stored_again_during_a_sweep_is_retained(store: Store, clock: Clocked) -> None:
     store.write(lambda tx: texts.put(tx, {"none": "1"}))
-    clock.time += texts.KEPT_SECONDS + 1
+    clock.time += texts.RETENTION_SECONDS + 1
     with store.read() as tx:
         unused = texts.unused(tx)
     store.write(lambda tx: texts.put(tx, {"none": "1"}))
@@ -74,14 +74,14 @@ def test_large_files_do_not_inflate_the_change_log(store: Store, clock: Clocked)
     assert [change.document["spec"] == document for change in logged] == [True] * 21
     assert before[ref]["spec"] == document
 
-    clock.time += texts.KEPT_SECONDS + 1
+    clock.time += texts.RETENTION_SECONDS + 1
     sweep(store)
     with store.read() as tx:
         assert changes.since(tx, 0, kind="bundle")[0].document["spec"] == document
     store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, ref)))
     store.write(lambda tx: resources.create(tx, Ref("bundle", "c", "default"), a_bundle()))
     store.write(lambda tx: changes.compact(tx, 1))
-    clock.time += texts.KEPT_SECONDS + 1
+    clock.time += texts.RETENTION_SECONDS + 1
     sweep(store)
     with store.read() as tx:
         assert tx.connection.exec_driver_sql("SELECT count(*) FROM texts").scalar_one() == 0

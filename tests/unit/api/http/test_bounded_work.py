@@ -132,7 +132,9 @@ def test_a_result_is_reused_until_its_inputs_or_lookups_change(served):
     memo, computed = Memo(), []
 
     def recall(tx: Tx, inputs: int) -> None:
-        memo.recall("key", inputs, References(tx), lambda lookups: computed.append((inputs, lookups.pool("later"))))
+        memo.get_or_compute(
+            "key", inputs, References(tx), lambda lookups: computed.append((inputs, lookups.pool("later")))
+        )
 
     for inputs in (1, 1, 2):
         served.store.write(lambda tx, inputs=inputs: recall(tx, inputs))

@@ -261,14 +261,14 @@ def test_a_deleted_resource_can_be_restored_within_a_day(fleet: Store, clock: Cl
     numbered(fleet, SITE, 2)
     before = state(fleet, SITE)
     fleet.write(lambda tx: resources.request_deletion(tx, resources.get(tx, SITE)))
-    clock.time += generations.KEPT_DELETED_SECONDS - 1
+    clock.time += generations.DELETED_RETENTION_SECONDS - 1
     assert fleet.write(lambda tx: generations.drop_deleted(tx, 10)) == 0
     number, written = go_back(fleet, SITE)
     assert (number, written.resource.generation, written.outcome) == (3, 4, "created")
     assert state(fleet, SITE) == before
 
     fleet.write(lambda tx: resources.request_deletion(tx, resources.get(tx, SITE)))
-    clock.time += generations.KEPT_DELETED_SECONDS
+    clock.time += generations.DELETED_RETENTION_SECONDS
     with pytest.raises(Problem, match="not found in project default, and not deleted within the last day"):
         go_back(fleet, SITE)
     assert fleet.write(lambda tx: generations.drop_deleted(tx, 10)) == 1

@@ -11,7 +11,7 @@ from rmctl.store import changes, pauses
 from rmctl.store.db.transaction import Tx
 
 MOST_PAGES = 2000
-VALID_SECONDS = 60
+CACHE_TTL_SECONDS = 60
 """Cache entries expire because some page text depends only on the current time."""
 
 
@@ -26,10 +26,12 @@ class Stamp(NamedTuple):
 
 def stamp(tx: Tx, unversioned: Hashable) -> Stamp:
     """Compute a page's stamp. `unversioned` covers the page content that can change without a new revision."""
-    return Stamp(changes.head(tx), pauses.find_hold(tx) is not None, int(tx.now // VALID_SECONDS), hash(unversioned))
+    return Stamp(
+        changes.head(tx), pauses.find_hold(tx) is not None, int(tx.now // CACHE_TTL_SECONDS), hash(unversioned)
+    )
 
 
-class Known:
+class ETagCache:
     """A bounded cache of page ETags and their stamps, keyed by URL and viewer."""
 
     def __init__(self) -> None:
