@@ -8,30 +8,35 @@ from benchmarks.results import Result
 from benchmarks.served import JOB_VCPU, run_in_subprocess, served
 from rmctl.controllers.kinds.job.placement import retry_seconds
 
-ROOM = 200
+JOBS_PER_NODE = 200
 
 
 def measure(jobs: int = 1000) -> Iterator[Result]:
-    yield from run_in_subprocess(_run, max(jobs, 2 * ROOM))
+    yield from run_in_subprocess(_run, max(jobs, 2 * JOBS_PER_NODE))
 
 
 async def _run(jobs: int) -> list[Result]:
-    async with served(2, ROOM * JOB_VCPU) as server:
+    async with served(2, JOBS_PER_NODE * JOB_VCPU) as server:
         await server.rmctl("cordon", "node-1")
-        await server.burst(ROOM)
+        await server.burst(JOBS_PER_NODE)
         await server.add_backlog(jobs)
-        uncordon_seconds, _ = await server.make_room(ROOM, "uncordon", "node-1")
-        bundles = (f"b{number}" for number in range(ROOM))
-        delete_seconds, cpu_seconds = await server.make_room(ROOM, "delete", "--no-wait", "bundle", *bundles)
-        await server.add_backlog(2 * ROOM, first=jobs)
+        uncordon_seconds, _ = await server.free_capacity(JOBS_PER_NODE, "uncordon", "node-1")
+        bundles = (f"b{number}" for number in range(JOBS_PER_NODE))
+        delete_seconds, cpu_seconds = await server.free_capacity(
+            JOBS_PER_NODE, "delete", "--no-wait", "bundle", *bundles
+        )
+        await server.add_backlog(2 * JOBS_PER_NODE, first=jobs)
         idle = await server.idle(retry_seconds(jobs))
     return [
         Result(
-            "node uncordoned", f"{uncordon_seconds:.1f} s until {ROOM} of {jobs:,} pending jobs are running", "", None
+            "node uncordoned",
+            f"{uncordon_seconds:.1f} s until {JOBS_PER_NODE} of {jobs:,} pending jobs are running",
+            "",
+            None,
         ),
         Result(
             "jobs deleted one by one",
-            f"{delete_seconds:.1f} s for {ROOM}, {cpu_seconds * 1000:.0f} ms of CPU time per job",
+            f"{delete_seconds:.1f} s for {JOBS_PER_NODE}, {cpu_seconds * 1000:.0f} ms of CPU time per job",
             "",
             None,
         ),

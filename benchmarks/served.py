@@ -111,7 +111,7 @@ class ServerUnderTest:
         result = await asyncio.to_thread(self._fleet.rmctl, *args, stdin=stdin)
         assert result.code == 0, result.err
 
-    async def make_room(self, jobs: int, *args: str) -> tuple[float, float]:
+    async def free_capacity(self, jobs: int, *args: str) -> tuple[float, float]:
         """Run a command that frees capacity for `jobs` pending jobs.
 
         Returns the seconds until they are running, and the server's CPU time per job.

@@ -13,7 +13,7 @@ USAGE = 2
 REFUSED = 3
 UNREACHABLE = 4
 ENVIRONMENT = 5
-NO_PLACE = 6
+UNSCHEDULABLE = 6
 TIMED_OUT = 7
 STALLED = 8
 INTERRUPTED = 130
@@ -118,10 +118,10 @@ class Stalled(CliError):
     reason = "Stalled"
 
 
-class NoPlace(CliError):
+class UnschedulableError(CliError):
     """A job cannot be scheduled at the moment."""
 
-    exit_code = NO_PLACE
+    exit_code = UNSCHEDULABLE
     reason = "Unschedulable"
 
 

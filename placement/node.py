@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from rmctl.placement.amounts import NOTHING, Amounts
 from rmctl.placement.devices.topology import WHOLE, NodeDevices
 from rmctl.placement.request import SYSTEM_PREFIX, Request
-from rmctl.resources.intervals import Hold, lasting, overlap, peak
+from rmctl.resources.intervals import Hold, effective_end, overlap, peak
 from rmctl.resources.records.allocation import DRAINING
 
 NO_SCHEDULE_ORDER = (
@@ -243,7 +243,7 @@ def with_new_claim(node: NodeView, claim: Claim) -> NodeView:
 
 
 def _extend_if_overrun(claim: Claim, now: float | None) -> Claim:
-    return claim._replace(end=lasting(claim.end, now)) if claim.inside else claim
+    return claim._replace(end=effective_end(claim.end, now)) if claim.inside else claim
 
 
 def _peak_usage(claims: Sequence[Claim], start: float | None, end: float | None) -> Amounts:

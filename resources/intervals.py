@@ -26,7 +26,7 @@ def overlap(start: float | None, end: float | None, first: float | None, last: f
     return not ended and not later
 
 
-def lasting(end: float | None, now: float | None) -> float | None:
+def effective_end(end: float | None, now: float | None) -> float | None:
     """Return the effective end of a job's claim. An overrunning job has no end until it is known to have stopped."""
     return None if end is not None and now is not None and end <= now else end
 

@@ -22,7 +22,7 @@ from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.resource import Resource
 from rmctl.store import events, nodes, pauses, queue, resource_rows, resources
 from rmctl.store.capacity import device_bookings, ledger
-from rmctl.store.capacity.ledger import JobClaim
+from rmctl.store.capacity.ledger import JobAllocation
 from rmctl.store.cluster import streams
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance.epochs import Epoch
@@ -118,7 +118,7 @@ def accept_hello(
     limits = pool.spec.disconnect if pool else Disconnect()
     _store_facts(tx, hello, None if identity.joined else before, limits, epoch)
     restarted = before is not None and before.boot_id != hello.boot_id
-    claims = ledger.list_job_claims(tx, hello.node)
+    claims = ledger.list_job_allocations(tx, hello.node)
     missing = NODE_RESTARTED if restarted else FORGOTTEN
     if before is not None and before.epoch != epoch.number:
         missing = ENDED_SINCE_BACKUP
@@ -151,7 +151,7 @@ def _record_mismatch(tx: Tx, facts: NodeFacts | None, mismatch: DatabaseMismatch
 
 
 def _announce_restore(tx: Tx, hello: Hello) -> Restored:
-    claims = ledger.list_job_claims(tx, hello.node)
+    claims = ledger.list_job_allocations(tx, hello.node)
     running = {instance.id for instance in nodes.list_instances(tx, node=hello.node) if instance.alive}
     _, lost = _partition_directories(tx, hello.kept, claims)
     return Restored(
@@ -215,7 +215,7 @@ def warn(tx: Tx, node: str, type_: str, message: str) -> None:
         events.add(tx, resource.ref, resource.uid, Event(type_, message, "Warning"))
 
 
-def _store_instances(tx: Tx, hello: Hello, claims: Sequence[JobClaim], missing: MissingExit) -> tuple[str, ...]:
+def _store_instances(tx: Tx, hello: Hello, claims: Sequence[JobAllocation], missing: MissingExit) -> tuple[str, ...]:
     """Sync the node's stored instances with its Hello, and return the IDs of the instances that it must stop.
 
     A stored instance that the Hello omits is marked as exited, with the cause in `missing`. Orphans are the exception:
@@ -260,7 +260,7 @@ def _is_wanted(tx: Tx, instance: Instance) -> bool:
 
 
 def _partition_directories(
-    tx: Tx, folders: Iterable[JobFolder], claims: Iterable[JobClaim]
+    tx: Tx, folders: Iterable[JobFolder], claims: Iterable[JobAllocation]
 ) -> tuple[tuple[str, ...], tuple[JobFolder, ...]]:
     """Return the UIDs of the existing jobs that own these directories, and the directories of deleted jobs."""
     existing_jobs, stale = [], []

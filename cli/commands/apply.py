@@ -18,7 +18,7 @@ from rmctl.cli.client.undoing import await_guards, created_lines, item_name
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, await_ready
 from rmctl.cli.errors import (
     FOUND_DIFFERENCES,
-    NO_PLACE,
+    UNSCHEDULABLE,
     USAGE,
     BadManifest,
     ServerRefused,
@@ -335,7 +335,7 @@ def _plan(
     if not output_format and not offline:
         say(session.scope_commands(_next_after_plan(items, files, changed=changed)))
     if any(not fits(item) for item in items):
-        return NO_PLACE
+        return UNSCHEDULABLE
     return FOUND_DIFFERENCES if exit_code and changed else 0
 
 

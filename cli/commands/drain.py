@@ -17,7 +17,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, job_words, nodes
 from rmctl.cli.client.waiting import READY, stalled
 from rmctl.cli.client.watching import Change, Deadline, Topic, watch_all
-from rmctl.cli.errors import NO_PLACE, Stalled, UsageProblem
+from rmctl.cli.errors import UNSCHEDULABLE, Stalled, UsageProblem
 from rmctl.cli.output.durations import seconds
 from rmctl.cli.output.formats import emit, emit_all
 from rmctl.cli.output.progress import Progress, open_progress
@@ -101,7 +101,7 @@ def drain(
             emit(preview, output_format)
         else:
             _print_preview(preview)
-        return 0 if all(job["fits"] for job in preview["jobs"]) else NO_PLACE
+        return 0 if all(job["fits"] for job in preview["jobs"]) else UNSCHEDULABLE
     _print_job_warnings(preview)
     return _start(session, body, output_format, wait=wait)
 

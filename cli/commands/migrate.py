@@ -17,7 +17,7 @@ from rmctl.cli.client.patching import MANAGER, patch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs, nodes
 from rmctl.cli.client.watching import Deadline, Topic, watch
-from rmctl.cli.errors import INTERRUPTED, NoPlace, ServerRefused, Stalled, UsageProblem
+from rmctl.cli.errors import INTERRUPTED, ServerRefused, Stalled, UnschedulableError, UsageProblem
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out, safe, say
 from rmctl.cli.typer_app import command_group
@@ -174,7 +174,7 @@ def _raise_if_failed(migration: Document) -> None:
         is_on_source = migration_status.get("sourceNode") and not migration_status.get("evicted")
         outcome = f"{job} remains on {migration_status['sourceNode']}" if is_on_source else f"{job} was not moved"
         if _placement_timed_out(migration):
-            raise NoPlace(f"{outcome}: {reason}", hint=f"rmctl why {title(migration)}")
+            raise UnschedulableError(f"{outcome}: {reason}", hint=f"rmctl why {title(migration)}")
         raise Stalled(f"{outcome}: {reason}", hint=f"rmctl why {title(migration)}")
 
 

@@ -15,7 +15,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.waiting import Value, await_goal
 from rmctl.cli.commands.apply import MANAGER
-from rmctl.cli.errors import NO_PLACE, UsageProblem
+from rmctl.cli.errors import UNSCHEDULABLE, UsageProblem
 from rmctl.cli.output.durations import seconds
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out, out_lines, say
@@ -128,7 +128,7 @@ def _preview(session: Session, document: dict[str, Any]) -> int:
         emit(preview, output_format)
     else:
         out_lines(preview_lines(preview))
-    return 0 if preview.get("fits") else NO_PLACE
+    return 0 if preview.get("fits") else UNSCHEDULABLE
 
 
 def _print_outcome(session: Session, target: Target) -> int:
@@ -150,7 +150,7 @@ def _print_outcome(session: Session, target: Target) -> int:
         )
         out(f"{target} is waiting: {reason}")
         say(session.scope_commands(f"Next: rmctl wait {target} --for=condition=Booked, or rmctl delete {target}"))
-    return 0 if booked else NO_PLACE
+    return 0 if booked else UNSCHEDULABLE
 
 
 def _device_request(amount: dict[str, Any], selector: str, *, nvlink: bool) -> dict[str, Any]:

@@ -103,7 +103,7 @@ Claiming = Reserve | Release | Preempt | Absorb
 
 
 @dataclass(frozen=True)
-class Vacant:
+class RequireVacant:
     """Reject the decision if the node has any allocations, because its instance is about to be terminated."""
 
     node: str
@@ -113,7 +113,7 @@ class Vacant:
 
 
 @dataclass(frozen=True)
-class Unconsumed:
+class RequireUnconsumed:
     """Reject the decision if the spare has received a job, which turns it into a regular node."""
 
     node: str
@@ -163,7 +163,7 @@ class Room:
     devices: tuple[Device, ...] = ()
 
     def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
-        ledger.set_room(tx, self.node, self.pool, dict(self.amounts))
+        ledger.set_capacity(tx, self.node, self.pool, dict(self.amounts))
         device_bookings.set_devices(tx, self.node, self.devices)
 
 

@@ -163,7 +163,7 @@ class Fleet:
         for service in resources.list_all(tx, "node-service"):
             assert isinstance(service, NodeService)
             self._update_service(service)
-        self._capacities = ledger.all_rooms(tx)
+        self._capacities = ledger.all_capacities(tx)
         self._blocks = ledger.all_blocks(tx)
         self._devices = {node: board_of(devices) for node, devices in device_bookings.all_devices(tx).items()}
         self._facts = {facts.node: facts for facts in nodes.all_facts(tx)}

@@ -40,7 +40,7 @@ class BundleChange:
         current = [other.spec for other in self.jobs.values() if not other.deleting]
         return restarts_for_peers(job.spec, current, [desired.spec for desired in self.expected])
 
-    def released_at_once(self) -> Iterator[Job]:
+    def released_immediately(self) -> Iterator[Job]:
         """Yield the jobs that are deleted, and the jobs that are restarted first."""
         expected = {desired.key.wire: desired for desired in self.expected}
         for name, job in self.jobs.items():
@@ -68,7 +68,7 @@ def fleet_after(tx: Tx, bundles: Iterable[Bundle], fleet: Fleet, view: FleetView
     """
     reader, view = PlanReader(tx, fleet), fleet.scratch() if view is None else view
     for bundle in bundles:
-        for job in read_change(reader, bundle).released_at_once():
+        for job in read_change(reader, bundle).released_immediately():
             release(reader, job, view)
     return PlannedFleet(view)
 

@@ -68,7 +68,7 @@ def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
     number = inputs["placements"]
     view = _view(placement_log.devices_at(tx, number), nodes, pools)
     view.put_services(_services(history.resources_before(tx, inputs["revision"] + 1, "node-service")))
-    for allocation in placement_log.claims_at(tx, number):
+    for allocation in placement_log.allocations_at(tx, number):
         view.put_claim(claim_of(allocation))
     for claim in inputs.get("ahead", ()):
         view.put_claim(_uncommitted_claim(claim))

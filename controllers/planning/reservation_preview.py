@@ -6,15 +6,15 @@ from collections.abc import Sequence
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet, claim_of
-from rmctl.controllers.kinds.reservation.preempting import NOTHING_OCCUPIED, find_victims, occupied
+from rmctl.controllers.kinds.reservation.preemption import NOTHING_OCCUPIED, find_victims, occupied
 from rmctl.controllers.kinds.reservation.requests import (
     TOO_LATE,
     allocation,
     claims_inside,
     current_placements,
-    no_place,
     policy_for,
     request_of,
+    unschedulable_message,
 )
 from rmctl.controllers.messages import missing_pool
 from rmctl.controllers.planning.reader import PlanReader
@@ -76,7 +76,7 @@ def _evaluate(
         gang_spec = resource.spec.gang
         gang_result = gang(request, view, policy, size=gang_spec.size, domain=gang_spec.domain)
         if not gang_result.members:
-            return _does_not_fit(no_place(gang_result.reason, policy)) | _preempting(
+            return _does_not_fit(unschedulable_message(gang_result.reason, policy)) | _preempting(
                 reader, resource, request, view, policy
             ), ()
         return {"fits": True, "candidates": _members(gang_result.members)}, gang_result.members
@@ -85,7 +85,7 @@ def _evaluate(
         candidates = [_candidate(ranked, request, view, policy) for ranked in result.ranked]
         return {"fits": True, "candidates": candidates}, (result.answer,)
     assert isinstance(result.answer, Unschedulable)
-    failure = _does_not_fit(no_place(result.answer.reason, policy))
+    failure = _does_not_fit(unschedulable_message(result.answer.reason, policy))
     return failure | _preempting(reader, resource, request, view, policy), ()
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from rmctl.resources.devices import Booking
-from rmctl.resources.intervals import Hold, lasting
+from rmctl.resources.intervals import Hold, effective_end
 from rmctl.resources.names import Ref
 
 DRAINING = "draining"
@@ -63,5 +63,5 @@ class Allocation:
         if not self.timed:
             return Hold(amount)
         inside = self.inside is not None
-        end = lasting(self.ends_at, now) if inside else self.ends_at
+        end = effective_end(self.ends_at, now) if inside else self.ends_at
         return Hold(amount, self.starts_at, end, self.reservation, inside)

@@ -118,7 +118,7 @@ _job_allocations = prepared(
 )
 
 
-class JobClaim(NamedTuple):
+class JobAllocation(NamedTuple):
     """An instance that holds an allocation. The last three fields describe its job, and are None if it was deleted."""
 
     uid: str
@@ -129,7 +129,7 @@ class JobClaim(NamedTuple):
     """The instance ID in the job's status."""
 
 
-class Free(NamedTuple):
+class FreeAmount(NamedTuple):
     """The unallocated amount of one resource on a node."""
 
     resource: str
@@ -138,7 +138,7 @@ class Free(NamedTuple):
 
 ALLOCATIONS = CachedTable(allocations.c.uid, allocation_of, order_by=["id"])
 FREE = CachedTable(
-    node_scalars.c.node, lambda row: Free(row.resource, row.capacity - row.allocated), order_by=["resource"]
+    node_scalars.c.node, lambda row: FreeAmount(row.resource, row.capacity - row.allocated), order_by=["resource"]
 )
 BLOCKS = CachedTable(node_blocks.c.node, lambda row: row, order_by=["since"])
 
@@ -184,9 +184,9 @@ def reserve(tx: Tx, allocation: Allocation, labels: Mapping[str, str] | None = N
     values = {**allocation_values(allocation), "created_at": tx.now}
     ALLOCATIONS.put(tx, _insert, values, allocation, {"timed": allocation.timed})
     _update_rollup(tx, allocation.pool, {r: (0, a) for r, a in scalars(allocation) if a})
-    tx.notify(Reserved(allocation, placement_log.log_claim(tx, allocation)))
+    tx.notify(Reserved(allocation, placement_log.log_allocation(tx, allocation)))
     for changed in windows.extend(tx, allocation):
-        tx.notify(Reserved(changed, placement_log.log_claim(tx, changed)))
+        tx.notify(Reserved(changed, placement_log.log_allocation(tx, changed)))
 
 
 def _take_amount(tx: Tx, node: str, resource: str, amount: int, required: int) -> None:
@@ -197,7 +197,7 @@ def _take_amount(tx: Tx, node: str, resource: str, amount: int, required: int) -
         _take,
         {"n": node, "r": resource, "a": amount, "x": required},
         where=lambda free: free.resource == resource and free.amount >= required,
-        change=lambda free: Free(resource, free.amount - amount),
+        change=lambda free: FreeAmount(resource, free.amount - amount),
     ):
         raise InsufficientCapacity(node, f"{node} does not have enough free {resource}")
 
@@ -252,12 +252,12 @@ def list_allocations(
     return tuple(a for a in candidates if pool in (None, a.pool) and node in (None, a.node))
 
 
-def list_job_claims(tx: Tx, node: str) -> list[JobClaim]:
+def list_job_allocations(tx: Tx, node: str) -> list[JobAllocation]:
     """Return the job allocations on a node, without parsing the jobs."""
-    return list(map(JobClaim._make, tx.execute(_job_allocations, {"n": node})))
+    return list(map(JobAllocation._make, tx.execute(_job_allocations, {"n": node})))
 
 
-def set_room(tx: Tx, node: str, pool: str, amounts: dict[str, tuple[int, int]]) -> None:
+def set_capacity(tx: Tx, node: str, pool: str, amounts: dict[str, tuple[int, int]]) -> None:
     """Set a node's capacity, given as (total, allocatable) by resource. Allocations are not affected."""
     before = {row.resource: (row.total, row.capacity) for row in tx.execute(_scalars, {"n": node})}
     if before == amounts:
@@ -279,7 +279,7 @@ def drop_node(tx: Tx, node: str, pool: str) -> None:
     _update_rollup(tx, pool, removed)
 
 
-def room(tx: Tx, node: str) -> dict[str, tuple[int, int, int]]:
+def node_capacity(tx: Tx, node: str) -> dict[str, tuple[int, int, int]]:
     """Return a node's (total, allocatable, allocated) amounts by resource."""
     return {row.resource: (row.total, row.capacity, row.allocated) for row in tx.execute(_scalars, {"n": node})}
 
@@ -319,7 +319,7 @@ def _update_rollup(tx: Tx, pool: str, deltas: dict[str, tuple[int, int]]) -> Non
             tx.defer(_add_rollup, {"pool": pool, "resource": resource, "capacity": capacity, "allocated": allocated})
 
 
-def all_rooms(tx: Tx) -> dict[str, dict[str, tuple[int, int]]]:
+def all_capacities(tx: Tx) -> dict[str, dict[str, tuple[int, int]]]:
     """Return (total, allocatable) amounts by node and resource."""
     by_node: dict[str, dict[str, tuple[int, int]]] = {}
     for row in tx.execute(select(node_scalars)):

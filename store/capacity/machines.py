@@ -94,7 +94,7 @@ def _create(tx: Tx, machine: NewMachine, uid: str | None = None) -> Resource[Any
         finalizers=(MACHINE_FINALIZER,),
         uid=uid,
     )
-    ledger.set_room(
+    ledger.set_capacity(
         tx, machine.node, machine.pool, {name: (amount, amount) for name, amount in machine.amounts.items()}
     )
     device_bookings.set_devices(tx, machine.node, machine.devices)

@@ -39,7 +39,7 @@ def log_devices(tx: Tx, node: str, devices: Iterable[Device]) -> int:
     return _add(tx, DEVICES, node, canonical(listed))
 
 
-def log_claim(tx: Tx, allocation: Allocation) -> int:
+def log_allocation(tx: Tx, allocation: Allocation) -> int:
     """Log a new or changed allocation, and return the entry number."""
     return _add(tx, CLAIM, allocation.id, json_text(allocation_rows.allocation_values(allocation)))
 
@@ -61,7 +61,7 @@ def devices_at(tx: Tx, number: int) -> dict[str, tuple[Device, ...]]:
     return by_node
 
 
-def claims_at(tx: Tx, number: int) -> tuple[Allocation, ...]:
+def allocations_at(tx: Tx, number: int) -> tuple[Allocation, ...]:
     """Return all allocations as of entry `number`."""
     rows = (SimpleNamespace(**row) for _, row in _at(tx, CLAIM, number))
     return tuple(map(allocation_rows.allocation_of, rows))

@@ -66,4 +66,4 @@ def _store(tx: Tx, allocation: Allocation) -> None:
     tx.write(_change, {"i": allocation.id, "e": allocation.ends_at, "u": allocation.inside, "o": allocation.uid})
     if allocation.devices:
         tx.write(_book_until, {"a": allocation.id, "e": allocation.ends_at})
-    tx.notify(Reserved(allocation, placement_log.log_claim(tx, allocation)))
+    tx.notify(Reserved(allocation, placement_log.log_allocation(tx, allocation)))

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from sqlalchemy import delete, func, insert, or_, select, update
 
-from rmctl.store.capacity import fleet_rooms
-from rmctl.store.capacity.fleet_rooms import Room
+from rmctl.store.capacity import fleet_capacity
+from rmctl.store.capacity.fleet_capacity import CapacityUsage
 from rmctl.store.db import meta
 from rmctl.store.db.tables import allocations, daily_costs, machines, pool_usage
 from rmctl.store.db.transaction import Tx
@@ -48,8 +48,8 @@ def record(tx: Tx) -> None:
 def _record_pools(tx: Tx) -> None:
     at = int(tx.now // SAMPLE_SECONDS) * SAMPLE_SECONDS
     samples = {row.pool: row for row in tx.execute(select(pool_usage).where(pool_usage.c.at == at))}
-    for pool, by_resource in fleet_rooms.of_pools(tx).items():
-        vcpu, row = by_resource.get("vcpu", Room()), samples.get(pool)
+    for pool, by_resource in fleet_capacity.of_pools(tx).items():
+        vcpu, row = by_resource.get("vcpu", CapacityUsage()), samples.get(pool)
         if row is None:
             tx.write(
                 insert(pool_usage).values(at=at, pool=pool, capacity_milli=vcpu.capacity, claimed_milli=vcpu.claimed)
@@ -136,14 +136,14 @@ def costs_by_day(tx: Tx, since: int) -> Mapping[int, float]:
     return {row.day: row.cost for row in tx.execute(summed)}
 
 
-def peaks(tx: Tx, step_seconds: int, steps: int, pool: str | None = None) -> Mapping[str, list[Room]]:
+def peaks(tx: Tx, step_seconds: int, steps: int, pool: str | None = None) -> Mapping[str, list[CapacityUsage]]:
     """Return each pool's peak vCPU usage in the last `steps` intervals, oldest first. Unsampled intervals are zero."""
     end = (int(tx.now // step_seconds) + 1) * step_seconds
     start, at = end - steps * step_seconds, pool_usage.c.at
     inside = select(pool_usage, ((at - start) // step_seconds).label("step")).where(at >= start, at < end)
     row = (inside if pool is None else inside.where(pool_usage.c.pool == pool)).subquery().c
     maxima = select(row.pool, row.step, func.max(row.capacity_milli), func.max(row.claimed_milli))
-    by_pool: dict[str, list[Room]] = {}
+    by_pool: dict[str, list[CapacityUsage]] = {}
     for name, step, capacity, claimed in tx.execute(maxima.group_by(row.pool, row.step)):
-        by_pool.setdefault(name, [Room()] * steps)[step] = Room(capacity, claimed)
+        by_pool.setdefault(name, [CapacityUsage()] * steps)[step] = CapacityUsage(capacity, claimed)
     return by_pool

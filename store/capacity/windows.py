@@ -9,7 +9,7 @@ from typing import Any
 from sqlalchemy import bindparam, select, text, update
 
 from rmctl.resources.devices import WHOLE
-from rmctl.resources.intervals import Hold, lasting, peak
+from rmctl.resources.intervals import Hold, effective_end, peak
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store.capacity.allocation_rows import allocation_of
 from rmctl.store.db.statements import prepared
@@ -157,7 +157,7 @@ def _hold(row: Any, amount: int, now: float | None) -> Hold:
     """Convert a row to a Hold. If `now` is given, a job that has outlived its window still counts."""
     inside = row.inside is not None
     reservation = row.inside if inside else row.uid if row.kind == "reservation" else None
-    end = lasting(row.ends_at, now) if inside else row.ends_at
+    end = effective_end(row.ends_at, now) if inside else row.ends_at
     if reservation is None and end is None:
         return Hold(amount)
     return Hold(amount, row.starts_at, end, reservation, inside)

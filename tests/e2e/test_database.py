@@ -45,7 +45,7 @@ def test_every_table_and_column_is_documented() -> None:
 def test_another_process_can_read_committed_data_while_the_store_is_open(tmp_path: Path) -> None:
     store = Store.open(tmp_path, Clocked(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
-    store.write(lambda tx: ledger.set_room(tx, "node-a", "local", {"vcpu": (4000, 3000)}))
+    store.write(lambda tx: ledger.set_capacity(tx, "node-a", "local", {"vcpu": (4000, 3000)}))
     store.write(lambda tx: resources.create(tx, Ref("bundle", "ch-1", "default"), a_bundle()))
     command = [sys.executable, "-c", READ, str(tmp_path / "state.db"), *QUERIES]
     result = subprocess.run(command, capture_output=True, text=True, check=True)

@@ -269,7 +269,7 @@ def test_a_node_with_allocations_cannot_be_deleted(served):
     owner = Ref("job", "ch-1.primary.web", "default")
 
     def allocate(tx):
-        ledger.set_room(tx, "node-a", "local", {"vcpu": (4000, 4000)})
+        ledger.set_capacity(tx, "node-a", "local", {"vcpu": (4000, 4000)})
         ledger.reserve(tx, Allocation("a", "u", owner, "i", "local", "node-a", 1000))
 
     served.store.write(allocate)

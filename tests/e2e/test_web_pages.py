@@ -81,7 +81,7 @@ def put_node(served: Served) -> None:
     def write(tx: Any) -> None:
         resources.create(tx, Ref("node", "node-a"), {"pool": "local"})
         nodes.put_facts(tx, NodeFacts("node-a", "b", Inventory(4000, 4), tx.now, connected=True))
-        ledger.set_room(tx, "node-a", "local", {"vcpu": (4000, 3000), "memory": (1024, 1024)})
+        ledger.set_capacity(tx, "node-a", "local", {"vcpu": (4000, 3000), "memory": (1024, 1024)})
 
     served.store.write(write)
 

@@ -76,7 +76,7 @@ class DrainedMachine(RuleBasedStateMachine):
             nodes.put_facts(tx, replace(facts(heard=1e9), node="m1"))
             resources.create(tx, Ref("node", "m2"), {"pool": POOL.name}, labels={"rmctl/driver.process": "1"})
             for name in ("m1", "m2"):
-                ledger.set_room(tx, name, POOL.name, {"vcpu": (9000, 9000)})
+                ledger.set_capacity(tx, name, POOL.name, {"vcpu": (9000, 9000)})
             for ref, node in zip(JOBS, ("m1", "m2"), strict=True):
                 job = resources.create(tx, ref, a_job_spec(ref.name[-2:]), status=JobStatus(phase="running", node=node))
                 if node == "m1":

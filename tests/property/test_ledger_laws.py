@@ -78,7 +78,7 @@ def write(draw: Random, store: Store) -> None:
             lambda tx: ledger.release(tx, draw.choice(IDS)),
             lambda tx: device_bookings.set_devices(tx, node, devices),
             lambda tx: device_bookings.mark_unhealthy(tx, node, ["gpu-0"]),
-            lambda tx: ledger.set_room(tx, node, "local", capacity),
+            lambda tx: ledger.set_capacity(tx, node, "local", capacity),
             lambda tx: ledger.block(tx, node, "cordoned"),
             lambda tx: ledger.unblock(tx, node, "cordoned"),
         )

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from rmctl.controllers.fleet.changes import RequestDrain, Unconsumed
+from rmctl.controllers.fleet.changes import RequestDrain, RequireUnconsumed
 from rmctl.controllers.runtime.decision import Decision
 from tests.support.decisions import drains_of, machines_of, spares_of
 from tests.support.sampling import share
@@ -66,7 +66,7 @@ def check(stage: SpareStage, before: set[str], decision: Decision) -> None:
     assert stage.status.effective == len(usable(stage))
     drained = {drain.node for drain in drains_of(decision) if isinstance(drain, RequestDrain)}
     assert drained <= before
-    assert {guard.node for guard in decision.guards if isinstance(guard, Unconsumed)} == drained
+    assert {guard.node for guard in decision.guards if isinstance(guard, RequireUnconsumed)} == drained
     assert not (drained and machines_of(decision))
     assert len(stage.machines) <= max(stage.tier["maxNodes"], len(before))
 

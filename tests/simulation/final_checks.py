@@ -174,7 +174,7 @@ class FinalChecks:
                 yield f"rollup of {resource} is {claimed}, the claims add up to {summed[resource]}"
         for node in self._world.nodes:
             claims = ledger.list_allocations(tx, node=node.name)
-            for resource, (_, _, claimed) in ledger.room(tx, node.name).items():
+            for resource, (_, _, claimed) in ledger.node_capacity(tx, node.name).items():
                 total = sum(dict(ledger.scalars(claim))[resource] for claim in claims)
                 if total != claimed:
                     yield f"{node.name} has {claimed} {resource} claimed, the claims add up to {total}"

@@ -222,7 +222,9 @@ class World:
 
         def create(tx: Tx) -> str:
             uid = str(resources.create(tx, ref, document).uid)
-            ledger.set_room(tx, node, "local", {"vcpu": (9000, 9000), "cores": (9, 9), "memory": (1 << 20, 1 << 20)})
+            ledger.set_capacity(
+                tx, node, "local", {"vcpu": (9000, 9000), "cores": (9, 9), "memory": (1 << 20, 1 << 20)}
+            )
             allocation = Allocation(f"{uid}:1", uid, ref, f"{uid[-12:]}-1-1", "local", node, 1)
             ledger.reserve(tx, allocation)
             return uid
@@ -249,7 +251,7 @@ class World:
         capacity = {"vcpu": (9000, 9000), "cores": (9, 9), "memory": (1 << 20, 1 << 20)}
 
         def write(tx: Tx) -> None:
-            ledger.set_room(tx, node, "local", capacity)
+            ledger.set_capacity(tx, node, "local", capacity)
             ledger.reserve(tx, allocation)
 
         self.store.write(write)

@@ -110,7 +110,7 @@ def _add_pools_and_nodes(tx: Tx, count: int) -> None:
         capacity = {"vcpu": Amount(total=32, cap=32, reserved=20, free=12)}
         put(tx, Ref("node", name), {"pool": pool}, ready, phase="running", capacity=capacity)
         nodes.put_facts(tx, NodeFacts(name, "b", Inventory(32000, 32), tx.now, connected=True))
-        ledger.set_room(tx, name, pool, {"vcpu": (32000, 32000), "memory": (65536, 65536)})
+        ledger.set_capacity(tx, name, pool, {"vcpu": (32000, 32000), "memory": (65536, 65536)})
         tx.write(update(node_scalars).where(node_scalars.c.node == name).values(allocated=number % 33 * 1000))
     tx.write(update(pool_rollup).values(allocated=pool_rollup.c.capacity // 3 * 2))
 

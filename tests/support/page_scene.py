@@ -28,7 +28,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.workflow_run import RunRequest
 from rmctl.resources.registry import define
 from rmctl.store import events, nodes, resources, workflow_runs, workflow_steps
-from rmctl.store.capacity import device_bookings, fleet_rooms, ledger, usage
+from rmctl.store.capacity import device_bookings, fleet_capacity, ledger, usage
 from rmctl.store.db.tables import machines, pool_usage
 from rmctl.store.db.transaction import Tx
 from tests.support.builders import a_bundle, a_job_entry, a_job_spec
@@ -133,7 +133,7 @@ def _cloud(tx: Tx) -> None:
         ready, where = condition("Ready", True, "Connected", "is connected"), {"pool": "cloud", "tier": "spot"}
         node = {**where, "provider": "aws"}
         put(tx, Ref("node", name), node, ready, phase="running", instance_type="g5.8xlarge", idle_since=tx.now - 300)
-        ledger.set_room(tx, name, "cloud", {"vcpu": (32000, 32000)})
+        ledger.set_capacity(tx, name, "cloud", {"vcpu": (32000, 32000)})
         launched_at = tx.now - (28 - 6 * number) * usage.DAY_SECONDS
         tx.write(insert(machines).values(node=name, price=2.45, ordered_at=launched_at, **where))
 
@@ -157,7 +157,7 @@ def _history(tx: Tx) -> None:
     """Record usage that follows a daily cycle."""
     usage.record(tx)
     last = int(tx.now // usage.SAMPLE_SECONDS) * usage.SAMPLE_SECONDS
-    for pool, totals in fleet_rooms.of_pools(tx).items():
+    for pool, totals in fleet_capacity.of_pools(tx).items():
         capacity, claimed = totals["vcpu"]
         rows = []
         for ago in range(usage.SAMPLE_SECONDS, 30 * usage.DAY_SECONDS, usage.SAMPLE_SECONDS):

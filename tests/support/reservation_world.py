@@ -69,7 +69,7 @@ class ReservationWorld:
     def node(self, name: str, count: int) -> None:
         devices = tuple(Device(f"{name}-{index}", "gpu") for index in range(count))
         self.store.write(lambda tx: resources.create(tx, Ref("node", name), {"pool": POOL.name}, labels=LABELS))
-        self.store.write(lambda tx: ledger.set_room(tx, name, POOL.name, {"vcpu": (4000, 4000)}))
+        self.store.write(lambda tx: ledger.set_capacity(tx, name, POOL.name, {"vcpu": (4000, 4000)}))
         self.store.write(lambda tx: device_bookings.set_devices(tx, name, devices))
 
     def reserve(self, name: str, gpus: int = 0, *, project: str = "default", **spec: Any) -> None:

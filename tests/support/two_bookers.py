@@ -39,7 +39,7 @@ def prepare(data: Path) -> None:
         name = f"n{number}"
         devices = tuple(Device(f"{name}-{index}", "gpu") for index in range(ATOMS))
         store.write(lambda tx, n=name: resources.create(tx, Ref("node", n), {"pool": POOL.name}, labels=LIMITS))
-        store.write(lambda tx, n=name: ledger.set_room(tx, n, POOL.name, {"vcpu": (1000, 1000)}))
+        store.write(lambda tx, n=name: ledger.set_capacity(tx, n, POOL.name, {"vcpu": (1000, 1000)}))
         store.write(lambda tx, n=name, c=devices: device_bookings.set_devices(tx, n, c))
     store.close()
 

@@ -13,7 +13,7 @@ from rmctl.api.http.pages.parts.attempts import Attempt, last_output, list_attem
 from rmctl.api.http.pages.parts.charts import RestartChart, restart_chart
 from rmctl.api.http.pages.parts.columns import CustomColumn
 from rmctl.api.http.pages.parts.devices import NodeDevice, list_devices
-from rmctl.api.http.pages.parts.entries import Entry, EventRow, Room, entries, events_of, rooms
+from rmctl.api.http.pages.parts.entries import Entry, EventRow, NodeCapacityRow, entries, events_of, node_capacities
 from rmctl.api.http.pages.parts.funnel import Stage, funnel
 from rmctl.api.http.pages.parts.trends import DAY, MONTH, Trend, read_trends
 from rmctl.api.http.pages.render import page_url
@@ -121,7 +121,7 @@ class Detail(NamedTuple):
     sections: tuple[ReportSection, ...]
     steps: tuple[str, ...]
     conditions: tuple[Condition, ...]
-    rooms: tuple[Room, ...]
+    rooms: tuple[NodeCapacityRow, ...]
     restarts: RestartChart | None
     effects: tuple[Effect, ...]
     events: tuple[EventRow, ...]
@@ -165,7 +165,7 @@ def detail(
         sections=tuple(_report_section(section) for section in _sections(report)),
         steps=report.steps,
         conditions=_conditions(resource, tx.now),
-        rooms=rooms(tx, [resource]),
+        rooms=node_capacities(tx, [resource]),
         restarts=None if restarts is None else restart_chart(restarts.at, tx.now, restarts.ceiling or 0),
         effects=_effects(tx, resource.uid),
         events=events_of(tx, events.list_for(tx, uid=resource.uid, limit=MAX_EVENTS, without=CHRONICLE)),

@@ -15,8 +15,8 @@ from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import read_tiers
 from rmctl.api.http.summary import counted
 from rmctl.controllers.fleet.status_index import Line, Lines
-from rmctl.store.capacity import fleet_rooms, ledger
-from rmctl.store.capacity.fleet_rooms import DeviceCount, Room, Rooms
+from rmctl.store.capacity import fleet_capacity, ledger
+from rmctl.store.capacity.fleet_capacity import CapacityUsage, DeviceCount, UsageByName
 from rmctl.store.db.transaction import Tx
 
 MOST_ODD = 50
@@ -27,7 +27,7 @@ MAX_NAMED_SQUARES = 50
 FILL_LEVELS = 10
 MAP_RESOURCES = {"vcpu": "vCPU", "memory": "memory", "devices": "devices"}
 SIGNS = {"bad": "×", "unsure": "?", "idle": "…", "good": "–"}
-NO_ROOM = Room()
+NO_CAPACITY = CapacityUsage()
 
 
 class Square(NamedTuple):
@@ -41,7 +41,7 @@ class Square(NamedTuple):
     href: str
 
 
-class TierRoom(NamedTuple):
+class TierCapacity(NamedTuple):
     """A tier's capacity. `largest` is the largest job that currently fits on one node; `price` is hourly, or empty."""
 
     name: str
@@ -57,7 +57,7 @@ class TierRoom(NamedTuple):
 
 class PoolTiers(NamedTuple):
     name: str
-    tiers: tuple[TierRoom, ...]
+    tiers: tuple[TierCapacity, ...]
 
 
 class Fleet(NamedTuple):
@@ -75,7 +75,7 @@ class Fleet(NamedTuple):
 class MapInputs(NamedTuple):
     """The inputs for drawing the map."""
 
-    rooms: Rooms
+    capacity: UsageByName
     devices: Mapping[str, tuple[DeviceCount, ...]]
     prices: Mapping[str, float | None]
     unschedulable: frozenset[str]
@@ -86,12 +86,12 @@ class MapInputs(NamedTuple):
     def needs_attention(self, node: Line) -> bool:
         return node.ready != "True" or node.stored_name in self.unschedulable
 
-    def room(self, node: Line) -> Room:
+    def usage(self, node: Line) -> CapacityUsage:
         """Return the node's capacity and usage for the resource that the map is showing."""
         if self.shown != "devices":
-            return self.rooms.get(node.stored_name, {}).get(self.shown, NO_ROOM)
+            return self.capacity.get(node.stored_name, {}).get(self.shown, NO_CAPACITY)
         counts = self.devices.get(node.stored_name, ())
-        return Room(sum(count.number for count in counts), sum(count.number - count.free for count in counts))
+        return CapacityUsage(sum(count.number for count in counts), sum(count.number - count.free for count in counts))
 
 
 def fleet(tx: Tx, lines: Lines, shown: str, pool: str = "") -> Fleet:
@@ -103,10 +103,10 @@ def fleet(tx: Tx, lines: Lines, shown: str, pool: str = "") -> Fleet:
         raise bad_request(f'pool: expected one of {", ".join(pools)}, got "{printable(pool)}"')
     nodes = [node for node in lines.of("node") if pool in ("", node.pool)]
     view = MapInputs(
-        fleet_rooms.of_nodes(tx),
-        fleet_rooms.devices_of_nodes(tx),
-        fleet_rooms.prices(tx),
-        fleet_rooms.closed_nodes(tx),
+        fleet_capacity.of_nodes(tx),
+        fleet_capacity.devices_of_nodes(tx),
+        fleet_capacity.prices(tx),
+        fleet_capacity.unschedulable_nodes(tx),
         shown,
         tx.now,
         len(nodes) <= MOST_SQUARES,
@@ -156,13 +156,13 @@ def _pools(pools: Sequence[str], nodes: Sequence[Line], tiers: Tiers, view: MapI
     ]
 
 
-def _tier(name: str, nodes: Sequence[Line], view: MapInputs) -> TierRoom:
-    rooms = [view.rooms.get(node.stored_name, {}).get("vcpu", NO_ROOM) for node in nodes]
+def _tier(name: str, nodes: Sequence[Line], view: MapInputs) -> TierCapacity:
+    rooms = [view.capacity.get(node.stored_name, {}).get("vcpu", NO_CAPACITY) for node in nodes]
     capacity, claimed = sum(usage.capacity for usage in rooms), sum(usage.claimed for usage in rooms)
     prices = [view.prices[node.stored_name] or 0.0 for node in nodes if node.stored_name in view.prices]
     healthy = [node for node in nodes if not view.needs_attention(node)]
-    fills = Counter(_fill(view.room(node)) for node in healthy)
-    return TierRoom(
+    fills = Counter(_fill(view.usage(node)) for node in healthy)
+    return TierCapacity(
         name,
         counted(len(nodes), "node", "nodes"),
         f"{format_vcpu(claimed)} of {format_vcpu(capacity)} vCPU claimed",
@@ -176,11 +176,11 @@ def _tier(name: str, nodes: Sequence[Line], view: MapInputs) -> TierRoom:
 
 def _largest_fit(nodes: Sequence[Line], view: MapInputs) -> str:
     """Describe the free vCPU and memory on the node with the most free vCPU. A job cannot span nodes."""
-    rooms = [view.rooms.get(node.stored_name, {}) for node in nodes]
-    best = max(rooms, key=lambda usage: usage.get("vcpu", NO_ROOM).free, default=None)
-    if not best or not best.get("vcpu", NO_ROOM).free:
+    rooms = [view.capacity.get(node.stored_name, {}) for node in nodes]
+    best = max(rooms, key=lambda usage: usage.get("vcpu", NO_CAPACITY).free, default=None)
+    if not best or not best.get("vcpu", NO_CAPACITY).free:
         return ""
-    memory = best.get("memory", NO_ROOM).free
+    memory = best.get("memory", NO_CAPACITY).free
     return f"{best['vcpu'].free / 1000:g} vCPU" + (f" and {memory / 1024:,.0f} GiB" if memory else "")
 
 
@@ -194,12 +194,12 @@ def _devices(nodes: Sequence[Line], view: MapInputs) -> str:
     return ", ".join(f"{free} of {number} {sort} free" for sort, (free, number) in sorted(totals.items()))
 
 
-def _fill(usage: Room) -> int:
+def _fill(usage: CapacityUsage) -> int:
     return min(FILL_LEVELS, -(-usage.claimed * FILL_LEVELS // usage.capacity)) if usage.capacity else 0
 
 
 def _square(node: Line, view: MapInputs) -> Square:
-    usage, look = view.room(node), node.look(view.now)
+    usage, look = view.usage(node), node.look(view.now)
     unit = 1000 if view.shown == "vcpu" else 1024 if view.shown == "memory" else 1
     name = {"vcpu": "vCPU", "memory": "GiB", "devices": "devices"}[view.shown]
     claimed = f"{usage.claimed / unit:g} of {usage.capacity / unit:g} {name} claimed"

@@ -8,7 +8,15 @@ from typing import NamedTuple
 from rmctl.api.http.explain.visibility import permitted_step
 from rmctl.api.http.notices import RESUME, pause_notice
 from rmctl.api.http.pages.parts.causes import MAX_CAUSES, Cause, causes, headline
-from rmctl.api.http.pages.parts.entries import Entry, EventRow, Room, entries, events_of, read_resources, rooms
+from rmctl.api.http.pages.parts.entries import (
+    Entry,
+    EventRow,
+    NodeCapacityRow,
+    entries,
+    events_of,
+    node_capacities,
+    read_resources,
+)
 from rmctl.api.http.pages.parts.trends import DAY_HOURLY, Trend, read_trends
 from rmctl.api.http.pages.render import HOME, format_vcpu
 from rmctl.api.http.summary import counted
@@ -17,8 +25,8 @@ from rmctl.resources.kind import Kind
 from rmctl.resources.records import progress
 from rmctl.resources.registry import BUILT_IN, all_kinds, stored_kind
 from rmctl.store import events
-from rmctl.store.capacity import fleet_rooms
-from rmctl.store.capacity.fleet_rooms import Rooms
+from rmctl.store.capacity import fleet_capacity
+from rmctl.store.capacity.fleet_capacity import UsageByName
 from rmctl.store.db.transaction import Tx
 
 MOST_LINES = 1000
@@ -42,7 +50,7 @@ class Metric(NamedTuple):
     href: str
 
 
-class PoolRoom(NamedTuple):
+class PoolCapacity(NamedTuple):
     name: str
     nodes: int
     percent: int
@@ -73,7 +81,7 @@ class Overview(NamedTuple):
     causes: tuple[Cause, ...]
     more_causes: int
     figures: tuple[Metric, ...]
-    pools: tuple[PoolRoom, ...]
+    pools: tuple[PoolCapacity, ...]
     kinds: tuple[KindCount, ...]
     events: tuple[EventRow, ...]
     revision: int
@@ -86,7 +94,7 @@ class Resources(NamedTuple):
     projects: tuple[str, ...]
     entries: tuple[Entry, ...]
     more: int
-    rooms: tuple[Room, ...]
+    rooms: tuple[NodeCapacityRow, ...]
 
 
 def overview(tx: Tx, lines: Lines) -> Overview:
@@ -94,8 +102,8 @@ def overview(tx: Tx, lines: Lines) -> Overview:
     ranked, pause = causes(lines, tx.now), pause_notice(tx)
     sentence, lead, step = _summary(lines, ranked)
     step = RESUME if pause else step
-    pools = fleet_rooms.of_pools(tx)
-    metrics = _metrics(lines, pools, fleet_rooms.prices(tx))
+    pools = fleet_capacity.of_pools(tx)
+    metrics = _metrics(lines, pools, fleet_capacity.prices(tx))
     return Overview(
         sentence,
         lead,
@@ -144,7 +152,7 @@ def _summary(lines: Lines, ranked: Sequence[Cause]) -> tuple[str, str, str]:
     return f"All is well: {jobs}{where}.", lead, ""
 
 
-def _metrics(lines: Lines, pools: Rooms, prices: Mapping[str, float | None]) -> tuple[Metric, ...]:
+def _metrics(lines: Lines, pools: UsageByName, prices: Mapping[str, float | None]) -> tuple[Metric, ...]:
     jobs, nodes = lines.of("job"), lines.of("node")
     running = sum(line.reason == "Running" for line in jobs)
     desired = sum(line.reason not in ("Dormant", "Completed") for line in jobs)
@@ -174,16 +182,16 @@ def _percent(part: int, whole: int) -> str:
     return f"{part * 100 // whole}%" if whole else "–"
 
 
-def _pool_capacities(lines: Lines, pools: Rooms, trends: Mapping[str, Trend]) -> tuple[PoolRoom, ...]:
+def _pool_capacities(lines: Lines, pools: UsageByName, trends: Mapping[str, Trend]) -> tuple[PoolCapacity, ...]:
     nodes: dict[str, int] = {}
     for node in lines.of("node"):
         nodes[node.pool] = nodes.get(node.pool, 0) + 1
     summaries = []
     for pool in sorted(line.stored_name for line in lines.of("pool")):
-        vcpu = pools.get(pool, {}).get("vcpu", fleet_rooms.Room())
+        vcpu = pools.get(pool, {}).get("vcpu", fleet_capacity.CapacityUsage())
         percent = vcpu.claimed * 100 // vcpu.capacity if vcpu.capacity else 0
         summaries.append(
-            PoolRoom(
+            PoolCapacity(
                 pool, nodes.get(pool, 0), percent, format_vcpu(vcpu.claimed), format_vcpu(vcpu.free), trends.get(pool)
             )
         )
@@ -224,7 +232,7 @@ def resources(tx: Tx, lines: Lines, project: str, *, problems: bool, everything:
         lines.projects,
         entries(tx, stored),
         max(0, len(listed) - MOST_LINES),
-        rooms(tx, stored)[:MOST_NODES],
+        node_capacities(tx, stored)[:MOST_NODES],
     )
 
 

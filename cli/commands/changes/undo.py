@@ -11,7 +11,7 @@ from rmctl.cli.client.targets import Target, named_targets
 from rmctl.cli.client.undoing import request_undo, undone_lines
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, await_ready
 from rmctl.cli.commands.apply import fits, print_plan
-from rmctl.cli.errors import NO_PLACE, UsageProblem
+from rmctl.cli.errors import UNSCHEDULABLE, UsageProblem
 from rmctl.cli.output.durations import seconds
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out_lines, say
@@ -56,7 +56,7 @@ def undo(
     else:
         out_lines(undone_lines(items))
     if dry_run:
-        return 0 if all(map(fits, items)) else NO_PLACE
+        return 0 if all(map(fits, items)) else UNSCHEDULABLE
     if wait:
         await_ready(session, targets, timeout_seconds)
     elif not output_format:

@@ -35,7 +35,7 @@ class DecisionBuilder(Builder[JobStatus]):
     """The state of each instance that has an allocation, keyed by instance ID."""
     ended_claims: tuple[Allocation, ...] = ()
     """Allocations of ended instances, which are either reused for the next start or released."""
-    no_place: bool = False
+    needs_capacity: bool = False
 
     @classmethod
     def of(cls, job: Job, view: JobView, facts: Facts) -> DecisionBuilder:
@@ -114,7 +114,7 @@ class DecisionBuilder(Builder[JobStatus]):
         unschedulable: tuple[str, str] | None = None,
         stalled: tuple[str, str] | None = None,
         next_pass: float | None = None,
-        no_place: bool = False,
+        needs_capacity: bool = False,
         finalizers: tuple[str, ...] | None = None,
         cite: Event | None = None,
     ) -> DecisionBuilder:
@@ -134,7 +134,7 @@ class DecisionBuilder(Builder[JobStatus]):
             conditions=tuple(candidate for candidate in conditions if candidate is not None),
         )
         count_drops_at = restarted_at[0] + HOUR + 1 if restarted_at else None
-        reported = changed(self, status=status, finalizers=finalizers, no_place=no_place, cite=cite)
+        reported = changed(self, status=status, finalizers=finalizers, needs_capacity=needs_capacity, cite=cite)
         return reported.requeue_at(next_pass, count_drops_at)
 
     def decision(self) -> Decision:

@@ -130,7 +130,7 @@ def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim
     `without_claim` is the builder after that instance has been abandoned.
     """
     unplaced = reconcile_unplaced(without_claim)
-    if not unplaced.no_place:
+    if not unplaced.needs_capacity:
         return unplaced
     newly_pending, pending = builder.status.phase != "pending", unplaced.status
     waiting = builder.with_status(
@@ -408,7 +408,7 @@ def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure
         unschedulable=(reason, problem),
         stalled=(cause, start_problem) if stuck else None,
         next_pass=builder.now + SPACING_SECONDS[0] if avoided_once else _next_plan_at(builder),
-        no_place=True,
+        needs_capacity=True,
         cite=event,
     )
 

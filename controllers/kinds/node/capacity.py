@@ -53,7 +53,7 @@ def _reserved(name: str, allocations: Sequence[Allocation], now: float) -> int:
     )
 
 
-def rooms(node: Node, facts: NodeFacts | None, devices: tuple[Device, ...] = ()) -> tuple[Room, ...]:
+def ledger_capacity(node: Node, facts: NodeFacts | None, devices: tuple[Device, ...] = ()) -> tuple[Room, ...]:
     """Return the total and allocatable amounts that the ledger enforces. Empty if the node never connected."""
     if facts is None:
         return ()

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 
 from rmctl.controllers import kept_volumes
-from rmctl.controllers.fleet.changes import Avoid, Vacant
+from rmctl.controllers.fleet.changes import Avoid, RequireVacant
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.node import (
     backoff,
@@ -169,7 +169,7 @@ def count_capacity(builder: DecisionBuilder) -> DecisionBuilder:
     ).adding(
         changes=(
             *map(Avoid, _undersized_backoffs(node, view, devices, now)),
-            *capacity.rooms(node, view.facts, devices),
+            *capacity.ledger_capacity(node, view.facts, devices),
         ),
         events=_device_events(node, report),
     )
@@ -209,7 +209,7 @@ def terminate_instance(builder: DecisionBuilder) -> DecisionBuilder:
     is_starting_termination = status.terminate != node.status.terminate and not _drain_ends_jobs(builder)
     return changed(
         builder.adding(effects=termination.effects(node, status.terminate, status.provider_id, view.effects)),
-        guards=(Vacant(node.name),) if is_starting_termination or ended else (),
+        guards=(RequireVacant(node.name),) if is_starting_termination or ended else (),
         finalizers=() if ended else _finalizers(node, view.allocations),
         remove=ended,
     )

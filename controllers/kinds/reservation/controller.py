@@ -8,7 +8,7 @@ from typing import Any
 
 from rmctl.controllers.fleet.changes import Absorb, Claiming, Preempt, Release
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.reservation import preempting, requests
+from rmctl.controllers.kinds.reservation import preemption, requests
 from rmctl.controllers.kinds.reservation.placers import (
     PLACERS,
     Inline,
@@ -17,7 +17,13 @@ from rmctl.controllers.kinds.reservation.placers import (
     PlacerContext,
     rebook_in_place,
 )
-from rmctl.controllers.kinds.reservation.preempting import NOTHING_OCCUPIED, Occupied, Preemptible, Room, named
+from rmctl.controllers.kinds.reservation.preemption import (
+    NOTHING_OCCUPIED,
+    Occupied,
+    Preemptible,
+    PreemptionPlan,
+    format_names,
+)
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
@@ -58,7 +64,7 @@ class ReservationView:
     """The lost nodes among those it has allocations on."""
     occupied: Occupied = NOTHING_OCCUPIED
     """The capacity that this reservation may preempt."""
-    asked_by: Sequence[str] = ()
+    preemption_requests: Sequence[str] = ()
     """Higher-priority reservations that are asking to preempt this reservation."""
     scheduling: Scheduling = PLAIN
     backlog: Sequence[Reservation] = ()
@@ -92,8 +98,8 @@ class ReservationController:
             fleet=reader.fleet(),
             scheduling=reader.scheduling(),
             backlog=reader.pending_reservations(resource.spec.pool, resource.ref),
-            occupied=preempting.occupied(reader, resource) if resource.spec.preempts else NOTHING_OCCUPIED,
-            asked_by=preempting.preempting(reader, resource) if allocations else (),
+            occupied=preemption.occupied(reader, resource) if resource.spec.preempts else NOTHING_OCCUPIED,
+            preemption_requests=preemption.preempting(reader, resource) if allocations else (),
             jobs=requests.jobs_of(reader, resource, allocations),
         )
 
@@ -111,7 +117,7 @@ class ReservationController:
             released = status.model_copy(update={"phase": "released", "allocations": (), "victims": ()})
             return Decision(released, finalizers=(), claims=_release(view.allocations))
         current = status.booked_generation == resource.generation or _match_spec(resource, view.allocations)
-        current = current and requests.is_whole(resource, view.allocations)
+        current = current and requests.has_full_duration(resource, view.allocations)
         if view.allocations and _has_ended(view.allocations, now):
             if current:
                 return _expire(resource, view, ENDED)
@@ -159,7 +165,7 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
         message = after_lost_races(facts.conflicts, list(facts.excluded.values())[-1])
         return replace(_wait(resource, view, now, "NoFit", message), requeue_after=0.0)
     policy = requests.policy_for(view.pool, view.scheduling)
-    preemption_plan: Room | None = None
+    preemption_plan: PreemptionPlan | None = None
     placements = () if view.lost else requests.current_placements(resource, view.allocations, view.fleet)
     excluded = {**dict.fromkeys(view.lost, "unreachable"), **facts.excluded}
     with view.fleet.without(_own_claims(resource, view)) as fleet:
@@ -168,13 +174,13 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
         placer = PLACERS[Inline.id if resource.spec.preempts else view.scheduling.placer]
         outcome = rebook_in_place(resource, placements, context) or placer.place(resource, context)
         if isinstance(outcome, Pending) and resource.spec.preempts:
-            preemption_plan = preempting.make_room(resource, context, view.occupied)
+            preemption_plan = preemption.plan_preemption(resource, context, view.occupied)
     match outcome:
         case Pending() if preemption_plan is not None and all(victim.agreed for victim in preemption_plan.victims):
             return _take(resource, view, preemption_plan, now)
         case Pending(reason=reason):
             victims = () if preemption_plan is None else preemption_plan.victims
-            waiting = _wait(resource, view, now, "NoFit", requests.no_place(reason, policy), victims)
+            waiting = _wait(resource, view, now, "NoFit", requests.unschedulable_message(reason, policy), victims)
             return replace(waiting, claims=outcome.claims, wake=(*outcome.wake, *waiting.wake))
         case Placed(allocations=allocations):
             return _book(view, outcome, _report_booking(resource, view, allocations, now))
@@ -187,13 +193,13 @@ def _queue_with(resource: Reservation, view: ReservationView) -> list[Reservatio
 
 def _book(view: ReservationView, placed: Placed, booking: Decision, victims: Sequence[str] = ()) -> Decision:
     nodes = _nodes(placed.allocations)
-    message = f"booked on {nodes}" + (f"; preempting {named(victims)}" if victims else "")
+    message = f"booked on {nodes}" + (f"; preempting {format_names(victims)}" if victims else "")
     event = Event("PlacementDecision", message, payload={"outcome": "placed", "nodes": nodes})
     claims: tuple[Claiming, ...] = (*_release(view.allocations), *placed.claims)
     return replace(booking, claims=claims, events=(event,), wake=(*placed.wake, *booking.wake))
 
 
-def _take(resource: Reservation, view: ReservationView, preemption_plan: Room, now: float) -> Decision:
+def _take(resource: Reservation, view: ReservationView, preemption_plan: PreemptionPlan, now: float) -> Decision:
     """Take over the victims' capacity. The claims are ordered so that the ledger can apply them in sequence."""
     names = _names(resource, preemption_plan.victims)
     allocations = preemption_plan.placed.allocations
@@ -216,7 +222,7 @@ def _report_stopping(
     """Report a booking on which other jobs are still stopping. The last job to stop enqueues the reservation."""
     nodes = _nodes(allocations)
     end = allocations[0].ends_at
-    owners = f" of {named(victims)}" if victims else ""
+    owners = f" of {format_names(victims)}" if victims else ""
     stopping = f"{counted(jobs, 'job')}{owners} must stop"
     status = _status(
         resource,
@@ -244,11 +250,11 @@ def _report_booking(
     started = start is None or start <= now
     nodes = _nodes(allocations)
     until = "" if end is None else f" until {rfc3339(end)}"
-    asked_by = tuple(view.asked_by) if allocations is view.allocations else ()
+    asked_by = tuple(view.preemption_requests) if allocations is view.allocations else ()
     if asked_by:
-        until += f"{until and ', or'} until it yields to {named(asked_by)}"
+        until += f"{until and ', or'} until it yields to {format_names(asked_by)}"
     if resource.awaits_jobs:
-        jobs = preempting.stopping_jobs(resource, allocations, view.fleet, now)
+        jobs = preemption.stopping_jobs(resource, allocations, view.fleet, now)
         if jobs:
             return _report_stopping(resource, allocations, now, len(jobs), resource.status.victims)
     drained = requests.drained_nodes(allocations, view.fleet)
@@ -298,7 +304,7 @@ def _wait(
     names = _names(resource, victims)
     ready = False
     if names:
-        message += f"; preempting {named(names)}"
+        message += f"; preempting {format_names(names)}"
     preempted_by = _preempted(resource, view)
     preempted = preempted_by and f"was preempted by {preempted_by} and "
     ready_message = f"{preempted}is waiting for capacity: {message}"
@@ -357,19 +363,19 @@ def _phase_while_booked(resource: Reservation, now: float) -> str:
 
 def _is_displaced(resource: Reservation, view: ReservationView) -> bool:
     """Return True if the reservation has lost its booking, or will lose it before its end time."""
-    return not view.allocations or not requests.is_whole(resource, view.allocations)
+    return not view.allocations or not requests.has_full_duration(resource, view.allocations)
 
 
 def _preemptors(resource: Reservation, view: ReservationView) -> tuple[str, ...]:
     """Return the reservations that have preempted it since its last full booking, or are asking to."""
     before = resource.status.preempted_by if _is_displaced(resource, view) else ()
-    return tuple(dict.fromkeys((*before, *(view.asked_by if view.allocations else ()))))
+    return tuple(dict.fromkeys((*before, *(view.preemption_requests if view.allocations else ()))))
 
 
 def _preempted(resource: Reservation, view: ReservationView) -> str:
     """Name the reservations that have preempted this reservation, or return an empty string."""
     preemptors = _preemptors(resource, view) if _is_displaced(resource, view) else ()
-    return named(preemptors) if preemptors else ""
+    return format_names(preemptors) if preemptors else ""
 
 
 def _notify_related(resource: Reservation, view: ReservationView, decision: Decision) -> Decision:

@@ -166,7 +166,7 @@ def claims_inside(resource: Reservation, allocations: Sequence[Allocation], flee
     return [claim.allocation for claim in claims if claim.inside and claim.reservation == resource.uid]
 
 
-def is_whole(resource: Reservation, allocations: Sequence[Allocation]) -> bool:
+def has_full_duration(resource: Reservation, allocations: Sequence[Allocation]) -> bool:
     """Return True if the booking covers the full duration. Preemption may have cut it short."""
     if not allocations or allocations[0].ends_at is None:
         return True
@@ -180,6 +180,6 @@ def policy_for(pool: Pool, scheduling: Scheduling) -> PoolPolicy:
     return replace(policy_of(pool.spec, scheduling, archived=pool.deleting), provisioning=False)
 
 
-def no_place(reason: str, policy: PoolPolicy) -> str:
+def unschedulable_message(reason: str, policy: PoolPolicy) -> str:
     elastic = any(tier.elastic for tier in policy.tiers)
     return f"{reason}; reservations do not launch instances, but a spare-pool can provide nodes" if elastic else reason

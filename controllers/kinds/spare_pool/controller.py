@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from rmctl.controllers.fleet.changes import AddNode, RequestDrain, TagSpare, Unconsumed
+from rmctl.controllers.fleet.changes import AddNode, RequestDrain, RequireUnconsumed, TagSpare
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.spares import spare_changed, spare_pool_of
 from rmctl.controllers.kinds.spare_pool import report
@@ -115,7 +115,7 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
     return Decision(
         status,
         finalizers=(SPARES_FINALIZER,),
-        guards=tuple(Unconsumed(spare.node.name) for spare in excess if spare.ordered),
+        guards=tuple(RequireUnconsumed(spare.node.name) for spare in excess if spare.ordered),
         changes=(
             *map(AddNode, machines),
             *_untagged(excess),
@@ -136,7 +136,7 @@ def _terminate_all(resource: SparePool, view: SparePoolView) -> Decision:
     return Decision(
         updated(resource.status, conditions=report.deleting(awaited)) if awaited else resource.status,
         finalizers=(SPARES_FINALIZER,) if awaited else (),
-        guards=tuple(Unconsumed(spare.node.name) for spare in to_terminate if spare.ordered),
+        guards=tuple(RequireUnconsumed(spare.node.name) for spare in to_terminate if spare.ordered),
         changes=(*_untagged(unused), *_drains(to_terminate, f"{resource.ref} is being deleted")),
         wake=() if awaited else (Ref("pool", resource.spec.pool),),
         requeue_after=view.check_seconds if awaited else None,

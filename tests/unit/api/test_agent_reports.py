@@ -69,7 +69,7 @@ def a_job(store: Store, node: str = "node-a") -> str:
 
     def create(tx: Tx) -> str:
         uid = str(resources.create(tx, JOB, a_job_spec()).uid)
-        ledger.set_room(tx, node, "local", {"vcpu": (4000, 4000), "cores": (4, 4), "memory": (1024, 1024)})
+        ledger.set_capacity(tx, node, "local", {"vcpu": (4000, 4000), "cores": (4, 4), "memory": (1024, 1024)})
         ledger.reserve(tx, Allocation(f"{uid}:1", uid, JOB, "i1", "local", node, 1000))
         return uid
 

@@ -37,7 +37,7 @@ def store(tmp_path: Path) -> Iterator[Store]:
     def fill(tx: Tx) -> None:
         resources.create(tx, POOL, a_pool())
         resources.create(tx, Ref("node", "a"), {"pool": POOL.name}, labels={"rmctl/driver.process": "1"})
-        ledger.set_room(tx, "a", POOL.name, {"vcpu": (2000, 2000)})
+        ledger.set_capacity(tx, "a", POOL.name, {"vcpu": (2000, 2000)})
 
     opened.write(fill)
     yield opened

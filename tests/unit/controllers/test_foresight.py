@@ -40,7 +40,7 @@ def node(store: Store, name: str, count: int = 8, **labels: str) -> None:
         Device(device_id, "gpu", links={other: "NV" for other in ids if other != device_id}) for device_id in ids
     )
     store.write(lambda tx: resources.create(tx, Ref("node", name), {"pool": "local"}, labels={**LABELS, **labels}))
-    store.write(lambda tx: ledger.set_room(tx, name, "local", {"vcpu": (4000, 4000)}))
+    store.write(lambda tx: ledger.set_capacity(tx, name, "local", {"vcpu": (4000, 4000)}))
     store.write(lambda tx: device_bookings.set_devices(tx, name, devices))
 
 

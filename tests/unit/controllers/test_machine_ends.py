@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.fleet.changes import Block, RequestDrain, Vacant
+from rmctl.controllers.fleet.changes import Block, RequestDrain, RequireVacant
 from rmctl.controllers.kinds.node.controller import NodeController
 from rmctl.controllers.kinds.node.view import NodeView
 from rmctl.controllers.machine_requests import ENDED_ANNOTATION
@@ -60,7 +60,7 @@ def deleted(node: Node) -> Node:
 @pytest.mark.req("F279", "FA54")
 def test_deleting_an_empty_node_terminates_its_instance_without_a_cordon() -> None:
     decision = decide(deleted(a_machine()), facts=facts())
-    assert (ended(decision), decision.guards) == (["eu/i-1"], (Vacant("node-a"),))
+    assert (ended(decision), decision.guards) == (["eu/i-1"], (RequireVacant("node-a"),))
     assert [event.type for event in decision.events] == ["NodeTerminated"]
     assert drains_of(decision) == ()
     reasons = {change.reason for change in blocks_of(decision) if isinstance(change, Block)}
@@ -86,7 +86,7 @@ def test_node_with_a_rejected_launch_is_blocked_and_removed_once_empty() -> None
     assert blocks_of(waits) == (Block("node-a", "unreachable", ""),)
     assert (waits.remove, waits.requeue_after) == (False, 30.0)
     over = decide(a_machine(), effects=refused)
-    assert (over.remove, over.guards) == (True, (Vacant("node-a"),))
+    assert (over.remove, over.guards) == (True, (RequireVacant("node-a"),))
 
 
 @pytest.mark.parametrize(

@@ -188,7 +188,7 @@ def test_plan_lists_every_node_in_a_random_tie_break(store: Store) -> None:
         resources.replace(tx, resources.get(tx, POOL), document=a_pool(ranking="weighted"))
         for name in ("a", "b"):
             resources.create(tx, Ref("node", name), {"pool": POOL.name}, labels={"rmctl/driver.process": "1"})
-            ledger.set_room(tx, name, POOL.name, {"vcpu": (4000, 4000)})
+            ledger.set_capacity(tx, name, POOL.name, {"vcpu": (4000, 4000)})
 
     store.write(more)
     fleet = Fleet(store)
@@ -209,7 +209,7 @@ def test_cron_job_plan_lists_its_next_runs_and_uses_no_capacity(store: Store) ->
     def change(tx) -> None:
         resources.replace(tx, resources.get(tx, BUNDLE), document=a_bundle(nightly, huge, web, pool=POOL.name))
         resources.create(tx, Ref("node", "a"), {"pool": POOL.name}, labels={"rmctl/driver.process": "1"})
-        ledger.set_room(tx, "a", POOL.name, {"vcpu": (4000, 4000)})
+        ledger.set_capacity(tx, "a", POOL.name, {"vcpu": (4000, 4000)})
 
     store.write(change)
     fleet = Fleet(store)

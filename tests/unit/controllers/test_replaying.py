@@ -52,7 +52,7 @@ def a_node(tx, name: str) -> None:
     amount = Amount(total=4, cap=4, reserved=0, free=4)
     capacity = {"vcpu": amount, "cores": amount, "memory": Amount(total=64, cap=64, reserved=0, free=64)}
     resources.replace_status(tx, node, NodeStatus(boot_id="boot", capacity=capacity))
-    ledger.set_room(tx, name, "local", {"vcpu": (4000, 4000), "cores": (4, 4), "memory": (64, 64)})
+    ledger.set_capacity(tx, name, "local", {"vcpu": (4000, 4000), "cores": (4, 4), "memory": (64, 64)})
     device_bookings.set_devices(tx, name, CARDS)
     nodes.put_facts(tx, NodeFacts(name, "boot", Inventory(4000, 4, 64), tx.now, 1, connected=True))
 

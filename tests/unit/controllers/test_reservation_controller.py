@@ -10,7 +10,7 @@ import pytest
 from rmctl.controllers.fleet.changes import Release, Reserve
 from rmctl.controllers.fleet.view import claim_of
 from rmctl.controllers.kinds.reservation.controller import ReservationController, ReservationView
-from rmctl.controllers.kinds.reservation.preempting import NOTHING_OCCUPIED, Occupied, Preemptible
+from rmctl.controllers.kinds.reservation.preemption import NOTHING_OCCUPIED, Occupied, Preemptible
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.placement import FleetView

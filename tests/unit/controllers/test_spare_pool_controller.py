@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.controllers.fleet.changes import RequestDrain, TagSpare, Unconsumed
+from rmctl.controllers.fleet.changes import RequestDrain, RequireUnconsumed, TagSpare
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import SoldOut
 from tests.support.decisions import drains_of, machines_of, spares_of
@@ -103,7 +103,7 @@ def test_the_coldest_spares_above_the_target_are_drained():
     decision = env.run()
     reason = {"reason": "2 spares too many in pool cloud"}
     assert drains_of(decision) == (RequestDrain(cold, reason), RequestDrain(lukewarm, reason))
-    assert decision.guards == (Unconsumed(cold), Unconsumed(lukewarm))
+    assert decision.guards == (RequireUnconsumed(cold), RequireUnconsumed(lukewarm))
     assert env.said() == ("True", "AtTarget", "has 1 of 1 spare")
     assert drains_of(env.run()) == ()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.resources.intervals import Hold, held_at, lasting, peak
+from rmctl.resources.intervals import Hold, effective_end, held_at, peak
 
 NIGHTS = [Hold(3, day * 10.0, day * 10.0 + 5) for day in range(4)]
 
@@ -36,4 +36,4 @@ def test_a_hold_includes_its_start_and_excludes_its_end() -> None:
 
 
 def test_a_job_past_its_end_time_is_treated_as_open_ended() -> None:
-    assert [lasting(10.0, now) for now in (None, 9.0, 10.0)] == [10.0, 10.0, None]
+    assert [effective_end(10.0, now) for now in (None, 9.0, 10.0)] == [10.0, 10.0, None]

@@ -32,7 +32,7 @@ HELD = Allocation("a", "u", Ref("job", "b.primary.other", "default"), "i", "loca
 def store(tmp_path: Path) -> Iterator[Store]:
     opened = Store.open(tmp_path, Clocked(), WATCHES)
     opened.write(lambda tx: resources.create(tx, POOL, a_pool()))
-    opened.write(lambda tx: ledger.set_room(tx, "n", "local", {"vcpu": (1000, 1000)}))
+    opened.write(lambda tx: ledger.set_capacity(tx, "n", "local", {"vcpu": (1000, 1000)}))
     opened.write(lambda tx: ledger.reserve(tx, HELD))
     yield opened
     opened.close()

@@ -152,7 +152,7 @@ def test_ten_enqueues_cause_one_reconcile(world) -> None:
 
 @pytest.mark.req("T52")
 def test_a_decision_is_stored_in_one_commit(world) -> None:
-    world.store.write(lambda tx: ledger.set_room(tx, "n", "local", {"vcpu": (1000, 1000)}))
+    world.store.write(lambda tx: ledger.set_capacity(tx, "n", "local", {"vcpu": (1000, 1000)}))
     uid = pool(world).uid
     claimed = Allocation("a", uid, Ref("job", "b.primary.w", "default"), "i", "local", "n", 1000)
     child = Ref("template", "t", "default")

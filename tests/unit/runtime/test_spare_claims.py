@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from rmctl.controllers.fleet.changes import Release, RequestDrain, Reserve, TagSpare, Unconsumed
+from rmctl.controllers.fleet.changes import Release, RequestDrain, RequireUnconsumed, Reserve, TagSpare
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Decision
@@ -34,7 +34,7 @@ def store(tmp_path) -> Iterator[Store]:
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     spare = {"warmFor": ["encode"], "reservedFor": ["encode"]}
     store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": "aws", "spare": spare}))
-    store.write(lambda tx: ledger.set_room(tx, "m1", POOL.name, {"vcpu": (4000, 4000)}))
+    store.write(lambda tx: ledger.set_capacity(tx, "m1", POOL.name, {"vcpu": (4000, 4000)}))
     yield store
     store.close()
 
@@ -71,7 +71,7 @@ def test_a_claim_consumes_a_spare_even_if_released_before_a_reconcile(store):
 
 @pytest.mark.req("F229")
 def test_a_concurrently_consumed_spare_is_not_terminated(store):
-    termination = Decision(changes=(RequestDrain("m1", {}),), guards=(Unconsumed("m1"),))
+    termination = Decision(changes=(RequestDrain("m1", {}),), guards=(RequireUnconsumed("m1"),))
     decide(store, Decision(claims=(Reserve(CLAIM),)))
     with pytest.raises(InsufficientCapacity):
         decide(store, termination)

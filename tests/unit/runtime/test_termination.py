@@ -36,7 +36,7 @@ def test_a_concurrently_placed_job_prevents_terminating_a_single_use_instance(tm
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     used = NodeStatus(single_use="ch/primary/encode", provider_id="eu/i-1")
     node = store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": "aws"}, status=used))
-    store.write(lambda tx: ledger.set_room(tx, "m1", POOL.name, {"vcpu": (4000, 4000)}))
+    store.write(lambda tx: ledger.set_capacity(tx, "m1", POOL.name, {"vcpu": (4000, 4000)}))
     decision = NodeController().decide(node, NodeView(facts=facts()), Facts(1_000_000.0))
     late = Allocation("u.1.1", "u", Ref("job", "ch.primary.web", "default"), "u.1.1", POOL.name, "m1", 1000)
 

@@ -32,7 +32,7 @@ def _create(tx: Tx) -> None:
     owner = resources.create(tx, BUNDLE, a_bundle(a_job_entry()))
     labels = {"rmctl/bundle": "b", "tier": "x"}
     resources.create(tx, JOB, a_job_spec(), labels=labels, owner=owner.uid, finalizers=("rmctl/instance",))
-    ledger.set_room(tx, "n", "local", {"vcpu": (4000, 4000)})
+    ledger.set_capacity(tx, "n", "local", {"vcpu": (4000, 4000)})
     nodes.put_facts(tx, NodeFacts("n", "boot", Inventory(4000, 4, 100), tx.now, 0, connected=True))
 
 

@@ -32,7 +32,7 @@ def full(store: Store) -> Store:
     def write(tx: Any) -> None:
         resources.create(tx, Ref("pool", "p"), a_pool())
         resources.create(tx, Ref("node", "n"), {"pool": "p"})
-        ledger.set_room(tx, "n", "p", ROOM)
+        ledger.set_capacity(tx, "n", "p", ROOM)
         ledger.reserve(tx, HELD)
         nodes.put_facts(tx, NodeFacts("n", "boot", Inventory(4000, 4), tx.now, connected=True))
         nodes.put_instance(tx, RUNS)

@@ -25,7 +25,7 @@ def booked(id_: str, *devices: str, units: int = 1000, window=(100.0, None), **m
 
 @pytest.fixture(autouse=True)
 def room(store: Store) -> None:
-    store.write(lambda tx: ledger.set_room(tx, "n", "p", {"vcpu": (4000, 2000)}))
+    store.write(lambda tx: ledger.set_capacity(tx, "n", "p", {"vcpu": (4000, 2000)}))
     store.write(lambda tx: device_bookings.set_devices(tx, "n", CARDS))
 
 
@@ -38,7 +38,7 @@ def state(store: Store):
         return (
             ledger.list_allocations(tx),
             device_bookings.all_bookings(tx),
-            ledger.room(tx, "n"),
+            ledger.node_capacity(tx, "n"),
             ledger.rollup(tx, "p"),
         )
 

@@ -19,7 +19,9 @@ def an_allocation(id_: str = "a", node: str = "n", **more) -> Allocation:
 
 @pytest.fixture(autouse=True)
 def room(store: Store) -> None:
-    store.write(lambda tx: ledger.set_room(tx, "n", "p", {"vcpu": (4000, 2900), "cores": (4, 4), "memory": (100, 100)}))
+    store.write(
+        lambda tx: ledger.set_capacity(tx, "n", "p", {"vcpu": (4000, 2900), "cores": (4, 4), "memory": (100, 100)})
+    )
 
 
 def reserve(store: Store, allocation: Allocation) -> None:
@@ -28,7 +30,7 @@ def reserve(store: Store, allocation: Allocation) -> None:
 
 def state(store: Store):
     with store.read() as tx:
-        return ledger.room(tx, "n"), ledger.list_allocations(tx), ledger.rollup(tx, "p")
+        return ledger.node_capacity(tx, "n"), ledger.list_allocations(tx), ledger.rollup(tx, "p")
 
 
 @pytest.mark.req("P42", "P118", "P123")
@@ -75,7 +77,9 @@ def test_the_rollup_is_the_sum_of_live_claims(store: Store) -> None:
     reserve(store, an_allocation("a", capacity_milli=700, cores=2))
     reserve(store, an_allocation("b", capacity_milli=300, memory_mib=10))
     store.write(lambda tx: ledger.release(tx, "a"))
-    store.write(lambda tx: ledger.set_room(tx, "n", "p", {"vcpu": (4000, 4000), "cores": (4, 4), "memory": (100, 100)}))
+    store.write(
+        lambda tx: ledger.set_capacity(tx, "n", "p", {"vcpu": (4000, 4000), "cores": (4, 4), "memory": (100, 100)})
+    )
     with store.read() as tx:
         claimed = {resource: amount for resource, (_, amount) in ledger.rollup(tx, "p").items()}
         assert claimed == sum_claims(tx, "p") == {"vcpu": 300, "cores": 0, "memory": 10}

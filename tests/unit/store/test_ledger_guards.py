@@ -44,7 +44,7 @@ def node(store: Store) -> None:
     store.write(
         lambda tx: resources.create(tx, Ref("node", "n"), {"pool": "local"}, labels={"rmctl/cap.x": "1", "d": "ssd"})
     )
-    store.write(lambda tx: ledger.set_room(tx, "n", "local", {"vcpu": (10_000, 10_000)}))
+    store.write(lambda tx: ledger.set_capacity(tx, "n", "local", {"vcpu": (10_000, 10_000)}))
 
 
 def an_allocation(tenant: str | None = None, *, lease: bool = False, milli: int = 1) -> Allocation:
@@ -202,7 +202,7 @@ def test_guards_stop_at_the_first_rejection(store: Store) -> None:
 def test_planner_ledger_and_rollup_round_capacity_alike(store: Store) -> None:
     """100 × 0.29 is 29 everywhere: 29 units fit and 30 are rejected."""
     capacity = scaled_down(100, 0.29)
-    store.write(lambda tx: ledger.set_room(tx, "n", "local", {"vcpu": (100, capacity)}))
+    store.write(lambda tx: ledger.set_capacity(tx, "n", "local", {"vcpu": (100, capacity)}))
     fleet = Fleet(store)
     fleet.hydrate()
     node = fleet.view.node("n")
@@ -211,7 +211,7 @@ def test_planner_ledger_and_rollup_round_capacity_alike(store: Store) -> None:
         assert (
             capacity,
             node.capacity.capacity_milli,
-            ledger.room(tx, "n")["vcpu"][1],
+            ledger.node_capacity(tx, "n")["vcpu"][1],
             ledger.rollup(tx, "local")["vcpu"][0],
         ) == (29, 29, 29, 29)
     assert taken(store, an_allocation(milli=29)) is None
@@ -229,7 +229,7 @@ def test_the_floor_is_exact_for_every_pair() -> None:
 
 @pytest.mark.req("P43")
 def test_the_ledger_decides_if_the_planner_is_out_of_date(store: Store) -> None:
-    store.write(lambda tx: ledger.set_room(tx, "n", "local", {"vcpu": (10_000, 500)}))
+    store.write(lambda tx: ledger.set_capacity(tx, "n", "local", {"vcpu": (10_000, 500)}))
     assert taken(store, an_allocation(milli=501)) == "n has not enough free vcpu"
 
 

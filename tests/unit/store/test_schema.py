@@ -358,7 +358,7 @@ def test_claims_of_an_older_release_survive_the_upgrade(tmp_path: Path) -> None:
             ("mine-0", "default/b.primary.web", None),
             ("night-0", "default/train", None),
         ]
-        logged = placement_log.claims_at(tx, placement_log.head(tx))
+        logged = placement_log.allocations_at(tx, placement_log.head(tx))
         assert sorted(logged, key=lambda claim: claim.id) == list(claims)
         assert placement_log.devices_at(tx, placement_log.head(tx)) == device_bookings.all_devices(tx)
         assert [device.id for device in device_bookings.devices_of(tx, "n")] == ["g0", "g1"]

@@ -16,7 +16,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import resources
 from rmctl.store.capacity import ledger, usage
-from rmctl.store.capacity.fleet_rooms import Room
+from rmctl.store.capacity.fleet_capacity import CapacityUsage
 from rmctl.store.capacity.usage import COST_DAYS, DAY_SECONDS, IDLE, SAMPLE_SECONDS, USAGE_DAYS
 from rmctl.store.db.tables import machines
 from rmctl.store.db.transaction import Tx
@@ -38,7 +38,7 @@ class Books:
     def order(self, node: str, price: float | None) -> None:
         def write(tx: Tx) -> None:
             resources.create(tx, Ref("node", node), {"pool": "p"})
-            ledger.set_room(tx, node, "p", {"vcpu": (8000, 8000)})
+            ledger.set_capacity(tx, node, "p", {"vcpu": (8000, 8000)})
             tx.write(insert(machines).values(node=node, pool="p", tier="t", price=price, ordered_at=tx.now))
 
         self.store.write(write)
@@ -96,17 +96,19 @@ def test_each_interval_reports_its_peak_and_is_empty_during_server_downtime(book
     books.record_at(0.1)
     books.store.write(lambda tx: ledger.release(tx, "blue"))
     books.record_at(0.2, 0.5)
-    assert books.read(usage.peaks, SAMPLE_SECONDS, 3) == {"p": [Room(8000, 3000), Room(), Room(8000, 0)]}
-    assert books.read(usage.peaks, 3600, 2, "p") == {"p": [Room(), Room(8000, 3000)]}
+    assert books.read(usage.peaks, SAMPLE_SECONDS, 3) == {
+        "p": [CapacityUsage(8000, 3000), CapacityUsage(), CapacityUsage(8000, 0)]
+    }
+    assert books.read(usage.peaks, 3600, 2, "p") == {"p": [CapacityUsage(), CapacityUsage(8000, 3000)]}
     assert books.read(usage.peaks, 3600, 2, "other") == {}
 
 
 def test_old_rows_are_dropped(books):
     books.record_at(*range(0, 101 * 24, 24))
     assert len(books.read(usage.costs_by_day, 0)) == COST_DAYS
-    assert sum(peak != Room() for peak in books.read(usage.peaks, DAY_SECONDS, 101)["p"]) == USAGE_DAYS + 1
+    assert sum(peak != CapacityUsage() for peak in books.read(usage.peaks, DAY_SECONDS, 101)["p"]) == USAGE_DAYS + 1
 
 
 def test_housekeeping_records_usage(books):
     Housekeeping(books.store, Clocked(MIDNIGHT), Retention(), CHORES).run_due()
-    assert books.read(usage.peaks, 3600, 1) == {"p": [Room(8000, 0)]}
+    assert books.read(usage.peaks, 3600, 1) == {"p": [CapacityUsage(8000, 0)]}

@@ -26,7 +26,7 @@ def room(store: Store, clock: Clocked) -> None:
     clock.time = NOW
     store.write(lambda tx: resources.create(tx, Ref("pool", "p"), a_pool()))
     store.write(lambda tx: resources.create(tx, Ref("node", "n"), {"pool": "p"}))
-    store.write(lambda tx: ledger.set_room(tx, "n", "p", {"vcpu": (4000, 4000)}))
+    store.write(lambda tx: ledger.set_capacity(tx, "n", "p", {"vcpu": (4000, 4000)}))
     store.write(lambda tx: device_bookings.set_devices(tx, "n", (Device("gpu-0", "gpu"), Device("gpu-1", "gpu"))))
 
 
@@ -156,7 +156,7 @@ def test_the_placement_log_reconstructs_the_state_at_any_entry(store: Store) -> 
     store.write(lambda tx: device_bookings.set_devices(tx, "n", before[:1]))
     with store.read() as tx:
         devices = [placement_log.devices_at(tx, first + step).get("n", ()) for step in range(-1, 5)]
-        claims = [placement_log.claims_at(tx, first + step) for step in range(5)]
+        claims = [placement_log.allocations_at(tx, first + step) for step in range(5)]
     unhealthy = (before[0], replace(before[1], healthy=False))
     assert devices == [(), before, before, unhealthy, unhealthy, before[:1]]
     assert claims == [(), (night,), (night,), (), ()]
@@ -174,7 +174,7 @@ def test_the_placement_log_is_retained_as_far_back_as_the_change_log(store: Stor
     assert store.write(placement_log.compact) == 3
     with store.read() as tx:
         now = placement_log.head(tx)
-        assert placement_log.claims_at(tx, now) == (claims[1],)
+        assert placement_log.allocations_at(tx, now) == (claims[1],)
         assert placement_log.devices_at(tx, now) == {"n": device_bookings.devices_of(tx, "n")}
 
 

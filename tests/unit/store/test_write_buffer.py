@@ -129,7 +129,7 @@ def part(tx, draw, seen, depth):
 def transaction(tx, seed, runs):
     """Records each run, so that a transaction retried by the writer shows up as a difference."""
     runs.append([])
-    ledger.set_room(tx, "n", "local", {"vcpu": (8, 8)})
+    ledger.set_capacity(tx, "n", "local", {"vcpu": (8, 8)})
     part(tx, Random(seed), runs[-1], 1)
 
 
@@ -183,7 +183,7 @@ LOOKUPS = {
 @pytest.mark.parametrize("name", LOOKUPS)
 def test_a_lookup_finds_deferred_rows_after_cache_eviction(store, name):
     def write(tx):
-        ledger.set_room(tx, "n", "local", {"vcpu": (8, 8)})
+        ledger.set_capacity(tx, "n", "local", {"vcpu": (8, 8)})
         bundle = resources.create(tx, Ref("bundle", "b", "default"), a_bundle(), uid="a", owner="owner")
         effects.list_of(tx, "a")
         effects.record(tx, bundle, Effect("Run", "run", "agents", {}))
@@ -221,7 +221,7 @@ def test_only_the_failed_attempt_in_a_hook_is_rolled_back_when_its_error_is_caug
 
 
 def test_the_database_rejects_a_claim_that_a_stale_cache_would_allow(store):
-    store.write(lambda tx: (ledger.set_room(tx, "n", "local", {"vcpu": (8, 8)}), ledger.reserve(tx, claim("a", 1))))
+    store.write(lambda tx: (ledger.set_capacity(tx, "n", "local", {"vcpu": (8, 8)}), ledger.reserve(tx, claim("a", 1))))
     with bypass_writer(store) as tx:
         tx.write(update(tables.node_scalars).values(capacity=1))
     with pytest.raises(InsufficientCapacity):

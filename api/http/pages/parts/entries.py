@@ -55,7 +55,7 @@ class Row(NamedTuple):
     """The values for a custom kind's extra columns."""
 
 
-class Held(NamedTuple):
+class JobAllocation(NamedTuple):
     """A job on a node, with its allocated vCPU and the URL of its page."""
 
     job: str
@@ -63,7 +63,7 @@ class Held(NamedTuple):
     href: str
 
 
-class Room(NamedTuple):
+class NodeCapacityRow(NamedTuple):
     """A node's vCPU usage, as a chart and as numbers. `others` summarizes its other resources."""
 
     node: str
@@ -73,7 +73,7 @@ class Room(NamedTuple):
     total: str
     others: str
     href: str
-    jobs: tuple[Held, ...] = ()
+    jobs: tuple[JobAllocation, ...] = ()
     more: int = 0
 
 
@@ -121,7 +121,7 @@ def _entry(resource: AnyResource, now: float, tiers: Tiers) -> Entry:
     return Entry(presenter.title, ready, reason, age, where, detail, page_url(*resource.ref), look)
 
 
-def rooms(tx: Tx, stored: Iterable[AnyResource]) -> tuple[Room, ...]:
+def node_capacities(tx: Tx, stored: Iterable[AnyResource]) -> tuple[NodeCapacityRow, ...]:
     """Return the capacity of each node in `stored` that has reported it."""
     nodes = [node for node in stored if isinstance(node, Node) and "vcpu" in node.status.capacity]
     allocations = defaultdict(list)
@@ -130,7 +130,7 @@ def rooms(tx: Tx, stored: Iterable[AnyResource]) -> tuple[Room, ...]:
     return tuple(_node_capacity(node, allocations[node.name]) for node in nodes)
 
 
-def _node_capacity(node: Node, allocations: Sequence[Allocation]) -> Room:
+def _node_capacity(node: Node, allocations: Sequence[Allocation]) -> NodeCapacityRow:
     vcpu = node.status.capacity["vcpu"]
     others = ", ".join(
         f"{amount.reserved:g} of {amount.cap:g}{UNITS.get(name, '')} {name}"
@@ -145,13 +145,15 @@ def _node_capacity(node: Node, allocations: Sequence[Allocation]) -> Room:
     claimed, free, cap = (f"{amount:g}" for amount in (vcpu.reserved, max(0.0, vcpu.cap - vcpu.reserved), vcpu.cap))
     chart = bar(vcpu.total, vcpu.cap, vcpu.reserved, f"{node.name}: {claimed} of {cap} vcpu claimed", claims)
     listed = tuple(jobs[:MAX_JOBS_PER_NODE])
-    return Room(node.name, chart, claimed, free, cap, others, page_url(*node.ref), listed, len(jobs) - len(listed))
+    return NodeCapacityRow(
+        node.name, chart, claimed, free, cap, others, page_url(*node.ref), listed, len(jobs) - len(listed)
+    )
 
 
-def _job_allocation(allocation: Allocation) -> Held:
+def _job_allocation(allocation: Allocation) -> JobAllocation:
     owner = allocation.owner
     name = shown(owner.kind, owner.name).partition("/")[2]
-    return Held(name, f"{allocation.capacity_milli / 1000:g}", page_url(*owner))
+    return JobAllocation(name, f"{allocation.capacity_milli / 1000:g}", page_url(*owner))
 
 
 def events_of(tx: Tx, records: Sequence[EventRecord]) -> tuple[EventRow, ...]:

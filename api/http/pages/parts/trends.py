@@ -7,7 +7,7 @@ from itertools import groupby
 from typing import NamedTuple
 
 from rmctl.store.capacity import usage
-from rmctl.store.capacity.fleet_rooms import Room
+from rmctl.store.capacity.fleet_capacity import CapacityUsage
 from rmctl.store.db.transaction import Tx
 
 HEIGHT = 100
@@ -42,7 +42,7 @@ def read_trends(tx: Tx, period: Period, pool: str | None = None) -> Mapping[str,
     }
 
 
-def _trend(period: Period, samples: Sequence[Room]) -> Trend:
+def _trend(period: Period, samples: Sequence[CapacityUsage]) -> Trend:
     capacity, claimed = (
         tuple(sample.capacity / 1000 for sample in samples),
         tuple(sample.claimed / 1000 for sample in samples),

@@ -54,7 +54,7 @@ class Site:
                 resources.create(
                     tx, Ref("node", name), {"pool": "local"}, labels=DRIVERS, status=NodeStatus(phase="running")
                 )
-                ledger.set_room(tx, name, "local", {"vcpu": (1000, 1000)})
+                ledger.set_capacity(tx, name, "local", {"vcpu": (1000, 1000)})
             bundle = resources.get(tx, Ref("bundle", "w", "default"))
             for expanded, node in zip(expand("w", bundle.spec, {}), on, strict=True):
                 ready = (condition("Ready", True, "Running", f"runs on {node}"),)

@@ -65,7 +65,7 @@ def test_a_node_lists_its_reservations_separately_from_its_jobs(tmp_path: Path) 
     owners = (Ref("job", "b.primary.web", "default"), Ref("reservation", "night"))
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     store.write(lambda tx: resources.create(tx, node, {"pool": "local"}))
-    store.write(lambda tx: ledger.set_room(tx, "n", "local", {"vcpu": (4000, 4000)}))
+    store.write(lambda tx: ledger.set_capacity(tx, "n", "local", {"vcpu": (4000, 4000)}))
     for owner in owners:
         claim = Allocation(owner.name, owner.name, owner, "1", "local", "n", 1000)
         store.write(lambda tx, claim=claim: ledger.reserve(tx, claim))

@@ -37,7 +37,7 @@ def fill(tx: Tx) -> None:
     nodes.put_instance(tx, Instance(web.uid, "a", "primary", "node-a", 1, "ready", started_at=tx.now - 9))
     no_schedule = (NoSchedule(reason="Draining", by="drain/node-a", since=tx.now),)
     put(tx, Ref("node", "node-a"), {"pool": "local"}, ready, no_schedule=no_schedule)
-    ledger.set_room(tx, "node-a", "local", {"vcpu": (10000, 10000)})
+    ledger.set_capacity(tx, "node-a", "local", {"vcpu": (10000, 10000)})
     ledger.reserve(tx, Allocation("web", web.uid, ref, "a", "local", "node-a", 4600))
 
 

@@ -28,7 +28,7 @@ _devices = prepared(
 _prices = prepared(select(machines.c.node, machines.c.price))
 
 
-class Room(NamedTuple):
+class CapacityUsage(NamedTuple):
     """Allocatable and allocated amounts of one resource: CPU in thousandths of a vCPU, memory in MiB."""
 
     capacity: int = 0
@@ -47,25 +47,25 @@ class DeviceCount(NamedTuple):
     free: int
 
 
-Rooms = Mapping[str, Mapping[str, Room]]
+UsageByName = Mapping[str, Mapping[str, CapacityUsage]]
 """Capacity usage by pool or node name, then by resource."""
 
 
-def of_pools(tx: Tx) -> Rooms:
-    by_pool: dict[str, dict[str, Room]] = {}
+def of_pools(tx: Tx) -> UsageByName:
+    by_pool: dict[str, dict[str, CapacityUsage]] = {}
     for row in tx.execute(_pools):
-        by_pool.setdefault(row.pool, {})[row.resource] = Room(row.capacity, row.allocated)
+        by_pool.setdefault(row.pool, {})[row.resource] = CapacityUsage(row.capacity, row.allocated)
     return by_pool
 
 
-def of_nodes(tx: Tx) -> Rooms:
-    by_node: dict[str, dict[str, Room]] = {}
+def of_nodes(tx: Tx) -> UsageByName:
+    by_node: dict[str, dict[str, CapacityUsage]] = {}
     for row in tx.execute(_nodes):
-        by_node.setdefault(row.node, {})[row.resource] = Room(row.capacity, row.allocated)
+        by_node.setdefault(row.node, {})[row.resource] = CapacityUsage(row.capacity, row.allocated)
     return by_node
 
 
-def closed_nodes(tx: Tx) -> frozenset[str]:
+def unschedulable_nodes(tx: Tx) -> frozenset[str]:
     """Return the names of the nodes that are unschedulable."""
     return frozenset(row.node for row in tx.execute(_blocked))
 

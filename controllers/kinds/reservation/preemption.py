@@ -48,7 +48,7 @@ class Occupied(NamedTuple):
 NOTHING_OCCUPIED = Occupied()
 
 
-class Room(NamedTuple):
+class PreemptionPlan(NamedTuple):
     """The placement that a reservation gets once these victims have agreed."""
 
     victims: tuple[Preemptible, ...]
@@ -94,7 +94,7 @@ def preempting(reader: FleetReader, resource: Reservation) -> tuple[str, ...]:
     )
 
 
-def make_room(resource: Reservation, context: PlacerContext, occupied: Occupied) -> Room | None:
+def plan_preemption(resource: Reservation, context: PlacerContext, occupied: Occupied) -> PreemptionPlan | None:
     """Return the placement that the reservation can get by preempting others, or None if there is none."""
     if not (occupied.reservations or occupied.leaving):
         return None
@@ -105,7 +105,7 @@ def make_room(resource: Reservation, context: PlacerContext, occupied: Occupied)
     placed = Inline().place(resource, replace(context, fleet=preemption.fleet))
     if not isinstance(placed, Placed):
         return None
-    return Room(
+    return PreemptionPlan(
         tuple(victim for victim in occupied.reservations if victim.uid in preemption.victims),
         preemption.leaving,
         placed,
@@ -140,7 +140,7 @@ def stopping_jobs(
     )
 
 
-def named(reservations: Sequence[str]) -> str:
+def format_names(reservations: Sequence[str]) -> str:
     """Format names as `reservation spot` or `reservations spot and cheap`."""
     *others, last = reservations
     return f"reservations {', '.join(others)} and {last}" if others else f"reservation {last}"
