@@ -13,7 +13,7 @@ from statistics import median
 
 from benchmarks.results import Result, percentile
 from rmctl.cli.client.address import Address
-from rmctl.cli.client.http import MERGE, Client
+from rmctl.cli.client.http import MERGE_PATCH, Client
 from rmctl.cli.errors import ServerRefused
 from rmctl.resources.canonical_json import Document
 from tests.support.builders import a_bundle, a_job_entry
@@ -116,7 +116,7 @@ def _changes(fleet: Fleet) -> Iterator[None]:
         while not done.wait(1 / CHANGES_PER_SECOND):
             number += 1
             labels = {"metadata": {"labels": {"n": str(number)}}}
-            client.send("PATCH", f"{TEMPLATES}/busy", labels, content_type=MERGE)
+            client.send("PATCH", f"{TEMPLATES}/busy", labels, content_type=MERGE_PATCH)
 
     busy = threading.Thread(target=change)
     busy.start()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 import re
 
-from rmctl.cli.errors import UsageProblem
+from rmctl.cli.errors import UsageError
 from rmctl.resources.labels import SYSTEM, pair_problem
 from rmctl.resources.names import MAX_SUBDOMAIN, capability_problem
 
@@ -19,7 +19,7 @@ def check_capacity(text: str) -> str:
     except ValueError:
         valid = False
     if not valid:
-        raise UsageProblem(f"--capacity {text}: must be > 0 and <= {MOST_VCPU}")
+        raise UsageError(f"--capacity {text}: must be > 0 and <= {MOST_VCPU}")
     return text
 
 
@@ -29,24 +29,24 @@ def check_address(text: str) -> str:
     except ValueError:
         numeric = text.rstrip(".").rpartition(".")[2].isdecimal()  # a mistyped IP address, such as 10.0.0.300
         if numeric or len(text) > MAX_SUBDOMAIN or not HOST.fullmatch(text):
-            raise UsageProblem(f'--address "{text}": expected an IP address or a host name') from None
+            raise UsageError(f'--address "{text}": expected an IP address or a host name') from None
     return text
 
 
 def check_capability(text: str) -> str:
     problem = capability_problem(text)
     if problem is not None:
-        raise UsageProblem(f'--capability "{text}": {problem}')
+        raise UsageError(f'--capability "{text}": {problem}')
     return text
 
 
 def parse_label(text: str) -> tuple[str, str]:
     key, equals, value = text.partition("=")
     if not equals or not key:
-        raise UsageProblem(f'--label "{text}": expected KEY=VALUE')
+        raise UsageError(f'--label "{text}": expected KEY=VALUE')
     problem = pair_problem(key, value)
     if problem is not None:
-        raise UsageProblem(f'--label "{text}": {problem}')
+        raise UsageError(f'--label "{text}": {problem}')
     if key.startswith(SYSTEM):
-        raise UsageProblem(f'--label "{text}": labels that start with {SYSTEM} are reserved')
+        raise UsageError(f'--label "{text}": labels that start with {SYSTEM} are reserved')
     return key, value

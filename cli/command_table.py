@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 
 class Verb(NamedTuple):
-    """A top-level command. `attribute` names a function or Typer app in `module`; `line` is its help summary."""
+    """A top-level command. `attribute` names a function or Typer app in `module`; `summary` is its help summary."""
 
     module: str
     attribute: str
-    line: str
+    summary: str
     own_flags: bool = False
     """True if the verb defines its own meaning for `--server` and the other global flags."""
 
@@ -110,5 +110,5 @@ def overview() -> str:
     lines = ["usage: rmctl VERB [ARGUMENT]...", ""]
     for group, verbs in {**GROUPS, "aliases": ALIASES}.items():
         lines.append(group)
-        lines += [f"  {name.ljust(width)}  {verb.line}" for name, verb in verbs.items()]
+        lines += [f"  {name.ljust(width)}  {verb.summary}" for name, verb in verbs.items()]
     return "\n".join([*lines, "", "Run `rmctl VERB --help` for a verb's options.", "", GLOBAL_FLAGS])

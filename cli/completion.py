@@ -7,11 +7,11 @@ from typing import Annotated, Any
 
 import typer
 
-from rmctl.cli.client.kinds import BUNDLE, EVERYTHING, JOB, KINDS, MIGRATION, NODE, KindName, find_kind
+from rmctl.cli.client.kinds import ALL_KINDS_ALIASES, BUNDLE, JOB, KINDS, MIGRATION, NODE, KindName, find_kind
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS
 from rmctl.cli.command_table import ALIASES, GROUPS, VERBS
-from rmctl.cli.errors import CliError, UsageProblem
+from rmctl.cli.errors import CliError, UsageError
 from rmctl.cli.flags import LONG, SHORT
 from rmctl.cli.output.terminal import out, safe
 from rmctl.cli.views.wire import namespace
@@ -70,7 +70,7 @@ def completion(
     session: Session = context.obj
     session.output()
     if shell not in SCRIPTS:
-        raise UsageProblem(f'"{shell}": must be one of {", ".join(SCRIPTS)}')
+        raise UsageError(f'"{shell}": must be one of {", ".join(SCRIPTS)}')
     out(SCRIPTS[shell].rstrip("\n"))
     return 0
 
@@ -140,7 +140,7 @@ def _resource_words(session: Session, verb: str, positional: Sequence[str], last
         return
     yield from (name for known in KINDS for name in (known.plural, f"{known.name}/"))
     if verb == "get":
-        yield from (EVERYTHING[0], "effects", "queue", "runs")
+        yield from (ALL_KINDS_ALIASES[0], "effects", "queue", "runs")
     if verb in ("pause", "resume"):
         yield "server"
 
@@ -162,14 +162,14 @@ def _fields(last: str) -> Iterator[str]:
     kind = find_kind(word)
     if kind is None:
         return
-    from rmctl.cli.client.models import built_in
-    from rmctl.cli.commands.explain import opened
+    from rmctl.cli.client.schemas import built_in_schemas
+    from rmctl.cli.commands.explain import unwrap_schema
 
-    schemas = built_in()
+    schemas = built_in_schemas()
     schema = schemas.of(kind.name)
     for step in steps[:-1]:
-        schema = (opened(schemas, schema)[0].get("properties") or {}).get(step, {})
-    for name in opened(schemas, schema)[0].get("properties") or {}:
+        schema = (unwrap_schema(schemas, schema)[0].get("properties") or {}).get(step, {})
+    for name in unwrap_schema(schemas, schema)[0].get("properties") or {}:
         yield ".".join([word, *steps[:-1], name])
 
 

@@ -14,19 +14,19 @@ from typing import Any
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch_all, served_kinds
 from rmctl.cli.client.kinds import KINDS, KindName
-from rmctl.cli.client.models import PREFIX, Models, Schema, models
+from rmctl.cli.client.schemas import PREFIX, Schema, SchemaSet, load_schemas
 from rmctl.cli.client.session import Session
 from rmctl.cli.diagnosis import Finding
-from rmctl.cli.errors import BadEnvironment, CliError, UsageProblem
+from rmctl.cli.errors import BadEnvironment, CliError, UsageError
 from rmctl.controllers.definitions.ipc.channel import mask
 from rmctl.resources.kinds.custom import RESERVED
 from rmctl.resources.version import VERSION
 
-VALUES = frozenset({"env", "parameters", "backupParameterOverrides", "annotations", "files"})
-ARGUMENTS = frozenset({"command", "exec"})
+REDACTED_MAP_FIELDS = frozenset({"env", "parameters", "backupParameterOverrides", "annotations", "files"})
+REDACTED_ARGUMENT_FIELDS = frozenset({"command", "exec"})
 MAX_EVENTS = 1000
-HIDDEN = "***"
-NAMES = re.compile("token|passw|secret|credential|api_?key|private_?key", re.IGNORECASE)
+REDACTED = "***"
+SECRET_FIELD_PATTERN = re.compile("token|passw|secret|credential|api_?key|private_?key", re.IGNORECASE)
 
 
 def write(
@@ -34,7 +34,7 @@ def write(
 ) -> None:
     """Write the archive. If fetching a part fails, its file contains the error instead. Raises BadEnvironment."""
     if file.exists():
-        raise UsageProblem(f"{file}: already exists")
+        raise UsageError(f"{file}: already exists")
     findings = {name: [finding._asdict() for finding in section] for name, section in sections.items()}
     parts: dict[str, Any] = {"doctor.json": {"rmctl": VERSION, "facts": facts, **findings}}
     secrets: set[str] = set()
@@ -78,7 +78,7 @@ def _fetch_resources(session: Session, kind: KindName, secrets: set[str]) -> lis
     if kind in KINDS or not items:
         return items
     try:
-        schemas = models(session, kind.name)[1]
+        schemas = load_schemas(session, kind.name)[1]
     except CliError:  # its definition is missing or fails
         schemas = None
     redactor = Redactor(kind.name, schemas)
@@ -97,10 +97,10 @@ def redacted(value: Any) -> Any:
 
 
 def _redacted(key: str, value: Any) -> Any:
-    if key in VALUES and isinstance(value, dict):
-        return dict.fromkeys(value, HIDDEN)
-    if key in ARGUMENTS and isinstance(value, list):
-        return [*value[:1], *([HIDDEN] * len(value[1:]))]
+    if key in REDACTED_MAP_FIELDS and isinstance(value, dict):
+        return dict.fromkeys(value, REDACTED)
+    if key in REDACTED_ARGUMENT_FIELDS and isinstance(value, list):
+        return [*value[:1], *([REDACTED] * len(value[1:]))]
     return redacted(value)
 
 
@@ -119,7 +119,7 @@ def _add(archive: tarfile.TarFile, name: str, text: str) -> None:
 class Redactor:
     """Redacts secrets in the resources of a custom kind. Without schemas, it redacts the value of every field."""
 
-    def __init__(self, kind: str, models: Models | None) -> None:
+    def __init__(self, kind: str, models: SchemaSet | None) -> None:
         self._kind = kind
         self._models = models
         self.secrets: set[str] = set()
@@ -160,7 +160,7 @@ class Redactor:
 
     def _redact_field(self, key: str, schema: Schema | bool, value: Any) -> Any:
         """`schema` may be a boolean, as in JSON Schema. False redacts a value that the model does not describe."""
-        if NAMES.search(key):
+        if SECRET_FIELD_PATTERN.search(key):
             return self._redact_secret(value)
         if schema is False:
             return _blanked(value)
@@ -180,7 +180,7 @@ def _blanked(value: Any) -> Any:
         case None | bool():
             return value
         case _:
-            return HIDDEN
+            return REDACTED
 
 
 def _strings(value: Any) -> Iterator[str]:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from rmctl.cli.client.address import data_folder
 from rmctl.cli.client.contexts import contexts_file
 from rmctl.cli.client.session import Session
-from rmctl.cli.views.wire import moment
+from rmctl.cli.views.wire import parse_timestamp
 from rmctl.resources.durations import format_duration
 from rmctl.resources.quantities import size_of
 from rmctl.resources.records.messages import abridged
@@ -88,7 +88,7 @@ def _backup(facts: dict[str, Any]) -> Finding:
     last = facts.get("lastBackup")
     if not isinstance(last, dict):
         return Finding("warn", "backup", "no backup yet; create one with `rmctl backup FILE`")
-    at, now = moment(last.get("at")), moment(facts.get("now"))
+    at, now = parse_timestamp(last.get("at")), parse_timestamp(facts.get("now"))
     age = (now - at) if at is not None and now is not None else 0.0
     message = f"verified {format_duration(age)} ago, revision {last.get('revision')}, {last.get('where')}"
     return Finding("warn" if age > STALE_SECONDS else "ok", "backup", message)
@@ -155,7 +155,7 @@ def connections(facts: dict[str, Any]) -> Iterator[Finding]:
 
 
 def server_clock(facts: dict[str, Any], now: float) -> Finding:
-    at = moment(facts.get("now"))
+    at = parse_timestamp(facts.get("now"))
     if at is None:
         return Finding("warn", "clock", "the server did not report its time")
     skew = abs(now - at)

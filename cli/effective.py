@@ -10,7 +10,7 @@ from rmctl.cli.client.kinds import BUNDLE, POOL, TEMPLATE
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.errors import ServerRefused
-from rmctl.cli.output.tables import lines
+from rmctl.cli.output.tables import table_lines
 from rmctl.cli.views.wire import Document, metadata, namespace, spec, title
 from rmctl.resources.canonical_json import without
 from rmctl.resources.defaults import DEFAULT_REQUIREMENTS, over_template, pool_of, service_entry
@@ -31,8 +31,8 @@ Row = tuple[str, Any, str]
 class Specs(NamedTuple):
     """Two views of a spec: only the fields that were set explicitly, and all fields with defaults applied."""
 
-    given: Document
-    whole: Document
+    explicit: Document
+    defaulted: Document
 
 
 def effective_lines(session: Session, document: Document) -> list[str]:
@@ -42,7 +42,7 @@ def effective_lines(session: Session, document: Document) -> list[str]:
         return []
     specs = _specs(kind, spec(document))
     rows = ROWS[kind](session, document, specs) if kind in ROWS else _own_rows(specs)
-    return lines([(path, _text(value), source) for path, value, source in rows])
+    return table_lines([(path, _format_value(value), source) for path, value, source in rows])
 
 
 def _specs(kind: str, document: Document) -> Specs:
@@ -52,14 +52,14 @@ def _specs(kind: str, document: Document) -> Specs:
 
 
 def _own_rows(specs: Specs, *excluded: str) -> list[Row]:
-    explicit = dict(leaves(specs.given, "spec"))
-    defaulted = leaves(without(specs.whole, *excluded), "spec")
+    explicit = dict(leaves(specs.explicit, "spec"))
+    defaulted = leaves(without(specs.defaulted, *excluded), "spec")
     return [(path, value, "" if path in explicit else DEFAULT) for path, value in defaulted]
 
 
 def _bundle_rows(session: Session, bundle: Document, specs: Specs) -> list[Row]:
-    rows, pool = _own_rows(specs, "jobs"), _find_pool(session, pool_of(BUNDLE.name, specs.given))
-    for index, entry in enumerate(specs.given["jobs"]):
+    rows, pool = _own_rows(specs, "jobs"), _find_pool(session, pool_of(BUNDLE.name, specs.explicit))
+    for index, entry in enumerate(specs.explicit["jobs"]):
         root, name = f"spec.jobs[{index}]", entry.get("template") or entry["jobName"]
         template = _find_spec(session, TEMPLATE.name, name, namespace(bundle))
         source = _entry_source(root, entry, _inherited(root, entry, template), name)
@@ -70,11 +70,11 @@ def _bundle_rows(session: Session, bundle: Document, specs: Specs) -> list[Row]:
 
 
 def _service_rows(session: Session, service: Document, specs: Specs) -> list[Row]:
-    root, entry = "spec.job", service_entry(metadata(service)["name"], specs.given["job"])
+    root, entry = "spec.job", service_entry(metadata(service)["name"], specs.explicit["job"])
     name = entry.get("template") or entry["jobName"]
     template = _find_spec(session, TEMPLATE.name, name, PROJECT)
-    source = _entry_source(root, specs.given["job"], _inherited(root, entry, template), name)
-    visible_fields = {*specs.whole["job"], *template}
+    source = _entry_source(root, specs.explicit["job"], _inherited(root, entry, template), name)
+    visible_fields = {*specs.defaulted["job"], *template}
     job = {field: value for field, value in _merged_entry(entry, template).items() if field in visible_fields}
     rows = [(path, value, source(path)) for path, value in leaves(job, root)]
     return _own_rows(specs, "job") + _with_template(rows, root, name, template)
@@ -82,7 +82,7 @@ def _service_rows(session: Session, service: Document, specs: Specs) -> list[Row
 
 def _job_rows(session: Session, job: Document, specs: Specs) -> list[Row]:
     """A job's spec is already merged, so read its owner and its template to determine each value's source."""
-    parsed = JobSpec.model_validate(specs.given)
+    parsed = JobSpec.model_validate(specs.explicit)
     kind, name = "node-service" if parsed.node_service else BUNDLE.name, parsed.template or parsed.job_name
     owner = _find_spec(session, kind, parsed.bundle, namespace(job))
     template = _find_spec(session, TEMPLATE.name, name, namespace(job))
@@ -92,7 +92,7 @@ def _job_rows(session: Session, job: Document, specs: Specs) -> list[Row]:
     requested = owner.get("job", entry).get("requirements", {})
     entry = service_entry(parsed.bundle, owner["job"]) if "job" in owner else entry
     inherited = _inherited("spec", entry, template)
-    explicit = dict(leaves(specs.given, "spec"))
+    explicit = dict(leaves(specs.explicit, "spec"))
     if owner:
         omitted = {f"spec.requirements.{field}" for field in DEFAULT_REQUIREMENTS if field not in requested} - {
             *inherited
@@ -108,10 +108,10 @@ def _job_rows(session: Session, job: Document, specs: Specs) -> list[Row]:
         from_template = path in inherited if file is None else parsed.files[file].template is not None
         return f"template/{name}" if from_template else f"{kind}/{parsed.bundle}"
 
-    rows = [(path, value, source(path)) for path, value in leaves(specs.whole, "spec")]
+    rows = [(path, value, source(path)) for path, value in leaves(specs.defaulted, "spec")]
     if parsed.node_service:  # restarted without a limit
         return rows
-    return _with_restart_limit(rows, "spec", specs.whole, _find_pool(session, parsed.pool))
+    return _with_restart_limit(rows, "spec", specs.defaulted, _find_pool(session, parsed.pool))
 
 
 ROWS = {"bundle": _bundle_rows, "node-service": _service_rows, "job": _job_rows}
@@ -166,7 +166,9 @@ def _find_spec(session: Session, kind: str, name: str, project: str) -> Document
     """Return the explicitly set fields of a resource's spec, or an empty dict if it does not exist."""
     document = _find(session, Target(session.kind(kind), name), project)
     return (
-        _specs(kind, spec(document)).given if document and metadata(document).get("deletionTimestamp") is None else {}
+        _specs(kind, spec(document)).explicit
+        if document and metadata(document).get("deletionTimestamp") is None
+        else {}
     )
 
 
@@ -194,7 +196,7 @@ def leaves(value: Any, path: str) -> list[tuple[str, Any]]:
     return [(path, value)]
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     match value:
         case None:
             return "none"

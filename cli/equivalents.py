@@ -59,7 +59,7 @@ KINDS: dict[str, str] = {
 
 NO_TERMINAL = "no terminal is allocated, so interactive programs do not work; use -i to pass stdin"
 SINCE = "--since takes a duration such as 1h, or a time such as 2026-01-31T10:00:00Z"
-SURPLUS = "ARGUMENT"
+EXTRA_ARGUMENT = "ARGUMENT"
 """The hint key for an unexpected extra argument."""
 MISSING = "MISSING"
 """The hint key for a missing required argument."""
@@ -75,7 +75,7 @@ OPTIONS: dict[str, dict[str, str]] = {
     "rmctl top": {"--sort-by": "the output is always sorted by claimed capacity, highest first"},
     "rmctl secret": {"get": "secret values cannot be read back; `rmctl secret list` shows keys and digests"},
     "rmctl secret set": {
-        SURPLUS: "the value is read from stdin, since other users can read arguments: `rmctl secret set NAME KEY <FILE`"
+        EXTRA_ARGUMENT: "the value is read from stdin, since other users can read arguments: `rmctl secret set NAME KEY <FILE`"
     },
 }
 """Hints for unsupported options and subcommands, by command."""

@@ -48,14 +48,14 @@ class CliError(Exception):
         }
 
 
-class UsageProblem(CliError):
+class UsageError(CliError):
     """The command line is invalid."""
 
     exit_code = USAGE
     reason = "Usage"
 
 
-class UnknownKind(UsageProblem):
+class UnknownKind(UsageError):
     """No kind has this name. `near` is a suggested kind with a similar name, or empty."""
 
     def __init__(self, word: str, near: str = "", *, hint: str = "") -> None:
@@ -139,14 +139,14 @@ class Cause(NamedTuple):
 
 
 class ServerRefused(CliError):
-    """The server returned an error. `EXITS` maps the HTTP status to an exit code; a corrupt resource exits 5."""
+    """The server returned an error. `EXIT_CODES` maps the HTTP status to an exit code; a corrupt resource exits 5."""
 
     def __init__(self, code: int, reason: str, message: str, causes: Sequence[Cause] = (), *, hint: str = "") -> None:
         super().__init__(message, hint=hint)
         self.code = code
         self.reason = reason
         self.causes = tuple(causes)
-        self.exit_code = ENVIRONMENT if reason == CORRUPT else EXITS.get(code, FAILED)
+        self.exit_code = ENVIRONMENT if reason == CORRUPT else EXIT_CODES.get(code, FAILED)
 
     def lines(self) -> Sequence[str]:
         if self.causes and self.exit_code == USAGE:
@@ -162,7 +162,7 @@ class ServerRefused(CliError):
 
 
 CORRUPT = "CorruptRow"
-EXITS = {
+EXIT_CODES = {
     **dict.fromkeys((400, 413, 422), USAGE),
     **dict.fromkeys((401, 403, 404, 409, 410), REFUSED),
     504: TIMED_OUT,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from rmctl.cli.command_table import VERBS
-from rmctl.cli.errors import UsageProblem
+from rmctl.cli.errors import UsageError
 
 LONG = {
     "--project": "project",
@@ -16,7 +16,7 @@ LONG = {
     "--output": "output",
 }
 SHORT = {"-p": "project", "-n": "project", "-o": "output"}
-RESPELLED = {"--dry-run": "--dry-run=server", "--all-namespaces": "--all-projects"}
+FLAG_ALIASES = {"--dry-run": "--dry-run=server", "--all-namespaces": "--all-projects"}
 
 
 class Flags(NamedTuple):
@@ -50,7 +50,7 @@ def split(args: Sequence[str]) -> tuple[Flags, str | None, list[str]]:
         else:
             if value is None:
                 if not queue:
-                    raise UsageProblem(f"{word} requires a value")
+                    raise UsageError(f"{word} requires a value")
                 value = queue.pop(0)
             if verb == "logs" and word.startswith("-n") and value.isdecimal():
                 rest += ["--tail", value]  # as in tail and journalctl; `-p 5` still selects project 5
@@ -78,8 +78,8 @@ def _parse_global_flag(word: str) -> tuple[str | None, str | None]:
 
 def _normalize_flag(word: str) -> str:
     """Rewrite `--wait=false` as `--no-wait`, `--dry-run` as `--dry-run=server`, and `--all-namespaces` as -A."""
-    if word in RESPELLED:
-        return RESPELLED[word]
+    if word in FLAG_ALIASES:
+        return FLAG_ALIASES[word]
     name, _, value = word.partition("=")
     if not name.startswith("--") or value not in ("true", "false"):
         return word

@@ -37,9 +37,9 @@ def main(words: Sequence[str] | None = None) -> int:
 
 def _run_reporting_errors(args: list[str]) -> int:
     from rmctl.cli.errors import CliError
-    from rmctl.cli.output.terminal import prepare
+    from rmctl.cli.output.terminal import prepare_streams
 
-    prepare()
+    prepare_streams()
     try:
         return _run(args)
     except CliError as error:
@@ -68,9 +68,9 @@ def _run(args: list[str]) -> int:
         verb, rest = (rest[0], [*rest[1:], "--help"]) if rest else (None, [])
     if verb is None:
         if any(word.startswith("-") and word not in ("-h", "--help") for word in rest):
-            from rmctl.cli.errors import UsageProblem
+            from rmctl.cli.errors import UsageError
 
-            raise UsageProblem(f"{rest[0]}: a verb is required", hint="rmctl --help")
+            raise UsageError(f"{rest[0]}: a verb is required", hint="rmctl --help")
         sys.stdout.write(overview() + "\n")
         return 0
     if verb not in VERBS:
@@ -86,13 +86,13 @@ def _unknown_verb(verb: str) -> Exception:
 
     from rmctl.cli import equivalents
     from rmctl.cli.command_table import VERBS
-    from rmctl.cli.errors import UsageProblem
+    from rmctl.cli.errors import UsageError
 
     if verb in equivalents.VERBS:
-        return UsageProblem(f'unknown verb "{verb}"', hint=equivalents.VERBS[verb])
+        return UsageError(f'unknown verb "{verb}"', hint=equivalents.VERBS[verb])
     matches = get_close_matches(verb, VERBS, n=1)
     suggestion = f" (did you mean {matches[0]}?)" if matches else ""
-    return UsageProblem(f'unknown verb "{verb}"{suggestion}', hint="rmctl --help")
+    return UsageError(f'unknown verb "{verb}"{suggestion}', hint="rmctl --help")
 
 
 def _report_unhandled(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
@@ -100,16 +100,16 @@ def _report_unhandled(kind: type[BaseException], error: BaseException, trace: Tr
     if os.environ.get("RMCTL_TRACEBACK"):
         sys.__excepthook__(kind, error, trace)
         return
-    from rmctl.cli.output.terminal import say
+    from rmctl.cli.output.terminal import print_info
 
-    say(f"rmctl: error: {' '.join(f'{kind.__name__}: {error}'.split())}")
-    say("hint: this is a bug in rmctl; set RMCTL_TRACEBACK=1 to print the traceback")
+    print_info(f"rmctl: error: {' '.join(f'{kind.__name__}: {error}'.split())}")
+    print_info("hint: this is a bug in rmctl; set RMCTL_TRACEBACK=1 to print the traceback")
 
 
 def _closed_pipe() -> int:
-    from rmctl.cli.output.terminal import hush
+    from rmctl.cli.output.terminal import silence_stdout
 
-    hush()
+    silence_stdout()
     return CLOSED_PIPE
 
 
@@ -118,9 +118,9 @@ def _write_failed(error: OSError) -> int:
     if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EIO):
         raise error
     from rmctl.cli.errors import ENVIRONMENT
-    from rmctl.cli.output.terminal import hush
+    from rmctl.cli.output.terminal import silence_stdout
 
-    hush()
+    silence_stdout()
     sys.stderr.write(f"rmctl: error: cannot write: {error.strerror}\n")
     return ENVIRONMENT
 

@@ -11,7 +11,7 @@ TOO_LARGE = "larger than {limit} bytes ({mib} MiB)"
 SPEC_TOO_LARGE = "spec is {size} bytes, limit is 1048576 (1 MiB)"
 
 ITEMS = "items: must be a list"
-SAME_TWICE = "{shown}: defined twice, first at {first}"
+DUPLICATE_RESOURCE = "{shown}: defined twice, first at {first}"
 FLAT_STATE = 'state: must be "live"'
 FLAT_REPLICA_COUNT = "replicaCount: cannot be set; it is derived from resiliencePolicy"
 
@@ -44,7 +44,7 @@ NOT_TLS = "{address}: the server does not use TLS"
 BAD_PEM = "{path}: not a usable certificate: {why}"
 LOST = "the connection to {address} was lost before the server responded: {why}"
 SKEW = "the server at {address} has version {server}, which rmctl {client} does not support"
-LOOSE_CONTEXTS = "{path} contains a token and other users can read it; run `chmod 600 {quoted}`"
+INSECURE_CONTEXTS_FILE = "{path} contains a token and other users can read it; run `chmod 600 {quoted}`"
 BAD_CONTEXTS = "{path}: {problem}"
 NO_CONTEXT = '{path} has no context "{name}"'
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from rmctl.cli.client.kinds import find_kind
-from rmctl.cli.errors import UsageProblem
-from rmctl.cli.output.terminal import out, say
+from rmctl.cli.errors import UsageError
+from rmctl.cli.output.terminal import out, print_info
 from rmctl.controllers.definitions.files.discovery import TAKEN
 from rmctl.resources.names import KIND
 
@@ -156,9 +156,9 @@ spec:
 def write(folder: Path, kind: str) -> int:
     """Write the three files under a directory. Raises UsageProblem if any of them already exists."""
     if not KIND.fullmatch(kind):
-        raise UsageProblem(f'resource-manager "{kind}": must match {KIND.pattern}')
+        raise UsageError(f'resource-manager "{kind}": must match {KIND.pattern}')
     if find_kind(kind) is not None or kind in TAKEN:
-        raise UsageProblem(f"resource-manager {kind}: the name is reserved")
+        raise UsageError(f"resource-manager {kind}: the name is reserved")
     substitutions = {"kind": kind, "name": "".join(part.title() for part in kind.split("-")), "root": str(folder)}
     files = {
         folder / ".rm" / "resource-managers" / f"{kind}.resource_manager.py": DEFINITION,
@@ -167,10 +167,10 @@ def write(folder: Path, kind: str) -> int:
     }
     existing = [path for path in files if path.exists()]
     if existing:
-        raise UsageProblem(f"{existing[0].relative_to(folder)}: already exists")
+        raise UsageError(f"{existing[0].relative_to(folder)}: already exists")
     for path, text in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text.format(**substitutions), encoding="utf-8")
         out(str(path.relative_to(folder)))
-    say(f"Next: start `rmctl server` in this directory, then run `rmctl apply -f {kind}.yaml --wait`")
+    print_info(f"Next: start `rmctl server` in this directory, then run `rmctl apply -f {kind}.yaml --wait`")
     return 0

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from rmctl.cli.errors import CliError
 from rmctl.cli.output.formats import emit_json
-from rmctl.cli.output.terminal import say
+from rmctl.cli.output.terminal import print_info
 from rmctl.resources.names import wire_of
 
 MAX_LINES = 20
@@ -19,11 +19,11 @@ def report(error: CliError, args: Sequence[str]) -> None:
         emit_json(error.document())
     lines = list(error.lines())
     for line in lines[:MAX_LINES]:
-        say(f"rmctl: error: {line}")
+        print_info(f"rmctl: error: {line}")
     if len(lines) > MAX_LINES:
-        say(f"rmctl: error: and {len(lines) - MAX_LINES} more")
+        print_info(f"rmctl: error: and {len(lines) - MAX_LINES} more")
     if error.hint:
-        say(f"hint: {error.hint}")
+        print_info(f"hint: {error.hint}")
 
 
 def restore_keys(error: CliError, keys: Iterable[str]) -> None:

@@ -13,7 +13,7 @@ from typer.main import get_command
 
 from rmctl.cli.client.session import Session
 from rmctl.cli.command_table import GLOBAL_FLAGS, VERBS
-from rmctl.cli.errors import ServerRefused, Stalled, TimedOut, UsageProblem
+from rmctl.cli.errors import ServerRefused, Stalled, TimedOut, UsageError
 
 SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 UNWRAPPED = "\b\n"
@@ -27,7 +27,7 @@ def call(name: str, args: list[str], session: Session) -> int:
     """Run a verb and return its exit code. Raises CliError."""
     command = build(name)
     if not args and command.no_args_is_help:
-        raise UsageProblem(
+        raise UsageError(
             f"{name}: a subcommand is required: {', '.join(getattr(command, 'commands', ()))}",
             hint=f"rmctl {name} --help",
         )
@@ -57,7 +57,7 @@ def build(name: str) -> Any:
     implementation = getattr(import_module(verb.module), verb.attribute)
     if isinstance(implementation, typer.Typer):
         root = get_command(implementation)
-        root.help = root.help or f"{verb.line[:1].upper()}{verb.line[1:]}."
+        root.help = root.help or f"{verb.summary[:1].upper()}{verb.summary[1:]}."
     else:
         app = typer.Typer(add_completion=False, rich_markup_mode=None, context_settings=SETTINGS)
         app.command(name, epilog="" if verb.own_flags else UNWRAPPED + GLOBAL_FLAGS)(implementation)
@@ -81,7 +81,7 @@ def required_options(command: Any) -> Iterator[str]:
             yield f"{option.opts[0]} {option.metavar}"
 
 
-def _usage(error: typer.TyperException, name: str) -> UsageProblem:
+def _usage(error: typer.TyperException, name: str) -> UsageError:
     """Reword a Typer error. The hint points to the subcommand's help, if there is a subcommand."""
     message = " ".join(error.format_message().split()).rstrip(".")
     message = message.replace("is not a valid int range", "is not a whole number")
@@ -91,15 +91,15 @@ def _usage(error: typer.TyperException, name: str) -> UsageProblem:
     unknown = re.fullmatch(r"No such command '(.*?)'.*", message)
     if unknown and context is not None:
         message = f'{name}: "{unknown[1]}": must be one of {", ".join(getattr(context.command, "commands", ()))}'
-    return UsageProblem(message[:1].lower() + message[1:], hint=hint)
+    return UsageError(message[:1].lower() + message[1:], hint=hint)
 
 
 def _hint(path: str, message: str) -> str:
     """Suggest the rmctl equivalent of another tool's option, verb or argument, or else the command's help."""
-    from rmctl.cli.equivalents import MISSING, OPTIONS, SURPLUS
+    from rmctl.cli.equivalents import EXTRA_ARGUMENT, MISSING, OPTIONS
 
     unknown = re.match(r"No such (?:option|command):? '?([-\w]+)", message)
-    word = SURPLUS if "unexpected extra argument" in message else unknown[1] if unknown else None
+    word = EXTRA_ARGUMENT if "unexpected extra argument" in message else unknown[1] if unknown else None
     if message.startswith("Missing argument"):
         word = MISSING
     return OPTIONS.get(path, {}).get(word or "", f"{path} --help")

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.watching import Change, Deadline, Topic, watch_all
-from rmctl.cli.errors import UsageProblem
+from rmctl.cli.client.watching import Deadline, Topic, WatchChange, watch_all
+from rmctl.cli.errors import UsageError
 from rmctl.cli.output.formats import emit_json, label
 from rmctl.cli.output.tables import GAP
 from rmctl.cli.output.terminal import out, safe
@@ -19,7 +19,7 @@ Printed = dict[tuple[str, ...], tuple[str, ...]]
 """The last row printed for each resource, rendered at a fixed time so that rows can be compared."""
 
 
-class Columns:
+class StreamingTable:
     """Prints rows under a single header. Each column is as wide as its widest cell so far."""
 
     def __init__(self, layout: Layout) -> None:
@@ -35,7 +35,7 @@ class Columns:
         else:
             self._initial_rows.append(row)
 
-    def settle(self) -> None:
+    def flush_initial_rows(self) -> None:
         """Print the header and the initial rows. Later rows are printed as they are added."""
         if not self._flushed:
             self._flushed = True
@@ -60,17 +60,17 @@ def watch_resources(
 ) -> int:
     """Watch until interrupted. Unless `finished` is set, the initial table omits resources that already finished."""
     if output_format not in ("", "wide", "json", "name"):
-        raise UsageProblem(f"-w supports -o json, name and wide, not {output_format.partition('=')[0]}")
+        raise UsageError(f"-w supports -o json, name and wide, not {output_format.partition('=')[0]}")
     names = {target.name for target in targets if target.name}
     kinds = {target.kind.name: target.kind for target in targets}
     unsynced = set(kinds)
     tables = output_format in ("", "wide")
     if output_format == "wide":
         query = {**query, "includeObject": "Object"}
-    columns = Columns(layout)
+    columns = StreamingTable(layout)
     printed: Printed = {}
 
-    def is_hidden(change: Change) -> bool:
+    def is_hidden(change: WatchChange) -> bool:
         already_finished = change.type == "LISTED" and change.summary.is_finished and not finished
         is_unrequested = bool(names) and name(change.document) not in names
         return already_finished or is_unrequested or (problems and not change.summary.is_problem)
@@ -80,7 +80,7 @@ def watch_resources(
         if change.type == "SYNCED":
             unsynced.discard(change.kind)
             if not unsynced and tables:
-                columns.settle()
+                columns.flush_initial_rows()
         elif is_hidden(change):
             continue
         elif tables:
@@ -90,7 +90,7 @@ def watch_resources(
     return 0
 
 
-def _print_document(change: Change, output_format: str) -> None:
+def _print_document(change: WatchChange, output_format: str) -> None:
     if output_format == "json":
         emit_json(change.document, compact=True)
     else:
@@ -98,7 +98,7 @@ def _print_document(change: Change, output_format: str) -> None:
     sys.stdout.flush()
 
 
-def _add_row(change: Change, now: float, columns: Columns, printed: Printed, layout: Layout) -> None:
+def _add_row(change: WatchChange, now: float, columns: StreamingTable, printed: Printed, layout: Layout) -> None:
     """Add a row, unless it differs from the resource's previous row only in age."""
     summary = change.summary
     if change.type == "DELETED":

@@ -54,7 +54,7 @@ def page() -> str:
         parts.append(f"\n## {group[:1].upper()}{group[1:]}\n")
         parts += [_command_sections(name) for name in verbs]
     parts.append("\n## Aliases\n\n| alias | equivalent to |\n|---|---|\n")
-    parts += [f"| `rmctl {name}` | {_alias_target(verb.line)} |\n" for name, verb in ALIASES.items()]
+    parts += [f"| `rmctl {name}` | {_alias_target(verb.summary)} |\n" for name, verb in ALIASES.items()]
     return "".join(parts)
 
 

@@ -8,8 +8,8 @@ from functools import cache
 from pathlib import Path
 
 from rmctl.api.http.openapi.schemas import schemas
-from rmctl.cli.client.models import Models, built_in
-from rmctl.cli.commands.explain import opened, rows_of
+from rmctl.cli.client.schemas import SchemaSet, built_in_schemas
+from rmctl.cli.commands.explain import field_rows, unwrap_schema
 from rmctl.resources.kind import Shape
 from rmctl.resources.registry import BUILT_IN, KINDS
 
@@ -42,22 +42,22 @@ def page(kind: str, text: str) -> str:
 
 
 @cache
-def models_of(kind: str) -> Models:
+def models_of(kind: str) -> SchemaSet:
     """Return the schemas that `rmctl explain` uses for a built-in kind or one that ships as a definition file."""
     if kind in BUILT_IN:
-        return built_in()
+        return built_in_schemas()
     loaded = runpy.run_path(str(SHIPPED / f"{kind}.resource_manager.py"))
     parts = {part: loaded[kind.title().replace("-", "") + part.title()] for part in ("spec", "status")}
-    return Models(schemas(Shape(kind, "", {part: model.model_json_schema() for part, model in parts.items()})))
+    return SchemaSet(schemas(Shape(kind, "", {part: model.model_json_schema() for part, model in parts.items()})))
 
 
 def table(kind: str, part: str) -> str:
     """Render the field table for one part of a kind. The part `common status` has the fields that all kinds share."""
     models = models_of(kind)
-    inner, _ = opened(models, models.of(kind)["properties"][part.removeprefix("common ")])
+    inner, _ = unwrap_schema(models, models.of(kind)["properties"][part.removeprefix("common ")])
     rows = [
         row
-        for row in rows_of(models, inner, "", recursive=True)
+        for row in field_rows(models, inner, "", recursive=True)
         if (row.name.partition("[")[0] in COMMON) == (part == "common status")
     ]
     lines = [f"| `{row.name}` | {' | '.join(map(_escaped, row[1:]))} |\n" for row in rows]

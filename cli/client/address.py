@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rmctl.cli import messages
-from rmctl.cli.errors import UsageProblem
+from rmctl.cli.errors import UsageError
 
 MAX_SOCKET_PATH_BYTES = 107
 LOOPBACK = ("localhost", "127.0.0.1", "[::1]", "::1")
@@ -37,17 +37,17 @@ def parse_address(text: str) -> Address:
         if path.startswith("//"):
             path = "/" + path.lstrip("/")
         if not path or "\0" in path:
-            raise UsageProblem(messages.SERVER_ADDRESS.format(text=text))
+            raise UsageError(messages.SERVER_ADDRESS.format(text=text))
         size = len(os.fsencode(path))
         if size > MAX_SOCKET_PATH_BYTES:
-            raise UsageProblem(messages.SOCKET_PATH.format(size=size))
+            raise UsageError(messages.SOCKET_PATH.format(size=size))
         return Address("unix", path)
     scheme, separator, rest = text.partition("://")
     if not separator:
         scheme, rest = "", text
     match = re.fullmatch(HOST_PORT, rest, re.ASCII)
     if match is None or scheme not in ("", "http", "https") or not 0 < int(match[2]) < 65536:
-        raise UsageProblem(messages.SERVER_ADDRESS.format(text=text))
+        raise UsageError(messages.SERVER_ADDRESS.format(text=text))
     host = match[1]
     if not scheme:
         scheme = "http" if host in LOOPBACK or host.startswith("127.") else "https"

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rmctl.cli import messages
-from rmctl.cli.errors import BadEnvironment, UsageProblem
+from rmctl.cli.errors import BadEnvironment, UsageError
 from rmctl.cli.output.terminal import warn
 
-ENVIRONMENT = {"token": "RMCTL_TOKEN", "authority": "RMCTL_AUTHORITY", "certificate": "RMCTL_CERTIFICATE"}
+CREDENTIAL_ENV_VARS = {"token": "RMCTL_TOKEN", "authority": "RMCTL_AUTHORITY", "certificate": "RMCTL_CERTIFICATE"}
 
 
 class Context(NamedTuple):
@@ -50,23 +50,23 @@ def find_context(name: str | None) -> Context:
     except FileNotFoundError:
         document, mode = {}, 0
     except OSError as error:
-        raise UsageProblem(messages.BAD_CONTEXTS.format(path=path, problem=error.strerror)) from None
+        raise UsageError(messages.BAD_CONTEXTS.format(path=path, problem=error.strerror)) from None
     contexts = document.get("contexts", {})
     selected = name or document.get("current-context")
     if selected is None:
         return Context()
     entry = contexts.get(selected) if isinstance(contexts, dict) else None
     if not isinstance(entry, dict):
-        raise UsageProblem(messages.NO_CONTEXT.format(path=path, name=selected))
+        raise UsageError(messages.NO_CONTEXT.format(path=path, name=selected))
     fields = {key: entry.get(key) for key in Context._fields}
     invalid_key = next((key for key, value in fields.items() if value is not None and not isinstance(value, str)), None)
     if invalid_key is not None:
         problem = f"contexts.{selected}.{invalid_key}: expected a string"
-        raise UsageProblem(messages.BAD_CONTEXTS.format(path=path, problem=problem))
+        raise UsageError(messages.BAD_CONTEXTS.format(path=path, problem=problem))
     if fields["token"] and mode & (stat.S_IRWXG | stat.S_IRWXO):
         from shlex import quote
 
-        warn(messages.LOOSE_CONTEXTS.format(path=path, quoted=quote(str(path))))
+        warn(messages.INSECURE_CONTEXTS_FILE.format(path=path, quoted=quote(str(path))))
     return Context(**fields)
 
 
@@ -76,7 +76,7 @@ def _parse(path: Path, data: bytes) -> dict[str, Any]:
     try:
         return tomllib.loads(data.decode())
     except (UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
-        raise UsageProblem(messages.BAD_CONTEXTS.format(path=path, problem=error)) from None
+        raise UsageError(messages.BAD_CONTEXTS.format(path=path, problem=error)) from None
 
 
 def write_private(path: Path, text: str) -> None:

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.http import Client
-from rmctl.cli.client.kinds import BUNDLE, JOB, RESERVATION, KindName, discovered, find_kind
+from rmctl.cli.client.kinds import BUNDLE, JOB, RESERVATION, KindName, discover_kinds, find_kind
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import Target, bundle_named, jobs
-from rmctl.cli.errors import UsageProblem
-from rmctl.cli.output.terminal import say
+from rmctl.cli.client.targets import Target, jobs, parse_bundle_name
+from rmctl.cli.errors import UsageError
+from rmctl.cli.output.terminal import print_info
 from rmctl.cli.views.summary import Summary, read_table
 from rmctl.cli.views.wire import Document, name, project_and_name, spec, status
 from rmctl.resources.names import JobKey, job_key
@@ -22,10 +22,10 @@ RESERVATION_ORDER = 40
 """Reservations sort before bundles, which may run inside them."""
 BUNDLES_PER_SELECTOR = 64
 """The server's limit on the number of values in one selector expression."""
-TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json"
+TABLE_MEDIA_TYPE = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json"
 
 
-class Listed(NamedTuple):
+class ResourceList(NamedTuple):
     """The items of a list response, and the store revision at which they were read."""
 
     items: list[Document]
@@ -40,7 +40,7 @@ class TableClient(Client):
         request = connection.request
 
         def request_table(method: str, url: str, body: Any, headers: Mapping[str, str]) -> None:
-            request(method, url, body, {**headers, "Accept": TABLE})
+            request(method, url, body, {**headers, "Accept": TABLE_MEDIA_TYPE})
 
         connection.request = request_table  # type: ignore[method-assign,assignment]
         return connection
@@ -51,11 +51,13 @@ def fetch(session: Session, target: Target) -> Document:
     return session.client.get(paths.item(target, target.project or session.project))
 
 
-def fetch_all(session: Session, kind: KindName, query: Mapping[str, str] | None = None, project: str = "") -> Listed:
+def fetch_all(
+    session: Session, kind: KindName, query: Mapping[str, str] | None = None, project: str = ""
+) -> ResourceList:
     """List the project's resources of a kind, filling in `kind` and `apiVersion` on each item."""
     response = session.client.get(paths.collection(kind, project or session.project), query)
     items = [{"apiVersion": "rmctl/v1", "kind": kind.name, **item} for item in response.get("items", ())]
-    return Listed(items, str((response.get("metadata") or {}).get("resourceVersion", "")))
+    return ResourceList(items, str((response.get("metadata") or {}).get("resourceVersion", "")))
 
 
 def select_targets(session: Session, kind: KindName, selector: str) -> list[Target]:
@@ -65,7 +67,7 @@ def select_targets(session: Session, kind: KindName, selector: str) -> list[Targ
     """
     items = _select(session, kind, selector)
     if not items:
-        say(f"no {kind.plural} match {selector}" + (f" in project {session.project}" if kind.namespaced else ""))
+        print_info(f"no {kind.plural} match {selector}" + (f" in project {session.project}" if kind.namespaced else ""))
     return [Target(kind, item["metadata"]["name"], key=item["metadata"].get("key", "")) for item in items]
 
 
@@ -81,13 +83,13 @@ def select_jobs(session: Session, selector: str) -> list[JobKey]:
             names = ",".join(bundles[start : start + BUNDLES_PER_SELECTOR])
             items += _select(session, JOB, f"rmctl/bundle in ({names})")
     if not items:
-        say(f"no jobs or bundles match {selector} in project {session.project}")
+        print_info(f"no jobs or bundles match {selector} in project {session.project}")
     return sorted(key for item in items if (key := job_key(item["metadata"]["name"])) is not None)
 
 
 def _select(session: Session, kind: KindName, selector: str) -> list[Document]:
     if not selector.strip():
-        raise UsageProblem("-l: the selector is empty; specify a selector such as team=web")
+        raise UsageError("-l: the selector is empty; specify a selector such as team=web")
     return sorted(fetch_all(session, kind, {"labelSelector": selector}).items, key=project_and_name)
 
 
@@ -100,7 +102,7 @@ def find_jobs(session: Session, words: Sequence[str], *, manual: bool) -> list[T
         return jobs(words)
     resolved = []
     for word in words:
-        bundle = bundle_named(word)
+        bundle = parse_bundle_name(word)
         resolved += jobs([word]) if bundle is None else _jobs_of(session, bundle, manual=manual)
     return resolved
 
@@ -110,12 +112,12 @@ def _jobs_of(session: Session, bundle: str, *, manual: bool) -> list[Target]:
     if not bundle_jobs:
         if not status(fetch(session, Target(BUNDLE, bundle))).get("observedGeneration"):
             problem = f"bundle/{bundle} has no jobs yet: it is waiting to be reconciled"
-            raise UsageProblem(problem, hint=f"rmctl reconcile bundle/{bundle}")
-        raise UsageProblem(f"bundle/{bundle} has no jobs")
+            raise UsageError(problem, hint=f"rmctl reconcile bundle/{bundle}")
+        raise UsageError(f"bundle/{bundle} has no jobs")
     selected = [Target(JOB, name(job)) for job in bundle_jobs if manual or spec(job).get("startMode") != "manual"]
     if not selected:
         example = spec(bundle_jobs[0]).get("jobName")
-        raise UsageProblem(
+        raise UsageError(
             f"the jobs of bundle/{bundle} have startMode manual; specify a job by name, such as {bundle}/{example}"
         )
     return selected
@@ -123,19 +125,19 @@ def _jobs_of(session: Session, bundle: str, *, manual: bool) -> list[Target]:
 
 def table_client(session: Session) -> TableClient:
     """Return a TableClient for the session's server, with a separate connection."""
-    client = TableClient(session.client.address, session.client.access)
+    client = TableClient(session.client.address, session.client.credentials)
     client.printed_warnings = session.client.printed_warnings
     return client
 
 
 def fetch_summaries(
-    session: Session, targets: Sequence[Target], query: Mapping[str, str], *, whole: bool = False
+    session: Session, targets: Sequence[Target], query: Mapping[str, str], *, full_objects: bool = False
 ) -> list[Summary]:
     """Fetch summaries, ordered by target, project and name. Raises ServerRefused.
 
     With `whole`, each summary includes the full document, which is more expensive than metadata alone.
     """
-    table_query = {**query, "includeObject": "Object" if whole else "Metadata"}
+    table_query = {**query, "includeObject": "Object" if full_objects else "Metadata"}
     summaries = []
     with closing(table_client(session)) as client:
         for target in targets:
@@ -149,7 +151,7 @@ def fetch_summaries(
 
 def served_kinds(session: Session) -> list[KindName]:
     """Return the server's kinds in `get resources` order. An older server may serve fewer than this client supports."""
-    return sorted(discovered(session.client), key=_display_order)
+    return sorted(discover_kinds(session.client), key=_display_order)
 
 
 def _display_order(kind: KindName) -> tuple[int, str]:

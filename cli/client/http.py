@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 
 from rmctl.cli import messages
 from rmctl.cli.client.address import Address
-from rmctl.cli.errors import Cause, ServerRefused, Unreachable, UsageProblem
+from rmctl.cli.errors import Cause, ServerRefused, Unreachable, UsageError
 from rmctl.cli.output.terminal import safe, warn
 from rmctl.resources.names import STORED_NAMES_HEADER
 from rmctl.resources.version import VERSION
@@ -25,20 +25,20 @@ Document = dict[str, Any]
 ANSWER_SECONDS = 60.0
 PATIENCE_SECONDS = 3600.0
 """Applies to responses that require a scan of the whole store."""
-PART_BYTES = 1024 * 1024
+CHUNK_BYTES = 1024 * 1024
 TLS_RECORD = "\x15\x03"
 VERSION_HEADER = "Rmctl-Version"
-MERGE = "application/merge-patch+json"
+MERGE_PATCH = "application/merge-patch+json"
 CONNECT_SECONDS = 2.5
 KEEPALIVE_SECONDS = 10.0
 KEEPALIVE_HEADER = "Rmctl-Keepalive"
-MARK_HEADER = "Rmctl-Keepalive-Mark"
+KEEPALIVE_MARK_HEADER = "Rmctl-Keepalive-Mark"
 NAME_MISMATCH = (62, 64)
 """OpenSSL verification codes for a host name mismatch and an IP address mismatch."""
 NAME_HINT = "add {host} to the `publicNames` setting on every server, or use a name that the certificate covers"
 
 
-class Access(NamedTuple):
+class ClientCredentials(NamedTuple):
     """Credentials for a TCP connection. `authority` and `certificate` are paths; `certificate` includes the key."""
 
     token: str | None = None
@@ -67,12 +67,15 @@ class Client:
     """A client for one server. Requests share a connection; each stream opens its own."""
 
     def __init__(
-        self, address: Address, access: Access = Access(), keepalive_seconds: float = KEEPALIVE_SECONDS
+        self,
+        address: Address,
+        access: ClientCredentials = ClientCredentials(),
+        keepalive_seconds: float = KEEPALIVE_SECONDS,
     ) -> None:
         """Over TCP, request a keepalive after every `keepalive_seconds` of idle time, for load balancers."""
         self._keepalive_seconds = keepalive_seconds
         self.address = address
-        self.access = access
+        self.credentials = access
         self._connection: HTTPConnection | None = None
         self.outcome = ""  # of the last write, such as `unchanged`
         self.is_limited = False
@@ -99,7 +102,9 @@ class Client:
         document = self._parse_object(data)
         if response.status >= 400:
             raise refusal(response.status, document)
-        if MARK_HEADER in response.headers and document.get("status") == "Failure":  # failed after the headers
+        if (
+            KEEPALIVE_MARK_HEADER in response.headers and document.get("status") == "Failure"
+        ):  # failed after the headers
             raise refusal(int(document["code"]), document)
         return document
 
@@ -121,7 +126,7 @@ class Client:
         response = self._request_on_shared("POST", path, {}, "application/json", PATIENCE_SECONDS)
         if response.status >= 400:
             raise refusal(response.status, self._parse_object(self._read_body(response)))
-        while chunk := self._read_body(response, PART_BYTES):
+        while chunk := self._read_body(response, CHUNK_BYTES):
             file.write(chunk)
         return {name.lower(): text for name, text in response.headers.items()}
 
@@ -167,12 +172,12 @@ class Client:
         self, connection: HTTPConnection, response: HTTPResponse, left: Callable[[], float | None]
     ) -> Generator[bytes, None, None]:
         partial: list[bytes] = []
-        mark = response.headers.get(MARK_HEADER)
+        mark = response.headers.get(KEEPALIVE_MARK_HEADER)
         while True:
             if connection.sock is not None:
                 connection.sock.settimeout(left())
             try:
-                data = response.read1(PART_BYTES)
+                data = response.read1(CHUNK_BYTES)
             except TimeoutError:
                 raise
             except (OSError, HTTPException) as error:
@@ -236,7 +241,7 @@ class Client:
             return False
 
     def _connection_lost(self, error: Exception) -> Unreachable:
-        return Unreachable(messages.LOST.format(address=self.address, why=reason_of(error)))
+        return Unreachable(messages.LOST.format(address=self.address, why=describe_connection_error(error)))
 
     def _connect(self) -> HTTPConnection:
         scheme, host, port = self.address
@@ -256,10 +261,14 @@ class Client:
             hint = NAME_HINT.format(host=host.strip("[]")) if name_mismatch else messages.AUTHORITY_HINT
             raise Unreachable(text, hint=hint) from None
         except ssl.SSLError as error:
-            text = messages.NOT_TLS.format(address=self.address) if "WRONG_VERSION" in str(error) else reason_of(error)
+            text = (
+                messages.NOT_TLS.format(address=self.address)
+                if "WRONG_VERSION" in str(error)
+                else describe_connection_error(error)
+            )
             raise Unreachable(text) from None
         except OSError as error:
-            reason = messages.UNREACHABLE.format(address=self.address, why=reason_of(error))
+            reason = messages.UNREACHABLE.format(address=self.address, why=describe_connection_error(error))
             starting_pid = _starting_server_pid(host) if scheme == "unix" else None
             hint = messages.START_HINT if self.address.is_local else ""
             failure = Unreachable(
@@ -273,12 +282,12 @@ class Client:
 
     def _tls_context(self) -> ssl.SSLContext:
         try:
-            context = ssl.create_default_context(cafile=self.access.authority)
-            if self.access.certificate:
-                context.load_cert_chain(self.access.certificate)
+            context = ssl.create_default_context(cafile=self.credentials.authority)
+            if self.credentials.certificate:
+                context.load_cert_chain(self.credentials.certificate)
         except (OSError, ssl.SSLError) as error:
-            path = self.access.certificate or self.access.authority
-            raise UsageProblem(messages.BAD_PEM.format(path=path, why=reason_of(error))) from None
+            path = self.credentials.certificate or self.credentials.authority
+            raise UsageError(messages.BAD_PEM.format(path=path, why=describe_connection_error(error))) from None
         return context
 
     def _request(
@@ -290,13 +299,13 @@ class Client:
             headers["Content-Type"] = content_type
         if self.address.scheme != "unix":
             headers[KEEPALIVE_HEADER] = f"{self._keepalive_seconds:g}"
-        if self.access.token:
-            headers["Authorization"] = f"Bearer {self.access.token}"
+        if self.credentials.token:
+            headers["Authorization"] = f"Bearer {self.credentials.token}"
         try:
             connection.request(method, target, data, headers)
             response = connection.getresponse()
         except (RemoteDisconnected, BrokenPipeError, ConnectionResetError) as error:
-            raise _ConnectionClosed(reason_of(error)) from None
+            raise _ConnectionClosed(describe_connection_error(error)) from None
         except TimeoutError:
             raise Unreachable(
                 messages.UNREACHABLE.format(address=self.address, why=f"no response within {ANSWER_SECONDS:g} s")
@@ -378,7 +387,7 @@ def _starting_server_pid(path: str) -> int | None:
         return None
 
 
-def reason_of(error: Exception) -> str:
+def describe_connection_error(error: Exception) -> str:
     if isinstance(error, TimeoutError):
         return f"no response within {CONNECT_SECONDS:g} s"
     if isinstance(error, socket.gaierror):

@@ -12,9 +12,9 @@ from rmctl.resources.names import KindName as KindName  # noqa: PLC0414 - re-exp
 if TYPE_CHECKING:
     from rmctl.cli.client.http import Client
 
-TYPO = 0.7
+TYPO_SIMILARITY = 0.7
 """Minimum similarity for an argument to be treated as a misspelled kind rather than a bundle name."""
-EVERYTHING = ("resources", "resource", "all")
+ALL_KINDS_ALIASES = ("resources", "resource", "all")
 KINDS = BUILT_IN_KINDS
 POOL, NODE, DRAIN, MIGRATION = map(built_in_kind, ("pool", "node", "drain", "migration"))
 BUNDLE, JOB, RESERVATION, TEMPLATE = map(built_in_kind, ("bundle", "job", "reservation", "template"))
@@ -26,13 +26,13 @@ def find_kind(word: str, kinds: Iterable[KindName] = KINDS) -> KindName | None:
     return next((kind for kind in kinds if lower in (kind.name, kind.plural, *kind.short)), None)
 
 
-def kind_named(word: str, client: Client) -> KindName:
+def resolve_kind(word: str, client: Client) -> KindName:
     """Like `find_kind`, but include the server's custom kinds, which shadow newer built-ins. Raises UnknownKind."""
     built_in = find_kind(word)
     if built_in is not None and built_in.name in RESERVED_KINDS:
         return built_in
     try:
-        served = discovered(client)
+        served = discover_kinds(client)
     except ServerRefused:
         if built_in is None:
             raise
@@ -49,10 +49,10 @@ def kind_named(word: str, client: Client) -> KindName:
     if lower in equivalents.KINDS:
         raise UnknownKind(word, hint=equivalents.KINDS[lower])
     names = [name for kind in (*KINDS, *served) for name in (kind.name, kind.plural)]
-    raise UnknownKind(word, next(iter(get_close_matches(lower, names, n=1, cutoff=TYPO)), ""))
+    raise UnknownKind(word, next(iter(get_close_matches(lower, names, n=1, cutoff=TYPO_SIMILARITY)), ""))
 
 
-def discovered(client: Client) -> list[KindName]:
+def discover_kinds(client: Client) -> list[KindName]:
     """Return the server's kinds under their stored names.
 
     A custom kind that shadows a built-in kind gets the built-in kind's names as its short names.

@@ -6,11 +6,11 @@ from collections.abc import Collection
 from typing import Any
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.http import MERGE
+from rmctl.cli.client.http import MERGE_PATCH
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.output.formats import emit_all
-from rmctl.cli.output.terminal import out, say
+from rmctl.cli.output.terminal import out, print_info
 from rmctl.cli.views.wire import Document
 
 MANAGER = "rmctl-verbs"
@@ -20,14 +20,14 @@ UNCHANGED = "unchanged"
 
 def patch(session: Session, target: Target, spec: dict[str, Any]) -> Document:
     """Merge-patch a resource's spec and return the updated resource. Raises ServerRefused."""
-    return change(session, target, {"spec": spec})
+    return patch_resource(session, target, {"spec": spec})
 
 
-def change(session: Session, target: Target, body: Document, *, dry_run: bool = False) -> Document:
+def patch_resource(session: Session, target: Target, body: Document, *, dry_run: bool = False) -> Document:
     """Merge-patch a resource and return the result. Raises ServerRefused."""
     query = {"fieldManager": MANAGER, **({"dryRun": "All"} if dry_run else {})}
     path = paths.item(target, target.project or session.project)
-    return session.client.send("PATCH", path, body, query=query, content_type=MERGE)
+    return session.client.send("PATCH", path, body, query=query, content_type=MERGE_PATCH)
 
 
 def patch_all(session: Session, targets: list[Target], spec: dict[str, Any], done: str, advice: str = "") -> int:
@@ -44,7 +44,7 @@ def print_changed(
     done: str,
     advice: str = "",
     *,
-    same: Collection[Target] = (),
+    unchanged: Collection[Target] = (),
 ) -> int:
     """Print `KIND/NAME DONE` per target (`unchanged` for those in `same`), followed by the suggested next command.
 
@@ -54,7 +54,7 @@ def print_changed(
         emit_all(documents, output_format)
         return 0
     for target in targets:
-        out(f"{target} {'unchanged' if target in same else done}")
-    if advice and len(same) < len(targets):
-        say(f"Next: {advice.format(target=targets[0], name=str(targets[0]).partition('/')[2])}")
+        out(f"{target} {'unchanged' if target in unchanged else done}")
+    if advice and len(unchanged) < len(targets):
+        print_info(f"Next: {advice.format(target=targets[0], name=str(targets[0]).partition('/')[2])}")
     return 0

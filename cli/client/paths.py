@@ -30,7 +30,7 @@ RECORDS = f"{ROOT}/audit/records"
 RESOLVE = f"{ROOT}/effects/resolve"
 REBUILD = f"{ROOT}/queue/rebuild"
 BACKUP = f"{ROOT}/backup"
-KEPT = f"{ROOT}/backup/kept"
+RETAINED_BACKUPS = f"{ROOT}/backup/kept"
 METRICS = "/metrics"
 VERSION = "/version"
 

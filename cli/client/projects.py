@@ -7,8 +7,8 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import UsageProblem
-from rmctl.cli.output.terminal import on_terminal, say
+from rmctl.cli.errors import UsageError
+from rmctl.cli.output.terminal import on_terminal, print_info
 
 AllProjects = Annotated[
     bool, typer.Option("-A", "--all-projects", help="list across all projects, adding a project column")
@@ -17,18 +17,18 @@ MOST_COUNTED = 100
 """The maximum number of resources fetched from other projects in order to count them."""
 
 
-def refuse_name() -> UsageProblem:
+def all_projects_with_name_error() -> UsageError:
     """Return the error for combining -A with a resource name, which is unique only within a project."""
-    return UsageProblem("-A cannot be combined with a name", hint="use -n PROJECT to select the project")
+    return UsageError("-A cannot be combined with a name", hint="use -n PROJECT to select the project")
 
 
-def elsewhere(session: Session, fields: str = "") -> dict[str, str]:
+def other_projects_query(session: Session, fields: str = "") -> dict[str, str]:
     """Build a query for the resources that match `fields` outside the session's project."""
     other = f"metadata.namespace!={session.project}"
     return {"fieldSelector": f"{fields},{other}" if fields else other, "limit": str(MOST_COUNTED)}
 
 
-def report_others(count: int) -> None:
+def report_other_projects(count: int) -> None:
     """On a terminal, report how many resources the list omits because they belong to other projects."""
     if count and on_terminal():
-        say(f"{count}{' or more' if count >= MOST_COUNTED else ''} more in other projects; use -A to list them")
+        print_info(f"{count}{' or more' if count >= MOST_COUNTED else ''} more in other projects; use -A to list them")

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 from rmctl.cli import messages
 from rmctl.cli.client.address import Address, default_address, parse_address
-from rmctl.cli.client.contexts import ENVIRONMENT, Context, find_context
-from rmctl.cli.client.kinds import KindName, kind_named
-from rmctl.cli.errors import UsageProblem
+from rmctl.cli.client.contexts import CREDENTIAL_ENV_VARS, Context, find_context
+from rmctl.cli.client.kinds import KindName, resolve_kind
+from rmctl.cli.errors import UsageError
 from rmctl.cli.flags import Flags
 from rmctl.cli.output.terminal import use_utf8
 from rmctl.resources.names import label_problem
@@ -44,14 +44,14 @@ class Session:
 
     @cached_property
     def project(self) -> str:
-        project = self.asked_project or DEFAULT_PROJECT
+        project = self.explicit_project or DEFAULT_PROJECT
         problem = label_problem(project)
         if problem:
-            raise UsageProblem(messages.BAD_NAME.format(kind="project", name=project, problem=problem))
+            raise UsageError(messages.BAD_NAME.format(kind="project", name=project, problem=problem))
         return project
 
     @property
-    def asked_project(self) -> str | None:
+    def explicit_project(self) -> str | None:
         """The project set by an option or by the context, if any."""
         return self.flags.project or self.context.project
 
@@ -68,11 +68,11 @@ class Session:
 
     @cached_property
     def client(self) -> Client:
-        from rmctl.cli.client.http import Access, Client
+        from rmctl.cli.client.http import Client, ClientCredentials
 
         context = self.context if self._may_use_context_credentials() else Context()
-        credentials = {key: os.environ.get(name) or getattr(context, key) for key, name in ENVIRONMENT.items()}
-        return Client(self.address, Access(**credentials))
+        credentials = {key: os.environ.get(name) or getattr(context, key) for key, name in CREDENTIAL_ENV_VARS.items()}
+        return Client(self.address, ClientCredentials(**credentials))
 
     def _may_use_context_credentials(self) -> bool:
         """Return True if the context's credentials may be sent: the server is its own, or --context was given."""
@@ -80,7 +80,7 @@ class Session:
         return self.flags.context is not None or (bool(server) and parse_address(str(server)) == self.address)
 
     def kind(self, word: str) -> KindName:
-        return kind_named(word, self.client)
+        return resolve_kind(word, self.client)
 
     def now(self) -> float:
         """Return the current Unix time in seconds."""
@@ -93,11 +93,11 @@ class Session:
         """
         text = self.flags.output or ""
         if text and not allowed:
-            raise UsageProblem(messages.NO_OUTPUT.format(text=text))
+            raise UsageError(messages.NO_OUTPUT.format(text=text))
         if text and text.partition("=")[0] not in allowed:
-            raise UsageProblem(messages.OUTPUT.format(text=text, allowed=", ".join(allowed)))
+            raise UsageError(messages.OUTPUT.format(text=text, allowed=", ".join(allowed)))
         if text == "jsonpath":
-            raise UsageProblem("-o jsonpath: an expression is required, such as -o jsonpath={.status.pid}")
+            raise UsageError("-o jsonpath: an expression is required, such as -o jsonpath={.status.pid}")
         if text not in ("", "wide"):
             use_utf8()
         return text

@@ -8,14 +8,14 @@ from typing import NamedTuple
 
 from rmctl.cli import messages
 from rmctl.cli.client.kinds import BUNDLE, JOB, KINDS, NODE, KindName, find_kind
-from rmctl.cli.errors import UnknownKind, UsageProblem
+from rmctl.cli.errors import UnknownKind, UsageError
 from rmctl.resources.names import ROLES, JobKey, job_key, key_problem, label_problem, shown, wire_of
 
 ALL_PROJECTS = "*"
 """A `Target.project` value that selects every project. It is not a valid project name."""
 SUBDOMAIN = r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?"
 MAX_SUBDOMAIN = 253
-Finder = Callable[[str], KindName]
+KindResolver = Callable[[str], KindName]
 
 
 class Target(NamedTuple):
@@ -39,10 +39,10 @@ def target_named(kind: KindName, name: str, project: str = "") -> Target:
     return Target(kind, wire, project, name if kind.name != JOB.name and wire != name else "")
 
 
-def targets(words: Sequence[str], find: Finder) -> list[Target]:
+def targets(words: Sequence[str], find: KindResolver) -> list[Target]:
     """Parse `KIND[,KIND]`, `KIND NAME…`, `KIND/NAME…`, or bare job names. Raises UsageProblem."""
     if not words:
-        raise UsageProblem("a kind is required, such as `bundles`, `job/NAME` or `resources`")
+        raise UsageError("a kind is required, such as `bundles`, `job/NAME` or `resources`")
     if "/" in words[0] or job_key(words[0]):
         return [_parse_kind_and_name(word, find) for word in words]
     kinds = [find(word) for word in words[0].split(",")]
@@ -50,11 +50,11 @@ def targets(words: Sequence[str], find: Finder) -> list[Target]:
     if not names:
         return [Target(kind) for kind in kinds]
     if any("/" in name and name.partition("/")[0] == words[0] for name in names):
-        raise UsageProblem(f"{words[0]} {names[0]}: use either KIND NAME or KIND/NAME, not both")
+        raise UsageError(f"{words[0]} {names[0]}: use either KIND NAME or KIND/NAME, not both")
     return [target_named(kind, name) for kind in kinds for name in names]
 
 
-def named_targets(words: Sequence[str], find: Finder) -> list[Target]:
+def named_targets(words: Sequence[str], find: KindResolver) -> list[Target]:
     """Like `targets`, but require every target to have a name."""
     try:
         parsed = targets(words, find)
@@ -64,31 +64,31 @@ def named_targets(words: Sequence[str], find: Finder) -> list[Target]:
         raise
     for target in parsed:
         if not target.name:
-            raise UsageProblem(messages.NAME_NEEDED.format(kind=target.kind.name))
+            raise UsageError(messages.NAME_NEEDED.format(kind=target.kind.name))
     return parsed
 
 
-def bundle_or_targets(words: Sequence[str], find: Finder) -> list[Target]:
+def bundle_or_targets(words: Sequence[str], find: KindResolver) -> list[Target]:
     """Like `named_targets`, but treat a single argument that is not a kind as a bundle name."""
-    bundle = bundle_named(words[0]) if len(words) == 1 and find_kind(words[0]) is None else None
+    bundle = parse_bundle_name(words[0]) if len(words) == 1 and find_kind(words[0]) is None else None
     return [Target(BUNDLE, bundle)] if bundle else named_targets(words, find)
 
 
-def single_target(words: Sequence[str], find: Finder) -> Target:
+def single_target(words: Sequence[str], find: KindResolver) -> Target:
     """Like `named_targets`, but require exactly one target."""
     parsed = named_targets(words, find)
     if len(parsed) != 1:
-        raise UsageProblem("only one resource is allowed")
+        raise UsageError("only one resource is allowed")
     return parsed[0]
 
 
-def _parse_kind_and_name(word: str, find: Finder) -> Target:
+def _parse_kind_and_name(word: str, find: KindResolver) -> Target:
     kind_word, slash, name = word.partition("/")
     key = job_key(word)
     if key is not None and find_kind(kind_word) is None:
         return Target(JOB, key.wire)
     if not slash or not name:
-        raise UsageProblem(f'"{word}": must be KIND/NAME, like the others')
+        raise UsageError(f'"{word}": must be KIND/NAME, like the others')
     try:
         kind = find(kind_word)
     except UnknownKind as error:
@@ -110,7 +110,7 @@ def wire_name(kind: KindName, name: str) -> str:
     if kind.name == JOB.name:
         key = job_key(name) or _primary_job_key(name)
         if key is None:
-            raise UsageProblem(messages.BAD_NAME.format(kind=kind.name, name=name, problem=messages.JOB_NAME))
+            raise UsageError(messages.BAD_NAME.format(kind=kind.name, name=name, problem=messages.JOB_NAME))
         return key.wire
     if all(kind.name != known.name for known in KINDS) and key_problem(name) is None:
         return wire_of(name)
@@ -120,11 +120,11 @@ def wire_name(kind: KindName, name: str) -> str:
     elif len(name) > MAX_SUBDOMAIN:
         problem = f"at most {MAX_SUBDOMAIN} characters"
     if problem:
-        raise UsageProblem(messages.BAD_NAME.format(kind=kind.name, name=name, problem=problem))
+        raise UsageError(messages.BAD_NAME.format(kind=kind.name, name=name, problem=problem))
     return name
 
 
-def job_words(word: str, role: str | None) -> tuple[str, str, str]:
+def parse_job_reference(word: str, role: str | None) -> tuple[str, str, str]:
     """Parse `[job/]BUNDLE/ROLE/JOB`, `BUNDLE/JOB` or `BUNDLE` into (bundle, role, job). The job may be empty."""
     parts = word.split("/") if "/" in word else word.split(".")
     if len(parts) == 4 and parts[0] in (JOB.name, JOB.plural, *JOB.short):
@@ -140,9 +140,9 @@ def job_words(word: str, role: str | None) -> tuple[str, str, str]:
         case [bundle]:
             key = JobKey(bundle, role or ROLES[0], "")
         case _:
-            raise UsageProblem(messages.BAD_NAME.format(kind="job", name=word, problem=messages.JOB_NAME))
+            raise UsageError(messages.BAD_NAME.format(kind="job", name=word, problem=messages.JOB_NAME))
     if any(label_problem(part) for part in (key.bundle, key.job or "x")):
-        raise UsageProblem(messages.BAD_NAME.format(kind="job", name=word, problem=messages.JOB_NAME))
+        raise UsageError(messages.BAD_NAME.format(kind="job", name=word, problem=messages.JOB_NAME))
     return key
 
 
@@ -150,13 +150,13 @@ def jobs(words: Sequence[str]) -> list[Target]:
     """Parse `BUNDLE/ROLE/JOB…` or `BUNDLE/JOB…`, with an optional `job/` prefix or leading `job` argument."""
     rest = words[1:] if words and words[0] in (JOB.name, JOB.plural, *JOB.short) else words
     if not rest:
-        raise UsageProblem(messages.NAME_NEEDED.format(kind=JOB.name))
+        raise UsageError(messages.NAME_NEEDED.format(kind=JOB.name))
     for word in rest:
         _check_kind(word, bundles=True)
     return [Target(JOB, wire_name(JOB, _strip_kind_prefix(JOB, word))) for word in rest]
 
 
-def bundle_named(word: str) -> str | None:
+def parse_bundle_name(word: str) -> str | None:
     """Return the bundle name in `NAME` or `bundle/NAME`, or None for anything else, such as a job name."""
     kind, _, name = word.rpartition("/")
     return None if label_problem(name) or kind not in ("", BUNDLE.name, BUNDLE.plural, *BUNDLE.short) else name
@@ -168,7 +168,7 @@ def _check_kind(word: str, *, bundles: bool = False) -> None:
     kind = find_kind(head)
     if kind in (None, JOB) or not slash or "/" in tail or (kind == BUNDLE and not bundles):
         return
-    raise UsageProblem(f"{word} is not a job: expected BUNDLE/ROLE/JOB or BUNDLE/JOB")
+    raise UsageError(f"{word} is not a job: expected BUNDLE/ROLE/JOB or BUNDLE/JOB")
 
 
 def nodes(words: Sequence[str]) -> list[Target]:

@@ -10,7 +10,7 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.watching import Outage
 from rmctl.cli.errors import CliError, Stalled, Unreachable
-from rmctl.cli.output.terminal import safe, say, warn
+from rmctl.cli.output.terminal import print_info, safe, warn
 from rmctl.cli.views.changes import interrupted_lines
 from rmctl.cli.views.wire import Document
 from rmctl.resources.names import shown
@@ -37,7 +37,7 @@ def await_guards(session: Session, guards: Sequence[str], failure: CliError | No
         if whole_apply and state in ("ready", "paused"):
             return
         for line in undone_lines(guard.get("items", ())):
-            say(line)
+            print_info(line)
         if state == "refused" or (state == "superseded" and failure is not None):
             warn(safe(f"nothing was undone: {guard.get('refusal')}"))
         if state == "undone" or (state == "refused" and not isinstance(failure, Stalled)):
@@ -66,7 +66,7 @@ def _await_settled(session: Session, guard_id: str, unsettled: Sequence[str]) ->
                 return guard
             if guard.get("suspended") and guard.get("message") != reported:
                 reported = str(guard.get("message"))
-                say(safe(f"the timeout is suspended: {reported}"))
+                print_info(safe(f"the timeout is suspended: {reported}"))
         time.sleep(POLL_SECONDS)
 
 

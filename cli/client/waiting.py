@@ -10,16 +10,26 @@ from rmctl.cli import messages
 from rmctl.cli.client.kinds import BUNDLE, JOB
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.watching import Change, Deadline, Topic, watch_all
-from rmctl.cli.errors import CliError, ServerRefused, Stalled, TimedOut, UsageProblem
+from rmctl.cli.client.watching import Deadline, Topic, WatchChange, watch_all
+from rmctl.cli.errors import CliError, ServerRefused, Stalled, TimedOut, UsageError
 from rmctl.cli.output.progress import LineProgress, Progress, open_progress
-from rmctl.cli.output.terminal import say, warn
-from rmctl.cli.views.wire import Document, blocker, condition, is_behind, metadata, namespace, ready, status, title
+from rmctl.cli.output.terminal import print_info, warn
+from rmctl.cli.views.wire import (
+    Document,
+    blocker,
+    condition,
+    is_status_stale,
+    metadata,
+    namespace,
+    ready,
+    status,
+    title,
+)
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.messages import ask_administrator
 
 DEFAULT_TIMEOUT = "10m"
-BLOCKING = ("NoFit", "Provisioning", "CrashLooping", "Recovering", "NotReady", "Dropped", "NodeSilent")
+BLOCKING_REASONS = ("NoFit", "Provisioning", "CrashLooping", "Recovering", "NotReady", "Dropped", "NodeSilent")
 """Reasons on a job's Ready condition that explain why its bundle is not ready."""
 BUNDLE_LABEL = "rmctl/bundle"
 MOST_TOPICS = 4
@@ -38,7 +48,7 @@ def await_ready(
     documents = await_goal(session, targets, READY if past_canary else READY_OR_PAUSED, seconds)
     for owner, project in dict.fromkeys((owner, namespace(doc)) for doc in documents for owner in paused_rollouts(doc)):
         advice = f"{owner} is paused after its canary. Next: rmctl promote {owner}"
-        say(session.scope_commands(advice, *filter(None, [project])))
+        print_info(session.scope_commands(advice, *filter(None, [project])))
     for document in documents:
         if (degraded := condition(document, "ResilienceDegraded")).get("status") == "True":
             warn(f"{title(document)}: {degraded.get('message', 'degraded')}")
@@ -51,20 +61,20 @@ def await_goal(session: Session, targets: Sequence[Target], goal: Goal, seconds:
     Raises TimedOut, Stalled or ServerRefused.
     """
     progress = open_progress(live=not session.flags.output)
-    tracker = Wait(targets, goal, session.project, progress)
+    tracker = WaitTracker(targets, goal, session.project, progress)
     tracker.is_limited = session.client.is_limited
     try:
         with progress, closing(watch_all(session, tracker.topics(), Deadline(seconds))) as changes:
             for change in changes:
-                tracker.take(change)
-                if not tracker.open:
+                tracker.observe(change)
+                if not tracker.pending:
                     break
     except TimeoutError:
         raise tracker.overdue(seconds) from None
     return tracker.reached
 
 
-class Wait:
+class WaitTracker:
     """Tracks the targets that have not reached the goal yet, and the latest state of each target."""
 
     def __init__(
@@ -73,8 +83,8 @@ class Wait:
         self.goal = goal
         self.progress = progress or LineProgress()
         self.default_project = default_project
-        self.open = {self._key(target): target for target in targets}
-        self.seen: dict[tuple[str, str, str], Document] = {}
+        self.pending = {self._key(target): target for target in targets}
+        self.latest: dict[tuple[str, str, str], Document] = {}
         self.listed: set[tuple[str, str, str]] = set()
         self.reached: list[Document] = []
         self.is_limited = False
@@ -86,7 +96,7 @@ class Wait:
     def topics(self) -> list[Topic]:
         """Return one topic per kind and project. A topic with a single target selects it by name."""
         groups: dict[tuple[str, str], list[Target]] = {}
-        for (kind, project, _), target in self.open.items():
+        for (kind, project, _), target in self.pending.items():
             groups.setdefault((kind, project), []).append(target)
         return [
             Topic(
@@ -100,19 +110,19 @@ class Wait:
         if len(groups) > MOST_TOPICS or any(kind == JOB.name for kind, _ in groups):
             return []
         return [
-            Topic(JOB, {"labelSelector": f"{BUNDLE_LABEL} in ({_names(group[:MOST_BUNDLES])})"}, project, aside=True)
+            Topic(JOB, {"labelSelector": f"{BUNDLE_LABEL} in ({_names(group[:MOST_BUNDLES])})"}, project, optional=True)
             for (kind, project), group in groups.items()
             if kind == BUNDLE.name
         ]
 
-    def take(self, change: Change) -> None:
+    def observe(self, change: WatchChange) -> None:
         """Process a watch event. Raises Stalled if a target is stalled, and ServerRefused if it does not exist."""
         if change.type == "SYNCED":
             self._synced(change.kind, change.project or self.default_project)
             return
         document = change.document
         key = (change.kind, namespace(document), str(metadata(document).get("name")))
-        if key not in self.open:
+        if key not in self.pending:
             if change.kind == JOB.name and change.type != "DELETED" and _is_blocking(document):
                 self._report(document)
             else:
@@ -123,7 +133,7 @@ class Wait:
         if change.type == "DELETED":
             self._deleted(key)
             return
-        self.seen[key] = document
+        self.latest[key] = document
         self._report(document)
         if self.goal.reached(document):
             self._done(key)
@@ -132,33 +142,33 @@ class Wait:
 
     def _synced(self, kind: str, project: str) -> None:
         """Handle the end of one topic's list. Lists of the same kind in other projects may still be incomplete."""
-        expected = [key for key in self.open if key[0] == kind and key[1] in ("", project)]
+        expected = [key for key in self.pending if key[0] == kind and key[1] in ("", project)]
         for key in expected:
             if key not in self.listed:
                 self._deleted(key)
         self.listed.difference_update(expected)
 
     def _deleted(self, key: tuple[str, str, str]) -> None:
-        target = self.open[key]
-        if isinstance(self.goal, Gone):
+        target = self.pending[key]
+        if isinstance(self.goal, DeletedGoal):
             self._done(key)
             return
-        if isinstance(self.goal, Created):
+        if isinstance(self.goal, CreatedGoal):
             return
         scope = f" in project {key[1]}" if key[1] else ""
-        outcome = "was deleted" if key in self.seen else f"not found{scope}"
-        may_appear = target.kind.name == JOB.name and key not in self.seen
+        outcome = "was deleted" if key in self.latest else f"not found{scope}"
+        may_appear = target.kind.name == JOB.name and key not in self.latest
         hint = f"rmctl wait {target} --for=create" if may_appear else ""
         raise ServerRefused(
             404, "NotFound", f'{target.kind.name} "{str(target).partition("/")[2]}": {outcome}', hint=hint
         )
 
     def _done(self, key: tuple[str, str, str]) -> None:
-        name = str(self.open.pop(key))
-        if key in self.seen:
-            self.reached.append(self.seen[key])
-            name = title(self.seen[key])
-        is_paused = self.goal == READY_OR_PAUSED and key in self.seen and paused_rollouts(self.seen[key])
+        name = str(self.pending.pop(key))
+        if key in self.latest:
+            self.reached.append(self.latest[key])
+            name = title(self.latest[key])
+        is_paused = self.goal == READY_OR_PAUSED and key in self.latest and paused_rollouts(self.latest[key])
         self.progress.finish(name, "paused" if is_paused else self.goal.outcome)
 
     def _report(self, document: Document) -> None:
@@ -169,19 +179,19 @@ class Wait:
         self.progress.update(title(document), f"{state.reason}{message}{_empty_pool_hint(document, self.is_limited)}")
 
     def _raise_if_stalled(self, document: Document) -> None:
-        stall = stalled(document)
-        if stall and not isinstance(self.goal, Gone) and self.goal != WaitCondition("Stalled"):
+        stall = stalled_condition(document)
+        if stall and not isinstance(self.goal, DeletedGoal) and self.goal != WaitCondition("Stalled"):
             text = f"{title(document)} is stalled ({stall.get('reason')}): {stall.get('message', '')}"
             raise Stalled(text.rstrip(": "), hint=f"rmctl why {title(document)}")
 
     def overdue(self, seconds: float) -> CliError:
         """Build the timeout error, which describes the first pending target."""
-        key, target = next(iter(self.open.items()))
-        state = ready(self.seen[key]) if key in self.seen else None
+        key, target = next(iter(self.pending.items()))
+        state = ready(self.latest[key]) if key in self.latest else None
         cause = (
             f": {state.reason}{', ' + state.message if state.message else ''}" if state and state.reason != "-" else ""
         )
-        hint = f"rmctl why {target}" if key in self.seen else ""
+        hint = f"rmctl why {target}" if key in self.latest else ""
         return TimedOut(f"{target} {self.goal.missed} after {format_duration(seconds)}{cause}", hint=hint)
 
 
@@ -195,23 +205,23 @@ def _empty_pool_hint(job: Document, is_limited: bool) -> str:
 
 def _is_blocking(job: Document) -> bool:
     """A deleted job has a blocker only while an unresponsive node is delaying the deletion."""
-    return ready(job).reason in BLOCKING or blocker(job).get("reason") == "Deleting"
+    return ready(job).reason in BLOCKING_REASONS or blocker(job).get("reason") == "Deleting"
 
 
 def _names(targets: Sequence[Target]) -> str:
     return ",".join(target.name for target in targets)
 
 
-def stalled(document: Document) -> Document:
+def stalled_condition(document: Document) -> Document:
     """Return the Stalled condition if it is true for the current spec, otherwise an empty dict."""
     stall = condition(document, "Stalled")
-    current = stall.get("status") == "True" and not is_behind(document) and _is_current(stall, document)
+    current = stall.get("status") == "True" and not is_status_stale(document) and _is_current(stall, document)
     return stall if current else {}
 
 
 def paused_rollouts(document: Document) -> list[str]:
     """Return the KIND/NAME of each paused canary rollout that a bundle, node service or template is waiting for."""
-    if is_behind(document):
+    if is_status_stale(document):
         return []
     if document.get("kind") == "template":
         return list(status(document).get("paused") or ())
@@ -244,7 +254,7 @@ class WaitCondition:
 
     def reached(self, document: Document) -> bool:
         entry = condition(document, self.type)
-        return entry.get("status") == self.status and not is_behind(document) and _is_current(entry, document)
+        return entry.get("status") == self.status and not is_status_stale(document) and _is_current(entry, document)
 
     def __str__(self) -> str:
         return self.type if self.status == "True" else f"{self.type}={self.status}"
@@ -255,11 +265,11 @@ class ReadyOrPaused(WaitCondition):
     """The goal for `--wait`: ready, or paused after a canary."""
 
     def reached(self, document: Document) -> bool:
-        return super().reached(document) or (bool(paused_rollouts(document)) and not stalled(document))
+        return super().reached(document) or (bool(paused_rollouts(document)) and not stalled_condition(document))
 
 
 @dataclass(frozen=True)
-class Created:
+class CreatedGoal:
     """The goal for `--for=create`. The resource does not have to exist when the wait starts."""
 
     outcome = "created"
@@ -273,7 +283,7 @@ class Created:
 
 
 @dataclass(frozen=True)
-class Gone:
+class DeletedGoal:
     """The goal for `--for=delete`."""
 
     outcome = "deleted"
@@ -287,7 +297,7 @@ class Gone:
 
 
 @dataclass(frozen=True)
-class Value:
+class JsonPathGoal:
     """The goal for `--for=jsonpath=EXPRESSION[=VALUE]`. If VALUE is omitted, any non-empty result matches."""
 
     expression: str
@@ -305,7 +315,7 @@ class Value:
         from rmctl.cli.output.jsonpath import evaluate
 
         actual = evaluate(self.expression, document)
-        if "status" in self.expression and is_behind(document):
+        if "status" in self.expression and is_status_stale(document):
             return False
         return actual == self.value if self.value is not None else actual != ""
 
@@ -313,7 +323,7 @@ class Value:
         return self.expression if self.value is None else f"{self.expression}={self.value}"
 
 
-Goal = WaitCondition | Created | Gone | Value
+Goal = WaitCondition | CreatedGoal | DeletedGoal | JsonPathGoal
 READY = WaitCondition("Ready")
 READY_OR_PAUSED = ReadyOrPaused("Ready")
 
@@ -324,9 +334,9 @@ def parse_goal(text: str) -> Goal:
     if text.lower() == "ready":
         return READY
     if text.lower() == "create":
-        return Created()
+        return CreatedGoal()
     if text.lower() == "delete":
-        return Gone()
+        return DeletedGoal()
     if word == "condition" and rest:
         kind, _, status = rest.partition("=")
         expected = STATUSES.get(status.lower() or "true")
@@ -334,15 +344,15 @@ def parse_goal(text: str) -> Goal:
             return WaitCondition(kind, expected)
     if word == "jsonpath" and rest:
         return _parse_jsonpath_goal(rest)
-    raise UsageProblem(messages.FOR.format(text=text))
+    raise UsageError(messages.FOR.format(text=text))
 
 
-def _parse_jsonpath_goal(text: str) -> Value:
+def _parse_jsonpath_goal(text: str) -> JsonPathGoal:
     """Split EXPRESSION=VALUE after the closing brace or, without braces, at the last `=` outside brackets."""
     from rmctl.cli.output.jsonpath import evaluate
 
     end = text.rfind("}=") + 1 if "{" in text else _last_equals_index(text)
-    goal = Value(text[:end], text[end + 1 :]) if end > 0 else Value(text)
+    goal = JsonPathGoal(text[:end], text[end + 1 :]) if end > 0 else JsonPathGoal(text)
     evaluate(goal.expression, {})
     return goal
 

@@ -16,22 +16,22 @@ from rmctl.cli.client.http import Client
 from rmctl.cli.client.kinds import KindName
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import ServerRefused, Unreachable
-from rmctl.cli.output.terminal import say
+from rmctl.cli.output.terminal import print_info
 from rmctl.cli.views.summary import Summary, read_table
 from rmctl.cli.views.wire import Document
 
 EXPIRED = 410
 RETRY_SECONDS = 0.5
 GIVE_UP_SECONDS = 60.0
-NOTHING = Summary({}, "Unknown", "-")
+EMPTY_SUMMARY = Summary({}, "Unknown", "-")
 
 
-class Change(NamedTuple):
+class WatchChange(NamedTuple):
     """A watch event. `type` is ADDED, MODIFIED, DELETED, LISTED (an item of the initial list) or SYNCED (its end)."""
 
     type: str
     kind: str
-    summary: Summary = NOTHING
+    summary: Summary = EMPTY_SUMMARY
     project: str = ""
     """The topic's project. Set only for SYNCED."""
 
@@ -46,7 +46,7 @@ class Topic(NamedTuple):
     kind: KindName
     query: Mapping[str, str] = {}
     project: str = ""
-    aside: bool = False
+    optional: bool = False
     """If true, the topic only adds detail, and the watch continues when it fails."""
     tables: bool = False
     """Request server-side summaries. Documents are then complete only if the query has `includeObject=Object`."""
@@ -75,12 +75,12 @@ class Deadline:
         return remaining
 
 
-def watch_all(session: Session, topics: Sequence[Topic], deadline: Deadline) -> Generator[Change, None, None]:
+def watch_all(session: Session, topics: Sequence[Topic], deadline: Deadline) -> Generator[WatchChange, None, None]:
     """Merge the changes of several topics. With more than one topic, each gets its own thread and connection."""
     if len(topics) == 1:
         yield from watch(session, topics[0], deadline)
         return
-    queue: SimpleQueue[Change | Exception] = SimpleQueue()
+    queue: SimpleQueue[WatchChange | Exception] = SimpleQueue()
     for topic in topics:
         topic_session = Session(session.flags)
         topic_session.client.printed_warnings = session.client.printed_warnings
@@ -95,19 +95,19 @@ def watch_all(session: Session, topics: Sequence[Topic], deadline: Deadline) -> 
         deadline.cancel()
 
 
-def _enqueue(session: Session, topic: Topic, deadline: Deadline, queue: SimpleQueue[Change | Exception]) -> None:
+def _enqueue(session: Session, topic: Topic, deadline: Deadline, queue: SimpleQueue[WatchChange | Exception]) -> None:
     try:
         for change in watch(session, topic, deadline):
             queue.put(change)
             deadline.left()
     except (Unreachable, ServerRefused, TimeoutError) as error:
-        if not topic.aside:
+        if not topic.optional:
             queue.put(error)
     finally:
         session.client.close()
 
 
-def watch(session: Session, topic: Topic, deadline: Deadline) -> Generator[Change, None, None]:
+def watch(session: Session, topic: Topic, deadline: Deadline) -> Generator[WatchChange, None, None]:
     """Yield every object of a topic, then each change.
 
     Lists again after a lost connection or a log compaction, so the latest state is never missed. Raises TimeoutError
@@ -122,7 +122,7 @@ def watch(session: Session, topic: Topic, deadline: Deadline) -> Generator[Chang
                 response = client.get(path, topic.query)
                 outage.end()
                 yield from _read_changes("LISTED", topic, response)
-                yield Change("SYNCED", kind.name, project=topic.project)
+                yield WatchChange("SYNCED", kind.name, project=topic.project)
                 revision = str((response.get("metadata") or {}).get("resourceVersion", ""))
                 yield from _stream(client, path, topic, revision, deadline)
             except Unreachable as error:
@@ -140,7 +140,7 @@ class Outage:
 
     def __init__(self, session: Session, *, report: bool = True) -> None:
         self._session = session
-        self._print = say if report else lambda _text: None
+        self._print = print_info if report else lambda _text: None
         self._has_responded = False
         self._since: float | None = None
 
@@ -162,7 +162,7 @@ class Outage:
 
 def _stream(
     client: Client, path: str, topic: Topic, revision: str, deadline: Deadline
-) -> Generator[Change, None, None]:
+) -> Generator[WatchChange, None, None]:
     query = {**topic.query, "watch": "1", "resourceVersion": revision, "allowWatchBookmarks": "true"}
     while True:
         is_empty = True
@@ -181,7 +181,7 @@ def _stream(
             time.sleep(RETRY_SECONDS)
 
 
-def _read_changes(type_: str, topic: Topic, response: Document) -> Generator[Change, None, None]:
+def _read_changes(type_: str, topic: Topic, response: Document) -> Generator[WatchChange, None, None]:
     """`response` is a list, a single object, or a Table of either."""
     for summary in read_table(response, topic.kind.name):
-        yield Change(type_, topic.kind.name, summary)
+        yield WatchChange(type_, topic.kind.name, summary)

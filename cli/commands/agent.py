@@ -13,7 +13,7 @@ from rmctl.cli.client.address import data_folder
 from rmctl.cli.client.contexts import read_token
 from rmctl.cli.client.kinds import NODE
 from rmctl.cli.client.targets import wire_name
-from rmctl.cli.errors import UsageProblem
+from rmctl.cli.errors import UsageError
 
 DEFAULT_ADDRESS = "127.0.0.1"
 
@@ -119,7 +119,7 @@ def agent(
 
 def _join_token(flag: str, file: Path | None) -> str:
     if flag and file:
-        raise UsageProblem("--token and --token-file cannot be combined")
+        raise UsageError("--token and --token-file cannot be combined")
     if file is None:
         return flag or os.environ.pop("RM_JOIN_TOKEN", "")
     return read_token(file)

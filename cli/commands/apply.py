@@ -24,15 +24,15 @@ from rmctl.cli.errors import (
     ServerRefused,
     Stalled,
     TimedOut,
-    UsageProblem,
+    UsageError,
 )
-from rmctl.cli.manifests.documents import Manifest, load, located
-from rmctl.cli.output.durations import seconds
+from rmctl.cli.manifests.documents import Manifest, load, locate_causes
+from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
-from rmctl.cli.output.tables import lines
-from rmctl.cli.output.terminal import out, out_lines, safe, say, tint, warn
+from rmctl.cli.output.tables import table_lines
+from rmctl.cli.output.terminal import colorize, out, out_lines, print_info, safe, warn
 from rmctl.cli.reporting import restore_keys
-from rmctl.cli.views.changes import change_lines, interrupted_lines, kept_lines
+from rmctl.cli.views.changes import change_lines, conflict_lines, interrupted_lines
 from rmctl.cli.views.editable import as_yaml, editable
 from rmctl.cli.views.previews import preview_lines, purchase_lines
 from rmctl.cli.views.wire import Document, title
@@ -76,12 +76,12 @@ def apply(
     cases.
     """
     session: Session = context.obj
-    timeout_seconds = seconds(timeout, "--timeout")
+    timeout_seconds = parse_duration(timeout, "--timeout")
     output_format = session.output("json", "yaml", "name")
     if dry_run not in ("", "client", "server"):
-        raise UsageProblem(messages.DRY_RUN.format(text=dry_run))
+        raise UsageError(messages.DRY_RUN.format(text=dry_run))
     if undo_on_failure and (dry_run or not wait):
-        raise UsageProblem("--undo-on-failure requires --wait and cannot be combined with --dry-run")
+        raise UsageError("--undo-on-failure requires --wait and cannot be combined with --dry-run")
     manifests = load(files, recursive=recursive)
     admission: Document = {}
     guards: list[str] = []
@@ -106,7 +106,7 @@ def apply(
     if wait and not dry_run:
         _await_apply(session, items, guards, timeout_seconds, undo_on_failure=undo_on_failure)
     elif not output_format and not dry_run:
-        say(_next_after_apply(session, items))
+        print_info(_next_after_apply(session, items))
     return 0
 
 
@@ -125,7 +125,7 @@ def _await_apply(
         if not undo_on_failure:
             raise
         for line in created_lines(items):
-            say(session.scope_commands(line))
+            print_info(session.scope_commands(line))
         raise Stalled(error.message, hint=error.hint) from None
 
 
@@ -157,7 +157,7 @@ def send(session: Session, manifests: Sequence[Manifest], *, dry_run: bool, forc
 def _post(session: Session, path: str, body: dict[str, Any], manifests: Sequence[Manifest]) -> Document:
     """Post the documents, along with the session's project as the default for those that specify none."""
     payload = {**body, "documents": [manifest.document for manifest in manifests]}
-    if session.asked_project:
+    if session.explicit_project:
         payload["project"] = session.project
     try:
         return session.client.send("POST", path, payload)
@@ -165,7 +165,7 @@ def _post(session: Session, path: str, body: dict[str, Any], manifests: Sequence
         restore_keys(error, (str(manifest.metadata.get("key") or manifest.name) for manifest in manifests))
         if error.exit_code != USAGE or not error.causes:
             raise
-        raise BadManifest(located(error.causes, manifests), hint=error.hint) from None
+        raise BadManifest(locate_causes(error.causes, manifests), hint=error.hint) from None
 
 
 def _print_changes(items: Sequence[Item], output_format: str, suffix: str) -> None:
@@ -178,13 +178,13 @@ def _print_changes(items: Sequence[Item], output_format: str, suffix: str) -> No
         out_lines(f"  {safe(line)}" for line in change_lines(item))
         out_lines(interrupted_lines(item))
         for text in _retained_field_lines(item):
-            say(text)
+            print_info(text)
         if item.get("hint"):
-            say(f"hint: {item['hint']}")
+            print_info(f"hint: {item['hint']}")
 
 
 def _retained_field_lines(item: Item) -> Iterator[str]:
-    return kept_lines(item_name(item), item.get("kept") or ())
+    return conflict_lines(item_name(item), item.get("kept") or ())
 
 
 def _target(session: Session, item: Item) -> Target:
@@ -242,11 +242,11 @@ def _diff_document(live: Document | None, item: Item) -> dict[str, Any]:
 
 def _print_diff(live: Document | None, item: Item) -> None:
     for line in _diff_lines(live, item):
-        out(tint(safe(line), DIFF_COLOURS[line[0]]) if line[:1] in DIFF_COLOURS else safe(line))
+        out(colorize(safe(line), DIFF_COLOURS[line[0]]) if line[:1] in DIFF_COLOURS else safe(line))
     for text in _retained_field_lines(item):
-        say(text)
+        print_info(text)
     for text in interrupted_lines(item):
-        say(text)
+        print_info(text)
 
 
 def _diff_lines(live: Document | None, item: Item) -> Sequence[str]:
@@ -333,7 +333,7 @@ def _plan(
         out_lines(purchase_lines(provisioning))
     changed = any(item.get("outcome") in ("created", "configured") for item in items)
     if not output_format and not offline:
-        say(session.scope_commands(_next_after_plan(items, files, changed=changed)))
+        print_info(session.scope_commands(_next_after_plan(items, files, changed=changed)))
     if any(not fits(item) for item in items):
         return UNSCHEDULABLE
     return FOUND_DIFFERENCES if exit_code and changed else 0
@@ -344,7 +344,7 @@ def _filter_jobs(items: Sequence[Item], only: Sequence[str]) -> list[Item]:
     known = [_job_name(placement) for item in items for placement in item.get("placements") or ()]
     unknown = next((name for name in only if name not in known), None)
     if unknown is not None:
-        raise UsageProblem(f"{unknown} is not in these files", hint=f"jobs: {', '.join(known) or 'none'}")
+        raise UsageError(f"{unknown} is not in these files", hint=f"jobs: {', '.join(known) or 'none'}")
     filtered = [
         {
             **{key: value for key, value in item.items() if key not in ("ends", "deletes")},
@@ -362,17 +362,19 @@ def print_plan(items: Sequence[Item]) -> None:
         if item.get("restarts"):
             out(safe(f"restarts: {', '.join(map(str, item['restarts']))}"))
         for text in _retained_field_lines(item):
-            say(text)
+            print_info(text)
         out_lines(f"  {line}" for line in preview_lines(item.get("preview") or {"fits": True}))
         if "placements" not in item:  # a bundle's problems are printed next to its placements
             out_lines(f"  {safe(text)}" for text in item.get("warnings") or ())
         placements = item.get("placements") or ()
-        for placement, line in zip(placements, lines([_placement_cells(entry) for entry in placements]), strict=True):
+        for placement, line in zip(
+            placements, table_lines([_placement_cells(entry) for entry in placements]), strict=True
+        ):
             out(f"  {line}")
             out_lines(f"    {safe(detail)}" for detail in _placement_details(placement))
         removed = [_removed_cells(job, f"would be stopped (on {job.get('node')})") for job in item.get("ends") or ()]
         removed += [_removed_cells(job, "would be deleted") for job in item.get("deletes") or ()]
-        out_lines(f"  {line}" for line in lines(removed))
+        out_lines(f"  {line}" for line in table_lines(removed))
 
 
 def _removed_cells(job: Item, outcome: str) -> tuple[str, str]:

@@ -10,10 +10,10 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
 from rmctl.cli.diagnosis import Finding, agents, connections, database, machine, server_clock, stopped_server
-from rmctl.cli.errors import ENVIRONMENT, FAILED, ServerRefused, Unreachable, UsageProblem
+from rmctl.cli.errors import ENVIRONMENT, FAILED, ServerRefused, Unreachable, UsageError
 from rmctl.cli.output.formats import emit, emit_json
-from rmctl.cli.output.tables import lines
-from rmctl.cli.output.terminal import out, out_lines, safe, safe_lines, say
+from rmctl.cli.output.tables import table_lines
+from rmctl.cli.output.terminal import out, out_lines, print_info, safe, safe_lines
 from rmctl.cli.typer_app import command_group
 
 CAPACITY, VERIFY = "capacity", "verify"
@@ -34,14 +34,14 @@ def audit(
     session: Session = context.obj
     output_format = session.output("json", "yaml")
     if what not in (CAPACITY, VERIFY):
-        raise UsageProblem(f'"{safe(what)}": must be one of {CAPACITY}, {VERIFY}')
+        raise UsageError(f'"{safe(what)}": must be one of {CAPACITY}, {VERIFY}')
     response = session.client.get(paths.AUDIT if what == CAPACITY else paths.RECORDS)
     findings = response.get("findings") or []
     if output_format:
         emit(response, output_format)
     elif findings:
         location_header = "NODE" if what == CAPACITY else "WHERE"
-        out_lines(lines([("KIND", location_header, "MESSAGE"), *map(finding_cells, findings)]))
+        out_lines(table_lines([("KIND", location_header, "MESSAGE"), *map(finding_cells, findings)]))
     elif what == CAPACITY:
         out("no differences")
     else:
@@ -102,10 +102,13 @@ def doctor(
         for name, findings in sections.items():
             out(name)
             out_lines(
-                f"  {line}" for line in lines([(finding.state, finding.what, finding.told) for finding in findings])
+                f"  {line}"
+                for line in table_lines([(finding.state, finding.what, finding.told) for finding in findings])
             )
     if bundle is not None:
-        say(f"wrote {safe(str(bundle))}; it omits secrets and the values of env, parameters, files and arguments")
+        print_info(
+            f"wrote {safe(str(bundle))}; it omits secrets and the values of env, parameters, files and arguments"
+        )
     failed = any(finding.state == "FAIL" for findings in sections.values() for finding in findings)
     return ENVIRONMENT if failed else 0
 

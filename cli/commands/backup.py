@@ -14,12 +14,12 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.address import data_folder
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import BadEnvironment, UsageProblem
+from rmctl.cli.errors import BadEnvironment, UsageError
 from rmctl.cli.output.formats import emit_json
-from rmctl.cli.output.terminal import out, safe, say
+from rmctl.cli.output.terminal import out, print_info, safe
 from rmctl.cli.server.store_url import STORE_HELP, store_problem
 
-PART_BYTES = 1024 * 1024
+CHUNK_BYTES = 1024 * 1024
 BACKUP_MODE = 0o600
 
 
@@ -34,9 +34,9 @@ def backup(
     output_format = session.output("json")
     _check_store(store)
     if file.is_dir():
-        raise UsageProblem(f"{file}: is a directory")
+        raise UsageError(f"{file}: is a directory")
     if file.exists() and not replace:
-        raise UsageProblem(
+        raise UsageError(
             f"{file}: already exists", hint="use --replace to overwrite it after the new backup is verified"
         )
     temp_path = file.with_name(f".{file.name}.new")
@@ -50,13 +50,13 @@ def backup(
         temp_path.unlink(missing_ok=True)
     result = {"file": str(file.absolute()), **details, "bytes": file.stat().st_size}
     if store is None:
-        session.client.send("POST", paths.KEPT, {"sha256": result["sha256"], "file": result["file"]})
+        session.client.send("POST", paths.RETAINED_BACKUPS, {"sha256": result["sha256"], "file": result["file"]})
     if output_format:
         emit_json(result)
         return 0
     size, resources, revision = (result[key] for key in ("bytes", "resources", "revision"))
     out(safe(f"{file} written and verified: {size} bytes, {resources} resources, revision {revision}"))
-    say(
+    print_info(
         safe(
             f"Back up DIR/secrets too, or secrets will be lost. To restore: rmctl restore {quote(str(file))} --data DIR"
         )
@@ -66,7 +66,7 @@ def backup(
 
 def _check_store(url: str | None) -> None:
     if url is not None and (problem := store_problem(url)):
-        raise UsageProblem(f"--store: {problem}")
+        raise UsageError(f"--store: {problem}")
 
 
 def _dump_postgres(url: str, temp_path: Path) -> dict[str, str | int]:
@@ -100,7 +100,7 @@ def _download(session: Session, temp_path: Path) -> dict[str, str | int]:
         os.fsync(file.fileno())
         file.seek(0)
         digest = hashlib.sha256()
-        while chunk := file.read(PART_BYTES):
+        while chunk := file.read(CHUNK_BYTES):
             digest.update(chunk)
     if digest.hexdigest() != headers.get("rmctl-backup-sha256"):
         raise BadEnvironment("the backup is incomplete: checksum mismatch; nothing was written")
@@ -176,12 +176,18 @@ def restore(
     if aside is not None:
         out(safe(f"the previous database is in {aside}"))
     if verified.from_postgres and not verify_only:
-        say("This backup is from PostgreSQL. Never run a server on the old database again, or jobs will run twice.")
+        print_info(
+            "This backup is from PostgreSQL. Never run a server on the old database again, or jobs will run twice."
+        )
         if not (data_dir / "secrets" / "key").exists():
-            say(safe(f"To decrypt its secrets, copy secrets/key from the original servers to {data_dir}/secrets."))
+            print_info(
+                safe(f"To decrypt its secrets, copy secrets/key from the original servers to {data_dir}/secrets.")
+            )
     if not verify_only:
         start = "rmctl server" if store is None else "rmctl server --store URL"
-        say(f"Next: {start} (it starts with effects paused), then rmctl audit capacity, then rmctl resume server")
+        print_info(
+            f"Next: {start} (it starts with effects paused), then rmctl audit capacity, then rmctl resume server"
+        )
     return 0
 
 

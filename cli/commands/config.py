@@ -12,13 +12,13 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.address import Address, parse_address
 from rmctl.cli.client.contexts import contexts_file, read_token, write_private
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import BadEnvironment, ServerRefused, UsageProblem
-from rmctl.cli.output.durations import seconds
-from rmctl.cli.output.formats import emit, emit_json, listed
-from rmctl.cli.output.tables import lines
-from rmctl.cli.output.terminal import out, out_lines, safe, say
+from rmctl.cli.errors import BadEnvironment, ServerRefused, UsageError
+from rmctl.cli.output.durations import parse_duration
+from rmctl.cli.output.formats import as_list, emit, emit_json
+from rmctl.cli.output.tables import table_lines
+from rmctl.cli.output.terminal import out, out_lines, print_info, safe
 from rmctl.cli.typer_app import command_group
-from rmctl.cli.views.wire import World
+from rmctl.cli.views.wire import ReferenceClock
 
 app = command_group()
 Name = Annotated[str, typer.Argument(metavar="NAME", help="user name, as recorded in the audit log")]
@@ -62,7 +62,7 @@ def certificate(
     session: Session = context.obj
     session.output()
     if to.exists():
-        raise UsageProblem(f"{to}: already exists")
+        raise UsageError(f"{to}: already exists")
     response = _issue_credential(session, name, role, ttl, _named_projects(session), certificate=True)
     write_private(to, response["key"] + response["certificate"])
     out(f"certificate and key for {safe(name)} ({role}) written to {to}")
@@ -79,9 +79,9 @@ def users(context: typer.Context) -> int:
         emit(response, output_format)
         return 0
     if not response["items"]:
-        say("no users; add one with `rmctl config token NAME --role ROLE`")
+        print_info("no users; add one with `rmctl config token NAME --role ROLE`")
         return 0
-    clock = World(session.now())
+    clock = ReferenceClock(session.now())
     rows = [
         (user["name"], user["role"], user["shows"], clock.age(user["createdAt"]), user.get("expiresAt", "-"))
         for user in response["items"]
@@ -90,7 +90,7 @@ def users(context: typer.Context) -> int:
     if any("projects" in user for user in response["items"]):
         column = ["PROJECTS", *(",".join(user.get("projects", ["<all>"])) for user in response["items"])]
         table = [(*row, cell) for row, cell in zip(table, column, strict=True)]
-    out_lines(lines(table))
+    out_lines(table_lines(table))
     return 0
 
 
@@ -126,17 +126,19 @@ def kubeconfig(
     session.output()
     projects = _named_projects(session)
     if limited and not projects:
-        raise UsageProblem("--limited: requires at least one -p PROJECT")
+        raise UsageError("--limited: requires at least one -p PROJECT")
     listener = _tcp_address(session)
     response = _issue_credential(session, name, role, ttl, projects if limited else [])
     text = _kubeconfig(listener, name, str(response["token"]), _authority(session), session.project)
     out_lines(text.splitlines())
-    say("This kubeconfig contains a token: store it in a file that only you can read.")
+    print_info("This kubeconfig contains a token: store it in a file that only you can read.")
     if projects and not limited:
-        say("The token is valid for all projects: -p only sets the default namespace. Add --limited to limit it.")
+        print_info(
+            "The token is valid for all projects: -p only sets the default namespace. Add --limited to limit it."
+        )
     if response.get("replaced"):
-        say(f"The previous token for {safe(name)} has been revoked; kubeconfigs that use it no longer work.")
-        say("To use a separate kubeconfig per machine, give each one a different --name.")
+        print_info(f"The previous token for {safe(name)} has been revoked; kubeconfigs that use it no longer work.")
+        print_info("To use a separate kubeconfig per machine, give each one a different --name.")
     return 0
 
 
@@ -149,16 +151,16 @@ def contexts(context: typer.Context) -> int:
     current = document.get("current-context")
     entries = sorted(document.get("contexts", {}).items())
     if output_format:
-        emit(listed([_public_fields(name, entry, current) for name, entry in entries]), output_format)
+        emit(as_list([_public_fields(name, entry, current) for name, entry in entries]), output_format)
         return 0
     if not entries:
-        say("no contexts; add one with `rmctl config add NAME --address ADDRESS`")
+        print_info("no contexts; add one with `rmctl config add NAME --address ADDRESS`")
         return 0
     rows = [
         ("*" if name == current else "", name, str(entry.get("server", "-")), str(entry.get("project", "-")))
         for name, entry in entries
     ]
-    out_lines(lines([("", "NAME", "SERVER", "PROJECT"), *rows]))
+    out_lines(table_lines([("", "NAME", "SERVER", "PROJECT"), *rows]))
     return 0
 
 
@@ -190,7 +192,7 @@ def add(
     if token_file is not None:
         entry["token"] = read_token(token_file)
         if not entry["token"]:
-            raise UsageProblem(f"--token-file {token_file}: the file is empty")
+            raise UsageError(f"--token-file {token_file}: the file is empty")
     for key, path in (("certificate", certificate_file), ("authority", authority_file)):
         if path is not None:
             entry[key] = str(path.absolute())
@@ -286,7 +288,7 @@ def _issue_credential(
     if projects:
         body["projects"] = projects
     if ttl:
-        body["ttlSeconds"] = seconds(ttl, "--ttl")
+        body["ttlSeconds"] = parse_duration(ttl, "--ttl")
     return session.client.send("POST", paths.USERS, body)
 
 
@@ -323,8 +325,8 @@ def _authority(session: Session) -> str:
         return ""
 
 
-def _unknown_context(name: str) -> UsageProblem:
-    return UsageProblem(f'{contexts_file()} has no context "{name}"', hint="rmctl config contexts")
+def _unknown_context(name: str) -> UsageError:
+    return UsageError(f'{contexts_file()} has no context "{name}"', hint="rmctl config contexts")
 
 
 def _public_fields(name: str, entry: dict[str, Any], current: object) -> dict[str, Any]:
@@ -343,7 +345,7 @@ def _read_contexts() -> dict[str, Any]:
     except FileNotFoundError:
         return {}
     except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
-        raise UsageProblem(f"{contexts_file()}: {error}") from None
+        raise UsageError(f"{contexts_file()}: {error}") from None
 
 
 def _write_contexts(document: dict[str, Any]) -> None:

@@ -13,14 +13,14 @@ from rmctl.cli.client.fetching import fetch_summaries
 from rmctl.cli.client.kinds import find_kind
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, named_targets
-from rmctl.cli.commands.events import event_lines, events_of
+from rmctl.cli.commands.events import event_lines, fetch_events
 from rmctl.cli.commands.records import effect_cells, run_cells
 from rmctl.cli.errors import ServerRefused
 from rmctl.cli.output.formats import emit
-from rmctl.cli.output.tables import grid, lines
+from rmctl.cli.output.tables import grid, table_lines
 from rmctl.cli.output.terminal import out, out_lines, safe
 from rmctl.cli.views.summary import Summary, first_line
-from rmctl.cli.views.wire import Document, World, conditions, metadata, status, title
+from rmctl.cli.views.wire import Document, ReferenceClock, conditions, metadata, status, title
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.event import CHRONICLE
 from rmctl.resources.records.messages import shortened
@@ -31,20 +31,20 @@ LONG_ID = re.compile(r"\b([0-9a-f]{12})[0-9a-f]{28}\b|(?<=\brun )([0-9a-f]{8})-[
 """Matches a commit hash or a run ID, and captures its short form."""
 
 
-class Keeper(NamedTuple):
+class FinalizerInfo(NamedTuple):
     """A finalizer's owner, which performs the cleanup, and the condition under which it removes the finalizer."""
 
     owner: str
     condition: str
 
 
-KEEPERS = {
-    "rmctl/jobs": Keeper("the bundle or node service", "all of its jobs are deleted"),
-    "rmctl/services": Keeper("the node", "the node services on it have stopped"),
-    "rmctl/instance": Keeper("the job", "none of its instances can still be running"),
-    "rmctl/effects": Keeper("the server", "none of its effects is pending"),
+FINALIZERS = {
+    "rmctl/jobs": FinalizerInfo("the bundle or node service", "all of its jobs are deleted"),
+    "rmctl/services": FinalizerInfo("the node", "the node services on it have stopped"),
+    "rmctl/instance": FinalizerInfo("the job", "none of its instances can still be running"),
+    "rmctl/effects": FinalizerInfo("the server", "none of its effects is pending"),
 }
-UNKNOWN_KEEPER = Keeper("another manager", "that manager removes it")
+UNKNOWN_FINALIZER = FinalizerInfo("another manager", "that manager removes it")
 
 
 def describe(
@@ -58,7 +58,7 @@ def describe(
     session: Session = context.obj
     output_format = session.output("json", "yaml")
     for index, target in enumerate(named_targets(what, session.kind)):
-        (summary,) = fetch_summaries(session, [target], {}, whole=True)
+        (summary,) = fetch_summaries(session, [target], {}, full_objects=True)
         report = _find_report(session, target)
         if output_format:
             emit(_with_records(session, target, summary.document, report), output_format)
@@ -116,7 +116,7 @@ def _with_records(session: Session, target: Target, document: Document, report: 
     records = {
         "effects": _effects(session, document),
         "runs": _runs(session, document) or None,
-        "events": events_of(session, target, MAX_EVENTS),
+        "events": fetch_events(session, target, MAX_EVENTS),
         "usedBy": [name.partition("/")[2] for name in names.get("used-by", ())] or None,
         "children": names.get("children"),
     }
@@ -136,7 +136,7 @@ def _runs(session: Session, document: Document) -> list[Document]:
 
 def _print_resource(session: Session, target: Target, summary: Summary, report: Document, *, effective: bool) -> None:
     """Print a resource. Kind-specific content comes from the server; older servers omit facts and details."""
-    document, clock = summary.document, World(session.now())
+    document, clock = summary.document, ReferenceClock(session.now())
     meta, details = metadata(document), report.get("details", ())
     generation = f"{meta.get('generation', 0)}, observed {status(document).get('observedGeneration', 0)}"
     out(safe(first_line(summary)))
@@ -144,19 +144,19 @@ def _print_resource(session: Session, target: Target, summary: Summary, report: 
     out_lines(grid(_pairs(report.get("facts") or summary.facts) or [("Generation", generation)]))
     _section("Labels", [safe(f"{key}={value}") for key, value in sorted((meta.get("labels") or {}).items())])
     _print_sections(session, [section for section in details if section["id"] != "children"])
-    _section("Conditions", lines([_condition_cells(condition, clock) for condition in conditions(document)]))
+    _section("Conditions", table_lines([_condition_cells(condition, clock) for condition in conditions(document)]))
     effects = _effects(session, document)[:MAX_EFFECTS]
-    _section("Effects", lines([_abbreviate(effect_cells(effect, clock)) for effect in effects]))
-    _section("Runs", lines([_abbreviate(run_cells(run, clock)) for run in _runs(session, document)]))
+    _section("Effects", table_lines([_abbreviate(effect_cells(effect, clock)) for effect in effects]))
+    _section("Runs", table_lines([_abbreviate(run_cells(run, clock)) for run in _runs(session, document)]))
     for owner in meta.get("ownerReferences") or ():
         out(safe(f"Owner       {owner.get('kind')}/{owner.get('name')}"))
     if finalizers := _finalizer_rows(document, clock):
-        _section("Waiting for", lines(finalizers))
+        _section("Waiting for", table_lines(finalizers))
     else:
         _print_sections(session, [section for section in details if section["id"] == "children"])
         if meta.get("finalizers"):
             out(safe(f"Finalizers  {', '.join(meta['finalizers'])}"))
-    recent = [event for event in events_of(session, target, 2 * MAX_EVENTS) if event.get("type") not in CHRONICLE]
+    recent = [event for event in fetch_events(session, target, 2 * MAX_EVENTS) if event.get("type") not in CHRONICLE]
     _section("Events (newest first)", _abbreviate(event_lines(recent[:MAX_EVENTS], clock)))
     if effective:
         from rmctl.cli.effective import effective_lines
@@ -181,7 +181,7 @@ def _abbreviate(texts: Iterable[str]) -> list[str]:
     return [LONG_ID.sub(r"\1\2", text) for text in texts]
 
 
-def _condition_cells(condition: Document, clock: World) -> tuple[str, ...]:
+def _condition_cells(condition: Document, clock: ReferenceClock) -> tuple[str, ...]:
     age = clock.since(condition.get("lastTransitionTime"))
     state = (str(condition.get(key) or "") for key in ("type", "status", "reason"))
     return (*state, "-" if age is None else format_duration(int(age)), shortened(str(condition.get("message") or "")))
@@ -202,7 +202,7 @@ def _aligned(rows: Sequence[Any]) -> list[str]:
     """Align rows in columns. Each row is a list of cells or a single line of text."""
     cells = [[str(cell) for cell in row] if isinstance(row, list) else [str(row)] for row in rows]
     width = max(map(len, cells), default=0)
-    return lines([row + [""] * (width - len(row)) for row in cells])
+    return table_lines([row + [""] * (width - len(row)) for row in cells])
 
 
 def _print_steps(session: Session, steps: Iterable[str]) -> None:
@@ -210,12 +210,14 @@ def _print_steps(session: Session, steps: Iterable[str]) -> None:
         out(safe(f"{'      ' if index else 'Next: '}{session.scope_commands(step)}"))
 
 
-def _finalizer_rows(document: Document, clock: World) -> list[tuple[str, ...]]:
+def _finalizer_rows(document: Document, clock: ReferenceClock) -> list[tuple[str, ...]]:
     """Return (finalizer, owner, time since deletion, condition) rows if the resource is being deleted."""
     age = clock.since(metadata(document).get("deletionTimestamp"))
     if age is None:
         return []
-    finalizers = ((str(name), KEEPERS.get(name, UNKNOWN_KEEPER)) for name in metadata(document).get("finalizers") or ())
+    finalizers = (
+        (str(name), FINALIZERS.get(name, UNKNOWN_FINALIZER)) for name in metadata(document).get("finalizers") or ()
+    )
     return [
         (name, f"held by {owner}", format_duration(age), f"until {condition}")
         for name, (owner, condition) in finalizers

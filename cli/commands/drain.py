@@ -14,15 +14,15 @@ from rmctl.cli.client.fetching import fetch, fetch_all
 from rmctl.cli.client.kinds import DRAIN, NODE
 from rmctl.cli.client.patching import MANAGER
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import Target, job_words, nodes
-from rmctl.cli.client.waiting import READY, stalled
-from rmctl.cli.client.watching import Change, Deadline, Topic, watch_all
-from rmctl.cli.errors import UNSCHEDULABLE, Stalled, UsageProblem
-from rmctl.cli.output.durations import seconds
+from rmctl.cli.client.targets import Target, nodes, parse_job_reference
+from rmctl.cli.client.waiting import READY, stalled_condition
+from rmctl.cli.client.watching import Deadline, Topic, WatchChange, watch_all
+from rmctl.cli.errors import UNSCHEDULABLE, Stalled, UsageError
+from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit, emit_all
 from rmctl.cli.output.progress import Progress, open_progress
-from rmctl.cli.output.tables import lines
-from rmctl.cli.output.terminal import out, out_lines, safe, say, warn
+from rmctl.cli.output.tables import table_lines
+from rmctl.cli.output.terminal import out, out_lines, print_info, safe, warn
 from rmctl.cli.views.wire import Document, metadata, ready, status
 from rmctl.controllers.messages import counted
 from rmctl.resources.names import JobKey
@@ -81,11 +81,11 @@ def drain(
     session: Session = context.obj
     output_format = session.output("json", "yaml", "name")
     if dry_run not in ("", "server"):
-        raise UsageProblem(f'--dry-run "{dry_run}": must be server')
+        raise UsageError(f'--dry-run "{dry_run}": must be server')
     if force and not reason.strip():
-        raise UsageProblem("--force requires --reason, which is recorded in the audit log")
+        raise UsageError("--force requires --reason, which is recorded in the audit log")
     body: dict[str, Any] = {
-        "timeoutMs": round(seconds(timeout, "--timeout") * 1000),
+        "timeoutMs": round(parse_duration(timeout, "--timeout") * 1000),
         **({"force": True} if force else {}),
         **({"reason": reason} if reason else {}),
         **({"whenEmpty": "keep"} if keep_node else {}),
@@ -95,7 +95,7 @@ def drain(
     preview = _preview(session, body)
     unknown = body.get("strategies", {}).keys() - {job["job"] for job in preview["jobs"]}
     if unknown:
-        raise UsageProblem(f'--strategy "{min(unknown)}=…": no such job on {", ".join(body["nodes"])}')
+        raise UsageError(f'--strategy "{min(unknown)}=…": no such job on {", ".join(body["nodes"])}')
     if dry_run:
         if output_format in ("json", "yaml"):
             emit(preview, output_format)
@@ -122,17 +122,17 @@ def evict(
     session: Session = context.obj
     output_format = session.output("json", "yaml", "name")
     if not reason.strip():
-        raise UsageProblem("--reason must not be empty; it is recorded in the audit log")
+        raise UsageError("--reason must not be empty; it is recorded in the audit log")
     evicted = [target.name for target in nodes(names)]
     body = {"nodes": evicted, "timeoutMs": 0, "force": True, "reason": reason}
     affected = [(f"{job['job']} on {job['node']}") for job in _preview(session, body)["jobs"]]
     for line in affected:
-        say(f"will terminate {line}")
+        print_info(f"will terminate {line}")
     if not yes:
         if not sys.stdin.isatty():
-            raise UsageProblem("evict terminates jobs; pass --yes to confirm when not running in a terminal")
+            raise UsageError("evict terminates jobs; pass --yes to confirm when not running in a terminal")
         if not typer.confirm(f"Terminate {counted(len(affected), 'job')} on {', '.join(evicted)}?", err=True):
-            say("nothing was changed")
+            print_info("nothing was changed")
             return 0
     return _start(session, body, output_format, wait=wait)
 
@@ -151,7 +151,7 @@ def uncordon(
     session: Session = context.obj
     output_format = session.output("json", "yaml", "name")
     if dry_run not in ("", "server"):
-        raise UsageProblem(f'--dry-run "{dry_run}": must be server')
+        raise UsageError(f'--dry-run "{dry_run}": must be server')
     targets = nodes(names)
     body = {"nodes": [target.name for target in targets], **({"abortMoves": True} if abort_moves else {})}
     query = {"fieldManager": MANAGER, **({"dryRun": "All"} if dry_run else {})}
@@ -166,7 +166,7 @@ def uncordon(
         return 0
     for item in response["items"]:
         out(f"node/{safe(item['node'])} {'would be ' if dry_run else ''}uncordoned")
-        out_lines(f"  {line}" for line in lines([(job["job"], job["message"]) for job in item["jobs"]]))
+        out_lines(f"  {line}" for line in table_lines([(job["job"], job["message"]) for job in item["jobs"]]))
     return 0
 
 
@@ -176,28 +176,28 @@ def _strategies(values: Sequence[str]) -> dict[str, Any]:
     for text in values:
         job, equals, strategy = text.rpartition("=")
         if strategy not in STRATEGIES:
-            raise UsageProblem(f'--strategy "{text}": must be one of {", ".join(STRATEGIES)}, or JOB=STRATEGY')
+            raise UsageError(f'--strategy "{text}": must be one of {", ".join(STRATEGIES)}, or JOB=STRATEGY')
         if not equals:
             fields["strategy"] = strategy
             continue
-        key = JobKey(*job_words(job, None))
+        key = JobKey(*parse_job_reference(job, None))
         if not key.job:
-            raise UsageProblem(f'--strategy "{text}": expected BUNDLE/ROLE/JOB or BUNDLE/JOB before the equals sign')
+            raise UsageError(f'--strategy "{text}": expected BUNDLE/ROLE/JOB or BUNDLE/JOB before the equals sign')
         fields["strategies"] = {**fields.get("strategies", {}), key.people: strategy}
     return fields
 
 
 def _targets(session: Session, names: Sequence[str], selector: str) -> list[Target]:
     if names and selector:
-        raise UsageProblem("specify either node names or -l SELECTOR, not both")
+        raise UsageError("specify either node names or -l SELECTOR, not both")
     if not names and not selector:
-        raise UsageProblem("specify node names or -l SELECTOR", hint="rmctl drain --help")
+        raise UsageError("specify node names or -l SELECTOR", hint="rmctl drain --help")
     if names:
         return nodes(names)
     selected = fetch_all(session, NODE, {"labelSelector": selector}).items
     matches = [Target(NODE, str(metadata(node)["name"])) for node in selected]
     if not matches:
-        raise UsageProblem(f'-l "{selector}": no nodes match this selector', hint="rmctl get nodes -o wide")
+        raise UsageError(f'-l "{selector}": no nodes match this selector', hint="rmctl get nodes -o wide")
     return matches
 
 
@@ -213,7 +213,7 @@ def _print_preview(preview: Document) -> None:
         )
         detail = job["reason"] if job["target"] or not job["fits"] else ""
         rows.append((str(job["node"]), str(job["job"]), f"{outcome}: {detail}" if detail else outcome))
-    out_lines(lines(rows))
+    out_lines(table_lines(rows))
     if not rows:
         out("no jobs would have to move")
     _print_job_warnings(preview)
@@ -235,14 +235,14 @@ def _start(session: Session, body: Mapping[str, Any], output_format: str, *, wai
         labels = {"created": "started", "tightened": "tightened", "unchanged": "already in progress"}
         for item in items:
             out(f"drain/{safe(item['node'])} {labels.get(item['outcome'], item['outcome'])}")
-        say(session.scope_commands(f"Next: rmctl get drain/{items[0]['node']} -w"))
+        print_info(session.scope_commands(f"Next: rmctl get drain/{items[0]['node']} -w"))
         return 0
     uids = {str(metadata(item["drain"])["uid"]): str(item["node"]) for item in items}
     try:
         finished = _follow(session, uids, live=not output_format)
     except KeyboardInterrupt:
         first = next(iter(uids.values()))
-        say(
+        print_info(
             session.scope_commands(
                 f"the drain continues; watch with rmctl get drain/{first} -w, or cancel with rmctl uncordon {first}"
             )
@@ -265,7 +265,7 @@ def _problem(drain: Document) -> str:
     name, state = f"drain/{metadata(drain)['name']}", ready(drain)
     if state.status == "True" and state.reason != CANCELLED:
         return ""
-    stall = stalled(drain)
+    stall = stalled_condition(drain)
     return f"{name}: {stall.get('message') or state.message}"
 
 
@@ -292,10 +292,10 @@ def _follow(session: Session, uids: Mapping[str, str], *, live: bool) -> list[Do
 
 
 def _is_finished(drain: Document) -> bool:
-    return READY.reached(drain) or bool(stalled(drain))
+    return READY.reached(drain) or bool(stalled_condition(drain))
 
 
-def _report(progress: Progress, change: Change) -> None:
+def _report(progress: Progress, change: WatchChange) -> None:
     document = change.document
     for job in status(document).get("jobs") or ():
         state = "left" if job["status"] == "moved" else job["status"]  # it may have completed, or been deleted

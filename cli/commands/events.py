@@ -11,19 +11,19 @@ from typing import Annotated, Any
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.projects import AllProjects, refuse_name, report_others
+from rmctl.cli.client.projects import AllProjects, all_projects_with_name_error, report_other_projects
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, single_target
 from rmctl.cli.client.watching import RETRY_SECONDS, Outage
 from rmctl.cli.errors import Unreachable
-from rmctl.cli.output.formats import emit, listed
-from rmctl.cli.output.tables import lines
-from rmctl.cli.output.terminal import on_terminal, out_lines, say
-from rmctl.cli.views.wire import World, integer, subject
+from rmctl.cli.output.formats import as_list, emit
+from rmctl.cli.output.tables import table_lines
+from rmctl.cli.output.terminal import on_terminal, out_lines, print_info
+from rmctl.cli.views.wire import ReferenceClock, integer, subject
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.messages import shortened
 
-WIDTHS = (4, 7, 20)
+MIN_COLUMN_WIDTHS = (4, 7, 20)
 """Minimum column widths for lines that are printed one at a time."""
 Event = dict[str, Any]
 
@@ -44,22 +44,27 @@ def events(
     words = [whose] if whose else what or []
     target = single_target(words, session.kind) if words else None
     if target and all_projects:
-        raise refuse_name()
+        raise all_projects_with_name_error()
     project = ALL_PROJECTS if all_projects else ""
     if watch:
         return _print_new_events(session, target, limit, project)
-    items = events_of(session, target, limit, project)
+    items = fetch_events(session, target, limit, project)
     if output_format:
-        emit(listed(items), output_format)
+        emit(as_list(items), output_format)
         return 0
     if items:
-        out_lines(event_lines(items, World(session.now()), whose=target is None, projects=all_projects))
+        out_lines(
+            event_lines(items, ReferenceClock(session.now()), show_resource=target is None, projects=all_projects)
+        )
     else:
-        say(f"no events{f' for {target}' if target else ''}")
+        print_info(f"no events{f' for {target}' if target else ''}")
     if on_terminal() and not (target or all_projects):
         own_projects = ("", session.project)
-        report_others(
-            sum(event.get("project", "") not in own_projects for event in events_of(session, None, limit, ALL_PROJECTS))
+        report_other_projects(
+            sum(
+                event.get("project", "") not in own_projects
+                for event in fetch_events(session, None, limit, ALL_PROJECTS)
+            )
         )
     return 0
 
@@ -67,13 +72,15 @@ def events(
 def _print_new_events(session: Session, target: Target | None, limit: int, project: str) -> int:
     """Print the latest `limit` events, oldest first, then follow new and repeated events until interrupted."""
     for event in stream_events(session, target, limit=limit, project=project):
-        clock, projects = World(session.now()), project == ALL_PROJECTS
-        out_lines(event_lines([event], clock, whose=target is None, projects=projects, least=WIDTHS))
+        clock, projects = ReferenceClock(session.now()), project == ALL_PROJECTS
+        out_lines(
+            event_lines([event], clock, show_resource=target is None, projects=projects, min_widths=MIN_COLUMN_WIDTHS)
+        )
         sys.stdout.flush()
     return 0
 
 
-def events_of(session: Session, target: Target | None, limit: int, project: str = "") -> list[Event]:
+def fetch_events(session: Session, target: Target | None, limit: int, project: str = "") -> list[Event]:
     """Fetch events, newest first. `project` defaults to the session's project."""
     items: list[Event] = session.client.get(paths.EVENTS, _query(session, target, limit, project)).get("items", [])
     return items
@@ -129,16 +136,21 @@ def _query(session: Session, target: Target | None, limit: int, project: str = "
 
 
 def event_lines(
-    events: Sequence[Event], clock: World, *, whose: bool = False, projects: bool = False, least: Sequence[int] = ()
+    events: Sequence[Event],
+    clock: ReferenceClock,
+    *,
+    show_resource: bool = False,
+    projects: bool = False,
+    min_widths: Sequence[int] = (),
 ) -> list[str]:
     """Format events as rows of age, severity, type and count, optional project and resource, and message."""
-    rows = [_cells(event, clock, show_resource=whose) for event in events]
+    rows = [_cells(event, clock, show_resource=show_resource) for event in events]
     if projects:
         rows = [(*row[:3], str(event.get("project") or "-"), *row[3:]) for event, row in zip(events, rows, strict=True)]
-    return lines(rows, least=least)
+    return table_lines(rows, min_widths=min_widths)
 
 
-def _cells(event: Event, clock: World, *, show_resource: bool) -> tuple[str, ...]:
+def _cells(event: Event, clock: ReferenceClock, *, show_resource: bool) -> tuple[str, ...]:
     leading = (clock.age(event.get("lastAt")), str(event.get("severity", "Normal")))
     resource = (subject(event),) if show_resource else ()
     return (
@@ -149,7 +161,7 @@ def _cells(event: Event, clock: World, *, show_resource: bool) -> tuple[str, ...
     )
 
 
-def _repetitions(event: Event, clock: World) -> str:
+def _repetitions(event: Event, clock: ReferenceClock) -> str:
     count = integer(event.get("count"))
     if count < 2:
         return ""

@@ -11,11 +11,11 @@ from typing import Annotated, Any, NamedTuple
 import typer
 
 from rmctl.cli.client.kinds import find_kind
-from rmctl.cli.client.models import Models, Schema, models
+from rmctl.cli.client.schemas import Schema, SchemaSet, load_schemas
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import UsageProblem
-from rmctl.cli.output.formats import emit, listed
-from rmctl.cli.output.tables import lines
+from rmctl.cli.errors import UsageError
+from rmctl.cli.output.formats import as_list, emit
+from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out, out_lines, safe
 from rmctl.resources.canonical_json import without
 
@@ -60,7 +60,7 @@ def explain(
     session: Session = context.obj
     output_format = session.output("json", "yaml")
     word, *steps = STEP.findall(INDEX.sub("", path).replace("/", ".")) or [""]
-    kind, schemas = models(session, word)
+    kind, schemas = load_schemas(session, word)
     schema, field_path = schemas.resolved(schemas.of(kind.name)), kind.name
     for step in steps:
         schema, field_path = _field(schemas, schema, step, field_path)
@@ -71,9 +71,9 @@ def explain(
     return 0
 
 
-def _field(schemas: Models, schema: Schema, step: str, path: str) -> tuple[Schema, str]:
+def _field(schemas: SchemaSet, schema: Schema, step: str, path: str) -> tuple[Schema, str]:
     """Return the schema and path of a field, looking through list items and map values."""
-    inner, inner_path = opened(schemas, schema, path)
+    inner, inner_path = unwrap_schema(schemas, schema, path)
     fields = inner.get("properties") or {}
     if step in fields:
         return schemas.resolved(fields[step]), f"{inner_path}.{step}"
@@ -85,22 +85,22 @@ def _field(schemas: Models, schema: Schema, step: str, path: str) -> tuple[Schem
     matches = get_close_matches(step, fields, n=1)
     suggestion = f" (did you mean {matches[0]}?)" if matches else ""
     known = f"fields: {', '.join(fields)}" if fields else f"{inner_path} has no fields"
-    raise UsageProblem(f'{inner_path} has no field "{safe(step)}"{suggestion}', hint=known)
+    raise UsageError(f'{inner_path} has no field "{safe(step)}"{suggestion}', hint=known)
 
 
-def opened(schemas: Models, schema: Schema, path: str = "") -> tuple[Schema, str]:
+def unwrap_schema(schemas: SchemaSet, schema: Schema, path: str = "") -> tuple[Schema, str]:
     """Unwrap lists and `anyOf` alternatives, and return the inner object's schema and path."""
     schema = schemas.resolved(schema)
     if schema.get("type") == "array" and isinstance(schema.get("items"), dict):
-        return opened(schemas, schema["items"], f"{path}[]")
+        return unwrap_schema(schemas, schema["items"], f"{path}[]")
     for option in schema.get("anyOf", ()):
         inner = schemas.resolved(option)
         if inner.get("properties") or inner.get("type") == "array":
-            return opened(schemas, inner, path)
+            return unwrap_schema(schemas, inner, path)
     return schema, path
 
 
-def _print_schema(schemas: Models, schema: Schema, path: str, *, recursive: bool) -> None:
+def _print_schema(schemas: SchemaSet, schema: Schema, path: str, *, recursive: bool) -> None:
     """Print a schema. As in kubectl, `--recursive` prints an outline without field descriptions."""
     out(safe(f"{path}  {_type(schemas, schema)}"))
     for paragraph in (_description(schemas, schema), _capitalized(_notes(schema))):
@@ -108,11 +108,11 @@ def _print_schema(schemas: Models, schema: Schema, path: str, *, recursive: bool
             out()
             out_lines(_wrapped(paragraph))
     inner, inner_path = _inner_object(schemas, schema, path)
-    rows = list(rows_of(schemas, inner, "", recursive=recursive))
+    rows = list(field_rows(schemas, inner, "", recursive=recursive))
     if rows:
         out()
         out(safe(f"Fields of {inner_path}"))
-    for row, line in zip(rows, lines([(row.name, row.type, row.notes) for row in rows]), strict=True):
+    for row, line in zip(rows, table_lines([(row.name, row.type, row.notes) for row in rows]), strict=True):
         out(f"  {line}")
         out_lines(() if recursive else _wrapped(row.description, " " * 6))
 
@@ -126,22 +126,22 @@ def _capitalized(text: str) -> str:
     return text[:1].upper() + text[1:]
 
 
-def _description(schemas: Models, schema: Schema) -> str:
+def _description(schemas: SchemaSet, schema: Schema) -> str:
     """Return a field's description on one line, falling back to its model's description."""
     text = schema.get("description") or _inner_object(schemas, schema)[0].get("description") or ""
     return " ".join(str(text).split())
 
 
-def _inner_object(schemas: Models, schema: Schema, path: str = "") -> tuple[Schema, str]:
-    """Like `opened`, but also unwrap map values. The map key appears in the path as `*`."""
-    inner, inner_path = opened(schemas, schema, path)
+def _inner_object(schemas: SchemaSet, schema: Schema, path: str = "") -> tuple[Schema, str]:
+    """Like `unwrap_schema`, but also unwrap map values. The map key appears in the path as `*`."""
+    inner, inner_path = unwrap_schema(schemas, schema, path)
     values = inner.get("additionalProperties")
     if isinstance(values, dict) and not inner.get("properties"):
-        return opened(schemas, values, f"{inner_path}.*")
+        return unwrap_schema(schemas, values, f"{inner_path}.*")
     return inner, inner_path
 
 
-def rows_of(schemas: Models, schema: Schema, prefix: str, *, recursive: bool, depth: int = 0) -> Iterator[Row]:
+def field_rows(schemas: SchemaSet, schema: Schema, prefix: str, *, recursive: bool, depth: int = 0) -> Iterator[Row]:
     """Yield an object's fields. With `recursive`, each field is followed by its nested fields."""
     for name, field in (schema.get("properties") or {}).items():
         resolved = schemas.resolved(field)
@@ -150,10 +150,10 @@ def rows_of(schemas: Models, schema: Schema, prefix: str, *, recursive: bool, de
         yield Row(f"{prefix}{name}", _type(schemas, resolved), notes, _description(schemas, resolved))
         inner, inner_path = _inner_object(schemas, resolved, f"{prefix}{name}")
         if recursive and depth < DEEPEST:
-            yield from rows_of(schemas, inner, f"{inner_path}.", recursive=True, depth=depth + 1)
+            yield from field_rows(schemas, inner, f"{inner_path}.", recursive=True, depth=depth + 1)
 
 
-def _type(schemas: Models, schema: Schema) -> str:
+def _type(schemas: SchemaSet, schema: Schema) -> str:
     """Return a short type name, such as `integer`, `[string]`, `{string: number}` or `Ready | delete`."""
     schema = schemas.resolved(schema)
     if "enum" in schema:
@@ -204,7 +204,7 @@ def schema(
     if word:
         kind = find_kind(word)
         if kind is None or kind.name not in BY_NAME:
-            raise UsageProblem(f'no built-in kind "{word}"', hint=f"kinds: {', '.join(BY_NAME)}")
+            raise UsageError(f'no built-in kind "{word}"', hint=f"kinds: {', '.join(BY_NAME)}")
         emit({"$schema": SCHEMA_DRAFT, **_manifest(kind.name)}, output_format)
         return 0
     applied = [name for name, kind in BY_NAME.items() if kind.applied]
@@ -256,7 +256,7 @@ def api_resources(
         if "/" not in str(entry.get("name", "/"))
     ]
     if output_format in ("json", "yaml"):
-        emit(listed(entries), output_format)
+        emit(as_list(entries), output_format)
         return 0
     if output_format == "name":
         for entry in entries:
@@ -272,5 +272,5 @@ def api_resources(
         )
         for entry in entries
     ]
-    out_lines(lines(rows if no_headers else [KINDS_HEADER, *rows]))
+    out_lines(table_lines(rows if no_headers else [KINDS_HEADER, *rows]))
     return 0

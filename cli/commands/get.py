@@ -7,15 +7,20 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client.fetching import fetch, fetch_all, fetch_summaries, served_kinds
-from rmctl.cli.client.kinds import EVERYTHING
-from rmctl.cli.client.projects import AllProjects, elsewhere, refuse_name, report_others
+from rmctl.cli.client.kinds import ALL_KINDS_ALIASES
+from rmctl.cli.client.projects import (
+    AllProjects,
+    all_projects_with_name_error,
+    other_projects_query,
+    report_other_projects,
+)
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, targets
-from rmctl.cli.errors import UsageProblem
-from rmctl.cli.output.formats import FORMATS, emit, listed
+from rmctl.cli.errors import UsageError
+from rmctl.cli.output.formats import FORMATS, as_list, emit
 from rmctl.cli.output.tables import print_table
-from rmctl.cli.output.terminal import on_terminal, safe, say
-from rmctl.cli.views.summary import Layout, Summary, not_ready, summarize_plainly
+from rmctl.cli.output.terminal import on_terminal, print_info, safe
+from rmctl.cli.views.summary import Layout, Summary, not_ready, summary_from_condition
 from rmctl.cli.views.wire import Document, namespace, project_and_name, title
 
 EVENTS = ("events", "event", "ev")
@@ -57,9 +62,7 @@ def get(
     session: Session = context.obj
     output_format = session.output("wide", *FORMATS)
     if what[0].lower() in EVENTS:
-        raise UsageProblem(
-            "events are listed by a separate command", hint=f"rmctl events {' '.join(what[1:])}".rstrip()
-        )
+        raise UsageError("events are listed by a separate command", hint=f"rmctl events {' '.join(what[1:])}".rstrip())
     if what[0].lower() in RECORDS:
         from rmctl.cli.commands.records import show_records
 
@@ -68,16 +71,16 @@ def get(
         from rmctl.cli.commands.server import list_servers
 
         if watch or selector or fields or sort_by or problems:
-            raise UsageProblem("servers are not resources: only -o and --no-headers apply to them")
+            raise UsageError("servers are not resources: only -o and --no-headers apply to them")
         return list_servers(session, what[1:], output_format, headers=not no_headers)
     requested = _targets(session, what)
     query = {name: text for name, text in (("labelSelector", selector), ("fieldSelector", fields)) if text}
     named = any(target.name for target in requested)
     if query and named:
-        raise UsageProblem("a selector cannot be combined with a name")
+        raise UsageError("a selector cannot be combined with a name")
     if all_projects:
         if named:
-            raise refuse_name()
+            raise all_projects_with_name_error()
         requested = [target._replace(project=ALL_PROJECTS) for target in requested]
     projects = all_projects and any(target.kind.namespaced for target in requested)
     agents = all(target.kind.has_agent for target in requested)
@@ -90,10 +93,10 @@ def get(
         )
     revision = ""
     if output_format in ("", "wide"):
-        results = fetch_summaries(session, requested, query, whole=bool(output_format or sort_by))
+        results = fetch_summaries(session, requested, query, full_objects=bool(output_format or sort_by))
     else:
         documents, revision = _documents(session, requested, query)
-        results = list(map(summarize_plainly, documents))
+        results = list(map(summary_from_condition, documents))
 
     def select(summaries: list[Summary]) -> list[Summary]:
         return [
@@ -110,21 +113,23 @@ def get(
         if results:
             _print(session, results, layout)
         else:
-            say(_empty_list_message(session, requested, query, problems=problems, finished=finished))
+            print_info(_empty_list_message(session, requested, query, problems=problems, finished=finished))
         if on_terminal() and not (named or all_projects):
             other_targets = [target._replace(project=ALL_PROJECTS) for target in requested if target.kind.namespaced]
-            report_others(len(select(fetch_summaries(session, other_targets, {**query, **elsewhere(session, fields)}))))
+            report_other_projects(
+                len(select(fetch_summaries(session, other_targets, {**query, **other_projects_query(session, fields)})))
+            )
         return 0
     documents = [summary.document for summary in results]
     single = documents and len(requested) == 1 and requested[0].name
-    emit(documents[0] if single else listed(documents, revision=revision), output_format)
+    emit(documents[0] if single else as_list(documents, revision=revision), output_format)
     return 0
 
 
 def _targets(session: Session, what: list[str]) -> list[Target]:
-    if what[0].lower() in EVERYTHING:
+    if what[0].lower() in ALL_KINDS_ALIASES:
         if len(what) > 1:
-            raise UsageProblem(f"{what[0]}: does not accept names; use KIND NAME or KIND/NAME")
+            raise UsageError(f"{what[0]}: does not accept names; use KIND NAME or KIND/NAME")
         return [Target(kind) for kind in served_kinds(session)]
     return targets(what, session.kind)
 
@@ -153,7 +158,7 @@ def _sorted(summaries: list[Summary], path: str) -> list[Summary]:
 
     if summaries and all(key(summary) == MISSING for summary in summaries):
         hint = "use a field such as .metadata.creationTimestamp"
-        raise UsageProblem(f'--sort-by "{path}": none of the resources has this field', hint=hint)
+        raise UsageError(f'--sort-by "{path}": none of the resources has this field', hint=hint)
     return sorted(summaries, key=key)
 
 
@@ -163,7 +168,7 @@ def _print(session: Session, summaries: list[Summary], layout: Layout) -> None:
     print_table(rows, layout.header if layout.headers else None, status=layout.ready_column)
     if on_terminal() and (unready := not_ready(summaries)):
         step = f"{len(unready)} not ready. Next: rmctl why {title(unready[0])}"
-        say(session.scope_commands(step, namespace(unready[0])))
+        print_info(session.scope_commands(step, namespace(unready[0])))
 
 
 def _empty_list_message(

@@ -10,8 +10,8 @@ import typer
 from rmctl.cli import messages
 from rmctl.cli.client.kinds import find_kind
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import UsageProblem
-from rmctl.cli.output.terminal import out, say
+from rmctl.cli.errors import UsageError
+from rmctl.cli.output.terminal import out, print_info
 from rmctl.resources.names import label_problem
 
 BUNDLE = """\
@@ -74,11 +74,11 @@ def init(
         return write(Path.cwd(), name)
     resolved = find_kind(kind)
     if resolved is None or resolved.name not in STARTERS:
-        raise UsageProblem(f'"{kind}": must be one of {", ".join(STARTERS)}, resource-manager')
+        raise UsageError(f'"{kind}": must be one of {", ".join(STARTERS)}, resource-manager')
     problem = label_problem(name)
     if problem:
-        raise UsageProblem(messages.BAD_NAME.format(kind=resolved.name, name=name, problem=problem))
-    project = f"\n  project: {session.project}" if session.asked_project else ""
+        raise UsageError(messages.BAD_NAME.format(kind=resolved.name, name=name, problem=problem))
+    project = f"\n  project: {session.project}" if session.explicit_project else ""
     out(STARTERS[resolved.name].format(name=name, project=project).rstrip("\n"))
-    say(f"Next: rmctl init {resolved.name} {name} > {name}.yaml, then rmctl plan -f {name}.yaml")
+    print_info(f"Next: rmctl init {resolved.name} {name} > {name}.yaml, then rmctl plan -f {name}.yaml")
     return 0

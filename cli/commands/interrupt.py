@@ -9,10 +9,10 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import nodes
-from rmctl.cli.errors import UsageProblem
-from rmctl.cli.output.durations import seconds
+from rmctl.cli.errors import UsageError
+from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit_all
-from rmctl.cli.output.terminal import out, safe, say
+from rmctl.cli.output.terminal import out, print_info, safe
 from rmctl.resources.instants import rfc3339, timestamp
 
 KINDS = ("spot-interruption", "rebalance")
@@ -49,7 +49,7 @@ def interrupt(
     session: Session = context.obj
     output_format = session.output("json", "yaml", "name")
     if kind not in KINDS:
-        raise UsageProblem(f'--kind "{kind}": must be {" or ".join(KINDS)}')
+        raise UsageError(f'--kind "{kind}": must be {" or ".join(KINDS)}')
     body: dict[str, Any] = {
         "nodes": [target.name for target in nodes(names)],
         "kind": kind,
@@ -63,18 +63,20 @@ def interrupt(
     for item in items:
         out(f"node/{safe(item['node'])} {OUTCOMES.get(item['outcome'], item['outcome'])}")
     first = items[0]["node"]
-    say(session.scope_commands(f"Next: rmctl get interruption/{first} -w, or rmctl uncordon {first} to withdraw it"))
+    print_info(
+        session.scope_commands(f"Next: rmctl get interruption/{first} -w, or rmctl uncordon {first} to withdraw it")
+    )
     return 0
 
 
 def _deadline(text: str) -> dict[str, Any]:
     """Return the request field for a duration (measured on the server's clock) or a timestamp. Raises UsageProblem."""
     try:
-        return {"deadlineSeconds": seconds(text, "--in")}
-    except UsageProblem:
+        return {"deadlineSeconds": parse_duration(text, "--in")}
+    except UsageError:
         pass
     try:
         return {"deadline": rfc3339(timestamp(text))}
     except ValueError:
         expected = "expected a duration such as 2m, or a time such as 2026-01-31T12:00:00Z"
-        raise UsageProblem(f'--deadline "{text}": {expected}') from None
+        raise UsageError(f'--deadline "{text}": {expected}') from None

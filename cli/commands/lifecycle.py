@@ -9,16 +9,16 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch, find_jobs
 from rmctl.cli.client.kinds import MIGRATION, NODE
-from rmctl.cli.client.patching import change, patch, print_changed
+from rmctl.cli.client.patching import patch, patch_resource, print_changed
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, bundle_or_targets, named_targets
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, READY, await_goal, await_ready, parse_goal, paused_rollouts
 from rmctl.cli.commands.audit import finding_cells
-from rmctl.cli.errors import ServerRefused, UsageProblem
-from rmctl.cli.output.durations import seconds
-from rmctl.cli.output.formats import emit, emit_all, label, listed
-from rmctl.cli.output.tables import lines
-from rmctl.cli.output.terminal import out, out_lines, safe, say
+from rmctl.cli.errors import ServerRefused, UsageError
+from rmctl.cli.output.durations import parse_duration
+from rmctl.cli.output.formats import as_list, emit, emit_all, label
+from rmctl.cli.output.tables import table_lines
+from rmctl.cli.output.terminal import out, out_lines, print_info, safe
 from rmctl.cli.views.wire import Document, condition, ready, spec, status
 from rmctl.resources.instants import rfc3339
 
@@ -50,9 +50,9 @@ def start(context: typer.Context, names: Jobs) -> int:
     jobs = [patch(session, target, {"active": True}) for target in targets]
     completed = [target for target, job in zip(targets, jobs, strict=True) if status(job).get("phase") == "completed"]
     advice = "" if completed else session.scope_commands("rmctl get {target} -w")
-    code = print_changed(output_format, targets, jobs, "started", advice, same=completed)
+    code = print_changed(output_format, targets, jobs, "started", advice, unchanged=completed)
     for target in () if output_format else completed:
-        say(session.scope_commands(f"{target} has completed; run it again with rmctl restart {target}"))
+        print_info(session.scope_commands(f"{target} has completed; run it again with rmctl restart {target}"))
     return code
 
 
@@ -73,8 +73,8 @@ def stop(
     code = print_changed(output_format, targets, jobs, "stopped")
     if not output_format:
         for target, job in () if now else running:
-            say(safe(f"{target} {_describe_remaining_process(session, job)}"))
-        say(session.scope_commands(f"Next: rmctl start {str(targets[0]).partition('/')[2]}"))
+            print_info(safe(f"{target} {_describe_remaining_process(session, job)}"))
+        print_info(session.scope_commands(f"Next: rmctl start {str(targets[0]).partition('/')[2]}"))
     return code
 
 
@@ -111,12 +111,12 @@ def restart(
     Exits 3 for a job that is running to completion, 7 on timeout, and 8 as soon as a resource is stalled.
     """
     session: Session = context.obj
-    timeout_seconds = seconds(timeout, "--timeout")
+    timeout_seconds = parse_duration(timeout, "--timeout")
     output_format = session.output("json", "yaml", "name")
     targets = bundle_or_targets(what, session.kind)
     for target in targets:
         if target.kind.name not in RESTARTABLE:
-            raise UsageProblem(f"{target}: only bundles, jobs and node services can be restarted")
+            raise UsageError(f"{target}: only bundles, jobs and node services can be restarted")
     restarted_at = rfc3339(session.now())
     documents = [patch(session, target, {"restartedAt": restarted_at}) for target in targets]
     cron_jobs = [target for target, document in zip(targets, documents, strict=True) if spec(document).get("schedule")]
@@ -140,7 +140,7 @@ def restart(
         )
         out(f"{target} {outcome if wait else 'is being restarted'}")
     if not wait or cron_jobs:
-        say(session.scope_commands(f"Next: rmctl get {targets[0]} -w"))
+        print_info(session.scope_commands(f"Next: rmctl get {targets[0]} -w"))
     return 0
 
 
@@ -159,7 +159,7 @@ def pause(
     session: Session = context.obj
     if what == [SERVER]:
         if not reason:
-            raise UsageProblem("pause server requires --reason, which is recorded in the audit log")
+            raise UsageError("pause server requires --reason, which is recorded in the audit log")
         return _control_server(
             session, paths.HOLD, {"reason": reason}, "paused: no new effects will start", "rmctl resume server"
         )
@@ -178,7 +178,7 @@ def _set_paused(session: Session, what: list[str], reason: str | None, done: str
     output_format = session.output("json", "yaml", "name")
     targets = named_targets(what, session.kind)
     body = {"metadata": {"annotations": {PAUSED_ANNOTATION: reason}}}
-    documents = [change(session, target, body) for target in targets]
+    documents = [patch_resource(session, target, body) for target in targets]
     return print_changed(output_format, targets, documents, done, session.scope_commands(advice))
 
 
@@ -191,10 +191,10 @@ def _control_server(session: Session, path: str, body: dict[str, Any], done: str
     out(f"server {done}")
     findings = response.get("findings") or ()
     if response.get("repaired"):
-        say(f"made {response['repaired']} corrections to claimed capacity")
-    out_lines(f"  {line}" for line in lines([finding_cells(finding) for finding in findings]))
+        print_info(f"made {response['repaired']} corrections to claimed capacity")
+    out_lines(f"  {line}" for line in table_lines([finding_cells(finding) for finding in findings]))
     if advice:
-        say(f"Next: {advice}")
+        print_info(f"Next: {advice}")
     return 0
 
 
@@ -216,7 +216,7 @@ def reconcile(
     for target in targets:
         out(str(target) if output_format == "name" else f"{target} queued")
     if not output_format:
-        say(session.scope_commands(f"Next: rmctl get {targets[0]} -w"))
+        print_info(session.scope_commands(f"Next: rmctl get {targets[0]} -w"))
     return 0
 
 
@@ -235,7 +235,7 @@ def wait(
 ) -> int:
     """Wait for a condition. Exits 0 when it is met, 7 on timeout, 8 as soon as the resource is stalled."""
     session: Session = context.obj
-    timeout_seconds = seconds(timeout, "--timeout")
+    timeout_seconds = parse_duration(timeout, "--timeout")
     output_format = session.output("json", "yaml", "name", "jsonpath")
     targets = named_targets(what, session.kind)
     parsed_goal = parse_goal(goal)
@@ -244,7 +244,7 @@ def wait(
     else:
         documents = await_goal(session, targets, parsed_goal, timeout_seconds)
     if output_format:
-        emit(documents[0] if len(targets) == 1 and documents else listed(documents), output_format)
+        emit(documents[0] if len(targets) == 1 and documents else as_list(documents), output_format)
         return 0
     for document in documents:
         out(f"{label(document)} {parsed_goal}")

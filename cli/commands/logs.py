@@ -17,11 +17,11 @@ from rmctl.cli.client.fetching import fetch, fetch_all, select_jobs
 from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.kinds import BUNDLE, JOB
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import Target, job_words, jobs
-from rmctl.cli.errors import CliError, ServerRefused, TimedOut, UsageProblem
-from rmctl.cli.output.durations import seconds
+from rmctl.cli.client.targets import Target, jobs, parse_job_reference
+from rmctl.cli.errors import CliError, ServerRefused, TimedOut, UsageError
+from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit_json
-from rmctl.cli.output.terminal import on_terminal, safe_lines, say, warn
+from rmctl.cli.output.terminal import on_terminal, print_info, safe_lines, warn
 from rmctl.cli.views.wire import Document, spec
 from rmctl.resources.instants import timestamp
 from rmctl.resources.names import ROLES, JobKey
@@ -34,8 +34,8 @@ MAX_FOLLOWED = 64
 EXEC_TIMEOUT = "60s"
 LONGEST_EXEC_SECONDS = 600.0
 MAX_INPUT = 1024 * 1024
-OUTPUT_CUT = "{command} printed more than 512 KiB; the output was truncated"
-OUTPUT_CUT_HINT = "redirect the output to a file in the job's directory, or reduce it with gzip or tail"
+OUTPUT_TRUNCATED = "{command} printed more than 512 KiB; the output was truncated"
+OUTPUT_TRUNCATED_HINT = "redirect the output to a file in the job's directory, or reduce it with gzip or tail"
 RECONNECT_SECONDS = 45.0
 """Added to the command's timeout, since the node may have to reconnect first."""
 
@@ -72,15 +72,15 @@ def logs(
     session: Session = context.obj
     session.output()
     if role is not None and role not in ROLES:
-        raise UsageProblem(f'--role "{role}": must be one of {", ".join(ROLES)}')
+        raise UsageError(f'--role "{role}": must be one of {", ".join(ROLES)}')
     options = {"--attempt": attempt is not None, "--previous": previous, "--all": everything}
     flags = [name for name, is_set in options.items() if is_set]
     if follow and (attempt is not None or previous):
-        raise UsageProblem(f"-f and {flags[0]} cannot be combined")
+        raise UsageError(f"-f and {flags[0]} cannot be combined")
     if len(flags) > 1:
-        raise UsageProblem(f"{flags[0]} and {flags[1]} cannot be combined")
+        raise UsageError(f"{flags[0]} and {flags[1]} cannot be combined")
     if (job is None) == (selector is None):
-        raise UsageProblem("either JOB or -l SELECTOR is required", hint="rmctl logs --help")
+        raise UsageError("either JOB or -l SELECTOR is required", hint="rmctl logs --help")
     query = {
         **({"attempt": str(attempt)} if attempt is not None else {}),
         **({"previous": "true"} if previous else {}),
@@ -102,7 +102,7 @@ def _print_selected(
             _print_job(session, key, query, tail, _with_job_prefix(key, _write_log), follow=False)
         return 0
     if len(keys) > MAX_FOLLOWED:
-        raise UsageProblem(f"-f follows at most {MAX_FOLLOWED} jobs, but {len(keys)} match {selector}")
+        raise UsageError(f"-f follows at most {MAX_FOLLOWED} jobs, but {len(keys)} match {selector}")
     chunks: Queue[str | Exception | None] = Queue(MAX_FOLLOWED)
 
     def follow_job(key: JobKey) -> None:
@@ -157,10 +157,12 @@ def _print_job(
         output_lines = output_lines[len(output_lines) - tail :] if tail < len(output_lines) else output_lines
     write("".join(output_lines))
     if not text:
-        say(f"job/{key.people} has no output")
+        print_info(f"job/{key.people} has no output")
     elif previous or (truncated and tail is None):
         more = _omitted_output_hint(text, headers) if truncated else ""
-        say(f"attempt {headers.get('rmctl-log-attempt', '-')}, instance {headers.get('rmctl-log-instance', '-')}{more}")
+        print_info(
+            f"attempt {headers.get('rmctl-log-attempt', '-')}, instance {headers.get('rmctl-log-instance', '-')}{more}"
+        )
     return 0
 
 
@@ -170,9 +172,9 @@ def _since(text: str) -> dict[str, str]:
         try:
             timestamp(text)
         except ValueError as error:
-            raise UsageProblem(f"--since {text}: {error}") from None
+            raise UsageError(f"--since {text}: {error}") from None
         return {"sinceTime": text}
-    return {"sinceSeconds": str(max(1, round(seconds(text, "--since"))))}
+    return {"sinceSeconds": str(max(1, round(parse_duration(text, "--since"))))}
 
 
 def _omitted_output_hint(text: str, headers: Mapping[str, str]) -> str:
@@ -190,7 +192,7 @@ def _whole_lines(text: str, *, truncated: bool) -> list[str]:
 
 def _find_job(session: Session, word: str, role: str | None) -> JobKey:
     """Resolve a job reference. A bare bundle name means its only job; raises UsageProblem if it has several."""
-    key = JobKey(*job_words(word, role))
+    key = JobKey(*parse_job_reference(word, role))
     if key.job:
         return key
     jobs = [spec(item) for item in fetch_all(session, JOB).items]
@@ -203,7 +205,7 @@ def _find_job(session: Session, word: str, role: str | None) -> JobKey:
         return key._replace(job=names[0])
     if not names:
         raise ServerRefused(404, "NotFound", f'bundle "{key.bundle}": no {key.role} jobs found')
-    raise UsageProblem(
+    raise UsageError(
         f"{key.bundle} has {len(names)} jobs; choose one of {', '.join(f'{key.bundle}/{key.role}/{n}' for n in names)}"
     )
 
@@ -234,13 +236,15 @@ def _print_stream(session: Session, path: str, query: dict[str, str], key: JobKe
         fallback_note = "; showing the last output stored on the server" if "rmctl-log-stored" in headers else ""
         warn(f"{missing.replace(',', ', ')} did not return any output{fallback_note}")
     elif empty:
-        say(
+        print_info(
             f"job/{key.people} has no output{' in that period' if query.keys() & {'sinceTime', 'sinceSeconds'} else ''}"
         )
     if "rmctl-log-untimed" in headers:
         warn("--since was ignored: the server stores only the tail of this output, without timestamps")
     if "rmctl-log-earlier" in headers:
-        say(f"showing only attempt {headers.get('rmctl-log-attempt', '-')}; use --all to include earlier attempts")
+        print_info(
+            f"showing only attempt {headers.get('rmctl-log-attempt', '-')}; use --all to include earlier attempts"
+        )
     return 0
 
 
@@ -269,9 +273,9 @@ def execute(
     """
     session: Session = context.obj
     output_format = session.output("json")
-    timeout_seconds = seconds(timeout, "--timeout")
+    timeout_seconds = parse_duration(timeout, "--timeout")
     if timeout_seconds > LONGEST_EXEC_SECONDS:
-        raise UsageProblem(f"--timeout {timeout}: must be at most 10m")
+        raise UsageError(f"--timeout {timeout}: must be at most 10m")
     target, command = _split_job_and_command(words)
     body = {"command": command, "timeoutSeconds": timeout_seconds, "input": _read_stdin() if stdin else ""}
     path = f"{paths.item(target, session.project)}/exec"
@@ -284,13 +288,13 @@ def execute(
     if response.get("timedOut"):
         raise TimedOut(f"{command[0]} timed out after {timeout} and was killed")
     if response.get("signal"):
-        say(f"rmctl: {command[0]} was killed by {signal_name(response['signal'])}")
+        print_info(f"rmctl: {command[0]} was killed by {signal_name(response['signal'])}")
         return 128 + int(response["signal"])
     code = int(response.get("code") or 0)
     if response.get("truncated") and code == 0:
-        raise CliError(OUTPUT_CUT.format(command=command[0]), hint=OUTPUT_CUT_HINT)
+        raise CliError(OUTPUT_TRUNCATED.format(command=command[0]), hint=OUTPUT_TRUNCATED_HINT)
     if response.get("truncated"):
-        warn(OUTPUT_CUT.format(command=command[0]))
+        warn(OUTPUT_TRUNCATED.format(command=command[0]))
     return code
 
 
@@ -298,14 +302,14 @@ def _split_job_and_command(words: list[str]) -> tuple[Target, list[str]]:
     job_arg_count = 2 if words[0] in (JOB.name, JOB.plural, *JOB.short) else 1
     command = words[job_arg_count:]
     if not command:
-        raise UsageProblem("a command is required: rmctl exec BUNDLE/ROLE/JOB -- COMMAND")
+        raise UsageError("a command is required: rmctl exec BUNDLE/ROLE/JOB -- COMMAND")
     return jobs(words[:job_arg_count])[0], command
 
 
 def _read_stdin() -> str:
     data = sys.stdin.buffer.read(MAX_INPUT + 1)
     if len(data) > MAX_INPUT:
-        raise UsageProblem("stdin exceeds the limit of 1 MiB")
+        raise UsageError("stdin exceeds the limit of 1 MiB")
     return base64.b64encode(data).decode()
 
 

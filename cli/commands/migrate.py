@@ -17,11 +17,20 @@ from rmctl.cli.client.patching import MANAGER, patch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs, nodes
 from rmctl.cli.client.watching import Deadline, Topic, watch
-from rmctl.cli.errors import INTERRUPTED, ServerRefused, Stalled, UnschedulableError, UsageProblem
+from rmctl.cli.errors import INTERRUPTED, ServerRefused, Stalled, UnschedulableError, UsageError
 from rmctl.cli.output.formats import emit
-from rmctl.cli.output.terminal import out, safe, say
+from rmctl.cli.output.terminal import out, print_info, safe
 from rmctl.cli.typer_app import command_group
-from rmctl.cli.views.wire import Document, condition, holds, moment, ready, status, time_of_day, title
+from rmctl.cli.views.wire import (
+    Document,
+    condition,
+    is_condition_true,
+    parse_timestamp,
+    ready,
+    status,
+    time_of_day,
+    title,
+)
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.messages import NOT_READY
 
@@ -61,12 +70,12 @@ def migrate(
     session: Session = context.obj
     output_format = session.output("json", "yaml", "name")
     if force and not reason.strip():
-        raise UsageProblem("--force requires --reason TEXT")
+        raise UsageError("--force requires --reason TEXT")
     if to is not None and not to.strip():
-        raise UsageProblem('--to "": expected a node name')
+        raise UsageError('--to "": expected a node name')
     targets = jobs(job)
     if len(targets) != 1:
-        raise UsageProblem("only one job can be moved at a time")
+        raise UsageError("only one job can be moved at a time")
     fetch(session, targets[0])
     spec = {
         "job": str(targets[0]).partition("/")[2],
@@ -83,7 +92,7 @@ def migrate(
         emit(fetch(session, migration), output_format)
     else:
         out(f"{targets[0]} is being moved by {migration}")
-        say(session.scope_commands(f"Next: rmctl get {migration} -w"))
+        print_info(session.scope_commands(f"Next: rmctl get {migration} -w"))
     return 0
 
 
@@ -107,14 +116,14 @@ def _follow(session: Session, target: Target, output_format: str) -> int:
     try:
         for migration in _watch_migration(session, target):
             for line in _new_lines(migration, printed):
-                say(line)
+                print_info(line)
             if status(migration).get("outcome"):
                 break
     except KeyboardInterrupt:
         advice = (
             f"watch with `rmctl get {target} -w`, or abort with `rmctl migration abort {target.name} --reason TEXT`"
         )
-        say(session.scope_commands(f"rmctl: stopped watching; the migration continues: {advice}"))
+        print_info(session.scope_commands(f"rmctl: stopped watching; the migration continues: {advice}"))
         return INTERRUPTED
     evicted = migration["spec"].get("force") and status(migration).get("evicted")
     if not evicted:
@@ -132,7 +141,7 @@ def _follow(session: Session, target: Target, output_format: str) -> int:
 
 
 def _duration(migration_status: Document) -> str:
-    times = [moment(phase.get("startedAt")) for phase in migration_status.get("phases") or ()]
+    times = [parse_timestamp(phase.get("startedAt")) for phase in migration_status.get("phases") or ()]
     return f" in {format_duration(times[-1] - times[0])}" if times and times[0] and times[-1] else ""
 
 
@@ -182,7 +191,7 @@ def _placement_timed_out(migration: Document) -> bool:
     """Return True if the migration timed out while looking for a destination node."""
     phases: list[Document] = status(migration).get("phases") or []
     last = phases[-2] if len(phases) > 1 else {}
-    ended, deadline = moment(last.get("endedAt")), moment(last.get("deadline"))
+    ended, deadline = parse_timestamp(last.get("endedAt")), parse_timestamp(last.get("deadline"))
     return last.get("name") == "placing" and ended is not None and deadline is not None and ended >= deadline
 
 
@@ -196,7 +205,7 @@ def abort(
     session: Session = context.obj
     output_format = session.output("json", "yaml", "name")
     if not reason.strip():
-        raise UsageProblem("--reason must not be empty")
+        raise UsageError("--reason must not be empty")
     target = _resolve_migration(session, name)
     _raise_unless_abortable(fetch(session, target))
     patch(session, target, {"abort": {"reason": reason}})
@@ -228,6 +237,6 @@ def _resolve_migration(session: Session, word: str) -> Target:
 def _raise_unless_abortable(migration: Document) -> None:
     """Raise ServerRefused if the migration can no longer be aborted."""
     abortable = condition(migration, "Abortable")
-    if abortable and not holds(migration, "Abortable"):
+    if abortable and not is_condition_true(migration, "Abortable"):
         message = f"{title(migration)} cannot be aborted: {abortable.get('message', '')}"
         raise ServerRefused(CONFLICT, "Conflict", message, hint=f"rmctl why {title(migration)}")

@@ -12,18 +12,18 @@ from rmctl.cli.agent_options import check_address, check_capability, check_capac
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.kinds import NODE
-from rmctl.cli.client.patching import change, patch_all, print_changed
+from rmctl.cli.client.patching import patch_all, patch_resource, print_changed
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, nodes, wire_name
 from rmctl.cli.errors import ServerRefused
 from rmctl.cli.output.formats import emit_json
-from rmctl.cli.output.terminal import out, safe, say, warn
+from rmctl.cli.output.terminal import out, print_info, safe, warn
 from rmctl.cli.typer_app import command_group
 from rmctl.cli.views.wire import ready
 from rmctl.resources.instants import rfc3339
 
 CONFLICT = 409
-EXISTS = (
+NODE_EXISTS_WARNING = (
     "node/{name} already exists: once this token is used, its current agent will no longer be able to connect. "
     "To add another machine, use a different name"
 )
@@ -86,9 +86,9 @@ def join(
         emit_json({**response, "command": command})
     else:
         out(safe(command))
-        say("Run this on the new node. The token can be used only once.")
+        print_info("Run this on the new node. The token can be used only once.")
         if listeners and all(map(_is_local, listeners)):
-            say(LOCAL_ONLY)
+            print_info(LOCAL_ONLY)
     return 0
 
 
@@ -111,7 +111,7 @@ def lost(
             hint=f"to stop scheduling jobs on it, run rmctl cordon {name}",
         )
     annotations = {LOST: rfc3339(session.now()), LOST_REASON: reason or None}
-    updated = change(session, target, {"metadata": {"annotations": annotations}})
+    updated = patch_resource(session, target, {"metadata": {"annotations": annotations}})
     output_format = session.output("json", "yaml", "name")
     return print_changed(output_format, [target], [updated], "declared lost", "rmctl get {target} -w")
 
@@ -127,7 +127,7 @@ def _issue_token(session: Session, name: str, pool: str, labels: list[str]) -> d
         body["pool"] = pool
     response: dict[str, Any] = session.client.send("POST", paths.TOKENS, body)
     if response.get("nodeExists"):
-        warn(EXISTS.format(name=name))
+        warn(NODE_EXISTS_WARNING.format(name=name))
     return response
 
 

@@ -17,17 +17,26 @@ from rmctl.cli.client.address import Address
 from rmctl.cli.client.http import UnixConnection
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import targets
-from rmctl.cli.errors import BadEnvironment, UsageProblem
-from rmctl.cli.output.terminal import out, safe, say
+from rmctl.cli.errors import BadEnvironment, UsageError
+from rmctl.cli.output.terminal import out, print_info, safe
 
 PAGES = "/ui"
-PASSED_UP = ("Accept", "Accept-Encoding", "Cookie", "Origin", "Host", "If-None-Match", "Content-Type", "Sec-Fetch-Site")
-PASSED_DOWN = ("Content-Type", "Content-Encoding", "Content-Disposition", "ETag", "Vary", "Location", "Set-Cookie",
+REQUEST_HEADERS = (
+    "Accept",
+    "Accept-Encoding",
+    "Cookie",
+    "Origin",
+    "Host",
+    "If-None-Match",
+    "Content-Type",
+    "Sec-Fetch-Site",
+)
+RESPONSE_HEADERS = ("Content-Type", "Content-Encoding", "Content-Disposition", "ETag", "Vary", "Location", "Set-Cookie",
                "Cache-Control", "Referrer-Policy", "X-Content-Type-Options", "Content-Security-Policy",
                "Cross-Origin-Opener-Policy", "Cross-Origin-Resource-Policy")  # fmt: skip
 ANSWER_SECONDS = 60.0
 MOST_SENT = 64 * 1024
-PART = 64 * 1024
+CHUNK_BYTES = 64 * 1024
 
 
 def open_pages(
@@ -46,17 +55,17 @@ def open_pages(
     session: Session = context.obj
     session.output()
     if not 0 <= port <= 65535:
-        raise UsageProblem(f"--port {port}: must be between 0 and 65535")
+        raise UsageError(f"--port {port}: must be between 0 and 65535")
     page = _page(session, what)
     token = str(session.client.send("POST", paths.PAGES, {"act": True} if act else {})["token"])
     address = session.address
-    query = urlencode({**({"project": session.project} if session.asked_project else {}), "token": token})
+    query = urlencode({**({"project": session.project} if session.explicit_project else {}), "token": token})
     if address.scheme != "unix":
         _open_browser(f"{address}{page}?{query}", print_only)
         return 0
     proxy = _proxy(address, port)
     _open_browser(f"http://127.0.0.1:{proxy.server_address[1]}{page}?{query}", print_only)
-    say("Proxying to the server. Press Ctrl-C to stop.")
+    print_info("Proxying to the server. Press Ctrl-C to stop.")
     with proxy:
         proxy.serve_forever()
     return 0
@@ -67,7 +76,7 @@ def _page(session: Session, reference: str) -> str:
         return PAGES
     parsed = targets([reference], session.kind)
     if len(parsed) != 1 or not parsed[0].name:
-        raise UsageProblem(f'"{reference}": expected KIND/NAME')
+        raise UsageError(f'"{reference}": expected KIND/NAME')
     return f"{PAGES}/{parsed[0].kind.name}/{quote(parsed[0].name)}"
 
 
@@ -107,7 +116,7 @@ def _proxy(server: Address, port: int) -> ThreadingHTTPServer:
                 connection.connect()
                 assert connection.sock is not None
                 connection.sock.settimeout(ANSWER_SECONDS)
-                headers = {name: self.headers[name] for name in PASSED_UP if name in self.headers}
+                headers = {name: self.headers[name] for name in REQUEST_HEADERS if name in self.headers}
                 connection.request(str(self.command), self.path, body, {**headers, "Rmctl-Door": "listener"})
                 response = connection.getresponse()
                 connection.sock.settimeout(None)  # a followed log may be silent for hours
@@ -121,12 +130,12 @@ def _proxy(server: Address, port: int) -> ThreadingHTTPServer:
         def _answer(self, response: HTTPResponse) -> None:
             """Relay the response, flushing each chunk as it arrives."""
             self.send_response(response.status)
-            for name in PASSED_DOWN:
+            for name in RESPONSE_HEADERS:
                 for value in response.headers.get_all(name) or ():
                     self.send_header(name, value)
             self.end_headers()
             with suppress(OSError, HTTPException):  # either side disconnected
-                while chunk := response.read1(PART):
+                while chunk := response.read1(CHUNK_BYTES):
                     self.wfile.write(chunk)
                     self.wfile.flush()
 

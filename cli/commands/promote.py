@@ -10,10 +10,10 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import bundle_or_targets
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, await_ready
-from rmctl.cli.errors import UsageProblem
-from rmctl.cli.output.durations import seconds
+from rmctl.cli.errors import UsageError
+from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit_all
-from rmctl.cli.output.terminal import out, say
+from rmctl.cli.output.terminal import out, print_info
 
 PROMOTABLE = ("bundle", "node-service")
 
@@ -35,12 +35,12 @@ def promote(
     as a resource is stalled.
     """
     session: Session = context.obj
-    timeout_seconds = seconds(timeout, "--timeout")
+    timeout_seconds = parse_duration(timeout, "--timeout")
     output_format = session.output("json", "yaml", "name")
     targets = bundle_or_targets(what, session.kind)
     for target in targets:
         if target.kind.name not in PROMOTABLE:
-            raise UsageProblem(f"{target}: only bundles and node services can be promoted")
+            raise UsageError(f"{target}: only bundles and node services can be promoted")
     results = []
     for target in targets:
         result = session.client.send("POST", f"{paths.item(target, target.project or session.project)}/promote", {})
@@ -54,5 +54,5 @@ def promote(
     if wait:
         await_ready(session, targets, timeout_seconds)
     elif not output_format and any(result["outcome"] == "promoted" for result in results):
-        say(session.scope_commands(f"Next: rmctl wait {targets[0]}"))
+        print_info(session.scope_commands(f"Next: rmctl wait {targets[0]}"))
     return 0

@@ -10,16 +10,16 @@ import typer
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch
-from rmctl.cli.client.projects import refuse_name
+from rmctl.cli.client.projects import all_projects_with_name_error
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import named_targets
-from rmctl.cli.errors import ServerRefused, UsageProblem
-from rmctl.cli.output.formats import emit, emit_json, listed
-from rmctl.cli.output.tables import lines
-from rmctl.cli.output.terminal import out, out_lines, safe, say
+from rmctl.cli.errors import ServerRefused, UsageError
+from rmctl.cli.output.formats import as_list, emit, emit_json
+from rmctl.cli.output.tables import table_lines
+from rmctl.cli.output.terminal import out, out_lines, print_info, safe
 from rmctl.cli.typer_app import SETTINGS
 from rmctl.cli.views.summary import PROJECT
-from rmctl.cli.views.wire import World, metadata, subject
+from rmctl.cli.views.wire import ReferenceClock, metadata, subject
 from rmctl.resources.durations import format_age, format_duration
 from rmctl.resources.records.messages import shortened
 
@@ -35,32 +35,34 @@ def show_records(session: Session, args: Sequence[str], output_format: str, *, a
     query = {} if all_projects else {"project": session.project}
     if len(args) > 1:
         if all_projects:
-            raise refuse_name()
+            raise all_projects_with_name_error()
         owner = named_targets(args[1:], session.kind)
         if len(owner) != 1:
-            raise UsageProblem("expected one resource")
+            raise UsageError("expected one resource")
         query = {"uid": str(metadata(fetch(session, owner[0])).get("uid", ""))}
     response = session.client.get(path, query)
     records = response.get("items", [])
     if output_format and output_format not in ("wide", "name"):
-        emit(listed(records), output_format)
+        emit(as_list(records), output_format)
         return 0
     if output_format == "name":
-        raise UsageProblem("records have no names; use -o json, yaml or jsonpath=…")
+        raise UsageError("records have no names; use -o json, yaml or jsonpath=…")
     if not records:
-        say(f"no {args[0].lower()}")
+        print_info(f"no {args[0].lower()}")
         return 0
-    rows = {paths.QUEUE: _queue_rows, paths.RUNS: _run_rows}.get(path, _effect_rows)(records, World(session.now()))
+    rows = {paths.QUEUE: _queue_rows, paths.RUNS: _run_rows}.get(path, _effect_rows)(
+        records, ReferenceClock(session.now())
+    )
     if all_projects:
         projects = [str((record.get("owner") or record).get("project") or "-") for record in records]
         rows = [(project, *row) for project, row in zip((PROJECT, *projects), rows, strict=True)]
-    out_lines(lines(rows))
+    out_lines(table_lines(rows))
     if remaining := metadata(response).get("remainingItemCount"):
-        say(f"{remaining} more not shown; use rmctl get {args[0]} KIND/NAME to filter by resource")
+        print_info(f"{remaining} more not shown; use rmctl get {args[0]} KIND/NAME to filter by resource")
     return 0
 
 
-def effect_cells(effect: dict[str, Any], clock: World) -> tuple[str, ...]:
+def effect_cells(effect: dict[str, Any], clock: ReferenceClock) -> tuple[str, ...]:
     """Return an effect's row for `describe`: kind, state, start time, duration, key and error."""
     started = effect.get("startedAt") or effect.get("createdAt")
     since_start, since_end = clock.since(started), clock.since(effect.get("completedAt"))
@@ -78,7 +80,7 @@ def effect_cells(effect: dict[str, Any], clock: World) -> tuple[str, ...]:
     )
 
 
-def _effect_rows(records: Sequence[dict[str, Any]], clock: World) -> list[tuple[str, ...]]:
+def _effect_rows(records: Sequence[dict[str, Any]], clock: ReferenceClock) -> list[tuple[str, ...]]:
     rows = [
         (
             _owner(effect.get("owner") or effect),
@@ -95,7 +97,7 @@ def _effect_rows(records: Sequence[dict[str, Any]], clock: World) -> list[tuple[
     return [("OWNER", "EFFECT", "STATE", "ATTEMPTS", "AGE", "TARGET", "KEY", "ERROR"), *rows]
 
 
-def run_cells(run: dict[str, Any], clock: World) -> tuple[str, ...]:
+def run_cells(run: dict[str, Any], clock: ReferenceClock) -> tuple[str, ...]:
     """Return a run's row for `describe`: workflow, state, age, completed steps, key, and wait reason or error."""
     steps = run.get("steps") or []
     done = sum(step.get("state") == "done" for step in steps)
@@ -104,7 +106,7 @@ def run_cells(run: dict[str, Any], clock: World) -> tuple[str, ...]:
     return (str(run.get("workflow")), str(run.get("state")), age, f"{done} steps done", str(run.get("key")), note)
 
 
-def _run_rows(records: Sequence[dict[str, Any]], clock: World) -> list[tuple[str, ...]]:
+def _run_rows(records: Sequence[dict[str, Any]], clock: ReferenceClock) -> list[tuple[str, ...]]:
     rows: list[tuple[str, ...]] = [
         ("OWNER", "RUN", "WORKFLOW", "STATE", "ATTEMPT", "AGE", "DONE", "WAITING FOR", "ERROR")
     ]
@@ -118,7 +120,7 @@ def _run_rows(records: Sequence[dict[str, Any]], clock: World) -> list[tuple[str
     return rows
 
 
-def _queue_rows(entries: Sequence[dict[str, Any]], clock: World) -> list[tuple[str, ...]]:
+def _queue_rows(entries: Sequence[dict[str, Any]], clock: ReferenceClock) -> list[tuple[str, ...]]:
     rows: list[tuple[str, ...]] = [("KEY", "DUE", "ATTEMPTS", "CLAIMED", "ERROR")]
     for entry in entries:
         due = clock.since(entry.get("dueAt") or entry.get("availableAt"))
@@ -159,9 +161,9 @@ def resolve(
     session: Session = context.obj
     output_format = session.output("json")
     if not reason:
-        raise UsageProblem("--reason is required")
+        raise UsageError("--reason is required")
     if bool(adopt) == absent:
-        raise UsageProblem("specify exactly one of --adopt REF and --absent")
+        raise UsageError("specify exactly one of --adopt REF and --absent")
     body: dict[str, Any] = {"id": _effect_id(session, effect), "reason": reason}
     body |= {"absent": True} if absent else {"adopt": adopt}
     response = session.client.send("POST", paths.RESOLVE, body)
@@ -170,7 +172,7 @@ def resolve(
         return 0
     out(safe(f"effect {response.get('id')} is {response.get('state')}"))
     owner = response.get("owner") or {}
-    say(session.scope_commands(f"Next: rmctl describe {safe(subject(owner))}", str(owner.get("project") or "")))
+    print_info(session.scope_commands(f"Next: rmctl describe {safe(subject(owner))}", str(owner.get("project") or "")))
     return 0
 
 
@@ -188,7 +190,7 @@ def _effect_id(session: Session, text: str) -> str:
     if not ids:
         message = f'no unresolved effect has the key "{safe(text)}"'
         raise ServerRefused(404, "NotFound", message, hint="rmctl get effects -o json")
-    raise UsageProblem(f'{len(ids)} unresolved effects have the key "{safe(text)}"; specify one of {", ".join(ids)}')
+    raise UsageError(f'{len(ids)} unresolved effects have the key "{safe(text)}"; specify one of {", ".join(ids)}')
 
 
 @runs_app.callback(invoke_without_command=True)
@@ -213,13 +215,13 @@ def resume(
     ] = False,
 ) -> int:
     if absent and value is not None:
-        raise UsageProblem("--value and --absent cannot be combined")
+        raise UsageError("--value and --absent cannot be combined")
     body: dict[str, Any] = {"absent": True} if absent else {}
     if value is not None:
         try:
             body["value"] = json.loads(value, parse_constant=_reject_constant)
         except ValueError:
-            raise UsageProblem(f"--value: expected JSON, such as '\"text\"' or 3, got {safe(value)}") from None
+            raise UsageError(f"--value: expected JSON, such as '\"text\"' or 3, got {safe(value)}") from None
     return _control(context.obj, "resume", run, reason, body)
 
 
@@ -236,7 +238,7 @@ def fork(context: typer.Context, run: Run, reason: Reason = "") -> int:
 def _control(session: Session, action: str, run: str, reason: str, extra_fields: dict[str, Any]) -> int:
     output_format = session.output("json")
     if not reason:
-        raise UsageProblem("--reason is required")
+        raise UsageError("--reason is required")
     body = {"run": _run_id(session, run), "do": action, "reason": reason, **extra_fields}
     response = session.client.send("POST", paths.CONTROL_RUNS, body)
     if output_format:
@@ -244,7 +246,7 @@ def _control(session: Session, action: str, run: str, reason: str, extra_fields:
         return 0
     out(safe(f"run {response.get('id')} is {response.get('state')}"))
     owner = response.get("owner") or {}
-    say(session.scope_commands(f"Next: rmctl describe {safe(subject(owner))}", str(owner.get("project") or "")))
+    print_info(session.scope_commands(f"Next: rmctl describe {safe(subject(owner))}", str(owner.get("project") or "")))
     return 0
 
 
@@ -255,10 +257,10 @@ def _reject_constant(text: str) -> Any:
 def _run_id(session: Session, text: str) -> str:
     """Return the run ID that starts with `text`. Raises UsageProblem unless exactly one does."""
     if not text:
-        raise UsageProblem("RUN: expected a run ID or a prefix of one", hint="rmctl runs")
+        raise UsageError("RUN: expected a run ID or a prefix of one", hint="rmctl runs")
     ids = [str(run["id"]) for run in session.client.get(paths.RUNS, {"id": text}).get("items", [])]
     if len(ids) == 1:
         return ids[0]
     if not ids:
-        raise UsageProblem(f'no run ID starts with "{safe(text)}"', hint="rmctl runs")
-    raise UsageProblem(f'{len(ids)} run IDs start with "{safe(text)}"', hint="rmctl runs")
+        raise UsageError(f'no run ID starts with "{safe(text)}"', hint="rmctl runs")
+    raise UsageError(f'{len(ids)} run IDs start with "{safe(text)}"', hint="rmctl runs")

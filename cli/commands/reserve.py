@@ -13,26 +13,26 @@ from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.kinds import RESERVATION
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.waiting import Value, await_goal
+from rmctl.cli.client.waiting import JsonPathGoal, await_goal
 from rmctl.cli.commands.apply import MANAGER
-from rmctl.cli.errors import UNSCHEDULABLE, UsageProblem
-from rmctl.cli.output.durations import seconds
+from rmctl.cli.errors import UNSCHEDULABLE, UsageError
+from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
-from rmctl.cli.output.terminal import out, out_lines, say
+from rmctl.cli.output.terminal import out, out_lines, print_info
 from rmctl.cli.views.previews import preview_lines
-from rmctl.cli.views.wire import Document, condition, holds
+from rmctl.cli.views.wire import Document, condition, is_condition_true
 
 ANSWER_SECONDS = "1m"
 
 
-class Answered(Value):
+class PlacementDecided(JsonPathGoal):
     """Reached once the reservation is placed or pending, but not while it is preempting other reservations."""
 
     def reached(self, document: Document) -> bool:
         return super().reached(document) and not (document.get("status") or {}).get("victims")
 
 
-ANSWERED = Answered("{.status.conditions[0].type}")
+PLACEMENT_DECIDED = PlacementDecided("{.status.conditions[0].type}")
 
 """Met as soon as the controller has reconciled the reservation."""
 
@@ -81,7 +81,7 @@ def reserve(
 ) -> int:
     """Reserve devices and capacity in a pool. Exits 6 if nothing is free, in which case the reservation is queued."""
     session: Session = context.obj
-    timeout_seconds = seconds(timeout, "--timeout")
+    timeout_seconds = parse_duration(timeout, "--timeout")
     _check_flags(gpus=gpus, gpu_units=gpu_units, selector=selector, nvlink=nvlink, gang=gang, domain=domain)
     devices = [_device_request({"count": gpus}, selector, nvlink=nvlink)] if gpus is not None else []
     if gpu_units is not None:
@@ -102,21 +102,21 @@ def reserve(
         preemptible=preemptible,
         preempts=preempts,
     )
-    target = Target(RESERVATION, name or f"r-{secrets.token_hex(4)}", session.asked_project or "")
+    target = Target(RESERVATION, name or f"r-{secrets.token_hex(4)}", session.explicit_project or "")
     document = {
         "apiVersion": "rmctl/v1",
         "kind": "reservation",
-        "metadata": _without_defaults(name=target.name, project=session.asked_project),
+        "metadata": _without_defaults(name=target.name, project=session.explicit_project),
         "spec": spec,
     }
     if dry_run not in ("", "server"):
-        raise UsageProblem(f'--dry-run "{dry_run}": must be server')
+        raise UsageError(f'--dry-run "{dry_run}": must be server')
     if dry_run:
         return _preview(session, document)
     (item,) = session.client.send("POST", paths.BATCH, {"fieldManager": MANAGER, "documents": [document]})["items"]
     if item.get("outcome") == "configured":
-        say(f"{target} already existed and was updated")
-    await_goal(session, [target], ANSWERED, timeout_seconds)
+        print_info(f"{target} already existed and was updated")
+    await_goal(session, [target], PLACEMENT_DECIDED, timeout_seconds)
     return _print_outcome(session, target)
 
 
@@ -134,7 +134,7 @@ def _preview(session: Session, document: dict[str, Any]) -> int:
 def _print_outcome(session: Session, target: Target) -> int:
     output_format = session.output("json", "yaml", "name")
     reservation = fetch(session, target)
-    booked = holds(reservation, "Booked") and not holds(reservation, "Unschedulable")
+    booked = is_condition_true(reservation, "Booked") and not is_condition_true(reservation, "Unschedulable")
     if output_format:
         emit(reservation, output_format)
     elif booked:
@@ -149,7 +149,9 @@ def _print_outcome(session: Session, target: Target) -> int:
             "message", ""
         )
         out(f"{target} is waiting: {reason}")
-        say(session.scope_commands(f"Next: rmctl wait {target} --for=condition=Booked, or rmctl delete {target}"))
+        print_info(
+            session.scope_commands(f"Next: rmctl wait {target} --for=condition=Booked, or rmctl delete {target}")
+        )
     return 0 if booked else UNSCHEDULABLE
 
 
@@ -162,26 +164,26 @@ def _check_flags(
 ) -> None:
     """Raise UsageProblem if a flag is used without the flag that it depends on."""
     if selector and gpus is None and gpu_units is None:
-        raise UsageProblem("--selector requires --gpus or --gpu-units")
+        raise UsageError("--selector requires --gpus or --gpu-units")
     if nvlink and gpus is None:
-        raise UsageProblem("--nvlink requires --gpus")
+        raise UsageError("--nvlink requires --gpus")
     if domain and gang is None:
-        raise UsageProblem("--domain requires --gang")
+        raise UsageError("--domain requires --gang")
 
 
 def _milli(vcpu: float) -> int:
     """Convert vCPUs to millicores. Raises UsageProblem unless the result is a positive integer."""
     milli = round(vcpu * 1000) if isfinite(vcpu) else 0
     if milli < 1 or abs(vcpu * 1000 - milli) > 1e-6:
-        raise UsageProblem(f"--vcpu {vcpu:g}: must be a positive multiple of 0.001")
+        raise UsageError(f"--vcpu {vcpu:g}: must be a positive multiple of 0.001")
     return milli
 
 
 def _whole_seconds(length: str) -> int:
     """Parse a duration. Raises UsageProblem unless it is a whole number of seconds."""
-    span = seconds(length, "--for")
+    span = parse_duration(length, "--for")
     if span != int(span):
-        raise UsageProblem(f"--for {length}: must be a whole number of seconds")
+        raise UsageError(f"--for {length}: must be a whole number of seconds")
     return int(span)
 
 

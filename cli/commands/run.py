@@ -16,12 +16,12 @@ from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.kinds import BUNDLE, JOB, NODE, POOL
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, target_named
-from rmctl.cli.client.waiting import BLOCKING, stalled
+from rmctl.cli.client.waiting import BLOCKING_REASONS, stalled_condition
 from rmctl.cli.client.watching import RETRY_SECONDS, Deadline, Outage, Topic, watch
-from rmctl.cli.errors import CliError, ServerRefused, Stalled, TimedOut, Unreachable, UsageProblem
-from rmctl.cli.output.durations import seconds
+from rmctl.cli.errors import CliError, ServerRefused, Stalled, TimedOut, Unreachable, UsageError
+from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.progress import LineProgress
-from rmctl.cli.output.terminal import on_terminal, out, safe_lines, say, warn
+from rmctl.cli.output.terminal import on_terminal, out, print_info, safe_lines, warn
 from rmctl.cli.views.wire import Document, blocker, metadata, ready, spec, status
 from rmctl.resources.durations import format_duration
 from rmctl.resources.names import ROLES, JobKey
@@ -31,10 +31,10 @@ from rmctl.resources.records.exits import legacy_cause, signal_name
 JOB_NAME = "run"
 STARTED = ("running", "stopping", "completed", "dropped")
 START_BLOCKERS = ("StartDelayed", "StartFailed", "EffectUnknown")
-ENDED = ("completed", "dropped")
+FINISHED = ("completed", "dropped")
 EVICTIONS = ("evicted", "reclaimed", "preempted")
 OUTPUT_SECONDS = 30.0
-KEPT_MIB = 2048
+LOG_RETENTION_MIB = 2048
 """Equal to a node's default log space for all jobs, so that a slow reader of stdout loses no output."""
 UNESCAPED = re.compile(r"(?<!\$)\$\{(?!(?:node\.address|job\.[-a-z0-9/]+\.(?:address|port|all))\})")
 """Matches a `${` that is neither escaped nor the start of an address reference."""
@@ -73,12 +73,12 @@ def run(
     session: Session = context.obj
     session.output()
     if not (command or image):
-        raise UsageProblem("a command is required: rmctl run -- COMMAND [ARGUMENT]...")
-    timeout_seconds = seconds(timeout, "--timeout") if timeout else None
+        raise UsageError("a command is required: rmctl run -- COMMAND [ARGUMENT]...")
+    timeout_seconds = parse_duration(timeout, "--timeout") if timeout else None
     bundle = target_named(BUNDLE, name or f"run-{secrets.token_hex(4)}")
     bundle_spec = {
         "pool": pool or (_pool_of(session, node) if node else _only_pool(session)),
-        "deleteAfterSeconds": seconds(keep, "--keep"),
+        "deleteAfterSeconds": parse_duration(keep, "--keep"),
         "jobs": [
             {
                 "jobName": JOB_NAME,
@@ -87,7 +87,7 @@ def run(
                 **({"node": node} if node else {}),
                 "env": _environment(env or ()),
                 "runToCompletion": True,
-                "log": {"keepMiB": KEPT_MIB},
+                "log": {"keepMiB": LOG_RETENTION_MIB},
                 "requirements": {
                     "requiredCapacity": cpu,
                     "requiredMemoryMiB": memory,
@@ -102,7 +102,7 @@ def run(
     session.client.send("POST", paths.collection(BUNDLE, session.project), document)
     if detach:
         out(str(bundle))
-        say(session.scope_commands(f"Next: rmctl logs {bundle.name} -f"))
+        print_info(session.scope_commands(f"Next: rmctl logs {bundle.name} -f"))
         return 0
     try:
         return _attach(session, bundle, timeout_seconds)
@@ -123,7 +123,7 @@ def _pool_of(session: Session, node: str) -> str:
 def _environment(assignments: Any) -> dict[str, str]:
     for assignment in assignments:
         if "=" not in assignment[1:]:
-            raise UsageProblem(f'--env "{assignment}": must be NAME=VALUE')
+            raise UsageError(f'--env "{assignment}": must be NAME=VALUE')
     return {name: _verbatim(value) for name, value in (assignment.split("=", 1) for assignment in assignments)}
 
 
@@ -143,14 +143,14 @@ def _attach(session: Session, bundle: Target, timeout_seconds: float | None) -> 
     except (Stalled, TimedOut):
         _delete(session, bundle)
         raise
-    output, outage, output_deadline = Output(session, job), Outage(session), None
+    output, outage, output_deadline = OutputPrinter(session, job), Outage(session), None
     outage.end()
     while True:
         try:
             output.follow()
             document = fetch(session, job)
             outage.end()
-            if status(document).get("phase") in ENDED:
+            if status(document).get("phase") in FINISHED:
                 output_deadline = output_deadline or Deadline(OUTPUT_SECONDS)
                 if _is_complete(output, output_deadline):
                     output.print_stored_end()
@@ -177,11 +177,13 @@ def _await_start(session: Session, job: Target, timeout_seconds: float | None) -
             state, cause = ready(change.document), blocker(change.document)
             if status(change.document).get("phase") in STARTED:
                 return
-            if stall := stalled(change.document):
+            if stall := stalled_condition(change.document):
                 raise Stalled(str((cause or stall).get("message")))
             explanation, reason = state.message, cause.get("reason")
             # A delay is reported once, since its message changes with the progress of an image pull.
-            if state.reason in BLOCKING or (reason in START_BLOCKERS and not reason == previous == "StartDelayed"):
+            if state.reason in BLOCKING_REASONS or (
+                reason in START_BLOCKERS and not reason == previous == "StartDelayed"
+            ):
                 progress.update(str(job), explanation)
             previous = reason or previous
     except TimeoutError:
@@ -190,27 +192,27 @@ def _await_start(session: Session, job: Target, timeout_seconds: float | None) -
         ) from None
 
 
-def _is_complete(output: Output, deadline: Deadline) -> bool:
+def _is_complete(output: OutputPrinter, deadline: Deadline) -> bool:
     """Return True once no more output is expected. After a server restart, the node may need time to reconnect."""
-    if output.missing or output.cut:
+    if output.missing or output.truncated:
         try:
             deadline.left()
         except TimeoutError:
-            if not output.cut:
+            if not output.truncated:
                 warn(f"{output.missing} did not return the end of the output")
         else:
             return False
     return True
 
 
-def _check_output(output: Output, code: int) -> int:
+def _check_output(output: OutputPrinter, code: int) -> int:
     """Return the command's exit code. Raises CliError if the command succeeded but some output was lost."""
-    if not (output.lost or output.cut):
+    if not (output.lost or output.truncated):
         return code
     amount = size_of(output.lost) if output.lost else "some"
     problem = f"{amount} of the command's output was lost: the node discarded it before it was read"
-    if output.cut:
-        part = "beginning" if output.only_end else "end"
+    if output.truncated:
+        part = "beginning" if output.tail_only else "end"
         problem = f"the {part} of the command's output was lost: {output.missing or 'the node'} did not return it"
     if code == 0:
         raise CliError(problem, hint="redirect the output to a file, or reduce it with gzip")
@@ -218,7 +220,7 @@ def _check_output(output: Output, code: int) -> int:
     return code
 
 
-class Output:
+class OutputPrinter:
     """Prints a job's output: raw bytes, or escaped text on a terminal.
 
     `printed` is the current offset in the output, and `lost` counts the missing bytes before that offset.
@@ -231,9 +233,9 @@ class Output:
         self._line_open = False
         self.printed = 0
         self.lost = 0
-        self.cut = False
+        self.truncated = False
         """True if the server's stored output is too incomplete to continue from."""
-        self.only_end = False
+        self.tail_only = False
         """True if only the tail of the output was printed."""
         self.missing = ""
         """The nodes that did not return output for the last request."""
@@ -241,13 +243,13 @@ class Output:
     def follow(self) -> None:
         """Print any new output until the job finishes or the server closes the stream. Raises Unreachable."""
         headers: dict[str, str] = {}
-        offset, self.cut = 0, False
+        offset, self.truncated = 0, False
         for part in stream_output(self._session, self._path, {"follow": "1", "untilEnd": "1"}, headers):
             attempt = headers.get("rmctl-log-attempt", self._attempt)
             if attempt != self._attempt:
                 self._attempt, self.printed = attempt, 0
             if part == 0 or {"rmctl-log-stored", "rmctl-log-truncated"} <= headers.keys():
-                self.cut = True  # the offset is unknown until the node itself serves the output
+                self.truncated = True  # the offset is unknown until the node itself serves the output
                 break
             if isinstance(part, int):
                 offset += part
@@ -260,11 +262,11 @@ class Output:
 
     def print_stored_end(self) -> None:
         """If the node returned nothing, print the complete lines of the tail stored on the server."""
-        if self.cut and not self.printed:
+        if self.truncated and not self.printed:
             parts = stream_output(self._session, self._path, {}, {})
             tail = b"".join(part for part in parts if isinstance(part, bytes))
             self._write(tail.partition(b"\n")[2] or tail)
-            self.only_end = bool(tail)
+            self.tail_only = bool(tail)
 
     def _skip_to(self, offset: int) -> None:
         if offset > self.printed:
@@ -291,9 +293,9 @@ def _exit_code(job: Document) -> int:
             f"the command was evicted before it finished and will not be retried: {last.get('reason') or cause}"
         )
     if cause == "outOfMemory":
-        say(f"rmctl: {last.get('reason') or 'out of memory'}; use --memory to raise the limit")
+        print_info(f"rmctl: {last.get('reason') or 'out of memory'}; use --memory to raise the limit")
     if last.get("signal"):
-        say(f"rmctl: the command was killed by {signal_name(last['signal'])}")
+        print_info(f"rmctl: the command was killed by {signal_name(last['signal'])}")
         return 128 + int(last["signal"])
     if last.get("code") is None or (last["code"] == 0 and cause != "exited"):
         raise Stalled(ready(job).message)
@@ -308,4 +310,4 @@ def _delete(session: Session, bundle: Target) -> None:
             "DELETE", paths.item(bundle, session.project), {"kind": "DeleteOptions", "apiVersion": "v1"}
         )
     except CliError as error:
-        say(session.scope_commands(f"rmctl: {error.message}; to stop the command: rmctl delete {bundle}"))
+        print_info(session.scope_commands(f"rmctl: {error.message}; to stop the command: rmctl delete {bundle}"))

@@ -9,12 +9,12 @@ import typer
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import BadManifest, Problem, UsageProblem
-from rmctl.cli.output.formats import emit, listed
-from rmctl.cli.output.tables import lines
-from rmctl.cli.output.terminal import out, out_lines, safe, say, warn
+from rmctl.cli.errors import BadManifest, Problem, UsageError
+from rmctl.cli.output.formats import as_list, emit
+from rmctl.cli.output.tables import table_lines
+from rmctl.cli.output.terminal import out, out_lines, print_info, safe, warn
 from rmctl.cli.typer_app import command_group
-from rmctl.cli.views.wire import World
+from rmctl.cli.views.wire import ReferenceClock
 from rmctl.resources.names import label_problem
 from rmctl.resources.records.messages import abridged
 
@@ -46,7 +46,7 @@ def set_(
     out(safe(f"secret/{name} {key} {response.get('outcome')}"))
     if len(value) < MIN_MASKED_CHARACTERS:
         warn(f"the value is shorter than {MIN_MASKED_CHARACTERS} characters, so it is not masked in logs")
-    say(f"Jobs receive the value on their next start via secretEnv: {{NAME: {{secret: {name}, key: {key}}}}}")
+    print_info(f"Jobs receive the value on their next start via secretEnv: {{NAME: {{secret: {name}, key: {key}}}}}")
     return 0
 
 
@@ -57,13 +57,13 @@ def list_(context: typer.Context) -> int:
     output_format = session.output("json", "yaml")
     entries = session.client.get(_path(session)).get("items", [])
     if output_format:
-        emit(listed(entries), output_format)
+        emit(as_list(entries), output_format)
         return 0
     if not entries:
-        say(f"no secrets in project {session.project}")
+        print_info(f"no secrets in project {session.project}")
         return 0
-    clock = World(session.now())
-    out_lines(lines([HEADER, *(_cells(entry, clock) for entry in entries)]))
+    clock = ReferenceClock(session.now())
+    out_lines(table_lines([HEADER, *(_cells(entry, clock) for entry in entries)]))
     return 0
 
 
@@ -87,9 +87,9 @@ def delete(
 def _path(session: Session, name: str = "", key: str = "") -> str:
     problem = label_problem(name) if name else None
     if problem:
-        raise UsageProblem(f'secret name "{safe(name)}": {problem}')
+        raise UsageError(f'secret name "{safe(name)}": {problem}')
     if key and not key.replace("-", "").replace("_", "").replace(".", "").isalnum():
-        raise UsageProblem(f'key "{safe(key)}": only letters, digits, hyphens, dots and underscores are allowed')
+        raise UsageError(f'key "{safe(key)}": only letters, digits, hyphens, dots and underscores are allowed')
     parts = [part for part in (name, key) if part]
     return "/".join([f"{paths.ROOT}/namespaces/{session.project}/secrets", *parts])
 
@@ -116,7 +116,7 @@ def _decode(data: bytes) -> str:
         raise BadManifest([Problem("stdin", f"invalid UTF-8 at byte {error.start}")]) from None
 
 
-def _cells(entry: dict[str, Any], clock: World) -> tuple[str, ...]:
+def _cells(entry: dict[str, Any], clock: ReferenceClock) -> tuple[str, ...]:
     used_by = abridged(entry.get("usedBy") or (), MAX_NAMED_USERS)
     digest = "value missing" if entry.get("missing") else str(entry.get("digest", ""))
     return (str(entry.get("name")), str(entry.get("key")), digest, clock.age(entry.get("setAt")), used_by or "-")

@@ -13,14 +13,14 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.address import data_folder
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.watching import Deadline
-from rmctl.cli.errors import CliError, ServerRefused, TimedOut, Unreachable, UsageProblem
-from rmctl.cli.output.durations import seconds
-from rmctl.cli.output.formats import emit, listed
-from rmctl.cli.output.tables import lines
-from rmctl.cli.output.terminal import out, out_lines, safe, say
+from rmctl.cli.errors import CliError, ServerRefused, TimedOut, Unreachable, UsageError
+from rmctl.cli.output.durations import parse_duration
+from rmctl.cli.output.formats import as_list, emit
+from rmctl.cli.output.tables import table_lines
+from rmctl.cli.output.terminal import out, out_lines, print_info, safe
 from rmctl.cli.server.store_url import STORE_HELP, store_problem
 from rmctl.cli.typer_app import SETTINGS
-from rmctl.cli.views.wire import World
+from rmctl.cli.views.wire import ReferenceClock
 from rmctl.resources.durations import format_age, format_duration
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None, context_settings=SETTINGS)
@@ -54,11 +54,11 @@ def server(
     if context.invoked_subcommand is not None:
         return 0
     if dev:
-        from rmctl.cli.server.workbench import work
+        from rmctl.cli.server.workbench import run_workbench
 
-        return work(context.obj, dev)
+        return run_workbench(context.obj, dev)
     if store is not None and (problem := store_problem(store)):
-        raise UsageProblem(f"--store: {problem}")
+        raise UsageError(f"--store: {problem}")
     run = import_module("rmctl.cli.server.main").run
     code = run(
         data=data or data_folder(),
@@ -80,12 +80,12 @@ def status(context: typer.Context) -> int:
     if output_format:
         emit(info, output_format)
         return 0
-    uptime_seconds = World(session.now()).since(info.get("startedAt"))
+    uptime_seconds = ReferenceClock(session.now()).since(info.get("startedAt"))
     uptime = f", up {format_duration(uptime_seconds)}" if uptime_seconds is not None else ""
     out(f"server running at {session.address}, pid {info.get('pid')}{uptime}")
     out()
     hidden = ("pid", "kind", "apiVersion", "metadata")
-    out_lines(lines([(LABELS.get(key, key), _cell(value)) for key, value in info.items() if key not in hidden]))
+    out_lines(table_lines([(LABELS.get(key, key), _cell(value)) for key, value in info.items() if key not in hidden]))
     return 0
 
 
@@ -101,9 +101,9 @@ def list_servers(session: Session, names: list[str], output_format: str, *, head
     if output_format == "name":
         out_lines([safe(member["name"]) for member in members])
     elif output_format not in ("", "wide"):
-        emit(listed(members), output_format)
+        emit(as_list(members), output_format)
     else:
-        clock = World(session.now())
+        clock = ReferenceClock(session.now())
         rows = [("NAME", "STATE", "NODES", "AGE", "HEARTBEAT", "VERSION", "ADDRESS")] if headers else []
         for member in members:
             age, heartbeat_age = (
@@ -120,7 +120,7 @@ def list_servers(session: Session, names: list[str], output_format: str, *, head
                     member["address"],
                 )
             )
-        out_lines(lines(rows))
+        out_lines(table_lines(rows))
     return 0
 
 
@@ -139,7 +139,7 @@ def stop(
     Migrations in progress continue when the server next starts.
     """
     session: Session = context.obj
-    timeout_seconds = seconds(timeout, "--timeout")
+    timeout_seconds = parse_duration(timeout, "--timeout")
     session.output()
     try:
         pid = session.client.get(paths.SERVER).get("pid")
@@ -149,16 +149,16 @@ def stop(
         out(f"no server is running at {session.address}")
         return 0
     if abort_migrations:
-        from rmctl.cli.client.moves import abort_all
+        from rmctl.cli.client.migrations import abort_all
         from rmctl.controllers.messages import counted
 
         aborted, remaining = abort_all(session, "the server is stopping")
-        say(f"{counted(aborted, 'migration')} aborted, {remaining} will continue when the server restarts")
+        print_info(f"{counted(aborted, 'migration')} aborted, {remaining} will continue when the server restarts")
     session.client.send("POST", paths.STOP, {})
     session.client.close()
     _await_exit(session, timeout_seconds, pid)
     out(f"server stopped, pid {pid}")
-    say("Jobs keep running. To start the server again: rmctl server")
+    print_info("Jobs keep running. To start the server again: rmctl server")
     return 0
 
 

@@ -9,13 +9,13 @@ import typer
 
 from rmctl.cli.client.fetching import fetch_all
 from rmctl.cli.client.kinds import JOB, NODE, POOL, find_kind
-from rmctl.cli.client.projects import AllProjects, elsewhere, report_others
+from rmctl.cli.client.projects import AllProjects, other_projects_query, report_other_projects
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS
-from rmctl.cli.errors import UsageProblem
-from rmctl.cli.output.formats import emit, listed
-from rmctl.cli.output.tables import lines
-from rmctl.cli.output.terminal import on_terminal, out_lines, say
+from rmctl.cli.errors import UsageError
+from rmctl.cli.output.formats import as_list, emit
+from rmctl.cli.output.tables import table_lines
+from rmctl.cli.output.terminal import on_terminal, out_lines, print_info
 from rmctl.cli.views.summary import PROJECT
 from rmctl.cli.views.wire import Document, integer, metadata, namespace, spec, status, title
 from rmctl.resources.quantities import format_number, format_requirements
@@ -37,12 +37,14 @@ def top(
     output_format = session.output("json", "yaml")
     kind = find_kind(what, KINDS)
     if kind is None:
-        raise UsageProblem(f'"{what}": expected nodes, pools or jobs')
+        raise UsageError(f'"{what}": expected nodes, pools or jobs')
     items = fetch_all(session, kind, project=ALL_PROJECTS if all_projects else "").items
     if output_format:
-        emit(listed(items), output_format)
+        emit(as_list(items), output_format)
         return 0
-    header, cells = {NODE.name: (NODES, _node), POOL.name: (POOLS, _pool), JOB.name: (JOBS, _job)}[kind.name]
+    header, cells = {NODE.name: (NODES, _node_cells), POOL.name: (POOLS, _pool_cells), JOB.name: (JOBS, _job_cells)}[
+        kind.name
+    ]
     if kind is JOB:
         items = _placed(items)
     counts_own_jobs = kind is NODE and session.client.is_limited
@@ -54,13 +56,13 @@ def top(
         header = (PROJECT, *header)
         rows = [(namespace(item), *row) for item, row in zip(ranked, rows, strict=True)]
     if rows:
-        out_lines(lines(rows if no_headers else [header, *rows]))
+        out_lines(table_lines(rows if no_headers else [header, *rows]))
     else:
-        say(f"no {kind.plural}")
+        print_info(f"no {kind.plural}")
     if rows and counts_own_jobs:
-        say("JOBS counts only the jobs in your projects; the other columns include all projects")
+        print_info("JOBS counts only the jobs in your projects; the other columns include all projects")
     if kind.namespaced and not all_projects and on_terminal():
-        report_others(len(_placed(fetch_all(session, kind, elsewhere(session), ALL_PROJECTS).items)))
+        report_other_projects(len(_placed(fetch_all(session, kind, other_projects_query(session), ALL_PROJECTS).items)))
     return 0
 
 
@@ -89,7 +91,7 @@ def _claimed(item: Document) -> float:
             return _number((spec(item).get("requirements") or {}).get("requiredCapacity"))
 
 
-def _node(item: Document) -> tuple[str, ...]:
+def _node_cells(item: Document) -> tuple[str, ...]:
     vcpu, cores, memory = (_amount(item, name) for name in ("vcpu", "cores", "memory"))
     return (
         str(metadata(item).get("name")),
@@ -101,7 +103,7 @@ def _node(item: Document) -> tuple[str, ...]:
     )
 
 
-def _pool(item: Document) -> tuple[str, ...]:
+def _pool_cells(item: Document) -> tuple[str, ...]:
     pool_status = status(item)
     total, claimed = pool_status.get("totalCapacity"), pool_status.get("claimedCapacity")
     return (
@@ -113,7 +115,7 @@ def _pool(item: Document) -> tuple[str, ...]:
     )
 
 
-def _job(item: Document) -> tuple[str, ...]:
+def _job_cells(item: Document) -> tuple[str, ...]:
     restarts = status(item).get("restarts") or {}
     return (
         title(item).removeprefix("job/"),

@@ -22,8 +22,8 @@ from rmctl.cli.demo.workspace import check_unused, clear, free_port
 from rmctl.cli.flags import Flags
 from rmctl.cli.manifests.documents import load
 from rmctl.cli.output.progress import open_progress
-from rmctl.cli.output.tables import lines
-from rmctl.cli.output.terminal import out, out_lines, safe, say
+from rmctl.cli.output.tables import table_lines
+from rmctl.cli.output.terminal import out, out_lines, print_info, safe
 from rmctl.cli.views.previews import purchase_lines
 from rmctl.cli.views.wire import ready, status
 from rmctl.resources.durations import format_duration
@@ -39,8 +39,8 @@ credentials = "{data_dir}/aws-credentials"
 endpoint = "{endpoint}"
 """
 CREDENTIALS = "[demo]\naws_access_key_id = demo\naws_secret_access_key = demo\n"
-WIDTH = 11
-Found = list[dict[str, Any]]
+STEP_NAME_WIDTH = 11
+Documents = list[dict[str, Any]]
 
 
 def run(*, once: bool = False, data: Path | None = None) -> int:
@@ -71,7 +71,7 @@ def run(*, once: bool = False, data: Path | None = None) -> int:
         _print_suggestions(address)
         print_events(session)
     except KeyboardInterrupt:
-        say("Stopping the server, the instances and their jobs")
+        print_info("Stopping the server, the instances and their jobs")
     finally:
         cloud.stop()
         processes.stop()
@@ -90,7 +90,7 @@ def _run_scenario(session: Session) -> bool:
     return all(_await_step(session, name, step) for name, step in STEPS.items())
 
 
-def _await_step(session: Session, name: str, step: Callable[[Found, Found], str]) -> bool:
+def _await_step(session: Session, name: str, step: Callable[[Documents, Documents], str]) -> bool:
     """Poll until `step` returns a non-empty summary of the jobs and nodes, then print it."""
     deadline = time.monotonic() + LIMIT_SECONDS
     with open_progress(lines=False) as progress:
@@ -102,38 +102,38 @@ def _await_step(session: Session, name: str, step: Callable[[Found, Found], str]
             progress.update(name, next((ready(resource).message for resource in (*jobs, *nodes)), ""))
             time.sleep(POLL_SECONDS)
     if not text:
-        say(f"{name}: timed out after {format_duration(LIMIT_SECONDS)}")
+        print_info(f"{name}: timed out after {format_duration(LIMIT_SECONDS)}")
         return False
-    out(f"{name.ljust(WIDTH)}  {safe(text)}")
+    out(f"{name.ljust(STEP_NAME_WIDTH)}  {safe(text)}")
     return True
 
 
-def _requested(jobs: Found, nodes: Found) -> str:
+def _requested(jobs: Documents, nodes: Documents) -> str:
     """Complete once every job is assigned to a node whose instance has yet to launch."""
     if not jobs or not all(status(job).get("node") for job in jobs):
         return ""
     return f"{len(jobs)} jobs are waiting for {len(nodes)} instances: {_names(nodes)}"
 
 
-def _launched(_jobs: Found, nodes: Found) -> str:
+def _launched(_jobs: Documents, nodes: Documents) -> str:
     ids = [status(node).get("providerId") for node in nodes]
     return ", ".join(map(str, ids)) if all(ids) else ""
 
 
-def _running(jobs: Found, nodes: Found) -> str:
+def _running(jobs: Documents, nodes: Documents) -> str:
     started = all(status(job).get("phase") in ("running", "completed") for job in jobs)
     return f"{len(jobs)} jobs on {len(nodes)} instances" if started else ""
 
 
-def _completed(jobs: Found, _nodes: Found) -> str:
+def _completed(jobs: Documents, _nodes: Documents) -> str:
     return f"{len(jobs)} jobs" if all(status(job).get("phase") == "completed" for job in jobs) else ""
 
 
-def _terminated(_jobs: Found, nodes: Found) -> str:
+def _terminated(_jobs: Documents, nodes: Documents) -> str:
     return "" if nodes else "all instances, after being idle for 5s"
 
 
-STEPS: dict[str, Callable[[Found, Found], str]] = {
+STEPS: dict[str, Callable[[Documents, Documents], str]] = {
     "requested": _requested,
     "launched": _launched,
     "running": _running,
@@ -142,7 +142,7 @@ STEPS: dict[str, Callable[[Found, Found], str]] = {
 }
 
 
-def _names(items: Found) -> str:
+def _names(items: Documents) -> str:
     return ", ".join(sorted(item["metadata"]["name"] for item in items))
 
 
@@ -156,7 +156,7 @@ def _print_suggestions(address: str) -> None:
     out("Try this in a second terminal, in the same directory:")
     out()
     out(f"  export RMCTL_SERVER={safe(quote(address))}")
-    for line in lines([(command, f"# {purpose}") for command, purpose in commands]):
+    for line in table_lines([(command, f"# {purpose}") for command, purpose in commands]):
         out(f"  {line}")
     out()
     out("Following events. Press Ctrl-C to stop everything.")

@@ -12,9 +12,9 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import named_targets
-from rmctl.cli.errors import FOUND_DIFFERENCES, UsageProblem
+from rmctl.cli.errors import FOUND_DIFFERENCES, UsageError
 from rmctl.cli.output.formats import emit
-from rmctl.cli.output.terminal import out, safe, say
+from rmctl.cli.output.terminal import out, print_info, safe
 from rmctl.cli.typer_app import command_group
 
 app = command_group()
@@ -36,11 +36,11 @@ def forge(
 
     host, colon, port = listen.rpartition(":")
     if not colon or not port.isdecimal() or host not in ("127.0.0.1", "localhost"):
-        raise UsageProblem(
+        raise UsageError(
             f'--listen "{listen}": expected 127.0.0.1:PORT; the fake API has no authentication and must stay local'
         )
     if not re.fullmatch("[0-9a-f]{40}", head):
-        raise UsageProblem(f'--head "{head}": expected 40 hex digits')
+        raise UsageError(f'--head "{head}": expected 40 hex digits')
     github = FakeGitHub()
     github.pulls[REPOSITORY, NUMBER] = Pull(NUMBER, head, {"build": "success", "test": "failure"}, ("test",), ("ada",))
     with socket.socket() as listener:
@@ -48,9 +48,9 @@ def forge(
         try:
             listener.bind((host, int(port)))
         except OSError as error:
-            raise UsageProblem(f'--listen "{listen}": {error.strerror}') from None
+            raise UsageError(f'--listen "{listen}": {error.strerror}') from None
         out(f"rmctl forge ready  http://{host}:{listener.getsockname()[1]}  {REPOSITORY}#{NUMBER} at {head}")
-        say("Next: GITHUB_API_URL=http://… rmctl server, with passEnvironment in its settings")
+        print_info("Next: GITHUB_API_URL=http://… rmctl server, with passEnvironment in its settings")
         uvicorn.Server(uvicorn.Config(github.app(), log_config=None, access_log=False, lifespan="off")).run([listener])
     return 0
 
@@ -80,7 +80,7 @@ def replay(
         out(safe(f"  decided   {decided.get('sentence', '')}"))
         out(safe(f"  replayed  {(result.get('replayed') or {}).get('sentence', '')}"))
         if not result["equal"]:
-            say(f"Next: rmctl dev replay {event} -o json")
+            print_info(f"Next: rmctl dev replay {event} -o json")
     return 0 if result.get("equal") else FOUND_DIFFERENCES
 
 
@@ -91,7 +91,7 @@ def _latest_decision_id(session: Session, word: str) -> str:
     events: list[dict[str, Any]] = session.client.get(paths.EVENTS, query).get("items", [])
     latest = next((event for event in events if event.get("type") in DECISIONS), None)
     if latest is None:
-        raise UsageProblem(f"{target} has no recorded placement decision")
+        raise UsageError(f"{target} has no recorded placement decision")
     return str(latest["id"])
 
 

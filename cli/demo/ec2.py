@@ -16,7 +16,7 @@ from rmctl.agent.notices import ENDPOINT_VARIABLE
 from rmctl.cli.demo.metadata import MetadataServer
 from rmctl.cli.demo.processes import Processes
 from rmctl.cli.errors import CliError
-from rmctl.cli.output.terminal import say
+from rmctl.cli.output.terminal import print_info
 
 REGION = "eu-central-1"
 ACCOUNT = "123456789012"
@@ -110,6 +110,6 @@ class Ec2:
         try:
             self._processes.start_node(boot.node, (*boot.flags, "--capacity", "2", "--no-gpus"), environment)
         except CliError as error:
-            say(f"{instance.id} did not boot: {error}")
+            print_info(f"{instance.id} did not boot: {error}")
             return None
         return boot.node

@@ -145,7 +145,7 @@ class Processes:
         while not self._stopping and self._server is not None:
             self._server.wait()
             if not self._stopping:
-                self._report(f"server exited ({_exit(self._server.returncode)}), restarting it")
+                self._report(f"server exited ({_describe_exit(self._server.returncode)}), restarting it")
                 self._server = self._start_server_process()
 
     def _start(self, args: list[str], name: str, environment: Mapping[str, str]) -> tuple[subprocess.Popen[str], str]:
@@ -185,7 +185,7 @@ def _drain(lines: IO[str]) -> None:
         pass
 
 
-def _exit(code: int) -> str:
+def _describe_exit(code: int) -> str:
     return f"exit {code}" if code >= 0 else signal.Signals(-code).name
 
 

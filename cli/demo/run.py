@@ -25,8 +25,8 @@ from rmctl.cli.errors import Unreachable
 from rmctl.cli.flags import Flags
 from rmctl.cli.manifests.documents import Manifest, load
 from rmctl.cli.output.progress import open_progress
-from rmctl.cli.output.tables import lines
-from rmctl.cli.output.terminal import out, safe, say, tint
+from rmctl.cli.output.tables import table_lines
+from rmctl.cli.output.terminal import colorize, out, print_info, safe
 from rmctl.cli.views.wire import condition, ready, status, subject, time_of_day, title
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import instant
@@ -36,9 +36,9 @@ from rmctl.resources.records.event import CHRONICLE
 POOL_EXAMPLE = EXAMPLES / "01-pool.yaml"
 PULL_REQUEST_EXAMPLE = EXAMPLES / "09-pull-request"
 CUSTOM_KIND_EXAMPLE = EXAMPLES / "10-custom-kind"
-EXPECT = "rmctl/expect"
+EXPECT_ANNOTATION = "rmctl/expect"
 POLL_SECONDS = 0.1
-PAGE_SECONDS = 86400
+UI_TOKEN_TTL_SECONDS = 86400
 SETTLE_SECONDS = 20.0
 LIMIT_SECONDS = 120.0
 """How long an example may take to reach its expected state."""
@@ -63,7 +63,7 @@ class Expectation(NamedTuple):
     status: str = "True"
     reason: str = ""
 
-    def met(self, item: dict[str, Any]) -> bool:
+    def is_met(self, item: dict[str, Any]) -> bool:
         entry = condition(item, self.type)
         current = entry.get("observedGeneration") == item["metadata"]["generation"]
         return current and entry.get("status") == self.status and self.reason in ("", entry["reason"])
@@ -97,7 +97,7 @@ def _run_in(folder: Path, address: str, workspace: Workspace, *, once: bool) -> 
         if forge:
             processes.start_forge()
         else:
-            say(f"skipping the example {PULL_REQUEST_EXAMPLE.name}, which requires the `github` extra")
+            print_info(f"skipping the example {PULL_REQUEST_EXAMPLE.name}, which requires the `github` extra")
         processes.install_kinds(CUSTOM_KIND_EXAMPLE.glob("*.py"))
         processes.start_server()
         failed = _apply_examples(session, processes, workspace.subnet, forge=forge)
@@ -108,7 +108,7 @@ def _run_in(folder: Path, address: str, workspace: Workspace, *, once: bool) -> 
         _print_suggestions(session, address, workspace.listen, forge=forge)
         print_events(session)
     except KeyboardInterrupt:
-        say("Stopping the server, the nodes and their jobs")
+        print_info("Stopping the server, the nodes and their jobs")
     finally:
         processes.stop()
     return 0
@@ -140,7 +140,7 @@ def start_nodes(session: Session, processes: Processes, subnet: int) -> None:
 
 def _reaches_state(session: Session, manifest: Manifest) -> bool:
     """Wait for an example to reach the state that its manifest expects, and print the outcome."""
-    text = manifest.metadata.get("annotations", {}).get(EXPECT)
+    text = manifest.metadata.get("annotations", {}).get(EXPECT_ANNOTATION)
     if text is None:
         return True
     expected = parse_expectation(text)
@@ -148,10 +148,10 @@ def _reaches_state(session: Session, manifest: Manifest) -> bool:
     if manifest.kind != "pool":
         state, detail = _outcome(session, item)
         name, padded = manifest.name.ljust(WIDTHS[0]), state.ljust(WIDTHS[1])
-        out(f"{safe(name)}  {tint(safe(padded), COLOURS.get(state, DIM))}  {safe(detail)}".rstrip())
-    if expected.met(item):
+        out(f"{safe(name)}  {colorize(safe(padded), COLOURS.get(state, DIM))}  {safe(detail)}".rstrip())
+    if expected.is_met(item):
         return True
-    say(f"{title(item)} has not reached {expected} within {format_duration(LIMIT_SECONDS)}")
+    print_info(f"{title(item)} has not reached {expected} within {format_duration(LIMIT_SECONDS)}")
     return False
 
 
@@ -168,7 +168,7 @@ def _wait(session: Session, manifest: Manifest, expected: Expectation) -> dict[s
                 if time.monotonic() > deadline:
                     raise
             else:
-                if expected.met(item) or time.monotonic() > deadline:
+                if expected.is_met(item) or time.monotonic() > deadline:
                     return item
                 progress.update(title(item), _progress(session, item))
             time.sleep(POLL_SECONDS)
@@ -240,7 +240,7 @@ def print_resources(session: Session) -> None:
 
 
 def _print_suggestions(session: Session, address: str, listen: str, *, forge: bool) -> None:
-    token = session.client.send("POST", paths.PAGES, {"ttlSeconds": PAGE_SECONDS})["token"]
+    token = session.client.send("POST", paths.PAGES, {"ttlSeconds": UI_TOKEN_TTL_SECONDS})["token"]
     checkout = os.environ.get("RMCTL_SERVER") == address
     examples = EXAMPLES.relative_to(Path.cwd()) if EXAMPLES.is_relative_to(Path.cwd()) else EXAMPLES
     commands = [
@@ -256,7 +256,7 @@ def _print_suggestions(session: Session, address: str, listen: str, *, forge: bo
     out("Try this in a second terminal, in the same directory:")
     out()
     out('  alias rmctl="$PWD/dev rmctl"' if checkout else f"  export RMCTL_SERVER={safe(quote(address))}")
-    for line in lines([(command, f"# {purpose}") for command, purpose in commands]):
+    for line in table_lines([(command, f"# {purpose}") for command, purpose in commands]):
         out(f"  {line}")
     out()
     out(f"Web UI (single-use link; run rmctl open for another): http://{listen}/ui?token={token}")
@@ -274,6 +274,6 @@ def print_events(session: Session) -> None:
         last[name] = content
         cells = (name.ljust(EVENT_WIDTHS[0]), content[0].ljust(EVENT_WIDTHS[1]), content[1])
         text = "  ".join(map(safe, cells))
-        timestamp = tint(time_of_day(event.get("lastAt")), DIM)
-        out(f"{timestamp}  {tint(text, YELLOW) if event.get('severity') == 'Warning' else text}")
+        timestamp = colorize(time_of_day(event.get("lastAt")), DIM)
+        out(f"{timestamp}  {colorize(text, YELLOW) if event.get('severity') == 'Warning' else text}")
         sys.stdout.flush()

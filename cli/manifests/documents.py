@@ -9,7 +9,7 @@ from typing import Any
 
 from rmctl.cli import messages
 from rmctl.cli.errors import BadManifest, Cause, Problem
-from rmctl.cli.manifests.file_texts import BadFile, insert_texts
+from rmctl.cli.manifests.file_inlining import BadFile, inline_files
 from rmctl.cli.manifests.files import STDIN, Source, sources
 from rmctl.cli.output.terminal import safe
 from rmctl.resources.canonical_json import Document
@@ -85,7 +85,7 @@ def load(names: Sequence[str], *, recursive: bool = False) -> list[Manifest]:
     return manifests
 
 
-def located(causes: Iterable[Cause], manifests: Sequence[Manifest]) -> list[Problem]:
+def locate_causes(causes: Iterable[Cause], manifests: Sequence[Manifest]) -> list[Problem]:
     """Attach file locations to server errors. A cause with no document index refers to the only document."""
     problems = []
     for cause in causes:
@@ -130,7 +130,7 @@ def _resources(source: Source, lines: Lines, parsed: Parsed, value: Any, base: s
         raise _field_error(source, lines, parsed, step(base, "spec"), messages.SPEC_TOO_LARGE.format(size=size))
     manifest = Manifest(document, source.name, lines, parsed, base, flat)
     try:
-        insert_texts(document, source.name)
+        inline_files(document, source.name)
     except BadFile as error:
         raise BadManifest([Problem(manifest.where(error.field), str(error))]) from None
     yield manifest
@@ -157,7 +157,7 @@ def _check_duplicates(manifests: Sequence[Manifest]) -> None:
         first = seen.setdefault((manifest.kind.lower(), manifest.project, manifest.name), manifest)
         if manifest.name and first is not manifest:
             resource = shown(manifest.kind.lower(), manifest.name)
-            text = messages.SAME_TWICE.format(shown=resource, first=first.where("metadata.name"))
+            text = messages.DUPLICATE_RESOURCE.format(shown=resource, first=first.where("metadata.name"))
             raise BadManifest([Problem(manifest.where("metadata.name"), text)])
 
 

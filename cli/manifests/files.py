@@ -19,7 +19,7 @@ MAX_BYTES = 16 * 1024 * 1024
 SUFFIXES = (".json", ".yaml", ".yml")
 PIPE_FOLDERS = ("/dev/fd/", "/proc/self/fd/", "/dev/stdin")
 STDIN = "stdin"
-TEXTS = {
+ERRNO_MESSAGES = {
     errno.ENOENT: messages.NO_FILE,
     errno.ENOTDIR: messages.NO_FILE,
     errno.ELOOP: "too many levels of symbolic links",
@@ -116,7 +116,9 @@ def _decode(name: str, data: bytes) -> Source:
 
 
 def _reason(error: OSError) -> str:
-    return TEXTS.get(error.errno or 0) or messages.UNREADABLE.format(why=(error.strerror or str(error)).lower())
+    return ERRNO_MESSAGES.get(error.errno or 0) or messages.UNREADABLE.format(
+        why=(error.strerror or str(error)).lower()
+    )
 
 
 def _file_error(name: str, message: str) -> BadManifest:

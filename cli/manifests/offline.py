@@ -7,7 +7,7 @@ from typing import Any
 
 from rmctl.api.http import envelope
 from rmctl.cli.errors import BadManifest, Cause
-from rmctl.cli.manifests.documents import Manifest, located
+from rmctl.cli.manifests.documents import Manifest, locate_causes
 from rmctl.resources.kinds.manifest_rules import new_value_errors
 from rmctl.resources.validation import Invalid, parse
 
@@ -28,5 +28,5 @@ def check(manifests: Sequence[Manifest]) -> list[dict[str, Any]]:
         if not errors:
             items.append({"kind": submission.ref.kind, "name": submission.ref.name, "outcome": "valid", "restarts": []})
     if causes:
-        raise BadManifest(located(causes, manifests), hint=next(iter(hints), ""))
+        raise BadManifest(locate_causes(causes, manifests), hint=next(iter(hints), ""))
     return items

@@ -15,7 +15,7 @@ Document = dict[str, Any]
 FORMATS = ("json", "yaml", "name", "jsonpath")
 
 
-def listed(documents: Sequence[Document], *, revision: str = "") -> Document:
+def as_list(documents: Sequence[Document], *, revision: str = "") -> Document:
     """Wrap documents in a List."""
     return {"apiVersion": "v1", "kind": "List", "metadata": {"resourceVersion": revision}, "items": list(documents)}
 
@@ -44,7 +44,7 @@ def emit(document: Document, output_format: str) -> None:
 
 def emit_all(documents: Sequence[Document], output_format: str) -> None:
     """Print a single document as is, and zero or several documents as a List."""
-    emit(documents[0] if len(documents) == 1 else listed(documents), output_format)
+    emit(documents[0] if len(documents) == 1 else as_list(documents), output_format)
 
 
 def emit_json(document: Any, *, compact: bool = False) -> None:
@@ -80,10 +80,10 @@ def dump_yaml(document: Document, represent_text: Callable[[Any, str], Any], *, 
     return buffer.getvalue()
 
 
-def has_lines(text: str) -> bool:
+def is_block_text(text: str) -> bool:
     """Return True if the string can be written as a YAML literal block."""
     return "\n" in text and all(line.replace("\t", " ").isprintable() for line in text.split("\n"))
 
 
 def _represent(representer: Any, text: str) -> Any:
-    return representer.represent_scalar("tag:yaml.org,2002:str", text, style="|" if has_lines(text) else None)
+    return representer.represent_scalar("tag:yaml.org,2002:str", text, style="|" if is_block_text(text) else None)

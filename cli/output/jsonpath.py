@@ -7,7 +7,7 @@ import re
 from typing import Any
 
 from rmctl.cli import messages
-from rmctl.cli.errors import UsageProblem
+from rmctl.cli.errors import UsageError
 from rmctl.cli.output.terminal import safe
 
 PIECE = re.compile(r"\{((?:[^{}\"']|\"(?:[^\"\\]|\\.)*\"|'(?:[^'\\]|\\.)*')*)\}|([^{]+)|(\{)", re.DOTALL)
@@ -37,7 +37,7 @@ def values(path: str, document: Any) -> list[Any]:
         raise _usage_error(f"{path}: {' '.join(str(error).split())}") from None
 
 
-def shown(value: Any) -> str:
+def format_value(value: Any) -> str:
     """Format a string without quotes, and any other value as JSON."""
     return safe(value) if isinstance(value, str) else json.dumps(value, ensure_ascii=True)
 
@@ -81,7 +81,7 @@ def _evaluate(text: str, root: Any, current: Any) -> str:
     if text[:1] in ('"', "'"):
         return re.sub(r"\\(.)", lambda match: ESCAPED_LETTERS.get(match[1], match[1]), text[1:-1])
     start = _start(text, root, current)
-    return "" if start is None else " ".join(shown(value) for value in values(text, start))
+    return "" if start is None else " ".join(format_value(value) for value in values(text, start))
 
 
 def _start(path: str, root: Any, current: Any) -> Any:
@@ -137,5 +137,5 @@ def _closing_bracket(path: str, start: int) -> int:
     raise _usage_error(f'"{path}": unclosed [')
 
 
-def _usage_error(problem: str) -> UsageProblem:
-    return UsageProblem(messages.JSONPATH.format(problem=problem))
+def _usage_error(problem: str) -> UsageError:
+    return UsageError(messages.JSONPATH.format(problem=problem))

@@ -6,7 +6,7 @@ import sys
 from types import TracebackType
 from typing import Self
 
-from rmctl.cli.output.terminal import coloured, say
+from rmctl.cli.output.terminal import print_info, supports_color
 
 
 class Progress:
@@ -43,7 +43,7 @@ class LineProgress(Progress):
     """Prints a line whenever an item's state changes."""
 
     def _show(self, name: str, state: str) -> None:
-        say(f"{name}  {state}")
+        print_info(f"{name}  {state}")
 
 
 class LiveProgress(Progress):
@@ -77,6 +77,6 @@ class LiveProgress(Progress):
 
 def open_progress(*, live: bool = True, lines: bool = True) -> Progress:
     """Return a live view if `live` and both streams are color terminals; otherwise line output if `lines`, or none."""
-    if live and coloured() and coloured(sys.stderr):
+    if live and supports_color() and supports_color(sys.stderr):
         return LiveProgress()
     return LineProgress() if lines else Progress()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.cli.output.terminal import coloured, out_lines, safe
+from rmctl.cli.output.terminal import out_lines, safe, supports_color
 
 GAP = "  "
 MOST_DRAWN = 2000
@@ -13,21 +13,21 @@ MOST_DRAWN = 2000
 
 def print_table(rows: Sequence[Sequence[str]], header: Sequence[str] | None = None, *, status: int) -> None:
     """Print a table, fitted to the terminal if there is one. `status` is the index of the True/False column."""
-    if coloured() and len(rows) <= MOST_DRAWN:
+    if supports_color() and len(rows) <= MOST_DRAWN:
         from rmctl.cli.output.screen import draw_table
 
         draw_table(rows, header, status=status)
     else:
-        out_lines(lines([header, *rows] if header else rows))
+        out_lines(table_lines([header, *rows] if header else rows))
 
 
-def lines(rows: Sequence[Sequence[str]], *, least: Sequence[int] = ()) -> list[str]:
+def table_lines(rows: Sequence[Sequence[str]], *, min_widths: Sequence[int] = ()) -> list[str]:
     """Format one line per row, without padding the last column. `least` sets the leading columns' minimum widths."""
     cells = [[safe(cell) for cell in row] for row in rows]
     if not cells:
         return []
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    widths[: len(least)] = [max(pair) for pair in zip(widths, least, strict=False)]
+    widths[: len(min_widths)] = [max(pair) for pair in zip(widths, min_widths, strict=False)]
     return [GAP.join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in cells]
 
 

@@ -44,7 +44,7 @@ def _json_escaped(character: str) -> str:
     return f"\\u{0xD800 + ((code - 0x10000) >> 10):04x}\\u{0xDC00 + (code & 0x3FF):04x}"
 
 
-def prepare() -> None:
+def prepare_streams() -> None:
     """Set up stdout and stderr: escape characters they cannot encode, and replace a closed stream with /dev/null."""
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:
@@ -69,7 +69,7 @@ def out_lines(lines: Iterable[str]) -> None:
     sys.stdout.write("".join(line + "\n" for line in lines))
 
 
-def say(text: str) -> None:
+def print_info(text: str) -> None:
     """Print one line of progress or advice on stderr."""
     sys.stdout.flush()
     sys.stderr.write(safe(text) + "\n")
@@ -77,7 +77,7 @@ def say(text: str) -> None:
 
 
 def warn(text: str) -> None:
-    say(f"rmctl: warning: {text}")
+    print_info(f"rmctl: warning: {text}")
 
 
 def on_terminal() -> bool:
@@ -85,17 +85,17 @@ def on_terminal() -> bool:
     return sys.stdout.isatty()
 
 
-def coloured(stream: TextIO | None = None) -> bool:
+def supports_color(stream: TextIO | None = None) -> bool:
     """Return True if the stream (stdout by default) is a terminal with color enabled."""
     return (stream or sys.stdout).isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
-def tint(text: str, code: str) -> str:
+def colorize(text: str, code: str) -> str:
     """Apply an SGR color code to `text`, if stdout supports color."""
-    return f"\x1b[{code}m{text}\x1b[0m" if coloured() else text
+    return f"\x1b[{code}m{text}\x1b[0m" if supports_color() else text
 
 
-def hush() -> None:
+def silence_stdout() -> None:
     """Discard all further output after a broken pipe, including the interpreter's final flush."""
     devnull = os.open(os.devnull, os.O_WRONLY)
     os.dup2(devnull, sys.stdout.fileno())

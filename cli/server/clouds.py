@@ -53,14 +53,14 @@ def check_agent_address(settings: ServerSettings) -> None:
         any(listener(agent_address).tls for agent_address in settings.agents),
     )
     if not settings.agents:
-        _refuse("agents", "required for cloud instances; set it to a HOST:PORT that their agents can reach")
+        _raise_invalid("agents", "required for cloud instances; set it to a HOST:PORT that their agents can reach")
     if host in EVERYWHERE:
-        _refuse("agentAddress", f'new instances cannot connect to "{address}"; use the host name of this server')
+        _raise_invalid("agentAddress", f'new instances cannot connect to "{address}"; use the host name of this server')
     if address.startswith("tls://") and not secure:
-        _refuse("agentAddress", f'"{address}" requires TLS, but no address in agents uses TLS')
+        _raise_invalid("agentAddress", f'"{address}" requires TLS, but no address in agents uses TLS')
 
 
-def _refuse(field: str, problem: str) -> NoReturn:
+def _raise_invalid(field: str, problem: str) -> NoReturn:
     raise Invalid([FieldError(f"settings.{field}", problem)])
 
 

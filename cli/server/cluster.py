@@ -12,7 +12,7 @@ from rmctl.api.agents.relay import Relay
 from rmctl.api.certificate_authority import Authority
 from rmctl.api.listeners import Listener
 from rmctl.cli.server.settings import ServerSettings
-from rmctl.cli.server.sockets import ANYWHERE
+from rmctl.cli.server.sockets import WILDCARD_ADDRESSES
 from rmctl.controllers.providers.agents import Connections
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
@@ -63,7 +63,9 @@ class Cluster:
         address = f"unix:{local}"
         if listeners:
             preferred = max(listeners, key=lambda listener: listener.tls)
-            preferred = preferred._replace(host=socket.gethostname()) if preferred.host in ANYWHERE else preferred
+            preferred = (
+                preferred._replace(host=socket.gethostname()) if preferred.host in WILDCARD_ADDRESSES else preferred
+            )
             address = f"tls://{preferred.address}" if preferred.tls else preferred.address
         self.membership.server = replace(self.membership.server, address=self._settings.peer_address or address)
         self.membership.renew()

@@ -29,7 +29,7 @@ from rmctl.cli.server import experiments
 from rmctl.cli.server.clouds import catalog_sources, drivers
 from rmctl.cli.server.failpoints import Failpoint
 from rmctl.cli.server.settings import ServerSettings, folders
-from rmctl.cli.server.sockets import names_of_this_machine, tcp_socket, unix_socket
+from rmctl.cli.server.sockets import local_host_names, tcp_socket, unix_socket
 from rmctl.controllers.definitions.ipc.processes import Limits
 from rmctl.controllers.definitions.server.host import DefinitionHost
 from rmctl.controllers.manager import Manager
@@ -70,7 +70,7 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rmctl.server")
 RENEWAL_SECONDS = 12 * 3600.0
-FIRST_POOL = {"tiers": [{"name": "local", "kind": "local-servers", "scaleOut": "fixed"}]}
+DEFAULT_POOL_SPEC = {"tiers": [{"name": "local", "kind": "local-servers", "scaleOut": "fixed"}]}
 
 
 class Uvicorn(uvicorn.Server):
@@ -307,7 +307,7 @@ class Server:
             stop=self._request_stop,
             ready=lambda: self._ready,
             token=self._environment.token,
-            hosts=(*names_of_this_machine(self._http), *settings.public_names),
+            hosts=(*local_host_names(self._http), *settings.public_names),
             authority=self._authority,
             tokens={token: Caller("listener")} if token else {},
             explain=lambda tx, job: explain(
@@ -340,7 +340,7 @@ class Server:
 def _ensure_default_pool(tx: Tx) -> None:
     """Create the `default` pool if the store has no pools."""
     if not resources.list_all(tx, "pool"):
-        resources.create(tx, Ref("pool", "default"), FIRST_POOL)
+        resources.create(tx, Ref("pool", "default"), DEFAULT_POOL_SPEC)
 
 
 def _cluster(settings: ServerSettings, stop: Callable[[], None]) -> Cluster | None:
@@ -371,7 +371,7 @@ def _authority(
     from rmctl.api.certificate_authority import Authority
 
     share = partial(cluster.secrets.share, "authority") if cluster else str
-    return Authority(folder, (*names_of_this_machine(listeners), *public_names), share=share)
+    return Authority(folder, (*local_host_names(listeners), *public_names), share=share)
 
 
 def _config(app: Starlette, context: ssl.SSLContext | None) -> uvicorn.Config:

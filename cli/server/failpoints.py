@@ -56,10 +56,10 @@ class Failpoint:
         self.reach("in-schema-migration")
 
     def wrap(self, driver: EffectDriver) -> EffectDriver:
-        return Guarded(driver, self)
+        return FailpointDriver(driver, self)
 
 
-class Guarded:
+class FailpointDriver:
     """Wraps a driver with failpoints before and after each `apply`."""
 
     def __init__(self, driver: EffectDriver, point: Failpoint) -> None:

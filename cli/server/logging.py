@@ -14,14 +14,14 @@ import structlog
 
 from rmctl.cli.output.terminal import safe
 
-Form = Literal["auto", "json", "text"]
+LogFormat = Literal["auto", "json", "text"]
 Level = Literal["debug", "info"]
-OUT_OF = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
-PAUSE_SECONDS = 10.0
-KNOWN = ("timestamp", "level", "event", "kind", "project", "name")
+EXHAUSTION_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+ACCEPT_ERROR_LOG_INTERVAL_SECONDS = 10.0
+PREFIX_FIELDS = ("timestamp", "level", "event", "kind", "project", "name")
 
 
-def configure(log_format: Form = "auto", level: Level = "info") -> None:
+def configure(log_format: LogFormat = "auto", level: Level = "info") -> None:
     """Configure logging. The `auto` format is text on a terminal and JSON otherwise."""
     plain = log_format == "text" or (log_format == "auto" and sys.stderr.isatty())
     structlog.configure(
@@ -31,7 +31,7 @@ def configure(log_format: Form = "auto", level: Level = "info") -> None:
             structlog.processors.add_log_level,
             structlog.processors.TimeStamper(fmt="iso", utc=True),
             structlog.processors.format_exc_info,
-            text if plain else structlog.processors.JSONRenderer(),
+            render_text if plain else structlog.processors.JSONRenderer(),
         ],
         logger_factory=structlog.PrintLoggerFactory(file=sys.stderr),
         cache_logger_on_first_use=True,
@@ -48,11 +48,11 @@ class LibraryHandler(logging.Handler):
         write(record.getMessage().strip(), exc_info=record.exc_info)
 
 
-def text(_logger: Any, _method: str, entry: MutableMapping[str, Any]) -> str:
+def render_text(_logger: Any, _method: str, entry: MutableMapping[str, Any]) -> str:
     """Render an entry as `10:31:07 info pass pool/default: outcome settled`, followed by any traceback."""
     time_of_day = str(entry.get("timestamp", ""))[11:19]
     resource = f" {entry['kind']}/{entry['name']}" if "kind" in entry and "name" in entry else ""
-    rest = [f"{key} {value}" for key, value in entry.items() if key not in (*KNOWN, "exception")]
+    rest = [f"{key} {value}" for key, value in entry.items() if key not in (*PREFIX_FIELDS, "exception")]
     line = f"{time_of_day} {entry.get('level', '')} {entry.get('event', '')}{resource}" + (
         f": {', '.join(rest)}" if rest else ""
     )
@@ -60,7 +60,7 @@ def text(_logger: Any, _method: str, entry: MutableMapping[str, Any]) -> str:
     return "\n".join([safe(line), *trace])
 
 
-class Faults:
+class LoopErrorHandler:
     """An event loop exception handler that logs a listener's repeated errors at most once every ten seconds."""
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
@@ -70,11 +70,11 @@ class Faults:
 
     def __call__(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")
-        if not isinstance(error, OSError) or error.errno not in OUT_OF:
+        if not isinstance(error, OSError) or error.errno not in EXHAUSTION_ERRNOS:
             loop.default_exception_handler(context)
             return
         self._suppressed += 1
         if self._now() < self._next:
             return
-        times, self._suppressed, self._next = self._suppressed, 0, self._now() + PAUSE_SECONDS
+        times, self._suppressed, self._next = self._suppressed, 0, self._now() + ACCEPT_ERROR_LOG_INTERVAL_SECONDS
         structlog.get_logger().error("cannot accept connections", error=str(error.strerror), times=times)

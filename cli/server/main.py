@@ -83,7 +83,7 @@ def _serve(
     from rmctl.store.errors import Corrupt, Failed, Owned, StoreError
 
     async def serve() -> None:
-        asyncio.get_running_loop().set_exception_handler(server_log.Faults())
+        asyncio.get_running_loop().set_exception_handler(server_log.LoopErrorHandler())
         await composition.Server(settings, scheduling, plugins, clouds).serve()
 
     try:

@@ -24,7 +24,7 @@ from rmctl.resources.kinds.node_service import NodeServiceSpec
 from rmctl.resources.model import Bool, Frozen, Int, Number, Text
 from rmctl.resources.validation import FieldError, Invalid, parse
 
-ENABLE = "add experimental.nodeServices = true at the top of the settings file"
+ENABLE_EXPERIMENT_HINT = "add experimental.nodeServices = true at the top of the settings file"
 PREFIX = "RM_SERVER_"
 CADENCE = "CADENCE"
 HOST_NAME = re.compile(r"(?!-)[a-z0-9-]{1,63}(?<!-)(\.(?!-)[a-z0-9-]{1,63}(?<!-))*", re.IGNORECASE | re.ASCII)
@@ -254,7 +254,7 @@ def _experiment_problems(settings: Mapping[str, Any]) -> list[FieldError]:
     if not settings.get("nodeServices") or (isinstance(enabled, dict) and enabled.get("nodeServices") is True):
         return []
     message = "node services are experimental and not enabled"
-    return [FieldError("settings.nodeServices", message, ENABLE, code="experimentalNotEnabled")]
+    return [FieldError("settings.nodeServices", message, ENABLE_EXPERIMENT_HINT, code="experimentalNotEnabled")]
 
 
 def _read_environment(variables: Mapping[str, str]) -> dict[str, Any]:

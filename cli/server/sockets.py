@@ -10,7 +10,7 @@ import psutil
 
 from rmctl.api.listeners import Listener
 
-ANYWHERE = ("0.0.0.0", "::")  # noqa: S104 - only compared against, never bound
+WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104 - only compared against, never bound
 BACKLOG = 512
 
 
@@ -40,11 +40,11 @@ def tcp_socket(listener: Listener) -> socket.socket:
     return sock
 
 
-def names_of_this_machine(listeners: list[Listener]) -> tuple[str, ...]:
+def local_host_names(listeners: list[Listener]) -> tuple[str, ...]:
     """Return the host names and addresses at which clients may reach these listeners."""
     names = ["localhost", "127.0.0.1", "::1", socket.gethostname()]
     for listener in listeners:
-        names += _own_addresses() if listener.host in ANYWHERE else [listener.host]
+        names += _own_addresses() if listener.host in WILDCARD_ADDRESSES else [listener.host]
     return tuple(dict.fromkeys(name for name in names if name.isascii() and name))
 
 

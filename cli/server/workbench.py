@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import UsageProblem
-from rmctl.cli.output.terminal import out, say
+from rmctl.cli.errors import UsageError
+from rmctl.cli.output.terminal import out, print_info
 from rmctl.controllers.definitions.files.discovery import FOLDER
 from rmctl.controllers.definitions.files.loading import SUFFIX
 from rmctl.controllers.definitions.runner.dev_session import serve
@@ -20,18 +20,18 @@ from rmctl.resources.names import shown
 
 PATH = "/apis/rmctl/v1/definitions/workbench"
 BACKLOG = 64
-TERMINAL = ("TERM", "PYTHONBREAKPOINT")
+TERMINAL_ENV_VARS = ("TERM", "PYTHONBREAKPOINT")
 """Environment variables that are passed to a definition here, but not on the server."""
 
 
-def work(session: Session, kinds: Sequence[str]) -> int:
+def run_workbench(session: Session, kinds: Sequence[str]) -> int:
     """Run until Ctrl-C. Raises UsageProblem if the current directory has no definition of the kind."""
     files = {kind: Path.cwd() / ".rm" / FOLDER / f"{kind}{SUFFIX}" for kind in kinds}
     for kind, path in files.items():
         if not path.is_file():
-            raise UsageProblem(f"--dev {kind}: {path} not found", hint=f"rmctl init resource-manager {kind}")
+            raise UsageError(f"--dev {kind}: {path} not found", hint=f"rmctl init resource-manager {kind}")
     if len(files) != 1:
-        raise UsageProblem("--dev accepts only one kind; use a separate terminal for each kind")
+        raise UsageError("--dev accepts only one kind; use a separate terminal for each kind")
     ((kind, path),) = files.items()
     with tempfile.TemporaryDirectory(prefix="rmctl-") as folder, socket.socket(socket.AF_UNIX) as listener:
         address = Path(folder) / "bench.sock"
@@ -40,7 +40,7 @@ def work(session: Session, kinds: Sequence[str]) -> int:
         request = {"kind": kind, "project": session.project, "file": str(path), "socket": str(address)}
         session.client.send("POST", PATH, request)
         session.client.close()
-        say(
+        print_info(
             f'reconciling {kind} in project "{session.project}" with {path}; press Ctrl-C to hand it back to the server'
         )
         os.chdir(path.parent)  # as on the server
@@ -49,13 +49,13 @@ def work(session: Session, kinds: Sequence[str]) -> int:
                 connection, _ = listener.accept()
                 serve(connection, path, Threads(), _print_result, _set_environment)
         except KeyboardInterrupt:
-            say(f"the server is reconciling {kind} again")
+            print_info(f"the server is reconciling {kind} again")
     return 0
 
 
 def _set_environment(environment: Mapping[str, str]) -> None:
     """Restrict the environment to what the definition receives on the server, so it cannot depend on anything else."""
-    preserved = {name: os.environ[name] for name in TERMINAL if name in os.environ}
+    preserved = {name: os.environ[name] for name in TERMINAL_ENV_VARS if name in os.environ}
     os.environ.clear()
     os.environ.update({**environment, **preserved})
 
@@ -67,7 +67,7 @@ def _print_result(message: Document, result: Document) -> None:
     name = shown(metadata["kind"], metadata["key"])
     if result.get("trace"):
         for line in str(result["trace"]).splitlines():
-            say(line)
+            print_info(line)
     if "failed" in result:
         outcome = f"failed: {result['failed']}"
     elif result.get("after") is None:

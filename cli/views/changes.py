@@ -9,10 +9,10 @@ from typing import Any
 from rmctl.cli.output.terminal import safe
 from rmctl.resources.documents.differences import differences
 
-WAY_OUT = "use --force-conflicts to apply the values in the file"
+FORCE_CONFLICTS_HINT = "use --force-conflicts to apply the values in the file"
 
 
-def kept_lines(name: str, conflicts: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def conflict_lines(name: str, conflicts: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     """Yield each conflict between the file and another field manager, followed by a hint on how to override them."""
     for conflict in conflicts:
         manager = conflict.get("manager")
@@ -28,7 +28,7 @@ def kept_lines(name: str, conflicts: Sequence[Mapping[str, Any]]) -> Iterator[st
                     f"{name}: {path} remains {_json(stored)} (set by {manager}); the file has {_json(requested)}"
                 )
     if conflicts:
-        yield safe(f"{name}: {WAY_OUT}")
+        yield safe(f"{name}: {FORCE_CONFLICTS_HINT}")
 
 
 def _json(value: Any) -> str:

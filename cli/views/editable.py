@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from rmctl.cli.output.formats import dump_yaml, has_lines
+from rmctl.cli.output.formats import dump_yaml, is_block_text
 from rmctl.cli.views.wire import Document, metadata, spec
 
 
@@ -25,7 +25,7 @@ def editable(document: Document) -> Document:
 
 def as_yaml(document: Document) -> str:
     """Serialize as YAML, quoting strings that would otherwise be parsed as another type."""
-    return dump_yaml(document, _text)
+    return dump_yaml(document, _represent_string)
 
 
 def merge_patch(before: Any, after: Any) -> Document:
@@ -55,12 +55,12 @@ def _json_equal(before: Any, after: Any) -> bool:
     return bool(before == after)
 
 
-def _text(representer: Any, text: str) -> Any:
+def _represent_string(representer: Any, text: str) -> Any:
     """Represent multiline strings as blocks, and quote strings that look like a number, boolean or null."""
     from rmctl.resources.documents.yaml import BOOL, CONSTANT, DECIMAL, FLOAT, HEXADECIMAL, NULL, OCTAL
 
     tag = "tag:yaml.org,2002:str"
-    if has_lines(text):
+    if is_block_text(text):
         return representer.represent_scalar(tag, text, style="|")
     patterns = (NULL, BOOL, DECIMAL, OCTAL, HEXADECIMAL, FLOAT, CONSTANT)
     style = '"' if any(pattern.fullmatch(text) for pattern in patterns) else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from rmctl.cli.output.tables import lines
+from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import safe
 from rmctl.cli.views.wire import Document, integer
 from rmctl.resources.quantities import format_price, format_spend
@@ -17,7 +17,7 @@ def purchase_lines(plan: Document) -> Iterator[str]:
     counts = Counter(tuple(_cells(machine)) for machine in plan.get("machines") or ())
     if counts:
         yield "instances that would be launched"
-        for line in lines([(str(count), *cells) for cells, count in counts.items()]):
+        for line in table_lines([(str(count), *cells) for cells, count in counts.items()]):
             yield f"  {line}"
     for pool in plan.get("spend") or ():
         spend = format_spend(pool["planned"], pool.get("ceiling"), pool.get("unpriced") or 0)
@@ -56,7 +56,7 @@ def preview_lines(preview: Document) -> Iterator[str]:
     if not preview.get("fits"):
         yield safe(f"would wait: {preview.get('reason', '')}")
     rows = [(f"→ {node.get('node')}", _devices(node), _score(node)) for node in candidates]
-    yield from map(safe, lines(rows))
+    yield from map(safe, table_lines(rows))
     if preview.get("preemptible"):
         others = preview["preemptible"]
         names = ", ".join(f"reservation/{name}" for name in others.get("reservations", ()))

@@ -41,7 +41,7 @@ def read_table(response: Document, kind: str) -> list[Summary]:
     """Parse the rows of a Table. If the server sent a list or an object instead, derive plain summaries from it."""
     if response.get("kind") != "Table":
         items = response.get("items", [response])
-        return [summarize_plainly({"apiVersion": "rmctl/v1", "kind": kind, **item}) for item in items]
+        return [summary_from_condition({"apiVersion": "rmctl/v1", "kind": kind, **item}) for item in items]
     names = [column["name"] for column in response["columnDefinitions"]]
     summaries = []
     for row in response["rows"]:
@@ -52,7 +52,7 @@ def read_table(response: Document, kind: str) -> list[Summary]:
     return summaries
 
 
-def summarize_plainly(document: Document) -> Summary:
+def summary_from_condition(document: Document) -> Summary:
     """Build a summary directly from the Ready condition."""
     state = ready(document)
     return Summary(document, state.status, state.reason, detail=state.message)

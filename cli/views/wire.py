@@ -13,14 +13,14 @@ from rmctl.resources.records.messages import on_one_line
 Document = dict[str, Any]
 
 
-class World(NamedTuple):
+class ReferenceClock(NamedTuple):
     """A fixed current time, in Unix seconds, from which ages are computed."""
 
     now: float
 
     def since(self, text: object) -> float | None:
         """Return the seconds elapsed since a wire timestamp, or None if it is not a valid timestamp."""
-        at = moment(text)
+        at = parse_timestamp(text)
         return None if at is None else self.now - at
 
     def age(self, text: object) -> str:
@@ -77,7 +77,7 @@ def subject(record: Document) -> str:
     return shown(str(record.get("kind", "")), str(record.get("resourceKey") or record.get("name", "")))
 
 
-def moment(text: object) -> float | None:
+def parse_timestamp(text: object) -> float | None:
     """Parse a wire timestamp into Unix seconds, or return None if it is invalid."""
     try:
         return instant(text)
@@ -87,7 +87,7 @@ def moment(text: object) -> float | None:
 
 def time_of_day(text: object) -> str:
     """Format a timestamp's UTC time of day with a Z suffix, or return an empty string if it is invalid."""
-    at = moment(text)
+    at = parse_timestamp(text)
     return "" if at is None else utc_time(at)
 
 
@@ -101,11 +101,11 @@ def condition(document: Document, kind: str) -> Document:
     return next((entry for entry in conditions(document) if entry.get("type") == kind), {})
 
 
-def holds(document: Document, kind: str) -> bool:
+def is_condition_true(document: Document, kind: str) -> bool:
     return condition(document, kind).get("status") == "True"
 
 
-def is_behind(document: Document) -> bool:
+def is_status_stale(document: Document) -> bool:
     """Return True if the status describes an older generation of the spec."""
     generation = metadata(document).get("generation", 0)
     observed = status(document).get("observedGeneration", 0)
@@ -117,7 +117,7 @@ def ready(document: Document) -> Ready:
     reason, message = str(entry.get("reason") or "-"), on_one_line(str(entry.get("message") or ""))
     if metadata(document).get("deletionTimestamp") is not None:
         return Ready("False", "Deleting", message if reason in deletion.CAUSES else "")
-    if not entry or is_behind(document):
+    if not entry or is_status_stale(document):
         return Ready()
     return Ready(str(entry.get("status", "Unknown")), reason, message)
 

@@ -13,7 +13,7 @@ import pytest
 from pydantic import BaseModel
 from ruamel.yaml import YAML
 
-from rmctl.cli.manifests.file_texts import insert_texts
+from rmctl.cli.manifests.file_inlining import inline_files
 from rmctl.cli.server.settings import Cadence, Definitions, Placement, ServerSettings, Workflows
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.validation import parse
@@ -82,7 +82,7 @@ def test_manifests_in_the_pages_are_valid(document: dict[str, Any], tmp_path: Pa
         for file in job.get("files", {}).values():
             if "from" in file:
                 (tmp_path / file["from"]).touch()
-    insert_texts(document, str(tmp_path / "page.yaml"))
+    inline_files(document, str(tmp_path / "page.yaml"))
     parse(BY_NAME[document["kind"]].spec, document["spec"])
 
 

@@ -13,7 +13,7 @@ import httpx
 import pytest
 
 from rmctl.cli.client.address import Address
-from rmctl.cli.client.http import Access, Client
+from rmctl.cli.client.http import Client, ClientCredentials
 from rmctl.cli.errors import ServerRefused, Unreachable
 from tests.support import postgres
 from tests.support.fleet import SLEEPER
@@ -35,7 +35,7 @@ class Balanced(NamedTuple):
     servers: Servers
     ports: list[int]
     port: int
-    access: Access
+    access: ClientCredentials
 
     def client(self) -> closing[Client]:
         return closing(Client(Address("https", BALANCER, self.port), self.access, keepalive_seconds=0.2))
@@ -64,7 +64,7 @@ def balanced() -> Iterator[Balanced]:
         assert servers.first.rmctl("apply", "-f", "-", "--wait", stdin=QUIET).code == 0
         token = servers.first.rmctl("config", "token", "ana", "--role", "admin").out.strip()
         with haproxy(BALANCER, ports, idle_seconds=IDLE_SECONDS) as port:
-            yield Balanced(servers, ports, port, Access(token, str(servers.first.folder / "tls" / "ca.pem")))
+            yield Balanced(servers, ports, port, ClientCredentials(token, str(servers.first.folder / "tls" / "ca.pem")))
 
 
 def test_every_server_certificate_is_valid_for_the_load_balancer_address(balanced: Balanced) -> None:

@@ -12,13 +12,13 @@ from rmctl.cli.client.fetching import select_targets
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, named_targets, target_named
 from rmctl.cli.client.targets import targets as parse_targets
-from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, Gone, await_goal
-from rmctl.cli.errors import ServerRefused, UsageProblem
+from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, DeletedGoal, await_goal
+from rmctl.cli.errors import ServerRefused, UsageError
 from rmctl.cli.manifests.documents import load
-from rmctl.cli.output.durations import seconds
+from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
-from rmctl.cli.output.tables import lines
-from rmctl.cli.output.terminal import out, out_lines, say
+from rmctl.cli.output.tables import table_lines
+from rmctl.cli.output.terminal import out, out_lines, print_info
 
 NOT_FOUND, CONFLICT = 404, 409
 
@@ -60,29 +60,29 @@ def delete(
 ) -> int:
     """Stop the resources' jobs and delete the resources. Exits 3 if a named resource does not exist, 7 on timeout."""
     session: Session = context.obj
-    timeout_seconds = seconds(timeout, "--timeout")
+    timeout_seconds = parse_duration(timeout, "--timeout")
     if dry_run not in ("", "server"):
-        raise UsageProblem(f'--dry-run "{dry_run}": must be server')
+        raise UsageError(f'--dry-run "{dry_run}": must be server')
     if force and dry_run:
-        raise UsageProblem("--force and --dry-run cannot be combined")
+        raise UsageError("--force and --dry-run cannot be combined")
     if force and not reason:
-        raise UsageProblem("--force requires --reason, which is recorded in the audit log")
+        raise UsageError("--force requires --reason, which is recorded in the audit log")
     output_format = session.output("json", "yaml", "name")
     if selector is None:
         targets = _targets(session, what or [], files or [], recursive)
     elif files:
-        raise UsageProblem("-l and -f cannot be combined")
+        raise UsageError("-l and -f cannot be combined")
     else:
         targets = _select_by_label(session, what or [], selector)
         ignore_not_found = True  # another client may delete a selected resource first
     if uid and len(targets) != 1:
-        raise UsageProblem("--uid requires exactly one resource")
+        raise UsageError("--uid requires exactly one resource")
     if force:
         return _force_delete(session, targets, uid, reason, output_format)
     accepted, missing, in_use = _request_deletion(session, targets, uid, dry_run=bool(dry_run))
     deleting = accepted
     while wait and deleting and not dry_run:
-        await_goal(session, deleting, Gone(), timeout_seconds)
+        await_goal(session, deleting, DeletedGoal(), timeout_seconds)
         blocked = [target for target, _ in in_use]  # a pool becomes deletable once its bundles are gone
         deleting, newly_missing, in_use = _request_deletion(session, blocked, uid, dry_run=False)
         accepted, missing = accepted + deleting, missing + newly_missing
@@ -103,7 +103,7 @@ def delete(
 
 def _targets(session: Session, what: list[str], files: list[str], recursive: bool) -> list[Target]:
     if bool(what) == bool(files):
-        raise UsageProblem("nothing to delete: specify KIND NAME, KIND/NAME or -f FILE", hint="rmctl delete --help")
+        raise UsageError("nothing to delete: specify KIND NAME, KIND/NAME or -f FILE", hint="rmctl delete --help")
     if what:
         return named_targets(what, session.kind)
     parsed = []
@@ -115,10 +115,10 @@ def _targets(session: Session, what: list[str], files: list[str], recursive: boo
 
 def _select_by_label(session: Session, what: list[str], selector: str) -> list[Target]:
     if not what:
-        raise UsageProblem("-l requires a kind", hint="rmctl delete bundles -l KEY=VALUE")
+        raise UsageError("-l requires a kind", hint="rmctl delete bundles -l KEY=VALUE")
     kinds = parse_targets(what, session.kind)
     if any(target.name for target in kinds):
-        raise UsageProblem("a selector cannot be combined with a name")
+        raise UsageError("a selector cannot be combined with a name")
     return [target for kind_target in kinds for target in select_targets(session, kind_target.kind, selector)]
 
 
@@ -161,14 +161,15 @@ def _force_delete(session: Session, targets: Sequence[Target], uid: str, reason:
         if not output_format:
             out(f"{target} deleted without cleanup")
             out_lines(
-                f"  {line}" for line in lines([_leftover_cells(leftover) for leftover in response.get("left") or ()])
+                f"  {line}"
+                for line in table_lines([_leftover_cells(leftover) for leftover in response.get("left") or ()])
             )
         elif output_format == "name":
             out(str(target))
     if output_format in ("json", "yaml"):
         emit({"items": responses}, output_format)
     elif not output_format and any(response.get("left") for response in responses):
-        say("The listed items may still exist. Next: rmctl audit capacity")
+        print_info("The listed items may still exist. Next: rmctl audit capacity")
     return 0
 
 

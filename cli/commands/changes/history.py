@@ -10,15 +10,15 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import single_target
 from rmctl.cli.output.formats import emit
-from rmctl.cli.output.tables import lines
-from rmctl.cli.output.terminal import out_lines, say
-from rmctl.cli.views.wire import World, moment
+from rmctl.cli.output.tables import table_lines
+from rmctl.cli.output.terminal import out_lines, print_info
+from rmctl.cli.views.wire import ReferenceClock, parse_timestamp
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.images import SHORT_DIGEST
 from rmctl.resources.records.messages import shortened
 
 HEADER: tuple[str, ...] = ("GENERATION", "AGE", "BY", "CHANGED", "RESULT")
-PRIVATE = (".env", ".parameters", ".files")
+REDACTED_FIELDS = (".env", ".parameters", ".files")
 """Fields whose paths contain one of these have their values hidden, because they may be secret or long."""
 LONGEST_VALUE = 40
 Item = dict[str, Any]
@@ -36,21 +36,21 @@ def history(
     if output_format:
         emit(response, output_format)
         return 0
-    clock = World(session.now())
+    clock = ReferenceClock(session.now())
     items = response.get("items", [])
     rows = [HEADER, *(_cells(item, clock) for item in items)]
     if any(item.get("images") for item in items):
         digests = ("DIGEST", *map(_digests, items))
         rows = [(*row[:3], digest, *row[3:]) for row, digest in zip(rows, digests, strict=True)]
-    out_lines(lines(rows))
+    out_lines(table_lines(rows))
     since_expiry = clock.since(response.get("restorableUntil"))
     if since_expiry is not None:
         advice = f"{target} is deleted; restorable for {format_duration(-since_expiry)}: rmctl undo {target}"
-        say(session.scope_commands(advice))
+        print_info(session.scope_commands(advice))
     return 0
 
 
-def _cells(item: Item, clock: World) -> tuple[str, ...]:
+def _cells(item: Item, clock: ReferenceClock) -> tuple[str, ...]:
     generation = item.get("generation")
     return (
         f"{generation} (current)" if item.get("present") else str(generation),
@@ -85,11 +85,15 @@ def _describe_change(change: Item) -> str:
         return f"{field} {'added' if old is None else 'removed'}"
     texts = [str(value) for value in (old, new)]
     plain = all(isinstance(value, str | int | float) for value in (old, new)) and max(map(len, texts)) <= LONGEST_VALUE
-    return f"{field} {texts[0]} → {texts[1]}" if plain and not any(part in f".{field}" for part in PRIVATE) else field
+    return (
+        f"{field} {texts[0]} → {texts[1]}"
+        if plain and not any(part in f".{field}" for part in REDACTED_FIELDS)
+        else field
+    )
 
 
 def _result(item: Item) -> str:
-    written, ready = moment(item.get("time")), moment(item.get("readyTime"))
+    written, ready = parse_timestamp(item.get("time")), parse_timestamp(item.get("readyTime"))
     parts = [shortened(str(item["problem"])).partition(". ")[0]] if item.get("problem") else []
     if ready is not None and not (item.get("present") and parts):
         parts = [f"ready after {format_duration(ready - written)}" if written is not None else "ready"]

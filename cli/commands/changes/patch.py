@@ -15,14 +15,14 @@ import typer
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch, fetch_all
-from rmctl.cli.client.http import MERGE
-from rmctl.cli.client.patching import MANAGER, UNCHANGED, change, print_changed
+from rmctl.cli.client.http import MERGE_PATCH
+from rmctl.cli.client.patching import MANAGER, UNCHANGED, patch_resource, print_changed
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, named_targets, targets
 from rmctl.cli.client.targets import single_target as one_of
-from rmctl.cli.errors import BadEnvironment, BadManifest, CliError, Problem, ServerRefused, UsageProblem
+from rmctl.cli.errors import BadEnvironment, BadManifest, CliError, Problem, ServerRefused, UsageError
 from rmctl.cli.manifests.files import Source, sources
-from rmctl.cli.output.terminal import out, safe, say
+from rmctl.cli.output.terminal import out, print_info, safe
 from rmctl.cli.views.editable import as_yaml, editable, merge_patch
 from rmctl.cli.views.wire import Document, metadata
 from rmctl.resources.documents.json import json_value
@@ -31,7 +31,7 @@ from rmctl.resources.documents.text import Lines, Malformed
 EDIT_HEADER = "# {target}. Save and close the file to apply it; an empty or unchanged file cancels the edit."
 COMMENT = "#"
 PATCH_TYPES = {
-    "merge": MERGE,
+    "merge": MERGE_PATCH,
     "strategic": "application/strategic-merge-patch+json",
     "json": "application/json-patch+json",
 }
@@ -48,7 +48,7 @@ Selector = Annotated[
     str, typer.Option("-l", "--selector", metavar="SELECTOR", help="select resources of the kind by label")
 ]
 DryRun = Annotated[str, typer.Option("--dry-run", metavar="[=server]", help="validate on the server without storing")]
-Marks = Mapping[str, str | None]
+MetadataChanges = Mapping[str, str | None]
 """Labels or annotations to set. A value of None removes the key."""
 
 
@@ -74,7 +74,7 @@ def edit(
         ):
             path.unlink()
         else:
-            say(f"Your changes have been saved to {path}")
+            print_info(f"Your changes have been saved to {path}")
         raise
     path.unlink()
     out(f"{target} {outcome}")
@@ -106,7 +106,7 @@ def _edit_until_stored(session: Session, target: Target, live: Document, path: P
                 return "unchanged"
             _check_identity(before, after)
             patch.setdefault("metadata", {})["resourceVersion"] = metadata(live).get("resourceVersion")
-            change(session, target, patch)
+            patch_resource(session, target, patch)
         except CliError as error:
             if last_error is not None and not sys.stdin.isatty():
                 raise
@@ -140,19 +140,19 @@ def _parse_document(text: str) -> Document:
         document = _parse(Source("edited.yaml", text))
     except Malformed as error:
         line, column = lines.at(error.offset)
-        raise UsageProblem(f"{line}:{column}: {error.text}") from None
+        raise UsageError(f"{line}:{column}: {error.text}") from None
     if not isinstance(document, dict) or not isinstance(document.get("metadata"), dict):
-        raise UsageProblem("expected an object with metadata and spec")
+        raise UsageError("expected an object with metadata and spec")
     return document
 
 
 def _check_identity(before: Document, after: Document) -> None:
     for part in ("name", "project"):
         if metadata(before).get(part) != metadata(after).get(part):
-            raise UsageProblem(f"metadata.{part}: cannot be changed; use `rmctl apply` to create another resource")
+            raise UsageError(f"metadata.{part}: cannot be changed; use `rmctl apply` to create another resource")
     for part in ("apiVersion", "kind"):
         if before.get(part) != after.get(part):
-            raise UsageProblem(f"{part}: cannot be changed")
+            raise UsageError(f"{part}: cannot be changed")
 
 
 def _editor_command() -> list[str]:
@@ -162,7 +162,7 @@ def _editor_command() -> list[str]:
             try:
                 return shlex.split(text)
             except ValueError as error:
-                raise UsageProblem(f"{name}: {error}") from None
+                raise UsageError(f"{name}: {error}") from None
     return ["vi"]
 
 
@@ -191,10 +191,10 @@ def patch(
     session: Session = context.obj
     output_format = session.output("json", "yaml", "name")
     if type_ not in PATCH_TYPES:
-        raise UsageProblem(f'--type "{type_}": must be one of {", ".join(PATCH_TYPES)}')
+        raise UsageError(f'--type "{type_}": must be one of {", ".join(PATCH_TYPES)}')
     body = _read_patch(text, file)
     if not isinstance(body, list if type_ == "json" else dict):
-        raise UsageProblem(f"a {type_} patch must be {'a list of operations' if type_ == 'json' else 'an object'}")
+        raise UsageError(f"a {type_} patch must be {'a list of operations' if type_ == 'json' else 'an object'}")
     selected = named_targets(what, session.kind)
     query = {"fieldManager": MANAGER, **({"dryRun": "All"} if dry_run else {})}
     updated, unchanged = [], []
@@ -205,13 +205,13 @@ def patch(
             unchanged.append(target)
     done = "patched (server dry run)" if dry_run else "patched"
     return print_changed(
-        output_format, selected, updated, done, session.scope_commands("rmctl get {target}"), same=unchanged
+        output_format, selected, updated, done, session.scope_commands("rmctl get {target}"), unchanged=unchanged
     )
 
 
 def _read_patch(text: str, file: str) -> Any:
     if bool(text) == bool(file):
-        raise UsageProblem("a patch is required: --patch TEXT or --patch-file FILE")
+        raise UsageError("a patch is required: --patch TEXT or --patch-file FILE")
     source = Source("--patch", text) if text else next(iter(sources([file])))
     lines = Lines(source.text)
     try:
@@ -252,7 +252,7 @@ def _update_metadata(
     output_format = session.output("json", "yaml", "name")
     resource_args, changes = _split_arguments(words)
     if not changes:
-        raise UsageProblem(f"no {field} specified: use KEY=VALUE to set one, or KEY- to remove one")
+        raise UsageError(f"no {field} specified: use KEY=VALUE to set one, or KEY- to remove one")
     selected, documents = _find_resources(session, resource_args, selector)
     updated, unchanged = [], []
     for target, document in zip(selected, documents, strict=True):
@@ -261,16 +261,16 @@ def _update_metadata(
         body: dict[str, Any] = {"metadata": {field: dict(changes)}}
         if not overwrite:
             body["metadata"]["resourceVersion"] = metadata(document).get("resourceVersion")
-        updated.append(change(session, target, body, dry_run=dry_run))
+        updated.append(patch_resource(session, target, body, dry_run=dry_run))
         if session.client.outcome == UNCHANGED:
             unchanged.append(target)
     done = {"labels": "labelled", "annotations": "annotated"}[field]
     return print_changed(
-        output_format, selected, updated, f"{done} (server dry run)" if dry_run else done, same=unchanged
+        output_format, selected, updated, f"{done} (server dry run)" if dry_run else done, unchanged=unchanged
     )
 
 
-def _split_arguments(words: list[str]) -> tuple[list[str], Marks]:
+def _split_arguments(words: list[str]) -> tuple[list[str], MetadataChanges]:
     """Split arguments into resource names and changes. A change contains `=` or ends with a hyphen."""
     resource_args = [word for word in words if "=" not in word and not word.endswith("-")]
     values: dict[str, str | None] = {}
@@ -281,9 +281,9 @@ def _split_arguments(words: list[str]) -> tuple[list[str], Marks]:
         if not equals:
             key = word[:-1]
         if not key:
-            raise UsageProblem(f'"{word}": expected KEY=VALUE or KEY-')
+            raise UsageError(f'"{word}": expected KEY=VALUE or KEY-')
         if key in values:
-            raise UsageProblem(f'"{key}" is specified more than once')
+            raise UsageError(f'"{key}" is specified more than once')
         values[key] = value if equals else None
     return resource_args, values
 
@@ -292,22 +292,22 @@ def _find_resources(session: Session, resource_args: list[str], selector: str) -
     requested = targets(resource_args, session.kind)
     if all(target.name for target in requested):
         if selector:
-            raise UsageProblem("a selector and a name cannot be combined")
+            raise UsageError("a selector and a name cannot be combined")
         return requested, [fetch(session, target) for target in requested]
     if not selector:
-        raise UsageProblem(f"{requested[0].kind.name}: a name or a selector (-l) is required")
+        raise UsageError(f"{requested[0].kind.name}: a name or a selector (-l) is required")
     matches = [
         (Target(target.kind, str(metadata(item)["name"])), item)
         for target in requested
         for item in fetch_all(session, target.kind, {"labelSelector": selector}).items
     ]
     if not matches:
-        raise UsageProblem(f'no {requested[0].kind.plural} match "{selector}"')
+        raise UsageError(f'no {requested[0].kind.plural} match "{selector}"')
     return [target for target, _ in matches], [item for _, item in matches]
 
 
 def _check_overwrites(
-    target: Target, field: str, current: Mapping[str, str], changes: Marks, *, overwrite: bool
+    target: Target, field: str, current: Mapping[str, str], changes: MetadataChanges, *, overwrite: bool
 ) -> None:
     """Unless `overwrite` is set, raise ServerRefused if a key already has a different value."""
     for key, value in changes.items():

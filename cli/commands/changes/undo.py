@@ -11,10 +11,10 @@ from rmctl.cli.client.targets import Target, named_targets
 from rmctl.cli.client.undoing import request_undo, undone_lines
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, await_ready
 from rmctl.cli.commands.apply import fits, print_plan
-from rmctl.cli.errors import UNSCHEDULABLE, UsageProblem
-from rmctl.cli.output.durations import seconds
+from rmctl.cli.errors import UNSCHEDULABLE, UsageError
+from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
-from rmctl.cli.output.terminal import out_lines, say
+from rmctl.cli.output.terminal import out_lines, print_info
 from rmctl.cli.views.previews import purchase_lines
 
 
@@ -37,13 +37,13 @@ def undo(
     unschedulable job, 7 on timeout, and 8 as soon as a resource is stalled.
     """
     session: Session = context.obj
-    timeout_seconds = seconds(timeout, "--timeout")
+    timeout_seconds = parse_duration(timeout, "--timeout")
     output_format = session.output("json", "yaml", "name")
     if dry_run not in ("", "server"):
-        raise UsageProblem(f'--dry-run "{dry_run}": must be server')
+        raise UsageError(f'--dry-run "{dry_run}": must be server')
     targets = named_targets(what, session.kind)
     if to is not None and len(targets) != 1:
-        raise UsageProblem("--to requires exactly one resource")
+        raise UsageError("--to requires exactly one resource")
     response = request_undo(session, [_request_entry(session, target, to) for target in targets], dry_run=bool(dry_run))
     items = response.get("items", [])
     if output_format in ("json", "yaml"):
@@ -60,7 +60,7 @@ def undo(
     if wait:
         await_ready(session, targets, timeout_seconds)
     elif not output_format:
-        say(session.scope_commands(f"Next: rmctl get {targets[0]} -w"))
+        print_info(session.scope_commands(f"Next: rmctl get {targets[0]} -w"))
     return 0
 
 

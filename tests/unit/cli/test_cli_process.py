@@ -152,7 +152,7 @@ def test_the_help_verb_matches_the_help_flag(words: str, same: str, capsys: pyte
         ("why server", "`rmctl server status` describes the server"),
         ("exec -it hello/web -- sh", equivalents.NO_TERMINAL),
         ("secret get api", "nobody can read a secret back; `rmctl secret list` shows its keys and digests"),
-        ("secret set api token x", equivalents.OPTIONS["rmctl secret set"][equivalents.SURPLUS]),
+        ("secret set api token x", equivalents.OPTIONS["rmctl secret set"][equivalents.EXTRA_ARGUMENT]),
         ("secret frob", "rmctl secret --help"),
         ("get jobs --frob", "rmctl get --help"),
         ("why hello", "write the kind before the name, such as bundle/hello"),
@@ -483,4 +483,4 @@ def test_a_context_token_is_not_sent_to_another_server_implicitly(
     )
     path.chmod(0o600)
     monkeypatch.setenv("RMCTL_CONFIG", str(path))
-    assert Session(split(words.split())[0]).client.access.token == token
+    assert Session(split(words.split())[0]).client.credentials.token == token

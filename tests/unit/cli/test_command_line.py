@@ -8,11 +8,11 @@ import pytest
 
 from rmctl.cli.client.address import Address, parse_address
 from rmctl.cli.client.kinds import KINDS, KindName, find_kind
-from rmctl.cli.client.targets import job_words, jobs, named_targets, nodes, targets
-from rmctl.cli.client.waiting import READY, Created, Gone, Value, WaitCondition, parse_goal
+from rmctl.cli.client.targets import jobs, named_targets, nodes, parse_job_reference, targets
+from rmctl.cli.client.waiting import READY, CreatedGoal, DeletedGoal, JsonPathGoal, WaitCondition, parse_goal
 from rmctl.cli.errors import CliError, UnknownKind
 from rmctl.cli.flags import Flags, split
-from rmctl.cli.output.durations import seconds
+from rmctl.cli.output.durations import parse_duration
 from rmctl.resources.durations import format_age, format_duration
 from rmctl.resources.registry import KINDS as REGISTERED
 
@@ -153,7 +153,7 @@ def test_a_missing_or_ambiguous_name_is_reported() -> None:
     ],
 )
 def test_logs_accepts_abbreviated_job_names(word: str, role: str | None, parts: tuple[str, str, str]) -> None:
-    assert tuple(job_words(word, role)) == parts
+    assert tuple(parse_job_reference(word, role)) == parts
 
 
 def test_the_kind_is_optional_for_start_and_cordon() -> None:
@@ -194,13 +194,13 @@ def test_a_socket_path_is_limited_to_107_bytes() -> None:
     ("text", "length"), [("90s", 90), ("10m", 600), ("1h30m", 5400), ("0.5s", 0.5), ("500ms", 0.5)]
 )
 def test_durations_have_units(text: str, length: float) -> None:
-    assert seconds(text, "--timeout") == length
+    assert parse_duration(text, "--timeout") == length
 
 
 @pytest.mark.req("B86")
 @pytest.mark.parametrize("text", ["-1", "0", "0s", "abc", "1e9", "5", "", "10 m", "400d", "1h30"])
 def test_an_invalid_duration_is_a_usage_error(text: str) -> None:
-    assert refusal(lambda: seconds(text, "--ttl")).startswith(f'--ttl "{text}": write it as 90s')
+    assert refusal(lambda: parse_duration(text, "--ttl")).startswith(f'--ttl "{text}": write it as 90s')
 
 
 def test_ages_and_durations_are_formatted_compactly() -> None:
@@ -222,13 +222,13 @@ def test_ages_and_durations_are_formatted_compactly() -> None:
     [
         ("Ready", READY),
         ("ready", READY),
-        ("create", Created()),
-        ("delete", Gone()),
+        ("create", CreatedGoal()),
+        ("delete", DeletedGoal()),
         ("condition=Stalled", WaitCondition("Stalled")),
         ("condition=Available=false", WaitCondition("Available", "False")),
-        ("jsonpath={.status.phase}=running", Value("{.status.phase}", "running")),
-        ("jsonpath=.status.pid", Value(".status.pid")),
-        ("jsonpath={.a[?(@.b=='c')].d}=e=f", Value("{.a[?(@.b=='c')].d}", "e=f")),
+        ("jsonpath={.status.phase}=running", JsonPathGoal("{.status.phase}", "running")),
+        ("jsonpath=.status.pid", JsonPathGoal(".status.pid")),
+        ("jsonpath={.a[?(@.b=='c')].d}=e=f", JsonPathGoal("{.a[?(@.b=='c')].d}", "e=f")),
     ],
 )
 def test_wait_conditions_are_parsed_as_in_kubectl(text: str, goal: object) -> None:

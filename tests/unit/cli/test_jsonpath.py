@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.cli.errors import UsageProblem
+from rmctl.cli.errors import UsageError
 from rmctl.cli.output.jsonpath import evaluate
 
 POD = {
@@ -44,7 +44,7 @@ def test_an_expression_renders_the_expected_text(expression: str, text: str) -> 
 
 @pytest.mark.parametrize("expression", ["{.a", "{.a[}", "{range .items[*]}x", "{end}", "{.a[?(@.b=]}", "{.a b}"])
 def test_an_invalid_expression_is_a_usage_error(expression: str) -> None:
-    with pytest.raises(UsageProblem, match="jsonpath: "):
+    with pytest.raises(UsageError, match="jsonpath: "):
         evaluate(expression, POD)
 
 

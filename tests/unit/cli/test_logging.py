@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import structlog
 
-from rmctl.cli.server.logging import PAUSE_SECONDS, Faults, LibraryHandler, text
+from rmctl.cli.server.logging import ACCEPT_ERROR_LOG_INTERVAL_SECONDS, LibraryHandler, LoopErrorHandler, render_text
 
 
 def test_the_text_format_has_no_json_or_control_characters() -> None:
@@ -22,9 +22,9 @@ def test_the_text_format_has_no_json_or_control_characters() -> None:
         "event": "pass",
     }
     entry |= {"level": "info", "timestamp": "2026-11-30T10:31:07.514635Z"}
-    assert text(None, "info", entry) == "10:31:07 info pass pool/default: outcome settled\\x1b"
+    assert render_text(None, "info", entry) == "10:31:07 info pass pool/default: outcome settled\\x1b"
     entry = {"event": "x", "level": "error", "timestamp": "2026-11-30T10:31:07Z", "exception": "Traceback\n  boom"}
-    assert text(None, "error", entry).splitlines() == ["10:31:07 error x", "Traceback", "  boom"]
+    assert render_text(None, "error", entry).splitlines() == ["10:31:07 error x", "Traceback", "  boom"]
 
 
 def test_library_log_records_are_forwarded_to_the_server_log() -> None:
@@ -42,7 +42,7 @@ def test_library_log_records_are_forwarded_to_the_server_log() -> None:
 
 def test_out_of_file_descriptor_errors_are_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [100.0]
-    faults = Faults(lambda: now[0])
+    faults = LoopErrorHandler(lambda: now[0])
     loop = asyncio.new_event_loop()
     others: list[dict[str, Any]] = []
     monkeypatch.setattr(loop, "default_exception_handler", others.append)
@@ -50,7 +50,7 @@ def test_out_of_file_descriptor_errors_are_rate_limited(monkeypatch: pytest.Monk
     with structlog.testing.capture_logs() as logged:
         for _ in range(1000):
             faults(loop, full)
-        now[0] += PAUSE_SECONDS
+        now[0] += ACCEPT_ERROR_LOG_INTERVAL_SECONDS
         faults(loop, full)
         faults(loop, {"message": "other"})
     loop.close()

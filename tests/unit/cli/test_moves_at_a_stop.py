@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.cli.client.moves import ABORT_SECONDS, abort_all
+from rmctl.cli.client.migrations import ABORT_SECONDS, abort_all
 from rmctl.cli.client.session import Session
 from rmctl.cli.flags import split
 from tests.support.fake_api import ROOT, Answer, FakeApi

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from rmctl.agent.jobs.environment import fill
-from rmctl.cli.client.watching import Change
-from rmctl.cli.views.summary import summarize_plainly
+from rmctl.cli.client.watching import WatchChange
+from rmctl.cli.views.summary import summary_from_condition
 from tests.support.cli_objects import a_job, a_node, a_pool
 from tests.support.cli_runs import Ran, Rmctl
 from tests.support.fake_api import Answer, FakeApi, Reply, Request
@@ -140,7 +140,7 @@ def test_a_delayed_start_is_reported_once_and_a_failed_one_every_time(
         a_job("dump/primary/run", ("False", "Starting", text), blocker={"reason": reason, "message": text})
         for reason, text in causes
     )
-    changes = (Change("MODIFIED", "job", summarize_plainly(job)) for job in jobs)
+    changes = (WatchChange("MODIFIED", "job", summary_from_condition(job)) for job in jobs)
     monkeypatch.setattr("rmctl.cli.commands.run.watch", lambda *_: changes)
     result = run_to_end(api, rmctl, 0, output(""))
     assert result.err.splitlines() == [f"job/dump/primary/run  {text}" for text in ("pulling", "a", "b")]

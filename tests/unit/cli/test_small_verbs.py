@@ -15,7 +15,7 @@ from rmctl.cli.completion import BASH
 from rmctl.cli.main import main
 from rmctl.cli.views.editable import merge_patch
 from rmctl.cli.views.summary import Layout
-from rmctl.cli.watch import Columns
+from rmctl.cli.watch import StreamingTable
 from tests.support.cli_objects import a_node, a_pool, a_running_job, an_object, the_demo
 from tests.support.cli_runs import Ran, Rmctl
 from tests.support.fake_api import Answer, FakeApi, Request, presented, status
@@ -307,9 +307,9 @@ def test_a_watch_prints_a_table_and_then_changed_rows(api: FakeApi, rmctl: Rmctl
 
 
 def test_a_later_row_widens_the_columns_it_needs(capsys: pytest.CaptureFixture[str]) -> None:
-    columns = Columns(Layout())
+    columns = StreamingTable(Layout())
     columns.add(("pool/a", "True", "Ready", "1m", "-", "x"))
-    columns.settle()
+    columns.flush_initial_rows()
     for name in ("pool/a-longer-name", "pool/b"):
         columns.add((name, "True", "Ready", "1m", "-", "x"))
     assert [line.index("True") for line in capsys.readouterr().out.splitlines()[1:]] == [8, 20, 20]

@@ -8,9 +8,9 @@ import pytest
 
 from rmctl.cli.client.kinds import BUNDLE
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.waiting import READY, Created, Goal, Gone, Wait
-from rmctl.cli.client.watching import Change, Deadline
-from rmctl.cli.views.summary import summarize_plainly
+from rmctl.cli.client.waiting import READY, CreatedGoal, DeletedGoal, Goal, WaitTracker
+from rmctl.cli.client.watching import Deadline, WatchChange
+from rmctl.cli.views.summary import summary_from_condition
 from rmctl.cli.views.wire import name
 from tests.support.cli_objects import a_bundle, a_job
 
@@ -18,22 +18,22 @@ NO_NODES = ("False", "NoFit", "waits for a place: the pool has no nodes")
 EMPTY_POOL = {"reason": "NoNodes", "message": "any wording"}
 
 
-def waited(goal: Goal, *changes: Change) -> Wait:
+def waited(goal: Goal, *changes: WatchChange) -> WaitTracker:
     """Return a wait for bundle/hello that has processed these changes."""
-    wait = Wait([Target(BUNDLE, "hello")], goal, "default")
+    wait = WaitTracker([Target(BUNDLE, "hello")], goal, "default")
     for change in changes:
-        wait.take(change)
+        wait.observe(change)
     return wait
 
 
-def of_job(*ready: str, **status: Any) -> Change:
-    return Change(
-        "LISTED", "job", summarize_plainly(a_job("hello/primary/web", (ready[0], ready[1], ready[2]), **status))
+def of_job(*ready: str, **status: Any) -> WatchChange:
+    return WatchChange(
+        "LISTED", "job", summary_from_condition(a_job("hello/primary/web", (ready[0], ready[1], ready[2]), **status))
     )
 
 
-def of_bundle(*ready: str) -> Change:
-    return Change("LISTED", "bundle", summarize_plainly(a_bundle("hello", (ready[0], ready[1], ready[2]))))
+def of_bundle(*ready: str) -> WatchChange:
+    return WatchChange("LISTED", "bundle", summary_from_condition(a_bundle("hello", (ready[0], ready[1], ready[2]))))
 
 
 def test_progress_for_a_bundle_includes_its_jobs_blockers(capsys: pytest.CaptureFixture[str]) -> None:
@@ -53,7 +53,7 @@ def test_progress_for_a_deletion_includes_its_blocker(capsys: pytest.CaptureFixt
     blocked = of_job(
         "False", "Deleting", f"is being deleted: {cause}", blocker={"reason": "Deleting", "message": cause}
     )
-    waited(Gone(), stopping, blocked)
+    waited(DeletedGoal(), stopping, blocked)
     assert capsys.readouterr().err == f"job/hello/primary/web  Deleting: is being deleted: {cause}\n"
 
 
@@ -63,16 +63,16 @@ def test_a_server_that_reports_no_blocker_gets_no_hint(capsys: pytest.CaptureFix
 
 
 def test_waiting_for_creation_continues_after_an_empty_list() -> None:
-    empty = Change("SYNCED", "bundle")
-    wait = waited(Created(), empty)
+    empty = WatchChange("SYNCED", "bundle")
+    wait = waited(CreatedGoal(), empty)
     assert str(wait.overdue(2)) == "bundle/hello does not exist after 2s"
     created = of_bundle("False", "NoFit", "0 of 1 job runs, 1 waits")
-    assert [name(document) for document in waited(Created(), empty, created).reached] == ["hello"]
+    assert [name(document) for document in waited(CreatedGoal(), empty, created).reached] == ["hello"]
 
 
 def test_a_bundles_jobs_are_watched_for_progress_only() -> None:
     (bundles, jobs) = waited(READY).topics()
-    assert (bundles.kind.name, bundles.aside, jobs.kind.name, jobs.aside) == ("bundle", False, "job", True)
+    assert (bundles.kind.name, bundles.optional, jobs.kind.name, jobs.optional) == ("bundle", False, "job", True)
     assert jobs.query == {"labelSelector": "rmctl/bundle in (hello)"}
 
 
@@ -85,15 +85,15 @@ def test_a_deadline_counts_down() -> None:
 
 
 def test_syncing_one_project_does_not_resolve_targets_in_another() -> None:
-    wait = Wait([Target(BUNDLE, "hello"), Target(BUNDLE, "channel", "shop")], Gone(), "default")
-    wait.take(Change("SYNCED", "bundle", project="default"))
-    assert [target.name for target in wait.open.values()] == ["channel"]
+    wait = WaitTracker([Target(BUNDLE, "hello"), Target(BUNDLE, "channel", "shop")], DeletedGoal(), "default")
+    wait.observe(WatchChange("SYNCED", "bundle", project="default"))
+    assert [target.name for target in wait.pending.values()] == ["channel"]
 
 
 def test_the_hint_for_a_limited_token_refers_to_an_administrator(capsys: pytest.CaptureFixture[str]) -> None:
     wait = waited(READY)
     wait.is_limited = True
-    wait.take(of_job(*NO_NODES, blocker=EMPTY_POOL))
+    wait.observe(of_job(*NO_NODES, blocker=EMPTY_POOL))
     assert capsys.readouterr().err.endswith(
         "Next: ask a fleet administrator to run rmctl node join NAME --pool local\n"
     )

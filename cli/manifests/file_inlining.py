@@ -24,7 +24,7 @@ class BadFile(Exception):
         self.field = field
 
 
-def insert_texts(document: Document, source: str) -> None:
+def inline_files(document: Document, source: str) -> None:
     """Replace each `from` with the contents of its file. `source` is the manifest's path. Raises BadFile."""
     folder = Path() if source == STDIN else Path(source).parent
     for path, files in _all_files(document.get("spec")):

@@ -9,7 +9,7 @@ from rmctl.cli.client.kinds import MIGRATION
 from rmctl.cli.client.patching import patch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target
-from rmctl.cli.views.wire import Document, holds, status
+from rmctl.cli.views.wire import Document, is_condition_true, status
 
 ABORT_SECONDS = 5.0
 POLL_SECONDS = 0.1
@@ -43,4 +43,4 @@ def _target_of(migration: Document) -> Target:
 
 def _can_be_aborted(migration: Document) -> bool:
     """A migration has no conditions until its first reconcile."""
-    return not status(migration).get("conditions") or holds(migration, "Abortable")
+    return not status(migration).get("conditions") or is_condition_true(migration, "Abortable")

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from rmctl.cli.client.kinds import KindName, find_kind
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import UsageProblem
+from rmctl.cli.errors import UsageError
 
 Schema = dict[str, Any]
 PATH = "/apis/rmctl/v1/definitions/{kind}/schema"
@@ -14,7 +14,7 @@ COMPONENT = "#/components/schemas/"
 PREFIX = "rmctl.v1."
 
 
-class Models(NamedTuple):
+class SchemaSet(NamedTuple):
     """OpenAPI 3 schemas, keyed by name."""
 
     schemas: dict[str, Schema]
@@ -23,7 +23,7 @@ class Models(NamedTuple):
         """Return a kind's schema. Raises UsageProblem if it has none."""
         schema = self.schemas.get(PREFIX + kind)
         if schema is None:
-            raise UsageProblem(f'no schema for "{kind}"')
+            raise UsageError(f'no schema for "{kind}"')
         return schema
 
     def resolved(self, schema: Schema) -> Schema:
@@ -40,18 +40,18 @@ class Models(NamedTuple):
             schema = merged
 
 
-def models(session: Session, word: str) -> tuple[KindName, Models]:
+def load_schemas(session: Session, word: str) -> tuple[KindName, SchemaSet]:
     """Resolve a kind and load its schemas. The server is contacted only for custom kinds."""
     kind = find_kind(word)
     if kind is not None:
-        return kind, built_in()
+        return kind, built_in_schemas()
     kind = session.kind(word)
     response = session.client.get(PATH.format(kind=kind.name), {"project": session.project})
-    return kind, Models(response["components"]["schemas"])
+    return kind, SchemaSet(response["components"]["schemas"])
 
 
-def built_in() -> Models:
+def built_in_schemas() -> SchemaSet:
     """Return the schemas of the built-in kinds."""
     from rmctl.api.http.openapi.v3 import document
 
-    return Models(document()["components"]["schemas"])
+    return SchemaSet(document()["components"]["schemas"])
