@@ -52,7 +52,7 @@ def problems_of(tier: Tier, catalog: TierCatalog) -> tuple[str, ...]:
         return ()
     has_types = bool(catalog.types)
     has_prices = any(offering.shape.price_per_hour for offering in catalog.types)
-    has_zones = catalog.zones_of(tier.subnet_places, ()) is not None
+    has_zones = catalog.zones_of(tier.launch_subnets, ()) is not None
     is_stock = tier.machine is not None and tier.machine.stock_image is not None
     without_types = "no types can be discovered" if tier.instance_types else "the declared types are still launched"
     without_image = "launches are blocked" if is_stock else "EC2 resolves the parameter at each launch"

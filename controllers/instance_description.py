@@ -66,7 +66,7 @@ def planned_devices(shape: InstanceShape) -> tuple[Device, ...]:
 
 
 def place_of(spec: NodeSpec) -> str:
-    """Return the `Tier.places` entry that the instance is launched in."""
+    """Return the `Tier.launch_locations` entry that the instance is launched in."""
     return (spec.zone if spec.provider == "oci" else spec.subnet or spec.zone) or ""
 
 

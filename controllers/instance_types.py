@@ -83,7 +83,7 @@ def _exclusion(tier: Tier, catalog: TierCatalog, offering: Offering) -> Exclusio
         return Exclusion.ARCHITECTURE
     if offering.flexible:
         return Exclusion.FLEXIBLE
-    zones = catalog.zones_of(tier.subnet_places, tier.zones)
+    zones = catalog.zones_of(tier.launch_subnets, tier.zones)
     if offering.zones is not None and not (offering.zones if zones is None else zones.intersection(offering.zones)):
         return Exclusion.ZONES
     if offering.shape.gpus and machine is not None and machine.stock_image is not None and not machine.setup:
@@ -102,7 +102,7 @@ def _describe_exclusion(exclusion: Exclusion, tier: Tier, catalog: TierCatalog, 
         case Exclusion.ZONES:
             if not offering.zones:
                 return "is not offered in any zone of the region"
-            zones = ", ".join(sorted(catalog.zones_of(tier.subnet_places, tier.zones) or ()))
+            zones = ", ".join(sorted(catalog.zones_of(tier.launch_subnets, tier.zones) or ()))
             return f"is not offered in the tier's zones ({zones}), only in {', '.join(sorted(offering.zones))}"
         case Exclusion.NO_DRIVERS:
             return "has GPUs, and a stock image has no drivers; use machine.image, or install them in machine.setup"
@@ -134,4 +134,4 @@ def _awaited_data(tier: Tier) -> str:
         return "instance types and prices"
     if tier.machine is not None and tier.machine.stock_image is not None:
         return "stock image"
-    return "subnets' zones" if tier.subnet_places else "shapes" if tier.kind == "oci" else "image"
+    return "subnets' zones" if tier.launch_subnets else "shapes" if tier.kind == "oci" else "image"

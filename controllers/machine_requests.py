@@ -24,12 +24,12 @@ ENDED_ANNOTATION = "rmctl/machine-ended"
 """Set on a node to record when its instance was first found to be gone."""
 UNREACHABLE_BACKOFF_SECONDS = 180.0
 """How long a tier is avoided after a launch gets no response from the provider."""
-CREDENTIALS_SECONDS = 300.0
+CREDENTIALS_BACKOFF_SECONDS = 300.0
 """How long launches in a location are suspended after the provider rejects the server's credentials."""
 JOIN_TOKEN = TOKEN_PLACEHOLDER
 """A placeholder in `userData`, which the driver replaces with the effect's join token."""
 
-Refusal = Literal[
+RejectionCode = Literal[
     "NO_CAPACITY",
     "SUBNET_FULL",
     "NOT_OFFERED",
@@ -42,7 +42,7 @@ Refusal = Literal[
     "PROTECTED",
 ]
 """The error codes for rejected effects."""
-REFUSALS: Mapping[Refusal, str] = MappingProxyType(
+REJECTION_CODES: Mapping[RejectionCode, str] = MappingProxyType(
     {
         "NO_CAPACITY": "insufficient capacity in the zone: try another zone or type, and retry after a few minutes",
         "SUBNET_FULL": "the subnet has no free addresses: try another subnet",
@@ -91,7 +91,7 @@ class MachineRequest(Frozen):
 
 
 @dataclass(frozen=True)
-class Machine:
+class CloudInstance:
     """An instance in this fleet, as listed by its provider."""
 
     provider_id: str
@@ -101,7 +101,7 @@ class Machine:
     """The id of the effect that launched the instance."""
     state: Literal["starting", "running", "stopped", "ended"]
     launched_at: float
-    reason: Refusal | None = None
+    reason: RejectionCode | None = None
     """Why the instance ended, unless it was terminated on request. Capacity errors can surface after the launch."""
     message: str = ""
     tags: Mapping[str, str] = field(default_factory=dict)
@@ -109,7 +109,7 @@ class Machine:
     zone: str = ""
 
     @property
-    def stands(self) -> bool:
+    def exists(self) -> bool:
         """True if the instance still exists, and may therefore incur charges."""
         return self.state != "ended"
 

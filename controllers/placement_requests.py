@@ -36,7 +36,7 @@ from rmctl.resources.records.images import short_reference
 from rmctl.resources.selectors import ANYTHING, Expression, Selector
 
 MODEL = "gpuModel"
-ROUNDING = 1e-6
+PRICE_TOLERANCE = 1e-6
 """The tolerance for floating-point error in sums of prices."""
 SPARES: Mapping[str, SparePreference] = {"preferSpare": "prefer", "avoidSpare": "avoid", "drop": "any"}
 
@@ -183,7 +183,7 @@ def _tier(tier: Tier, scheduling: Scheduling, supply: Supply, budget: float | No
             _affordable(_available(tier, shape, supply), shape.price_per_hour or 0.0, budget, supply.spent)
             for shape in supply.shapes(tier)
         ),
-        zones=supply.zones(tier, tier.places),
+        zones=supply.zones(tier, tier.launch_locations),
         max_nodes=tier.max_nodes,
         by_price=tier.chooses_cheapest,
     )
@@ -195,10 +195,10 @@ def _available(tier: Tier, shape: InstanceShape, supply: Supply) -> Shape:
     if shape.gpus and not is_declared(tier, shape.instance_type):
         planned = replace(planned, gpu_only=True)
     if places := supply.open_places(tier, shape.instance_type):
-        return planned if places == tier.places else replace(planned, zones=supply.zones(tier, places))
+        return planned if places == tier.launch_locations else replace(planned, zones=supply.zones(tier, places))
     backoffs = supply.backoffs(tier, shape.instance_type)
     if not backoffs:
-        zones = ", ".join(supply.zones(tier, tier.places))
+        zones = ", ".join(supply.zones(tier, tier.launch_locations))
         where = f"the tier's zones ({zones})" if zones else "the tier's zones"
         return replace(planned, closed=f"{tier.kind} does not offer {shape.instance_type} in {where}")
     first = min(backoffs, key=lambda entry: (entry.place != "", entry.until))
@@ -209,7 +209,7 @@ def _available(tier: Tier, shape: InstanceShape, supply: Supply) -> Shape:
 
 def _affordable(shape: Shape, price: float, budget: float | None, spent: float) -> Shape:
     """Return the shape, marked as closed if it would exceed the pool's budget. An unknown price counts as 0."""
-    if shape.closed or budget is None or spent + price <= budget + ROUNDING:
+    if shape.closed or budget is None or spent + price <= budget + PRICE_TOLERANCE:
         return shape
     costs = f"{shape.instance_type} costs {price:g} per hour"
     limit = f"the pool is already spending {round(spent, 4):g} of its {budget:g} limit"

@@ -8,7 +8,7 @@ from typing import Protocol
 
 from rmctl.controllers.instance_types import obstacle_of, shapes_of
 from rmctl.resources.kinds.pool import NO_MACHINE, InstanceShape, Tier
-from rmctl.resources.records.machine import SoldOut
+from rmctl.resources.records.machine import LaunchBackoff
 from rmctl.resources.tier_catalog import TierCatalog
 
 NO_CATALOG = TierCatalog()
@@ -17,9 +17,9 @@ NO_CATALOG = TierCatalog()
 class SupplyReader(Protocol):
     def catalogs(self, pool: str) -> Mapping[str, TierCatalog]: ...
 
-    def sold_out(self, pool: str) -> Sequence[SoldOut]: ...
+    def sold_out(self, pool: str) -> Sequence[LaunchBackoff]: ...
 
-    def spent(self, pool: str) -> float: ...
+    def hourly_cost(self, pool: str) -> float: ...
 
 
 @dataclass(frozen=True)
@@ -28,13 +28,13 @@ class Supply:
 
     catalogs: Mapping[str, TierCatalog] = field(default_factory=dict)
     """Keyed by tier name."""
-    sold_out: Sequence[SoldOut] = ()
+    sold_out: Sequence[LaunchBackoff] = ()
     spent: float = 0.0
     """The total hourly price of the pool's instances."""
 
     @classmethod
     def of(cls, reader: SupplyReader, pool: str) -> Supply:
-        return cls(reader.catalogs(pool), reader.sold_out(pool), reader.spent(pool))
+        return cls(reader.catalogs(pool), reader.sold_out(pool), reader.hourly_cost(pool))
 
     def catalog(self, tier: Tier) -> TierCatalog:
         return self.catalogs.get(tier.name, NO_CATALOG)
@@ -52,7 +52,7 @@ class Supply:
 
     def zone_of(self, tier: Tier, place: str) -> str:
         """Return the zone of a subnet or zone name, or an empty string if it is unknown."""
-        return self.catalog(tier).subnet_zones.get(place, "") if place in tier.subnet_places else place
+        return self.catalog(tier).subnet_zones.get(place, "") if place in tier.launch_subnets else place
 
     def zones(self, tier: Tier, places: Sequence[str]) -> tuple[str, ...]:
         """Return the known zones for these locations."""
@@ -61,17 +61,17 @@ class Supply:
     def open_places(self, tier: Tier, instance_type: str) -> tuple[str, ...]:
         """Return the locations that offer this type and are not in backoff after a failed launch."""
         avoided = {entry.place for entry in self.backoffs(tier, instance_type)}
-        if "" in avoided or (avoided and tier.places == ("",)):
+        if "" in avoided or (avoided and tier.launch_locations == ("",)):
             return ()
         offering = self.catalog(tier).offering(instance_type)
         offered = None if offering is None or offering.zones is None else ("", *offering.zones)
         return tuple(
             place
-            for place in tier.places
+            for place in tier.launch_locations
             if place not in avoided and (offered is None or self.zone_of(tier, place) in offered)
         )
 
-    def backoffs(self, tier: Tier, instance_type: str) -> tuple[SoldOut, ...]:
+    def backoffs(self, tier: Tier, instance_type: str) -> tuple[LaunchBackoff, ...]:
         """Return the backoffs that apply to this type, including tier-wide backoffs."""
         return tuple(
             entry for entry in self.sold_out if entry.tier == tier.name and entry.instance_type in ("", instance_type)

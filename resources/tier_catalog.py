@@ -95,7 +95,7 @@ def query_of(tier: Tier, default_region: str) -> CatalogQuery | None:
     is_parameter = tier.kind == "aws" and (machine.image or "").startswith(SSM_PREFIX)
     image = machine.stock_image or (machine.image if is_parameter else "") or ""
     declared = tuple(shape.instance_type for shape in tier.candidate_instance_types) if tier.kind == "oci" else ()
-    if not (tier.instance_types or declared or tier.subnet_places or image):
+    if not (tier.instance_types or declared or tier.launch_subnets or image):
         return None
     return CatalogQuery(
         provider=tier.kind,
@@ -104,7 +104,7 @@ def query_of(tier: Tier, default_region: str) -> CatalogQuery | None:
         declared=declared,
         spot=tier.launch_mode == "spot",
         zones=tier.zones,
-        subnets=tier.subnet_places,
+        subnets=tier.launch_subnets,
         image=image,
         machine=machine if tier.instance_types or machine.stock_image else None,
     )

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rmctl.controllers.fleet.status_index import StatusIndex
+from rmctl.controllers.planning.planned_fleet import PlannedFleet
 from rmctl.controllers.planning.preview import Explanation as Explanation  # noqa: PLC0414 (exported)
 from rmctl.controllers.planning.preview import Preview as Preview  # noqa: PLC0414 (exported)
-from rmctl.controllers.planning.purchases import PlannedFleet
 from rmctl.controllers.planning.replay import Replay
 from rmctl.controllers.providers.agent_commands import ExecJob, ReadOutput
 from rmctl.placement import FleetView
@@ -120,7 +120,7 @@ class Services:
     preview_reservation: ReservationPlanner = lambda _tx, _reservation, _scratch: {}
     preview_drain: DrainPlanner = lambda _tx, _nodes, _spec: {"jobs": [], "warnings": []}
     plan_service: ServicePlanner = lambda _tx, _service, _scratch: ()
-    buy_spares: SparePlanner = lambda _tx, _spares, _scratch: ""
+    plan_spares: SparePlanner = lambda _tx, _spares, _scratch: ""
     replay: Replayer = lambda _tx, _event: None
     recheck_seconds: float = 25.0
     """How often the token of an open stream is revalidated."""

@@ -34,7 +34,7 @@ from rmctl.cli.output.terminal import colorize, out, out_lines, print_info, safe
 from rmctl.cli.reporting import restore_keys
 from rmctl.cli.views.changes import change_lines, conflict_lines, interrupted_lines
 from rmctl.cli.views.editable import as_yaml, editable
-from rmctl.cli.views.previews import preview_lines, purchase_lines
+from rmctl.cli.views.previews import launch_lines, preview_lines
 from rmctl.cli.views.wire import Document, title
 from rmctl.resources.names import shown
 
@@ -330,7 +330,7 @@ def _plan(
         emit({"items": items, **provisioning, **admission}, output_format)
     else:
         print_plan(items)
-        out_lines(purchase_lines(provisioning))
+        out_lines(launch_lines(provisioning))
     changed = any(item.get("outcome") in ("created", "configured") for item in items)
     if not output_format and not offline:
         print_info(session.scope_commands(_next_after_plan(items, files, changed=changed)))

@@ -24,7 +24,7 @@ from rmctl.cli.manifests.documents import load
 from rmctl.cli.output.progress import open_progress
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out, out_lines, print_info, safe
-from rmctl.cli.views.previews import purchase_lines
+from rmctl.cli.views.previews import launch_lines
 from rmctl.cli.views.wire import ready, status
 from rmctl.resources.durations import format_duration
 
@@ -84,7 +84,7 @@ def _run_scenario(session: Session) -> bool:
     pool, bundle = (load([str(CLOUD / name)]) for name in ("pool.yaml", "report.yaml"))
     send(session, pool, dry_run=False)
     plan = session.client.send("POST", paths.PLAN, {"documents": [manifest.document for manifest in bundle]})
-    out_lines(purchase_lines(plan))
+    out_lines(launch_lines(plan))
     out()
     send(session, bundle, dry_run=False)
     return all(_await_step(session, name, step) for name, step in STEPS.items())

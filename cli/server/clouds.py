@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from rmctl.controllers.providers.machines.aws import Aws as Ec2
     from rmctl.controllers.providers.machines.oci import Oci as OciCompute
 
-EVERYWHERE = ("0.0.0.0", "[::]", "")  # noqa: S104  listed in order to reject them
-FLEET = "fleet"
+WILDCARD_HOSTS = ("0.0.0.0", "[::]", "")  # noqa: S104  listed in order to reject them
+FLEET_ID_KEY = "fleet"
 """The meta key of the fleet ID, with which this store's instances are tagged. Backups include it."""
 
 
@@ -54,7 +54,7 @@ def check_agent_address(settings: ServerSettings) -> None:
     )
     if not settings.agents:
         _raise_invalid("agents", "required for cloud instances; set it to a HOST:PORT that their agents can reach")
-    if host in EVERYWHERE:
+    if host in WILDCARD_HOSTS:
         _raise_invalid("agentAddress", f'new instances cannot connect to "{address}"; use the host name of this server')
     if address.startswith("tls://") and not secure:
         _raise_invalid("agentAddress", f'"{address}" requires TLS, but no address in agents uses TLS')
@@ -89,10 +89,10 @@ def catalog_sources(clouds: Sequence[Cloud]) -> list[CatalogSource]:
 
 
 def _ensure_fleet_id(tx: Tx, new: Callable[[], str]) -> str:
-    fleet_id = meta.find(tx, FLEET)
+    fleet_id = meta.find(tx, FLEET_ID_KEY)
     if fleet_id is None:
         fleet_id = new()
-        meta.put(tx, FLEET, fleet_id)
+        meta.put(tx, FLEET_ID_KEY, fleet_id)
     return str(fleet_id)
 
 

@@ -40,7 +40,7 @@ from rmctl.controllers.planning.preview import explain, preview
 from rmctl.controllers.planning.replay import replay
 from rmctl.controllers.planning.reservation_preview import preview_reservation
 from rmctl.controllers.planning.service_preview import preview_service
-from rmctl.controllers.planning.spares_preview import buy_spares
+from rmctl.controllers.planning.spares_preview import plan_spares
 from rmctl.controllers.plugins.host import PluginHost as Plugins
 from rmctl.controllers.providers.agent_commands import Command
 from rmctl.controllers.providers.agents import AgentDriver, Connections
@@ -321,7 +321,7 @@ class Server:
             preview_reservation=lambda tx, reservation, planned: preview_reservation(
                 tx, reservation, self._manager.fleet, planned.view
             ),
-            buy_spares=lambda tx, spares, planned: buy_spares(tx, spares, self._manager.fleet, planned),
+            plan_spares=lambda tx, spares, planned: plan_spares(tx, spares, self._manager.fleet, planned),
             preview_drain=lambda tx, nodes, spec: preview_drain(tx, nodes, spec, self._manager.fleet),
             replay=lambda tx, event: replay(tx, event, self._manager.fleet),
             secrets=self._secrets,

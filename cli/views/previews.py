@@ -11,7 +11,7 @@ from rmctl.cli.views.wire import Document, integer
 from rmctl.resources.quantities import format_price, format_spend
 
 
-def purchase_lines(plan: Document) -> Iterator[str]:
+def launch_lines(plan: Document) -> Iterator[str]:
     """List the instances that a plan would launch, grouping identical ones, and each pool's projected spend."""
     yield from _catalog_lines(plan)
     counts = Counter(tuple(_cells(machine)) for machine in plan.get("machines") or ())

@@ -13,7 +13,7 @@ from rmctl.resources.devices import Device
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
-from rmctl.resources.records.machine import NewMachine, SoldOut
+from rmctl.resources.records.machine import LaunchBackoff, LaunchRequest
 from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.resource import Resource
 from rmctl.store import queue, resources
@@ -224,20 +224,20 @@ class CancelDrain:
 class AddNode:
     """Create a node whose instance has not been launched yet. Allocations in the same decision may use it."""
 
-    machine: NewMachine
+    machine: LaunchRequest
 
     def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
-        machines.order(tx, self.machine)
+        machines.record_launch(tx, self.machine)
 
 
 @dataclass(frozen=True)
 class Avoid:
     """Temporarily stop launching an instance type in a location."""
 
-    place: SoldOut
+    place: LaunchBackoff
 
     def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
-        machines.avoid(tx, self.place)
+        machines.mark_unavailable(tx, self.place)
 
 
 @dataclass(frozen=True)

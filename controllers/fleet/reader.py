@@ -23,7 +23,7 @@ from rmctl.resources.records.agent_report import Instance, NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.image_pin import ImagePin
-from rmctl.resources.records.machine import SoldOut, TierCost
+from rmctl.resources.records.machine import LaunchBackoff, TierCost
 from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.records.problem import Problem
 from rmctl.resources.tier_catalog import TierCatalog
@@ -134,9 +134,9 @@ class FleetReader(Reader):
         """Return the latest provider catalogs for the pool's elastic tiers, keyed by tier name."""
         return current_catalogs(self._tx, pool, self.scheduling())
 
-    def sold_out(self, pool: str) -> Sequence[SoldOut]:
+    def sold_out(self, pool: str) -> Sequence[LaunchBackoff]:
         """Return the locations that currently have insufficient capacity for an instance type."""
-        return machines.sold_out_places(self._tx, pool)
+        return machines.list_unavailable(self._tx, pool)
 
     def images_of(self, templates: Collection[str]) -> frozenset[str]:
         """Return the images used by the named templates, across all projects."""
@@ -145,9 +145,9 @@ class FleetReader(Reader):
             image for template in stored if template.name in templates for image in template.spec.all_images
         )
 
-    def spent(self, pool: str) -> float:
+    def hourly_cost(self, pool: str) -> float:
         """Return the total hourly price of the instances launched for the pool."""
-        return machines.spent(self._tx, pool)
+        return machines.hourly_cost(self._tx, pool)
 
     def costs(self, pool: str) -> Mapping[str, TierCost]:
         """Return the hourly cost of the pool's instances per tier."""

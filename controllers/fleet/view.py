@@ -24,7 +24,7 @@ from rmctl.resources.kinds.pool import Pool, PoolSpec
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import UNUSABLE, Allocation
-from rmctl.resources.records.machine import NewMachine
+from rmctl.resources.records.machine import LaunchRequest
 from rmctl.store import changes, nodes, resource_rows, resources
 from rmctl.store.capacity import device_bookings, ledger, placement_log
 from rmctl.store.db.transaction import Tx
@@ -395,7 +395,7 @@ def _is_usable(node: NodeView | None) -> bool:
     return node is not None and set(node.no_schedule).isdisjoint(UNUSABLE)
 
 
-def node_of(machine: NewMachine) -> NodeView:
+def node_of(machine: LaunchRequest) -> NodeView:
     """Return the node view for an instance that is being launched."""
     return NodeView(
         name=machine.node,

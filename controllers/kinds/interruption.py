@@ -34,7 +34,7 @@ from rmctl.resources.names import Ref, people
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.machine import SoldOut
+from rmctl.resources.records.machine import LaunchBackoff
 
 Rule = Literal["drain", "cordon", "ignore"]
 Outcome = Literal["nodeGone", "lapsed", "withdrawn"]
@@ -293,7 +293,7 @@ def _drain_spec(resource: Interruption, view: InterruptionView, status: Interrup
     return {**document, "strategies": dict(strategies)} if strategies else document
 
 
-def _tiers_to_avoid(resource: Interruption, view: InterruptionView, now: float) -> tuple[SoldOut, ...]:
+def _tiers_to_avoid(resource: Interruption, view: InterruptionView, now: float) -> tuple[LaunchBackoff, ...]:
     """Avoid a tier after its second rebalance recommendation, provided that the pool has another elastic tier.
 
     Otherwise a job would keep moving from one new instance to the next.
@@ -307,7 +307,7 @@ def _tiers_to_avoid(resource: Interruption, view: InterruptionView, now: float) 
     if tier is None or len(elastic) == 1 or tier.name not in others:
         return ()
     reason = "its provider keeps sending rebalance recommendations for this tier"
-    return (SoldOut(pool.name, tier.name, "", "", now + AVOID_TIER_SECONDS, reason, "REBALANCE"),)
+    return (LaunchBackoff(pool.name, tier.name, "", "", now + AVOID_TIER_SECONDS, reason, "REBALANCE"),)
 
 
 def _block(resource: Interruption, view: InterruptionView, *, cordoned: bool) -> tuple[Block | Unblock, ...]:

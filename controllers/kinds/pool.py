@@ -6,10 +6,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from rmctl.controllers import kept_volumes
+from rmctl.controllers import retained_volumes
 from rmctl.controllers.catalog_report import catalog_conditions, catalog_status
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.machine_requests import CREDENTIALS_SECONDS, UNREACHABLE_BACKOFF_SECONDS
+from rmctl.controllers.machine_requests import CREDENTIALS_BACKOFF_SECONDS, UNREACHABLE_BACKOFF_SECONDS
 from rmctl.controllers.messages import counted
 from rmctl.controllers.node_loss import Silence, is_reclaimed, mass_failure, unhealthy
 from rmctl.controllers.placement_requests import policy_of
@@ -33,9 +33,9 @@ from rmctl.resources.kinds.pool import (
     TierStatus,
 )
 from rmctl.resources.kinds.spare_pool import SparePool
-from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UNREACHABLE, SoldOut, TierCost
+from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UNREACHABLE, LaunchBackoff, TierCost
 from rmctl.resources.tier_catalog import TierCatalog
-from rmctl.store.capacity.machines import forget_sold_out
+from rmctl.store.capacity.machines import clear_unavailable
 from rmctl.store.catalogs import drop as drop_catalogs
 
 Notice = TypeVar("Notice", Reclaim, Recommendation)
@@ -44,9 +44,9 @@ HELD_SECONDS = 60.0
 """Polling interval while the pool's brake is engaged."""
 
 
-COMING = ("prospective", "booting")
+PROVISIONING_PHASES = ("prospective", "booting")
 """Phases of nodes whose instances are still being provisioned."""
-NO_STOCK = frozenset({"NO_CAPACITY", "SUBNET_FULL", "NOT_OFFERED", "QUOTA", "RECLAIMED"})
+CAPACITY_ERROR_CODES = frozenset({"NO_CAPACITY", "SUBNET_FULL", "NOT_OFFERED", "QUOTA", "RECLAIMED"})
 """Error codes that mean the provider has insufficient capacity."""
 DEGRADED_BY_CODE = {UNREACHABLE: "Unreachable", THROTTLED: "Throttled", BOOT_TIMEOUT: "BootTimeout"}
 DEGRADED = {
@@ -71,7 +71,7 @@ class PoolView:
     clouds: frozenset[str] = frozenset()
     """The tier kinds for which this server can launch instances."""
     catalogs: Mapping[str, TierCatalog] = field(default_factory=dict)
-    sold_out: Sequence[SoldOut] = ()
+    sold_out: Sequence[LaunchBackoff] = ()
     costs: Mapping[str, TierCost] = field(default_factory=dict)
     """Keyed by tier name."""
     spares: SparePool | None = None
@@ -86,7 +86,7 @@ class PoolView:
 class PoolController:
     kind = "pool"
     hooks = Hooks[Pool](
-        spec=lambda tx, pool: forget_sold_out(tx, pool.name),  # the provider may accept the new spec
+        spec=lambda tx, pool: clear_unavailable(tx, pool.name),  # the provider may accept the new spec
         removal=lambda tx, pool: drop_catalogs(tx, pool.name),
     )
 
@@ -127,7 +127,7 @@ class PoolController:
             *_conditions(resource, view, silent, unhealthy_nodes, troubles.values()),
             *_provider_state(resource, troubles),
             *_churn(resource, reclaims, recommendations),
-            *kept_volumes.pool_conditions(view.nodes),
+            *retained_volumes.pool_conditions(view.nodes),
             *catalog_conditions(resource, view.catalogs),
         )
         status = PoolStatus(
@@ -218,7 +218,7 @@ def _outage_is_over(node: Node, view: PoolView) -> bool:
 
 
 def _refused_at(refused: BackOff) -> float:
-    return refused.until - CREDENTIALS_SECONDS
+    return refused.until - CREDENTIALS_BACKOFF_SECONDS
 
 
 def _troubles(pool: Pool, view: PoolView, tiers: Iterable[TierStatus]) -> dict[str, str]:
@@ -241,7 +241,7 @@ def _troubles(pool: Pool, view: PoolView, tiers: Iterable[TierStatus]) -> dict[s
             problems[trouble.reason] = node.spec.provider, trouble.message
     refusals = {status.name: status.refused.reason for status in tiers if status.refused is not None}
     for tier in pool.spec.tiers:
-        shortages = [entry for entry in view.sold_out if entry.tier == tier.name and entry.code in NO_STOCK]
+        shortages = [entry for entry in view.sold_out if entry.tier == tier.name and entry.code in CAPACITY_ERROR_CODES]
         stock = Supply(view.catalogs, shortages)
         if tier.name in refusals:
             problems["BadCredentials"] = tier.kind, refusals[tier.name]
@@ -286,7 +286,7 @@ def _tier(tier: Tier, view: PoolView, default_tier: str, refused: BackOff | None
     return TierStatus(
         name=tier.name,
         nodes=len(nodes),
-        prospective=sum(node.status.phase in COMING for node in launched),
+        prospective=sum(node.status.phase in PROVISIONING_PHASES for node in launched),
         max_nodes=tier.max_nodes,
         catalog=catalog_status(tier, view.catalogs),
         free_capacity=round(sum(_vcpu(node, "free") for node in nodes if not _is_abandoned(node)), 3),
@@ -392,9 +392,9 @@ def _no_access(tiers: Sequence[Tier]) -> str:
     return f"the server settings have no {' or '.join(f'[{kind}]' for kind in kinds)} section"
 
 
-def _describe_backoffs(entries: Sequence[SoldOut]) -> Iterator[str]:
+def _describe_backoffs(entries: Sequence[LaunchBackoff]) -> Iterator[str]:
     """Yield one message per tier and failure kind, since a tier may have hundreds of entries."""
-    groups: dict[tuple[str, str], list[SoldOut]] = {}
+    groups: dict[tuple[str, str], list[LaunchBackoff]] = {}
     for entry in entries:
         if entry.code != SKIPPED:
             groups.setdefault((entry.tier, entry.code or entry.reason), []).append(entry)

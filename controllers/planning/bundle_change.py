@@ -13,7 +13,7 @@ from rmctl.controllers.kinds.bundle.jobs import wanted_document
 from rmctl.controllers.kinds.bundle.rollout import plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.peers import restarts_for_peers
-from rmctl.controllers.planning.purchases import PlannedFleet
+from rmctl.controllers.planning.planned_fleet import PlannedFleet
 from rmctl.controllers.planning.reader import PlanReader
 from rmctl.placement import FleetView
 from rmctl.resources.kinds.bundle import Bundle

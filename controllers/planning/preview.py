@@ -12,7 +12,6 @@ from rmctl.controllers.kinds.bundle.status import gave_up
 from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.reloading import changed_files
 from rmctl.controllers.kinds.job.view import JobView, Sibling
-from rmctl.controllers.machine_orders import Assignment, Provisioner
 from rmctl.controllers.messages import missing_pool
 from rmctl.controllers.placement_requests import Mate, request_for
 from rmctl.controllers.planning.bundle_change import (
@@ -23,8 +22,9 @@ from rmctl.controllers.planning.bundle_change import (
     release,
     stops_first,
 )
-from rmctl.controllers.planning.purchases import Advice, PlannedFleet
+from rmctl.controllers.planning.planned_fleet import Advice, PlannedFleet
 from rmctl.controllers.planning.reader import PlanReader
+from rmctl.controllers.provisioner import Assignment, Provisioner
 from rmctl.controllers.supply import Supply
 from rmctl.placement import FleetView, Placed, Plan, PoolPolicy, Provision, Request, claim_for, plan
 from rmctl.placement.explain.explanation import no_machines, own_ports, own_reservations
@@ -226,8 +226,8 @@ def _placed(
     match placed:
         case Placed(node=chosen, tier=tier, devices=devices, inside=inside):
             view.put_claim(claim_for(request, chosen, f"preview/{desired.key.wire}", devices, inside))
-            if chosen in planned.purchases:
-                message = planned.purchases[chosen].add(name)
+            if chosen in planned.launches:
+                message = planned.launches[chosen].add(name)
                 return Preview(
                     name, None, tier, message, "provision", tree=trace_text, machine=chosen, warnings=warnings
                 )

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.resources.names import Ref
-from rmctl.resources.records.machine import SoldOut
+from rmctl.resources.records.machine import LaunchBackoff
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import has_new_spec
 
@@ -16,6 +16,6 @@ class PlanReader(FleetReader):
     def __init__(self, tx: Tx, fleet: Fleet) -> None:
         super().__init__(tx, fleet, 0.0)
 
-    def sold_out(self, pool: str) -> Sequence[SoldOut]:
+    def sold_out(self, pool: str) -> Sequence[LaunchBackoff]:
         """Changing a pool clears its capacity errors. A draft discards that write, so emulate it here."""
         return () if has_new_spec(self._tx, Ref("pool", pool)) else super().sold_out(pool)

@@ -11,9 +11,9 @@ from rmctl.controllers.current_catalogs import replayed_catalogs
 from rmctl.controllers.fleet.view import Fleet, board_of, claim_of, service_of, spare_of
 from rmctl.controllers.kinds.job.placer import RECORDED_FIELDS, placement_request
 from rmctl.controllers.kinds.job.view import JobView, Sibling
-from rmctl.controllers.machine_orders import with_closed_tiers
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import changes
+from rmctl.controllers.provisioner import with_closed_tiers
 from rmctl.controllers.supply import Supply
 from rmctl.placement import Amounts, Claim, FleetView, NodeView, in_order, plan
 from rmctl.placement.explain.trace import Summary, summary
@@ -25,7 +25,7 @@ from rmctl.resources.kinds.node import NodeSpec, NodeStatus
 from rmctl.resources.kinds.node_service import Needs, NodeServiceSpec
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.names import Ref
-from rmctl.resources.records.machine import SoldOut
+from rmctl.resources.records.machine import LaunchBackoff
 from rmctl.store import events, history
 from rmctl.store.capacity import placement_log
 from rmctl.store.db.transaction import Tx
@@ -85,7 +85,7 @@ def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
     request = placement_request(job, status, JobView(siblings=siblings), view, inputs["excluded"], now=inputs["now"])
     request = replace(request, pin=inputs.get("pin"))
     spec, archived = PoolSpec.model_validate(pool["spec"]), "deletionTimestamp" in pool["metadata"]
-    sold_out = tuple(SoldOut(**backoff) for backoff in inputs.get("soldOut", ()))
+    sold_out = tuple(LaunchBackoff(**backoff) for backoff in inputs.get("soldOut", ()))
     catalogs = replayed_catalogs(tx, job.spec.pool, inputs)
     if catalogs is None:
         return Replay(None, decided, {}, "the catalog that it used is no longer retained")

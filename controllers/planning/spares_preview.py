@@ -7,20 +7,20 @@ from dataclasses import replace
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.spare_pool.controller import SparePoolController
 from rmctl.controllers.kinds.spare_pool.refill import launch_spares
-from rmctl.controllers.planning.purchases import PlannedFleet
+from rmctl.controllers.planning.planned_fleet import PlannedFleet
 from rmctl.controllers.planning.reader import PlanReader
 from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.store.db.transaction import Tx
 
 
-def buy_spares(tx: Tx, spares: SparePool, fleet: Fleet, planned: PlannedFleet) -> str:
+def plan_spares(tx: Tx, spares: SparePool, fleet: Fleet, planned: PlannedFleet) -> str:
     """Add instances for the missing spares to `planned`. Returns the reason for any shortfall, or an empty string."""
     reader = PlanReader(tx, fleet)
     view = SparePoolController().observe(spares, reader)
     provisioner, nodes = view.provisioner, view.tier_nodes
     if provisioner is not None and (tier := provisioner.pool.spec.elastic_tier) is not None:
         provisioner = replace(provisioner, supply=planned.supply(spares.spec.pool, reader))
-        machines = tuple(launch.machine for launch in planned.purchases.values())
+        machines = tuple(launch.machine for launch in planned.launches.values())
         nodes += sum((machine.pool, machine.tier) == (spares.spec.pool, tier.name) for machine in machines)
     missing = spares.spec.target_count - sum(spare.effective for spare in view.spares)
     machines, obstacle = launch_spares(spares, spares.status, provisioner, nodes, missing, tx.now)

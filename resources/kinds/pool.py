@@ -187,14 +187,14 @@ class Tier(Frozen):
         return self.choose == "cheapest" or (self.choose is None and bool(self.instance_types))
 
     @property
-    def subnet_places(self) -> tuple[str, ...]:
+    def launch_subnets(self) -> tuple[str, ...]:
         """The subnets to try in order. Empty on OCI, where a subnet spans its region and zones are tried instead."""
         return () if self.machine is None or self.kind == "oci" else self.machine.subnets
 
     @property
-    def places(self) -> tuple[str, ...]:
+    def launch_locations(self) -> tuple[str, ...]:
         """The launch locations: the subnets, or else the zones. "" lets the provider choose."""
-        return self.subnet_places or self.zones or ("",)
+        return self.launch_subnets or self.zones or ("",)
 
     @property
     def lead_seconds(self) -> float:

@@ -25,7 +25,7 @@ def are_planned(devices: Iterable[str]) -> bool:
 
 
 @dataclass(frozen=True)
-class NewMachine:
+class LaunchRequest:
     """A node whose instance has not been launched yet, with its expected capacity.
 
     `max_nodes` is the tier's node limit, and `spend` is the pool's hourly spending limit.
@@ -42,7 +42,7 @@ class NewMachine:
     labels: Mapping[str, str] = field(default_factory=dict)
     price: float | None = None
     """The hourly price, if known."""
-    most: int | None = None
+    max_nodes: int | None = None
     spend: float | None = None
 
 
@@ -56,7 +56,7 @@ class TierCost:
 
 
 @dataclass(frozen=True)
-class SoldOut:
+class LaunchBackoff:
     """An instance type to avoid in a subnet or zone. An empty string matches any type or any location."""
 
     pool: str

@@ -9,7 +9,7 @@ from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect
-from rmctl.resources.records.machine import NewMachine, SoldOut, TierCost
+from rmctl.resources.records.machine import LaunchBackoff, LaunchRequest, TierCost
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, resources
 from rmctl.store.capacity import device_bookings, ledger
@@ -18,7 +18,7 @@ from rmctl.store.db.tables import machines, node_facts, sold_out
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import InsufficientCapacity
 
-ROUNDING = 1e-6
+PRICE_TOLERANCE = 1e-6
 """Tolerance for floating-point error in sums of prices."""
 MACHINE_FINALIZER = "rmctl/machine"
 """Stays on a node for as long as its instance may exist."""
@@ -58,7 +58,7 @@ _forget = prepared(delete(machines).where(machines.c.node == bindparam("n")))
 _forget_sold_out = prepared(delete(sold_out).where(sold_out.c.pool == bindparam("p")))
 
 
-def order(tx: Tx, machine: NewMachine) -> None:
+def record_launch(tx: Tx, machine: LaunchRequest) -> None:
     """Create the node and its capacity for an instance that is about to be launched. Repeating the call is a no-op.
 
     Raises InsufficientCapacity if the tier's machine limit or the pool's budget would be exceeded.
@@ -67,25 +67,28 @@ def order(tx: Tx, machine: NewMachine) -> None:
     if resources.contains(tx, ref):
         return
     where = {"pool": machine.pool, "tier": machine.tier}
-    if machine.most is not None and tx.execute(_in_tier, where).scalar_one() >= machine.most:
+    if machine.max_nodes is not None and tx.execute(_in_tier, where).scalar_one() >= machine.max_nodes:
         raise InsufficientCapacity(
-            machine.node, f"tier {machine.tier} has reached its limit of {machine.most} machines"
+            machine.node, f"tier {machine.tier} has reached its limit of {machine.max_nodes} machines"
         )
-    if machine.spend is not None and spent(tx, machine.pool) + (machine.price or 0.0) > machine.spend + ROUNDING:
+    if (
+        machine.spend is not None
+        and hourly_cost(tx, machine.pool) + (machine.price or 0.0) > machine.spend + PRICE_TOLERANCE
+    ):
         raise InsufficientCapacity(
             machine.node, f"pool {machine.pool} would exceed its budget of {machine.spend:g} per hour"
         )
     _create(tx, machine)
 
 
-def adopt(tx: Tx, machine: NewMachine, launch: Effect, provider_id: str, uid: str | None) -> None:
+def adopt(tx: Tx, machine: LaunchRequest, launch: Effect, provider_id: str, uid: str | None) -> None:
     """Create the node for an existing instance, along with the effect that launched it. Limits are not enforced."""
     node = _create(tx, machine, uid)
     effects.record(tx, node, launch)
     effects.resolve(tx, node.uid, launch.key, adopted=provider_id, reason="")
 
 
-def _create(tx: Tx, machine: NewMachine, uid: str | None = None) -> Resource[Any, Any]:
+def _create(tx: Tx, machine: LaunchRequest, uid: str | None = None) -> Resource[Any, Any]:
     node = resources.create(
         tx,
         Ref("node", machine.node),
@@ -107,7 +110,7 @@ def forget(tx: Tx, node: str) -> None:
     tx.write(_forget, {"n": node})
 
 
-def spent(tx: Tx, pool: str) -> float:
+def hourly_cost(tx: Tx, pool: str) -> float:
     """Return the total hourly price of a pool's instances, counting unknown prices as zero."""
     return float(tx.execute(_spent, {"pool": pool}).scalar_one())
 
@@ -122,20 +125,20 @@ def list_unconnected(tx: Tx) -> tuple[str, ...]:
     return tuple(row.node for row in tx.execute(_unconnected))
 
 
-def avoid(tx: Tx, place: SoldOut) -> None:
+def mark_unavailable(tx: Tx, place: LaunchBackoff) -> None:
     """Record that a location is out of capacity for an instance type, until the entry expires."""
     tx.write(_delete_expired, {"now": tx.now})
     tx.write(_put_sold_out, place.__dict__)
 
 
-def forget_sold_out(tx: Tx, pool: str) -> None:
+def clear_unavailable(tx: Tx, pool: str) -> None:
     tx.write(_forget_sold_out, {"p": pool})
 
 
-def sold_out_places(tx: Tx, pool: str) -> tuple[SoldOut, ...]:
+def list_unavailable(tx: Tx, pool: str) -> tuple[LaunchBackoff, ...]:
     return tuple(map(_place_of, tx.execute(_sold_out, {"pool": pool, "now": tx.now})))
 
 
-def _place_of(row: Any) -> SoldOut:
+def _place_of(row: Any) -> LaunchBackoff:
     where = (row.pool, row.tier, row.instance_type, row.place)
-    return SoldOut(*where, row.until, row.reason, row.code or "", row.wasted_seconds or 0.0)
+    return LaunchBackoff(*where, row.until, row.reason, row.code or "", row.wasted_seconds or 0.0)

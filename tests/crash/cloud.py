@@ -8,7 +8,7 @@ import sqlite3
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from rmctl.controllers.machine_requests import Machine, MachineRequest
+from rmctl.controllers.machine_requests import CloudInstance, MachineRequest
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG, CallFailed, Cloud, has_tags
 from rmctl.resources.canonical_json import Document, canonical
 from tests.simulation.scheduler import Scheduler
@@ -55,7 +55,7 @@ class DurableCloud(Cloud):
     def close(self) -> None:
         self._file.close()
 
-    def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> Machine:
+    def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> CloudInstance:
         self._clock.sleep(LATENCY_SECONDS)
         if request.zone == FULL:
             raise CallFailed("NO_CAPACITY", "no capacity")
@@ -73,13 +73,13 @@ class DurableCloud(Cloud):
         self._file.execute("UPDATE machines SET ended = 1 WHERE id = ?", (int(machine),))
         self._clock.sleep(LATENCY_SECONDS)
 
-    def find(self, region: str, machine: str) -> Machine | None:
+    def find(self, region: str, machine: str) -> CloudInstance | None:
         return next(
             (candidate for candidate in self.list_all(region, {}) if candidate.provider_id == f"{region}/{machine}"),
             None,
         )
 
-    def list_all(self, region: str, tags: Mapping[str, str]) -> tuple[Machine, ...]:
+    def list_all(self, region: str, tags: Mapping[str, str]) -> tuple[CloudInstance, ...]:
         return tuple(machine for machine in map(_machine, self._rows()) if has_tags(machine.tags, tags))
 
     def join_tokens(self) -> Iterator[tuple[str, str]]:
@@ -96,9 +96,9 @@ class DurableCloud(Cloud):
         return self._file.execute("SELECT id, token, request, tags, at, ended FROM machines ORDER BY id").fetchall()
 
 
-def _machine(row: tuple[int, str, str, str, float, int]) -> Machine:
+def _machine(row: tuple[int, str, str, str, float, int]) -> CloudInstance:
     number, _, _, tags_json, at, ended = row
     tags = json.loads(tags_json)
-    return Machine(
+    return CloudInstance(
         f"{REGION}/{number}", tags[NODE_TAG], tags[EFFECT_TAG], "ended" if ended else "running", at, tags=tags
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from rmctl.controllers.kinds.node.machine import is_ordered
+from rmctl.controllers.kinds.node.machine import is_managed
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kinds.node import Node
@@ -33,7 +33,7 @@ def settled(life: Life) -> bool:
         stored = _all(tx)
         busy = any(row.errors or row.expires_at is not None or row.available_at <= now + 0.6 for row in rows)
         waiting = any(_ready(resource) != "True" for resource in stored if resource.ref.kind in ("job", "spare-pool"))
-        launched = [node for node in stored if isinstance(node, Node) and is_ordered(node)]
+        launched = [node for node in stored if isinstance(node, Node) and is_managed(node)]
         idle = any(node.status.phase != "running" or not (node.status.jobs or node.is_spare) for node in launched)
     unobserved = any(r.status.observed_generation != r.generation for r in stored)
     return not (busy or open_effects or unobserved or waiting or idle or any(r.deleting for r in stored))
@@ -47,7 +47,7 @@ def violations(life: Life, applied: Sequence[str], before: str) -> Iterator[str]
         yield from _convergence(tx)
         yield from _ledger(tx)
         jobs = {job.uid: job for job in resources.list_all(tx, "job")}
-        nodes = [node for node in resources.list_all(tx, "node") if is_ordered(node)]
+        nodes = [node for node in resources.list_all(tx, "node") if is_managed(node)]
         targets = [spare_pool.spec.target_count for spare_pool in resources.list_all(tx, "spare-pool")]
         (health,) = tx.connection.exec_driver_sql("PRAGMA integrity_check").one()
     if health != "ok":
@@ -75,7 +75,7 @@ def violations(life: Life, applied: Sequence[str], before: str) -> Iterator[str]
 
 def _machines(cloud: DurableCloud, nodes: Sequence[Node]) -> Iterator[str]:
     """Every live instance must belong to one node, and no launch may be retried with a different request."""
-    live = {machine.provider_id: machine.node for machine in cloud.list_all(cloud.region, {}) if machine.stands}
+    live = {machine.provider_id: machine.node for machine in cloud.list_all(cloud.region, {}) if machine.exists}
     known = {node.status.provider_id: node.name for node in nodes}
     if live != known:
         yield f"MACHINES {live} are live, but the nodes refer to {known}"

@@ -269,7 +269,7 @@ def test_an_adopted_instance_of_a_discovered_type_counts_with_its_price(server: 
     driver = MachineDriver(cloud, server.clock, fleet=FLEET, join_token=str)
     MachineAudit(server.store, server.clock, [driver]).settle()
     with server.store.read() as tx:
-        assert machines.spent(tx, POOL.name) == 0.096
+        assert machines.hourly_cost(tx, POOL.name) == 0.096
 
 
 def test_the_catalog_is_deleted_with_its_tier_or_pool(server: Server) -> None:

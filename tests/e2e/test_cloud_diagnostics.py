@@ -36,14 +36,14 @@ def cloud(stage: Stage, clouds: Clouds) -> Cloud:
 
 def launch(stage: Stage, cloud: Cloud, token: str = "first", **fields: Any) -> str:  # noqa: S107
     machine = cloud.launch(token, stage.request(**fields), {EFFECT_TAG: token})
-    assert machine.stands
+    assert machine.exists
     return machine.provider_id.partition("/")[2]
 
 
 def failure(call: Any, *arguments: Any) -> tuple[str, str]:
     with pytest.raises(CallFailed) as raised:
         call(*arguments)
-    return raised.value.meaning, str(raised.value)
+    return raised.value.kind, str(raised.value)
 
 
 @BOTH

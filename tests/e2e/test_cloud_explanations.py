@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.pages.detail import detail
-from rmctl.cli.views.previews import purchase_lines
+from rmctl.cli.views.previews import launch_lines
 from rmctl.controllers.fleet import drains, interruptions
 from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.resources.instants import rfc3339
@@ -145,7 +145,7 @@ def test_describe_groups_the_rejected_launches_of_a_spot_tier(fleet: ElasticFlee
 
 def test_a_plan_names_the_zone_of_a_subnet() -> None:
     machine = {"provider": "aws", "subnet": "subnet-1", "zone": ZONES[0]}
-    assert f"aws in {ZONES[0]}" in list(purchase_lines({"machines": [machine]}))[1]
+    assert f"aws in {ZONES[0]}" in list(launch_lines({"machines": [machine]}))[1]
 
 
 def test_the_page_of_a_pool_shows_the_image_and_age_of_its_catalog(fleet: ElasticFleet) -> None:

@@ -39,4 +39,4 @@ def test_a_missing_instance_role_is_a_credentials_error() -> None:
         cloud = Aws(region="eu-central-1", endpoint=endpoint, metadata=service.url)
         with pytest.raises(CallFailed, match="the server has no credentials") as failed:
             cloud.list_all("eu-central-1", {})
-    assert failed.value.meaning == "CREDENTIALS"
+    assert failed.value.kind == "CREDENTIALS"

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from threading import RLock
 from typing import Any, Literal
 
-from rmctl.controllers.machine_requests import Machine, MachineRequest, Refusal
-from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG, CallFailed, Cloud, Meaning, has_tags
+from rmctl.controllers.machine_requests import CloudInstance, MachineRequest, RejectionCode
+from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG, CallFailed, Cloud, FailureKind, has_tags
 from rmctl.store.environment import Environment
 from tests.simulation.hardware import SUBNET_ZONES, zones_of
 
@@ -23,7 +23,7 @@ LATE_FAILURE_SECONDS = 2.0
 class Fault:
     """The error that a call returns, and whether the call still takes effect: never, immediately, or later."""
 
-    meaning: Meaning = "UNKNOWN"
+    meaning: FailureKind = "UNKNOWN"
     happens: Literal["no", "now", "late"] = "no"
     late_seconds: float = 60.0
 
@@ -60,7 +60,7 @@ class Made:
     boots: bool = True
     protected: bool = False
     ended: bool = False
-    reason: Refusal | None = None
+    reason: RejectionCode | None = None
     zone: str = ""
     fails_at: float = math.inf
     """When an accepted launch fails asynchronously with insufficient capacity."""
@@ -94,14 +94,14 @@ class CloudWorld:
         """Zones without capacity."""
         self.failing: set[str] = set()
         """Zones that accept a launch and then terminate the instance before it boots."""
-        self.refused_types: dict[tuple[str, str], Refusal] = {}
+        self.refused_types: dict[tuple[str, str], RejectionCode] = {}
         """By region and instance type."""
         self.broken_images: set[str] = set()
-        self.outages: dict[str, Meaning] = {}
+        self.outages: dict[str, FailureKind] = {}
         """The error that every call in a region returns, without taking effect."""
         self.undescribed: set[str] = set()
         """Regions in which a catalog call has failed."""
-        self.termination_refusal: Meaning | None = None
+        self.termination_refusal: FailureKind | None = None
         self.environment = environment
         self._on_launch_call = on_launch_call
         self._tokens: dict[tuple[str, str, str], tuple[object, str]] = {}
@@ -150,7 +150,7 @@ class CloudWorld:
             self.undescribed.add(region)
             raise CallFailed(fault.meaning, f"simulated: {fault.meaning}")
 
-    def end(self, machine: str, reason: Refusal | None = None) -> None:
+    def end(self, machine: str, reason: RejectionCode | None = None) -> None:
         """Terminate an instance from the provider's side, as in a crash or a reclaim."""
         self.made[machine].ended = True
         self.made[machine].reason = reason
@@ -275,25 +275,25 @@ class SimulatedCloud(Cloud):
         self.region = region
         self._world = world
 
-    def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> Machine:
+    def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> CloudInstance:
         return self._machine(self._world.launch((token, request, tags)))
 
     def terminate(self, region: str, machine: str) -> None:
         self._world.terminate(machine)
 
-    def find(self, region: str, machine: str) -> Machine | None:
+    def find(self, region: str, machine: str) -> CloudInstance | None:
         return next(
             (self._machine(instance) for instance in self._world.listed(region) if instance.id == machine), None
         )
 
-    def list_all(self, region: str, tags: Mapping[str, str]) -> tuple[Machine, ...]:
+    def list_all(self, region: str, tags: Mapping[str, str]) -> tuple[CloudInstance, ...]:
         return tuple(
             self._machine(instance) for instance in self._world.listed(region) if has_tags(instance.tags, tags)
         )
 
-    def _machine(self, instance: Made) -> Machine:
+    def _machine(self, instance: Made) -> CloudInstance:
         running = instance.runs_from <= self._world.environment.monotonic()
-        return Machine(
+        return CloudInstance(
             provider_id=f"{instance.region}/{instance.id}",
             node=instance.tags[NODE_TAG],
             effect=instance.tags[EFFECT_TAG],

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from rmctl.controllers.kinds.node.machine import is_ordered
+from rmctl.controllers.kinds.node.machine import is_managed
 from rmctl.controllers.machine_requests import MachineRequest
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.placement import CONTAINER, capability_labels, driver_label
@@ -36,7 +36,7 @@ class InstanceLaws:
         match resource:
             case Pool():
                 self._pool = resource
-            case Node() if is_ordered(resource):
+            case Node() if is_managed(resource):
                 planned = self._planned.setdefault(resource.uid, resource)
                 known = resource.status.phase == "running" and resource.status.provider_id is not None
                 if known and resource.uid not in self._compared:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from sqlalchemy import select
 
-from rmctl.controllers.kinds.node.machine import is_ordered
+from rmctl.controllers.kinds.node.machine import is_managed
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG
 from rmctl.resources.kinds.node import Node
 from rmctl.store import effects, resources
@@ -51,7 +51,7 @@ class MachineLaws:
             self._world.fail(f"the instance of {agent.name} was terminated while holding {claims}")
 
     def written(self, node: Node) -> None:
-        if is_ordered(node):
+        if is_managed(node):
             self._launched.add(node.name)
 
     def deleted(self, node: Node) -> None:
@@ -76,7 +76,7 @@ class MachineLaws:
         cloud = self._machines.cloud
         if cloud is None:
             return
-        known = {node.status.provider_id: node.name for node in resources.list_all(tx, "node") if is_ordered(node)}
+        known = {node.status.provider_id: node.name for node in resources.list_all(tx, "node") if is_managed(node)}
         live = {f"{instance.region}/{instance.id}": instance.request.node for instance in cloud.standing}
         if known != live:
             yield f"the live instances are {live}, but the nodes have {known}"

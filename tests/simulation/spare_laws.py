@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from rmctl.controllers.kinds.node.machine import is_ordered
+from rmctl.controllers.kinds.node.machine import is_managed
 from rmctl.resources import conditions
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.node import Node
@@ -42,7 +42,7 @@ class SpareLaws:
                 if before is not None and not is_new and not self._counts(before) and self._counts(resource):
                     self._uncordoned_at[resource.name] = self._world.scheduler.monotonic
                 self._nodes[resource.name] = resource
-                if is_new and resource.spec.spare is not None and is_ordered(resource):
+                if is_new and resource.spec.spare is not None and is_managed(resource):
                     self._check_launch(resource)
             case Drain(spec=spec) if spec.reason.endswith(("too many in pool local", "spare-pool/local is deleted")):
                 node = self._nodes.get(resource.name)

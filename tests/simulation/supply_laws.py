@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rmctl.controllers.kinds.node.machine import is_ordered
+from rmctl.controllers.kinds.node.machine import is_managed
 from rmctl.controllers.machine_requests import MachineRequest
 from rmctl.resources import conditions
 from rmctl.resources.kinds.interruption import Interruption
@@ -66,7 +66,7 @@ class SupplyLaws:
                 if self._pool is None:
                     self._offers = [offer for tier in resource.spec.tiers for offer in _offers_of(tier)]
                 self._pool = resource.spec
-            case Node() if is_ordered(resource):
+            case Node() if is_managed(resource):
                 if resource.name not in self._nodes:
                     self._launching[resource.name] = self._world.scheduler.monotonic
                     self._never_connected.add(resource.name)

@@ -11,7 +11,7 @@ import pytest
 from rmctl.controllers.providers.machines.driver import SETTLE_SECONDS
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
-from rmctl.resources.records.machine import NewMachine
+from rmctl.resources.records.machine import LaunchRequest
 from rmctl.store import resources
 from rmctl.store.capacity import machines
 from rmctl.store.db.transaction import Tx
@@ -54,7 +54,7 @@ def a_world(odds: Odds) -> World:
 
 def order(tx: Tx, numbers: Iterable[int]) -> None:
     for number in numbers:
-        machines.order(tx, NewMachine(f"m{number}", "local", "cloud", SPEC, {"vcpu": 4000}))
+        machines.record_launch(tx, LaunchRequest(f"m{number}", "local", "cloud", SPEC, {"vcpu": 4000}))
 
 
 def nodes(world: World) -> dict[str, str | None]:

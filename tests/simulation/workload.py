@@ -274,7 +274,7 @@ class Client:
         draw = self._random.random()
 
         def delete(tx: Tx) -> None:
-            cloud_nodes = [node for node in resources.list_all(tx, "node") if machine.is_ordered(node)]
+            cloud_nodes = [node for node in resources.list_all(tx, "node") if machine.is_managed(node)]
             launching = [node for node in cloud_nodes if node.status.provider_id is None and not node.deleting]
             if candidates := launching or cloud_nodes:
                 resources.request_deletion(tx, candidates[int(draw * len(candidates))])

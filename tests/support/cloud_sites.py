@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from urllib.parse import parse_qs, urlencode, urlsplit
 from xml.etree import ElementTree as ET
 
-from rmctl.controllers.machine_requests import MachineRequest, Refusal
+from rmctl.controllers.machine_requests import MachineRequest, RejectionCode
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.store.environment import Environment
 from tests.simulation.cloud import CloudWorld, Made, Order
@@ -124,7 +124,7 @@ class Site(ABC):
         self.silent = threading.Event()
         """While set, launches take effect but get no response."""
         self.requests: list[tuple[str, bytes]] = []
-        self.late_failures: dict[str, Refusal] = {}
+        self.late_failures: dict[str, RejectionCode] = {}
         """Zones or subnets where a launch is accepted, and the instance then fails with the given reason."""
         self.termination_errors: deque[Reply] = deque()
         """The responses to the next terminations, which leave the instance running: `OCI_BUSY`, for example."""
@@ -163,7 +163,7 @@ class Site(ABC):
         try:
             reply = self.verbatim.popleft() if self.verbatim else self.answer(environ, body)
         except CallFailed as failed:
-            if self.drops and failed.meaning == "UNKNOWN":
+            if self.drops and failed.kind == "UNKNOWN":
                 return self._hang_up(environ)
             reply = self.refusal(failed)
         except BadRequest as error:
@@ -267,7 +267,7 @@ class Ec2(Site):
                 return self._forward(environ, body)
 
     def refusal(self, failed: CallFailed) -> Reply:
-        return ec2_error(*EC2_ERRORS[failed.meaning], str(failed))
+        return ec2_error(*EC2_ERRORS[failed.kind], str(failed))
 
     def bad_request(self, error: BadRequest) -> Reply:
         return ec2_error(400, error.code, str(error))
@@ -485,7 +485,7 @@ class OciSite(Site):
                 return Reply(404, b"", {})
 
     def refusal(self, failed: CallFailed) -> Reply:
-        return oci_error(*OCI_ERRORS[failed.meaning])
+        return oci_error(*OCI_ERRORS[failed.kind])
 
     def bad_request(self, error: BadRequest) -> Reply:
         return oci_error(400, error.code, str(error))

@@ -30,7 +30,7 @@ from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.machine import NewMachine, SoldOut
+from rmctl.resources.records.machine import LaunchBackoff, LaunchRequest
 from rmctl.resources.records.move_slot import MoveSlot
 from tests.support.builders import a_pool
 from tests.support.decisions import machines_of
@@ -117,9 +117,9 @@ class Stage:
     abandoned: frozenset[str] = frozenset()
     ending: dict[str, float] = field(default_factory=dict)
     scheduling: Scheduling = PLAIN
-    sold_out: list[SoldOut] = field(default_factory=list)
+    sold_out: list[LaunchBackoff] = field(default_factory=list)
     spent: float = 0.0
-    machines: dict[str, NewMachine] = field(default_factory=dict)
+    machines: dict[str, LaunchRequest] = field(default_factory=dict)
     gone: bool = False
     cited: list[Event] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)

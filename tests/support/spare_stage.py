@@ -6,9 +6,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from rmctl.controllers.kinds.spare_pool.controller import SparePoolController, SparePoolView
-from rmctl.controllers.kinds.spare_pool.spares import SpareSeen
-from rmctl.controllers.machine_orders import Provisioner
+from rmctl.controllers.kinds.spare_pool.spares import ObservedSpare
 from rmctl.controllers.placement_settings import Scheduling
+from rmctl.controllers.provisioner import Provisioner
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.supply import Supply
 from rmctl.resources import conditions
@@ -16,7 +16,7 @@ from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus, SpareStatus
 from rmctl.resources.kinds.pool import Pool, PoolSpec, PoolStatus
 from rmctl.resources.kinds.spare_pool import SparePool, SparePoolSpec, SparePoolStatus
 from rmctl.resources.names import Ref
-from rmctl.resources.records.machine import SoldOut
+from rmctl.resources.records.machine import LaunchBackoff
 from tests.support.decisions import drains_of, machines_of, spares_of
 
 NOW = 1_000_000.0
@@ -47,7 +47,7 @@ class SpareStage:
     closed: dict[str, set[str]] = field(default_factory=dict)
     claimed: set[str] = field(default_factory=set)
     clouds: frozenset[str] = frozenset({"aws"})
-    sold_out: list[SoldOut] = field(default_factory=list)
+    sold_out: list[LaunchBackoff] = field(default_factory=list)
     deleted: bool = False
     generation: int = 1
 
@@ -63,7 +63,7 @@ class SpareStage:
     def run(self) -> Decision:
         view = SparePoolView(
             spares=[
-                SpareSeen(node, node.name in self.claimed, frozenset(self.closed.get(node.name, ())))
+                ObservedSpare(node, node.name in self.claimed, frozenset(self.closed.get(node.name, ())))
                 for node in self.nodes.values()
                 if node.spec.spare is not None
             ],

@@ -328,7 +328,7 @@ def _evidence(tx: Tx, job: Job, migration: Migration | None) -> Iterator[Section
 
 def launch_sections(tx: Tx, job: Job) -> list[Section]:
     """Describe the cloud instance that the job, its move or its update is waiting for, and any failed launches."""
-    if (awaited := machines.awaited(tx, job)) is not None:
+    if (awaited := machines.awaited_node(tx, job)) is not None:
         return [*machines.launch_sections(tx, awaited), machines.backoffs_for(tx, job)]
     if _is_unschedulable(job) or moves.lacks_target(job):
         return [machines.console(tx, job.spec.pool), machines.backoffs_for(tx, job)]

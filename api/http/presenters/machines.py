@@ -28,7 +28,7 @@ def mark_lost_command(node: str) -> str:
     return f"rmctl node lost {node}   # if it will not come back"
 
 
-def awaited(tx: Tx, job: Job) -> Node | None:
+def awaited_node(tx: Tx, job: Job) -> Node | None:
     """Return the still-launching node that the job is waiting for: its own, or the target of a move or update."""
     move = job.status.move
     name = (move.target_node if move is not None and not move.over else None) or job.status.node
@@ -89,7 +89,7 @@ def _deadlines(tx: Tx, node: Node) -> tuple[str, ...]:
     return tuple(filter(None, (reschedule_notice, terminate_notice)))
 
 
-def idle_end(tx: Tx, node: Node) -> tuple[str, ...]:
+def idle_notice(tx: Tx, node: Node) -> tuple[str, ...]:
     """Describe when an idle instance will be terminated, or why it is being kept."""
     since, tier = node.status.idle_since, _tier(tx, node)
     if since is None or tier is None:
@@ -125,7 +125,7 @@ def backoffs_for(tx: Tx, job: Job) -> Section:
 def console(tx: Tx, pool_name: str, node: Node | None = None) -> Section:
     """Return the last console lines from `node`, or else from an instance whose boot timeout caused a backoff."""
     pool = resources.by_name(tx, Pool, pool_name)
-    timed_out = {entry.tier for entry in machines.sold_out_places(tx, pool_name) if entry.code == BOOT_TIMEOUT}
+    timed_out = {entry.tier for entry in machines.list_unavailable(tx, pool_name) if entry.code == BOOT_TIMEOUT}
     if pool is None or not (timed_out or node):
         return Section("console", "", ())
     captures = [event.payload for event in events.list_for(tx, uid=pool.uid) if event.type == CONSOLE_EVENT]

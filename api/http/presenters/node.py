@@ -114,7 +114,7 @@ def _evidence(tx: Tx, node: Node) -> Iterator[Section]:
     facts = nodes.facts(tx, node.name)
     silence = facts and f"last heartbeat {format_duration(int(tx.now - facts.last_heartbeat))} ago"
     yield Section("agent", "Agent", (silence or "no agent has connected",))
-    yield Section("idle", "If it stays idle", _volume_notice(tx, node) or machines.idle_end(tx, node))
+    yield Section("idle", "If it stays idle", _volume_notice(tx, node) or machines.idle_notice(tx, node))
     blocks = tuple(
         (row.reason, row.cause or "-", f"for {format_duration(tx.now - row.since)}")
         for row in ledger.block_rows(tx, node.name)

@@ -42,7 +42,7 @@ class AdmissionPreview(NamedTuple):
     """
 
     items: tuple[Document, ...]
-    bought: Document
+    launches: Document
     admission: Document
 
 
@@ -94,12 +94,12 @@ def preview_admission(
                         {**_ref_document(reservation.ref), "reason": reservation_preview.get("reason", "")}
                     )
             case SparePool() as spares:
-                obstacle = services.buy_spares(tx, spares, scratch)
+                obstacle = services.plan_spares(tx, spares, scratch)
                 item["warnings"] = [f"{spares.ref} would be short of spares: {obstacle}"] if obstacle else []
             case _:
                 pass
         items.append(item)
-    launches: Document = {"machines": scratch.machines(), "spend": scratch.spend()} if scratch.purchases else {}
+    launches: Document = {"machines": scratch.machines(), "spend": scratch.spend()} if scratch.launches else {}
     if caller.is_limited and launches:  # budgets and provider settings are private to the pool
         launches["machines"] = [
             {name: machine[name] for name in MACHINE_FIELDS if name in machine} for machine in launches["machines"]

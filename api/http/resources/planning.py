@@ -105,7 +105,13 @@ class PlanRoutes(RouteGroup):
 def plan_document(results: Sequence[writes.WriteResult], preview: AdmissionPreview) -> Document:
     """Build the plan: each write's outcome and placements, the instances to launch, and the admission result."""
     items = [{**batch.result_document(written), **item} for written, item in zip(results, preview.items, strict=True)]
-    return {"kind": "Plan", "apiVersion": "rmctl/v1", "items": items, **preview.bought, "admission": preview.admission}
+    return {
+        "kind": "Plan",
+        "apiVersion": "rmctl/v1",
+        "items": items,
+        **preview.launches,
+        "admission": preview.admission,
+    }
 
 
 def catalog_summaries(pools: Sequence[Pool], previews: Mapping[str, Catalogs]) -> list[Document]:

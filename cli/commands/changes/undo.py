@@ -15,7 +15,7 @@ from rmctl.cli.errors import UNSCHEDULABLE, UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out_lines, print_info
-from rmctl.cli.views.previews import purchase_lines
+from rmctl.cli.views.previews import launch_lines
 
 
 def undo(
@@ -52,7 +52,7 @@ def undo(
         out_lines(map(str, targets))
     elif dry_run:
         print_plan(items)
-        out_lines(purchase_lines(response))
+        out_lines(launch_lines(response))
     else:
         out_lines(undone_lines(items))
     if dry_run:

@@ -9,9 +9,9 @@ from types import MappingProxyType
 from rmctl.controllers import placement_requests
 from rmctl.controllers.fleet.view import node_of
 from rmctl.controllers.launch_limits import image_refusals
-from rmctl.controllers.machine_orders import Provisioner
 from rmctl.controllers.messages import missing_pool, refused_start
 from rmctl.controllers.placement_requests import Mate
+from rmctl.controllers.provisioner import Provisioner
 from rmctl.placement import FleetView, PoolPolicy, Request, claim_for
 from rmctl.placement.explain.explanation import no_machines
 from rmctl.placement.explain.suggestions import would_fit

@@ -9,9 +9,9 @@ from rmctl.controllers.disruption import Budget
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.drain.jobs import JobSeen
 from rmctl.controllers.kinds.drain.places import Plans
-from rmctl.controllers.machine_orders import Provisioner
 from rmctl.controllers.machine_requests import TERMINATE
 from rmctl.controllers.placement_requests import Mate
+from rmctl.controllers.provisioner import Provisioner
 from rmctl.controllers.supply import Supply
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain

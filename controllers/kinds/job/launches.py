@@ -10,7 +10,7 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import NotStarted
 from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.recovery import FAILURE, LOSS, RULES
-from rmctl.controllers.machine_orders import Assignment
+from rmctl.controllers.provisioner import Assignment
 from rmctl.placement.context import context_of
 from rmctl.placement.filters import refusal
 from rmctl.resources.conditions import condition

@@ -9,8 +9,8 @@ from rmctl.controllers.kinds.job import ends, group, instances, launches, move_s
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running
 from rmctl.controllers.kinds.job.placer import claim_for, gpu_index, placement_event, placement_request, reservation_of
-from rmctl.controllers.machine_orders import Assignment, Provisioner
 from rmctl.controllers.messages import counted, missing_pool
+from rmctl.controllers.provisioner import Assignment, Provisioner
 from rmctl.placement import FleetView, plan
 from rmctl.placement.explain.explanation import no_machines
 from rmctl.placement.explain.trace import FIRST_RANKED, sentence, summary

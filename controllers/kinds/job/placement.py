@@ -24,8 +24,8 @@ from rmctl.controllers.kinds.job.resting import rest
 from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
 from rmctl.controllers.kinds.job.view import Sibling
 from rmctl.controllers.launch_limits import hourly_limit
-from rmctl.controllers.machine_orders import Assignment
 from rmctl.controllers.messages import counted, missing_pool
+from rmctl.controllers.provisioner import Assignment
 from rmctl.placement import (
     CONTAINER,
     FleetView,

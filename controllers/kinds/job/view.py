@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from rmctl.controllers.disruption import Budget
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.launch_limits import machine_image
-from rmctl.controllers.machine_orders import Provisioner
 from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
+from rmctl.controllers.provisioner import Provisioner
 from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.placement import FleetView
 from rmctl.resources import conditions

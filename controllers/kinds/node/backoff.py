@@ -14,14 +14,14 @@ from typing import NamedTuple
 
 from rmctl.controllers.instance_description import place_of
 from rmctl.controllers.kinds.node.machine import shape_of
-from rmctl.controllers.machine_requests import CREDENTIALS_SECONDS, UNREACHABLE_BACKOFF_SECONDS
+from rmctl.controllers.machine_requests import CREDENTIALS_BACKOFF_SECONDS, UNREACHABLE_BACKOFF_SECONDS
 from rmctl.controllers.supply import Supply
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
 from rmctl.resources.records.agent_report import Inventory
 from rmctl.resources.records.allocation import Allocation
-from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UNREACHABLE, SoldOut, are_planned
+from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UNREACHABLE, LaunchBackoff, are_planned
 from rmctl.resources.values import changed
 
 TIER_BUDGET_FRACTION = 0.2
@@ -57,28 +57,28 @@ class Scope(Enum):
     TIER = auto()
 
 
-class Rule(NamedTuple):
+class BackoffRule(NamedTuple):
     scope: Scope
     seconds: float
 
 
-DEFAULT_RULE = Rule(Scope.TYPE_IN_PLACE, 180.0)
+DEFAULT_RULE = BackoffRule(Scope.TYPE_IN_PLACE, 180.0)
 """Applies to insufficient capacity and to any unclassified failure, so that every failed launch backs off."""
-RULES: Mapping[str, Rule] = {
-    "NOT_OFFERED": Rule(Scope.TYPE_IN_PLACE, 21_600.0),
-    "INVALID": Rule(Scope.TYPE_IN_PLACE, 300.0),
-    "SUBNET_FULL": Rule(Scope.SUBNET, 180.0),
-    "QUOTA": Rule(Scope.QUOTA, 600.0),
-    "CREDENTIALS": Rule(Scope.TIER, CREDENTIALS_SECONDS),
-    UNREACHABLE: Rule(Scope.TIER, UNREACHABLE_BACKOFF_SECONDS),
-    THROTTLED: Rule(Scope.TIER, 180.0),
-    BOOT_TIMEOUT: Rule(Scope.PLACE, 300.0),
+RULES: Mapping[str, BackoffRule] = {
+    "NOT_OFFERED": BackoffRule(Scope.TYPE_IN_PLACE, 21_600.0),
+    "INVALID": BackoffRule(Scope.TYPE_IN_PLACE, 300.0),
+    "SUBNET_FULL": BackoffRule(Scope.SUBNET, 180.0),
+    "QUOTA": BackoffRule(Scope.QUOTA, 600.0),
+    "CREDENTIALS": BackoffRule(Scope.TIER, CREDENTIALS_BACKOFF_SECONDS),
+    UNREACHABLE: BackoffRule(Scope.TIER, UNREACHABLE_BACKOFF_SECONDS),
+    THROTTLED: BackoffRule(Scope.TIER, 180.0),
+    BOOT_TIMEOUT: BackoffRule(Scope.PLACE, 300.0),
 }
 
 
-def after(
+def after_launch_failure(
     failure: LaunchFailure, seconds: float, node: Node, pool: PoolSpec | None, supply: Supply, now: float
-) -> tuple[SoldOut, ...]:
+) -> tuple[LaunchBackoff, ...]:
     """Return the entries to store for a launch that took `seconds` to fail. Existing entries are never shortened."""
     tier = None if pool is None else pool.tier(node.spec.tier or "")
     if pool is None or tier is None:
@@ -88,7 +88,7 @@ def after(
     if failure.accepted and rule.scope is not Scope.TIER:  # a job must not pay for it again while it tries later tiers
         until += sum(later.provision_timeout_seconds for later in _later_tiers(pool, tier))
     first, *others = (
-        SoldOut(node.spec.pool, tier.name, instance_type, place, until, failure.message, failure.code)
+        LaunchBackoff(node.spec.pool, tier.name, instance_type, place, until, failure.message, failure.code)
         for instance_type, place in _affected(rule.scope, node, pool, tier, supply)
     )
     entries = _merged(supply.sold_out, (changed(first, wasted_seconds=seconds), *others))
@@ -96,7 +96,7 @@ def after(
     return tuple(entry for entry in entries if entry not in supply.sold_out)
 
 
-def while_unreachable(node: Node, supply: Supply, now: float) -> tuple[SoldOut, ...]:
+def while_unreachable(node: Node, supply: Supply, now: float) -> tuple[LaunchBackoff, ...]:
     """Extend the backoff while lookups of an abandoned launch also fail, since each new launch would strand a node."""
     return tuple(
         changed(entry, until=now + UNREACHABLE_RENEWAL_SECONDS)
@@ -108,7 +108,7 @@ def while_unreachable(node: Node, supply: Supply, now: float) -> tuple[SoldOut, 
 
 def after_missing_gpus(
     node: Node, planned: Sequence[Device], reported: Sequence[Device], now: float
-) -> tuple[SoldOut, ...]:
+) -> tuple[LaunchBackoff, ...]:
     """Avoid a type if an instance has just connected with fewer GPUs than were planned."""
     actual = sum(device.kind == "gpu" for device in reported)
     if not are_planned(device.id for device in planned) or actual >= len(planned):
@@ -119,7 +119,7 @@ def after_missing_gpus(
 
 def after_overstatement(
     node: Node, shape: InstanceShape | None, claims: Sequence[Allocation], inventory: Inventory, now: float
-) -> tuple[SoldOut, ...]:
+) -> tuple[LaunchBackoff, ...]:
     """Avoid a type if a newly connected instance is too small for a job that it was launched for.
 
     If the job has already left, the node's previous allocations are used instead.
@@ -146,7 +146,10 @@ def after_overstatement(
 
 def _rotation_seconds(scope: Scope, seconds: float, tier: Tier, supply: Supply) -> float:
     """Return how long it would take to try the tier's other options at this pace, so that they precede a retry."""
-    options = {Scope.TYPE_IN_PLACE: len(tier.places) * len(supply.shapes(tier)), Scope.PLACE: len(tier.places)}
+    options = {
+        Scope.TYPE_IN_PLACE: len(tier.launch_locations) * len(supply.shapes(tier)),
+        Scope.PLACE: len(tier.launch_locations),
+    }
     return min(max(options.get(scope, 0) - 1, 0) * seconds, MAX_ROTATION_SECONDS)
 
 
@@ -191,7 +194,7 @@ def _quota_of(provider: str, instance_type: str) -> str:
     return "standard" if own is None else own[0]
 
 
-def _skipped_tiers(pool: PoolSpec, entries: Sequence[SoldOut], now: float) -> Iterator[SoldOut]:
+def _skipped_tiers(pool: PoolSpec, entries: Sequence[LaunchBackoff], now: float) -> Iterator[LaunchBackoff]:
     """Yield the tiers to skip. Every failure in the pool renews the skips, because that is when a job is rescheduled.
 
     A tier yields only to later tiers that have wasted less time, or the last tier could keep a job for one timeout per
@@ -207,15 +210,15 @@ def _skipped_tiers(pool: PoolSpec, entries: Sequence[SoldOut], now: float) -> It
             ends[tier.name] = max(ends.get(name, now) for name in preferred) + seconds
             worst = max(failures[tier.name], key=lambda entry: entry.wasted_seconds)
             reason = f"later tiers are tried first: {worst.reason}"
-            yield SoldOut(worst.pool, tier.name, "", "", ends[tier.name], reason, SKIPPED)
+            yield LaunchBackoff(worst.pool, tier.name, "", "", ends[tier.name], reason, SKIPPED)
 
 
-def _merged(existing: Sequence[SoldOut], new: Sequence[SoldOut]) -> tuple[SoldOut, ...]:
+def _merged(existing: Sequence[LaunchBackoff], new: Sequence[LaunchBackoff]) -> tuple[LaunchBackoff, ...]:
     """Merge entries, keeping the longer-lasting one for each tier, type and location."""
     by_end = sorted((*existing, *new), key=lambda entry: entry.until)
     return tuple({(entry.tier, entry.instance_type, entry.place): entry for entry in by_end}.values())
 
 
-def _undersized(node: Node, place: str, reason: str, now: float) -> SoldOut:
+def _undersized(node: Node, place: str, reason: str, now: float) -> LaunchBackoff:
     spec = node.spec
-    return SoldOut(spec.pool, spec.tier or "", spec.instance_type or "", place, now + UNDERSIZED_SECONDS, reason)
+    return LaunchBackoff(spec.pool, spec.tier or "", spec.instance_type or "", place, now + UNDERSIZED_SECONDS, reason)

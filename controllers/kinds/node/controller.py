@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 
-from rmctl.controllers import kept_volumes
+from rmctl.controllers import retained_volumes
 from rmctl.controllers.fleet.changes import Avoid, RequireVacant
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.node import (
@@ -40,7 +40,7 @@ from rmctl.resources.names import Ref, people
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.machine import SoldOut
+from rmctl.resources.records.machine import LaunchBackoff
 from rmctl.resources.values import changed
 
 CONDITIONS = ("Ready", "Schedulable", "Unhealthy", "DevicesUnhealthy", "Interrupted", "ImagesPrefetched", "Retained")
@@ -92,7 +92,7 @@ class NodeController:
 def follow_launch(builder: DecisionBuilder) -> DecisionBuilder:
     """Launch the node's instance if it needs one, and wait for its agent to connect."""
     node, view, status = builder.node, builder.view, builder.node.status.machine
-    if machine.is_ordered(node) and view.facts is None:
+    if machine.is_managed(node) and view.facts is None:
         pending = launch.assess(node, _launch_view(view), builder.now)
         builder, status = changed(builder, launch=pending), pending.status
         builder = builder.adding(changes=map(Avoid, pending.backoffs), effects=pending.effects, cancel=pending.cancel)
@@ -180,7 +180,7 @@ def request_termination(builder: DecisionBuilder) -> DecisionBuilder:
     """Set `status.terminate` for the first applicable reason, once the jobs have left or a drain evicts them."""
     node, view, now, claims = builder.node, builder.view, builder.now, builder.view.claims
     single_use = termination.single_use_job(node, view.single_use)
-    reclaimed = view.interruption is not None or machine.is_refused(view.effects)
+    reclaimed = view.interruption is not None or machine.is_launch_rejected(view.effects)
     after_loss = termination.after_loss(node, builder.life.lost_at, claims, view.kept_seconds, now, reclaimed=reclaimed)
     terminate = (
         termination.after_single_use(node, single_use, claims, now)
@@ -202,9 +202,9 @@ def request_termination(builder: DecisionBuilder) -> DecisionBuilder:
 def terminate_instance(builder: DecisionBuilder) -> DecisionBuilder:
     """Terminate the instance, and remove the node once it is gone. Both commits fail if a job has since arrived."""
     node, view, status = builder.node, builder.view, builder.status
-    if machine.is_ordered(node) and status.lost_at and status.lost_at + view.kept_seconds > builder.now:
+    if machine.is_managed(node) and status.lost_at and status.lost_at + view.kept_seconds > builder.now:
         builder = builder.requeue_at(status.lost_at + view.kept_seconds)
-    gone = machine.is_ordered(node) and not view.allocations and machine.is_gone(view.effects)
+    gone = machine.is_managed(node) and not view.allocations and machine.is_gone(view.effects)
     ended = gone and (status.terminate is not None or status.phase == "terminated")
     is_starting_termination = status.terminate != node.status.terminate and not _drain_ends_jobs(builder)
     return changed(
@@ -244,7 +244,7 @@ def request_drain(builder: DecisionBuilder) -> DecisionBuilder:
     until = termination.idle_until(node, view.pool_spec, since)
     expired = until is not None and now >= until
     if expired and view.volume_jobs:
-        builder = builder.reporting(kept_volumes.node_condition(node, view.volume_jobs))
+        builder = builder.reporting(retained_volumes.node_condition(node, view.volume_jobs))
     drains = termination.drains(node, view.drain, claims, idle=expired and not view.volume_jobs)
     return builder.with_status(idle_since=since).adding(changes=drains).requeue_at(None if expired else until)
 
@@ -287,7 +287,7 @@ def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:
     refs += _drain_of(node, view.drain, status)
     if concerns_jobs and view.interruption is not None:
         refs.append(view.interruption.ref)
-    if kept_volumes.is_retained(builder.conditions) != kept_volumes.is_retained(node.status.conditions):
+    if retained_volumes.is_retained(builder.conditions) != retained_volumes.is_retained(node.status.conditions):
         refs.append(pool)
     return builder.adding(wake=refs)
 
@@ -331,7 +331,7 @@ def _phase_events(node: Node, liveness: Liveness) -> tuple[Event, ...]:
     match liveness.phase:
         case "running":
             return (Event("NodeStarted", "agent connected"),)
-        case "booting" if machine.is_ordered(node):
+        case "booting" if machine.is_managed(node):
             return (Event("NodeStarting", "its instance is booting"),)
         case "silent":
             return (Event("NodeStopping", "is not responding: no heartbeat", "Warning"),)
@@ -348,7 +348,9 @@ def _job_names(allocations: Sequence[Allocation]) -> tuple[str, ...]:
     return tuple(sorted(people(job.name) for job in {a.owner for a in allocations if a.owner.kind == "job"}))
 
 
-def _undersized_backoffs(node: Node, view: NodeView, devices: Sequence[Device], now: float) -> tuple[SoldOut, ...]:
+def _undersized_backoffs(
+    node: Node, view: NodeView, devices: Sequence[Device], now: float
+) -> tuple[LaunchBackoff, ...]:
     """Return a backoff for the instance type if a new instance has less capacity than the pool declares."""
     if view.facts is None:
         return ()

@@ -13,7 +13,7 @@ from rmctl.controllers.kinds.node import backoff
 from rmctl.controllers.kinds.node.backoff import LaunchFailure
 from rmctl.controllers.kinds.node.machine import tier_of, trouble_of
 from rmctl.controllers.machine_effects import END_CODE_ANNOTATION, END_MESSAGE_ANNOTATION
-from rmctl.controllers.machine_requests import ENDED_ANNOTATION, REFUSALS, launch_effect
+from rmctl.controllers.machine_requests import ENDED_ANNOTATION, REJECTION_CODES, launch_effect
 from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
@@ -21,7 +21,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.node import MachineStatus, Node, NodePhase, Terminate
 from rmctl.resources.kinds.pool import PoolSpec, Tier
 from rmctl.resources.records.effect import Effect, EffectRecord
-from rmctl.resources.records.machine import BOOT_TIMEOUT, THROTTLED, UNREACHABLE, SoldOut
+from rmctl.resources.records.machine import BOOT_TIMEOUT, THROTTLED, UNREACHABLE, LaunchBackoff
 from rmctl.resources.values import changed
 
 UNREACHABLE_SECONDS = 60.0
@@ -50,7 +50,7 @@ class Launch:
     effects: tuple[Effect, ...] = ()
     cancel: tuple[str, ...] = ()
     terminate: Terminate | None = None
-    backoffs: tuple[SoldOut, ...] = ()
+    backoffs: tuple[LaunchBackoff, ...] = ()
     next_check: float | None = None
 
 
@@ -69,7 +69,7 @@ def assess(node: Node, view: LaunchView, now: float) -> Launch:
     backoffs = () if unreachable_since is None else backoff.while_unreachable(node, view.supply, now)
     if not status.problem and (failure := _failure(node, effect, tier, status, now)) is not None:
         seconds = now - max(status.ordered_at, view.server_started_at)  # server downtime is not the provider's fault
-        backoffs = backoff.after(failure, max(seconds, 0.0), node, view.pool, view.supply, now)
+        backoffs = backoff.after_launch_failure(failure, max(seconds, 0.0), node, view.pool, view.supply, now)
         status = _with_problem(status, failure.problem)
     elif not effect.final and (reason := _reason_to_withdraw(node, view, effect, tier, now - status.ordered_at)):
         status = _with_problem(status, reason)
@@ -90,7 +90,7 @@ def _failure(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatus
     """Return the launch's failure, if any. A rejection counts even while an earlier call may still succeed."""
     provider, timeout = node.spec.provider, tier.provision_timeout_seconds
     error = effect.error or effect.code or "no reason given"
-    if effect.state == "rejected" or (not effect.final and effect.code in REFUSALS):
+    if effect.state == "rejected" or (not effect.final and effect.code in REJECTION_CODES):
         return LaunchFailure(effect.code or "", error, f"{provider} rejected the launch: {error}")
     if ENDED_ANNOTATION in node.annotations:
         reason = node.annotations.get(END_MESSAGE_ANNOTATION)

@@ -23,7 +23,7 @@ TROUBLES: Mapping[str | None, Literal["BadCredentials", "Unreachable", "Throttle
 REMOVED_TIER = Tier(name="none", kind="aws", scale_out="elastic")
 
 
-def is_ordered(node: Node) -> bool:
+def is_managed(node: Node) -> bool:
     """Return True if rmctl launches and terminates the node's instance."""
     return node.spec.provider != "agent"
 
@@ -46,10 +46,10 @@ def provider_id(effects: Effects) -> str | None:
 
 def is_gone(effects: Effects) -> bool:
     """Return True if the instance is known not to exist."""
-    return LAUNCH_KEY not in effects or is_refused(effects) or terminated_at(effects) is not None
+    return LAUNCH_KEY not in effects or is_launch_rejected(effects) or terminated_at(effects) is not None
 
 
-def is_refused(effects: Effects) -> bool:
+def is_launch_rejected(effects: Effects) -> bool:
     """Return True if the launch left no instance. An agent may still have connected before the instance ended."""
     launch = effects.get(LAUNCH_KEY)
     return launch is not None and launch.state == "rejected"
@@ -57,7 +57,7 @@ def is_refused(effects: Effects) -> bool:
 
 def ended_at(effects: Effects, *, has_connected: bool) -> float | None:
     """Return when the instance was known to be gone. It may have run jobs while its launch was unconfirmed."""
-    if has_connected and is_refused(effects):
+    if has_connected and is_launch_rejected(effects):
         return effects[LAUNCH_KEY].completed_at
     return terminated_at(effects)
 

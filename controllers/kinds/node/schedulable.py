@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from rmctl.controllers.fleet.changes import Block, Unblock
 from rmctl.controllers.kinds.node.lifecycle import Liveness
-from rmctl.controllers.kinds.node.machine import is_ordered
+from rmctl.controllers.kinds.node.machine import is_managed
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.node import Amount, Node, NoSchedule
 from rmctl.resources.records.agent_report import NodeFacts
@@ -34,7 +34,7 @@ def unschedulable_reasons(
     reasons: list[Reason] = []
     if liveness.phase in ("silent", "lost") or late:
         reasons.append(("unreachable", ""))
-    if facts is None and not is_ordered(node):
+    if facts is None and not is_managed(node):
         reasons.append(("no inventory", ""))
     if terminating:
         reasons.append(("terminating", ""))

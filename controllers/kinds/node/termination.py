@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.changes import RequestDrain
-from rmctl.controllers.kinds.node.machine import Effects, is_ordered, tier_of
+from rmctl.controllers.kinds.node.machine import Effects, is_managed, tier_of
 from rmctl.controllers.machine_effects import last_termination, termination_number
 from rmctl.controllers.machine_requests import ENDED_ANNOTATION, terminate_effect
 from rmctl.resources.durations import format_duration
@@ -54,14 +54,14 @@ def after_loss(
 ) -> Terminate | None:
     """Terminate a lost node's instance after `keep_seconds`, since it may return, or immediately if reclaimed."""
     reclaimed = reclaimed or ENDED_ANNOTATION in node.annotations
-    if not is_ordered(node) or claims or lost_at is None or not (reclaimed or now >= lost_at + keep_seconds):
+    if not is_managed(node) or claims or lost_at is None or not (reclaimed or now >= lost_at + keep_seconds):
         return None
     reason = "reclaimed by its provider" if reclaimed else f"lost for {format_duration(keep_seconds)}"
     return Terminate(issued_at=now, reason=reason)
 
 
 def after_deletion(node: Node, now: float) -> Terminate | None:
-    return Terminate(issued_at=now, reason="deleted") if is_ordered(node) and node.deleting else None
+    return Terminate(issued_at=now, reason="deleted") if is_managed(node) and node.deleting else None
 
 
 def is_held_by(drain: Drain | None, blocks: Sequence[NoSchedule]) -> bool:
@@ -72,7 +72,7 @@ def is_held_by(drain: Drain | None, blocks: Sequence[NoSchedule]) -> bool:
 
 
 def idle_since(node: Node, now: float, *, unused: bool) -> float | None:
-    return (node.status.idle_since or now) if unused and is_ordered(node) else None
+    return (node.status.idle_since or now) if unused and is_managed(node) else None
 
 
 def idle_until(node: Node, pool: PoolSpec | None, since: float | None) -> float | None:
@@ -84,7 +84,7 @@ def idle_until(node: Node, pool: PoolSpec | None, since: float | None) -> float 
 def drains(node: Node, drain: Drain | None, claims: Sequence[Allocation], *, idle: bool) -> tuple[RequestDrain, ...]:
     """Return the drain that precedes terminating an idle instance, or a deleted node that still has jobs."""
     is_draining = drain is not None and drain.runs
-    if is_ordered(node) and node.deleting and claims and not is_draining and node.status.terminate is None:
+    if is_managed(node) and node.deleting and claims and not is_draining and node.status.terminate is None:
         return (RequestDrain(node.name, {"force": True, "reason": "the node is being deleted"}),)
     return (RequestDrain(node.name, {"reason": "no jobs"}),) if idle else ()
 
@@ -92,7 +92,7 @@ def drains(node: Node, drain: Drain | None, claims: Sequence[Allocation], *, idl
 def effects(node: Node, terminate: Terminate | None, provider_id: str | None, records: Effects) -> tuple[Effect, ...]:
     """Return the termination effect once the instance's ID is known. A rejected termination is retried."""
     last = last_termination(records.values())
-    if not is_ordered(node) or terminate is None or provider_id is None:
+    if not is_managed(node) or terminate is None or provider_id is None:
         return ()
     if last is not None and last.state != "rejected":
         return ()

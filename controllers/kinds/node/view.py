@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from rmctl.controllers import kept_volumes
+from rmctl.controllers import retained_volumes
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.node import health, lifecycle, machine
 from rmctl.controllers.node_loss import Silence
@@ -87,7 +87,7 @@ def observe(node: Node, reader: FleetReader) -> NodeView:
     allocations = tuple(reader.allocations(node=node.name))
     rules = Health() if pool is None else pool.spec.health
     services = {job_name_on(service.name, node.name): service for service in reader.list_all(NodeService)}
-    is_launching = machine.is_ordered(node) and facts is None
+    is_launching = machine.is_managed(node) and facts is None
     return NodeView(
         facts=facts,
         allocations=allocations,
@@ -108,13 +108,13 @@ def observe(node: Node, reader: FleetReader) -> NodeView:
         interruption=_find_interruption(node, reader),
         services=services,
         service_jobs=[name for name in services if reader.by_name(Job, name, PROJECT) is not None],
-        volume_jobs=kept_volumes.observe(node, allocations, reader),
+        volume_jobs=retained_volumes.observe(node, allocations, reader),
     )
 
 
 def _has_effects(node: Node) -> bool:
     """Return True if the node may have launch, termination or pull effects."""
-    return machine.is_ordered(node) or node.spec.spare is not None or EFFECTS_FINALIZER in node.finalizers
+    return machine.is_managed(node) or node.spec.spare is not None or EFFECTS_FINALIZER in node.finalizers
 
 
 def _single_use_jobs(allocations: Sequence[Allocation], reader: FleetReader) -> tuple[str, ...]:

@@ -10,9 +10,9 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.spares import spare_changed, spare_pool_of
 from rmctl.controllers.kinds.spare_pool import report
 from rmctl.controllers.kinds.spare_pool.refill import MAX_CONCURRENT_LAUNCHES, launch_spares
-from rmctl.controllers.kinds.spare_pool.spares import SpareSeen, surplus
-from rmctl.controllers.machine_orders import Provisioner
+from rmctl.controllers.kinds.spare_pool.spares import ObservedSpare, surplus
 from rmctl.controllers.messages import counted
+from rmctl.controllers.provisioner import Provisioner
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.supply import Supply
@@ -42,7 +42,7 @@ RETRY_SECONDS = 1.0
 class SparePoolView:
     """The state that a spare pool reconcile reads."""
 
-    spares: Sequence[SpareSeen] = ()
+    spares: Sequence[ObservedSpare] = ()
     """All of the pool's nodes that are tagged as spares, including those that have taken a job."""
     images: Collection[str] = ()
     """The images of the templates in `warmFor`."""
@@ -67,7 +67,7 @@ class SparePoolController:
         claimed = {claim.node for claim in reader.allocations(pool=name) if not claim.service}
         return SparePoolView(
             spares=tuple(
-                SpareSeen(node, node.name in claimed, frozenset(row.reason for row in reader.blocks(node.name)))
+                ObservedSpare(node, node.name in claimed, frozenset(row.reason for row in reader.blocks(node.name)))
                 for node in nodes
                 if node.spec.spare is not None
             ),
@@ -115,7 +115,7 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
     return Decision(
         status,
         finalizers=(SPARES_FINALIZER,),
-        guards=tuple(RequireUnconsumed(spare.node.name) for spare in excess if spare.ordered),
+        guards=tuple(RequireUnconsumed(spare.node.name) for spare in excess if spare.is_managed),
         changes=(
             *map(AddNode, machines),
             *_untagged(excess),
@@ -132,27 +132,27 @@ def _terminate_all(resource: SparePool, view: SparePoolView) -> Decision:
     """Terminate every unused spare, and keep the spare pool until those instances are gone."""
     unused = [spare for spare in view.spares if not spare.consumed]
     to_terminate = [spare for spare in unused if not spare.ending]
-    awaited = [spare for spare in unused if spare.ordered]
+    awaited = [spare for spare in unused if spare.is_managed]
     return Decision(
         updated(resource.status, conditions=report.deleting(awaited)) if awaited else resource.status,
         finalizers=(SPARES_FINALIZER,) if awaited else (),
-        guards=tuple(RequireUnconsumed(spare.node.name) for spare in to_terminate if spare.ordered),
+        guards=tuple(RequireUnconsumed(spare.node.name) for spare in to_terminate if spare.is_managed),
         changes=(*_untagged(unused), *_drains(to_terminate, f"{resource.ref} is being deleted")),
         wake=() if awaited else (Ref("pool", resource.spec.pool),),
         requeue_after=view.check_seconds if awaited else None,
     )
 
 
-def _drains(spares: Sequence[SpareSeen], reason: str) -> tuple[RequestDrain, ...]:
-    return tuple(RequestDrain(spare.node.name, {"reason": reason}) for spare in spares if spare.ordered)
+def _drains(spares: Sequence[ObservedSpare], reason: str) -> tuple[RequestDrain, ...]:
+    return tuple(RequestDrain(spare.node.name, {"reason": reason}) for spare in spares if spare.is_managed)
 
 
-def _untagged(spares: Sequence[SpareSeen]) -> tuple[TagSpare, ...]:
+def _untagged(spares: Sequence[ObservedSpare]) -> tuple[TagSpare, ...]:
     """Untag self-registered spares, which become ordinary nodes instead of being terminated."""
-    return tuple(TagSpare(spare.node.name, None) for spare in spares if not spare.ordered)
+    return tuple(TagSpare(spare.node.name, None) for spare in spares if not spare.is_managed)
 
 
-def _retagged(resource: SparePool, spares: Sequence[SpareSeen]) -> tuple[TagSpare, ...]:
+def _retagged(resource: SparePool, spares: Sequence[ObservedSpare]) -> tuple[TagSpare, ...]:
     """Propagate changed spec fields to the unused spares, leaving their other fields as they are."""
     fields = {change.field: change.after for change in _changes(resource) if change.field in TAG}
     return tuple(TagSpare(spare.node.name, fields) for spare in spares if fields and not spare.consumed)
@@ -194,7 +194,7 @@ def _failed_launches(resource: SparePool, view: SparePoolView) -> list[str]:
     return [name for name in awaited if name not in current or _has_failed(current[name])]
 
 
-def _has_failed(spare: SpareSeen) -> bool:
+def _has_failed(spare: ObservedSpare) -> bool:
     """Return True if a spare's launch was rejected or abandoned before its agent connected."""
     node = spare.node
     return not spare.consumed and (node.status.phase == "terminated" or (node.status.terminate is not None))

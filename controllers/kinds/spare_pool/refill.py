@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from rmctl.controllers.machine_orders import Provisioner
+from rmctl.controllers.provisioner import Provisioner
 from rmctl.placement import Provision
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.pool import Tier
 from rmctl.resources.kinds.spare_pool import SparePool, SparePoolStatus
-from rmctl.resources.records.machine import NewMachine
+from rmctl.resources.records.machine import LaunchRequest
 
 MAX_CONCURRENT_LAUNCHES = 10
 
 
 @dataclass(frozen=True)
-class Obstacle:
+class LaunchObstacle:
     """Why not all missing spares can be launched. `until` is when the obstacle clears automatically."""
 
     reason: str
@@ -30,48 +30,48 @@ class Obstacle:
 
 def launch_spares(
     resource: SparePool, status: SparePoolStatus, provisioner: Provisioner | None, nodes: int, count: int, now: float
-) -> tuple[tuple[NewMachine, ...], Obstacle | None]:
+) -> tuple[tuple[LaunchRequest, ...], LaunchObstacle | None]:
     """Launch up to `count` instances in the pool's first elastic tier, which currently has `nodes` nodes."""
     if count <= 0:
         return (), None
     if provisioner is None or (tier := provisioner.pool.spec.elastic_tier) is None:
         message = f"pool {resource.spec.pool} cannot launch instances: add an elastic tier, or lower targetCount"
-        return (), Obstacle("NoElasticTier", message)
+        return (), LaunchObstacle("NoElasticTier", message)
     tag = resource.spec.model_dump(mode="json", by_alias=True, include={"warm_for", "reserved_for", "exclusive"})
     fields = {"region": resource.spec.shape.region, "spare": tag}
-    machines: list[NewMachine] = []
+    machines: list[LaunchRequest] = []
     for number in range(count):
         result = _next_spare(provisioner, tier, resource.spec.shape.instance_type, nodes + number)
-        if isinstance(result, Obstacle):
+        if isinstance(result, LaunchObstacle):
             return tuple(machines), result
         if status.next_attempt_at is not None and now < status.next_attempt_at:
             message = f"{status.problem}; the next launch is at {rfc3339(status.next_attempt_at)}"
-            return (), Obstacle("BackingOff", message, status.next_attempt_at)
+            return (), LaunchObstacle("BackingOff", message, status.next_attempt_at)
         machines.append(provisioner.launch(result, f"{resource.uid} {status.ordered + number}", fields))
         provisioner = provisioner.after(machines[-1])
     return tuple(machines), None
 
 
-def _next_spare(provisioner: Provisioner, tier: Tier, instance_type: str, nodes: int) -> Provision | Obstacle:
+def _next_spare(provisioner: Provisioner, tier: Tier, instance_type: str, nodes: int) -> Provision | LaunchObstacle:
     """Apply the same policy that schedules jobs, and translate any rejection into spare pool terms."""
     pool, supply = provisioner.pool, provisioner.supply
     policy = next(policy for policy in provisioner.policy.tiers if policy.name == tier.name)
     shape = next((shape for shape in policy.shapes if shape.instance_type == instance_type), None)
     if tier.kind not in provisioner.scheduling.clouds:
-        return Obstacle("NoAccess", f"tier {tier.name}: the server settings have no [{tier.kind}] section")
+        return LaunchObstacle("NoAccess", f"tier {tier.name}: the server settings have no [{tier.kind}] section")
     if policy.closed:
-        return Obstacle(
+        return LaunchObstacle(
             "NoElasticTier", f"tier {tier.name} in pool {pool.name} cannot launch instances: {policy.closed}"
         )
     if shape is None:
         message = f"tier {tier.name} no longer offers {instance_type}: change shape.instanceType"
-        return Obstacle("InvalidShape", message)
+        return LaunchObstacle("InvalidShape", message)
     if policy.max_nodes is not None and nodes >= policy.max_nodes:
         message = f"tier {tier.name} is at its cap ({nodes} of {policy.max_nodes} nodes)"
-        return Obstacle("AtMaxNodes", f"{message}: raise its maxNodes, or lower targetCount")
+        return LaunchObstacle("AtMaxNodes", f"{message}: raise its maxNodes, or lower targetCount")
     if shape.budget is not None:
-        return Obstacle("SpendCeiling", f"{shape.closed}: raise its spendPerHour, or lower targetCount")
+        return LaunchObstacle("SpendCeiling", f"{shape.closed}: raise its spendPerHour, or lower targetCount")
     if shape.closed:
         until = min((entry.until for entry in supply.backoffs(tier, instance_type)), default=None)
-        return Obstacle("InvalidShape" if until is None else "BackingOff", shape.closed, until)
+        return LaunchObstacle("InvalidShape" if until is None else "BackingOff", shape.closed, until)
     return Provision(tier.name, shape)

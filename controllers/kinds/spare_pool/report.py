@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 
-from rmctl.controllers.kinds.spare_pool.refill import Obstacle
-from rmctl.controllers.kinds.spare_pool.spares import SpareSeen
+from rmctl.controllers.kinds.spare_pool.refill import LaunchObstacle
+from rmctl.controllers.kinds.spare_pool.spares import ObservedSpare
 from rmctl.controllers.messages import counted
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.kinds.spare_pool import SpareNode, SparePool, SparePoolStatus
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.machine import NewMachine
+from rmctl.resources.records.machine import LaunchRequest
 
-FLAPS = 3
+FLAP_THRESHOLD = 3
 """Number of scale-downs per hour, each removing spares less than an hour old, that counts as flapping."""
 
 
 def nodes(
-    spares: Sequence[SpareSeen], machines: Sequence[NewMachine], images: Collection[str], now: float
+    spares: Sequence[ObservedSpare], machines: Sequence[LaunchRequest], images: Collection[str], now: float
 ) -> tuple[SpareNode, ...]:
     """Return the spares sorted by name, including those being launched now."""
     existing = [
@@ -39,7 +39,7 @@ def describe_counts(resource: SparePool, status: SparePoolStatus) -> str:
     return ", ".join(parts)
 
 
-def conditions(resource: SparePool, status: SparePoolStatus, obstacle: Obstacle | None) -> Iterator[Condition]:
+def conditions(resource: SparePool, status: SparePoolStatus, obstacle: LaunchObstacle | None) -> Iterator[Condition]:
     ready, counts = status.ready, describe_counts(resource, status)
     message = f"has {counts}" + (f"; {obstacle.message}" if obstacle is not None else "")
     previous = resource.status.conditions
@@ -54,7 +54,7 @@ def conditions(resource: SparePool, status: SparePoolStatus, obstacle: Obstacle 
         yield condition("Underflow", True, reason if obstacle is None else obstacle.reason, counts)
     if obstacle is not None and obstacle.stalled:
         yield condition("Stalled", True, obstacle.reason, obstacle.message)
-    if len(status.replaced_at) >= FLAPS:
+    if len(status.replaced_at) >= FLAP_THRESHOLD:
         times = f"spares were terminated soon after launch {len(status.replaced_at)} times in the last hour"
         yield condition(
             "Flapping",
@@ -66,12 +66,12 @@ def conditions(resource: SparePool, status: SparePoolStatus, obstacle: Obstacle 
         yield condition("Flapping", False, "Quiet", "the number of spares is stable")
 
 
-def deleting(awaited: Sequence[SpareSeen]) -> tuple[Condition, ...]:
+def deleting(awaited: Sequence[ObservedSpare]) -> tuple[Condition, ...]:
     names = ", ".join(spare.node.name for spare in awaited)
     return (condition("Ready", False, "Deleting", f"is waiting for {names} to terminate"),)
 
 
-def events(resource: SparePool, available: int, failed: int, ended: Sequence[SpareSeen]) -> tuple[Event, ...]:
+def events(resource: SparePool, available: int, failed: int, ended: Sequence[ObservedSpare]) -> tuple[Event, ...]:
     """Return the events. `found` counts the spares before new launches. An unchanged shortage is not reported again.
 
     `failed` counts the launches that failed since the last reconcile, whose shortage was already reported.

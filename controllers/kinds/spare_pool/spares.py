@@ -9,17 +9,17 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.spare_pool import warmth
 from rmctl.resources.records.allocation import DRAINING
 
-UP = ("running", "silent")
-AWAITED = ("prospective", "booting")
+READY_PHASES = ("running", "silent")
+PROVISIONING_PHASES = ("prospective", "booting")
 
 
 @dataclass(frozen=True)
-class SpareSeen:
-    """A node that is tagged as a spare. `closed` holds the reasons why it is unschedulable."""
+class ObservedSpare:
+    """A node that is tagged as a spare. `block_reasons` holds the reasons why it is unschedulable."""
 
     node: Node
     claimed: bool = False
-    closed: frozenset[str] = frozenset()
+    block_reasons: frozenset[str] = frozenset()
 
     @property
     def consumed(self) -> bool:
@@ -27,24 +27,24 @@ class SpareSeen:
         return self.claimed or not self.node.is_spare
 
     @property
-    def ordered(self) -> bool:
+    def is_managed(self) -> bool:
         """True if this server launched its instance and may terminate it."""
         return self.node.spec.provider != "agent"
 
     @property
     def ready(self) -> bool:
         """True if its agent has connected. A silent spare counts until it is lost."""
-        return self.node.status.phase in UP
+        return self.node.status.phase in READY_PHASES
 
     @property
     def ending(self) -> bool:
-        return self.node.deleting or self.node.status.terminate is not None or DRAINING in self.closed
+        return self.node.deleting or self.node.status.terminate is not None or DRAINING in self.block_reasons
 
     @property
     def effective(self) -> bool:
         """True if a job could use it now, or once it has booted."""
-        is_booting = self.ordered and self.node.status.phase in AWAITED
-        return not (self.consumed or self.ending or self.closed - {"unreachable"}) and (self.ready or is_booting)
+        is_booting = self.is_managed and self.node.status.phase in PROVISIONING_PHASES
+        return not (self.consumed or self.ending or self.block_reasons - {"unreachable"}) and (self.ready or is_booting)
 
     @property
     def last_activity(self) -> float:
@@ -55,7 +55,7 @@ class SpareSeen:
         return warmth(self.node.status.images, images) if self.ready else 0.0
 
 
-def surplus(spares: Sequence[SpareSeen], target: int, images: Collection[str]) -> tuple[SpareSeen, ...]:
+def surplus(spares: Sequence[ObservedSpare], target: int, images: Collection[str]) -> tuple[ObservedSpare, ...]:
     """Return the spares above the target: coldest first, with ties going to the longest idle."""
     ranked = sorted(spares, key=lambda spare: (spare.warmth(images), spare.last_activity, spare.node.name))
     return tuple(ranked[: max(len(spares) - target, 0)])

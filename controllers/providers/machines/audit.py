@@ -17,7 +17,7 @@ from typing import Any, Literal
 import structlog
 
 from rmctl.controllers.machine_effects import LAUNCH_KEY, last_termination
-from rmctl.controllers.machine_requests import ENDED_ANNOTATION, Machine, MachineRequest, launch_effect
+from rmctl.controllers.machine_requests import ENDED_ANNOTATION, CloudInstance, MachineRequest, launch_effect
 from rmctl.controllers.providers.machines.booting import POLL_SECONDS, BootWatch, lacks_zone, record_end, record_zone
 from rmctl.controllers.providers.machines.cloud import FLEET_TAG, POOL_TAG, TIER_TAG, CallFailed
 from rmctl.controllers.providers.machines.driver import MachineDriver
@@ -29,7 +29,7 @@ from rmctl.resources.kinds.pool import InstanceShape, Pool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.machine import NewMachine
+from rmctl.resources.records.machine import LaunchRequest
 from rmctl.resources.resource import Resource
 from rmctl.store import catalogs, effects, events, nodes, pauses, queue, resources
 from rmctl.store.capacity import machines
@@ -39,16 +39,16 @@ from rmctl.store.environment import Environment
 from rmctl.store.store import Store
 
 log = structlog.get_logger("rmctl.machines")
-EVERY_SECONDS = 300.0
+AUDIT_INTERVAL_SECONDS = 300.0
 
 
 @dataclass(frozen=True)
-class Region:
+class RegionListing:
     """A provider's instances in one region. `machines` is None if listing failed, and `problem` has the reason."""
 
     driver: MachineDriver
     name: str
-    machines: Sequence[Machine] | None
+    machines: Sequence[CloudInstance] | None
     problem: str = ""
 
 
@@ -66,7 +66,7 @@ class Difference:
     kind: Literal["orphan", "ended", "foreign", "unterminated", "unlisted"]
     node: str
     message: str
-    machine: Machine | None = None
+    machine: CloudInstance | None = None
 
     @property
     def finding(self) -> Finding:
@@ -85,7 +85,7 @@ class MachineAudit:
         environment: Environment,
         drivers: Sequence[MachineDriver],
         *,
-        every_seconds: float = EVERY_SECONDS,
+        every_seconds: float = AUDIT_INTERVAL_SECONDS,
     ) -> None:
         self._store = store
         self._environment = environment
@@ -144,7 +144,7 @@ class MachineAudit:
             self.settle()
         self._booting.poll()
 
-    def _list(self) -> list[Region]:
+    def _list(self) -> list[RegionListing]:
         """List all regions. Call this before reading the store, since a launch is recorded before it is sent."""
         with self._store.read() as tx:
             regions = [(driver, name) for driver in self._drivers for name in _regions(tx, driver)]
@@ -161,14 +161,14 @@ def _regions(tx: Tx, driver: MachineDriver) -> list[str]:
     return sorted(name for name in {driver.region, *named} if name)
 
 
-def _listed(driver: MachineDriver, name: str) -> Region:
+def _listed(driver: MachineDriver, name: str) -> RegionListing:
     try:
-        return Region(driver, name, driver.list_fleets(name))
+        return RegionListing(driver, name, driver.list_fleets(name))
     except CallFailed as error:
-        return Region(driver, name, None, str(error))
+        return RegionListing(driver, name, None, str(error))
 
 
-def differences(tx: Tx, region: Region) -> Iterator[Difference]:
+def differences(tx: Tx, region: RegionListing) -> Iterator[Difference]:
     """Yield the discrepancies between the provider and the store in one region."""
     yield from _unterminated(tx, region)
     if region.machines is None:
@@ -176,7 +176,7 @@ def differences(tx: Tx, region: Region) -> Iterator[Difference]:
             "unlisted", "", f"{region.driver.provider} {region.name}: cannot list instances: {region.problem}"
         )
         return
-    existing = [machine for machine in region.machines if machine.stands]
+    existing = [machine for machine in region.machines if machine.exists]
     known = {_launched(tx, node) for node in resources.list_all(tx, "node") if node.spec.provider != "agent"}
     for machine in existing:
         fleet = machine.tags.get(FLEET_TAG, "")
@@ -196,10 +196,10 @@ def differences(tx: Tx, region: Region) -> Iterator[Difference]:
                 yield Difference("ended", node.name, f"instance {ended_id} no longer exists", listed.get(ended_id))
 
 
-def _unterminated(tx: Tx, region: Region) -> Iterator[Difference]:
+def _unterminated(tx: Tx, region: RegionListing) -> Iterator[Difference]:
     """Yield failed terminations. If the region cannot be listed, assume that their instances are still running."""
     running = (
-        None if region.machines is None else {machine.provider_id for machine in region.machines if machine.stands}
+        None if region.machines is None else {machine.provider_id for machine in region.machines if machine.exists}
     )
     for node in resources.list_all(tx, "node"):
         provider_id = node.status.provider_id or ""
@@ -212,7 +212,7 @@ def _unterminated(tx: Tx, region: Region) -> Iterator[Difference]:
             yield Difference("unterminated", node.name, message)
 
 
-def _is_orphan(tx: Tx, machine: Machine, settle_seconds: float) -> bool:
+def _is_orphan(tx: Tx, machine: CloudInstance, settle_seconds: float) -> bool:
     """Return True if an instance without a node is an orphan, rather than still launching or recently terminated."""
     uid, _, key = machine.effect.partition(":")
     launch = effects.find(tx, uid, key)
@@ -251,7 +251,7 @@ def _is_end_recorded(node: Resource[Any, Any], facts: NodeFacts | None) -> bool:
     return False
 
 
-def _settle(tx: Tx, region: Region) -> list[Finding]:
+def _settle(tx: Tx, region: RegionListing) -> list[Finding]:
     findings = []
     for difference in list(differences(tx, region)):
         if difference.kind == "orphan" and difference.machine is not None:
@@ -268,12 +268,12 @@ def _settle(tx: Tx, region: Region) -> list[Finding]:
         else:
             findings.append(difference.finding)
     for machine in region.machines or ():
-        if machine.stands and machine.tags.get(FLEET_TAG) == region.driver.fleet:
+        if machine.exists and machine.tags.get(FLEET_TAG) == region.driver.fleet:
             record_zone(tx, machine)
     return findings
 
 
-def _adopt(tx: Tx, region: Region, machine: Machine) -> str:
+def _adopt(tx: Tx, region: RegionListing, machine: CloudInstance) -> str:
     """Create a node for the instance, reusing its original name and uid if possible, since its agent uses them.
 
     If they are taken, the agent is rejected, and the instance is terminated after its startup grace period.
@@ -296,7 +296,7 @@ def _adopt(tx: Tx, region: Region, machine: Machine) -> str:
     }
     amounts = {} if shape is None else {"vcpu": round(shape.total_capacity * 1000), "cores": shape.total_cores}
     amounts |= {} if shape is None else {"memory": shape.memory_mib}
-    new_machine = NewMachine(
+    new_machine = LaunchRequest(
         name,
         pool,
         tier,

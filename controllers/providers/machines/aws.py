@@ -18,7 +18,7 @@ from botocore.credentials import InstanceMetadataProvider
 from botocore.parsers import ResponseParserError
 from botocore.utils import InstanceMetadataFetcher
 
-from rmctl.controllers.machine_requests import Machine, MachineRequest, Refusal
+from rmctl.controllers.machine_requests import CloudInstance, MachineRequest, RejectionCode
 from rmctl.controllers.providers.machines.cloud import (
     CONNECT_SECONDS,
     EFFECT_TAG,
@@ -27,15 +27,15 @@ from rmctl.controllers.providers.machines.cloud import (
     READ_SECONDS,
     CallFailed,
     Cloud,
-    Meaning,
+    FailureKind,
     unexpected,
     unreadable,
 )
 from rmctl.controllers.providers.machines.ec2_parameters import Template, run_parameters, template_error
-from rmctl.controllers.providers.machines.reservations import Reservation, reservation_refusals
+from rmctl.controllers.providers.machines.reservations import CapacityReservation, classify_reservation_errors
 from rmctl.resources.kinds.launch_rules import SSM_PREFIX
 
-MEANINGS: Mapping[str, Meaning] = MappingProxyType(
+FAILURE_KINDS: Mapping[str, FailureKind] = MappingProxyType(
     {
         "InsufficientInstanceCapacity": "NO_CAPACITY",
         "InsufficientCapacity": "NO_CAPACITY",
@@ -86,7 +86,7 @@ MEANINGS: Mapping[str, Meaning] = MappingProxyType(
     }
 )
 """Keyed by error code. Capacity errors have status 500. Other codes are INVALID below 500, and UNKNOWN otherwise."""
-NOT_SENT: tuple[tuple[type[Exception], Meaning], ...] = (
+NOT_SENT: tuple[tuple[type[Exception], FailureKind], ...] = (
     (exceptions.EndpointConnectionError, "LATER"),
     (exceptions.ConnectTimeoutError, "LATER"),
     (exceptions.NoCredentialsError, "CREDENTIALS"),
@@ -99,7 +99,7 @@ NOT_SENT: tuple[tuple[type[Exception], Meaning], ...] = (
     (exceptions.NoRegionError, "INVALID"),
 )
 """boto3 errors that are raised before the request is sent. After any other error, the outcome is unknown."""
-SENTENCES: tuple[tuple[type[Exception], str], ...] = (
+ERROR_MESSAGES: tuple[tuple[type[Exception], str], ...] = (
     (
         exceptions.EndpointConnectionError,
         "cannot reach {endpoint_url}: check the region and the server's network",
@@ -113,7 +113,7 @@ SENTENCES: tuple[tuple[type[Exception], str], ...] = (
     (exceptions.HTTPClientError, "the connection failed"),
 )
 """Replacement messages for boto3 errors whose own messages quote lower-level libraries."""
-REASONS: Mapping[str, Refusal | None] = MappingProxyType(
+REASONS: Mapping[str, RejectionCode | None] = MappingProxyType(
     {
         "Server.InsufficientInstanceCapacity": "NO_CAPACITY",
         "Server.SpotInstanceTermination": "RECLAIMED",
@@ -129,7 +129,7 @@ REASONS: Mapping[str, Refusal | None] = MappingProxyType(
 """Maps EC2's state reason code to the reason why the instance ended."""
 STATES: Mapping[str, Any] = MappingProxyType({"pending": "starting", "stopping": "stopped", "stopped": "stopped"})
 ENDED = frozenset({"shutting-down", "terminated"})
-PAGE = 1000
+PAGE_SIZE = 1000
 ROLE_ATTEMPTS = 2
 
 
@@ -147,7 +147,7 @@ class Aws(Cloud):
         endpoint: str | None = None,
         metadata: str | None = None,
         read_seconds: float = READ_SECONDS,
-        page: int = PAGE,
+        page: int = PAGE_SIZE,
     ) -> None:
         """`credentials` is an AWS credentials file. `endpoint` overrides the endpoint for all regions.
 
@@ -178,7 +178,7 @@ class Aws(Cloud):
         self._templates: dict[tuple[str, str, int], Template] = {}
         self._root_devices: dict[tuple[str, str], str] = {}
 
-    def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> Machine:
+    def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> CloudInstance:
         with _lookups():
             template = self._template(request)
             image = request.image or template.get("ImageId")
@@ -186,7 +186,7 @@ class Aws(Cloud):
                 raise template_error(request, "has no image; set one there, or set machine.image")
             root_device = None if request.root_volume is None else self._root_device(request.region, image or "")
         parameters = run_parameters(request, tags, template, root_device)
-        with reservation_refusals(request, self._reservation), _translate_errors():
+        with classify_reservation_errors(request, self._reservation), _translate_errors():
             response = self._client(request.region).run_instances(ClientToken=token, **parameters)
             return self._machine(request.region, response["Instances"][0])
 
@@ -194,10 +194,10 @@ class Aws(Cloud):
         with _translate_errors():
             self._client(region).terminate_instances(InstanceIds=[machine])
 
-    def find(self, region: str, machine: str) -> Machine | None:
+    def find(self, region: str, machine: str) -> CloudInstance | None:
         return next(iter(self._list(region, {"instance-id": machine})), None)
 
-    def list_all(self, region: str, tags: Mapping[str, str]) -> tuple[Machine, ...]:
+    def list_all(self, region: str, tags: Mapping[str, str]) -> tuple[CloudInstance, ...]:
         return self._list(region, {f"tag:{key}": value for key, value in tags.items()})
 
     def console_output(self, region: str, machine: str) -> str:
@@ -211,7 +211,7 @@ class Aws(Cloud):
                 response = client.get_console_output(InstanceId=machine)  # only Nitro instances have a live console
             return str(response.get("Output", ""))[-MAX_CONSOLE_CHARS:]
 
-    def _list(self, region: str, criteria: Mapping[str, str]) -> tuple[Machine, ...]:
+    def _list(self, region: str, criteria: Mapping[str, str]) -> tuple[CloudInstance, ...]:
         filters = [{"Name": name, "Values": [value]} for name, value in criteria.items()]
         with _translate_errors():
             pages = self._client(region).get_paginator("describe_instances")
@@ -277,7 +277,7 @@ class Aws(Cloud):
         except (client.exceptions.ParameterNotFound, client.exceptions.ParameterVersionNotFound):
             raise CallFailed("INVALID", f"request.image: the parameter {name} does not exist in {region}") from None
 
-    def _reservation(self, region: str, name: str) -> Reservation | None:
+    def _reservation(self, region: str, name: str) -> CapacityReservation | None:
         """Look up a capacity reservation. Returns None for a resource group, whose members are not looked up."""
         if name.startswith("arn:"):
             return None
@@ -286,13 +286,13 @@ class Aws(Cloud):
             reservation = response["CapacityReservations"][0]
             state, available = reservation["State"], reservation["AvailableInstanceCount"]
             zone = reservation["AvailabilityZone"]
-            return Reservation(state, state == "active", zone, {reservation["InstanceType"]: available})
+            return CapacityReservation(state, state == "active", zone, {reservation["InstanceType"]: available})
 
-    def _machine(self, region: str, instance: Mapping[str, Any]) -> Machine:
+    def _machine(self, region: str, instance: Mapping[str, Any]) -> CloudInstance:
         tags = {tag["Key"]: tag["Value"] for tag in instance.get("Tags", ())}
         state = instance["State"]["Name"]
         reason = instance.get("StateReason", {}) if state in ENDED else {}
-        return Machine(
+        return CloudInstance(
             provider_id=f"{region}/{instance['InstanceId']}",
             node=tags.get(NODE_TAG, ""),
             effect=tags.get(EFFECT_TAG, ""),
@@ -313,7 +313,7 @@ def _lookups() -> Iterator[None]:
         with _translate_errors():
             yield
     except CallFailed as error:
-        raise CallFailed("LATER" if error.meaning == "UNKNOWN" else error.meaning, str(error)) from None
+        raise CallFailed("LATER" if error.kind == "UNKNOWN" else error.kind, str(error)) from None
 
 
 @contextmanager
@@ -329,9 +329,9 @@ def _translate_errors() -> Iterator[None]:
         text = str(error.response["Error"].get("Message", "")).partition(" Encoded authorization failure")[0]
         if not code:
             raise unreadable("aws") from None
-        raise CallFailed(MEANINGS.get(code, "INVALID" if status < 500 else "UNKNOWN"), f"{code}: {text}") from None
+        raise CallFailed(FAILURE_KINDS.get(code, "INVALID" if status < 500 else "UNKNOWN"), f"{code}: {text}") from None
     except exceptions.BotoCoreError as error:
-        failure_kind: Meaning = next(
+        failure_kind: FailureKind = next(
             (failure_kind for kind, failure_kind in NOT_SENT if isinstance(error, kind)), "UNKNOWN"
         )
         raise CallFailed(failure_kind, _error_message(error)) from None
@@ -344,5 +344,5 @@ def _translate_errors() -> Iterator[None]:
 
 
 def _error_message(error: exceptions.BotoCoreError) -> str:
-    template = next((template for kind, template in SENTENCES if isinstance(error, kind)), None)
+    template = next((template for kind, template in ERROR_MESSAGES if isinstance(error, kind)), None)
     return " ".join(str(error).split()) if template is None else template.format_map(error.kwargs)

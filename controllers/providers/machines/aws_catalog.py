@@ -11,7 +11,13 @@ from datetime import UTC, datetime
 from typing import Any
 
 from rmctl.controllers.providers.machines.aws import Aws
-from rmctl.controllers.providers.machines.catalog_source import ANY_ZONE, CatalogSource, Prices, naming, offering_of
+from rmctl.controllers.providers.machines.catalog_source import (
+    ANY_ZONE,
+    CatalogSource,
+    Prices,
+    offering_of,
+    prefix_errors,
+)
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.resources.devices import gpu_model
 from rmctl.resources.kinds.launch_rules import SSM_PREFIX
@@ -119,7 +125,10 @@ class AwsCatalog(CatalogSource):
 
     @contextmanager
     def _calling(self, action: str, region: str, resource: str = "") -> Iterator[Any]:
-        with naming(f"{action} {resource}".rstrip()), self._cloud.calling(action.partition(":")[0], region) as client:
+        with (
+            prefix_errors(f"{action} {resource}".rstrip()),
+            self._cloud.calling(action.partition(":")[0], region) as client,
+        ):
             yield client
 
 

@@ -21,7 +21,7 @@ from rmctl.controllers.machine_effects import (
     LAUNCH_KEY,
     ZONE_ANNOTATION,
 )
-from rmctl.controllers.machine_requests import ENDED_ANNOTATION, Machine
+from rmctl.controllers.machine_requests import ENDED_ANNOTATION, CloudInstance
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.runtime.retry import RetryingWriter
@@ -83,7 +83,7 @@ class BootWatch:
         listed = {machine.provider_id: machine for machine in driver.list_all(region)}
         for instance in instances:
             machine = listed.get(instance.provider_id)
-            if machine is not None and not machine.stands:
+            if machine is not None and not machine.exists:
                 self._writer.write(partial(_record_early_end, uid=instance.node.uid, ended=machine))
             elif machine is not None and lacks_zone(instance.node):
                 self._writer.write(partial(record_zone, machine=machine))
@@ -101,7 +101,7 @@ class BootWatch:
             self._writer.write(partial(_add_to_pool, pool=node.spec.pool, event=event))
 
 
-def record_end(tx: Tx, node: Resource[Any, Any], message: str, ended: Machine | None) -> None:
+def record_end(tx: Tx, node: Resource[Any, Any], message: str, ended: CloudInstance | None) -> None:
     """Record on the node that its instance no longer exists. `ended` is the instance, if it is still listed."""
     reason = "" if ended is None else ended.message[:MAX_REASON_CHARS]
     details = {END_CODE_ANNOTATION: ended and ended.reason, END_MESSAGE_ANNOTATION: reason}
@@ -110,7 +110,7 @@ def record_end(tx: Tx, node: Resource[Any, Any], message: str, ended: Machine | 
     events.add(tx, node.ref, node.uid, Event("MachineEnded", f"{message}: {reason}" if reason else message, "Warning"))
 
 
-def record_zone(tx: Tx, machine: Machine) -> None:
+def record_zone(tx: Tx, machine: CloudInstance) -> None:
     """Record the instance's zone on its node, unless the zone is already known."""
     node = resources.by_uid(tx, machine.effect.partition(":")[0])
     if isinstance(node, Node) and machine.zone and lacks_zone(node):
@@ -144,7 +144,7 @@ def _console_reads_due(tx: Tx, node: Node, launch: EffectRecord) -> int:
     return sum(tx.now >= launch.created_at + fraction * tier.provision_timeout_seconds for fraction in (0.5, 1.0))
 
 
-def _record_early_end(tx: Tx, uid: str, ended: Machine) -> None:
+def _record_early_end(tx: Tx, uid: str, ended: CloudInstance) -> None:
     node = resources.by_uid(tx, uid)
     if isinstance(node, Node) and _is_awaited(tx, node):
         record_end(tx, node, f"instance {ended.provider_id} no longer exists", ended)

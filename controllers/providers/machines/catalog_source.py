@@ -58,9 +58,9 @@ def offering_of(
 
 
 @contextmanager
-def naming(action: str) -> Iterator[None]:
+def prefix_errors(action: str) -> Iterator[None]:
     """Prefix a failure's message with the API action, since providers rarely say which permission is missing."""
     try:
         yield
     except CallFailed as error:
-        raise CallFailed(error.meaning, f"{action}: {error}") from None
+        raise CallFailed(error.kind, f"{action}: {error}") from None

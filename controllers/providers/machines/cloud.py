@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal, Protocol
 
-from rmctl.controllers.machine_requests import Machine, MachineRequest, Refusal
+from rmctl.controllers.machine_requests import CloudInstance, MachineRequest, RejectionCode
 from rmctl.resources.kinds.pool import TAG_PREFIX
 
 FLEET_TAG, EFFECT_TAG = f"{TAG_PREFIX}fleet", f"{TAG_PREFIX}effect"
@@ -15,7 +15,7 @@ ANY = "*"
 CONNECT_SECONDS, READ_SECONDS = 3.0, 20.0
 MAX_CONSOLE_CHARS = 65_536
 
-Meaning = Refusal | Literal["NOT_FOUND", "MISMATCH", "LATER", "THROTTLED", "UNKNOWN"]
+FailureKind = RejectionCode | Literal["NOT_FOUND", "MISMATCH", "LATER", "THROTTLED", "UNKNOWN"]
 """The classification of a failed call.
 
 - A rejection code: the call had no effect.
@@ -30,9 +30,9 @@ Meaning = Refusal | Literal["NOT_FOUND", "MISMATCH", "LATER", "THROTTLED", "UNKN
 class CallFailed(Exception):
     """A cloud API call failed. The message is shown to users, and never contains credentials."""
 
-    def __init__(self, meaning: Meaning, message: str) -> None:
+    def __init__(self, meaning: FailureKind, message: str) -> None:
         super().__init__(message)
-        self.meaning = meaning
+        self.kind = meaning
 
 
 def unreadable(provider: str) -> CallFailed:
@@ -54,7 +54,7 @@ class Cloud(Protocol):
     provider: str
     region: str
 
-    def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> Machine:
+    def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> CloudInstance:
         """Launch an instance with these tags, or return the instance from an identical earlier call with this token."""
         ...
 
@@ -62,11 +62,11 @@ class Cloud(Protocol):
         """Terminate an instance by its regional id. Idempotent."""
         ...
 
-    def find(self, region: str, machine: str) -> Machine | None:
+    def find(self, region: str, machine: str) -> CloudInstance | None:
         """Look up an instance by its regional id. Returns None if it does not exist or is not visible yet."""
         ...
 
-    def list_all(self, region: str, tags: Mapping[str, str]) -> tuple[Machine, ...]:
+    def list_all(self, region: str, tags: Mapping[str, str]) -> tuple[CloudInstance, ...]:
         """List the instances that have all these tags, including recently terminated ones. The list is never partial.
 
         The tag value `ANY` matches any value.

@@ -14,9 +14,9 @@ from rmctl.controllers.machine_requests import (
     JOIN_TOKEN,
     RUN,
     TERMINATE,
-    Machine,
+    CloudInstance,
     MachineRequest,
-    Refusal,
+    RejectionCode,
     client_token,
 )
 from rmctl.controllers.providers.machines.cloud import ANY, EFFECT_TAG, FLEET_TAG, CallFailed, Cloud, tags_of
@@ -40,10 +40,10 @@ END = "Terminate"
 """The effect kind for terminations that specify neither the region nor the attempt."""
 SETTLE_SECONDS = 300.0
 """The longest time that a call with a lost response may take to apply, and its instance to appear in listings."""
-TOKEN_SECONDS = 23 * 3600.0
+TOKEN_TTL_SECONDS = 23 * 3600.0
 """How long providers are guaranteed to honour an idempotency token. OCI promises 24 hours from first use."""
-LATER_SECONDS = 10.0
-LEAST_REST_SECONDS, MOST_REST_SECONDS = 2.0, 60.0
+RETRY_SECONDS = 10.0
+MIN_THROTTLE_SECONDS, MAX_THROTTLE_SECONDS = 2.0, 60.0
 MIN_TERMINATION_RETRY_SECONDS, MAX_TERMINATION_RETRY_SECONDS = 5.0, 300.0
 STILL_RUNNING = "STILL_RUNNING"
 """The error code for a termination that the provider has accepted but not performed."""
@@ -61,20 +61,20 @@ class StillRunning(Exception):
 
 
 @dataclass
-class Calls:
+class CallHistory:
     """This process's record of the calls made for one effect."""
 
     since: float
     """The monotonic time at which this process first saw the effect."""
     attempt: int = 0
-    doubts: dict[int, float] = field(default_factory=dict)
+    unsettled: dict[int, float] = field(default_factory=dict)
     """Attempts with an unknown outcome, mapped to the time until which each may still take effect."""
-    refusal: Rejected | None = None
+    rejection: Rejected | None = None
     """A rejection that becomes final once no earlier call can still succeed."""
 
 
 @dataclass
-class Rest:
+class ThrottleBackoff:
     """The backoff for a throttled region: when it ends, and its most recent duration."""
 
     until: float = 0.0
@@ -111,19 +111,19 @@ class MachineDriver:
         self._join_token = join_token
         self.settle_seconds = settle_seconds
         self._lock = Lock()
-        self._calls: dict[str, Calls] = {}
-        self._backoffs: dict[str, Rest] = {}
+        self._calls: dict[str, CallHistory] = {}
+        self._backoffs: dict[str, ThrottleBackoff] = {}
 
     @property
     def region(self) -> str:
         """The default region, for instance ids that do not include one."""
         return self._cloud.region
 
-    def list_all(self, region: str) -> tuple[Machine, ...]:
+    def list_all(self, region: str) -> tuple[CloudInstance, ...]:
         """List this fleet's instances in a region, including recently terminated ones. Raises CallFailed."""
         return self._cloud.list_all(region, {FLEET_TAG: self.fleet})
 
-    def list_fleets(self, region: str) -> tuple[Machine, ...]:
+    def list_fleets(self, region: str) -> tuple[CloudInstance, ...]:
         """Like `list_all`, but includes the instances of other fleets."""
         return self._cloud.list_all(region, {FLEET_TAG: ANY})
 
@@ -140,22 +140,22 @@ class MachineDriver:
         in that case Absent is returned only once no earlier call can succeed.
         """
         calls = self._history_of(effect)
-        if effect.kind == RUN and effect.cancelled and not calls.doubts:  # no call has reached the provider
+        if effect.kind == RUN and effect.cancelled and not calls.unsettled:  # no call has reached the provider
             self._forget(effect)
             return Absent()
         try:
             provider_id = self._find_launched(effect, calls) if effect.kind == RUN else self._find_ended(effect)
         except CallFailed as error:
             call = "launch" if effect.kind == RUN else "termination"
-            return Unknown(f"cannot check whether the {call} succeeded: {error}", error.meaning)
+            return Unknown(f"cannot check whether the {call} succeeded: {error}", error.kind)
         if provider_id is not None:
             self._forget(effect)
             return Applied(provider_id)
         wanted = not effect.cancelled and (effect.kind != RUN or _owner_exists(effect, reader))
         remaining = self._unsettled_seconds(calls)
-        if remaining and (not wanted or calls.refusal is not None or self._expired(effect)):
+        if remaining and (not wanted or calls.rejection is not None or self._expired(effect)):
             message = f"not found; an earlier call may still succeed for {format_duration(remaining)}"
-            return Unknown(message, UNSETTLED) if calls.refusal is None else _unsettled(calls.refusal)
+            return Unknown(message, UNSETTLED) if calls.rejection is None else _unsettled(calls.rejection)
         if not wanted:
             self._forget(effect)
         return Absent()
@@ -163,26 +163,26 @@ class MachineDriver:
     def apply(self, effect: EffectRecord) -> Answer:
         """Make one call. A rejected launch is final only if no earlier call can still succeed."""
         calls = self._history_of(effect)
-        if calls.refusal is not None:
+        if calls.rejection is not None:
             self._forget(effect)
-            return calls.refusal
-        calls.doubts[effect.attempts] = math.inf
+            return calls.rejection
+        calls.unsettled[effect.attempts] = math.inf
         try:
             result = self._launch(effect, calls) if effect.kind == RUN else self._terminate(effect, calls)
         finally:
-            calls.doubts[effect.attempts] = self._settled_at()
+            calls.unsettled[effect.attempts] = self._settled_at()
         if isinstance(result, Unknown):
             return result
-        calls.doubts.pop(effect.attempts, None)
+        calls.unsettled.pop(effect.attempts, None)
         remaining = self._unsettled_seconds(calls)
         if effect.kind == RUN and isinstance(result, Rejected) and remaining:
-            calls.refusal = result
+            calls.rejection = result
             return _unsettled(result)
         if not isinstance(result, Deferred):
             self._forget(effect)
         return result
 
-    def _launch(self, effect: EffectRecord, calls: Calls) -> Answer:
+    def _launch(self, effect: EffectRecord, calls: CallHistory) -> Answer:
         try:
             request = parse(MachineRequest, effect.request, path="request")
         except Invalid as invalid:
@@ -202,28 +202,28 @@ class MachineDriver:
             machine = self._cloud.launch(token, sent, tags_of(self.fleet, effect.id, request))
         except CallFailed as error:
             message = _redacted(str(error), join, sent.user_data)
-            match error.meaning:
+            match error.kind:
                 case "UNKNOWN":
-                    return Unknown(message, error.meaning)
+                    return Unknown(message, error.kind)
                 case "LATER" | "THROTTLED":
                     return self._defer(request.region, error, message)
                 case "NOT_FOUND":
                     return _rejected("INVALID", message)
                 case "MISMATCH":  # an earlier call with this token may have launched a machine
-                    calls.doubts[0] = self._settled_at()
+                    calls.unsettled[0] = self._settled_at()
                     return _rejected("EXPIRED", message)
                 case "TERMINATED":  # the token's only instance has ended, whichever call launched it
-                    calls.doubts = {}
+                    calls.unsettled = {}
                     return _rejected("TERMINATED", message)
                 case code:
                     return _rejected(code, message)
         self._clear_backoff(request.region)
-        if machine.stands:
+        if machine.exists:
             return Applied(machine.provider_id)
-        calls.doubts = {}
+        calls.unsettled = {}
         return _ended(machine)
 
-    def _terminate(self, effect: EffectRecord, calls: Calls) -> Answer:
+    def _terminate(self, effect: EffectRecord, calls: CallHistory) -> Answer:
         provider_id = effect.request.get("providerId") or ""
         region, _ = self._split(provider_id)
         deferred = self._throttled(region)
@@ -235,9 +235,9 @@ class MachineDriver:
         except StillRunning as running:
             return _retry_termination(effect, str(running), running.code)
         except CallFailed as error:
-            match error.meaning:
+            match error.kind:
                 case "UNKNOWN":
-                    return Unknown(str(error), error.meaning)
+                    return Unknown(str(error), error.kind)
                 case "THROTTLED":
                     return self._defer(region, error, str(error))
                 case code:
@@ -247,7 +247,7 @@ class MachineDriver:
         if (launched and all(confirmed)) or remaining <= 0:
             return Applied(", ".join(launched))
         message = f"the instance is not listed; it will be considered terminated in {format_duration(remaining)}"
-        return Deferred(message, min(remaining, LATER_SECONDS))
+        return Deferred(message, min(remaining, RETRY_SECONDS))
 
     def _terminate_one(self, provider_id: str) -> bool:
         """Terminate one instance. Returns False if the provider does not know it, possibly because it is too new.
@@ -258,35 +258,35 @@ class MachineDriver:
         try:
             self._cloud.terminate(region, name)
         except CallFailed as error:
-            if error.meaning not in ("NOT_FOUND", "TERMINATED"):
+            if error.kind not in ("NOT_FOUND", "TERMINATED"):
                 raise
             # OCI also reports "not found" for a missing permission. A list call, unlike a lookup, fails in that case.
             machine = self._cloud.find(region, name) or next(
                 (listed for listed in self.list_all(region) if listed.provider_id == f"{region}/{name}"), None
             )
-            if machine is not None and machine.stands:
-                raise StillRunning(str(error), error.meaning) from None
+            if machine is not None and machine.exists:
+                raise StillRunning(str(error), error.kind) from None
             return machine is not None
         machine = self._cloud.find(region, name)
-        if machine is not None and machine.stands:
+        if machine is not None and machine.exists:
             raise StillRunning(f"the termination was accepted, but the instance is {machine.state}", STILL_RUNNING)
         return True
 
-    def _find_launched(self, effect: EffectRecord, calls: Calls) -> str | None:
+    def _find_launched(self, effect: EffectRecord, calls: CallHistory) -> str | None:
         """Return the id of the effect's instance. If it has ended, record a rejection for `apply` to return."""
         region = effect.request["region"]
         machines = self._cloud.list_all(region, {FLEET_TAG: self.fleet, EFFECT_TAG: effect.id}) if region else ()
-        existing = next((machine for machine in machines if machine.stands), None)
+        existing = next((machine for machine in machines if machine.exists), None)
         if existing is None and machines:
-            calls.doubts = {}
-            calls.refusal = _ended(machines[0])
+            calls.unsettled = {}
+            calls.rejection = _ended(machines[0])
         return None if existing is None else existing.provider_id
 
     def _find_ended(self, effect: EffectRecord) -> str | None:
         """Return the id of the instance to terminate if it has already ended, or None."""
         provider_id = effect.request.get("providerId")
         machine = self._cloud.find(*self._split(provider_id)) if provider_id else None
-        return None if machine is None or machine.stands else machine.provider_id
+        return None if machine is None or machine.exists else machine.provider_id
 
     def _launched_by(self, effect: EffectRecord, region: str) -> list[str]:
         """Return the ids of existing instances that were launched for the same node."""
@@ -294,7 +294,7 @@ class MachineDriver:
         return [
             machine.provider_id
             for machine in self.list_all(region)
-            if machine.stands and machine.effect.startswith(prefix)
+            if machine.exists and machine.effect.startswith(prefix)
         ]
 
     def _split(self, provider_id: str) -> tuple[str, str]:
@@ -302,15 +302,15 @@ class MachineDriver:
         region, _, machine = provider_id.rpartition("/")
         return region or self._cloud.region, machine
 
-    def _history_of(self, effect: EffectRecord) -> Calls:
+    def _history_of(self, effect: EffectRecord) -> CallHistory:
         """Return the effect's call history. Attempts that this process did not see are assumed to have just ended."""
         now = self._environment.monotonic()
         with self._lock:
             calls = self._calls.get(effect.id)
             if calls is None or effect.attempts <= 1:
-                calls = self._calls[effect.id] = Calls(now)
+                calls = self._calls[effect.id] = CallHistory(now)
             if calls.attempt < effect.attempts - 1:
-                calls.doubts[0] = now + self.settle_seconds
+                calls.unsettled[0] = now + self.settle_seconds
             calls.attempt = effect.attempts
             return calls
 
@@ -322,30 +322,30 @@ class MachineDriver:
         """Return the time until which a call that has just ended may still take effect."""
         return self._environment.monotonic() + self.settle_seconds
 
-    def _unsettled_seconds(self, calls: Calls) -> float:
+    def _unsettled_seconds(self, calls: CallHistory) -> float:
         """Return how long an earlier call may still succeed, assuming that it has ended by now, or 0 if none can."""
-        remaining = max(calls.doubts.values(), default=0.0) - self._environment.monotonic()
+        remaining = max(calls.unsettled.values(), default=0.0) - self._environment.monotonic()
         return min(max(remaining, 0.0), self.settle_seconds)
 
     def _expired(self, effect: EffectRecord) -> bool:
         """Return True if the provider may have expired the launch's idempotency token."""
-        return effect.kind == RUN and self._environment.now() - effect.created_at > TOKEN_SECONDS
+        return effect.kind == RUN and self._environment.now() - effect.created_at > TOKEN_TTL_SECONDS
 
     def _throttled(self, region: str) -> Deferred | None:
         with self._lock:
-            remaining = self._backoffs.get(region, Rest()).until - self._environment.monotonic()
+            remaining = self._backoffs.get(region, ThrottleBackoff()).until - self._environment.monotonic()
         message = f"{self.provider} is throttling requests in {region}"
         return Deferred(message, remaining, "THROTTLED") if remaining > 0 else None
 
     def _defer(self, region: str, error: CallFailed, message: str) -> Deferred:
-        if error.meaning != "THROTTLED":
-            return Deferred(message, LATER_SECONDS, error.meaning)
+        if error.kind != "THROTTLED":
+            return Deferred(message, RETRY_SECONDS, error.kind)
         with self._lock:
-            backoff = self._backoffs.setdefault(region, Rest())
-            backoff.seconds = min(max(2 * backoff.seconds, LEAST_REST_SECONDS), MOST_REST_SECONDS)
+            backoff = self._backoffs.setdefault(region, ThrottleBackoff())
+            backoff.seconds = min(max(2 * backoff.seconds, MIN_THROTTLE_SECONDS), MAX_THROTTLE_SECONDS)
             seconds = backoff.seconds * (0.5 + self._environment.random().random())
             backoff.until = self._environment.monotonic() + seconds
-        return Deferred(message, seconds, error.meaning)
+        return Deferred(message, seconds, error.kind)
 
     def _clear_backoff(self, region: str) -> None:
         with self._lock:
@@ -358,7 +358,7 @@ def _owner_exists(effect: EffectRecord, reader: FleetReader) -> bool:
     return owner is not None and owner.uid == effect.uid and not owner.deleting
 
 
-def _rejected(code: Refusal, message: str) -> Rejected:
+def _rejected(code: RejectionCode, message: str) -> Rejected:
     return Rejected(message, code)
 
 
@@ -372,7 +372,7 @@ def _retry_termination(effect: EffectRecord, message: str, code: str) -> Deferre
     return Deferred(message, delay, code)
 
 
-def _ended(machine: Machine) -> Rejected:
+def _ended(machine: CloudInstance) -> Rejected:
     reason = machine.message or machine.reason or "no reason was given"
     return _rejected(
         machine.reason or "TERMINATED", f"{machine.provider_id} was launched but has since terminated: {reason}"

@@ -16,7 +16,7 @@ from oci import exceptions
 from oci.core import ComputeClient, models
 from oci.work_requests import WorkRequestClient
 
-from rmctl.controllers.machine_requests import Machine, MachineRequest, Refusal
+from rmctl.controllers.machine_requests import CloudInstance, MachineRequest, RejectionCode
 from rmctl.controllers.providers.machines.cloud import (
     CONNECT_SECONDS,
     EFFECT_TAG,
@@ -25,14 +25,14 @@ from rmctl.controllers.providers.machines.cloud import (
     READ_SECONDS,
     CallFailed,
     Cloud,
-    Meaning,
+    FailureKind,
     has_tags,
     unexpected,
     unreadable,
 )
-from rmctl.controllers.providers.machines.reservations import Reservation, reservation_refusals
+from rmctl.controllers.providers.machines.reservations import CapacityReservation, classify_reservation_errors
 
-MEANINGS: Mapping[str, Meaning] = MappingProxyType(
+FAILURE_KINDS: Mapping[str, FailureKind] = MappingProxyType(
     {
         "OutOfHostCapacity": "NO_CAPACITY",
         "LimitExceeded": "QUOTA",
@@ -50,7 +50,7 @@ MEANINGS: Mapping[str, Meaning] = MappingProxyType(
     }
 )
 """Keyed by error code. Other codes are INVALID below status 500, and UNKNOWN otherwise."""
-FULL = ("out of host capacity", "out of capacity")
+NO_CAPACITY_PHRASES = ("out of host capacity", "out of capacity")
 """Lowercase message fragments. OCI reports insufficient capacity with the status and code of an internal error."""
 STATES: Mapping[str, Any] = MappingProxyType(
     {
@@ -62,20 +62,20 @@ STATES: Mapping[str, Any] = MappingProxyType(
         "TERMINATED": "ended",
     }
 )
-LATE_FAILURES: Mapping[Meaning, Refusal] = MappingProxyType(
+LATE_FAILURES: Mapping[FailureKind, RejectionCode] = MappingProxyType(
     {"NO_CAPACITY": "NO_CAPACITY", "QUOTA": "QUOTA", "CREDENTIALS": "CREDENTIALS", "NOT_FOUND": "INVALID"}
 )
 """Maps the classification of a work request's error to the reason why the instance ended."""
 INVALID_CODES = frozenset({"InvalidParameter", "MissingParameter", "RelatedResourceNotAuthorizedOrNotFound"})
 """Codes that indicate a bad request. Work request errors have no HTTP status to distinguish them by."""
-PAGE = 500
+PAGE_SIZE = 500
 MAX_CACHED_REASONS = 10_000
 CONSOLE_HISTORY_BYTES = 1024 * 1024
 CONSOLE_CAPTURE_SECONDS = 10.0
 
-Ending = tuple[Refusal | None, str]
+EndReason = tuple[RejectionCode | None, str]
 """The `reason` and `message` of an instance that has ended."""
-NO_REASON: Ending = (None, "")
+NO_REASON: EndReason = (None, "")
 
 
 class Oci(Cloud):
@@ -90,7 +90,7 @@ class Oci(Cloud):
         compartment: str,
         endpoint: str | None = None,
         read_seconds: float = READ_SECONDS,
-        page: int = PAGE,
+        page: int = PAGE_SIZE,
         capture_seconds: float = CONSOLE_CAPTURE_SECONDS,
     ) -> None:
         """`endpoint` overrides the endpoint for all regions."""
@@ -108,11 +108,11 @@ class Oci(Cloud):
         }
         self._lock = Lock()
         self._clients: dict[tuple[type, str], Any] = {}
-        self._reasons: dict[str, Ending] = {}
+        self._reasons: dict[str, EndReason] = {}
 
-    def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> Machine:
+    def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> CloudInstance:
         details = self._details(request, tags)
-        with reservation_refusals(request, self._reservation), _translate_errors():
+        with classify_reservation_errors(request, self._reservation), _translate_errors():
             compute = self._client(ComputeClient, request.region)
             return self._machines(request.region, [compute.launch_instance(details, opc_retry_token=token).data])[0]
 
@@ -125,16 +125,16 @@ class Oci(Cloud):
                     raise CallFailed("LATER", f"{error.code}: {error.message}") from None
                 raise
 
-    def find(self, region: str, machine: str) -> Machine | None:
+    def find(self, region: str, machine: str) -> CloudInstance | None:
         try:
             with _translate_errors():
                 return self._machines(region, [self._client(ComputeClient, region).get_instance(machine).data])[0]
         except CallFailed as error:
-            if error.meaning == "NOT_FOUND":
+            if error.kind == "NOT_FOUND":
                 return None
             raise
 
-    def list_all(self, region: str, tags: Mapping[str, str]) -> tuple[Machine, ...]:
+    def list_all(self, region: str, tags: Mapping[str, str]) -> tuple[CloudInstance, ...]:
         """List instances. OCI cannot filter by tag, but can filter by display name, which is the effect id."""
         name_filter = {"display_name": tags[EFFECT_TAG]} if EFFECT_TAG in tags else {}
         with _translate_errors():
@@ -230,7 +230,7 @@ class Oci(Cloud):
             freeform_tags=dict(tags),
         )
 
-    def _reservation(self, region: str, name: str) -> Reservation:
+    def _reservation(self, region: str, name: str) -> CapacityReservation:
         with _translate_errors():
             reservation = self._client(ComputeClient, region).get_compute_capacity_reservation(name).data
             available: Counter[str] = Counter()
@@ -238,9 +238,9 @@ class Oci(Cloud):
                 available[config.instance_shape] += config.reserved_count - config.used_count
             state = reservation.lifecycle_state
             usable = state not in ("CREATING", "DELETING", "DELETED")
-            return Reservation(state.lower(), usable, reservation.availability_domain, available)
+            return CapacityReservation(state.lower(), usable, reservation.availability_domain, available)
 
-    def _machines(self, region: str, instances: Iterable[Any]) -> tuple[Machine, ...]:
+    def _machines(self, region: str, instances: Iterable[Any]) -> tuple[CloudInstance, ...]:
         """Convert instances. If work requests cannot be read, they are returned without their termination reasons."""
         machines, readable = [], True
         for instance in instances:
@@ -253,7 +253,7 @@ class Oci(Cloud):
             machines.append(_machine(region, instance, ending or NO_REASON))
         return tuple(machines)
 
-    def _launch_failure(self, region: str, machine: str) -> Ending:
+    def _launch_failure(self, region: str, machine: str) -> EndReason:
         """Return the errors from the instance's launch work request. The result is cached once the request finishes."""
         with _translate_errors():
             client = self._client(WorkRequestClient, region)
@@ -269,16 +269,16 @@ class Oci(Cloud):
         return ending
 
 
-def _ending(errors: list[Any]) -> Ending:
-    kinds = (meaning_of(error.code, error.message, 500) for error in errors)
-    fallback: Refusal = "INVALID" if any(error.code in INVALID_CODES for error in errors) else "TERMINATED"
+def _ending(errors: list[Any]) -> EndReason:
+    kinds = (classify_error(error.code, error.message, 500) for error in errors)
+    fallback: RejectionCode = "INVALID" if any(error.code in INVALID_CODES for error in errors) else "TERMINATED"
     reason = next((LATE_FAILURES[kind] for kind in kinds if kind in LATE_FAILURES), fallback)
     return reason, "; ".join(f"{error.code}: {error.message}" for error in errors) or "the launch failed"
 
 
-def _machine(region: str, instance: Any, ending: Ending) -> Machine:
+def _machine(region: str, instance: Any, ending: EndReason) -> CloudInstance:
     tags = instance.freeform_tags or {}
-    return Machine(
+    return CloudInstance(
         provider_id=f"{region}/{instance.id}",
         node=tags.get(NODE_TAG, ""),
         effect=tags.get(EFFECT_TAG, ""),
@@ -312,11 +312,11 @@ def read_config(path: str, profile: str) -> dict[str, Any]:
     return dict(config)
 
 
-def meaning_of(code: str | None, message: str, status: int) -> Meaning:
+def classify_error(code: str | None, message: str, status: int) -> FailureKind:
     text = message.lower()
-    if status >= 500 and any(phrase in text for phrase in FULL):
+    if status >= 500 and any(phrase in text for phrase in NO_CAPACITY_PHRASES):
         return "NO_CAPACITY"
-    return MEANINGS.get(code or "", "INVALID" if status < 500 else "UNKNOWN")
+    return FAILURE_KINDS.get(code or "", "INVALID" if status < 500 else "UNKNOWN")
 
 
 @contextmanager
@@ -330,7 +330,9 @@ def _translate_errors() -> Iterator[None]:
         text = str(error.message or "no message")
         if error.code is None and error.message:
             raise unreadable("oci") from None
-        raise CallFailed(meaning_of(error.code, text, error.status), f"{error.code or error.status}: {text}") from None
+        raise CallFailed(
+            classify_error(error.code, text, error.status), f"{error.code or error.status}: {text}"
+        ) from None
     except exceptions.ConnectTimeout:
         raise CallFailed("LATER", "timed out connecting to the provider") from None
     except exceptions.RequestException as error:

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rmctl.controllers.providers.machines.catalog_source import CatalogSource, Prices, naming, offering_of
+from rmctl.controllers.providers.machines.catalog_source import CatalogSource, Prices, offering_of, prefix_errors
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.controllers.providers.machines.oci import Oci
 from rmctl.resources.devices import gpu_model
@@ -29,7 +29,7 @@ class OciCatalog(CatalogSource):
         self.region = cloud.region
 
     def list_types(self, query: CatalogQuery) -> Sequence[Offering]:
-        with naming("ListShapes"), self._cloud.listing("list_shapes", query.region) as shapes:
+        with prefix_errors("ListShapes"), self._cloud.listing("list_shapes", query.region) as shapes:
             return [_offering(shape) for shape in shapes if shape.ocpus and shape.memory_in_gbs]
 
     def list_zones(self, query: CatalogQuery, types: Sequence[str]) -> Mapping[str, Sequence[str]] | None:
@@ -37,7 +37,7 @@ class OciCatalog(CatalogSource):
         zones = defaultdict(list)
         for zone in query.zones:
             listing = self._cloud.listing("list_shapes", query.region, availability_domain=zone)
-            with naming("ListShapes"), listing as shapes:
+            with prefix_errors("ListShapes"), listing as shapes:
                 for name in {shape.shape for shape in shapes}.intersection(types):
                     zones[name].append(zone)
         return dict(zones) if query.zones else None
@@ -63,7 +63,7 @@ class OciCatalog(CatalogSource):
             sort_by="TIMECREATED",
             sort_order="DESC",
         )
-        with naming("ListImages"), listing as images:
+        with prefix_errors("ListImages"), listing as images:
             for image in images:
                 name_parts = (image.display_name or "").split("-")
                 architecture = "arm64" if "aarch64" in name_parts else "x86_64"

@@ -16,7 +16,7 @@ AMBIGUOUS = frozenset({"INVALID", "NOT_FOUND", "QUOTA", "NOT_OFFERED"})
 
 
 @dataclass(frozen=True)
-class Reservation:
+class CapacityReservation:
     state: str
     """The state as reported by the provider, in lowercase."""
     usable: bool
@@ -26,13 +26,15 @@ class Reservation:
 
 
 @contextmanager
-def reservation_refusals(request: MachineRequest, find: Callable[[str, str], Reservation | None]) -> Iterator[None]:
+def classify_reservation_errors(
+    request: MachineRequest, find: Callable[[str, str], CapacityReservation | None]
+) -> Iterator[None]:
     """Convert a rejection to NO_CAPACITY if the request's reservation explains it. `find` takes a region and an ID."""
     try:
         yield
     except CallFailed as error:
         name = request.capacity_reservation
-        if name is None or error.meaning not in AMBIGUOUS:
+        if name is None or error.kind not in AMBIGUOUS:
             raise
         try:
             reservation = find(request.region, name)
@@ -44,7 +46,7 @@ def reservation_refusals(request: MachineRequest, find: Callable[[str, str], Res
         raise CallFailed("NO_CAPACITY", f"capacity reservation {name} {obstacle} ({error})") from None
 
 
-def _obstacle(reservation: Reservation, request: MachineRequest) -> str | None:
+def _obstacle(reservation: CapacityReservation, request: MachineRequest) -> str | None:
     if not reservation.usable:
         return f"is {reservation.state}"
     if request.zone and request.zone != reservation.zone:

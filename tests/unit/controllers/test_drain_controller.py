@@ -11,8 +11,8 @@ from rmctl.controllers.kinds.drain.controller import DrainController, Seen, next
 from rmctl.controllers.kinds.drain.jobs import JobSeen
 from rmctl.controllers.kinds.drain.places import Plans
 from rmctl.controllers.kinds.drain.view import DrainView
-from rmctl.controllers.machine_orders import Provisioner
 from rmctl.controllers.placement_settings import PLAIN
+from rmctl.controllers.provisioner import Provisioner
 from rmctl.controllers.runtime.decision import Apply, Decision, Facts
 from rmctl.controllers.supply import NO_SUPPLY
 from rmctl.placement import Amounts, FleetView, NodeView

@@ -16,7 +16,7 @@ from rmctl.placement.explain.explanation import no_machines
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.pool import GpuShape, PoolSpec, Tier
 from rmctl.resources.names import Ref
-from rmctl.resources.records.machine import SoldOut
+from rmctl.resources.records.machine import LaunchBackoff
 from rmctl.resources.tier_catalog import CatalogQuery, Offering, TierCatalog
 from tests.support.builders import a_job_spec
 
@@ -57,7 +57,7 @@ def names(tier: Tier) -> list[str]:
     return [shape.instance_type for shape in shapes_of(tier, CATALOG)]
 
 
-def launched(tier: Tier, *sold_out: SoldOut, budget: float | None = None, **requirements: Any) -> str:
+def launched(tier: Tier, *sold_out: LaunchBackoff, budget: float | None = None, **requirements: Any) -> str:
     """The instance type launched for a job, or the reason why none is."""
     pool = PoolSpec.model_validate({"tiers": [tier], "limits": {"spendPerHour": budget}})
     policy = policy_of(pool, Scheduling(clouds=frozenset({"aws"})), supply=Supply({"cloud": CATALOG}, sold_out))
@@ -144,4 +144,4 @@ def test_forty_types_are_explained_in_one_clause() -> None:
 
 
 def test_the_next_cheapest_type_replaces_one_without_capacity() -> None:
-    assert launched(a_tier("m.*", "c.*"), SoldOut("local", "cloud", "c.large", "a", 60.0)) == "m.large"
+    assert launched(a_tier("m.*", "c.*"), LaunchBackoff("local", "cloud", "c.large", "a", 60.0)) == "m.large"

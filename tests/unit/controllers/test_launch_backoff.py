@@ -13,7 +13,7 @@ from rmctl.controllers.supply import Supply
 from rmctl.resources.kinds.node import MachineStatus, Node, NodeStatus
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.records.effect import EffectRecord
-from rmctl.resources.records.machine import SoldOut
+from rmctl.resources.records.machine import LaunchBackoff
 from tests.support.controllers_node import NOW, a_node
 
 EC2 = {"m6i.large": 2, "m6i.xlarge": 4, "c6i.xlarge": 4, "i4i.2xlarge": 8, "inf2.xlarge": 4, "g5.xlarge": 4}
@@ -34,13 +34,15 @@ def launched(pool: PoolSpec, tier: str = "one") -> Node:
     return replace(node, status=NodeStatus(machine=MachineStatus(ordered_at=NOW, unreachable_since=NOW)))
 
 
-def closed(entries: tuple[SoldOut, ...], now: float = NOW) -> list[tuple[str, str, str, float]]:
+def closed(entries: tuple[LaunchBackoff, ...], now: float = NOW) -> list[tuple[str, str, str, float]]:
     return [(entry.tier, entry.instance_type, entry.place, entry.until - now) for entry in entries]
 
 
-def fail(pool: PoolSpec, code: str, seconds: float = 0, *known: SoldOut, tier: str = "one") -> tuple[SoldOut, ...]:
+def fail(
+    pool: PoolSpec, code: str, seconds: float = 0, *known: LaunchBackoff, tier: str = "one"
+) -> tuple[LaunchBackoff, ...]:
     failure = LaunchFailure(code, "the provider's words", "", accepted=code == "BOOT_TIMEOUT")
-    return backoff.after(failure, seconds, launched(pool, tier), pool, Supply(sold_out=known), NOW)
+    return backoff.after_launch_failure(failure, seconds, launched(pool, tier), pool, Supply(sold_out=known), NOW)
 
 
 @pytest.mark.parametrize(
@@ -71,10 +73,12 @@ def test_backoff_lasts_long_enough_to_try_the_other_options() -> None:
 
 def test_a_tier_is_skipped_once_its_failures_add_up_and_again_at_each_later_failure() -> None:
     pool = a_pool("one", "two")
-    earlier = SoldOut("local", "one", "m6i.large", "a", NOW + 100, "none left", "NO_CAPACITY", wasted_seconds=110)
+    earlier = LaunchBackoff("local", "one", "m6i.large", "a", NOW + 100, "none left", "NO_CAPACITY", wasted_seconds=110)
     assert [entry.code for entry in fail(pool, "NO_CAPACITY", 9, earlier)] == ["NO_CAPACITY"]
     skipped, _ = fail(pool, "NO_CAPACITY", 10, earlier)
-    assert skipped == SoldOut("local", "one", "", "", NOW + 12, "later tiers are tried first: none left", "SKIPPED")
+    assert skipped == LaunchBackoff(
+        "local", "one", "", "", NOW + 12, "later tiers are tried first: none left", "SKIPPED"
+    )
     assert fail(pool, "NO_CAPACITY", 100, replace(earlier, wasted_seconds=120), tier="two")[:-1] == (skipped,)
 
 
@@ -90,13 +94,13 @@ def test_a_tier_is_skipped_once_its_failures_add_up_and_again_at_each_later_fail
 def test_tier_that_has_wasted_less_time_is_tried_next(
     tiers: tuple[str, ...], first_wasted: int, skips: dict[str, int]
 ) -> None:
-    earlier = SoldOut("local", "one", "m6i.large", "a", NOW + 100, "", "TERMINATED", wasted_seconds=first_wasted)
+    earlier = LaunchBackoff("local", "one", "m6i.large", "a", NOW + 100, "", "TERMINATED", wasted_seconds=first_wasted)
     entries = fail(a_pool(*tiers), "BOOT_TIMEOUT", 600, earlier, tier="two")
     assert {entry.tier: entry.until - NOW for entry in entries if entry.code == "SKIPPED"} == skips
 
 
 def test_a_failure_never_shortens_a_backoff() -> None:
-    refused = SoldOut("local", "one", "", "", NOW + 290, "bad key", "CREDENTIALS")
+    refused = LaunchBackoff("local", "one", "", "", NOW + 290, "bad key", "CREDENTIALS")
     assert fail(a_pool("one", "two"), "UNREACHABLE", 200, refused) == ()
 
 

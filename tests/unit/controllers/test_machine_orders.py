@@ -18,7 +18,7 @@ from rmctl.resources.kinds.job import Restarts
 from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus, Terminate
 from rmctl.resources.names import Ref, label_problem
 from rmctl.resources.records.effect import EffectRecord
-from rmctl.resources.records.machine import SoldOut
+from rmctl.resources.records.machine import LaunchBackoff
 from tests.support.controllers_node import a_claim, facts
 from tests.support.decisions import blocks_of, drains_of, sold_out_of
 from tests.support.job_stage import Stage, a_job, a_pool_resource, begun
@@ -93,7 +93,7 @@ def test_job_is_unschedulable_if_the_provider_is_not_configured():
 
 def test_zone_with_insufficient_capacity_is_skipped():
     env = elastic()
-    env.sold_out.append(SoldOut("local", "spot", "m5.large", "a", NOW + 180))
+    env.sold_out.append(LaunchBackoff("local", "spot", "m5.large", "a", NOW + 180))
     env.run()
     assert [machine.spec["zone"] for machine in env.machines.values()] == ["b"]
 
@@ -120,7 +120,7 @@ def test_job_reports_an_exceeded_budget_and_launches_a_cheaper_type():
 def test_oci_instance_gets_a_zone_and_the_regional_subnet():
     env = elastic(kind="oci", machine={"image": "i", "subnets": ["net"]})
     env.scheduling = Scheduling(clouds=frozenset({"oci"}))
-    env.sold_out.append(SoldOut("local", "spot", "m5.large", "a", NOW + 180))
+    env.sold_out.append(LaunchBackoff("local", "spot", "m5.large", "a", NOW + 180))
     env.run()
     (machine,) = env.machines.values()
     assert (machine.spec["zone"], machine.spec["subnet"]) == ("b", "net")
@@ -189,7 +189,7 @@ def test_type_with_overstated_capacity_is_avoided_in_every_zone(claims, has, rea
     booting = a_machine(NodeController().decide(a_machine(), waits, Facts(NOW)).status)
     booted = replace(waits, facts=replace(facts(NOW, **has), node="spot-1"), allocations=claims)
     decision = NodeController().decide(booting, booted, Facts(NOW))
-    backoffs = () if reason is None else (SoldOut("local", "spot", "m5.large", "", NOW + 3600, reason),)
+    backoffs = () if reason is None else (LaunchBackoff("local", "spot", "m5.large", "", NOW + 3600, reason),)
     assert sold_out_of(decision) == backoffs
     assert sold_out_of(NodeController().decide(a_machine(decision.status), booted, Facts(NOW + 1))) == ()
     env = elastic()
@@ -204,7 +204,7 @@ def test_full_tier_and_insufficient_capacity_are_reported():
     full = "the pool has no nodes; tier spot starts no machine: it has 0 of at most 0 nodes"
     assert env.said("Unschedulable") == ("True", "NoFit", full)
     env = elastic(zones=["a"])
-    env.sold_out.append(SoldOut("local", "spot", "m5.large", "a", 1_000_180.0, "InsufficientInstanceCapacity"))
+    env.sold_out.append(LaunchBackoff("local", "spot", "m5.large", "a", 1_000_180.0, "InsufficientInstanceCapacity"))
     env.run()
     avoided = "m5.large is being avoided until 1970-01-12T13:49:40Z: InsufficientInstanceCapacity"
     assert env.said("Unschedulable")[2] == f"the pool has no nodes; tier spot starts no machine: {avoided}"

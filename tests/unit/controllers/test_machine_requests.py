@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.machine_requests import REFUSALS, MachineRequest, client_token, launch_effect
+from rmctl.controllers.machine_requests import REJECTION_CODES, MachineRequest, client_token, launch_effect
 
 REQUEST = MachineRequest(
     node="m1", pool="local", tier="cloud", region="eu-central-1", instance_type="m5.large", image="ami-1"
@@ -38,4 +38,4 @@ def test_token_depends_on_every_request_field(fields: dict[str, Any]) -> None:
 
 
 def test_every_rejection_message_suggests_a_fix() -> None:
-    assert [code for code, message in REFUSALS.items() if ": " not in message] == []
+    assert [code for code, message in REJECTION_CODES.items() if ": " not in message] == []

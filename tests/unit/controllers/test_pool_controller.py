@@ -14,7 +14,7 @@ from rmctl.resources.kinds.node import Amount, MachineStatus, Node, NodePhase, N
 from rmctl.resources.kinds.pool import Pool, PoolSpec, PoolStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
-from rmctl.resources.records.machine import SoldOut, TierCost
+from rmctl.resources.records.machine import LaunchBackoff, TierCost
 from rmctl.resources.tier_catalog import CatalogQuery, TierCatalog
 from tests.support.builders import a_pool
 
@@ -106,7 +106,7 @@ def test_tier_with_an_unconfigured_provider_is_reported() -> None:
     [
         ({}, {}, {}, "NoFit"),
         ({"maxNodes": 0}, {}, {}, "AtMaxNodes"),
-        ({}, {}, {"sold_out": [SoldOut("local", "spot", "m5.xlarge", "", NOW + 60)]}, "OutOfStock"),
+        ({}, {}, {"sold_out": [LaunchBackoff("local", "spot", "m5.xlarge", "", NOW + 60)]}, "OutOfStock"),
         ({}, {"spendPerHour": 0.3}, {"costs": {"spot": TierCost(0.2, 1)}}, "SpendCeiling"),
     ],
 )
@@ -128,7 +128,7 @@ def test_empty_elastic_pool_is_ready_and_reports_why_it_cannot_launch(tier, limi
 def test_zones_with_the_same_launch_error_are_reported_together() -> None:
     spec = PoolSpec.model_validate(a_pool(tiers=[{**CLOUD, "zones": ["a", "b", "c"]}]))
     pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
-    refused = [SoldOut("local", "spot", "m5.xlarge", zone, NOW + 60, "no capacity") for zone in ("a", "b")]
+    refused = [LaunchBackoff("local", "spot", "m5.xlarge", zone, NOW + 60, "no capacity") for zone in ("a", "b")]
     updated, _ = decide(pool, waiting_jobs=1, clouds=frozenset({"aws"}), sold_out=refused)
     message = "1 job waits; tier spot is avoiding m5.xlarge in a and b until 1970-01-12T13:47:40Z: no capacity"
     assert said(updated, "CapacityShort") == ("True", "NoFit", message)
@@ -137,8 +137,8 @@ def test_zones_with_the_same_launch_error_are_reported_together() -> None:
 RECOVERED = ("False", "Recovered", "no provider is refusing or delaying this pool's calls")
 
 
-def closed(code: str, *zones: str, instance_type: str = "m5.xlarge") -> list[SoldOut]:
-    return [SoldOut("local", "spot", instance_type, zone, NOW + 60, "its answer", code) for zone in zones]
+def closed(code: str, *zones: str, instance_type: str = "m5.xlarge") -> list[LaunchBackoff]:
+    return [LaunchBackoff("local", "spot", instance_type, zone, NOW + 60, "its answer", code) for zone in zones]
 
 
 @pytest.mark.parametrize(
@@ -169,7 +169,7 @@ def test_provider_is_degraded_while_a_tier_has_no_capacity_or_credentials_are_re
 def test_bad_credentials_are_reported_until_a_launch_succeeds_or_an_hour_passes() -> None:
     """The backoff expires after five minutes, but that does not prove that the credentials are valid."""
     spec = PoolSpec.model_validate(a_pool(tiers=[CLOUD]))
-    refused = SoldOut("local", "spot", "m5.xlarge", "a", NOW + 300, "its answer", "CREDENTIALS")
+    refused = LaunchBackoff("local", "spot", "m5.xlarge", "a", NOW + 300, "its answer", "CREDENTIALS")
     pool, _ = decide(Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus()), sold_out=[refused])
     degraded = ("True", "BadCredentials", "aws is refusing the server's credentials: its answer")
     pool, decision = decide(pool, now=NOW + 300)
@@ -279,7 +279,7 @@ def test_an_outage_is_over_once_a_later_launch_has_succeeded(launched_at: float,
         launched("a", "prospective", problem="down", trouble=down, unreachable_since=NOW - 90),
         launched("b", "running", booting_since=launched_at),
     ]
-    avoided = SoldOut("local", "spot", "", "", NOW + 150, "down", "UNREACHABLE")
+    avoided = LaunchBackoff("local", "spot", "", "", NOW + 150, "down", "UNREACHABLE")
     pool = Pool(Ref("pool", "local"), "p", 1, 1, PoolSpec.model_validate(a_pool(tiers=[CLOUD])), PoolStatus())
     pool, _ = decide(pool, nodes=nodes, sold_out=[avoided], clouds=frozenset({"aws"}))
     message = "1 node, 0 of 4 vcpu claimed, 1 abandoned launch" + "; aws is not responding: down" * degraded

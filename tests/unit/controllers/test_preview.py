@@ -12,9 +12,9 @@ from rmctl.controllers.expansion import expand
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.job.messages import RECOVERING
 from rmctl.controllers.placement_settings import Scheduling
+from rmctl.controllers.planning.planned_fleet import PlannedFleet
 from rmctl.controllers.planning.preview import explain, preview
-from rmctl.controllers.planning.purchases import PlannedFleet
-from rmctl.controllers.planning.spares_preview import buy_spares
+from rmctl.controllers.planning.spares_preview import plan_spares
 from rmctl.controllers.registry import WATCHES
 from rmctl.placement import Amounts, NodeView
 from rmctl.resources.cron import next_time
@@ -162,7 +162,7 @@ def test_spare_pool_plan_lists_its_instances_and_their_price(store: Store, limit
     fleet.hydrate()
     planned = PlannedFleet(fleet.scratch())
     with store.read() as tx:
-        message = buy_spares(tx, spares, fleet, planned)
+        message = plan_spares(tx, spares, fleet, planned)
     assert message.startswith(obstacle)
     assert (len(planned.machines()), planned.spend()[0]["planned"]) == (bought, round(bought * 0.1, 4))
     assert planned.machines()[0] == {

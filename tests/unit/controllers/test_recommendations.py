@@ -58,7 +58,7 @@ class Cloud:
         """The Churn message if the condition is True, and the tiers that are being avoided."""
         with self.store.read() as tx:
             churn = conditions.find(resources.get(tx, POOL).status.conditions, "Churn")
-            avoided = [place.tier for place in machines.sold_out_places(tx, POOL.name)]
+            avoided = [place.tier for place in machines.list_unavailable(tx, POOL.name)]
         return (churn.message if churn is not None and churn.status == "True" else None), avoided
 
 

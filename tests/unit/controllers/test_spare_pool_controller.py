@@ -6,7 +6,7 @@ import pytest
 
 from rmctl.controllers.fleet.changes import RequestDrain, RequireUnconsumed, TagSpare
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.machine import SoldOut
+from rmctl.resources.records.machine import LaunchBackoff
 from tests.support.decisions import drains_of, machines_of, spares_of
 from tests.support.spare_stage import NOW, SpareStage
 
@@ -176,7 +176,7 @@ def test_instance_terminated_while_booting_counts_as_a_failed_launch():
 
 
 def test_launch_is_retried_when_the_insufficient_capacity_backoff_expires():
-    env = SpareStage(sold_out=[SoldOut("cloud", "spot", "m5.large", "", NOW + 20, "no capacity")])
+    env = SpareStage(sold_out=[LaunchBackoff("cloud", "spot", "m5.large", "", NOW + 20, "no capacity")])
     decision = env.run()
     assert (machines_of(decision), decision.requeue_after) == ((), 20)
     message = "m5.large is being avoided until 1970-01-12T13:47:00Z: no capacity"

@@ -55,7 +55,7 @@ def test_placement_treats_a_launched_spare_as_a_spare_immediately(store):
     fleet = Fleet(store)
     fleet.hydrate()
     (machine,) = machines_of(stage.run())
-    store.write(lambda tx: machines.order(tx, machine))
+    store.write(lambda tx: machines.record_launch(tx, machine))
     assert fleet.view.node(machine.node).spare == Spare(("encode",), exclusive=True, consumed=False)
 
 

@@ -10,14 +10,14 @@ from rmctl.controllers.supply import Supply
 from rmctl.placement import FleetView, NodeView
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.records.machine import NewMachine
+from rmctl.resources.records.machine import LaunchRequest
 
 Advice = tuple[str, tuple[str, ...], tuple[str, ...]]
 
 
 @dataclass
-class Purchase:
-    machine: NewMachine
+class PlannedLaunch:
+    machine: LaunchRequest
     launch_mode: str
     jobs: list[str] = field(default_factory=list)
 
@@ -28,7 +28,7 @@ class Purchase:
 
 
 @dataclass
-class Budget:
+class SpendBudget:
     """The current hourly cost of a pool's instances, and the pool's spending limit."""
 
     spent: float
@@ -45,23 +45,25 @@ class PlannedFleet:
     """
 
     view: FleetView
-    purchases: dict[str, Purchase] = field(default_factory=dict)
+    launches: dict[str, PlannedLaunch] = field(default_factory=dict)
     """Keyed by a placeholder name that no real node can have."""
-    budgets: dict[str, Budget] = field(default_factory=dict)
+    budgets: dict[str, SpendBudget] = field(default_factory=dict)
     """The budgets of the pools that would launch instances."""
     advice: tuple[int, object, Advice] | None = None
     """The cached advice for the last unschedulable job, preceded by the view revision and request that it is for."""
 
-    def add(self, pool: Pool, machine: NewMachine, reader: FleetReader) -> NodeView:
+    def add(self, pool: Pool, machine: LaunchRequest, reader: FleetReader) -> NodeView:
         """Add an instance under a new placeholder name, and return its node."""
-        name = f"new machine {len(self.purchases) + 1}"
+        name = f"new machine {len(self.launches) + 1}"
         tier = pool.spec.tier(machine.tier)
-        self.purchases[name] = Purchase(replace(machine, node=name), "" if tier is None else tier.launch_mode)
-        node = node_of(self.purchases[name].machine)
+        self.launches[name] = PlannedLaunch(replace(machine, node=name), "" if tier is None else tier.launch_mode)
+        node = node_of(self.launches[name].machine)
         self.view.put_node(node)
         if pool.name not in self.budgets:
             unpriced = sum(cost.unpriced for cost in reader.costs(pool.name).values())
-            self.budgets[pool.name] = Budget(reader.spent(pool.name), unpriced, pool.spec.limits.spend_per_hour)
+            self.budgets[pool.name] = SpendBudget(
+                reader.hourly_cost(pool.name), unpriced, pool.spec.limits.spend_per_hour
+            )
         return node
 
     def supply(self, pool: str, reader: FleetReader) -> Supply:
@@ -71,7 +73,7 @@ class PlannedFleet:
 
     def price(self, pool: str) -> float:
         """Return the total hourly price of the pool's planned launches. Unknown prices count as 0."""
-        return sum(launch.machine.price or 0.0 for launch in self.purchases.values() if launch.machine.pool == pool)
+        return sum(launch.machine.price or 0.0 for launch in self.launches.values() if launch.machine.pool == pool)
 
     def machines(self) -> list[Document]:
         """Return the planned instances in launch order."""
@@ -87,7 +89,7 @@ class PlannedFleet:
                 "pricePerHour": launch.machine.price,
                 "jobs": launch.jobs,
             }
-            for name, launch in self.purchases.items()
+            for name, launch in self.launches.items()
         ]
 
     def spend(self) -> list[Document]:
@@ -104,4 +106,4 @@ class PlannedFleet:
         ]
 
     def _unpriced(self, pool: str) -> int:
-        return sum(launch.machine.price is None for launch in self.purchases.values() if launch.machine.pool == pool)
+        return sum(launch.machine.price is None for launch in self.launches.values() if launch.machine.pool == pool)

@@ -24,7 +24,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.kinds.pool import InstanceShape, Pool, Tier
 from rmctl.resources.names import label_problem
-from rmctl.resources.records.machine import NewMachine
+from rmctl.resources.records.machine import LaunchRequest
 
 
 class Assignment(NamedTuple):
@@ -33,7 +33,7 @@ class Assignment(NamedTuple):
     plan: Plan
     placed: Placed | None = None
     """None if the request is unschedulable."""
-    machine: NewMachine | None = None
+    machine: LaunchRequest | None = None
     """The instance to launch, if `placed` refers to a new node."""
 
 
@@ -57,7 +57,7 @@ class Provisioner:
         closed = closed_tiers(job, status, self.pool, self.supply, now)
         return self if closed == self.closed else replace(self, closed=closed)
 
-    def after(self, machine: NewMachine) -> Provisioner:
+    def after(self, machine: LaunchRequest) -> Provisioner:
         """Return a copy with this launch deducted from the budget."""
         return replace(self, supply=replace(self.supply, spent=self.supply.spent + (machine.price or 0.0)))
 
@@ -94,7 +94,7 @@ class Provisioner:
             case _:
                 return Assignment(request, result)
 
-    def launch(self, provision: Provision, identity: str, fields: Mapping[str, Any] | None = None) -> NewMachine:
+    def launch(self, provision: Provision, identity: str, fields: Mapping[str, Any] | None = None) -> LaunchRequest:
         """Plan the instance for a Provision, in the first available location. `fields` are added to the node's spec."""
         tier, supply = self.pool.spec.tier(provision.tier), self.supply
         assert tier is not None
@@ -143,14 +143,14 @@ def new_machine(
     place: str,
     supply: Supply,
     extra_fields: Mapping[str, Any] | None = None,
-) -> NewMachine:
+) -> LaunchRequest:
     """Plan an instance in one of the tier's locations: a subnet, a zone, or "" for any.
 
     The node name is derived from `identity`, so a repeated reconcile does not launch a second instance. The last
     argument holds extra fields for the node's spec.
     """
     planned = planned_shape(shape, tier.machine)
-    return NewMachine(
+    return LaunchRequest(
         node=f"{_name_prefix(tier.name)}{hashlib.sha256(identity.encode()).hexdigest()[:8]}",
         pool=pool.name,
         tier=tier.name,
@@ -159,7 +159,7 @@ def new_machine(
         devices=planned_devices(shape),
         labels=planned.labels,
         price=shape.price_per_hour,
-        most=tier.max_nodes,
+        max_nodes=tier.max_nodes,
         spend=pool.spec.limits.spend_per_hour,
     )
 
@@ -184,7 +184,7 @@ def _spec(pool: Pool, tier: Tier, shape: InstanceShape, place: str, supply: Supp
     subnets = () if tier.machine is None else tier.machine.subnets
     if tier.kind == "oci" and subnets:
         spec["subnet"] = subnets[0]
-    if place in tier.subnet_places:
+    if place in tier.launch_subnets:
         spec["subnet"] = place
     if zone := supply.zone_of(tier, place):
         spec["zone"] = zone
