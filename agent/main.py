@@ -30,7 +30,7 @@ from rmctl.agent.jobs.cleanup import shut_down
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.notices import MetadataService, NoticeWatcher, parse_address
 from rmctl.agent.server import identity
-from rmctl.agent.server.commands import Commands
+from rmctl.agent.server.commands import CommandExecutor
 from rmctl.agent.server.connection import ServerConnection
 from rmctl.agent.server.epoch import EpochFile
 from rmctl.agent.server.identity import TrustStore
@@ -160,7 +160,7 @@ class Agent:
             self._list_gpus,
         )
         self._tails = LogShipper(self._supervisor, self._outbox)
-        commands = Commands(self._journal, self._supervisor, self._tails, self._images)
+        commands = CommandExecutor(self._journal, self._supervisor, self._tails, self._images)
         self._epoch = EpochFile(settings.data / "epoch")
         parts = AgentComponents(
             self._journal, self._outbox, self._supervisor, self._tails, commands, self._images, self._epoch

@@ -21,7 +21,7 @@ TargetState = Literal["none", "ordered", "prepared", "runs", "ready", "offers", 
 UP: dict[Strategy, TargetState] = {"stopThenStart": "prepared", "overlap": "ready", "handover": "applied"}
 """The state that the target must reach before the source may stop."""
 _PROGRESS: tuple[TargetState, ...] = ("none", "ordered", "prepared", "runs", "ready", "offers", "applied")
-Order = Literal["prepare", "begin", "start", "pause", "apply", "resume", "stop source", "stop target"]
+MoveCommand = Literal["prepare", "begin", "start", "pause", "apply", "resume", "stop source", "stop target"]
 
 
 class Seen(NamedTuple):
@@ -111,7 +111,7 @@ def _while_source_stops(strategy: Strategy, state: Seen) -> tuple[MovePhase, str
     return ("startingTarget", "") if strategy == "stopThenStart" else ("done", "")
 
 
-def orders(strategy: Strategy, phase: MovePhase, state: Seen, *, pause_ordered: bool) -> frozenset[Order]:
+def commands_for(strategy: Strategy, phase: MovePhase, state: Seen, *, pause_ordered: bool) -> frozenset[MoveCommand]:
     """Return the commands that apply in a phase. Each is executed only once, even if it is issued repeatedly."""
     match phase:
         case "preparing":

@@ -373,7 +373,7 @@ def expire_of(tx: Tx, server: str) -> None:
     tx.write(update(table).where(table.c.token_hash.is_not(None), table.c.server == server).values(expires_at=tx.now))
 
 
-def take_orders(tx: Tx, node: str) -> None:
+def take_over_commands(tx: Tx, node: str) -> None:
     """Expire other servers' claims on the commands for a node that has connected to this server."""
     claimed = (table.c.token_hash.is_not(None), table.c.server != tx.server, OPEN)
     tx.write(

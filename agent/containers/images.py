@@ -20,7 +20,7 @@ from rmctl.agent.containers.logins import find_login
 from rmctl.agent.containers.pulls import PullProgress, explain, is_permanent
 from rmctl.agent.containers.removal import PulledImages, is_disk_nearly_full, references_of
 from rmctl.agent.errors import InvalidSettings
-from rmctl.agent.order import Applied, Deferred
+from rmctl.agent.start_request import Applied, Deferred
 from rmctl.agent.tasks import supervised
 from rmctl.api.proto.translate import MOST_IMAGES
 from rmctl.resources.records.images import digest_of, name_of, short_reference

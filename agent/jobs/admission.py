@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from rmctl.agent.errors import NO_CAPACITY, PORT_TAKEN, JobRejected
-from rmctl.agent.order import Order
+from rmctl.agent.start_request import StartRequest
 from rmctl.resources.quantities import plain
 from rmctl.resources.records.effect import NO_RUNTIME, NOT_SHARED
 from rmctl.resources.records.images import split_mode
@@ -33,7 +33,9 @@ class NodeResources:
     memory_mib: int
 
 
-def admit(request: Order, node: NodeResources, alive: Sequence[Order], *, has_engine: bool = False) -> None:
+def admit(
+    request: StartRequest, node: NodeResources, alive: Sequence[StartRequest], *, has_engine: bool = False
+) -> None:
     """Raise JobRejected if the job does not fit alongside the running jobs, or needs a missing container engine."""
     if request.image and not has_engine:
         raise JobRejected(NO_RUNTIME, f"image {request.image}: this node has no container engine")
@@ -50,7 +52,7 @@ def admit(request: Order, node: NodeResources, alive: Sequence[Order], *, has_en
             raise JobRejected(PORT_TAKEN, f"{port} is already declared by {claimed[port]}")
 
 
-def resolve_shares(request: Order, shares: Sequence[Path]) -> Order:
+def resolve_shares(request: StartRequest, shares: Sequence[Path]) -> StartRequest:
     """Resolve the request's host volumes to real paths. Raises JobRejected if a directory is not shared."""
     volumes = dict(request.container.volumes)
     for path, volume in volumes.items():

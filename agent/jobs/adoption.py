@@ -10,7 +10,6 @@ import structlog
 
 from rmctl.agent.jobs.folders import ExitFile, InstanceDirectory, JobProcessRecord
 from rmctl.agent.jobs.launch import last_shim_error
-from rmctl.agent.order import Order, from_document
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.shim.processes import (
     RESTARTED,
@@ -25,6 +24,7 @@ from rmctl.agent.shim.processes import (
     signal_each,
     start_time,
 )
+from rmctl.agent.start_request import StartRequest, from_document
 from rmctl.resources.records.agent_report import Instance
 
 log = structlog.get_logger()
@@ -37,11 +37,11 @@ READINESS_FILE = "readiness.json"
 class StoredInstance:
     """An instance reconstructed from its state files. Its state is `exited` if none of its processes remain."""
 
-    order: Order
+    request: StartRequest
     facts: Instance
 
 
-def initial_facts(request: Order, node: str) -> Instance:
+def initial_facts(request: StartRequest, node: str) -> Instance:
     """Return an instance's initial status, before it starts."""
     return Instance(
         uid=request.job_uid,
@@ -62,7 +62,7 @@ def exited(facts: Instance, exit_record: ExitFile) -> Instance:
 
 def read_instance(folder: InstanceDirectory, node: str) -> StoredInstance | None:
     """Load an instance from its directory, or return None if it never ran. Blocks while a shim is starting the job."""
-    document = folder.order()
+    document = folder.read_request()
     if document is None:
         return None
     request = from_document(document)
@@ -97,7 +97,7 @@ def save_readiness(folder: InstanceDirectory, *, ready: bool, detail: str) -> No
         log.warning("cannot write an instance's readiness state", instance=folder.path.name, error=str(error))
 
 
-def needs_container_removal(folder: InstanceDirectory, request: Order) -> bool:
+def needs_container_removal(folder: InstanceDirectory, request: StartRequest) -> bool:
     """Return True if the shim was killed but its container may still be running, which a reboot rules out."""
     shim = folder.shim()
     return bool(request.image) and folder.exit() is None and shim is not None and shim.boot_id == boot_id()

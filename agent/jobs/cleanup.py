@@ -10,8 +10,8 @@ from pathlib import Path
 
 from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.secret_memory import SecretMemory
-from rmctl.agent.order import from_document
 from rmctl.agent.shim.processes import STOPPED, boottime, signal_each, start_time
+from rmctl.agent.start_request import from_document
 from rmctl.resources.records.exits import NODE_SHUTDOWN
 
 POLL_SECONDS = 0.02
@@ -33,7 +33,7 @@ def shut_down(data: Path) -> list[str]:
     """Stop all jobs concurrently, each with its own grace period. Return the instances that did not exit in time."""
     running, longest = _running(data), 0.0
     for folder in running:
-        request = folder.order()
+        request = folder.read_request()
         grace = 0.0 if request is None else from_document(request).stop_grace_seconds
         longest = max(longest, grace)
         if not folder.stop_requested:

@@ -12,7 +12,7 @@ from rmctl.agent.containers.runner import LOG_BYTES
 from rmctl.agent.jobs.environment import gpus_of
 from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.launch import ISOLATED_PYTHON, ROOT
-from rmctl.agent.order import Order
+from rmctl.agent.start_request import StartRequest
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.images import JOB_FOLDER, split_mode
 
@@ -29,7 +29,7 @@ INSTANCE, OWNER, JOB = "rmctl.instance", "rmctl.agent", "rmctl.job"
 
 
 def runner_input(
-    request: Order,
+    request: StartRequest,
     env: Mapping[str, str],
     *,
     engine: Path,
@@ -63,17 +63,17 @@ def runner_input(
     )
 
 
-def named_volumes(request: Order) -> list[str]:
+def named_volumes(request: StartRequest) -> list[str]:
     return [source for source in request.container.volumes.values() if not source.startswith("/")]
 
 
-def volume_name(request: Order, name: str) -> str:
+def volume_name(request: StartRequest, name: str) -> str:
     """Return the engine's name for a volume. It is unique because project, job and volume names contain no dots."""
     return f"{request.folder_name}.{name}"
 
 
 def settings_of(
-    request: Order, env: Mapping[str, str], binds: Sequence[str], address: str, cpu_list: str = ""
+    request: StartRequest, env: Mapping[str, str], binds: Sequence[str], address: str, cpu_list: str = ""
 ) -> Document:
     """Return the container's configuration in the engine's API format, without the image."""
     container = request.container
@@ -124,14 +124,14 @@ def _relabelled(bind: str) -> str:
     return f"{mount}{mode},z" if mode else f"{mount}:z"
 
 
-def _bind(request: Order, path: str, source: str) -> str:
+def _bind(request: StartRequest, path: str, source: str) -> str:
     if not source.startswith("/"):
         return f"{volume_name(request, source)}:{path}"
     folder, mode = split_mode(source)
     return f"{folder}:{path}{mode}"
 
 
-def _container_port(request: Order, port: str) -> str:
+def _container_port(request: StartRequest, port: str) -> str:
     """Return the container port for a host port, such as `80/tcp` for `8101/tcp` if the job maps it."""
     number, _, protocol = port.partition("/")
     return f"{request.container.inner_ports.get(port, number)}/{protocol}"

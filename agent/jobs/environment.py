@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from rmctl.agent.errors import InvalidSpec
-from rmctl.agent.order import MEMBER, RUN_TIME, JobFile, Order, Probe
+from rmctl.agent.start_request import MEMBER, RUN_TIME, JobFile, Probe, StartRequest
 from rmctl.resources.records.gpu_variables import GPU_VARIABLES
 from rmctl.resources.substitution import NODE_ADDRESS, PARAMETER, substitute
 
@@ -19,7 +19,7 @@ UUID_OF_GPU = re.compile(r"(GPU|MIG)-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 """Matches the ID of a GPU or MIG instance."""
 
 
-def resolve_references(request: Order, address: str) -> Order:
+def resolve_references(request: StartRequest, address: str) -> StartRequest:
     """Resolve the references in the command, environment and probes. Raises InvalidSpec for an unknown reference."""
     values = reference_values(request, address)
     return replace(
@@ -31,12 +31,12 @@ def resolve_references(request: Order, address: str) -> Order:
     )
 
 
-def reference_values(request: Order, address: str) -> Mapping[str, str]:
+def reference_values(request: StartRequest, address: str) -> Mapping[str, str]:
     """Return the values of the references that are resolved on the node."""
     return {f"{PARAMETER}{name}": value for name, value in request.parameters.items()} | {NODE_ADDRESS: address}
 
 
-def resolve_files(files: Iterable[JobFile], request: Order, address: str) -> tuple[JobFile, ...]:
+def resolve_files(files: Iterable[JobFile], request: StartRequest, address: str) -> tuple[JobFile, ...]:
     """Resolve the references in files that have `fill` set. Raises InvalidSpec for an unknown reference."""
     values = reference_values(request, address)
     return tuple(
@@ -70,7 +70,7 @@ def fill(text: str, values: Mapping[str, str], where: str) -> str:
 
 
 def build(
-    request: Order,
+    request: StartRequest,
     secrets: Mapping[str, str],
     agent: Mapping[str, str],
     *,

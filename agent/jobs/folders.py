@@ -74,7 +74,7 @@ class InstanceDirectory:
         self.path.mkdir(mode=PRIVATE_FOLDER, parents=True, exist_ok=True)
         replace_json(self.path / "instance.json", request)
 
-    def order(self) -> Document | None:
+    def read_request(self) -> Document | None:
         return read_json(self.path / "instance.json")
 
     def shim(self) -> ShimFile | None:

@@ -30,8 +30,8 @@ from rmctl.agent.errors import (
     NOT_RUNNING,
 )
 from rmctl.agent.jobs.folders import InstanceDirectory
-from rmctl.agent.order import Applied, Deferred, Outcome, Rejected
 from rmctl.agent.shim.files import PRIVATE_FOLDER
+from rmctl.agent.start_request import Applied, Deferred, Outcome, Rejected
 from rmctl.api.proto.translate import MAX_HANDOVER_BYTES
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.agent_report import Instance

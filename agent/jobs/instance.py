@@ -33,7 +33,6 @@ from rmctl.agent.jobs.probes import (
     ProbeTarget,
     run_probe,
 )
-from rmctl.agent.order import Order, Probe
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.shim.processes import (
     boot_id,
@@ -45,6 +44,7 @@ from rmctl.agent.shim.processes import (
     signal_each,
     start_time,
 )
+from rmctl.agent.start_request import Probe, StartRequest
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import ExitCause
 
@@ -70,7 +70,7 @@ class JobInstance:
 
     def __init__(
         self,
-        request: Order,
+        request: StartRequest,
         folder: InstanceDirectory,
         facts: Instance,
         target: ProbeTarget,
@@ -81,7 +81,7 @@ class JobInstance:
         mask: Mask = EMPTY_MASK,
         started: float = 0.0,
     ) -> None:
-        self.order = request
+        self.request = request
         self.folder = folder
         self.facts = facts
         self.target = target
@@ -124,7 +124,7 @@ class JobInstance:
         """Set the instance's CPUs. Probes and `exec` commands use them too, which a container enforces on its own."""
         self.pinning = pinning
         self.facts = replace(self.facts, cpus=pinning.cpu_list or None, unpinned_reason=pinning.unpinned_reason or None)
-        if pinning.cpus and not self.order.image:
+        if pinning.cpus and not self.request.image:
             self.target = replace(self.target, env={**self.target.env, **pinning.env}, cpus=pinning.cpus)
 
     def attach(self, pid: int, shim: subprocess.Popen[bytes] | None) -> None:
@@ -155,8 +155,8 @@ class JobInstance:
                 await self.handover.open()
                 tasks.start_soon(self.handover.watch)
                 tasks.start_soon(self._probe_readiness)
-                if self.order.liveness is not None:
-                    tasks.start_soon(self._probe_liveness, self.order.liveness)
+                if self.request.liveness is not None:
+                    tasks.start_soon(self._probe_liveness, self.request.liveness)
                 request = read_json(self.folder.path / "stop.json")
                 if request is not None:
                     self._signal_shim()
@@ -182,11 +182,11 @@ class JobInstance:
 
         The runner is killed first, because it could otherwise start the container after the removal.
         """
-        if self._engine is not None and needs_container_removal(self.folder, self.order):
+        if self._engine is not None and needs_container_removal(self.folder, self.request):
             self._signal_process(signal.SIGKILL)
-        while self._engine is not None and needs_container_removal(self.folder, self.order):
+        while self._engine is not None and needs_container_removal(self.folder, self.request):
             try:
-                await self._engine.call(lambda engine: engine.remove_container(self.order.instance))
+                await self._engine.call(lambda engine: engine.remove_container(self.request.instance))
             except EngineError as error:
                 if self.facts.reason != str(error):
                     log.warning("cannot remove a container", instance=self.facts.id, reason=str(error))
@@ -217,7 +217,7 @@ class JobInstance:
     async def signal(self, number: int) -> None:
         """Send a signal to the job's main process if it is still running. Raises EngineError."""
         if self._engine is not None:
-            await self._engine.call(lambda engine: engine.signal_container(self.order.instance, number))
+            await self._engine.call(lambda engine: engine.signal_container(self.request.instance, number))
         else:
             self._signal_process(number)
         if self._tasks is not None and not self._watches_exit:
@@ -273,7 +273,7 @@ class JobInstance:
 
     async def _kill_after(self, seconds: float) -> None:
         await anyio.sleep(seconds)
-        if self.order.image:  # only the engine can confirm that a container exited, so the shim must keep waiting
+        if self.request.image:  # only the engine can confirm that a container exited, so the shim must keep waiting
             await self.change(reason=ENGINE_NOT_RESPONDING)
             return
         job, shim = self.folder.job(), self.folder.shim()
@@ -283,7 +283,7 @@ class JobInstance:
             signal_each([*pids, shim.pid], signal.SIGKILL)
 
     async def _probe_readiness(self) -> None:
-        probe = self.order.readiness
+        probe = self.request.readiness
         while True:
             if probe is not None:
                 problem = await self._probe(probe)
@@ -317,7 +317,7 @@ class JobInstance:
 
     def _age(self) -> float:
         """Return how many seconds the job has been running, or 0 while its container is still being created."""
-        if not self.order.image:
+        if not self.request.image:
             return boottime() - self._started
         container = read_json(self.folder.container)
         return 0.0 if container is None else boottime() - float(container["started"])
@@ -350,7 +350,7 @@ class JobInstance:
             return
         if health.failed:
             log.info("stopping an instance", instance=self.facts.id, reason=health.failed)
-            await self.stop("probeFailed", health.failed, self.order.stop_grace_seconds)
+            await self.stop("probeFailed", health.failed, self.request.stop_grace_seconds)
         elif health.ready and self.facts.state == "running":
             digest = await self._find_image_digest()
             if not await self._is_running():
@@ -373,7 +373,7 @@ class JobInstance:
         """Return True if the job is known to be running. Age and probes do not prove it, since the shim outlives it."""
         if self._engine is not None:
             try:
-                state = await self._engine.call(lambda engine: engine.find_container(self.order.instance))
+                state = await self._engine.call(lambda engine: engine.find_container(self.request.instance))
             except EngineError:
                 if self.facts.not_ready_detail != ENGINE_NOT_RESPONDING:
                     await self.change(not_ready_detail=ENGINE_NOT_RESPONDING)
@@ -387,7 +387,7 @@ class JobInstance:
         if self._engine is None:
             return None
         with suppress(EngineError):
-            return await self._engine.container_digest(self.order.instance, self.order.image) or None
+            return await self._engine.container_digest(self.request.instance, self.request.image) or None
         return None
 
 

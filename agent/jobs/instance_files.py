@@ -15,7 +15,7 @@ from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.job_files import FileLocations
 from rmctl.agent.jobs.prepared import PreparedFiles
 from rmctl.agent.jobs.secret_memory import SecretMemory
-from rmctl.agent.order import JobFile, Order
+from rmctl.agent.start_request import JobFile, StartRequest
 
 
 class InstanceFiles:
@@ -29,7 +29,9 @@ class InstanceFiles:
         self._memory = SecretMemory(data)
         self.prepared = PreparedFiles(self._memory)
 
-    async def write(self, request: Order, folder: InstanceDirectory, files: Sequence[JobFile]) -> Mapping[str, str]:
+    async def write(
+        self, request: StartRequest, folder: InstanceDirectory, files: Sequence[JobFile]
+    ) -> Mapping[str, str]:
         """Write a starting instance's files and return its container mounts.
 
         Raises JobRejected, EngineError and OSError.
@@ -47,7 +49,7 @@ class InstanceFiles:
 
     async def reload(self, instance: JobInstance, files: Sequence[JobFile], signal: int) -> None:
         """Rewrite a running instance's files and send it a signal. Raises the same errors as `write`."""
-        request = instance.order
+        request = instance.request
         resolved = resolve_files(files, request, self._address)
         await to_thread.run_sync(job_files.rewrite, resolved, self._locations(request, instance.folder))
         await instance.signal(signal)
@@ -63,7 +65,7 @@ class InstanceFiles:
         """Remove a deleted job's file list. The files themselves are removed with the job directory."""
         self._record(name).unlink(missing_ok=True)
 
-    def _locations(self, request: Order, folder: InstanceDirectory) -> FileLocations:
+    def _locations(self, request: StartRequest, folder: InstanceDirectory) -> FileLocations:
         return FileLocations(self._jobs, request.folder_name, folder.path / "files", self._record(request.folder_name))
 
     def _record(self, name: str) -> Path:

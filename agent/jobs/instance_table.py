@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.agent.jobs.instance import JobInstance
-from rmctl.agent.order import Order
+from rmctl.agent.start_request import StartRequest
 
 
 class InstanceTable:
@@ -18,12 +18,12 @@ class InstanceTable:
         self._by_directory: dict[str, dict[str, JobInstance]] = {}
 
     def add(self, instance: JobInstance) -> None:
-        self._by_id[instance.order.instance] = instance
-        self._by_directory.setdefault(instance.order.folder_name, {})[instance.order.instance] = instance
+        self._by_id[instance.request.instance] = instance
+        self._by_directory.setdefault(instance.request.folder_name, {})[instance.request.instance] = instance
 
     def remove(self, instance: JobInstance) -> None:
         """Remove an instance. Idempotent."""
-        request = instance.order
+        request = instance.request
         if self._by_id.get(request.instance) is instance:
             del self._by_id[request.instance], self._by_directory[request.folder_name][request.instance]
             if not self._by_directory[request.folder_name]:
@@ -45,10 +45,12 @@ class InstanceTable:
         """Return the UIDs of the jobs that own data in a directory."""
         return {instance.owner for instance in self.in_directory(name)} - {""}
 
-    def predecessors(self, request: Order) -> set[str]:
+    def predecessors(self, request: StartRequest) -> set[str]:
         """Return the UIDs of deleted jobs whose data the requested job would inherit.
 
         The set is empty once the job has run on this node, because it then owns the data.
         """
-        has_run = any(instance.order.job_uid == request.job_uid for instance in self.in_directory(request.folder_name))
+        has_run = any(
+            instance.request.job_uid == request.job_uid for instance in self.in_directory(request.folder_name)
+        )
         return set() if has_run else self.owners(request.folder_name)

@@ -22,8 +22,8 @@ from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.containers.purge import purge
 from rmctl.agent.jobs import containers, folders
-from rmctl.agent.order import Order
 from rmctl.agent.shim.files import PRIVATE_FILE, PRIVATE_FOLDER, sync_folder
+from rmctl.agent.start_request import StartRequest
 
 RETRY_SECONDS = 60.0
 DELETED_PREFIX = ".deleted-"
@@ -58,7 +58,7 @@ class JobData:
             self._unreleased[name] = has_volumes
         return await self._try_to_release(name)
 
-    async def prepare(self, request: Order) -> None:
+    async def prepare(self, request: StartRequest) -> None:
         """Call before each start. Raises EngineError or OSError if the job would inherit a deleted job's data."""
         name = request.folder_name
         async with self._lock(name):

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from rmctl.agent.errors import JobRejected
 from rmctl.agent.jobs.folders import open_folder
-from rmctl.agent.order import JobFile
 from rmctl.agent.shim.files import PRIVATE_FILE, PRIVATE_FOLDER, read_json, replace_json
+from rmctl.agent.start_request import JobFile
 from rmctl.resources.records.effect import NO_PROGRAM
 from rmctl.resources.records.images import JOB_FOLDER
 

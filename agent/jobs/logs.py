@@ -13,9 +13,9 @@ from operator import itemgetter
 from pathlib import Path
 
 from rmctl.agent.jobs.masking import needles
-from rmctl.agent.order import Order
 from rmctl.agent.shim.files import PRIVATE_FILE
 from rmctl.agent.shim.output import DELETED, TIME_MARK_INTERVAL_SECONDS, list_file_numbers
+from rmctl.agent.start_request import StartRequest
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 
@@ -74,7 +74,7 @@ class LogChunk:
     removed: int = 0
 
 
-def output_config(root: Path, request: Order, secrets: Mapping[str, str]) -> Document:
+def output_config(root: Path, request: StartRequest, secrets: Mapping[str, str]) -> Document:
     """Return the configuration that the shim needs to write an instance's output."""
     return {
         "folder": str(root / request.folder_name),

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from anyio import sleep, to_thread
 
-from rmctl.agent.order import Order
 from rmctl.agent.shim.processes import MARK, boottime, find_job_processes, marker, signal_each
+from rmctl.agent.start_request import StartRequest
 
 SHIM_MODULE = b"rmctl.agent.shim.main"
 SCAN_SECONDS = 0.05
@@ -42,7 +42,7 @@ def _read_proc_list(pid: int, name: str) -> list[bytes]:
 
 async def stop_orphans(instances: Collection[str]) -> None:
     """Stop all processes of these instances. Their grace periods are unknown, so the default is used."""
-    kill_at = boottime() + Order.stop_grace_seconds
+    kill_at = boottime() + StartRequest.stop_grace_seconds
     signalled: set[int] = set()
     while remaining := await to_thread.run_sync(_find_processes, instances):
         if boottime() >= kill_at:

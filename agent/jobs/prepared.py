@@ -11,8 +11,8 @@ from anyio import to_thread
 from rmctl.agent.errors import JobRejected
 from rmctl.agent.jobs.job_files import secrets_to_mask
 from rmctl.agent.jobs.secret_memory import SecretMemory
-from rmctl.agent.order import JobFile, Order, from_document
 from rmctl.agent.shim.files import read_json, replace_json
+from rmctl.agent.start_request import JobFile, StartRequest, from_document
 
 FILE = ".prepared.json"
 
@@ -38,7 +38,7 @@ class PreparedFiles:
     def __init__(self, memory: SecretMemory) -> None:
         self._memory = memory
 
-    async def save(self, request: Order, prepared: Prepared) -> None:
+    async def save(self, request: StartRequest, prepared: Prepared) -> None:
         """Save on a best-effort basis. After a failure, the instance can still start unless the agent restarts."""
         document = {
             "order": request.to_document(),
@@ -51,7 +51,7 @@ class PreparedFiles:
         except (OSError, JobRejected) as error:
             log.warning("cannot save a prepared instance", instance=request.instance, error=str(error))
 
-    async def load_all(self) -> list[tuple[Order, Prepared]]:
+    async def load_all(self) -> list[tuple[StartRequest, Prepared]]:
         """Load all saved instances. Those that have since started are included until their secret files are removed."""
         documents = await to_thread.run_sync(lambda: [read_json(path / FILE) for path in self._memory.list_all()])
         return [

@@ -21,8 +21,8 @@ from anyio import to_thread
 from rmctl.agent.http_client import fetch
 from rmctl.agent.jobs.environment import url_host
 from rmctl.agent.jobs.pinning import inherited_affinity
-from rmctl.agent.order import Probe
 from rmctl.agent.shim.processes import find_job_processes, never_ready, not_alive, signal_each
+from rmctl.agent.start_request import Probe
 from rmctl.agent.tasks import wait_in_thread
 
 ANSWER_SECONDS = 5.0

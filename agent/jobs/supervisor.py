@@ -33,9 +33,9 @@ from rmctl.agent.jobs.orphans import find_instances, stop_orphans
 from rmctl.agent.jobs.pinning import NO_CPUSET, Pinning
 from rmctl.agent.jobs.prepared import Prepared
 from rmctl.agent.jobs.probes import ProbeTarget
-from rmctl.agent.order import Applied, Deferred, JobFile, Order, Outcome, Rejected, folder_name, job_of
 from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.processes import STOPPED, SUPERSEDED, boottime
+from rmctl.agent.start_request import Applied, Deferred, JobFile, Outcome, Rejected, StartRequest, folder_name, job_of
 from rmctl.agent.tasks import TaskFailed, supervised
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import NO_IMAGE, NO_RUNTIME
@@ -112,10 +112,10 @@ class Supervisor:
     def find(self, instance_id: str) -> JobInstance | None:
         return self._table.find(instance_id)
 
-    def instances_of(self, request: Order) -> tuple[JobInstance, ...]:
+    def instances_of(self, request: StartRequest) -> tuple[JobInstance, ...]:
         """Return the instances of the requested job."""
         return tuple(
-            other for other in self._table.in_directory(request.folder_name) if other.order.job_uid == request.job_uid
+            other for other in self._table.in_directory(request.folder_name) if other.request.job_uid == request.job_uid
         )
 
     def list_reportable(self) -> tuple[Instance, ...]:
@@ -152,17 +152,20 @@ class Supervisor:
             await to_thread.run_sync(folder.remove)
             return
         if stored.facts.alive:
-            directory = self._jobs / stored.order.folder_name
-            public = self._environment(stored.order, {}, node_gpus=())  # older agents did not hide GPUs from jobs
+            directory = self._jobs / stored.request.folder_name
+            public = self._environment(stored.request, {}, node_gpus=())  # older agents did not hide GPUs from jobs
             context = await to_thread.run_sync(launch_context.recover, folder, directory, public, self._key)
         else:
             context = LaunchContext({}, masking.restore(folder.path, self._key))
-        instance = self._new_instance(stored.order, folder, stored.facts, context)
-        instance.pin(pinning.load(folder, stored.order.cores))
+        instance = self._new_instance(stored.request, folder, stored.facts, context)
+        instance.pin(pinning.load(folder, stored.request.cores))
         self._table.add(instance)
         if stored.facts.alive:
             log.info(
-                "adopted a running instance", instance=stored.order.instance, job=stored.order.job, pid=stored.facts.pid
+                "adopted a running instance",
+                instance=stored.request.instance,
+                job=stored.request.job,
+                pid=stored.facts.pid,
             )
             instance.attach(stored.facts.pid or 0, None)
             self._watch(instance)
@@ -173,7 +176,7 @@ class Supervisor:
 
     async def start(
         self,
-        request: Order,
+        request: StartRequest,
         secrets: Mapping[str, str],
         image: ImageRequest | None = None,
         *,
@@ -211,7 +214,7 @@ class Supervisor:
             return Applied()
         return await self._start_admitted(instance, prepared)
 
-    def _add_instance(self, request: Order, prepared: Prepared) -> JobInstance:
+    def _add_instance(self, request: StartRequest, prepared: Prepared) -> JobInstance:
         folder, context = (
             InstanceDirectory(self._instances / request.instance),
             LaunchContext(prepared.env, Mask(prepared.secrets_to_mask.values())),
@@ -221,7 +224,7 @@ class Supervisor:
         return instance
 
     async def _mark_prepared(self, instance: JobInstance, prepared: Prepared) -> None:
-        self._prepared[instance.order.instance] = prepared
+        self._prepared[instance.request.instance] = prepared
         await instance.change(state="prepared")
 
     async def start_prepared(self, instance_id: str) -> Outcome:
@@ -234,7 +237,7 @@ class Supervisor:
         return await self._start_admitted(instance, prepared)
 
     async def _start_admitted(self, instance: JobInstance, prepared: Prepared) -> Outcome:
-        request = instance.order
+        request = instance.request
         with CancelScope(shield=True):  # finish in-flight starts even if the agent is shutting down
             async with self._directory_lock(request.folder_name):
                 outcome = await _to_outcome(self._launch(instance, prepared))
@@ -251,7 +254,7 @@ class Supervisor:
         instance.handover.close()
         instance.ended.set()
         await self._remove(instance)
-        await self._files.remove_secrets(instance.order.instance)
+        await self._files.remove_secrets(instance.request.instance)
         if instance.listed or instance.facts.state == "prepared":
             await instance.change(state="exited", cause=cause, reason=reason)
 
@@ -279,7 +282,7 @@ class Supervisor:
             await self._discard(instance, "stopped", reason)
         elif instance is not None and instance.facts.alive:
             try:
-                await instance.stop("stopped", reason, instance.order.stop_grace_seconds if grace is None else grace)
+                await instance.stop("stopped", reason, instance.request.stop_grace_seconds if grace is None else grace)
             except OSError as error:
                 if self._instances.is_dir():
                     return Deferred(f"{error.strerror or error}", RETRY_SECONDS)
@@ -298,12 +301,12 @@ class Supervisor:
         assert self._tasks is not None, "call open() first"
         if instance.facts.state != "stopping":
             await instance.change(state="stopping")
-            self._tasks.start_soon(supervised, stop_orphans, (instance.order.instance,))
+            self._tasks.start_soon(supervised, stop_orphans, (instance.request.instance,))
 
     async def supersede(self, instance_id: str) -> None:
         instance = self._table.find(instance_id)
         if instance is not None:
-            await self.stop(instance_id, SUPERSEDED, min(SUPERSEDED_GRACE_SECONDS, instance.order.stop_grace_seconds))
+            await self.stop(instance_id, SUPERSEDED, min(SUPERSEDED_GRACE_SECONDS, instance.request.stop_grace_seconds))
 
     async def stop_orphans(self, instances: frozenset[str]) -> None:
         """Stop instances whose directory was lost, and wait for all of their processes to exit."""
@@ -327,16 +330,16 @@ class Supervisor:
         deleted = [
             instance
             for instance in self._table.in_directory(name)
-            if instance.order.job_uid == uid or not instance.owner
+            if instance.request.job_uid == uid or not instance.owner
         ]
         for instance in deleted:
-            if instance.order.instance in self._prepared:
-                await self.stop(instance.order.instance, STOPPED, 0)
+            if instance.request.instance in self._prepared:
+                await self.stop(instance.request.instance, STOPPED, 0)
             await instance.ended.wait()
         async with self._directory_lock(name):
             if set(self._table.in_directory(name)) <= set(deleted):
                 problem = await self.job_data.remove(
-                    name, has_volumes=any(instance.order.image for instance in deleted)
+                    name, has_volumes=any(instance.request.image for instance in deleted)
                 )
                 if problem:
                     return Deferred(f"cannot remove the data of the deleted job {job}: {problem}", RETRY_SECONDS)
@@ -346,7 +349,7 @@ class Supervisor:
                 await self._remove(instance)
         return Applied()
 
-    async def _remove_predecessors(self, request: Order) -> Deferred | None:
+    async def _remove_predecessors(self, request: StartRequest) -> Deferred | None:
         """Remove the leftovers of deleted jobs with the same name, so that a new job does not inherit their data."""
         for uid in sorted(self._table.predecessors(request)):
             running = [
@@ -356,7 +359,7 @@ class Supervisor:
             ]
             for instance in running:
                 if instance.facts.state != "stopping":
-                    await self.supersede(instance.order.instance)
+                    await self.supersede(instance.request.instance)
             if running:
                 return Deferred("a deleted job with the same name is still stopping", PREDECESSOR_RETRY_SECONDS)
             outcome = await self.forget(request.project, request.job, uid)
@@ -383,15 +386,15 @@ class Supervisor:
         if instance is not None:
             instance.folder.set_exit_acknowledged()
 
-    def _admit(self, request: Order, secrets: Mapping[str, str]) -> dict[str, str]:
+    def _admit(self, request: StartRequest, secrets: Mapping[str, str]) -> dict[str, str]:
         """Check that the job fits on this node, and return its environment. Raises JobRejected."""
         env = self._environment(request, secrets, self._list_gpus())
-        alive = [instance.order for instance in self.instances() if instance.facts.alive]
+        alive = [instance.request for instance in self.instances() if instance.facts.alive]
         admit(request, self._resources, alive, has_engine=bool(request.image and self._images.find_socket()))
         return env
 
     async def _launch(self, instance: JobInstance, prepared: Prepared) -> Outcome:
-        request, folder, env = instance.order, instance.folder, prepared.env
+        request, folder, env = instance.request, instance.folder, prepared.env
         relative_cwd = "." if request.image and request.working_dir.startswith("/") else request.working_dir
         await self.job_data.prepare(request)
         cwd = await to_thread.run_sync(folders.open_folder, self._jobs, request.folder_name, relative_cwd)
@@ -443,7 +446,7 @@ class Supervisor:
 
     async def _pin(self, instance: JobInstance) -> None:
         """Assign CPUs to an instance, and record them before it starts. Raises EngineError and OSError."""
-        request = instance.order
+        request = instance.request
         if request.image and not await self._images.call(Engine.supports_cpusets):
             assigned = Pinning(unpinned_reason=NO_CPUSET)
         else:
@@ -460,7 +463,7 @@ class Supervisor:
         self, instance: JobInstance, secrets: Mapping[str, str], mounts: Mapping[str, str], *, has_socket: bool
     ) -> str:
         """Return the container runner's input. Raises JobRejected if the engine has disappeared."""
-        request, engine = instance.order, self._images.find_socket()
+        request, engine = instance.request, self._images.find_socket()
         if engine is None:
             raise JobRejected(NO_RUNTIME, f"image {request.image}: this node has no container engine")
         socket = f"{SOCKET_FOLDER}/{SOCKET}" if has_socket else ""
@@ -481,17 +484,19 @@ class Supervisor:
             cpu_list=instance.pinning.cpu_list,
         )
 
-    def _socket(self, request: Order) -> Path:
+    def _socket(self, request: StartRequest) -> Path:
         return socket_path(self._data, request.instance, in_container=bool(request.image))
 
-    def _environment(self, request: Order, secrets: Mapping[str, str], node_gpus: Collection[str]) -> dict[str, str]:
+    def _environment(
+        self, request: StartRequest, secrets: Mapping[str, str], node_gpus: Collection[str]
+    ) -> dict[str, str]:
         socket = str(self._socket(request))
         return environment.build(
             request, secrets, os.environ, address=self._address, socket=socket, node_gpus=node_gpus
         )
 
     def _new_instance(
-        self, request: Order, folder: InstanceDirectory, facts: Instance, context: LaunchContext
+        self, request: StartRequest, folder: InstanceDirectory, facts: Instance, context: LaunchContext
     ) -> JobInstance:
         tcp = next((int(port.partition("/")[0]) for port in request.ports if port.endswith("/tcp")), 0)
         directory = self._jobs / request.folder_name
@@ -543,9 +548,9 @@ class Supervisor:
     async def _run(self, instance: JobInstance) -> None:
         """Monitor an instance until it exits, then remove its secrets."""
         await instance.run()
-        await self._files.remove_secrets(instance.order.instance)
+        await self._files.remove_secrets(instance.request.instance)
 
-    async def _prune_exited(self, request: Order) -> None:
+    async def _prune_exited(self, request: StartRequest) -> None:
         """Remove a restarted job's exited instances, except for the latest and those with an unacknowledged exit."""
         ended = [
             instance

@@ -15,10 +15,19 @@ from rmctl.agent.errors import AGENT_FAULT, FINGERPRINT_MISMATCH, NOT_RUNNING, J
 from rmctl.agent.jobs import logs
 from rmctl.agent.jobs.exec import execute
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS, Supervisor
-from rmctl.agent.order import SAFE_ID, Applied, Deferred, Outcome, Rejected, files_from_wire, folder_name, from_wire
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.shim.processes import STOPPED
+from rmctl.agent.start_request import (
+    SAFE_ID,
+    Applied,
+    Deferred,
+    Outcome,
+    Rejected,
+    files_from_wire,
+    folder_name,
+    from_wire,
+)
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.records.effect import STOPPED_FIRST, UNSUPPORTED
 
@@ -27,7 +36,7 @@ STARTS = ("start", "start_prepared")
 HANDOVERS = ("pause", "apply", "resume")
 
 
-class Commands:
+class CommandExecutor:
     """Executes commands, serializing those for the same instance in arrival order."""
 
     def __init__(self, journal: Journal, supervisor: Supervisor, tails: LogShipper, images: ImageManager) -> None:

@@ -19,9 +19,9 @@ from pathlib import Path
 
 import structlog
 
-from rmctl.agent.order import FinalOutcome, outcome_from_document, to_document
 from rmctl.agent.shim.files import PRIVATE_FILE
 from rmctl.agent.shim.files import replace as replace_file
+from rmctl.agent.start_request import FinalOutcome, outcome_from_document, to_document
 from rmctl.resources.canonical_json import Document
 
 RETAINED_COMMANDS = 4096

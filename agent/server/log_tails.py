@@ -69,7 +69,7 @@ class LogShipper:
         self._shipped[instance.facts.id] = current
         self._pending[self._seq] = (instance.facts.id, current)
         has_successor = any(
-            other.facts.attempt > instance.facts.attempt for other in self._supervisor.instances_of(instance.order)
+            other.facts.attempt > instance.facts.attempt for other in self._supervisor.instances_of(instance.request)
         )
         self._outbox.add_tail(
             wire.LogTail(

@@ -17,7 +17,7 @@ from anyio.abc import TaskGroup
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import NewEpoch, StreamLost
 from rmctl.agent.jobs.supervisor import Supervisor
-from rmctl.agent.server.commands import Commands
+from rmctl.agent.server.commands import CommandExecutor
 from rmctl.agent.server.epoch import EpochFile
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import LogShipper
@@ -52,7 +52,7 @@ class AgentComponents:
     outbox: Outbox
     supervisor: Supervisor
     tails: LogShipper
-    commands: Commands
+    commands: CommandExecutor
     images: ImageManager
     epoch: EpochFile
 

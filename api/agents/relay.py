@@ -35,7 +35,7 @@ OPTIONS = (
 )
 
 
-class Order(BaseModel):
+class RelayRequest(BaseModel):
     model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
 
     node: str
@@ -44,7 +44,7 @@ class Order(BaseModel):
 
 
 class Reply(BaseModel):
-    model_config = Order.model_config
+    model_config = RelayRequest.model_config
 
     answer: Answer
     output: dict[str, bytes] = {}
@@ -90,7 +90,7 @@ class Relay:
         if other is None:
             return self._connections.send(node, command, seconds=seconds)
         assert isinstance(command, ExecJob | ReadOutput), "effects are claimed by their node's server"
-        request = Order(node=node, command=command, seconds=seconds).model_dump_json().encode()
+        request = RelayRequest(node=node, command=command, seconds=seconds).model_dump_json().encode()
         try:
             with self._dial(other.address) as channel:
                 call: Any = channel.unary_unary(f"/{SERVICE}/Send", None, None)
@@ -117,6 +117,6 @@ class Relay:
             await context.abort(
                 grpc.StatusCode.UNAUTHENTICATED, "only servers that share this database may call this method"
             )
-        relayed = Order.model_validate_json(request)
+        relayed = RelayRequest.model_validate_json(request)
         send = partial(self._connections.send, relayed.node, relayed.command, seconds=relayed.seconds)
         return encode_answer(await to_thread.run_sync(send, limiter=self._limiter))

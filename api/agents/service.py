@@ -97,7 +97,7 @@ def build(
     machine_token: Callable[[str], str] | None = None,
 ) -> AgentService:
     """Build the service on top of a store, wired up as in the server."""
-    facts = AgentFacts(store, lambda node, folder: connections.tell(node, forget_command(folder)), machine_token)
+    facts = AgentFacts(store, lambda node, folder: connections.notify(node, forget_command(folder)), machine_token)
     service = AgentService(facts, connections, heartbeat_seconds=heartbeat_seconds)
     if store.server:
         store.subscribe(partial(follow_servers, store.server, connections, service.resync))

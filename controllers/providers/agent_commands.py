@@ -230,7 +230,7 @@ class ReadOutput:
 Command = StartJob | StartPrepared | StopJob | ForgetJob | ExecJob | Handover | WriteFiles | PullImage | ReadOutput
 
 
-def start_of(
+def start_command(
     effect: EffectRecord,
     secrets: Mapping[str, str],
     *,
@@ -254,25 +254,25 @@ def start_of(
     )
 
 
-def begin_of(effect: EffectRecord) -> StartPrepared:
+def start_prepared_command(effect: EffectRecord) -> StartPrepared:
     return StartPrepared(effect.id, effect.fingerprint, effect.request["instance"])
 
 
-def stop_of(effect: EffectRecord) -> StopJob:
+def stop_command(effect: EffectRecord) -> StopJob:
     return StopJob(effect.id, effect.fingerprint, effect.request["instance"], effect.request.get("graceSeconds"))
 
 
-def write_of(effect: EffectRecord, files: tuple[File, ...]) -> WriteFiles:
+def write_files_command(effect: EffectRecord, files: tuple[File, ...]) -> WriteFiles:
     number = Signals[f"SIG{effect.request['signal']}"]
     return WriteFiles(effect.id, effect.fingerprint, effect.request["instance"], files, int(number))
 
 
-def pull_of(effect: EffectRecord, login: str = "") -> PullImage:
+def pull_command(effect: EffectRecord, login: str = "") -> PullImage:
     request = effect.request
     return PullImage(effect.id, effect.fingerprint, request["image"], login, always=request.get("always", False))
 
 
-def handover_of(effect: EffectRecord, message: Literal["pause", "apply", "resume"]) -> Handover:
+def handover_command(effect: EffectRecord, message: Literal["pause", "apply", "resume"]) -> Handover:
     request = effect.request
     payload = "" if message == "resume" else request["payload"]
     return Handover(effect.id, effect.fingerprint, request["instance"], message, request["move"], payload)

@@ -14,12 +14,12 @@ from rmctl.controllers.node_loss import gives_up_lost_instance
 from rmctl.controllers.providers.agent_commands import (
     Command,
     File,
-    begin_of,
-    handover_of,
-    pull_of,
-    start_of,
-    stop_of,
-    write_of,
+    handover_command,
+    pull_command,
+    start_command,
+    start_prepared_command,
+    stop_command,
+    write_files_command,
 )
 from rmctl.controllers.providers.job_files import Texts, files_of
 from rmctl.controllers.runtime.driver import Safety
@@ -62,7 +62,7 @@ SECRETS_TOO_LARGE = (
     "secretEnv: the values total {size} bytes, which exceeds the environment limit of 1048576; reference each secret "
     "only once, or have the job read a file"
 )
-BEYOND: Mapping[str, frozenset[str]] = {
+UNAPPLIED_STATES: Mapping[str, frozenset[str]] = {
     START: frozenset({"starting"}),
     PREPARE: frozenset(),
     BEGIN: frozenset({"prepared", "starting"}),
@@ -171,7 +171,7 @@ class Connections:
             callback = self._callbacks.pop((node, effect), None)
         return None if callback is None else Unknown(f"{node} did not respond within {format_duration(seconds)}")
 
-    def tell(self, node: str, command: Command) -> None:
+    def notify(self, node: str, command: Command) -> None:
         """Send a command without waiting for a response. A no-op if the node is not connected."""
         with self._lock:
             stream = self._streams.get(node)
@@ -246,7 +246,11 @@ class AgentDriver:
         if effect.kind == PULL:
             return Absent()  # resending is harmless, and reports the progress
         instance = _instance(effect, reader)
-        if effect.kind in BEYOND and instance is not None and instance.state not in BEYOND[effect.kind]:
+        if (
+            effect.kind in UNAPPLIED_STATES
+            and instance is not None
+            and instance.state not in UNAPPLIED_STATES[effect.kind]
+        ):
             return Applied(instance.id, _detail(instance))
         if effect.kind == STOP and instance is not None and instance.state in ENDING:
             return Applied(instance.id)
@@ -306,27 +310,27 @@ class AgentDriver:
                     files = self._files(effect)
                     if isinstance(files, Deferred | Rejected):
                         return files
-                    return start_of(effect, secrets, files=files, login=login, prepare=effect.kind == PREPARE)
+                    return start_command(effect, secrets, files=files, login=login, prepare=effect.kind == PREPARE)
                 case "StartPreparedJob":
-                    return begin_of(effect)
+                    return start_prepared_command(effect)
                 case "StopJob":
-                    return stop_of(effect)
+                    return stop_command(effect)
                 case "WriteFiles":
                     files = files_of(
                         effect.request, self._texts, lambda _field, _secret_key: ""
                     )  # secrets are unchanged
-                    return files if isinstance(files, Deferred) else write_of(effect, files)
+                    return files if isinstance(files, Deferred) else write_files_command(effect, files)
                 case "PullImage":
                     login = self._login(effect, effect.request.get("login"))
                     if isinstance(login, Deferred):
                         return login
-                    return pull_of(effect, login)
+                    return pull_command(effect, login)
                 case "PauseOutput":
-                    return handover_of(effect, "pause")
+                    return handover_command(effect, "pause")
                 case "ApplyPosition":
-                    return handover_of(effect, "apply")
+                    return handover_command(effect, "apply")
                 case "ResumeOutput":
-                    return handover_of(effect, "resume")
+                    return handover_command(effect, "resume")
                 case other:
                     return Rejected(f"agents do not support the effect {other}", UNSUPPORTED)
         except (KeyError, ValueError) as error:

@@ -68,7 +68,7 @@ def take(tx: Tx, node: str, boot_id: str, uptime: float) -> None:
             raise StreamMoved(node)
     tx.write(_drop, {"n": node})
     tx.write(_insert, {"node": node, "server": tx.server, "uptime": uptime})
-    effects.take_orders(tx, node)
+    effects.take_over_commands(tx, node)
     tx.notify(StreamOwned(node, tx.server))
 
 

@@ -43,7 +43,7 @@ async def test_a_node_cleans_up_after_missed_job_deletions(world: World):
 
     await agent.kill()
     await world.agent(first=CHECK_ALWAYS)
-    world.connections.tell = lambda _node, _command: None  # the Forget is lost
+    world.connections.notify = lambda _node, _command: None  # the Forget is lost
     world.delete(survivor)
     await eventually(lambda: not world.work(survivor).exists())
 

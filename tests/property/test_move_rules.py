@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
-from rmctl.controllers.move_rules import Seen, is_past_return, next_phase, orders
+from rmctl.controllers.move_rules import Seen, commands_for, is_past_return, next_phase
 
 ENDS = ("done", "aborted", "lost")
 STRATEGIES = ("stopThenStart", "overlap", "handover")
@@ -90,7 +90,7 @@ def passes(world: World, strategy: str, table: Callable = next_phase) -> Iterato
         observed = seen(world, strategy, late=late, abort=abort)
         phase, _ = table(strategy, world.phase, observed)
         after = world._replace(phase=phase)
-        wanted = orders(strategy, phase, observed, pause_ordered="pause" in world.ordered)
+        wanted = commands_for(strategy, phase, observed, pause_ordered="pause" in world.ordered)
         yield after._replace(ordered=world.ordered | wanted)
     begun = world.ordered & {"prepare", "start"}
     both_over = world.heard_source == "over" and (world.heard_target == "over" or not begun)

@@ -56,7 +56,7 @@ class Watched(AgentFacts):
     """Notifies the tests after every write."""
 
     def __init__(self, store: Store, connections: Connections, notify: Callable[[], None]) -> None:
-        super().__init__(store, lambda node, folder: connections.tell(node, forget_command(folder)))
+        super().__init__(store, lambda node, folder: connections.notify(node, forget_command(folder)))
         self._notify = notify
         self.arrivals: Counter[str] = Counter()
         self.beats = 0

@@ -66,9 +66,9 @@ def begin(job: Job, instance: instances.InstanceId, node: str) -> Effect:
     return Effect("StartPreparedJob", instance.begin_key, PROVIDER, _instance_fields(job, str(instance)), target=node)
 
 
-def stop(job: Job, instance: instances.InstanceId, node: str, *, again: int = 0, kill: bool = False) -> Effect:
+def stop(job: Job, instance: instances.InstanceId, node: str, *, previous_stops: int = 0, kill: bool = False) -> Effect:
     """Build a StopJob effect. `again` counts this instance's earlier stops. `kill` skips the grace period."""
-    key = f"{instance.stop_key}/{again + 1}" if again else instance.stop_key
+    key = f"{instance.stop_key}/{previous_stops + 1}" if previous_stops else instance.stop_key
     request = _instance_fields(job, str(instance)) | ({"graceSeconds": 0} if kill else {})
     return Effect(STOP, key, PROVIDER, request, target=node)
 
@@ -82,7 +82,7 @@ def write_files(job: Job, instance: instances.InstanceId, node: str) -> Effect:
         | filled_values(job.spec)
     )
     request |= ready_lists.request_fields(job.spec)
-    return Effect("WriteFiles", f"{instance.files_key}{job.generation}", PROVIDER, request, target=node)
+    return Effect("WriteFiles", f"{instance.files_key_prefix}{job.generation}", PROVIDER, request, target=node)
 
 
 def filled_values(spec: JobSpec) -> Document:
@@ -110,10 +110,10 @@ def pull(job: Job, node: str) -> Effect:
     image = job.spec.image if digest is None else f"{name_of(job.spec.image or '')}@{digest}"
     request = {"image": image, "project": job.project, **login}
     always = {"always": True} if container.pull == "always" and digest is None else {}
-    return Effect(PULL, f"{pull_keys(job)}{node}", PROVIDER, {**request, **always}, target=node)
+    return Effect(PULL, f"{pull_key_prefix(job)}{node}", PROVIDER, {**request, **always}, target=node)
 
 
-def pull_keys(job: Job) -> str:
+def pull_key_prefix(job: Job) -> str:
     """Return the key prefix of the current spec's pull effects."""
     return f"pull/{job.generation}/"
 

@@ -37,7 +37,7 @@ class InstanceId(NamedTuple):
         return f"begin/{self.generation}/{self.attempt}"
 
     @property
-    def files_key(self) -> str:
+    def files_key_prefix(self) -> str:
         """The key prefix of this instance's WriteFiles effects."""
         return f"files/{self.generation}/{self.attempt}/"
 

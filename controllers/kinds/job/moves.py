@@ -313,7 +313,9 @@ def _handover_rejection(builder: DecisionBuilder, move: Move) -> str:
 
 def _issue_commands(builder: DecisionBuilder, move: Move, observed: Seen) -> DecisionBuilder:
     records = builder.view.effects
-    commands = move_rules.orders(move.strategy, move.phase, observed, pause_ordered=f"pause/{move.number}" in records)
+    commands = move_rules.commands_for(
+        move.strategy, move.phase, observed, pause_ordered=f"pause/{move.number}" in records
+    )
     take_over = records.get(f"apply/{move.number}")
     if "stop target" in commands and take_over is not None and not (take_over.final or take_over.cancelled):
         # Otherwise it would reach a target whose node returns after the source has resumed its output.
@@ -323,7 +325,7 @@ def _issue_commands(builder: DecisionBuilder, move: Move, observed: Seen) -> Dec
     )
 
 
-def _effects(builder: DecisionBuilder, move: Move, commands: frozenset[move_rules.Order]) -> Iterator[Effect]:
+def _effects(builder: DecisionBuilder, move: Move, commands: frozenset[move_rules.MoveCommand]) -> Iterator[Effect]:
     """Yield the effects for these commands. Later steps issue the stops, for every instance that is not protected."""
     job = builder.job
     if move.target is not None and move.target_node is not None:

@@ -376,7 +376,7 @@ def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[s
     )
     claim = Reserve(claim_for(builder, placement, str(instance)), request.labels)
     placed = placed.adding(claims=(claim,), events=(event,), wake=_jobs_to_enqueue(builder))
-    return running.order_start(placed, placement.node, [device.id for device in placement.devices], status, cite=event)
+    return running.issue_start(placed, placement.node, [device.id for device in placement.devices], status, cite=event)
 
 
 def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure: _Failure) -> DecisionBuilder:

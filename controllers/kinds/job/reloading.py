@@ -107,7 +107,7 @@ def _files_in(record: EffectRecord) -> Document:
 
 def _writes(builder: DecisionBuilder, instance: InstanceId) -> list[EffectRecord]:
     """Return the writes to a running instance, newest first."""
-    writes = [record for key, record in builder.view.effects.items() if key.startswith(instance.files_key)]
+    writes = [record for key, record in builder.view.effects.items() if key.startswith(instance.files_key_prefix)]
     return sorted(writes, key=lambda write: write.generation, reverse=True)
 
 

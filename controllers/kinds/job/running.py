@@ -83,10 +83,10 @@ def _start(builder: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
     older = blocking_instances(builder)
     if older:
         return wait_for_stop(builder, older)
-    return order_start(builder, node, [booking.device for booking in claim.devices], builder.status)
+    return issue_start(builder, node, [booking.device for booking in claim.devices], builder.status)
 
 
-def order_start(
+def issue_start(
     builder: DecisionBuilder, node: str, devices: Sequence[str], planned: JobStatus, *, cite: Event | None = None
 ) -> DecisionBuilder:
     """Start the desired instance on its node, once it is due and its devices and peer addresses are known.

@@ -81,11 +81,11 @@ def _stop(builder: DecisionBuilder, instance: str, node: str, *, kill: bool) -> 
     refused = [record for record in sent if record.state == "rejected"]
     if len(sent) > len(refused):
         if kill and not any("graceSeconds" in record.request for record in sent):
-            yield effects.stop(builder.job, key, node, again=len(sent), kill=True)
+            yield effects.stop(builder.job, key, node, previous_stops=len(sent), kill=True)
         return
     if refused and builder.now < max(r.completed_at or r.created_at for r in refused) + SPACING_SECONDS[0]:
         return
-    yield effects.stop(builder.job, key, node, again=len(refused))
+    yield effects.stop(builder.job, key, node, previous_stops=len(refused))
 
 
 def _stops_on_lost_nodes(builder: DecisionBuilder) -> list[str]:

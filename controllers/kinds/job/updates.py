@@ -12,7 +12,7 @@ from rmctl.controllers.disruption import Request, Urgency, Wait, co_located
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import clock, ends, messages, move_start, moves, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
-from rmctl.controllers.kinds.job.effects import PULL, pull, pull_keys
+from rmctl.controllers.kinds.job.effects import PULL, pull, pull_key_prefix
 from rmctl.controllers.kinds.job.instances import ENDED, Running
 from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, with_new_run, without_failures
@@ -166,7 +166,7 @@ def _ensure_image(
 
 def _is_current_pull(builder: DecisionBuilder, record: EffectRecord) -> bool:
     """Return True if the record is a pull for the current spec, on a node that is still schedulable."""
-    node = builder.view.fleet.node(record.target) if record.key.startswith(pull_keys(builder.job)) else None
+    node = builder.view.fleet.node(record.target) if record.key.startswith(pull_key_prefix(builder.job)) else None
     return node is not None and not node.no_schedule
 
 
@@ -242,7 +242,7 @@ def _begin_run(builder: DecisionBuilder, node: str | None) -> DecisionBuilder:
 
 def cancel_pulls(builder: DecisionBuilder) -> DecisionBuilder:
     """Cancel the pulls that no update is waiting for."""
-    wanted = None if builder.status.deferred is None else pull_keys(builder.job)
+    wanted = None if builder.status.deferred is None else pull_key_prefix(builder.job)
     obsolete = tuple(
         record.key
         for record in builder.view.effects.values()

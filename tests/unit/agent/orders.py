@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from rmctl.agent.order import Order
+from rmctl.agent.start_request import StartRequest
 
 
-def an_order(**fields: Any) -> Order:
+def an_order(**fields: Any) -> StartRequest:
     defaults = {
         "job": "ch-1.primary.encode",
         "job_uid": "u1",
@@ -16,4 +16,4 @@ def an_order(**fields: Any) -> Order:
         "attempt": 1,
         "command": ("true",),
     }
-    return Order(**(defaults | fields))
+    return StartRequest(**(defaults | fields))

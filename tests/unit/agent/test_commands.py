@@ -10,11 +10,11 @@ import pytest
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.jobs.admission import NodeResources
 from rmctl.agent.jobs.supervisor import Supervisor
-from rmctl.agent.order import Applied, Outcome
-from rmctl.agent.server.commands import Commands
+from rmctl.agent.server.commands import CommandExecutor
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.server.outbox import Outbox
+from rmctl.agent.start_request import Applied, Outcome
 from rmctl.api.proto import agent_pb2 as wire
 
 pytestmark = pytest.mark.anyio
@@ -40,7 +40,7 @@ async def test_a_stop_that_cannot_be_journaled_is_executed_and_reported_as_defer
     outbox = Outbox(journal)
     images = ImageManager("none")
     supervisor = Stopping(tmp_path, "node-a", "127.0.0.1", NodeResources(4000, 4, 1024), outbox.report, images)
-    commands = Commands(journal, supervisor, LogShipper(supervisor, outbox), images)
+    commands = CommandExecutor(journal, supervisor, LogShipper(supervisor, outbox), images)
     stop = await commands.execute(wire.Command(effect_id="e1", stop=wire.Stop(instance_id="i1")))
     start = await commands.execute(wire.Command(effect_id="e2", start=wire.Start(instance_id="i2")))
     assert (stop.outcome, start.outcome) == (wire.Result.DEFERRED, wire.Result.DEFERRED)

@@ -6,7 +6,7 @@ import pytest
 
 from rmctl.agent.containers.podman import has_cpusets, translate_settings
 from rmctl.agent.jobs.containers import settings_of
-from rmctl.agent.order import Container
+from rmctl.agent.start_request import Container
 from tests.unit.agent.orders import an_order
 
 GPU = "GPU-7c1e2f3a-1111-2222-3333-444455556666"

@@ -8,7 +8,7 @@ import pytest
 
 from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.jobs.environment import build, fill, resolve_references
-from rmctl.agent.order import Probe
+from rmctl.agent.start_request import Probe
 from tests.unit.agent.orders import an_order
 
 GPU, MIG = (f"{kind}-0123abcd-0123-4567-89ab-0123456789ab" for kind in ("GPU", "MIG"))

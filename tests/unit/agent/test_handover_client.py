@@ -15,7 +15,7 @@ from anyio import to_thread
 
 from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.handover import Handover as AgentSide
-from rmctl.agent.order import Applied, Outcome
+from rmctl.agent.start_request import Applied, Outcome
 from rmctl.handover import Handover
 from tests.architecture.tree import ROOT
 from tests.support.waiting import until

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rmctl.agent.jobs.probes import ProbeHealth, after_liveness_probe, after_readiness_probe, after_time
-from rmctl.agent.order import Probe
+from rmctl.agent.start_request import Probe
 
 PROBE = Probe(tcp=80, period_seconds=5, grace_seconds=60, failures=3)
 BAD = "tcp 80 refuses"

@@ -15,7 +15,7 @@ from structlog.testing import capture_logs
 from rmctl.agent.containers.engine import EngineError
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.jobs.job_data import JobData
-from rmctl.agent.order import Container
+from rmctl.agent.start_request import Container
 from tests.support.privileges import unprivileged
 from tests.unit.agent.orders import an_order
 

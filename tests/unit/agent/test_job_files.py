@@ -15,14 +15,14 @@ from rmctl.agent.errors import InvalidSpec, JobRejected
 from rmctl.agent.jobs import job_files
 from rmctl.agent.jobs.job_files import FileLocations, rewrite, write
 from rmctl.agent.jobs.secret_memory import SecretMemory
-from rmctl.agent.order import JobFile
+from rmctl.agent.start_request import JobFile
 
 NAME = "b.primary.j"
 FULL_DISK = """
 import subprocess, tempfile
 from pathlib import Path
 from rmctl.agent.jobs.job_files import FileFolders, write, write_again
-from rmctl.agent.order import JobFile
+from rmctl.agent.start_request import JobFile
 disk = Path(tempfile.mkdtemp())
 subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", str(disk)], check=True)
 folders = FileFolders(disk / "jobs", "j", disk / "own", disk / "files" / "j.json")

@@ -24,7 +24,7 @@ from rmctl.agent.jobs.handover import (
     socket_path,
     trim_handover_payloads,
 )
-from rmctl.agent.order import Applied, Deferred, Outcome, Rejected
+from rmctl.agent.start_request import Applied, Deferred, Outcome, Rejected
 from rmctl.resources.records.agent_report import Instance
 
 pytestmark = pytest.mark.anyio

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.agent.order import Applied, Rejected
 from rmctl.agent.server.journal import Entry, Journal
+from rmctl.agent.start_request import Applied, Rejected
 
 
 def a_journal(path: Path) -> Journal:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from rmctl.agent.errors import InvalidSpec
-from rmctl.agent.order import Probe, from_document, from_wire
+from rmctl.agent.start_request import Probe, from_document, from_wire
 from rmctl.api.proto import agent_pb2 as wire
 
 

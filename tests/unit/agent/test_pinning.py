@@ -24,7 +24,7 @@ from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.pinning import OLDER_AGENT, Pinning, assign
 from rmctl.agent.jobs.probes import run_probe
 from rmctl.agent.jobs.supervisor import Supervisor
-from rmctl.agent.order import Applied, Order, Probe
+from rmctl.agent.start_request import Applied, Probe, StartRequest
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import instance_from_wire, instance_to_wire
 from rmctl.resources.records.agent_report import Instance
@@ -136,18 +136,18 @@ async def node(tmp_path: Path) -> AsyncIterator[Node]:
     await node.stop_jobs()
 
 
-def sleeping(attempt: int, cores: int) -> Order:
+def sleeping(attempt: int, cores: int) -> StartRequest:
     """An instance of the same job each time, as when two instances run during an `overlap` update."""
     return an_order(instance=f"pinned-{os.getpid()}-{attempt}", attempt=attempt, cores=cores, command=("sleep", "1000"))
 
 
-def find(supervisor: Supervisor, order: Order) -> JobInstance:
+def find(supervisor: Supervisor, order: StartRequest) -> JobInstance:
     instance = supervisor.find(order.instance)
     assert instance is not None
     return instance
 
 
-async def start(supervisor: Supervisor, order: Order) -> JobInstance:
+async def start(supervisor: Supervisor, order: StartRequest) -> JobInstance:
     assert isinstance(await supervisor.start(order, {}), Applied)
     return find(supervisor, order)
 

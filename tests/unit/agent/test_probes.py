@@ -17,7 +17,7 @@ import pytest
 
 from rmctl.agent.jobs import probes
 from rmctl.agent.jobs.probes import Inconclusive, ProbeTarget, run_probe
-from rmctl.agent.order import Probe
+from rmctl.agent.start_request import Probe
 from tests.support.agent_world import gone
 
 pytestmark = pytest.mark.anyio

@@ -15,7 +15,7 @@ from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import StreamLost
 from rmctl.agent.jobs.admission import NodeResources
 from rmctl.agent.jobs.supervisor import Supervisor
-from rmctl.agent.server.commands import Commands
+from rmctl.agent.server.commands import CommandExecutor
 from rmctl.agent.server.epoch import EpochFile
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import LogShipper
@@ -77,7 +77,7 @@ def parts(tmp_path: Path) -> AgentComponents:
         outbox,
         supervisor,
         tails,
-        Commands(journal, supervisor, tails, images),
+        CommandExecutor(journal, supervisor, tails, images),
         images,
         EpochFile(tmp_path / "epoch"),
     )

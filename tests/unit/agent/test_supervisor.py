@@ -20,11 +20,11 @@ from rmctl.agent.jobs.cleanup import stop_all
 from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.launch import NotLaunched, launch
 from rmctl.agent.jobs.supervisor import Supervisor
-from rmctl.agent.order import Applied, Deferred, Order, Probe
-from rmctl.agent.server.commands import Commands
+from rmctl.agent.server.commands import CommandExecutor
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import LogShipper
 from rmctl.agent.server.outbox import Outbox
+from rmctl.agent.start_request import Applied, Deferred, Probe, StartRequest
 from rmctl.agent.tasks import TaskFailed, supervised
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.records.agent_report import Instance
@@ -61,7 +61,7 @@ class Node:
                 await self._reported.wait()
         return exits[0]
 
-    async def run(self, order: Order) -> None:
+    async def run(self, order: StartRequest) -> None:
         assert isinstance(await self.supervisor.start(order, {}), Applied)
         await self.exit_of(order.instance)
 
@@ -83,7 +83,7 @@ async def a_node(data: Path) -> AsyncIterator[Node]:
         await to_thread.run_sync(lambda: stop_all(data, grace=0))
 
 
-def touching(uid: str, attempt: int = 1, then: str = "true") -> Order:
+def touching(uid: str, attempt: int = 1, then: str = "true") -> StartRequest:
     """A job that creates a file named after its instance."""
     instance = f"{uid}-{os.getpid()}-{attempt}"
     command = ("sh", "-c", f"touch {uid}{attempt}; {then}")
@@ -120,7 +120,7 @@ async def test_a_watcher_that_keeps_failing_stops_the_agent(tmp_path: Path) -> N
 async def test_a_start_that_fails_after_the_launch_is_adopted_and_not_repeated(tmp_path: Path) -> None:
     async with a_node(tmp_path) as node:
         journal = Journal(tmp_path / "journal")
-        commands = Commands(journal, node.supervisor, LogShipper(node.supervisor, Outbox(journal)), node.images)
+        commands = CommandExecutor(journal, node.supervisor, LogShipper(node.supervisor, Outbox(journal)), node.images)
         instance = touching("a").instance
         start = wire.Start(job_uid="a", instance_id=instance, job=JOB, command=["sh", "-c", "echo $$ >> pids; exit 3"])
         command = wire.Command(effect_id="e", start=start)

@@ -10,7 +10,7 @@ import pytest
 
 from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.jobs.environment import build
-from rmctl.agent.order import JobFile, Probe, files_from_wire, from_wire
+from rmctl.agent.start_request import JobFile, Probe, files_from_wire, from_wire
 from rmctl.api.agents.messages import (
     Malformed,
     command_to_wire,

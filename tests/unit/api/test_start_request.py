@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from rmctl.agent.order import from_wire
+from rmctl.agent.start_request import from_wire
 from rmctl.api.agents.messages import command_to_wire
 from rmctl.controllers.kinds.job import effects
 from rmctl.controllers.kinds.job.instances import InstanceId

@@ -60,7 +60,7 @@ class JobFile:
 
 
 @dataclass(frozen=True)
-class Order:
+class StartRequest:
     """A request to start an instance, without its secrets. Capacity is in thousandths of a vCPU, and memory in MiB."""
 
     job: str
@@ -121,21 +121,21 @@ def job_of(folder: str) -> tuple[str, str]:
     return ("default", folder) if len(parts) == 3 else (parts[0], ".".join(parts[1:]))
 
 
-def from_document(document: Document) -> Order:
+def from_document(document: Document) -> StartRequest:
     probes = {name: _stored_probe(document[name]) for name in ("readiness", "liveness")}
     lists = {name: tuple(document.get(name, ())) for name in ("command", "ports", "devices")}
     stored = document.get("container", {})
     container = Container(**(stored | {"entrypoint": tuple(stored.get("entrypoint", ()))}))
-    return Order(**(document | probes | lists | {"container": container}))
+    return StartRequest(**(document | probes | lists | {"container": container}))
 
 
 def _stored_probe(document: Document | None) -> Probe | None:
     return None if document is None else Probe(**(document | {"exec": tuple(document["exec"])}))
 
 
-def from_wire(start: wire.Start) -> Order:
+def from_wire(start: wire.Start) -> StartRequest:
     """Parse and validate a Start message. Raises InvalidSpec with the name of the invalid field."""
-    request = Order(
+    request = StartRequest(
         project=start.project or "default",
         job=start.job,
         job_uid=start.job_uid,
@@ -189,7 +189,7 @@ def _environment(start: wire.Start) -> dict[str, str]:
     return env | {name: value for name, value in extra.items() if value}
 
 
-def _validate(request: Order) -> None:
+def _validate(request: StartRequest) -> None:
     if not SAFE_ID.fullmatch(request.instance):
         raise InvalidSpec(
             "instance id: must be at most 128 characters, using only letters, digits, `.`, `_`, `@` and `-`"
