@@ -7,12 +7,12 @@ import os
 
 import structlog
 
-from rmctl.controllers.runtime.environment import settle_in
+from rmctl.controllers.runtime.environment import tune_interpreter
 
 
 def configure_like_server() -> None:
     """Configure the interpreter and logging as the server does, but discard the log output."""
-    settle_in()
+    tune_interpreter()
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
         processors=[

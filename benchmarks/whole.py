@@ -12,7 +12,7 @@ from benchmarks import lost, one_thread
 from benchmarks.floor import Floor, measure_floor
 from benchmarks.results import Result
 from benchmarks.served import Burst, Restart, run_in_subprocess, served
-from rmctl.controllers.kinds.node.lifecycle import REST_SECONDS
+from rmctl.controllers.kinds.node.lifecycle import HEALTHY_POLL_SECONDS
 
 ROUNDS = 3
 SMALL_VCPU, VCPU = 1.0, 6.0
@@ -62,7 +62,7 @@ def _rates(burst: Burst, nodes: int, floor: Floor) -> Iterator[Result]:
 async def _idle(nodes: int, jobs: int) -> list[Result]:
     """Measure an idle server, for long enough to include every node's periodic reconcile."""
     async with served(nodes, SMALL_VCPU, jobs=jobs) as server:
-        idle = await server.idle(REST_SECONDS)
+        idle = await server.idle(HEALTHY_POLL_SECONDS)
         memory = server.process.memory_info().rss / 2**20
         restarts = [await server.restart() for _ in range(ROUNDS)]
     restart = Restart(*map(median, zip(*restarts, strict=True)))

@@ -7,7 +7,7 @@ from pathlib import Path
 from rmctl.cli.client.kinds import find_kind
 from rmctl.cli.errors import UsageError
 from rmctl.cli.output.terminal import out, print_info
-from rmctl.controllers.definitions.files.discovery import TAKEN
+from rmctl.controllers.definitions.files.discovery import RESERVED_NAMES
 from rmctl.resources.names import KIND
 
 DEFINITION = '''\
@@ -157,7 +157,7 @@ def write(folder: Path, kind: str) -> int:
     """Write the three files under a directory. Raises UsageProblem if any of them already exists."""
     if not KIND.fullmatch(kind):
         raise UsageError(f'resource-manager "{kind}": must match {KIND.pattern}')
-    if find_kind(kind) is not None or kind in TAKEN:
+    if find_kind(kind) is not None or kind in RESERVED_NAMES:
         raise UsageError(f"resource-manager {kind}: the name is reserved")
     substitutions = {"kind": kind, "name": "".join(part.title() for part in kind.split("-")), "root": str(folder)}
     files = {

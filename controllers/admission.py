@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol
 
-from rmctl.controllers.expansion import Expected, expand, template_names
+from rmctl.controllers.expansion import ExpectedJob, expand, template_names
 from rmctl.controllers.messages import counted
 from rmctl.controllers.placement_requests import asks_of
 from rmctl.controllers.service_jobs import expand_service, in_service, template_name
@@ -41,8 +41,8 @@ NODE_SERVICES = "nodeServices"
 NOT_ENABLED = "node services are experimental and are not enabled on this server"
 ENABLE = "add experimental.nodeServices = true at the top of the `rmctl server --config` file, and restart the server"
 NO_ADDRESSES = "node services cannot reference job addresses"
-MARGIN = format_duration(FENCE_MARGIN_SECONDS)
-LEAST = f"{FENCE_MARGIN_SECONDS + LEAST_FENCE_SECONDS:g}"
+FENCE_MARGIN_TEXT = format_duration(FENCE_MARGIN_SECONDS)
+MIN_LOST_SECONDS_TEXT = f"{FENCE_MARGIN_SECONDS + LEAST_FENCE_SECONDS:g}"
 
 
 class Lookups(Protocol):
@@ -82,7 +82,7 @@ class Lookups(Protocol):
         """Return True if the experiment is enabled in the server settings."""
         ...
 
-    def fenced(self, pool: str) -> Iterable[str]:
+    def fenced_jobs(self, pool: str) -> Iterable[str]:
         """Return the pool's jobs that have `onDisconnect: stop`."""
         ...
 
@@ -119,7 +119,7 @@ def check(ref: Ref, spec: Spec, lookups: Lookups) -> list[str]:
     return warnings
 
 
-def expected(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[Expected, ...]:
+def expected_jobs(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[ExpectedJob, ...]:
     """Expand a bundle using the current templates. Raises Invalid if it cannot be expanded."""
     documents = {name: lookups.template(ref.project, name) for name in template_names(spec)}
     templates = {
@@ -133,7 +133,7 @@ def _bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[list[FieldErr
     if spec.resilience_policy is not None:
         problems += _pool("spec.resiliencePolicy.pool", spec.resilience_policy.pool, lookups)
     try:
-        jobs = expected(ref, spec, lookups)
+        jobs = expected_jobs(ref, spec, lookups)
         problems += _secrets(ref, jobs, lookups) + _fences(jobs, lookups) + _groups(jobs)
         problems += _parameters(ref, jobs, lookups) + _schedules(ref, jobs, lookups) + _addresses(spec, jobs)
     except Invalid as invalid:
@@ -141,7 +141,7 @@ def _bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[list[FieldErr
     return problems, _awaited_jobs(ref, jobs, lookups) + _bundle_warnings(jobs)
 
 
-def _bundle_warnings(jobs: Iterable[Expected]) -> list[str]:
+def _bundle_warnings(jobs: Iterable[ExpectedJob]) -> list[str]:
     """Return one warning per entry and field, including fields inherited from templates."""
     warnings = (
         text for job in jobs for text in _job_warnings(f"spec.jobs[{job.entry}]", job.spec, job.spec.requirements)
@@ -209,7 +209,7 @@ def _tiers(spec: NodeServiceSpec, pools: Iterable[str], lookups: Lookups) -> lis
     ]
 
 
-def _secrets(ref: Ref, jobs: Iterable[Expected], lookups: Lookups) -> list[FieldError]:
+def _secrets(ref: Ref, jobs: Iterable[ExpectedJob], lookups: Lookups) -> list[FieldError]:
     """Report missing secrets. All jobs of an entry use the same secrets, so only the first job is checked."""
     return [
         error
@@ -220,13 +220,13 @@ def _secrets(ref: Ref, jobs: Iterable[Expected], lookups: Lookups) -> list[Field
     ]
 
 
-def _parameters(ref: Ref, jobs: Iterable[Expected], lookups: Lookups) -> list[FieldError]:
+def _parameters(ref: Ref, jobs: Iterable[ExpectedJob], lookups: Lookups) -> list[FieldError]:
     """Report references to undefined parameters, except those already present in the stored spec."""
     missing = _missing_parameters(jobs)
     stored = lookups.stored(ref) if missing else None
     if isinstance(stored, BundleSpec):
         with suppress(Invalid):
-            missing -= _missing_parameters(expected(ref, stored, lookups))
+            missing -= _missing_parameters(expected_jobs(ref, stored, lookups))
     paths = {job.key.job: f"spec.jobs[{job.entry}]" for job in jobs}
     errors = [
         FieldError(f"{paths[job]}.{field}", f'no parameter "{name}"', f"add it to {paths[job]}.parameters")
@@ -235,7 +235,7 @@ def _parameters(ref: Ref, jobs: Iterable[Expected], lookups: Lookups) -> list[Fi
     return list(dict.fromkeys(errors))
 
 
-def _addresses(spec: BundleSpec, jobs: Iterable[Expected]) -> list[FieldError]:
+def _addresses(spec: BundleSpec, jobs: Iterable[ExpectedJob]) -> list[FieldError]:
     """Report references to jobs or ports that do not exist in this bundle."""
     primary = {job.key.job: job for job in jobs if job.key.role == ROLES[0]}
     entries = [entry.job_name for entry in spec.jobs]
@@ -255,14 +255,14 @@ def _addresses(spec: BundleSpec, jobs: Iterable[Expected]) -> list[FieldError]:
     return list(dict.fromkeys(problems))
 
 
-def _references(jobs: Iterable[Expected]) -> Iterator[tuple[str, JobReference]]:
+def _references(jobs: Iterable[ExpectedJob]) -> Iterator[tuple[str, JobReference]]:
     """Yield each job reference together with its field path."""
     for job in jobs:
         for field, text in job.texts_with_references():
             yield from ((f"spec.jobs[{job.entry}].{field}", reference) for reference in job_references([text]))
 
 
-def _awaited_jobs(ref: Ref, jobs: Iterable[Expected], lookups: Lookups) -> list[str]:
+def _awaited_jobs(ref: Ref, jobs: Iterable[ExpectedJob], lookups: Lookups) -> list[str]:
     """Warn about references to missing jobs in other bundles. These are not errors: the jobs may be created later."""
     warnings: dict[str, str] = {}
     for field, reference in _references(jobs):
@@ -282,7 +282,7 @@ def _job_names(bundle: Document | None) -> set[str]:
     }
 
 
-def _missing_parameters(jobs: Iterable[Expected]) -> set[tuple[str, str, str]]:
+def _missing_parameters(jobs: Iterable[ExpectedJob]) -> set[tuple[str, str, str]]:
     """Return a (job, field, parameter) tuple for each reference to an undefined parameter."""
     return {
         (job.key.job, field, name.removeprefix(PARAMETER))
@@ -293,7 +293,7 @@ def _missing_parameters(jobs: Iterable[Expected]) -> set[tuple[str, str, str]]:
     }
 
 
-def _schedules(ref: Ref, jobs: Iterable[Expected], lookups: Lookups) -> list[FieldError]:
+def _schedules(ref: Ref, jobs: Iterable[ExpectedJob], lookups: Lookups) -> list[FieldError]:
     """Report fields that conflict with the schedule or require one, unless the stored spec has the same conflicts."""
     conflicts = _schedule_conflicts(jobs)
     stored = lookups.stored(ref) if conflicts else None
@@ -302,7 +302,7 @@ def _schedules(ref: Ref, jobs: Iterable[Expected], lookups: Lookups) -> list[Fie
             conflicts = {
                 location: text
                 for location, text in conflicts.items()
-                if location not in _schedule_conflicts(expected(ref, stored, lookups))
+                if location not in _schedule_conflicts(expected_jobs(ref, stored, lookups))
             }
     paths = {job.key.job: f"spec.jobs[{job.entry}]" for job in jobs}
     return list(
@@ -310,7 +310,7 @@ def _schedules(ref: Ref, jobs: Iterable[Expected], lookups: Lookups) -> list[Fie
     )
 
 
-def _schedule_conflicts(jobs: Iterable[Expected]) -> dict[tuple[str, str], str]:
+def _schedule_conflicts(jobs: Iterable[ExpectedJob]) -> dict[tuple[str, str], str]:
     """Return the schedule-related errors, keyed by (job, field)."""
     conflicts = {}
     for job in jobs:
@@ -323,20 +323,20 @@ def _schedule_conflicts(jobs: Iterable[Expected]) -> dict[tuple[str, str], str]:
     return conflicts
 
 
-def _fences(jobs: Iterable[Expected], lookups: Lookups) -> list[FieldError]:
+def _fences(jobs: Iterable[ExpectedJob], lookups: Lookups) -> list[FieldError]:
     """Report jobs with `onDisconnect: stop` whose pool declares nodes lost before the job can be stopped."""
     errors = {}
     for job in jobs:
         limits = _disconnect_settings(job.spec.pool, lookups)
         if job.spec.on_disconnect == "stop" and not limits.fences:
-            problem = f"`stop` needs {MARGIN} before a node is declared lost, but pool {job.spec.pool} has lostSeconds"
-            hint = f"set disconnect.lostSeconds to at least {LEAST} in pool {job.spec.pool}, or use onDisconnect: hold"
+            problem = f"`stop` needs {FENCE_MARGIN_TEXT} before a node is declared lost, but pool {job.spec.pool} has lostSeconds"
+            hint = f"set disconnect.lostSeconds to at least {MIN_LOST_SECONDS_TEXT} in pool {job.spec.pool}, or use onDisconnect: hold"
             path = f"spec.jobs[{job.entry}].onDisconnect"
             errors[job.entry] = FieldError(path, f"{problem} {limits.lost_seconds:g}", hint)
     return list(errors.values())
 
 
-def _groups(jobs: Iterable[Expected]) -> list[FieldError]:
+def _groups(jobs: Iterable[ExpectedJob]) -> list[FieldError]:
     """Report a co-located group that requests too many kinds of devices on its node."""
     paths = {job.key.job: f"spec.jobs[{job.entry}].coLocateWith" for job in jobs}
     primary = {job.key.job: job.spec for job in jobs if job.key.role == ROLES[0]}
@@ -375,12 +375,12 @@ def _criteria(spec: PoolSpec, known: Collection[str]) -> list[FieldError]:
 
 
 def _lost_timeout(ref: Ref, spec: PoolSpec, lookups: Lookups) -> list[FieldError]:
-    fenced_jobs = () if spec.disconnect.fences else sorted(lookups.fenced(ref.name))
+    fenced_jobs = () if spec.disconnect.fences else sorted(lookups.fenced_jobs(ref.name))
     if not fenced_jobs:
         return []
     problem = (
-        f"must be at least {LEAST}: {fenced_jobs[0]} has onDisconnect `stop`, "
-        f"which needs {MARGIN} before a node is declared lost"
+        f"must be at least {MIN_LOST_SECONDS_TEXT}: {fenced_jobs[0]} has onDisconnect `stop`, "
+        f"which needs {FENCE_MARGIN_TEXT} before a node is declared lost"
     )
     return [FieldError("spec.disconnect.lostSeconds", problem, "")]
 

@@ -71,7 +71,7 @@ class Budget:
 
 
 @dataclass(frozen=True)
-class Go:
+class Proceed:
     needs_permit: bool = True
     exempt: bool = False
     """True if the request is exempt from the budget."""
@@ -86,7 +86,7 @@ class Wait:
     """The blocking job, which is still running, holds a permit, or is not ready."""
 
 
-def may_disturb(job: Job, siblings: Sequence[Job], request: Request, budget: Budget) -> Go | Wait:
+def may_disrupt(job: Job, siblings: Sequence[Job], request: Request, budget: Budget) -> Proceed | Wait:
     """Decide whether the job may be disrupted. `siblings` are the other jobs in its bundle or node service.
 
     Co-located jobs move together: all of them must be allowed, and they do not wait for each other's permits.
@@ -98,15 +98,15 @@ def may_disturb(job: Job, siblings: Sequence[Job], request: Request, budget: Bud
     return next((verdict for verdict in verdicts if isinstance(verdict, Wait)), verdicts[0])
 
 
-def _evaluate(job: Job, others: Sequence[Job], request: Request, budget: Budget) -> Go | Wait:
+def _evaluate(job: Job, others: Sequence[Job], request: Request, budget: Budget) -> Proceed | Wait:
     if request.urgency < Urgency.OVERRIDE and is_running_to_completion(job):
         return Wait("RunningToCompletion", job)
     if not is_serving(job):
-        return Go(needs_permit=False)
+        return Proceed(needs_permit=False)
     peers = peers_of(job, others, with_stopped=request.cause == "move")
     is_last = bool(peers) and not request.overlap and not any(map(_is_available, peers))
     if request.urgency >= Urgency.IMMEDIATE or (budget.all_at_once and request.cause != "move"):
-        return Go(exempt=True, leaves_none_ready=is_last)
+        return Proceed(exempt=True, leaves_none_ready=is_last)
     other_replica, same_group = _permit_holders(job, others)
     if other_replica or len(same_group) >= budget.max_unavailable:
         return Wait("Busy", (other_replica or same_group)[0])
@@ -115,7 +115,7 @@ def _evaluate(job: Job, others: Sequence[Job], request: Request, budget: Budget)
             return Wait("Busy", same_group[0])
         if request.cause != "addresses":  # the peers may be down because they have the old address too
             return Wait("LastReady", peers[0])
-    return Go(leaves_none_ready=is_last)
+    return Proceed(leaves_none_ready=is_last)
 
 
 def _is_available(job: Job) -> bool:
@@ -188,11 +188,11 @@ def urgency_of_drain(drain: Drain, now: float) -> Urgency:
     """Return the drain's current urgency. An interruption counts as a forced drain."""
     if not drain.runs or not (drain.spec.force or drain.status.force):
         return Urgency.NORMAL
-    immediate_at = drain_hurries_at(drain)
+    immediate_at = drain_escalates_at(drain)
     return Urgency.IMMEDIATE if immediate_at is not None and now >= immediate_at else Urgency.FORCED
 
 
-def drain_hurries_at(drain: Drain) -> float | None:
+def drain_escalates_at(drain: Drain) -> float | None:
     """Return the Unix time at which a forced drain stops waiting for permits."""
     started, ends_at = drain.status.started, drain.status.ends_at
     return None if started is None or ends_at is None else ends_at - (ends_at - started) * FINAL_SHARE_OF_DRAIN

@@ -32,7 +32,7 @@ ROLE_LABEL = "rmctl/role"
 JOB_LABEL = "rmctl/job"
 TEMPLATE_LABEL = "rmctl/template"
 LEGACY_RUN_KEEP_MIB = 2048
-RULES = (
+ENTRY_ONLY_FIELDS = (
     "jobName",
     "template",
     "count",
@@ -43,8 +43,18 @@ RULES = (
     "runToCompletion",
     "startDateTime",
 )
-PROCESS = {"command", "image", "container", "working_dir", "env", "secret_env", "parameters", "restarted_at", "node"}
-POLICY = {"essential", "on_runtime_failure", "max_restarts_per_hour"}
+PROCESS_FIELDS = {
+    "command",
+    "image",
+    "container",
+    "working_dir",
+    "env",
+    "secret_env",
+    "parameters",
+    "restarted_at",
+    "node",
+}
+FAILURE_POLICY_FIELDS = {"essential", "on_runtime_failure", "max_restarts_per_hour"}
 """The failure policy fields. Changing them does not restart a running instance."""
 
 MOST_FINGERPRINTS = 4096
@@ -53,7 +63,7 @@ _fingerprints: dict[int, tuple[JobSpec, str]] = {}
 
 
 @dataclass(frozen=True)
-class Expected:
+class ExpectedJob:
     """A job that should exist. `document` is its spec without defaults, and `entry` is its index in `spec.jobs`."""
 
     key: JobKey
@@ -88,7 +98,7 @@ def template_names(spec: BundleSpec) -> tuple[str, ...]:
     return tuple(dict.fromkeys(map(_template, spec.jobs)))
 
 
-def expand(name: str, spec: BundleSpec, templates: Mapping[str, TemplateSpec]) -> tuple[Expected, ...]:
+def expand(name: str, spec: BundleSpec, templates: Mapping[str, TemplateSpec]) -> tuple[ExpectedJob, ...]:
     """Return the bundle's jobs in entry order, with the primary replica first.
 
     Raises Invalid with all errors found after applying templates and placement rules.
@@ -133,7 +143,7 @@ class Interruptions(NamedTuple):
 
 
 def interruptions(
-    existing: Mapping[JobKey, JobSpec], desired: Iterable[Expected], runs: Mapping[JobKey, str] | None = None
+    existing: Mapping[JobKey, JobSpec], desired: Iterable[ExpectedJob], runs: Mapping[JobKey, str] | None = None
 ) -> Interruptions:
     """Classify the affected jobs. A job ends if it was removed from the bundle, or is stopped and would need a restart.
 
@@ -153,10 +163,10 @@ def restarts(current: JobSpec, desired: JobSpec, run: str = "") -> bool:
 
     `run` is the instance's run fingerprint. It differs from the current spec's while that spec's image is being pulled.
     """
-    return another_run(current, desired, run) and not (current.by_clock and desired.by_clock)
+    return needs_new_instance(current, desired, run) and not (current.by_clock and desired.by_clock)
 
 
-def another_run(current: JobSpec, desired: JobSpec, run: str = "") -> bool:
+def needs_new_instance(current: JobSpec, desired: JobSpec, run: str = "") -> bool:
     """Return True if the desired spec needs a new instance. An earlier restart of the individual job is preserved."""
     restarted = latest((current.restarted_at, desired.restarted_at))
     return run_fingerprint(desired.model_copy(update={"restarted_at": restarted})) not in (
@@ -168,7 +178,7 @@ def another_run(current: JobSpec, desired: JobSpec, run: str = "") -> bool:
 def _merged(entry: JobEntry, template: TemplateSpec | None) -> Document:
     """Merge an entry over its template, adding default requirements, the image list and the file digests."""
     inherited = {} if template is None else _explicit_fields(template, _template(entry))
-    document = with_defaults(over_template(without(_explicit_fields(entry), *RULES), inherited))
+    document = with_defaults(over_template(without(_explicit_fields(entry), *ENTRY_ONLY_FIELDS), inherited))
     images = [*inherited.get("images", ()), *filter(None, [document.get("image")])]
     return {**document, **({"images": list(dict.fromkeys(images))} if images else {})}
 
@@ -222,7 +232,7 @@ def _job(
     merged: Document,
     rules: _Rules,
     errors: list[FieldError],
-) -> Expected | None:
+) -> ExpectedJob | None:
     backup = role == "backup"
     entry = spec.jobs[index]
     key = JobKey(bundle, role, member_name(entry.job_name, member))
@@ -266,16 +276,16 @@ def _job(
         TEMPLATE_LABEL: document["template"],
         **({SCHEDULE_LABEL: "true"} if parsed.by_clock else {}),
     }
-    return Expected(key, index, document, parsed, labels)
+    return ExpectedJob(key, index, document, parsed, labels)
 
 
-def _with_reference_labels(job: Expected) -> Expected:
+def _with_reference_labels(job: ExpectedJob) -> ExpectedJob:
     """Add a label for each other bundle that the job references, so that it is enqueued when those jobs move."""
     others = {uses_label(reference.bundle): "true" for reference in job.references if reference.bundle}
     return replace(job, labels={**job.labels, USES_OTHERS: "true", **others}) if others else job
 
 
-def _without_port(job: Expected) -> Iterator[FieldError]:
+def _without_port(job: ExpectedJob) -> Iterator[FieldError]:
     """Report references to the job's own port if it has no ports."""
     if not job.spec.requirements.required_host_ports:
         for field, text in job.texts_with_references():
@@ -465,9 +475,11 @@ def run_fingerprint(spec: JobSpec) -> str:
         return cached[1]
     digest = fingerprint(
         {
-            **spec.model_dump(mode="json", include=PROCESS, exclude_defaults=True),
+            **spec.model_dump(mode="json", include=PROCESS_FIELDS, exclude_defaults=True),
             **({"files": files} if (files := _files_of_run(spec)) else {}),
-            "requirements": spec.requirements.model_dump(mode="json", exclude=POLICY, exclude_defaults=True),
+            "requirements": spec.requirements.model_dump(
+                mode="json", exclude=FAILURE_POLICY_FIELDS, exclude_defaults=True
+            ),
         }
     )
     if len(_fingerprints) >= MOST_FINGERPRINTS:

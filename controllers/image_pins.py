@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from rmctl.controllers.expansion import Expected, run_fingerprint
+from rmctl.controllers.expansion import ExpectedJob, run_fingerprint
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import latest
 from rmctl.resources.kinds.bundle import Bundle
@@ -22,13 +22,13 @@ LOCAL_BUILDS = "localhost/"
 class Slot(NamedTuple):
     """A desired job spec, paired with the stored job if it exists."""
 
-    wanted: JobSpec
+    desired: JobSpec
     job: Job | None
 
 
 def pin_bundle(
     bundle: Bundle,
-    expected: Sequence[Expected],
+    expected: Sequence[ExpectedJob],
     documents: Mapping[str, Document],
     jobs: Mapping[str, Job],
     restorable: Sequence[ImagePin],
@@ -45,7 +45,7 @@ def pin_bundle(
         slots = list(slots_by_name.values())
         sole = slots[0].job if len(slots) == 1 else None
         restarted_at = latest((bundle.spec.restarted_at, None if sole is None else sole.spec.restarted_at))
-        pin = _pin(entry, slots[0].wanted, slots, restarted_at, bundle.status.images, restorable)
+        pin = _pin(entry, slots[0].desired, slots, restarted_at, bundle.status.images, restorable)
         pins.append(pin)
         # A lone job records its own digest. Leaving it out of the spec lets `rmctl restart JOB` resolve the tag again.
         if len(slots) > 1 or _reported_digest(slots[0], restarted_at) is None:
@@ -116,7 +116,7 @@ def _reported_digest(slot: Slot, restarted_at: float | None) -> tuple[float, str
     job = slot.job
     if job is None or job.status.image_digest is None or _is_later(restarted_at, job.spec.restarted_at):
         return None
-    if job.status.run_fingerprint != run_fingerprint(job.spec) or _version(job.spec) != _version(slot.wanted):
+    if job.status.run_fingerprint != run_fingerprint(job.spec) or _version(job.spec) != _version(slot.desired):
         return None
     return job.status.ready_at or math.inf, job.status.image_digest
 

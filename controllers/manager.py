@@ -10,7 +10,7 @@ from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.retention import CHORES
 from rmctl.controllers.fleet.silence import SilenceDetector
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.placement_settings import PLAIN, Scheduling
+from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.runtime.controller import Controller
 from rmctl.controllers.runtime.driver import EffectDriver
 from rmctl.controllers.runtime.effects import EffectWorkers
@@ -43,7 +43,7 @@ class Manager:
         gather_seconds: float = 0.0,
         dry: bool = False,
         retention: Retention | None = None,
-        scheduling: Scheduling = PLAIN,
+        scheduling: Scheduling = DEFAULT_SCHEDULING,
         membership: Membership | None = None,
     ) -> None:
         """With `dry`, effects are recorded but not applied. Without `retention`, finished work is retained forever.
@@ -78,8 +78,8 @@ class Manager:
             )
             for driver in drivers
         )
-        self.hearing = SilenceDetector(store, environment, self.passes.epoch)
-        self.upkeep = None if retention is None else Housekeeping(store, environment, retention, CHORES)
+        self.silence_detector = SilenceDetector(store, environment, self.passes.epoch)
+        self.housekeeping = None if retention is None else Housekeeping(store, environment, retention, CHORES)
         self._taken_over = False
 
     def take_over(self) -> None:
@@ -97,15 +97,15 @@ class Manager:
         self.passes.start()  # first, since effects are claimed in the transaction that records them
         for workers in self.effects:
             workers.start()
-        self.hearing.start()
-        if self.upkeep is not None:
-            self.upkeep.start()
+        self.silence_detector.start()
+        if self.housekeeping is not None:
+            self.housekeeping.start()
 
     def stop(self) -> None:
         """Stop reconciles before effect workers, so that every outcome is stored."""
-        if self.upkeep is not None:
-            self.upkeep.stop()
-        self.hearing.stop()
+        if self.housekeeping is not None:
+            self.housekeeping.stop()
+        self.silence_detector.stop()
         self.passes.stop()
         for workers in self.effects:
             workers.stop()

@@ -9,7 +9,7 @@ from rmctl.resources.kinds.job_entry import PORT, JobEntry, host_port, port_of_m
 from rmctl.resources.substitution import OWN_PORT, with_values
 
 PORTS = "requiredHostPorts"
-TEXTS = ("command", "env", "readiness", "liveness")
+PORT_SUBSTITUTION_FIELDS = ("command", "env", "readiness", "liveness")
 """The fields in which `${port}` is substituted."""
 PROBES = ("readiness", "liveness")
 PORT_OF_URL = re.compile(r"http://[^/]*:([0-9]+)(?:/|$)", re.ASCII)
@@ -38,7 +38,9 @@ def member_document(entry: JobEntry, merged: Document, member: int) -> Document:
     if not ports:
         return document
     values = {OWN_PORT: str(_number(ports[0]))}
-    return document | {field: with_values(document[field], values) for field in TEXTS if field in document}
+    return document | {
+        field: with_values(document[field], values) for field in PORT_SUBSTITUTION_FIELDS if field in document
+    }
 
 
 def probe_problem(entry: JobEntry, merged: Document) -> tuple[str, str] | None:

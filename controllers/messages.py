@@ -23,7 +23,7 @@ def fix_and_restart(problem: str, owner: str) -> str:
     return f"{problem}. Fix the cause, then re-apply the {owner.partition('/')[0]} or run `rmctl restart {owner}`"
 
 
-def give_up_node(node: str) -> str:
+def node_lost_command(node: str) -> str:
     """Return the command that declares a node permanently lost."""
     return f"`rmctl node lost {node}`"
 

@@ -18,13 +18,17 @@ from rmctl.resources.records.messages import NOT_READY
 
 TargetState = Literal["none", "ordered", "prepared", "runs", "ready", "offers", "applied", "over"]
 """`offers`: the target is ready to take over the source's output. `applied`: it has taken over."""
-UP: dict[Strategy, TargetState] = {"stopThenStart": "prepared", "overlap": "ready", "handover": "applied"}
+REQUIRED_TARGET_STATE: dict[Strategy, TargetState] = {
+    "stopThenStart": "prepared",
+    "overlap": "ready",
+    "handover": "applied",
+}
 """The state that the target must reach before the source may stop."""
 _PROGRESS: tuple[TargetState, ...] = ("none", "ordered", "prepared", "runs", "ready", "offers", "applied")
 MoveCommand = Literal["prepare", "begin", "start", "pause", "apply", "resume", "stop source", "stop target"]
 
 
-class Seen(NamedTuple):
+class MoveState(NamedTuple):
     """The observed state of a move. `late` is True if the current phase has passed its deadline."""
 
     source_over: bool = False
@@ -43,18 +47,18 @@ def has_had_turn(phase: MovePhase) -> bool:
     return phase not in ("pending", "placing", "preparing")
 
 
-def is_past_return(strategy: str, phase: str) -> bool:
+def is_committed(strategy: str, phase: str) -> bool:
     """Return True if the source has been told to stop, after which the move cannot be aborted."""
     return phase == "stoppingSource" or (strategy == "stopThenStart" and phase == "startingTarget")
 
 
-def next_phase(strategy: Strategy, phase: MovePhase, state: Seen) -> tuple[MovePhase, str]:
+def next_phase(strategy: Strategy, phase: MovePhase, state: MoveState) -> tuple[MovePhase, str]:
     """Return the next phase, with a reason if it ends the move. An unchanged phase means that the move must wait."""
     if phase in ("done", "aborted", "lost"):
         return phase, ""
     if phase == "stoppingSource":
         return _while_source_stops(strategy, state)
-    if is_past_return(strategy, phase):
+    if is_committed(strategy, phase):
         if _at_least(state.target, "ready"):
             return "done", ""
         if state.target == "over":
@@ -65,8 +69,8 @@ def next_phase(strategy: Strategy, phase: MovePhase, state: Seen) -> tuple[MoveP
     return _before_commit(strategy, phase, state)
 
 
-def _before_commit(strategy: Strategy, phase: MovePhase, state: Seen) -> tuple[MovePhase, str]:
-    target_ready = _at_least(state.target, UP[strategy])
+def _before_commit(strategy: Strategy, phase: MovePhase, state: MoveState) -> tuple[MovePhase, str]:
+    target_ready = _at_least(state.target, REQUIRED_TARGET_STATE[strategy])
     if state.source_over:
         if target_ready and strategy != "stopThenStart":
             return "done", "the old instance ended first"
@@ -95,7 +99,7 @@ _WAITED_FOR: dict[MovePhase, str] = {
 }
 
 
-def _while_source_stops(strategy: Strategy, state: Seen) -> tuple[MovePhase, str]:
+def _while_source_stops(strategy: Strategy, state: MoveState) -> tuple[MovePhase, str]:
     if not state.source_over:
         forward = strategy != "stopThenStart" and state.late and state.target != "over"
         return (
@@ -111,7 +115,9 @@ def _while_source_stops(strategy: Strategy, state: Seen) -> tuple[MovePhase, str
     return ("startingTarget", "") if strategy == "stopThenStart" else ("done", "")
 
 
-def commands_for(strategy: Strategy, phase: MovePhase, state: Seen, *, pause_ordered: bool) -> frozenset[MoveCommand]:
+def commands_for(
+    strategy: Strategy, phase: MovePhase, state: MoveState, *, pause_ordered: bool
+) -> frozenset[MoveCommand]:
     """Return the commands that apply in a phase. Each is executed only once, even if it is issued repeatedly."""
     match phase:
         case "preparing":

@@ -76,7 +76,7 @@ def fenced(start: EffectRecord | None) -> bool:
     return start is not None and start.request["spec"].get("onDisconnect") == "stop"
 
 
-def gives_up_lost_instance(rule: str, start: EffectRecord | None) -> bool:
+def may_replace_lost_instance(rule: str, start: EffectRecord | None) -> bool:
     """Return True if the job's current `onDisconnect` rule allows replacing an instance on a lost node.
 
     `stop` guarantees that two instances never run concurrently, so it allows this only if the node stops the instance.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
-from rmctl.controllers.disruption import Go, Wait, is_serving
+from rmctl.controllers.disruption import Proceed, Wait, is_serving
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_references import LISTS, changed_peers, job_references, reference_of
@@ -23,7 +23,7 @@ def restarting_peers(spec: JobSpec, before: Mapping[str, str]) -> list[str]:
     return _restarting(spec, changed_peers(spec.peers, before))
 
 
-def after_backup(job: Job, siblings: Iterable[Job], verdict: Go | Wait) -> Go | Wait:
+def after_backup(job: Job, siblings: Iterable[Job], verdict: Proceed | Wait) -> Proceed | Wait:
     """Make a primary yield the permit to a backup job that is also waiting to restart for new addresses."""
     if isinstance(verdict, Wait) or not verdict.needs_permit or verdict.exempt or job.spec.role != "primary":
         return verdict

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.instance_description import GPU, PROCESS, planned_shape
 from rmctl.controllers.instance_types import is_declared
-from rmctl.controllers.placement_settings import PLAIN, Scheduling
+from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.placement import (
     CONTAINER,
@@ -163,7 +163,7 @@ def exclusive(spec: JobSpec, siblings: Sequence[Mate]) -> bool:
 
 
 def policy_of(
-    pool: PoolSpec, scheduling: Scheduling = PLAIN, *, archived: bool = False, supply: Supply = NO_SUPPLY
+    pool: PoolSpec, scheduling: Scheduling = DEFAULT_SCHEDULING, *, archived: bool = False, supply: Supply = NO_SUPPLY
 ) -> PoolPolicy:
     """Return the pool's placement policy. An archived pool is being deleted and accepts no new jobs."""
     tiers = tuple(_tier(tier, scheduling, supply, pool.limits.spend_per_hour) for tier in pool.tiers)

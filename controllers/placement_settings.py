@@ -50,7 +50,7 @@ class Scheduling:
         """The criterion names that may appear in ranking levels."""
         return (*CRITERION_NAMES, *ALIASES, *(scorer.id for plugin in self.plugins for scorer in plugin.scorers))
 
-    def strangers(self, pool: PoolSpec) -> tuple[str, ...]:
+    def unknown_criteria(self, pool: PoolSpec) -> tuple[str, ...]:
         """Return the criteria in the pool's ranking that no plugin provides. These are ignored."""
         levels = () if isinstance(pool.ranking, str) else pool.ranking.levels
         known = self.criteria
@@ -66,7 +66,7 @@ class Scheduling:
 
     def _levels(self, pool: PoolSpec, ranking: CustomRanking) -> Document | str:
         """Return the levels without unknown criteria, or the default ranking if no level remains."""
-        unknown = self.strangers(pool)
+        unknown = self.unknown_criteria(pool)
         if not unknown:
             return ranking.model_dump(by_alias=True)
         levels = [
@@ -99,4 +99,4 @@ def _plugin_document(plugin: Plugin) -> Document:
     }
 
 
-PLAIN = Scheduling()
+DEFAULT_SCHEDULING = Scheduling()

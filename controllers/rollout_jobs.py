@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.rollout import Batch, Failure, Member, Policy, State
-from rmctl.controllers.undo_rules import Change
+from rmctl.controllers.undo_rules import RolloutOrigin
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.durations import format_duration
@@ -29,7 +29,7 @@ def spec_version(spec: JobSpec) -> str:
     return fingerprint({"run": run, "files": {path: file.content for path, file in spec.files.items()}})
 
 
-def policy_of(owner: Bundle | NodeService, change: Change, specs: Iterable[tuple[JobSpec, JobSpec]]) -> Policy:
+def policy_of(owner: Bundle | NodeService, change: RolloutOrigin, specs: Iterable[tuple[JobSpec, JobSpec]]) -> Policy:
     """`specs` pairs each outdated job's current and desired spec. Undos and plain restarts skip the canary."""
     update = owner.spec.update
     default_min_ready = GUARDED_MIN_READY_SECONDS if change.undone_on_failure(update.on_failure) else 0.0

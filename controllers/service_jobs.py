@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from rmctl.controllers.expansion import Expected, expand
+from rmctl.controllers.expansion import ExpectedJob, expand
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.defaults import DEFAULT_POOL, service_entry
 from rmctl.resources.instants import rfc3339
@@ -25,7 +25,7 @@ def template_name(name: str, spec: NodeServiceSpec) -> str:
     return spec.job.template or name
 
 
-def expand_service(name: str, spec: NodeServiceSpec, templates: Mapping[str, TemplateSpec]) -> Expected:
+def expand_service(name: str, spec: NodeServiceSpec, templates: Mapping[str, TemplateSpec]) -> ExpectedJob:
     """Return the service's job, not yet bound to a node. Raises Invalid with all errors."""
     try:
         (job,) = expand(name, bundle_of(name, spec), templates)
@@ -50,7 +50,7 @@ def in_service(error: FieldError) -> FieldError:
     return replace(error, path=path, message=error.message.replace(ENTRY, FIELD), hint=error.hint.replace(ENTRY, FIELD))
 
 
-def document_on(job: Expected, node: str, pool: str, generation: int) -> Document:
+def document_on(job: ExpectedJob, node: str, pool: str, generation: int) -> Document:
     """Return the job's spec for one node."""
     bound = {"jobName": node, "node": node, "pool": pool, "nodeService": True}
     return {**job.document, **bound, "historyGeneration": generation}
@@ -62,6 +62,6 @@ def selects(spec: NodeServiceSpec, node: Node, pool: Pool | None) -> bool:
     return spec.selects(node.spec.pool, node.spec.tier or ("" if fixed is None else fixed.name), node.labels)
 
 
-def is_there(node: NodeStatus) -> bool:
+def is_present(node: NodeStatus) -> bool:
     """Return True if the node's agent has connected, and the node has not been terminated or written off."""
     return node.terminate is None and not node.given_up and node.phase in ("running", "silent", "lost")

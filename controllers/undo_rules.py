@@ -12,7 +12,7 @@ from rmctl.resources.resource import Resource
 
 
 @dataclass(frozen=True)
-class Change:
+class RolloutOrigin:
     """The origin of the version that a bundle or node service is rolling out."""
 
     guarded: bool = False
@@ -27,11 +27,13 @@ class Change:
         return not self.undo and (self.guarded or on_failure == "undo")
 
 
-def observe_change(owner: Resource[Any, Any], templates: Iterable[Resource[Any, Any]], reader: FleetReader) -> Change:
+def observe_change(
+    owner: Resource[Any, Any], templates: Iterable[Resource[Any, Any]], reader: FleetReader
+) -> RolloutOrigin:
     """Read the origin of the owner's current version. `templates` are the existing templates that it uses."""
     origins = [reader.origin(resource) for resource in (owner, *templates)]
     latest = max(origin.written_at for origin in origins)
     undo = any(origin.repeats is not None and origin.written_at == latest for origin in origins)
     restored = origins[0].repeats if origins[0].written_at == latest else None
     restorable = tuple(reader.pinned_images(owner.uid, restored)) if undo else ()
-    return Change(any(origin.guarded for origin in origins), undo, restorable)
+    return RolloutOrigin(any(origin.guarded for origin in origins), undo, restorable)

@@ -17,7 +17,7 @@ from rmctl.controllers.definitions.runner.execution import reconcile, resolve
 from rmctl.controllers.definitions.sdk.context import Cancellation
 from rmctl.controllers.definitions.sdk.effects import EndPass
 from rmctl.controllers.definitions.sdk.models import Definition
-from rmctl.controllers.definitions.server.definitions import Source
+from rmctl.controllers.definitions.server.definitions import DefinitionFile
 from rmctl.controllers.definitions.server.passes import DefinitionPasses
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
@@ -229,8 +229,8 @@ class ThreadRunners:
         self.crash_effect = ""
         self.died = False
 
-    def find(self, ref: Ref) -> Source:
-        return Source(Path(f"{ref.kind}.resource_manager.py"), "in this process")
+    def find(self, ref: Ref) -> DefinitionFile:
+        return DefinitionFile(Path(f"{ref.kind}.resource_manager.py"), "in this process")
 
     def acquire(self, _path: Path, _digest: str, _project: str) -> _ThreadRunner:
         return _ThreadRunner(self._definition, self._clock, self.crash_effect, self._record_death)

@@ -15,7 +15,7 @@ from starlette.routing import Route
 from rmctl.api.http.move_metrics import MoveMetrics
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
-from rmctl.controllers.fleet.status_index import ConditionKey, Lines
+from rmctl.controllers.fleet.status_index import ConditionKey, StatusSnapshot
 from rmctl.resources.kinds.job import Job
 from rmctl.store import changes, effects, pauses, queue, resources
 from rmctl.store.cluster import servers
@@ -163,7 +163,7 @@ def restart_causes(notification: ResourceWritten) -> list[str]:
     return [cause for cause in RESTART_CAUSES if getattr(new, cause) > getattr(old, cause)]
 
 
-def store_metrics(tx: Tx, lines: Lines) -> Iterator[Metric]:
+def store_metrics(tx: Tx, lines: StatusSnapshot) -> Iterator[Metric]:
     """Yield gauges read from the store. Only pool names are used as label values, as their cardinality is low."""
     unsettled = lines.unsettled.values()
     waits = sorted((line.waiting_since, line.kind) for line in unsettled if line.waiting_since is not None)

@@ -33,7 +33,7 @@ from rmctl.cli.server.sockets import local_host_names, tcp_socket, unix_socket
 from rmctl.controllers.definitions.ipc.processes import Limits
 from rmctl.controllers.definitions.server.host import DefinitionHost
 from rmctl.controllers.manager import Manager
-from rmctl.controllers.placement_settings import PLAIN, Scheduling
+from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.drain_preview import preview_drain
 from rmctl.controllers.planning.preview import explain, preview
@@ -49,7 +49,7 @@ from rmctl.controllers.providers.machines.catalog_refresh import CatalogRefresh
 from rmctl.controllers.providers.machines.cloud import Cloud
 from rmctl.controllers.providers.messages import MailServer, MessageDriver
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
-from rmctl.controllers.runtime.environment import Threads, settle_in
+from rmctl.controllers.runtime.environment import Threads, tune_interpreter
 from rmctl.controllers.runtime.housekeeping import Retention
 from rmctl.controllers.runtime.passes import GATHER_SECONDS
 from rmctl.resources.names import Ref
@@ -87,7 +87,7 @@ class Server:
     def __init__(
         self,
         settings: ServerSettings,
-        scheduling: Scheduling = PLAIN,
+        scheduling: Scheduling = DEFAULT_SCHEDULING,
         plugins: Plugins | None = None,
         clouds: Sequence[Cloud] = (),
     ) -> None:
@@ -181,7 +181,7 @@ class Server:
         undo_task = asyncio.create_task(UndoWatcher(services, app.state.threads).run())
         serving = self._start_http(app, http)
         renewal_task = asyncio.create_task(self._renew_certificate()) if self._authority else None
-        settle_in()
+        tune_interpreter()
         self._ready = True
         await asyncio.to_thread(self._warn_if_paused)
         print(f"rmctl server ready  unix:{self.http_socket}  pid {os.getpid()}", flush=True)
@@ -313,7 +313,7 @@ class Server:
             explain=lambda tx, job: explain(
                 tx, job, self._manager.fleet, self._store.heard_since(self._manager.started_at)
             ),
-            copy_fleet=self._manager.fleet.scratch,
+            copy_fleet=self._manager.fleet.copy_view,
             scratch=lambda tx, bundles, view: fleet_after(tx, bundles, self._manager.fleet, view),
             plan=lambda tx, bundle, traced, planned: preview(tx, bundle, self._manager.fleet, planned, traced=traced),
             plan_service=lambda tx, service, planned: preview_service(tx, service, self._manager.fleet, planned),
@@ -325,7 +325,7 @@ class Server:
             preview_drain=lambda tx, nodes, spec: preview_drain(tx, nodes, spec, self._manager.fleet),
             replay=lambda tx, event: replay(tx, event, self._manager.fleet),
             secrets=self._secrets,
-            attach_dev_session=self._definitions.lend,
+            attach_dev_session=self._definitions.attach_dev_session,
             shape=self._definitions.shapes.find_shape,
             shapes=self._definitions.shapes.list_shared,
             execute=self._execute,

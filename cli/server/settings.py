@@ -16,7 +16,7 @@ from pydantic import AfterValidator, Field
 from rmctl.api.listeners import InvalidListenAddress, listener
 from rmctl.cli.server.store_url import store_problem
 from rmctl.controllers.definitions import shipped
-from rmctl.controllers.definitions.files.discovery import Folders
+from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.placement.plugins.interface import Plugin
 from rmctl.resources.kinds.job_entry import JobName, SecretKey
@@ -289,13 +289,13 @@ def _number(text: str) -> int | float | str:
         return text
 
 
-def folders(projects: Mapping[str, str]) -> Folders:
+def folders(projects: Mapping[str, str]) -> SearchPath:
     """Return the directories that definitions are loaded from."""
     project_dirs = {name: Path(path).expanduser().absolute() for name, path in projects.items()}
     cwd = Path.cwd()
     if "default" not in project_dirs and (cwd / ".rm").is_dir():
         project_dirs["default"] = cwd
-    return Folders(user_folder(), project_dirs, Path(shipped.__file__).parent)
+    return SearchPath(user_folder(), project_dirs, Path(shipped.__file__).parent)
 
 
 def user_folder() -> Path:

@@ -6,15 +6,15 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from rmctl.controllers.definitions.files.loading import Unusable
+from rmctl.controllers.definitions.files.loading import InvalidDefinition
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed
-from rmctl.controllers.definitions.ipc.processes import Limits, Process
+from rmctl.controllers.definitions.ipc.processes import Limits, RunnerProcess
 from rmctl.controllers.definitions.runner.dev_session import DevRunner
 from rmctl.resources.canonical_json import Document
 
 MAX_IDLE = 8
-UNUSABLE_SECONDS = 10.0
-UNUSABLE_TIMES = 2.0
+MIN_LOAD_RETRY_SECONDS = 10.0
+LOAD_RETRY_FACTOR = 2.0
 """After a failed load, the retry delay is this multiple of the time that the attempt took."""
 
 
@@ -30,18 +30,18 @@ class RunnerPool:
         self._clock = clock
         self._pid_directory = pid_directory
         self._lock = threading.Lock()
-        self._idle: list[Process] = []
-        self._checked_out: set[Process] = set()
+        self._idle: list[RunnerProcess] = []
+        self._checked_out: set[RunnerProcess] = set()
         self._load_failures: dict[tuple[Path, str], tuple[float, str]] = {}
         self._closed = False
 
-    def acquire(self, path: Path, digest: str, project: str = "") -> Process | DevRunner:
+    def acquire(self, path: Path, digest: str, project: str = "") -> RunnerProcess | DevRunner:
         """Return a development session or a runner for this file and digest. Raises InvalidDefinition."""
         terminal = self.dev_sessions.connect(project, path)
         if terminal is not None:
             return terminal
         with self._lock:
-            usable = [runner for runner in self._idle if runner.alive and runner.channel.quiet]
+            usable = [runner for runner in self._idle if runner.alive and runner.channel.is_idle]
             stale = [
                 runner
                 for runner in self._idle
@@ -52,10 +52,10 @@ class RunnerPool:
             if match is not None:
                 self._checked_out.add(match)
         for runner in stale:
-            runner.end()
+            runner.stop()
         return match or self._start_unless_broken(path, digest)
 
-    def release(self, process: Process | DevRunner, response: Document) -> None:
+    def release(self, process: RunnerProcess | DevRunner, response: Document) -> None:
         """Return a runner to the pool, unless it was interrupted or its last response marks it as not reusable.
 
         A runner that still has `busy` threads is killed. Beyond MAX_IDLE runners, the longest-idle one is stopped.
@@ -69,14 +69,14 @@ class RunnerPool:
                 self._idle.append(process)
             surplus = [process] if self._closed else [self._idle.pop(0)] if len(self._idle) > MAX_IDLE else []
         for runner in surplus:
-            runner.end()
+            runner.stop()
 
-    def retire(self, process: Process | DevRunner, *, now: bool = False) -> None:
+    def retire(self, process: RunnerProcess | DevRunner, *, now: bool = False) -> None:
         """Stop a runner. With `now`, kill it without a grace period."""
-        if isinstance(process, Process):
+        if isinstance(process, RunnerProcess):
             with self._lock:
                 self._checked_out.discard(process)
-        process.end(now=now)
+        process.stop(now=now)
 
     def close(self) -> None:
         """Stop idle runners and interrupt busy ones, which their callers must still release."""
@@ -87,27 +87,27 @@ class RunnerPool:
         for runner in busy:
             runner.interrupt()
         for runner in idle:
-            runner.end()
+            runner.stop()
 
-    def _start_unless_broken(self, path: Path, digest: str) -> Process:
+    def _start_unless_broken(self, path: Path, digest: str) -> RunnerProcess:
         """Start a runner, unless the file recently failed to load or another thread is retrying it."""
         key, started_at = (path, digest), self._clock()
         with self._lock:
             retry_at, reason = self._load_failures.get(key, (0.0, ""))
             if reason and started_at < retry_at:
-                raise Unusable(reason)
+                raise InvalidDefinition(reason)
             if reason:
                 self._load_failures[key] = (started_at + self.limits.load_seconds + self.limits.grace_seconds, reason)
         try:
             process = self._started(path, digest)
-        except Unusable as error:
+        except InvalidDefinition as error:
             now = self._clock()
             with self._lock:
                 self._load_failures = {
                     other_key: entry for other_key, entry in self._load_failures.items() if entry[0] > now
                 }
                 self._load_failures[key] = (
-                    now + max(UNUSABLE_SECONDS, UNUSABLE_TIMES * (now - started_at)),
+                    now + max(MIN_LOAD_RETRY_SECONDS, LOAD_RETRY_FACTOR * (now - started_at)),
                     str(error),
                 )
             raise
@@ -115,8 +115,8 @@ class RunnerPool:
             self._load_failures.pop(key, None)
         return process
 
-    def _started(self, path: Path, digest: str) -> Process:
-        process = Process(path, digest, self.limits, self._pid_directory)
+    def _started(self, path: Path, digest: str) -> RunnerProcess:
+        process = RunnerProcess(path, digest, self.limits, self._pid_directory)
         with self._lock:
             self._checked_out.add(process)
             closed = self._closed
@@ -128,14 +128,14 @@ class RunnerPool:
                 process.deadline = float(deadline)
                 return process
         self.retire(process, now=True)
-        raise Unusable(str(response.get("unusable", f"{path}: the runner sent an invalid message")))
+        raise InvalidDefinition(str(response.get("unusable", f"{path}: the runner sent an invalid message")))
 
 
 def _reusable(response: Document) -> bool:
     return not {"spent", "busy", "cancelled"} & response.keys()
 
 
-class NotLent(Exception):
+class DevSessionRejected(Exception):
     """The kind is defined by a different file, or already has a development session."""
 
     def __init__(self, message: str, hint: str) -> None:
@@ -152,13 +152,13 @@ class DevSessions:
         self._attach_lock = threading.Lock()
         self._sockets: dict[tuple[str, Path], Path] = {}
 
-    def lend(self, project: str, path: Path, socket: Path) -> None:
+    def attach(self, project: str, path: Path, socket: Path) -> None:
         """Route this file's reconciles in this project to `socket`. Raises DevSessionRejected."""
         with self._attach_lock:
             other = self.connect(project, path)
             if other is not None:
-                other.end()
-                raise NotLent(
+                other.stop()
+                raise DevSessionRejected(
                     f'{path} already has a development session (pid {other.pid}) for project "{project}"',
                     "stop that session with Ctrl-C first",
                 )

@@ -14,14 +14,14 @@ from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 
 
-class Requested(NamedTuple):
+class DrainResult(NamedTuple):
     """`tightened`: a running drain became forced or now ends earlier. `unchanged`: it was already as strict."""
 
     drain: Drain
     outcome: Literal["created", "tightened", "unchanged"]
 
 
-def request(tx: Tx, node: str, document: Document) -> Requested:
+def request(tx: Tx, node: str, document: Document) -> DrainResult:
     """Drain a node. `document` is the drain's spec, and may omit the node name.
 
     A running drain keeps its start time, takes the earlier of the two deadlines, and stays forced once forced.
@@ -31,12 +31,12 @@ def request(tx: Tx, node: str, document: Document) -> Requested:
     existing = resources.find(tx, ref)
     if isinstance(existing, Drain) and existing.runs:
         stored = _tighten(tx, existing, document)
-        return Requested(stored, "unchanged" if stored is existing else "tightened")
+        return DrainResult(stored, "unchanged" if stored is existing else "tightened")
     if existing is not None:
         resources.drop_finalizers(tx, existing)
     created = resources.create(tx, ref, {**document, "node": node})
     assert isinstance(created, Drain)
-    return Requested(created, "created")
+    return DrainResult(created, "created")
 
 
 def _tighten(tx: Tx, drain: Drain, document: Document) -> Drain:

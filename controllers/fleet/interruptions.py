@@ -14,14 +14,14 @@ from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 
 
-class Recorded(NamedTuple):
+class InterruptionResult(NamedTuple):
     """The outcome is `unchanged` if the notice repeats the node's current notice or is weaker than it."""
 
     interruption: Interruption
     outcome: Literal["created", "changed", "unchanged"]
 
 
-def record(tx: Tx, node: str, document: Document) -> Recorded:
+def record(tx: Tx, node: str, document: Document) -> InterruptionResult:
     """Store an interruption notice and cordon the node. `document` is the spec, and may omit the node name.
 
     A new notice updates an active interruption and replaces a finished one. An agent may resend a notice at any time,
@@ -33,18 +33,18 @@ def record(tx: Tx, node: str, document: Document) -> Recorded:
     if isinstance(existing, Interruption):
         is_same = _is_same(existing.spec, notice)
         if is_same and notice.source == "agent":
-            return Recorded(existing, "unchanged")
+            return InterruptionResult(existing, "unchanged")
         if existing.in_force and (is_same or _is_weaker(notice, existing.spec)):
             events.add(tx, existing.ref, existing.uid, notice.event())  # no reconcile will see this notice
-            return Recorded(existing, "unchanged")
+            return InterruptionResult(existing, "unchanged")
         if existing.in_force:
             stored = resources.replace(tx, existing, document={**existing.document, **document})
             assert isinstance(stored, Interruption)
-            return Recorded(stored, "changed")
+            return InterruptionResult(stored, "changed")
         resources.drop_finalizers(tx, existing)
     created = resources.create(tx, ref, {**document, "node": node})
     assert isinstance(created, Interruption)
-    return Recorded(created, "created")
+    return InterruptionResult(created, "created")
 
 
 def _is_same(existing: InterruptionSpec, notice: InterruptionSpec) -> bool:

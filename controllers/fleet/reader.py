@@ -80,7 +80,7 @@ class FleetReader(Reader):
         """Return the starts that the node rejected after a Unix time, oldest first, excluding invalid specs."""
         return effects.refused_starts(self._tx, node, since)
 
-    def ended_at_once(self, node: str, since: float, within: float) -> Sequence[Instance]:
+    def early_exits(self, node: str, since: float, within: float) -> Sequence[Instance]:
         """Return instances that exited on their own after `since`, within `within` seconds of starting, never ready."""
         return nodes.ended_at_once(self._tx, node, since, within)
 
@@ -110,9 +110,9 @@ class FleetReader(Reader):
         """Return True if a pending job ahead of this job may fit. Previews ignore the backlog."""
         return self._tx.writable and self._fleet.backlog(job.spec.pool).is_outranked(job.uid)
 
-    def unheard_nodes(self, pool: str) -> tuple[frozenset[str], bool]:
+    def unconnected_nodes(self, pool: str) -> tuple[frozenset[str], bool]:
         """Return the schedulable nodes that have not connected since the server started, and True if none has."""
-        return self._fleet.unheard_nodes(pool)
+        return self._fleet.unconnected_nodes(pool)
 
     def pending_reservations(self, pool: str, own: Ref) -> Sequence[Reservation]:
         """Return the pool's pending reservations, oldest first. Paused reservations other than `own` are excluded."""

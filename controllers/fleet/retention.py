@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from rmctl.controllers.runtime.housekeeping import AT_ONCE
+from rmctl.controllers.runtime.housekeeping import DELETE_BATCH_SIZE
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.labels import SCHEDULE_LABEL
@@ -30,14 +30,15 @@ def delete_expired(tx: Tx) -> list[Callable[[Tx], None]]:
     tx.corrupt_rows = {}
     before = tx.now - MOVE_RETENTION_SECONDS
     expired = (*_migrations(tx, before), *_drains_and_interruptions(tx, before), *_bundles(tx))
-    return [partial(_delete, ref=ref) for ref in expired[:AT_ONCE]]
+    return [partial(_delete, ref=ref) for ref in expired[:DELETE_BATCH_SIZE]]
 
 
 def drop_cron_runs(tx: Tx) -> list[Callable[[Tx], None]]:
     """Prune old cron runs: a per-minute job accumulates 40,000 effects per month, and every reconcile reads them."""
     keys = retention.old_effects_of(tx, "job", SCHEDULE_LABEL, tx.now - CRON_RUN_RETENTION_SECONDS)
     return [
-        partial(retention.drop_effects, keys=keys[start : start + AT_ONCE]) for start in range(0, len(keys), AT_ONCE)
+        partial(retention.drop_effects, keys=keys[start : start + DELETE_BATCH_SIZE])
+        for start in range(0, len(keys), DELETE_BATCH_SIZE)
     ]
 
 

@@ -34,7 +34,7 @@ TRANSIENT_REASONS = frozenset(
     {"-", "Starting", "Stopping", "Scheduled", "RollingOut", "Booting", "Deleting", "Busy", "Reloading", "Replacing"}
 )
 TRANSIENT_GRACE_SECONDS = 300.0
-IN_ORDER = attrgetter("name", "project", "uid")
+SORT_KEY = attrgetter("name", "project", "uid")
 NO_LABELS: Mapping[str, str] = {}
 
 
@@ -47,7 +47,7 @@ class ConditionKey(NamedTuple):
     reason: str
 
 
-class Line(NamedTuple):
+class StatusEntry(NamedTuple):
     """The indexed fields of one resource. `name` is the display name.
 
     `since` is the last transition time of `ready`, or 0 if the resource has not been reconciled since its spec changed.
@@ -109,14 +109,14 @@ class Line(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Lines:
+class StatusSnapshot:
     """An immutable snapshot of the index at one revision."""
 
     revision: int = -1
-    by_uid: Mapping[str, Line] = field(default_factory=dict)
-    by_kind: Mapping[str, tuple[Line, ...]] = field(default_factory=dict)
+    by_uid: Mapping[str, StatusEntry] = field(default_factory=dict)
+    by_kind: Mapping[str, tuple[StatusEntry, ...]] = field(default_factory=dict)
     """Each tuple is sorted by name, project and uid."""
-    unsettled: Mapping[str, Line] = field(default_factory=dict)
+    unsettled: Mapping[str, StatusEntry] = field(default_factory=dict)
     """Keyed by uid. Most queries only need to scan these entries."""
     condition_counts: Counter[ConditionKey] = field(default_factory=Counter)
     project_counts: Counter[str] = field(default_factory=lambda: Counter(default=1))
@@ -128,11 +128,11 @@ class Lines:
     def __len__(self) -> int:
         return sum(map(len, self.by_kind.values()))
 
-    def of(self, kind: str) -> tuple[Line, ...]:
+    def of(self, kind: str) -> tuple[StatusEntry, ...]:
         return self.by_kind.get(kind, ())
 
     @property
-    def pending_jobs(self) -> list[Line]:
+    def pending_jobs(self) -> list[StatusEntry]:
         return [entry for entry in self.unsettled.values() if entry.kind == "job" and entry.pending]
 
     @property
@@ -140,7 +140,7 @@ class Lines:
         """`default`, plus every project that has resources."""
         return tuple(sorted(filter(None, self.project_counts)))
 
-    def problems(self, now: float) -> tuple[Line, ...]:
+    def problems(self, now: float) -> tuple[StatusEntry, ...]:
         return tuple(entry for entry in self.unsettled.values() if entry.is_problem(now))
 
     def changing(self) -> int:
@@ -153,7 +153,7 @@ class Lines:
         problems = (problem for entry in entries for problem in entry.alertable)
         return sorted(problems, key=attrgetter("since", "ref", "condition"))
 
-    def within(self, projects: frozenset[str] | None) -> Lines:
+    def within(self, projects: frozenset[str] | None) -> StatusSnapshot:
         """Return a snapshot limited to these projects. It omits fleet-wide kinds, `by_uid` and condition counts."""
         if projects is None:
             return self
@@ -161,7 +161,7 @@ class Lines:
             kind: tuple(entry for entry in entries if entry.project in projects)
             for kind, entries in self.by_kind.items()
         }
-        return Lines(
+        return StatusSnapshot(
             self.revision,
             by_kind={kind: entries for kind, entries in kinds.items() if entries},
             unsettled={uid: entry for uid, entry in self.unsettled.items() if entry.project in projects},
@@ -175,12 +175,12 @@ class StatusIndex:
     """Holds the latest committed snapshot. Safe to read from any thread."""
 
     def __init__(self) -> None:
-        self._committed = Lines()
-        self._staged: Lines | None = None
+        self._committed = StatusSnapshot()
+        self._staged: StatusSnapshot | None = None
         self._catching_up = Lock()
         """Prevents concurrent readers from duplicating work. The writer never acquires it."""
 
-    def read(self, tx: Tx) -> Lines:
+    def read(self, tx: Tx) -> StatusSnapshot:
         """Return a snapshot at least as recent as `tx`. In a write transaction, it matches `tx` exactly.
 
         A write may still roll back, in which case its revision numbers are reused. Its snapshot is therefore only
@@ -201,7 +201,7 @@ class StatusIndex:
             self._committed = staged
 
 
-def _caught_up(old: Lines, tx: Tx) -> Lines:
+def _caught_up(old: StatusSnapshot, tx: Tx) -> StatusSnapshot:
     head = changes.head(tx)
     if head <= old.revision:
         return old
@@ -211,7 +211,7 @@ def _caught_up(old: Lines, tx: Tx) -> Lines:
     return _updated(old, head, set(uids), listing.rows_of(tx, uids))
 
 
-def _updated(old: Lines, revision: int, stale: set[str], rows: Iterable[Any]) -> Lines:
+def _updated(old: StatusSnapshot, revision: int, stale: set[str], rows: Iterable[Any]) -> StatusSnapshot:
     """Return a copy with the `stale` entries replaced by `rows`. Only rows with a new version are parsed."""
     added, corrupt = [], {uid: ref for uid, ref in old.corrupt.items() if uid not in stale}
     for row in rows:
@@ -219,21 +219,21 @@ def _updated(old: Lines, revision: int, stale: set[str], rows: Iterable[Any]) ->
             stale.remove(row.uid)
             continue
         try:
-            added.append(line_of(verified(row)))
+            added.append(entry_of(verified(row)))
         except Corrupt as error:
             corrupt[row.uid] = error.ref
     by_uid, unsettled = dict(old.by_uid), dict(old.unsettled)
     removed = [by_uid.pop(uid) for uid in stale if uid in by_uid]
     kinds = {kind: list(old.of(kind)) for kind in {entry.kind for entry in (*removed, *added)}}
     for entry in removed:
-        del kinds[entry.kind][bisect_left(kinds[entry.kind], IN_ORDER(entry), key=IN_ORDER)]
+        del kinds[entry.kind][bisect_left(kinds[entry.kind], SORT_KEY(entry), key=SORT_KEY)]
         unsettled.pop(entry.uid, None)
     for entry in added:
-        insort(kinds[entry.kind], entry, key=IN_ORDER)
+        insort(kinds[entry.kind], entry, key=SORT_KEY)
         by_uid[entry.uid] = entry
         if not entry.is_settled:
             unsettled[entry.uid] = entry
-    return Lines(
+    return StatusSnapshot(
         revision,
         by_uid,
         {kind: tuple(entries) for kind, entries in sorted({**old.by_kind, **kinds}.items()) if entries},
@@ -244,11 +244,11 @@ def _updated(old: Lines, revision: int, stale: set[str], rows: Iterable[Any]) ->
     )
 
 
-def _count_conditions(entries: Iterable[Line]) -> Counter[ConditionKey]:
+def _count_conditions(entries: Iterable[StatusEntry]) -> Counter[ConditionKey]:
     return Counter(key for entry in entries for key in entry.condition_keys)
 
 
-def line_of(row: Any) -> Line:
+def entry_of(row: Any) -> StatusEntry:
     """Build an entry from raw JSON, which is several times faster than model validation. Common values are interned."""
     kind, status, spec = intern(row.kind), json.loads(row.status), json.loads(row.spec)
     conditions = {condition["type"]: condition for condition in status.get("conditions") or ()}
@@ -264,7 +264,7 @@ def line_of(row: Any) -> Line:
     labels = NO_LABELS if row.labels == "{}" else json.loads(row.labels)
     waiting_since = status.get("waitingSince") if kind in ("job", "reservation") else None
     states = tuple((type_, "Unknown" if outdated else c["status"], c["reason"]) for type_, c in conditions.items())
-    return Line(
+    return StatusEntry(
         row.uid,
         kind,
         intern(row.project),

@@ -11,7 +11,7 @@ from typing import Any
 from rmctl.controllers.fleet.backlog import Backlog, Pending
 from rmctl.controllers.fleet.pool_nodes import PoolNodes
 from rmctl.controllers.fleet.status_index import StatusIndex
-from rmctl.controllers.placement_settings import PLAIN, Scheduling
+from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.placement import Amounts, Atom, Claim, FleetView, NodeDevices, NodeView, Spare, node_devices
 from rmctl.placement.filters import DEDICATED, accepts_some_tenant
 from rmctl.placement.services import Service
@@ -56,7 +56,7 @@ class Fleet:
     under that lock is therefore consistent with the view.
     """
 
-    def __init__(self, store: Store, scheduling: Scheduling = PLAIN) -> None:
+    def __init__(self, store: Store, scheduling: Scheduling = DEFAULT_SCHEDULING) -> None:
         self.scheduling = scheduling
         self.status_index = StatusIndex()
         self._store = store
@@ -110,7 +110,7 @@ class Fleet:
         with self._store.publishing:
             yield
 
-    def unheard_nodes(self, pool: str) -> tuple[frozenset[str], bool]:
+    def unconnected_nodes(self, pool: str) -> tuple[frozenset[str], bool]:
         """Return the schedulable nodes that have not connected since the server started, and True if none has."""
         if pool not in self._unconnected_cache:
             self._unconnected_cache[pool] = self._find_unconnected(pool)
@@ -135,7 +135,7 @@ class Fleet:
             self.backlogs[pool] = Backlog(self.view, by_name=may_reject)
         return self.backlogs[pool]
 
-    def scratch(self) -> FleetView:
+    def copy_view(self) -> FleetView:
         """Return a copy of the current view."""
         with self.planning():
             return self.view.copy()

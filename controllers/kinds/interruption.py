@@ -44,10 +44,10 @@ DRAIN_SECONDS: Mapping[NoticeKind, float] = {"spot-interruption": 90.0, "rebalan
 """Drain timeout for notices without a deadline."""
 AVOID_TIER_SECONDS = 180.0
 """Shorter than a rebalance drain, so that the tier can still be used if no other tier has capacity."""
-CHECK_SECONDS = 5.0
+POLL_INTERVAL_SECONDS = 5.0
 """Polling interval for the drain and the jobs that remain on the node."""
-GONE = frozenset({"lost", "terminated", "released"})
-ENDS: Mapping[Outcome, str] = {
+GONE_PHASES = frozenset({"lost", "terminated", "released"})
+OUTCOME_MESSAGES: Mapping[Outcome, str] = {
     "nodeGone": "the node was deleted",
     "lapsed": "the machine was not reclaimed, so its node is schedulable again",
     "withdrawn": "the notice was withdrawn, so the node is schedulable again",
@@ -66,9 +66,9 @@ class InterruptionView:
     """How the pool handles rebalance recommendations."""
     drain: Drain | None = None
     blocks: Sequence[NoSchedule] = ()
-    here: Collection[Ref] = ()
+    jobs_on_node: Collection[Ref] = ()
     """Jobs with a claim on the node."""
-    living: Collection[str] = ()
+    live_job_uids: Collection[str] = ()
     """UIDs of the jobs that have a live instance on the node."""
     jobs: Mapping[Ref, Job] = field(default_factory=dict)
     """Jobs that are on the node, or were during an earlier reconcile."""
@@ -100,8 +100,8 @@ class InterruptionController:
             rule="drain" if pool is None else pool.spec.interruption.rebalance,
             drain=reader.by_name(Drain, resource.name),
             blocks=tuple(reader.blocks(resource.name)),
-            here=owners,
-            living={instance.uid for instance in reader.instances(node=resource.name) if instance.alive},
+            jobs_on_node=owners,
+            live_job_uids={instance.uid for instance in reader.instances(node=resource.name) if instance.alive},
             jobs=_find_jobs(owners | known, reader),
             holds_volumes=is_new_notice and bool(reader.jobs_with_volumes_on(node.name)),
         )
@@ -166,14 +166,14 @@ def _is_alive(view: InterruptionView, expected_end: float) -> bool:
 
 def _track_jobs(resource: Interruption, view: InterruptionView, status: InterruptionStatus) -> InterruptionStatus:
     """Classify the jobs that have left the node since the notice as moved or lost."""
-    gone = view.node is None or view.node.status.phase in GONE
+    gone = view.node is None or view.node.status.phase in GONE_PHASES
     moved, lost = set(status.moved_jobs), set(status.lost_jobs)
     previous_reclaims = {hosted.ref: hosted.reclaims for hosted in status.jobs}
     remaining: list[HostedJob] = []
     for ref, job in view.jobs.items():
         reclaims = job.status.restarts.reclaimed
         before = previous_reclaims.get(ref, reclaims)
-        is_here = ref in view.here or (job.uid in view.living and not gone)
+        is_here = ref in view.jobs_on_node or (job.uid in view.live_job_uids and not gone)
         if reclaims > before and not is_here:
             lost.add(people(ref.name))
         elif job.status.node not in (None, resource.name) and not is_here:
@@ -221,14 +221,14 @@ def _end(resource: Interruption, view: InterruptionView, status: InterruptionSta
     drains: tuple[CancelDrain, ...] = ()
     is_same_drain = status.drain is not None and view.drain is not None and status.drain.uid == view.drain.uid
     if ends_now and outcome != "nodeGone" and status.made_drain and is_same_drain:
-        drains = (CancelDrain(resource.name, f"{resource.ref}: {ENDS[outcome]}"),)
+        drains = (CancelDrain(resource.name, f"{resource.ref}: {OUTCOME_MESSAGES[outcome]}"),)
         blocks += (Unblock(resource.name, DRAINING, f"drain/{resource.name}"),)
-    ready = condition("Ready", True, outcome[0].upper() + outcome[1:], ENDS[outcome])
+    ready = condition("Ready", True, outcome[0].upper() + outcome[1:], OUTCOME_MESSAGES[outcome])
     return Decision(
         updated(status, outcome=outcome, jobs=(), conditions=(ready,)),
         finalizers=(),
         changes=(*blocks, *_label(view, None), *drains),
-        events=(Event("NodeInterruptionEnded", ENDS[outcome]),) if ends_now else (),
+        events=(Event("NodeInterruptionEnded", OUTCOME_MESSAGES[outcome]),) if ends_now else (),
         wake=(view.node.ref,) if ends_now and view.node is not None else (),
     )
 
@@ -249,11 +249,11 @@ def _summary(drain: Drain | None, previous: DrainSummary | None) -> DrainSummary
 
 def _next_check(node: Node, status: InterruptionStatus, now: float) -> float | None:
     """Return the requeue delay. An unresponsive node is polled until it is lost; after that, it enqueues this."""
-    if node.status.phase in GONE or status.lapses_at is None or (node.status.terminate and not status.jobs):
+    if node.status.phase in GONE_PHASES or status.lapses_at is None or (node.status.terminate and not status.jobs):
         return None
     remaining = status.lapses_at - now
     is_draining = status.jobs or (status.drain is not None and status.drain.phase not in DRAIN_ENDS)
-    return CHECK_SECONDS if remaining <= 0 or (is_draining and remaining > CHECK_SECONDS) else remaining
+    return POLL_INTERVAL_SECONDS if remaining <= 0 or (is_draining and remaining > POLL_INTERVAL_SECONDS) else remaining
 
 
 def _ready(node: Node, status: InterruptionStatus, rule: Rule) -> Condition:
@@ -263,7 +263,7 @@ def _ready(node: Node, status: InterruptionStatus, rule: Rule) -> Condition:
         if names
     ]
     tally = f": {', '.join(parts)}" if parts else ""
-    if node.status.phase in GONE:
+    if node.status.phase in GONE_PHASES:
         return condition("Ready", True, "NodeGone", f"{node.name} is gone{tally}")
     if rule == "ignore":
         return condition("Ready", True, "Ignored", f"ignored: pool {node.spec.pool} ignores recommendations")

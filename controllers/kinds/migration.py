@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.move_rules import is_past_return
+from rmctl.controllers.move_rules import is_committed
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.resources.conditions import Condition, condition
@@ -19,7 +19,7 @@ from rmctl.store import listing
 from rmctl.store.db.transaction import Tx
 
 ALREADY_MOVING = "AlreadyMoving"
-WORDS: dict[MovePhase, str] = {
+PHASE_MESSAGES: dict[MovePhase, str] = {
     "pending": "is waiting for its turn",
     "placing": "is looking for a target node",
     "preparing": "is preparing the new instance on {target}",
@@ -123,12 +123,12 @@ def _of_move(previous: MigrationStatus, job: Job, move: Move) -> MigrationStatus
 
 def _conditions(migration: Migration, status: MigrationStatus) -> Iterator[Condition]:
     phase = status.phase
-    description = WORDS[phase].format(source=status.source_node, target=status.target_node)
+    description = PHASE_MESSAGES[phase].format(source=status.source_node, target=status.target_node)
     message = f"{description}: {status.reason}" if status.over and status.reason else status.reason or description
     yield condition("Ready", phase == "done", phase[0].upper() + phase[1:], message)
     if status.over:
         yield condition("Abortable", False, "Finished", "the move has finished")
-    elif status.strategy is not None and is_past_return(status.strategy, phase):
+    elif status.strategy is not None and is_committed(status.strategy, phase):
         why = f"the old instance on {status.source_node} was told to stop, so the move must run to completion"
         yield condition("Abortable", False, "PastPointOfNoReturn", why)
     else:
@@ -147,9 +147,11 @@ def _events(migration: Migration, status: MigrationStatus) -> Iterator[Event]:
     for times in status.phases:
         if (times.name, times.started_at) in before or times.name in ("done", "aborted", "lost"):
             continue
-        description = WORDS[times.name].format(source=status.source_node, target=status.target_node)
+        description = PHASE_MESSAGES[times.name].format(source=status.source_node, target=status.target_node)
         yield Event("MigrationPhase", f"{migration.spec.job} {description}", payload={"phase": times.name})
     if status.phase == "done":
         yield Event("MigrationCompleted", f"{migration.spec.job} is running on {status.target_node}")
     elif status.over:
-        yield Event("MigrationAborted", f"{migration.spec.job}: {status.reason or WORDS[status.phase]}", "Warning")
+        yield Event(
+            "MigrationAborted", f"{migration.spec.job}: {status.reason or PHASE_MESSAGES[status.phase]}", "Warning"
+        )

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from rmctl.controllers.disruption import is_serving
-from rmctl.controllers.expansion import BUNDLE_LABEL, INSTANCE_FINALIZER, JOB_LABEL, JOBS_FINALIZER, Expected
+from rmctl.controllers.expansion import BUNDLE_LABEL, INSTANCE_FINALIZER, JOB_LABEL, JOBS_FINALIZER, ExpectedJob
 from rmctl.controllers.fleet.job_summary import summarized, summary_changed
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.image_pins import pin_service, with_digest
@@ -16,9 +16,9 @@ from rmctl.controllers.rollout import Member, Version, next_batch
 from rmctl.controllers.rollout_jobs import describe_halt, describe_wait, member_of, policy_of, rollout_events
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks, Owns, Watches, referring
-from rmctl.controllers.service_jobs import document_on, expand_service, is_there, selects, template_name
+from rmctl.controllers.service_jobs import document_on, expand_service, is_present, selects, template_name
 from rmctl.controllers.template_rollouts import templates_to_wake
-from rmctl.controllers.undo_rules import Change, observe_change
+from rmctl.controllers.undo_rules import RolloutOrigin, observe_change
 from rmctl.placement import FleetView
 from rmctl.resources import conditions, deletion
 from rmctl.resources.canonical_json import fingerprint
@@ -50,7 +50,7 @@ MOST_LISTED = 20
 
 
 @dataclass(frozen=True)
-class ServiceView:
+class NodeServiceView:
     """`nodes` are the selected nodes whose agents have connected. `jobs` are the service's jobs, keyed by name."""
 
     nodes: Sequence[Node] = ()
@@ -58,7 +58,7 @@ class ServiceView:
     templates: Mapping[str, TemplateSpec] = field(default_factory=dict)
     used_templates: Sequence[Template] = ()
     """The resources that `templates` was read from."""
-    change: Change = field(default_factory=Change)
+    change: RolloutOrigin = field(default_factory=RolloutOrigin)
 
 
 class NodeServiceController:
@@ -71,18 +71,18 @@ class NodeServiceController:
     )
     hooks = Hooks(status=record_images)
 
-    def observe(self, resource: NodeService, reader: FleetReader) -> ServiceView:
+    def observe(self, resource: NodeService, reader: FleetReader) -> NodeServiceView:
         candidates = reader.nodes(resource.spec.pool)
         pools = {name: reader.by_name(Pool, name) for name in {node.spec.pool for node in candidates}}
         nodes = [
             node
             for node in candidates
-            if not node.deleting and is_there(node.status) and selects(resource.spec, node, pools[node.spec.pool])
+            if not node.deleting and is_present(node.status) and selects(resource.spec, node, pools[node.spec.pool])
         ]
         name = template_name(resource.name, resource.spec)
         template = reader.by_name(Template, name, PROJECT)
         used = [template] if template is not None and not template.deleting else []
-        return ServiceView(
+        return NodeServiceView(
             nodes,
             {job.name: summarized(job) for job in reader.owned(Job, resource.uid)},
             {template.name: template.spec for template in used},
@@ -90,14 +90,14 @@ class NodeServiceController:
             observe_change(resource, used, reader),
         )
 
-    def decide(self, resource: NodeService, view: ServiceView, facts: Facts) -> Decision:
+    def decide(self, resource: NodeService, view: NodeServiceView, facts: Facts) -> Decision:
         now = whole_milliseconds(facts.now)
         decision = _deleting(resource, view) if resource.deleting else _reconcile(resource, view, now)
         assert isinstance(decision.status, NodeServiceStatus)
         return replace(decision, wake=templates_to_wake(resource, decision.status, view.used_templates))
 
 
-def _reconcile(service: NodeService, view: ServiceView, now: float) -> Decision:
+def _reconcile(service: NodeService, view: NodeServiceView, now: float) -> Decision:
     finalizers = None if JOBS_FINALIZER in service.finalizers else (*service.finalizers, JOBS_FINALIZER)
     try:
         expected = expand_service(service.name, service.spec, view.templates)
@@ -106,7 +106,7 @@ def _reconcile(service: NodeService, view: ServiceView, now: float) -> Decision:
     return replace(_roll_out(service, view, expected, now), finalizers=finalizers)
 
 
-def _deleting(service: NodeService, view: ServiceView) -> Decision:
+def _deleting(service: NodeService, view: NodeServiceView) -> Decision:
     """Delete every job; each stops its instance first. The service is removed once no jobs remain."""
     remaining = len(view.jobs)
     message = deletion.progress(f"{counted(remaining, 'job')} left to stop" if remaining else "")
@@ -116,7 +116,7 @@ def _deleting(service: NodeService, view: ServiceView) -> Decision:
     return Decision(status, finalizers=tuple(name for name in service.finalizers if name != JOBS_FINALIZER))
 
 
-def _roll_out(service: NodeService, view: ServiceView, expected: Expected, now: float) -> Decision:
+def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob, now: float) -> Decision:
     """Create, update and delete jobs for the next batch. Each job's version is read from its label."""
     version = version_of(expected)
     nodes = {job_name_on(service.name, node.name): node for node in view.nodes}
@@ -170,7 +170,7 @@ def _progress(service: NodeService) -> RolloutProgress:
     return RolloutProgress(target=stored.target, awaited=awaited, halt=halt)
 
 
-def _job_on(service: NodeService, node: Node, expected: Expected, version: str, images: Sequence[ImagePin]) -> Apply:
+def _job_on(service: NodeService, node: Node, expected: ExpectedJob, version: str, images: Sequence[ImagePin]) -> Apply:
     return Apply(
         Ref("job", job_name_on(service.name, node.name), PROJECT),
         with_digest(document_on(expected, node.name, node.spec.pool, service.generation), images),
@@ -179,7 +179,7 @@ def _job_on(service: NodeService, node: Node, expected: Expected, version: str, 
     )
 
 
-def _needs(service: NodeService, expected: Expected) -> Needs:
+def _needs(service: NodeService, expected: ExpectedJob) -> Needs:
     request = request_for(service.ref, expected.spec, (), FleetView())
     return Needs(
         capacity_milli=request.amounts.capacity_milli,
@@ -190,7 +190,7 @@ def _needs(service: NodeService, expected: Expected) -> Needs:
     )
 
 
-def version_of(expected: Expected) -> str:
+def version_of(expected: ExpectedJob) -> str:
     """Return a hash that is equal for services that produce the same job."""
     return fingerprint(expected.document)[:16]
 
@@ -209,7 +209,7 @@ def _problem(job: Job | None) -> str:
 def _with_conditions(
     service: NodeService,
     status: NodeServiceStatus,
-    view: ServiceView,
+    view: NodeServiceView,
     problem: str = "",
     *,
     held: int = 0,
@@ -302,7 +302,7 @@ def _selection(service: NodeService) -> str:
     return ", ".join(parts)
 
 
-def _events(service: NodeService, status: NodeServiceStatus, view: ServiceView) -> tuple[Event, ...]:
+def _events(service: NodeService, status: NodeServiceStatus, view: NodeServiceView) -> tuple[Event, ...]:
     before, after = service.status.rollout, status.rollout
     if before.target not in ("", after.target) and view.jobs:
         pace = f"{service.spec.update.max_unavailable} at a time"

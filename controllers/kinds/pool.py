@@ -40,7 +40,7 @@ from rmctl.store.catalogs import drop as drop_catalogs
 
 Notice = TypeVar("Notice", Reclaim, Recommendation)
 MAX_NAMED_TYPES = 3
-HELD_SECONDS = 60.0
+BRAKE_POLL_SECONDS = 60.0
 """Polling interval while the pool's brake is engaged."""
 
 
@@ -66,7 +66,7 @@ class PoolView:
     claimed: float = 0.0
     """Total vCPUs allocated on the pool's nodes."""
     waiting_jobs: int = 0
-    strangers: Sequence[str] = ()
+    unknown_criteria: Sequence[str] = ()
     """Ranking criteria that no plugin provides."""
     clouds: frozenset[str] = frozenset()
     """The tier kinds for which this server can launch instances."""
@@ -102,7 +102,7 @@ class PoolController:
             ],
             claimed=reader.claimed_milli(resource.name) / 1000,
             waiting_jobs=reader.waiting_jobs(resource.name),
-            strangers=reader.scheduling().strangers(resource.spec),
+            unknown_criteria=reader.scheduling().unknown_criteria(resource.spec),
             clouds=reader.scheduling().clouds,
             catalogs=reader.catalogs(resource.name),
             sold_out=reader.sold_out(resource.name),
@@ -149,7 +149,7 @@ class PoolController:
         checks += [recommendation.at + HOUR - facts.now for recommendation in recommendations]
         checks += [entry.until - facts.now for entry in view.sold_out]
         checks += [_refused_at(tier.refused) + HOUR - facts.now for tier in tiers if tier.refused is not None]
-        checks += [HELD_SECONDS] if silent.exceeds(resource.spec.brake) else []
+        checks += [BRAKE_POLL_SECONDS] if silent.exceeds(resource.spec.brake) else []
         changed = resource.generation != resource.status.observed_generation
         wake = (view.spares.ref,) if view.spares is not None and changed else ()
         return Decision(status, wake=wake, requeue_after=min(checks, default=None))
@@ -324,8 +324,8 @@ def _conditions(
         else ""
     )
     backoffs = "".join(f"; {text}" for text in _describe_backoffs(view.sold_out))
-    if view.strangers:
-        unknown = ", ".join(f'"{name}"' for name in view.strangers)
+    if view.unknown_criteria:
+        unknown = ", ".join(f'"{name}"' for name in view.unknown_criteria)
         notes += f"; its ranking names {unknown}, which is ignored because no plugin provides it"
     reachable = [tier for tier in pool.spec.tiers if tier.scale_out == "elastic" and tier.kind in view.clouds]
     open_tiers = [tier for tier in reachable if not tier.lacks_machine]

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
-from rmctl.controllers.disruption import Budget, Go, Request, Urgency, Wait, explain, is_same_group, may_disturb
-from rmctl.controllers.expansion import Expected, another_run, expand, restarts, template_names
+from rmctl.controllers.disruption import Budget, Proceed, Request, Urgency, Wait, explain, is_same_group, may_disrupt
+from rmctl.controllers.expansion import ExpectedJob, expand, needs_new_instance, restarts, template_names
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.kinds.bundle.jobs import wanted_document
+from rmctl.controllers.kinds.bundle.jobs import desired_document
 from rmctl.controllers.kinds.bundle.rollout import plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.peers import restarts_for_peers
@@ -26,11 +26,11 @@ from rmctl.store.db.transaction import Tx
 class BundleChange:
     """`jobs` holds the existing jobs by name. The rollout restarts the `held` jobs only after the others are ready."""
 
-    expected: tuple[Expected, ...]
+    expected: tuple[ExpectedJob, ...]
     jobs: Mapping[str, Job]
     held: frozenset[str]
 
-    def restarts(self, desired: Expected) -> bool:
+    def restarts(self, desired: ExpectedJob) -> bool:
         """Return True if the change terminates the job's current instance."""
         job = self.jobs.get(desired.key.wire)
         return job is not None and restarts(job.spec, desired.spec, job.status.run_fingerprint)
@@ -54,7 +54,7 @@ def read_change(reader: FleetReader, bundle: Bundle) -> BundleChange:
     expected = expand(bundle.name, bundle.spec, templates)
     jobs = {job.name: job for job in reader.owned(Job, bundle.uid)}
     documents = {
-        desired.key.wire: wanted_document(bundle, desired.document, jobs.get(desired.key.wire), broken=False)
+        desired.key.wire: desired_document(bundle, desired.document, jobs.get(desired.key.wire), broken=False)
         for desired in expected
     }
     plan = plan_rollout(bundle, expected, documents, BundleView(tuple(jobs.values())), reader.now)
@@ -66,7 +66,7 @@ def fleet_after(tx: Tx, bundles: Iterable[Bundle], fleet: Fleet, view: FleetView
 
     `view` is a copy of the fleet taken together with the snapshot of `tx`. By default, a new copy is taken.
     """
-    reader, view = PlanReader(tx, fleet), fleet.scratch() if view is None else view
+    reader, view = PlanReader(tx, fleet), fleet.copy_view() if view is None else view
     for bundle in bundles:
         for job in read_change(reader, bundle).released_immediately():
             release(reader, job, view)
@@ -87,7 +87,7 @@ def keeps_running(node: str) -> str:
     return f"would keep running on {node} with its old spec until the new one fits"
 
 
-def change_warnings(bundle: Bundle, change: BundleChange, desired: Expected) -> Iterator[str]:
+def change_warnings(bundle: Bundle, change: BundleChange, desired: ExpectedJob) -> Iterator[str]:
     """Yield warnings about how the change would disrupt, or wait for, a job that remains in the bundle."""
     job = change.jobs.get(desired.key.wire)
     if job is None:
@@ -98,11 +98,11 @@ def change_warnings(bundle: Bundle, change: BundleChange, desired: Expected) -> 
     if _loses_last_ready_peer(job, change, remaining, budget):
         entry = f"{bundle.name}/{job.spec.entry}"
         yield f"is not ready, and lowering the count deletes the ready jobs: {entry} will have no ready jobs"
-    if job.spec.by_clock or not another_run(job.spec, desired.spec, job.status.run_fingerprint):
+    if job.spec.by_clock or not needs_new_instance(job.spec, desired.spec, job.status.run_fingerprint):
         return
     siblings = [other for other in remaining if other.uid != job.uid]
     request = Request("update", overlap=desired.spec.migration_strategy == "overlap")
-    match may_disturb(job, siblings, request, budget):
+    match may_disrupt(job, siblings, request, budget):
         case Wait(reason="RunningToCompletion"):
             yield "is running to completion, and would be updated only after it finishes"
         case Wait(reason="LastReady") as wait:
@@ -118,5 +118,5 @@ def _loses_last_ready_peer(job: Job, change: BundleChange, remaining: list[Job],
     staying = {other.uid for other in remaining}
     deleted = (other for other in change.jobs.values() if other.uid not in staying and not other.deleting)
     request = Request("deletion", Urgency.OVERRIDE)
-    verdicts = (may_disturb(other, remaining, request, budget) for other in deleted if is_same_group(job, other))
-    return any(isinstance(verdict, Go) and verdict.leaves_none_ready for verdict in verdicts)
+    verdicts = (may_disrupt(other, remaining, request, budget) for other in deleted if is_same_group(job, other))
+    return any(isinstance(verdict, Proceed) and verdict.leaves_none_ready for verdict in verdicts)

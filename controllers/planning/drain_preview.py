@@ -10,10 +10,10 @@ from rmctl.controllers.disruption import Urgency
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.drain import report
-from rmctl.controllers.kinds.drain.jobs import JobSeen, name_of
-from rmctl.controllers.kinds.drain.obstacles import Obstacle, Terms, ask, find_obstacles
-from rmctl.controllers.kinds.drain.places import Place, find_places
-from rmctl.controllers.kinds.drain.view import read_plans, see_jobs
+from rmctl.controllers.kinds.drain.jobs import ObservedJob, name_of
+from rmctl.controllers.kinds.drain.obstacles import DrainContext, Obstacle, check_disruption, find_obstacles
+from rmctl.controllers.kinds.drain.targets import MoveTarget, find_targets
+from rmctl.controllers.kinds.drain.view import observe_jobs, read_placement_inputs
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
@@ -50,8 +50,8 @@ class DrainedJobPreview:
 
 @dataclass(frozen=True)
 class _Planned:
-    seen: JobSeen
-    terms: Terms
+    seen: ObservedJob
+    terms: DrainContext
     preview: DrainedJobPreview
 
 
@@ -67,7 +67,7 @@ def preview_drain(tx: Tx, nodes: Sequence[str], spec: DrainSpec, fleet: Fleet) -
             name: sorted({allocation.owner for allocation in reader.allocations(node=name) if not allocation.service})
             for name in terms
         }
-        jobs = {name: see_jobs([ref for ref in owners[name] if ref.kind == "job"], (), reader) for name in terms}
+        jobs = {name: observe_jobs([ref for ref in owners[name] if ref.kind == "job"], (), reader) for name in terms}
         obstacles = {
             ref: obstacle for name in terms for ref, obstacle in find_obstacles(jobs[name], terms[name]).items()
         }
@@ -75,12 +75,12 @@ def preview_drain(tx: Tx, nodes: Sequence[str], spec: DrainSpec, fleet: Fleet) -
             seen.job
             for name in terms
             for seen in jobs[name]
-            if seen.job and seen.needs_place(name) and seen.ref not in obstacles
+            if seen.job and seen.needs_target(name) and seen.ref not in obstacles
         ]
-        plans = replace(read_plans(moving, reader), fleet=fleet.view.copy())
+        plans = replace(read_placement_inputs(moving, reader), fleet=fleet.view.copy())
         staying = [warning for name in terms for warning in _reservation_warnings(name, owners[name], reader)]
         staying += [warning for name in terms for warning in _volume_warnings(terms[name], owners[name], reader)]
-    places = find_places(moving, plans, tuple(terms), tx.now)
+    places = find_targets(moving, plans, tuple(terms), tx.now)
     planned = [
         _Planned(seen, terms[name], _preview(seen, terms[name], places.get(seen.ref), obstacles.get(seen.ref)))
         for name in terms
@@ -92,10 +92,10 @@ def preview_drain(tx: Tx, nodes: Sequence[str], spec: DrainSpec, fleet: Fleet) -
     }
 
 
-def _terms(name: str, spec: DrainSpec, reader: FleetReader) -> Terms:
+def _terms(name: str, spec: DrainSpec, reader: FleetReader) -> DrainContext:
     node = reader.by_name(Node, name)
     pool = None if node is None else reader.by_name(Pool, node.spec.pool)
-    return Terms(
+    return DrainContext(
         spec.model_copy(update={"node": name}),
         Urgency.FORCED if spec.force else Urgency.NORMAL,
         spec.timeout_ms / 1000,
@@ -108,10 +108,10 @@ def _terms(name: str, spec: DrainSpec, reader: FleetReader) -> Terms:
 def _reservation_warnings(node: str, owners: Sequence[Ref], reader: FleetReader) -> Iterator[str]:
     for ref in owners:
         if ref.kind == "reservation" and isinstance(reservation := reader.find(ref), Reservation):
-            yield f"{ref} stays on {node} and {report.staying(reservation).reason}"
+            yield f"{ref} stays on {node} and {report.remaining_reservation(reservation).reason}"
 
 
-def _volume_warnings(terms: Terms, owners: Sequence[Ref], reader: FleetReader) -> Iterator[str]:
+def _volume_warnings(terms: DrainContext, owners: Sequence[Ref], reader: FleetReader) -> Iterator[str]:
     """Warn about the volumes of stopped jobs, which would go unnoticed. A running job's volumes block the drain."""
     node = terms.node
     if node is not None and node.spec.provider != "agent" and terms.spec.when_empty == "terminate":
@@ -121,7 +121,9 @@ def _volume_warnings(terms: Terms, owners: Sequence[Ref], reader: FleetReader) -
                 yield f"{lost}; use --keep-node to keep the instance"
 
 
-def _preview(seen: JobSeen, terms: Terms, place: Place | None, obstacle: Obstacle | None) -> DrainedJobPreview:
+def _preview(
+    seen: ObservedJob, terms: DrainContext, place: MoveTarget | None, obstacle: Obstacle | None
+) -> DrainedJobPreview:
     node = terms.spec.node
     preview = DrainedJobPreview(node, name_of(seen), seen.ref.project)
     if obstacle is not None:
@@ -141,7 +143,7 @@ def _preview(seen: JobSeen, terms: Terms, place: Place | None, obstacle: Obstacl
             warning=_grace_warning(seen, terms),
             obstacle="NoFit" if place.node is None else None,
         )
-    move = seen.under_way
+    move = seen.active_migration
     if move is not None and move.status.target_node not in (None, node):
         return replace(preview, target=move.status.target_node, reason=f"is already being moved by {move.ref}")
     if seen.job is None or seen.job.deleting:
@@ -151,7 +153,7 @@ def _preview(seen: JobSeen, terms: Terms, place: Place | None, obstacle: Obstacl
     return replace(preview, reason="is not running and will start elsewhere")
 
 
-def _obstacle_warning(seen: JobSeen, terms: Terms, obstacle: Obstacle) -> str:
+def _obstacle_warning(seen: ObservedJob, terms: DrainContext, obstacle: Obstacle) -> str:
     """Return a warning about what will happen to a waiting job when the drain times out."""
     if obstacle.reason == "RunningToCompletion" and terms.forced:
         when = (
@@ -159,13 +161,13 @@ def _obstacle_warning(seen: JobSeen, terms: Terms, obstacle: Obstacle) -> str:
         )
         then = "will not be rerun" if seen.is_dropped_by_eviction else "will start over"
         return f"is running to completion: it will be evicted{when}, and {then}"
-    opening = terms.opening if obstacle.reason == "OutsideWindow" else None
+    opening = terms.next_window if obstacle.reason == "OutsideWindow" else None
     if opening is not None and terms.pool is not None and opening > terms.now + terms.timeout_seconds:
         return f"will not move: the drain ends before {rfc3339(opening)}, when pool {terms.pool.name} allows moves"
     return ""
 
 
-def _grace_warning(seen: JobSeen, terms: Terms) -> str:
+def _grace_warning(seen: ObservedJob, terms: DrainContext) -> str:
     """Return a warning if the job's stop grace period is longer than the drain's timeout."""
     grace = 0.0 if seen.job is None else float(seen.job.spec.stop_grace_seconds)
     if grace <= terms.timeout_seconds:
@@ -187,7 +189,7 @@ def _outage_warnings(planned: Sequence[_Planned]) -> Iterator[str]:
             project = "" if job.project == "default" else f" in project {job.project}"
             entries.setdefault(outage, {})[f"{job.spec.bundle}/{job.spec.entry}{project}"] = None
     for outage, names in entries.items():
-        yield f"no job in {report.named(list(names))} will be {outage}"
+        yield f"no job in {report.join_names(list(names))} will be {outage}"
 
 
 def _outage(drained: _Planned, job: Job, planned: Mapping[str, _Planned]) -> str:
@@ -200,7 +202,7 @@ def _outage(drained: _Planned, job: Job, planned: Mapping[str, _Planned]) -> str
         return f"running: {CANNOT_RESTART[drained.preview.obstacle]}"
     if peers and not drained.terms.timeout_seconds:
         return "ready until a job has restarted elsewhere"
-    verdict = ask(drained.seen, job, drained.terms)
-    if isinstance(verdict, disruption.Go) and verdict.leaves_none_ready:
+    verdict = check_disruption(drained.seen, job, drained.terms)
+    if isinstance(verdict, disruption.Proceed) and verdict.leaves_none_ready:
         return "ready while the last ready job is moving"
     return ""

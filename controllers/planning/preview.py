@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from rmctl.controllers.disruption import is_serving
-from rmctl.controllers.expansion import Expected, another_run
+from rmctl.controllers.expansion import ExpectedJob, needs_new_instance
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.kinds.bundle.status import gave_up
+from rmctl.controllers.kinds.bundle.status import has_failed
 from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.reloading import changed_files
 from rmctl.controllers.kinds.job.view import JobView, Sibling
@@ -155,7 +155,7 @@ def preview(
     )
 
 
-def _active(change: BundleChange, desired: Expected) -> bool:
+def _active(change: BundleChange, desired: ExpectedJob) -> bool:
     """Return True if the job should run. An existing job keeps the state set by `rmctl start` or `rmctl stop`."""
     if desired.spec.schedule is not None and not desired.spec.by_clock:
         return False
@@ -166,7 +166,7 @@ def _active(change: BundleChange, desired: Expected) -> bool:
 def _placed(
     reader: FleetReader,
     bundle: Bundle,
-    desired: Expected,
+    desired: ExpectedJob,
     change: BundleChange,
     planned: PlannedFleet,
     *,
@@ -203,7 +203,7 @@ def _placed(
             )
     if job is not None and not changed and job.status.phase == "completed":
         return Preview(name, None, None, "has completed", "completed", tree=trace_text)
-    if job is not None and not changed and gave_up(bundle, job):
+    if job is not None and not changed and has_failed(bundle, job):
         return Preview(
             name, None, None, "has failed; restart it or change its bundle to retry", "dropped", tree=trace_text
         )
@@ -270,7 +270,7 @@ def _provisioner(pool: Pool, job: Job | None, planned: PlannedFleet, reader: Fle
     return provisioner if job is None else provisioner.for_job(job, job.status, reader.now)
 
 
-def _unchanged(job: Job, desired: Expected, change: BundleChange, view: FleetView, current: str) -> Preview:
+def _unchanged(job: Job, desired: ExpectedJob, change: BundleChange, view: FleetView, current: str) -> Preview:
     """Return the preview for a job that stays on its `current` node."""
     name, node = desired.key.people, view.node(current)
     tier = node.tier if node else None
@@ -331,7 +331,7 @@ def _scheduled(
         after = next_time(schedule.cron, schedule.time_zone, after)
         times.append(after)
     is_running = job is not None and job.status.schedule is not None and job.status.schedule.run is not None
-    if job is not None and is_running and another_run(job.spec, spec):
+    if job is not None and is_running and needs_new_instance(job.spec, spec):
         when = f"changes at the next run ({near(times[0], now, schedule.time_zone)})"
     else:
         when = f"runs at {listed(times, schedule.time_zone)}"

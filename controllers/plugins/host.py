@@ -12,17 +12,17 @@ import structlog
 
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MalformedMessage
 from rmctl.controllers.plugins.loading import sources
-from rmctl.controllers.plugins.process import Child
+from rmctl.controllers.plugins.process import PluginProcess
 from rmctl.controllers.plugins.protocol import (
     Admit,
     AskAboutNode,
     NodeAnswer,
     Pick,
     Plan,
-    Question,
+    Query,
     Rule,
     admission,
-    pack_question,
+    pack_query,
     parse_answer,
     picks,
     rules_of,
@@ -39,13 +39,13 @@ from rmctl.resources.validation import FieldError, Invalid
 
 log = structlog.get_logger("rmctl.plugins")
 T = TypeVar("T")
-EVERYWHERE = ""
-MOST_POOLS = 3
+ALL_POOLS = ""
+MAX_FAILED_POOLS = 3
 """A rule that fails in this many pools is suspended in all pools."""
 
 
 @dataclass(frozen=True)
-class Limits:
+class PluginLimits:
     """Limits for the plugin process. `memory_bytes` caps its address space; 0 means unlimited."""
 
     answer_seconds: float = 1.0
@@ -55,12 +55,12 @@ class Limits:
     load_seconds: float = 10.0
     reload_seconds: float = 1.0
     """How long a plan waits for a restarted process to load."""
-    pause_seconds: float = 60.0
+    suspend_seconds: float = 60.0
     """How long a rule is suspended in a pool after failing to respond."""
     memory_bytes: int = 1024 * 1024 * 1024
 
 
-DEFAULTS = Limits()
+DEFAULTS = PluginLimits()
 
 
 class Silence(NamedTuple):
@@ -75,13 +75,13 @@ class Known(NamedTuple):
 
     request: Request
     node: NodeView
-    away: Mapping[Rule, str]
+    suspended: Mapping[Rule, str]
     answer: NodeAnswer | Silence
 
-    def refusal(self, rule: Rule) -> PluginFailed | None:
+    def rejection(self, rule: Rule) -> PluginFailed | None:
         """Return the rule's rejection or failure for this node, or None if it accepts the node."""
-        if rule in self.away:
-            return Unanswered(self.away[rule])
+        if rule in self.suspended:
+            return Unanswered(self.suspended[rule])
         if isinstance(self.answer, Silence):
             return Unanswered(self.answer.text) if self.answer.rule in (None, rule) else None
         return PluginFailed(self.answer.why) if self.answer.refused == rule[1] else None
@@ -94,13 +94,13 @@ class PluginHost:
     the next call starts a new one.
     """
 
-    def __init__(self, files: Sequence[str], monotonic: Callable[[], float], limits: Limits = DEFAULTS) -> None:
+    def __init__(self, files: Sequence[str], monotonic: Callable[[], float], limits: PluginLimits = DEFAULTS) -> None:
         self._files = tuple(files)
         self._monotonic = monotonic
         self._limits = limits
         self._lock = threading.Lock()
         self._closed = False
-        self._child: Child | None = None
+        self._child: PluginProcess | None = None
         self._started_at = 0.0
         self._waited = False
         """True once a plan has waited for the restarted child. Later plans do not wait."""
@@ -122,16 +122,16 @@ class PluginHost:
         try:
             child = self._start()
         except OSError as error:
-            raise plugin_sources[0].wrong(f": cannot start the plugin process: {error.strerror}") from None
+            raise plugin_sources[0].error(f": cannot start the plugin process: {error.strerror}") from None
         try:
-            handshake = child.first_word(self._limits.load_seconds)
+            handshake = child.read_handshake(self._limits.load_seconds)
             problem = f"did not load within {format_duration(self._limits.load_seconds)}"
         except ConnectionClosed:
             handshake, problem = None, ""
         if handshake is None:
-            source = plugin_sources[min(max(child.at, 1), len(plugin_sources)) - 1]
+            source = plugin_sources[min(max(child.running_rule, 1), len(plugin_sources)) - 1]
             exit_status = self._kill_child()
-            raise source.wrong(f": {problem or f'crashed with {exit_status} while loading'}")
+            raise source.error(f": {problem or f'crashed with {exit_status} while loading'}")
         if "plugins" not in handshake:
             self._kill_child()
             raise Invalid([FieldError(path, message) for path, message in handshake["unusable"]])
@@ -145,7 +145,7 @@ class PluginHost:
         self._closed = True
         child = self._child
         if child is not None:
-            child.let_go()
+            child.abort()
         with self._lock:
             self._kill_child()
 
@@ -162,12 +162,12 @@ class PluginHost:
         )
 
     def _filter(self, rule: Rule, request: Request, node: NodeView) -> str | None:
-        rejection = self._evaluate_node(request, node).refusal(rule)
+        rejection = self._evaluate_node(request, node).rejection(rule)
         return None if rejection is None else str(rejection)
 
     def _score(self, rule: Rule, request: Request, node: NodeView) -> float:
         result = self._evaluate_node(request, node)
-        rejection = result.refusal(rule)
+        rejection = result.rejection(rule)
         if rejection is None and (isinstance(result.answer, Silence) or rule[1] not in result.answer.scores):
             rejection = PluginFailed("was not called")
         if rejection is not None:
@@ -195,7 +195,7 @@ class PluginHost:
                 cached = self._cached = Known(request, node, suspended, response)
             return cached
 
-    def _call_rule(self, rule: Rule, request: Request, query: Question, parse: Callable[[Document], T]) -> T:
+    def _call_rule(self, rule: Rule, request: Request, query: Query, parse: Callable[[Document], T]) -> T:
         """Call a single rule and return its result. Raises Unanswered if it does not respond."""
         with self._lock:
             suspended = self._suspended_rules(request.pool)
@@ -209,20 +209,22 @@ class PluginHost:
     def _suspended_rules(self, pool: str) -> dict[Rule, str]:
         now = self._monotonic()
         self._suspended = {key: (reason, until) for key, (reason, until) in self._suspended.items() if now < until}
-        return {rule: reason for (rule, scope), (reason, _) in self._suspended.items() if scope in (pool, EVERYWHERE)}
+        return {rule: reason for (rule, scope), (reason, _) in self._suspended.items() if scope in (pool, ALL_POOLS)}
 
     def _call(
-        self, request: Request, suspended: Mapping[Rule, str], query: Question, parse: Callable[[Document], T]
+        self, request: Request, suspended: Mapping[Rule, str], query: Query, parse: Callable[[Document], T]
     ) -> T | Silence:
         child = self._ready()
         if isinstance(child, Silence):
             return child
         plan = Plan(request, frozenset(suspended))
-        is_same_plan = self._plan is not None and self._plan.request is request and self._plan.away == plan.away
+        is_same_plan = (
+            self._plan is not None and self._plan.request is request and self._plan.suspended == plan.suspended
+        )
         self._plan, self._spent = plan, self._spent if is_same_plan else 0.0
         limits, began = self._limits, self._monotonic()
         try:
-            response = child.ask(pack_question((None if is_same_plan else plan, query)), limits.answer_seconds)
+            response = child.call(pack_query((None if is_same_plan else plan, query)), limits.answer_seconds)
             if response is None:
                 return self._suspend(child, f"did not respond within {format_duration(limits.answer_seconds)}")
             result = parse(response)
@@ -237,7 +239,7 @@ class PluginHost:
             )
         return result
 
-    def _ready(self) -> Child | Silence:
+    def _ready(self) -> PluginProcess | Silence:
         """Return the loaded child, starting it if necessary. Only one plan waits for a restart, and only briefly."""
         if self._closed:
             raise Stopped
@@ -251,7 +253,7 @@ class PluginHost:
             return child
         seconds, self._waited = 0.0 if self._waited else self._limits.reload_seconds, True
         try:
-            handshake = child.first_word(seconds)
+            handshake = child.read_handshake(seconds)
         except ConnectionClosed:
             return self._suspend(child, "crashed with {}")
         if handshake is None:
@@ -263,24 +265,24 @@ class PluginHost:
         child.loaded = True
         return child
 
-    def _suspend(self, child: Child, problem: str) -> Silence:
+    def _suspend(self, child: PluginProcess, problem: str) -> Silence:
         """Kill the child and suspend the running rule in this pool, or in all pools if it has failed in several."""
-        rule_number = child.at if child.loaded else 0
+        rule_number = child.running_rule if child.loaded else 0
         rule = self._rules[rule_number - 1] if 0 < rule_number <= len(self._rules) else None
         exit_status, plan = self._kill_child(), self._plan
         if self._closed:
             raise Stopped
-        text = f"{problem.format(exit_status)} and is suspended for {format_duration(self._limits.pause_seconds)}"
-        until = self._monotonic() + self._limits.pause_seconds
-        pool = plan.request.pool if child.loaded and plan is not None else EVERYWHERE
+        text = f"{problem.format(exit_status)} and is suspended for {format_duration(self._limits.suspend_seconds)}"
+        until = self._monotonic() + self._limits.suspend_seconds
+        pool = plan.request.pool if child.loaded and plan is not None else ALL_POOLS
         for failed_rule in (rule,) if rule else self._rules:
             pools = {scope for suspended_rule, scope in self._suspended if suspended_rule == failed_rule} | {pool}
-            self._suspended[failed_rule, pool if len(pools) < MOST_POOLS else EVERYWHERE] = (text, until)
+            self._suspended[failed_rule, pool if len(pools) < MAX_FAILED_POOLS else ALL_POOLS] = (text, until)
         log.warning("plugin failed to respond", rule=" ".join(rule or ("any",)), pool=pool, reason=text)
         return Silence(rule, text)
 
-    def _start(self) -> Child:
-        child = self._child = Child(self._files, self._limits.memory_bytes)
+    def _start(self) -> PluginProcess:
+        child = self._child = PluginProcess(self._files, self._limits.memory_bytes)
         self._started_at, self._waited, self._plan = self._monotonic(), False, None
         return child
 

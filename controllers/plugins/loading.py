@@ -25,7 +25,7 @@ class PluginSource(NamedTuple):
     name: str
     load: Callable[[], Sequence[object]]
 
-    def wrong(self, message: str) -> Invalid:
+    def error(self, message: str) -> Invalid:
         return Invalid([FieldError(self.field, f"{self.name}{message}")])
 
 
@@ -77,16 +77,16 @@ def _load_source(source: PluginSource) -> list[Plugin]:
     except Invalid:
         raise
     except BaseException as error:  # noqa: BLE001  includes SystemExit raised by the plugin
-        raise source.wrong(f": {_format_error(error)}") from None
+        raise source.error(f": {_format_error(error)}") from None
     if not values:
-        raise source.wrong(" does not define a Plugin")
+        raise source.error(" does not define a Plugin")
     plugins = []
     for value in values:
         if not isinstance(value, Plugin):
-            raise source.wrong(" is not a Plugin")
+            raise source.error(" is not a Plugin")
         problem = _type_error(value)
         if problem is not None:
-            raise source.wrong(f": {problem}")
+            raise source.error(f": {problem}")
         plugins.append(value)
     return plugins
 

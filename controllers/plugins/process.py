@@ -19,14 +19,14 @@ from rmctl.resources.canonical_json import Document
 
 log = structlog.get_logger("rmctl.plugins")
 MODULE = "rmctl.controllers.plugins.worker"
-OURS = ("PYTHONPATH", "PYTHONUNBUFFERED")
+CHILD_ONLY_VARIABLES = ("PYTHONPATH", "PYTHONUNBUFFERED")
 """Environment variables set only for the child. Its own subprocesses do not inherit them."""
 GRACE_SECONDS = 1.0
 MOST_LINES = 200
 """The maximum number of output lines logged per child. The rest is read and discarded."""
 
 
-class Child(ChildProcess):
+class PluginProcess(ChildProcess):
     """The plugin process. Only `abort` is thread-safe."""
 
     def __init__(self, files: Sequence[str], memory_bytes: int) -> None:
@@ -50,11 +50,11 @@ class Child(ChildProcess):
         self._channel = Channel(self.socket)
 
     @property
-    def at(self) -> int:
+    def running_rule(self) -> int:
         """The number of the rule that is currently running, or 0 if there is none."""
         return int.from_bytes(os.pread(self._mark, 4, 0), "big")
 
-    def ask(self, payload: bytes, seconds: float) -> Document | None:
+    def call(self, payload: bytes, seconds: float) -> Document | None:
         """Send a request and return the response, or None on timeout. Raises ConnectionClosed."""
         try:
             self.socket.settimeout(seconds)
@@ -65,13 +65,13 @@ class Child(ChildProcess):
             raise ConnectionClosed(str(error)) from error
         return self._channel.receive(seconds)
 
-    def first_word(self, seconds: float) -> Document | None:
+    def read_handshake(self, seconds: float) -> Document | None:
         """Return the child's post-load message, or None if it is still loading. Raises ConnectionClosed."""
         poller = select.poll()
         poller.register(self.socket, select.POLLIN)
         return self._channel.receive(seconds or 1.0) if poller.poll(seconds * 1000) else None
 
-    def let_go(self) -> None:
+    def abort(self) -> None:
         """Kill the child from any thread. A thread that is waiting for a response gets ConnectionClosed."""
         self._life.close()
 

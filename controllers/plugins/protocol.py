@@ -69,7 +69,7 @@ class Plan(NamedTuple):
     """The placement request that subsequent queries refer to, and the suspended rules."""
 
     request: Request
-    away: frozenset[Rule]
+    suspended: frozenset[Rule]
 
 
 class AskAboutNode(NamedTuple):
@@ -81,7 +81,7 @@ class AskAboutNode(NamedTuple):
 class Pick(NamedTuple):
     kind: str
     node: NodeView
-    able: tuple[str, ...]
+    eligible: tuple[str, ...]
     wanted: int
 
 
@@ -89,12 +89,12 @@ class Admit(NamedTuple):
     plugin: str
 
 
-Question = AskAboutNode | Pick | Admit
-Asked = tuple[Plan | None, Question]
+Query = AskAboutNode | Pick | Admit
+QueryMessage = tuple[Plan | None, Query]
 """The plan is sent only when it has changed."""
 
 
-def pack_question(message: Asked) -> bytes:
+def pack_query(message: QueryMessage) -> bytes:
     """Serialize a query with a length prefix. Read-only mappings arrive as plain dictionaries."""
     body = BytesIO()
     pickler = pickle.Pickler(body, pickle.HIGHEST_PROTOCOL)
@@ -103,7 +103,7 @@ def pack_question(message: Asked) -> bytes:
     return SIZE.pack(body.tell()) + body.getvalue()
 
 
-def read(sock: socket.socket) -> Asked | None:
+def read(sock: socket.socket) -> QueryMessage | None:
     """Read the next query. Returns None if the server has closed the connection."""
     header = _read_exactly(sock, SIZE.size)
     body = None if header is None else _read_exactly(sock, SIZE.unpack(header)[0])

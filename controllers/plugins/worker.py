@@ -14,13 +14,13 @@ from typing import Any
 from rmctl.controllers.definitions.ipc.channel import Channel
 from rmctl.controllers.definitions.ipc.child import connect_to_parent
 from rmctl.controllers.plugins.loading import load, sources
-from rmctl.controllers.plugins.process import OURS
+from rmctl.controllers.plugins.process import CHILD_ONLY_VARIABLES
 from rmctl.controllers.plugins.protocol import (
     Admit,
     AskAboutNode,
-    Asked,
     Pick,
     Plan,
+    QueryMessage,
     Rule,
     describe_plugins,
     read,
@@ -35,7 +35,7 @@ Mark = Callable[[int], None]
 """Records the running rule's number where the server can read it. 0 means that no rule is running."""
 
 
-class Desk:
+class QueryHandler:
     """Handles queries by calling the plugins' rules, recording which rule is running."""
 
     def __init__(self, plugins: Sequence[Plugin], mark: Mark) -> None:
@@ -44,11 +44,11 @@ class Desk:
         self._plan: Plan | None = None
         self._run = PluginRun(())
 
-    def answer(self, message: Asked) -> Document:
+    def handle(self, message: QueryMessage) -> Document:
         plan, query = message
         if plan is not None:
             self._plan = plan
-            self._run = PluginRun([_without(plugin, plan.away) for plugin in self._plugins])
+            self._run = PluginRun([_without(plugin, plan.suspended) for plugin in self._plugins])
         assert self._plan is not None
         request, run = self._plan.request, self._run
         run.clear_cache()
@@ -119,7 +119,7 @@ def main(argv: list[str]) -> None:
     for descriptor in (life, mark_fd):
         os.set_inheritable(descriptor, False)
     _die_with(life)
-    for name in OURS:
+    for name in CHILD_ONLY_VARIABLES:
         os.environ.pop(name, None)
     pid = os.getpid()
     channel = Channel(sock)
@@ -134,9 +134,9 @@ def main(argv: list[str]) -> None:
         return
     mark(0)
     channel.send({"plugins": describe_plugins(plugins)})
-    handler = Desk(plugins, mark)
+    handler = QueryHandler(plugins, mark)
     while (message := read(sock)) is not None:
-        response = handler.answer(message)
+        response = handler.handle(message)
         if os.getpid() != pid:
             os._exit(0)  # a rule forked this process, and only the parent may respond
         mark(0)

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import missing_secret
-from rmctl.controllers.node_loss import gives_up_lost_instance
+from rmctl.controllers.node_loss import may_replace_lost_instance
 from rmctl.controllers.providers.agent_commands import (
     Command,
     File,
@@ -386,7 +386,7 @@ def _is_abandoned(effect: EffectRecord, node: Resource[Any, Any], reader: FleetR
     job = reader.find(effect.owner)
     start = effect if effect.kind == START else None
     runs = effect.kind in (START, BEGIN)
-    waits = runs and isinstance(job, Job) and not gives_up_lost_instance(job.spec.on_disconnect, start)
+    waits = runs and isinstance(job, Job) and not may_replace_lost_instance(job.spec.on_disconnect, start)
     return not waits or node.status.given_up
 
 

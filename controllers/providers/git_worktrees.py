@@ -18,7 +18,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.records.effect import Absent, Applied, Rejected
 
 GIT_SECONDS = 150.0
-MAX_WORDS = 600
+MAX_ERROR_CHARACTERS = 600
 REMOTE = "origin"
 SETTINGS = {
     "core.hooksPath": "/dev/null",
@@ -31,7 +31,7 @@ SETTINGS = {
     "core.packedGitLimit": "128m",
     "pack.threads": "1",
 }
-QUIET = {
+NON_INTERACTIVE_ENV = {
     "GIT_TERMINAL_PROMPT": "0",
     "GIT_ASKPASS": "",
     "SSH_ASKPASS_REQUIRE": "never",
@@ -51,11 +51,11 @@ class Login(NamedTuple):
 class GitResult(NamedTuple):
     code: int
     out: str
-    words: str
+    error: str
     """The error message, truncated and on a single line."""
 
 
-def beside(clone: str, name: str) -> str:
+def worktree_path(clone: str, name: str) -> str:
     """Return the path for a worktree, in a dedicated directory next to the clone."""
     folder = Path(clone)
     return str(folder.with_name(f"{folder.name}.worktrees") / name)
@@ -66,7 +66,7 @@ def clone_problem(clone: str) -> str | None:
     if not _is_folder(clone):
         return "no such directory"
     result = _git(clone, "rev-parse", "--git-dir")
-    return result.words if result.code else None
+    return result.error if result.code else None
 
 
 def observe(clone: str, path: str, sha: str) -> Applied | Absent:
@@ -97,14 +97,14 @@ def make(clone: str, path: str, sha: str, *, ref: str, login: Login | None = Non
         options = ("--quiet", "--no-tags", "--no-write-fetch-head", "--no-recurse-submodules")
         fetched = _git(clone, "fetch", *options, remote, ref, login=login)
         if fetched.code:
-            return Rejected(f"git fetch {remote} {ref}: {fetched.words}", "CannotFetch")
+            return Rejected(f"git fetch {remote} {ref}: {fetched.error}", "CannotFetch")
         if _git(clone, *exists_args).code:
             return Rejected(f"commit {sha} is not reachable from {ref} on {remote}", "NoCommit")
     error = _clear(clone, path)
     if error:
         return Rejected(error, "InTheWay")
     added = _git(clone, "worktree", "add", "--force", "--detach", path, sha, login=login)
-    return Rejected(f"git worktree add: {added.words}", "CannotAdd") if added.code else Applied(path)
+    return Rejected(f"git worktree add: {added.error}", "CannotAdd") if added.code else Applied(path)
 
 
 def observe_removal(clone: str, path: str) -> Applied | Absent:
@@ -136,7 +136,7 @@ def _clear(clone: str, path: str) -> str:
     if not _is_registered(clone, path):
         return ""
     result = _git(clone, *removal)
-    return f"git worktree remove: {result.words}" if result.code else ""
+    return f"git worktree remove: {result.error}" if result.code else ""
 
 
 def _is_registered(clone: str, path: str) -> bool:
@@ -199,7 +199,9 @@ def _error_message(errors: bytes, code: int) -> str:
     """Return the tail of git's error output, which contains the cause."""
     text = " ".join(errors.decode(errors="replace").split())
     text = USER_IN_ADDRESS.sub("…@", text)
-    return ("…" + text[-MAX_WORDS:] if len(text) > MAX_WORDS else text) or f"exited with status {code}"
+    return (
+        "…" + text[-MAX_ERROR_CHARACTERS:] if len(text) > MAX_ERROR_CHARACTERS else text
+    ) or f"exited with status {code}"
 
 
 def _environment(parent_env: Mapping[str, str], folder: str, login: Login | None) -> dict[str, str]:
@@ -216,4 +218,4 @@ def _environment(parent_env: Mapping[str, str], folder: str, login: Login | None
     variables = {"GIT_CONFIG_COUNT": str(len(settings)), "GIT_CEILING_DIRECTORIES": str(Path(folder).resolve().parent)}
     for number, (name, value) in enumerate(settings):
         variables |= {f"GIT_CONFIG_KEY_{number}": name, f"GIT_CONFIG_VALUE_{number}": value}
-    return {**inherited, **QUIET, **variables}
+    return {**inherited, **NON_INTERACTIVE_ENV, **variables}

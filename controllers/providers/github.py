@@ -23,9 +23,9 @@ DEADLINE_SECONDS = 60.0
 """The timeout for a whole request. httpx timeouts apply per read, so a slowly trickling response never hits them."""
 LEAST_WAIT_SECONDS, UNTOLD_WAIT_SECONDS, MOST_WAIT_SECONDS = 1.0, 60.0, 3600.0
 REDIRECTS = (301, 302, 307, 308)
-LIMIT_WORDS = (b"rate limit", b"abuse detection")
-GOOD = frozenset({"success", "neutral", "skipped"})
-OPINIONS = ("APPROVED", "CHANGES_REQUESTED", "DISMISSED")
+RATE_LIMIT_PHRASES = (b"rate limit", b"abuse detection")
+PASSING_CONCLUSIONS = frozenset({"success", "neutral", "skipped"})
+DECISIVE_REVIEW_STATES = ("APPROVED", "CHANGES_REQUESTED", "DISMISSED")
 """Review states that supersede the reviewer's previous review. A comment does not."""
 _response_cache: dict[str, Any] = {}
 """Caches responses and their ETags by URL, so that unchanged resources do not count against the rate limit."""
@@ -80,7 +80,7 @@ class Client(GitHubAPI):
         except TimeoutError:
             raise httpx.ReadTimeout(f"no complete response within {format_duration(self.deadline_seconds)}") from None
         text = content.lower()
-        is_limit_named = "retry-after" in response_headers or any(phrase in text for phrase in LIMIT_WORDS)
+        is_limit_named = "retry-after" in response_headers or any(phrase in text for phrase in RATE_LIMIT_PHRASES)
         if status == 429 or (
             status == 403 and (is_limit_named or response_headers.get("x-ratelimit-remaining") == "0")
         ):
@@ -124,7 +124,7 @@ class GitHub:
         async for run in self._paginate(f"/repos/{repository}/commits/{sha}/check-runs", "check_runs"):
             if required is None or run["name"] in required:
                 done = run["status"] == "completed"
-                state = "pending" if not done else "passed" if run["conclusion"] in GOOD else "failed"
+                state = "pending" if not done else "passed" if run["conclusion"] in PASSING_CONCLUSIONS else "failed"
                 states.setdefault(str(run["name"]), set()).add(state)
         failed = {name for name, outcomes in states.items() if "failed" in outcomes}
         passed = {name for name, outcomes in states.items() if outcomes == {"passed"}}
@@ -137,7 +137,11 @@ class GitHub:
     async def failed_runs(self, repository: str, sha: str) -> list[int]:
         """Return the ids of the commit's failed check runs."""
         runs = self._paginate(f"/repos/{repository}/commits/{sha}/check-runs", "check_runs")
-        return [int(r["id"]) async for r in runs if r["status"] == "completed" and r["conclusion"] not in GOOD]
+        return [
+            int(r["id"])
+            async for r in runs
+            if r["status"] == "completed" and r["conclusion"] not in PASSING_CONCLUSIONS
+        ]
 
     async def rerun(self, repository: str, check_run: int) -> None:
         """Rerun a failed check. For a GitHub Actions job, this reruns all failed jobs in its workflow run.
@@ -159,7 +163,7 @@ class GitHub:
         """
         latest: dict[str, Any] = {}
         async for review in self._paginate(f"/repos/{repository}/pulls/{number}/reviews", None):
-            if review["state"] in OPINIONS and review["user"] is not None:
+            if review["state"] in DECISIVE_REVIEW_STATES and review["user"] is not None:
                 latest[str(review["user"]["login"])] = review
         approved = 0
         for login, review in latest.items():

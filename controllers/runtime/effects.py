@@ -26,7 +26,7 @@ from rmctl.store.notifications import EffectDue
 from rmctl.store.store import Store, notes_of
 
 log = structlog.get_logger("rmctl.effect")
-OBSERVE_AGAIN_SECONDS = 5.0
+OBSERVE_RETRY_SECONDS = 5.0
 MAX_POSTED = 1000
 """The maximum number of in-flight commands per provider."""
 MAX_RESPONSE_SECONDS = 60.0
@@ -218,7 +218,7 @@ class EffectWorkers:
                 seconds=attempt.seconds,
             )
         if failed is not None:
-            self._workers.writer.rest(failed)
+            self._workers.writer.back_off(failed)
 
     def _try(self, claim: EffectClaim, deleting: Collection[str] | None) -> Answered | None:
         """Make one attempt. `deleting` holds the uids of owners being deleted, or is None if they could not be read."""
@@ -314,7 +314,7 @@ class EffectWorkers:
                 resources.remove_if_free(tx, owner)
 
     def _unobserved(self, tx: Tx, *, claim: EffectClaim, error: str) -> None:
-        effects.release(tx, claim, OBSERVE_AGAIN_SECONDS)
+        effects.release(tx, claim, OBSERVE_RETRY_SECONDS)
         event = Event("EffectObserveFailed", f"{claim.record.kind} {claim.record.key}: {error}", "Warning")
         events.add(tx, claim.record.owner, claim.record.uid, event)
 

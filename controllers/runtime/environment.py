@@ -18,15 +18,15 @@ import structlog
 log = structlog.get_logger("rmctl.task")
 SWITCH_SECONDS = 0.0005
 """The GIL switch interval. It is short so that the event loop stays responsive alongside busy threads."""
-COLLECT_AFTER = 20_000
+GC_THRESHOLD = 20_000
 """The number of allocations between garbage collections. Most objects are either short-lived or long-lived."""
-AGAIN_SECONDS = 1.0
+RESTART_DELAY_SECONDS = 1.0
 
 
-def settle_in() -> None:
+def tune_interpreter() -> None:
     """Tune the interpreter for a long-running process with many threads."""
     sys.setswitchinterval(SWITCH_SECONDS)
-    gc.set_threshold(COLLECT_AFTER)
+    gc.set_threshold(GC_THRESHOLD)
     gc.freeze()
     gc.enable()
 
@@ -56,7 +56,7 @@ class Threads:
                     return target()
                 except BaseException:  # including SystemExit, since the task must keep running
                     log.exception("task failed", task=name)
-                    time.sleep(AGAIN_SECONDS)
+                    time.sleep(RESTART_DELAY_SECONDS)
 
         thread = threading.Thread(target=run, name=name, daemon=True)
         thread.start()

@@ -22,7 +22,7 @@ from rmctl.store.store import Store
 
 log = structlog.get_logger("rmctl.upkeep")
 DAY_SECONDS = 86_400.0
-AT_ONCE = 500
+DELETE_BATCH_SIZE = 500
 """The maximum number of rows deleted per write."""
 Chore = Callable[[Tx], Iterable[Callable[[Tx], None]]]
 """Reads a snapshot and returns a list of writes, each of which runs in its own transaction."""
@@ -34,7 +34,7 @@ class Retention:
 
     revisions: int = 50_000
     days: float = 30.0
-    look_seconds: float = 60.0
+    interval_seconds: float = 60.0
 
 
 class Housekeeping:
@@ -46,7 +46,7 @@ class Housekeeping:
         self._environment = environment
         self._policy = policy
         self._writer = RetryingWriter(store, environment)
-        self._task = PeriodicTask(environment, "upkeep", self._run_if_leader, policy.look_seconds)
+        self._task = PeriodicTask(environment, "upkeep", self._run_if_leader, policy.interval_seconds)
 
     def start(self) -> None:
         self._task.start()
@@ -70,10 +70,10 @@ class Housekeeping:
     def compact(self) -> int:
         """Delete the revisions that are beyond the watch retention limit, and return how many were deleted."""
         dropped = 0
-        while not self._writer.over:
-            count = self._writer.write(partial(changes.compact, keep=self._policy.revisions, most=AT_ONCE))
+        while not self._writer.stopped:
+            count = self._writer.write(partial(changes.compact, keep=self._policy.revisions, most=DELETE_BATCH_SIZE))
             dropped += count
-            if count < AT_ONCE:
+            if count < DELETE_BATCH_SIZE:
                 break
         if dropped:
             self._writer.write(placement_log.compact)
@@ -94,21 +94,21 @@ class Housekeeping:
             orphans, unused = removal.find_orphans(tx), texts.unused(tx)
         self._drop(effects, retention.drop_effects)
         self._drop(events, partial(retention.drop_events, before=before))
-        for start in range(0, len(unused), AT_ONCE):
-            self._writer.write(partial(texts.drop, digests=unused[start : start + AT_ONCE]))
+        for start in range(0, len(unused), DELETE_BATCH_SIZE):
+            self._writer.write(partial(texts.drop, digests=unused[start : start + DELETE_BATCH_SIZE]))
         credentials = self._writer.write(partial(retention.drop_credentials, before=before))
-        runs = self._writer.write(partial(workflow_runs.drop_old, before=before, most=AT_ONCE))
+        runs = self._writer.write(partial(workflow_runs.drop_old, before=before, most=DELETE_BATCH_SIZE))
         for uid in orphans:
             self._writer.write(partial(removal.delete_orphan, uid=uid))
-        while self._writer.write(partial(generations.drop_deleted, most=AT_ONCE)) == AT_ONCE:
+        while self._writer.write(partial(generations.drop_deleted, most=DELETE_BATCH_SIZE)) == DELETE_BATCH_SIZE:
             pass
         self._writer.write(retention.note_sweep)
         deleted = {"effects": len(effects), "events": len(events), "credentials": credentials}
         log.debug("swept", orphans=len(orphans), runs=runs, **deleted)
 
     def _drop(self, keys: Keys, drop: Callable[..., None]) -> None:
-        for start in range(0, len(keys), AT_ONCE):
-            self._writer.write(partial(drop, keys=keys[start : start + AT_ONCE]))
+        for start in range(0, len(keys), DELETE_BATCH_SIZE):
+            self._writer.write(partial(drop, keys=keys[start : start + DELETE_BATCH_SIZE]))
 
     def _run_if_leader(self) -> None:
         with self._store.read() as tx:

@@ -20,11 +20,11 @@ log = structlog.get_logger("rmctl.store")
 RETRY_SECONDS = 1.0
 
 
-class Draws(Protocol):
+class RandomSource(Protocol):
     def uniform(self, a: float, b: float) -> float: ...
 
 
-def backoff(errors: int, random: Draws) -> float:
+def backoff(errors: int, random: RandomSource) -> float:
     """Return the delay after the nth consecutive error: 1 s × 2ⁿ⁻¹, capped at 60 s, with ±20% jitter."""
     return exponential_delay(max(errors, 1), FIRST_SECONDS, CAP_SECONDS) * random.uniform(0.8, 1.2)
 
@@ -42,7 +42,7 @@ class RetryingWriter:
         self._stopped = environment.signal()
 
     @property
-    def over(self) -> bool:
+    def stopped(self) -> bool:
         return self._stopped.is_set()
 
     def write(self, fn: Callable[[Tx], T]) -> T:
@@ -51,11 +51,11 @@ class RetryingWriter:
             try:
                 return self._store.write(fn)
             except Failed as error:
-                if self.over:
+                if self.stopped:
                     raise
-                self.rest(error)
+                self.back_off(error)
 
-    def rest(self, error: Failed) -> None:
+    def back_off(self, error: Failed) -> None:
         """Wait before the next attempt. Returns immediately after `stop` has been called."""
         log.warning("store write failed; retrying", error=str(error))
         self._stopped.wait(RETRY_SECONDS)

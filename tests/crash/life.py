@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from rmctl.controllers.manager import Manager
-from rmctl.controllers.placement_settings import PLAIN, Scheduling
+from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
@@ -126,7 +126,9 @@ class Life:
             {controller.kind: controller for controller in CONTROLLERS},
             drivers,
             effect_workers=2,
-            scheduling=PLAIN if self.cloud is None else Scheduling(clouds=frozenset({"aws"}), agents="server.invalid"),
+            scheduling=DEFAULT_SCHEDULING
+            if self.cloud is None
+            else Scheduling(clouds=frozenset({"aws"}), agents="server.invalid"),
         )
         self.store.write(_ensure_default_pool)
         manager.start()

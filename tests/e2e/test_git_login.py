@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.providers.git_worktrees import Login, beside, make
+from rmctl.controllers.providers.git_worktrees import Login, make, worktree_path
 from rmctl.resources.records.effect import Applied, Rejected
 from tests.support.git_site import Site, git
 
@@ -56,7 +56,7 @@ class Serving:
 
     def fetch(self, login: Login | None) -> Applied | Rejected:
         clone = str(self.repository.clone)
-        return make(clone, beside(clone, "one"), self.head, ref=REF, login=login)
+        return make(clone, worktree_path(clone, "one"), self.head, ref=REF, login=login)
 
     def end(self) -> None:
         self._server.shutdown()

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from rmctl.controllers.admission import expected
+from rmctl.controllers.admission import expected_jobs
 from rmctl.placement.explain.suggestions import Suggestion
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Broken, BundleStatus
@@ -58,7 +58,7 @@ def expand(tx):
         def template(self, _project, _name):
             return None
 
-    for job in expected(bundle.ref, bundle.spec, Nothing()):
+    for job in expected_jobs(bundle.ref, bundle.spec, Nothing()):
         ref = Ref("job", job.key.wire, "default")
         resources.create(tx, ref, job.document, labels=job.labels, owner=bundle.uid)
 

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from rmctl.api.http.resources.references import References
-from rmctl.controllers.admission import expected
+from rmctl.controllers.admission import expected_jobs
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
 from rmctl.store import resources
@@ -34,7 +34,7 @@ def served():
 
 def run_jobs(tx):
     bundle = resources.get(tx, Ref("bundle", "ch-1", "default"))
-    for desired in expected(bundle.ref, bundle.spec, References(tx)):
+    for desired in expected_jobs(bundle.ref, bundle.spec, References(tx)):
         spec = desired.spec.model_dump(mode="json", by_alias=True, exclude_unset=True)
         job = resources.create(tx, Ref("job", desired.key.wire, "default"), spec, owner=bundle.uid)
         resources.replace_status(tx, job, JobStatus(phase="running", node="a"))

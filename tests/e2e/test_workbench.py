@@ -16,7 +16,7 @@ import pytest
 
 from rmctl.controllers.definitions.ipc.processes import Limits
 from rmctl.controllers.definitions.runner.dev_session import serve
-from rmctl.controllers.definitions.runner_pool import NotLent
+from rmctl.controllers.definitions.runner_pool import DevSessionRejected
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
@@ -87,13 +87,13 @@ def own_file(house: House, project: Path) -> Path:
 def test_a_terminal_takes_over_a_kind_for_one_project_and_only_with_its_file(folder: Path) -> None:
     acme = folder / "acme"
     with a_house(folder, projects={"acme": acme}) as house, a_bench(folder, own_file(house, acme)) as bench:
-        house.host.lend(Ref("gadget", "", "acme"), bench.file, bench.socket)
+        house.host.attach_dev_session(Ref("gadget", "", "acme"), bench.file, bench.socket)
         refs = [house.create("gadget", name, project=project) for name, project in (("a", "acme"), ("d", "default"))]
         assert house.run(most=2) == 2
         assert [house.ready(ref) for ref in refs] == ["True/Fine"] * 2
         assert bench.ran == [("acme", "a")]
-        with pytest.raises(NotLent, match=f'gadget in project "default" is defined by {house.files}'):
-            house.host.lend(Ref("gadget", "", "default"), bench.file, bench.socket)
+        with pytest.raises(DevSessionRejected, match=f'gadget in project "default" is defined by {house.files}'):
+            house.host.attach_dev_session(Ref("gadget", "", "default"), bench.file, bench.socket)
 
 
 @pytest.mark.req("T54")
@@ -101,11 +101,11 @@ def test_a_second_terminal_is_rejected_until_the_first_exits(folder: Path) -> No
     with a_house(folder) as house:
         ref, file = Ref("gadget", "", "default"), house.put("gadget")
         with a_bench(folder, file) as bench:
-            house.host.lend(ref, file, bench.socket)
+            house.host.attach_dev_session(ref, file, bench.socket)
             expected = f'{file} is already run by pid {os.getpid()}, for project "default"'
-            with pytest.raises(NotLent, match=re.escape(expected)):
-                house.host.lend(ref, file, folder / "other.sock")
-        house.host.lend(ref, file, folder / "other.sock")
+            with pytest.raises(DevSessionRejected, match=re.escape(expected)):
+                house.host.attach_dev_session(ref, file, folder / "other.sock")
+        house.host.attach_dev_session(ref, file, folder / "other.sock")
 
 
 @pytest.mark.req("T57", "S19")
@@ -120,7 +120,7 @@ def test_a_terminal_gets_the_runner_environment_and_its_secrets_are_redacted(
     with a_house(folder, limits=Limits(pass_on=("THE_TOKEN",))) as house:
         file = house.put("gadget", body)
         with a_bench(folder, file) as bench:
-            house.host.lend(Ref("gadget", "", "default"), file, bench.socket)
+            house.host.attach_dev_session(Ref("gadget", "", "default"), file, bench.socket)
             ref = house.create("gadget", "g")
             house.run()
             assert [condition.message for condition in house.get(ref).status.conditions] == ["***"]

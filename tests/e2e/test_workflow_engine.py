@@ -356,10 +356,10 @@ def test_stopping_the_server_mid_step_does_not_fail_the_run(house: House) -> Non
     thread, _pid = at_work(house, run_id)
     house.host.engine.stop()
     thread.join()
-    assert (run(house, run_id).state, run(house, run_id).engine) == ("running", house.host.engine._carrier.name)
+    assert (run(house, run_id).state, run(house, run_id).engine) == ("running", house.host.engine._engine.name)
     house.store.close()
     (house.folder / "go").touch()
-    with a_house(house.folder, engine=house.host.engine._carrier.name) as restarted:
+    with a_house(house.folder, engine=house.host.engine._engine.name) as restarted:
         restarted.host.engine.run(run_id)
         record = run(restarted, run_id)
         assert (record.state, record.waits_for, record.epoch) == ("waiting", "approval", 2)

@@ -20,9 +20,9 @@ import pytest
 from sqlalchemy import delete, update
 
 from rmctl.cli.server import settings
-from rmctl.controllers.definitions.files.loading import Unusable
+from rmctl.controllers.definitions.files.loading import InvalidDefinition
 from rmctl.controllers.definitions.workflows import dbos_engine
-from rmctl.controllers.definitions.workflows.dbos_engine import LOST, DbosEngine
+from rmctl.controllers.definitions.workflows.dbos_engine import LOST_STEPS_CHECKPOINT, DbosEngine
 from rmctl.resources.names import Ref
 from rmctl.resources.records.workflow_run import RunRequest
 from rmctl.resources.validation import Invalid
@@ -69,19 +69,19 @@ def house(tmp_path: Path) -> Iterator[House]:
 
 
 def carrier(house: House) -> DbosEngine:
-    engine = house.host.engine._carrier
+    engine = house.host.engine._engine
     assert isinstance(engine, DbosEngine)
     return engine
 
 
-def worker(house: House) -> dbos_engine.Worker:
+def worker(house: House) -> dbos_engine.WorkerHandle:
     current = carrier(house)._worker
     assert current is not None
     return current
 
 
 def end_worker(house: House) -> None:
-    worker(house).process.end()
+    worker(house).process.stop()
 
 
 def held(house: House, statement: str) -> list[tuple[Any, ...]]:
@@ -111,7 +111,7 @@ def test_a_run_does_not_attach_to_a_dbos_workflow_with_a_different_input(house: 
     assert (record.state, record.error) == ("interrupted", "DBOS holds another input under this id")
     next_run = asked_again(house, key="k")
     house.host.engine.run(next_run)
-    assert (run(house, next_run).state, run(house, next_run).waits_for) == ("waiting", LOST)
+    assert (run(house, next_run).state, run(house, next_run).waits_for) == ("waiting", LOST_STEPS_CHECKPOINT)
     assert seen(house) == ["a"]
 
 
@@ -284,7 +284,11 @@ def test_a_run_whose_dbos_database_is_lost_waits_for_an_operator(house: House) -
         path.unlink()
     house.store.write(lambda tx: workflow_steps.resolve(tx, run(house, run_id), happened=True, result="yes"))
     house.host.engine.run(run_id)
-    assert (run(house, run_id).state, run(house, run_id).waits_for, seen(house)) == ("waiting", LOST, ["a"])
+    assert (run(house, run_id).state, run(house, run_id).waits_for, seen(house)) == (
+        "waiting",
+        LOST_STEPS_CHECKPOINT,
+        ["a"],
+    )
     house.store.write(lambda tx: workflow_steps.resolve(tx, run(house, run_id), happened=True))
     house.host.engine.run(run_id)
     assert (run(house, run_id).state, run(house, run_id).result) == ("succeeded", ["A", "yes"])
@@ -356,5 +360,5 @@ def test_settings_reject_an_engine_that_is_not_installed(monkeypatch: pytest.Mon
 def test_a_worker_without_dbos_names_the_missing_extra(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dbos_engine, "find_spec", lambda _name: None)
     data = house.folder / "data"
-    with pytest.raises(Unusable, match=r"rmctl-fleet\[workflows\]"):
-        dbos_engine.Worker(house.store, data / "workflows.db", house.host._pool.limits, data / "runners")
+    with pytest.raises(InvalidDefinition, match=r"rmctl-fleet\[workflows\]"):
+        dbos_engine.WorkerHandle(house.store, data / "workflows.db", house.host._pool.limits, data / "runners")

@@ -209,7 +209,7 @@ class World(Stage):
     def _fence(self, name: str) -> None:
         """Instances that started under `onDisconnect: stop` are fenced, even if the policy has changed since."""
         for instance in [i for i, node in self.alive.items() if node == name]:
-            if fenced(self.effects[instances.read(instance).start_key]):
+            if fenced(self.effects[instances.parse_id(instance).start_key]):
                 del self.alive[instance]
 
     def a_node_comes_back(self) -> None:

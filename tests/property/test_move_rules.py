@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
-from rmctl.controllers.move_rules import Seen, commands_for, is_past_return, next_phase
+from rmctl.controllers.move_rules import MoveState, commands_for, is_committed, next_phase
 
 ENDS = ("done", "aborted", "lost")
 STRATEGIES = ("stopThenStart", "overlap", "handover")
@@ -36,13 +36,13 @@ class World(NamedTuple):
     faults: int = 2
 
 
-def seen(world: World, strategy: str, *, late: bool = False, abort: str = "") -> Seen:
+def seen(world: World, strategy: str, *, late: bool = False, abort: str = "") -> MoveState:
     target = {"serves": "applied"}.get(world.heard_target, world.heard_target)
     if strategy == "handover" and target == "ready":
         target = "offers"
     if target == "none" and world.ordered:
         target = "ordered"
-    return Seen(world.heard_source == "over", target, "pause" in world.done, late=late, abort=abort)
+    return MoveState(world.heard_source == "over", target, "pause" in world.done, late=late, abort=abort)
 
 
 def agents(world: World) -> Iterator[World]:
@@ -170,7 +170,7 @@ def start_before_the_end(strategy, phase, observed):
 
 
 def abort_at_any_time(strategy, phase, observed):
-    late = is_past_return(strategy, phase) and observed.abort
+    late = is_committed(strategy, phase) and observed.abort
     return ("aborted", observed.abort) if late else next_phase(strategy, phase, observed)
 
 

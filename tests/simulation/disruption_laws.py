@@ -1,6 +1,6 @@
 """Invariants of voluntary disruptions: permits, group budgets and run-to-completion jobs.
 
-The checks restate the rules instead of calling `may_disturb`, and they do not trust a permit's own `exempt` flag.
+The checks restate the rules instead of calling `may_disrupt`, and they do not trust a permit's own `exempt` flag.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from rmctl.agent.notices import POLL_SECONDS
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.machine_requests import MachineRequest
-from rmctl.controllers.placement_settings import PLAIN, Scheduling
+from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.catalog_refresh import CatalogRefresh
 from rmctl.controllers.providers.machines.driver import MachineDriver
@@ -90,7 +90,7 @@ class Machines:
     @property
     def scheduling(self) -> Scheduling:
         if self.cloud is None:
-            return PLAIN
+            return DEFAULT_SCHEDULING
         catalogs = PROVIDERS if self._world.profile.mixed else frozenset()
         return Scheduling(clouds=PROVIDERS, catalogs=catalogs, agents="server.invalid:7443")
 

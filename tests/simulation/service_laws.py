@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from rmctl.controllers.service_jobs import is_there, selects
+from rmctl.controllers.service_jobs import is_present, selects
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import PROJECT, NodeService, job_name_on
@@ -65,7 +65,7 @@ class ServiceLaws:
         for service in resources.list_all(tx, "node-service"):
             wanted = set()
             for node in resources.list_all(tx, "node"):
-                if isinstance(node, Node) and is_there(node.status) and selects(service.spec, node, None):
+                if isinstance(node, Node) and is_present(node.status) and selects(service.spec, node, None):
                     wanted.add(job_name_on(service.name, node.name))
                     yield from _job_on(tx, service, node)
             extra = {job.name for job in resources.children(tx, service.uid)} - wanted

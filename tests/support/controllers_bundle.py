@@ -8,7 +8,7 @@ from typing import Any
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.controllers.kinds.bundle.controller import BundleController
-from rmctl.controllers.kinds.bundle.view import BundleView, Domain, Neighbours
+from rmctl.controllers.kinds.bundle.view import BundleView, Domain, Peers
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.resources import conditions
 from rmctl.resources.conditions import condition
@@ -30,7 +30,7 @@ class BundleStage:
     jobs: dict[str, Job] = field(default_factory=dict)
     templates: dict[str, TemplateSpec] = field(default_factory=dict)
     domains: dict[str, Domain] = field(default_factory=dict)
-    neighbours: Neighbours = field(default_factory=Neighbours)
+    neighbours: Peers = field(default_factory=Peers)
     now: float = NOW
 
     @classmethod

@@ -10,7 +10,7 @@ from typing import Any
 
 import psutil
 
-from rmctl.controllers.definitions.files.discovery import Folders
+from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.definitions.ipc.processes import Limits
 from rmctl.controllers.definitions.server.host import DefinitionHost
 from rmctl.controllers.runtime.environment import Threads
@@ -66,7 +66,7 @@ class House:
         self.host = DefinitionHost(
             self.store,
             self.environment,
-            Folders(folder / "rm", projects or {}),
+            SearchPath(folder / "rm", projects or {}),
             limits or Limits(load_seconds=60, grace_seconds=0.5),
             engine=engine,
         )

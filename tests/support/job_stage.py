@@ -13,7 +13,7 @@ from rmctl.controllers.kinds.job.controller import JobController
 from rmctl.controllers.kinds.job.view import JobView, NodeState, Sibling, _sibling
 from rmctl.controllers.kinds.migration import MigrationController, MigrationView
 from rmctl.controllers.placement_requests import Mate
-from rmctl.controllers.placement_settings import PLAIN, Scheduling
+from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.supply import Supply
 from rmctl.placement import Amounts, FleetView, NodeView
@@ -116,7 +116,7 @@ class Stage:
     urgent: frozenset[str] = frozenset()
     abandoned: frozenset[str] = frozenset()
     ending: dict[str, float] = field(default_factory=dict)
-    scheduling: Scheduling = PLAIN
+    scheduling: Scheduling = DEFAULT_SCHEDULING
     sold_out: list[LaunchBackoff] = field(default_factory=list)
     spent: float = 0.0
     machines: dict[str, LaunchRequest] = field(default_factory=dict)
@@ -161,7 +161,7 @@ class Stage:
         self, name: str, *, waits: bool = False, untried: bool = False, on: str | None = None, **spec: Any
     ) -> Stage:
         job = a_job(name=name, uid=name, **{"jobName": name.rsplit(".", 1)[1], **spec})
-        self.siblings.append(Sibling(job.ref, Mate(job.ref, job.spec), untried=untried, waits=waits))
+        self.siblings.append(Sibling(job.ref, Mate(job.ref, job.spec), untried=untried, is_pending=waits))
         if on is not None:
             amount = int(job.spec.requirements.required_capacity * 1000)
             ports = job.spec.requirements.host_ports
@@ -201,7 +201,7 @@ class Stage:
             supply=Supply(sold_out=tuple(self.sold_out), spent=self.spent),
             urgent=self.urgent,
             abandoned=self.abandoned,
-            ending=dict(self.ending),
+            evicting=dict(self.ending),
         )
 
     def migrate(self, name: str = "3f9c1e2a", **spec: Any) -> Stage:

@@ -10,7 +10,7 @@ from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.reservation.controller import ReservationController
-from rmctl.controllers.placement_settings import PLAIN, Scheduling
+from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.passes import Passes
 from rmctl.resources import conditions
@@ -50,7 +50,7 @@ class Stops:
 
 
 class ReservationWorld:
-    def __init__(self, folder: Path, scheduling: Scheduling = PLAIN, **nodes: int) -> None:
+    def __init__(self, folder: Path, scheduling: Scheduling = DEFAULT_SCHEDULING, **nodes: int) -> None:
         """`nodes` maps node names to GPU counts."""
         self.clock = Clocked(START)
         self.store = open_store(folder, self.clock)

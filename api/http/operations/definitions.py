@@ -15,7 +15,7 @@ from rmctl.api.http.middleware import is_unix_socket
 from rmctl.api.http.openapi import schemas
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
-from rmctl.controllers.definitions.runner_pool import NotLent
+from rmctl.controllers.definitions.runner_pool import DevSessionRejected
 from rmctl.resources.kind import Undefined
 from rmctl.resources.names import KIND, Ref
 from rmctl.resources.registry import BUILT_IN, resolve, stored_name
@@ -64,7 +64,7 @@ class DefinitionRoutes(RouteGroup):
             await asyncio.to_thread(
                 self._services.attach_dev_session, Ref(kind, "", project), Path(fields["file"]), Path(fields["socket"])
             )
-        except NotLent as error:
+        except DevSessionRejected as error:
             raise Problem(409, "Conflict", str(error), hint=error.hint) from None
         except Undefined as error:
             raise Problem(422, "Invalid", str(error), hint=error.hint) from None

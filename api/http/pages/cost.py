@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rmctl.api.http.pages.parts.entries import read_resources
 from rmctl.api.http.summary import counted
-from rmctl.controllers.fleet.status_index import Lines
+from rmctl.controllers.fleet.status_index import StatusSnapshot
 from rmctl.store import resources
 from rmctl.store.capacity import usage
 from rmctl.store.capacity.usage import DAY_SECONDS, IDLE, Account, Share
@@ -84,7 +84,7 @@ class Charges(NamedTuple):
         return tuple(self.total_for(name, name_of) for name in sorted(names, key=lambda name: (name == IDLE, name)))
 
 
-def cost(tx: Tx, lines: Lines) -> Cost:
+def cost(tx: Tx, lines: StatusSnapshot) -> Cost:
     today, shares = usage.day_of(tx.now), usage.list_shares(tx)
     month = today - (datetime.fromtimestamp(today, UTC).day - 1) * DAY_SECONDS
     charges = Charges(shares, usage.costs_by_account(tx, today), usage.costs_by_account(tx, month))
@@ -129,7 +129,7 @@ def _days(tx: Tx, today: int) -> tuple[DailyCost, ...]:
     return tuple(DailyCost(datetime.fromtimestamp(day, UTC).date().isoformat(), costs.get(day, 0.0)) for day in days)
 
 
-def _idle(tx: Tx, lines: Lines, shares: Sequence[Share]) -> tuple[IdleInstance, ...]:
+def _idle(tx: Tx, lines: StatusSnapshot, shares: Sequence[Share]) -> tuple[IdleInstance, ...]:
     nodes, prices = (
         {line.stored_name: line for line in lines.of("node")},
         {share.node: share.per_hour for share in shares},

@@ -23,7 +23,7 @@ from rmctl.api.http.presenters.registry import present
 from rmctl.api.http.presenters.report import Link, Report, Row, Section
 from rmctl.api.http.resources.records import effect_document
 from rmctl.api.http.services import Explanation
-from rmctl.controllers.fleet.status_index import Line, Lines
+from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.documents.differences import differences
@@ -133,7 +133,11 @@ class Detail(NamedTuple):
 
 
 def detail(
-    tx: Tx, lines: Lines, resource: AnyResource, explanation: Explanation | None, named: Sequence[CustomColumn] = ()
+    tx: Tx,
+    lines: StatusSnapshot,
+    resource: AnyResource,
+    explanation: Explanation | None,
+    named: Sequence[CustomColumn] = (),
 ) -> Detail:
     report = build_report(
         tx, resource, Sources(explanation, list_pool=partial(_list_pool, lines), announces_pause=True)
@@ -184,10 +188,10 @@ def _sections(report: Report) -> list[Section]:
     return [section for section in sections if section.id not in REPLACED_SECTIONS]
 
 
-def _list_pool(lines: Lines, pool: str) -> tuple[Sequence[Row], Sequence[Row]]:
+def _list_pool(lines: StatusSnapshot, pool: str) -> tuple[Sequence[Row], Sequence[Row]]:
     """List a pool's nodes (unready first) and pending jobs from the index, to avoid reading every node and job."""
 
-    def rows(candidates: Iterable[Line]) -> list[Row]:
+    def rows(candidates: Iterable[StatusEntry]) -> list[Row]:
         members = (line for line in candidates if line.pool == pool)
         return [
             (Link(Ref(line.kind, line.stored_name, line.project)), line.ready, line.reason, shortened(line.message))

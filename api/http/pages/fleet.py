@@ -14,7 +14,7 @@ from rmctl.api.http.presenters.base import Tiers
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import read_tiers
 from rmctl.api.http.summary import counted
-from rmctl.controllers.fleet.status_index import Line, Lines
+from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.store.capacity import fleet_capacity, ledger
 from rmctl.store.capacity.fleet_capacity import CapacityUsage, DeviceCount, UsageByName
 from rmctl.store.db.transaction import Tx
@@ -83,10 +83,10 @@ class MapInputs(NamedTuple):
     now: float
     has_squares: bool
 
-    def needs_attention(self, node: Line) -> bool:
+    def needs_attention(self, node: StatusEntry) -> bool:
         return node.ready != "True" or node.stored_name in self.unschedulable
 
-    def usage(self, node: Line) -> CapacityUsage:
+    def usage(self, node: StatusEntry) -> CapacityUsage:
         """Return the node's capacity and usage for the resource that the map is showing."""
         if self.shown != "devices":
             return self.capacity.get(node.stored_name, {}).get(self.shown, NO_CAPACITY)
@@ -94,7 +94,7 @@ class MapInputs(NamedTuple):
         return CapacityUsage(sum(count.number for count in counts), sum(count.number - count.free for count in counts))
 
 
-def fleet(tx: Tx, lines: Lines, shown: str, pool: str = "") -> Fleet:
+def fleet(tx: Tx, lines: StatusSnapshot, shown: str, pool: str = "") -> Fleet:
     """Build the fleet page. Raises a 400 problem if `shown` or `pool` is invalid."""
     if shown not in MAP_RESOURCES:
         raise bad_request(f'show: expected one of {", ".join(MAP_RESOURCES)}, got "{printable(shown)}"')
@@ -134,7 +134,7 @@ def _with_blocks(tx: Tx, row: Row) -> Row:
     return Row(row.entry._replace(reason="Unschedulable"), row.line._replace(since=since), "unsure")
 
 
-def _sentence(nodes: Sequence[Line]) -> str:
+def _sentence(nodes: Sequence[StatusEntry]) -> str:
     if not nodes:
         return "There are no nodes yet."
     connected = sum(node.ready == "True" for node in nodes)
@@ -145,8 +145,8 @@ def _sentence(nodes: Sequence[Line]) -> str:
     return f"{connected:,} of {len(nodes):,} nodes {'is' if connected == 1 else 'are'} connected."
 
 
-def _pools(pools: Sequence[str], nodes: Sequence[Line], tiers: Tiers, view: MapInputs) -> list[PoolTiers]:
-    grouped: dict[str, dict[str, list[Line]]] = {pool: {} for pool in pools}
+def _pools(pools: Sequence[str], nodes: Sequence[StatusEntry], tiers: Tiers, view: MapInputs) -> list[PoolTiers]:
+    grouped: dict[str, dict[str, list[StatusEntry]]] = {pool: {} for pool in pools}
     for node in nodes:
         tier = node.tier or tiers.get(node.pool) or ""
         grouped.setdefault(node.pool, {}).setdefault(tier, []).append(node)
@@ -156,7 +156,7 @@ def _pools(pools: Sequence[str], nodes: Sequence[Line], tiers: Tiers, view: MapI
     ]
 
 
-def _tier(name: str, nodes: Sequence[Line], view: MapInputs) -> TierCapacity:
+def _tier(name: str, nodes: Sequence[StatusEntry], view: MapInputs) -> TierCapacity:
     rooms = [view.capacity.get(node.stored_name, {}).get("vcpu", NO_CAPACITY) for node in nodes]
     capacity, claimed = sum(usage.capacity for usage in rooms), sum(usage.claimed for usage in rooms)
     prices = [view.prices[node.stored_name] or 0.0 for node in nodes if node.stored_name in view.prices]
@@ -174,7 +174,7 @@ def _tier(name: str, nodes: Sequence[Line], view: MapInputs) -> TierCapacity:
     )
 
 
-def _largest_fit(nodes: Sequence[Line], view: MapInputs) -> str:
+def _largest_fit(nodes: Sequence[StatusEntry], view: MapInputs) -> str:
     """Describe the free vCPU and memory on the node with the most free vCPU. A job cannot span nodes."""
     rooms = [view.capacity.get(node.stored_name, {}) for node in nodes]
     best = max(rooms, key=lambda usage: usage.get("vcpu", NO_CAPACITY).free, default=None)
@@ -184,7 +184,7 @@ def _largest_fit(nodes: Sequence[Line], view: MapInputs) -> str:
     return f"{best['vcpu'].free / 1000:g} vCPU" + (f" and {memory / 1024:,.0f} GiB" if memory else "")
 
 
-def _devices(nodes: Sequence[Line], view: MapInputs) -> str:
+def _devices(nodes: Sequence[StatusEntry], view: MapInputs) -> str:
     """Summarize each device class, as in `3 of 8 gpu free`."""
     totals: dict[str, tuple[int, int]] = {}
     for node in nodes:
@@ -198,7 +198,7 @@ def _fill(usage: CapacityUsage) -> int:
     return min(FILL_LEVELS, -(-usage.claimed * FILL_LEVELS // usage.capacity)) if usage.capacity else 0
 
 
-def _square(node: Line, view: MapInputs) -> Square:
+def _square(node: StatusEntry, view: MapInputs) -> Square:
     usage, look = view.usage(node), node.look(view.now)
     unit = 1000 if view.shown == "vcpu" else 1024 if view.shown == "memory" else 1
     name = {"vcpu": "vCPU", "memory": "GiB", "devices": "devices"}[view.shown]

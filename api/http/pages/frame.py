@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from rmctl.api.http.notices import pause_notice
-from rmctl.controllers.fleet.status_index import Lines
+from rmctl.controllers.fleet.status_index import StatusSnapshot
 from rmctl.store.db.transaction import Tx
 
 
-def read_frame(tx: Tx, lines: Lines) -> dict[str, Any]:
+def read_frame(tx: Tx, lines: StatusSnapshot) -> dict[str, Any]:
     """Return the context variables for the `layout` template."""
     pools = lines.of("pool")
     return {

@@ -17,7 +17,7 @@ from rmctl.api.http.pages.parts.entries import Row, read_rows
 from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.presenters.registry import presenter_class
 from rmctl.api.http.problems import bad_request
-from rmctl.controllers.fleet.status_index import IN_ORDER, Line, Lines
+from rmctl.controllers.fleet.status_index import SORT_KEY, StatusEntry, StatusSnapshot
 from rmctl.resources.kind import Kind
 from rmctl.resources.names import label_problem
 from rmctl.store.db.transaction import Tx
@@ -27,7 +27,7 @@ MOST_ROWS = 200
 ATTENTION = "attention"
 """The state filter that selects every resource with a problem."""
 LOOKS = ("bad", "unsure", "idle", "good")
-SORT_KEYS: Mapping[str, Callable[[Line, float], Any]] = {
+SORT_KEYS: Mapping[str, Callable[[StatusEntry, float], Any]] = {
     "state": lambda line, now: LOOKS.index(line.look(now)),
     "name": lambda _line, _now: 0,
     "since": lambda line, _now: -line.since,
@@ -114,10 +114,12 @@ def parse_params(query: Mapping[str, str]) -> ListParams:
     return ListParams(query.get("q", "").strip(), query.get("state", ""), project, sort, rows, query.get("after", ""))
 
 
-def list_page(tx: Tx, lines: Lines, kind: Kind, params: ListParams, named: Sequence[CustomColumn] = ()) -> ListPage:
+def list_page(
+    tx: Tx, lines: StatusSnapshot, kind: Kind, params: ListParams, named: Sequence[CustomColumn] = ()
+) -> ListPage:
     """Build a list page. Raises a 400 problem if the search or the pagination cursor is invalid."""
     now, all_lines = tx.now, lines.of(kind.name)
-    matches: Sequence[Line] = all_lines
+    matches: Sequence[StatusEntry] = all_lines
     if params.project and kind.namespaced:
         matches = [line for line in matches if line.project == params.project]
     for test in search.parse(params.query):
@@ -148,20 +150,22 @@ def list_page(tx: Tx, lines: Lines, kind: Kind, params: ListParams, named: Seque
     )
 
 
-def _has_state(line: Line, state: str, now: float) -> bool:
+def _has_state(line: StatusEntry, state: str, now: float) -> bool:
     return line.is_problem(now) if state == ATTENTION else line.reason == state
 
 
-def _sort(lines: list[Line], sort: str, now: float) -> Callable[[Line], tuple[Any, ...]]:
+def _sort(lines: list[StatusEntry], sort: str, now: float) -> Callable[[StatusEntry], tuple[Any, ...]]:
     """Sort index-ordered lines in place, and return a function that gives a line's sort position."""
     sort_key = SORT_KEYS[sort.removeprefix("-")]
     lines.sort(key=lambda line: sort_key(line, now))
     if sort.startswith("-"):
         lines.reverse()
-    return lambda line: (sort_key(line, now), *IN_ORDER(line))
+    return lambda line: (sort_key(line, now), *SORT_KEY(line))
 
 
-def _start(lines: Sequence[Line], position_of: Callable[[Line], tuple[Any, ...]], after: str, *, reverse: bool) -> int:
+def _start(
+    lines: Sequence[StatusEntry], position_of: Callable[[StatusEntry], tuple[Any, ...]], after: str, *, reverse: bool
+) -> int:
     """Count the rows up to the cursor. Unlike an offset, this skips no row when others are added or removed."""
     if not after:
         return 0
@@ -199,7 +203,7 @@ def _sentence(kind: Kind, total: int, problems: int) -> str:
 
 
 def _chips(
-    kind: Kind, all_lines: Sequence[Line], matches: Sequence[Line], params: ListParams, now: float
+    kind: Kind, all_lines: Sequence[StatusEntry], matches: Sequence[StatusEntry], params: ListParams, now: float
 ) -> tuple[Chip, ...]:
     """Return a filter for each of the kind's states, even those with no matches, so that the filters do not shift."""
     counts = dict.fromkeys(sorted({line.reason for line in all_lines}), 0)

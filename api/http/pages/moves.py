@@ -11,8 +11,8 @@ from rmctl.api.http.pages.parts.entries import Entry, entries, read_resources
 from rmctl.api.http.pages.render import page_url
 from rmctl.api.http.presenters.drain import JOB_ORDER
 from rmctl.api.http.summary import counted
-from rmctl.controllers.fleet.status_index import Line, Lines
-from rmctl.controllers.move_rules import is_past_return
+from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
+from rmctl.controllers.move_rules import is_committed
 from rmctl.resources import conditions
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.drain import Drain
@@ -76,7 +76,7 @@ class Moves(NamedTuple):
     more: int
 
 
-def moves(tx: Tx, lines: Lines) -> Moves:
+def moves(tx: Tx, lines: StatusSnapshot) -> Moves:
     """Build the moves page across all projects, reading only the resources that it displays."""
     drains, interruptions, migrations = (_unfinished(lines, kind) for kind in ("drain", "interruption", "migration"))
     open_drains = [_drain_row(tx, drain) for drain in _read(tx, drains)]
@@ -95,19 +95,19 @@ def moves(tx: Tx, lines: Lines) -> Moves:
     )
 
 
-def _unfinished(lines: Lines, kind: str) -> list[Line]:
+def _unfinished(lines: StatusSnapshot, kind: str) -> list[StatusEntry]:
     return _newest_first(line for line in lines.of(kind) if not line.is_finished)
 
 
-def _finished(lines: Lines, kind: str) -> list[Line]:
+def _finished(lines: StatusSnapshot, kind: str) -> list[StatusEntry]:
     return _newest_first(line for line in lines.of(kind) if line.is_finished)
 
 
-def _newest_first(lines: Iterable[Line]) -> list[Line]:
+def _newest_first(lines: Iterable[StatusEntry]) -> list[StatusEntry]:
     return sorted(lines, key=lambda line: line.created_at, reverse=True)
 
 
-def _read(tx: Tx, lines: Sequence[Line]) -> list[Any]:
+def _read(tx: Tx, lines: Sequence[StatusEntry]) -> list[Any]:
     return [resource for _, resource in read_resources(tx, lines[:MOST_MOVES])]
 
 
@@ -160,6 +160,6 @@ def _spans(status: MigrationStatus, now: float) -> Iterator[Span]:
     """Yield a span for each non-terminal phase."""
     for phase in status.phases:
         if phase.name not in MOVE_ENDS:
-            kind = "after" if is_past_return(status.strategy or "stopThenStart", phase.name) else "before"
+            kind = "after" if is_committed(status.strategy or "stopThenStart", phase.name) else "before"
             end = now if phase.ended_at is None else phase.ended_at
             yield Span(kind, phase.name, phase.started_at, max(phase.started_at, end))

@@ -20,7 +20,7 @@ from rmctl.api.http.pages.parts.entries import (
 from rmctl.api.http.pages.parts.trends import DAY_HOURLY, Trend, read_trends
 from rmctl.api.http.pages.render import HOME, format_vcpu
 from rmctl.api.http.summary import counted
-from rmctl.controllers.fleet.status_index import Line, Lines
+from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.resources.kind import Kind
 from rmctl.resources.records import progress
 from rmctl.resources.registry import BUILT_IN, all_kinds, stored_kind
@@ -97,7 +97,7 @@ class Resources(NamedTuple):
     rooms: tuple[NodeCapacityRow, ...]
 
 
-def overview(tx: Tx, lines: Lines) -> Overview:
+def overview(tx: Tx, lines: StatusSnapshot) -> Overview:
     """Build the overview across all projects that the viewer can see."""
     ranked, pause = causes(lines, tx.now), pause_notice(tx)
     sentence, lead, step = _summary(lines, ranked)
@@ -132,7 +132,7 @@ def _recent_events(tx: Tx, projects: frozenset[str] | None) -> tuple[EventRow, .
     return events_of(tx, recent[:EVENTS])
 
 
-def _summary(lines: Lines, ranked: Sequence[Cause]) -> tuple[str, str, str]:
+def _summary(lines: StatusSnapshot, ranked: Sequence[Cause]) -> tuple[str, str, str]:
     """Return the headline, the subheading and the suggested command."""
     if lines.corrupt:
         names = ", ".join(map(str, list(lines.corrupt.values())[:NAMED]))
@@ -152,7 +152,7 @@ def _summary(lines: Lines, ranked: Sequence[Cause]) -> tuple[str, str, str]:
     return f"All is well: {jobs}{where}.", lead, ""
 
 
-def _metrics(lines: Lines, pools: UsageByName, prices: Mapping[str, float | None]) -> tuple[Metric, ...]:
+def _metrics(lines: StatusSnapshot, pools: UsageByName, prices: Mapping[str, float | None]) -> tuple[Metric, ...]:
     jobs, nodes = lines.of("job"), lines.of("node")
     running = sum(line.reason == "Running" for line in jobs)
     desired = sum(line.reason not in ("Dormant", "Completed") for line in jobs)
@@ -182,7 +182,9 @@ def _percent(part: int, whole: int) -> str:
     return f"{part * 100 // whole}%" if whole else "–"
 
 
-def _pool_capacities(lines: Lines, pools: UsageByName, trends: Mapping[str, Trend]) -> tuple[PoolCapacity, ...]:
+def _pool_capacities(
+    lines: StatusSnapshot, pools: UsageByName, trends: Mapping[str, Trend]
+) -> tuple[PoolCapacity, ...]:
     nodes: dict[str, int] = {}
     for node in lines.of("node"):
         nodes[node.pool] = nodes.get(node.pool, 0) + 1
@@ -198,7 +200,7 @@ def _pool_capacities(lines: Lines, pools: UsageByName, trends: Mapping[str, Tren
     return tuple(summaries)
 
 
-def _count_kinds(lines: Lines, listed_kinds: Iterable[Kind], now: float) -> tuple[KindCount, ...]:
+def _count_kinds(lines: StatusSnapshot, listed_kinds: Iterable[Kind], now: float) -> tuple[KindCount, ...]:
     problems: dict[str, int] = {}
     for line in lines.problems(now):
         problems[line.kind] = problems.get(line.kind, 0) + 1
@@ -208,7 +210,7 @@ def _count_kinds(lines: Lines, listed_kinds: Iterable[Kind], now: float) -> tupl
     )
 
 
-def kinds(lines: Lines, now: float) -> Kinds:
+def kinds(lines: StatusSnapshot, now: float) -> Kinds:
     """Count the resources of every kind, including kinds that have none."""
     known = {kind.name: kind for kind in (*all_kinds(), *map(stored_kind, lines.by_kind))}
     counts = _count_kinds(lines, (kind for kind in known.values() if kind.namespaced or lines.limited_to is None), now)
@@ -216,10 +218,10 @@ def kinds(lines: Lines, now: float) -> Kinds:
     return Kinds(f"{counted(len(lines), 'resource', 'resources')} of {counted(used, 'kind', 'kinds')}.", counts)
 
 
-def resources(tx: Tx, lines: Lines, project: str, *, problems: bool, everything: bool) -> Resources:
+def resources(tx: Tx, lines: StatusSnapshot, project: str, *, problems: bool, everything: bool) -> Resources:
     """Return the resource list that the JSON form of the overview includes."""
     kinds = sorted(map(stored_kind, lines.by_kind), key=_kind_order)
-    listed: list[Line] = []
+    listed: list[StatusEntry] = []
     for kind in kinds:
         candidates = (line for line in lines.of(kind.name) if everything or not line.is_finished)
         in_project = (line for line in candidates if not kind.namespaced or line.project == project)

@@ -34,7 +34,7 @@ from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.resources.records import get_run
 from rmctl.api.http.services import ServerInfo, Services
 from rmctl.api.http.threads import Threads
-from rmctl.controllers.fleet.status_index import Lines
+from rmctl.controllers.fleet.status_index import StatusSnapshot
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kind import Kind
@@ -63,7 +63,7 @@ HTML_ONLY_FIELDS = (
 )
 """Fields omitted from a page's JSON form: links, charts, display text and index internals."""
 T = TypeVar("T")
-Read = Callable[[Tx, Lines], T]
+Read = Callable[[Tx, StatusSnapshot], T]
 
 
 class Pages:
@@ -149,7 +149,7 @@ class Pages:
         ref = ref_of(request, kind)
         columns = await self._find_columns(kind, ref.project)
 
-        def read(tx: Tx, lines: Lines) -> Detail:
+        def read(tx: Tx, lines: StatusSnapshot) -> Detail:
             resource = stored.get(tx, ref)
             if not isinstance(resource, Job) or resource.status.phase != "pending" or resource.deleting:
                 return detail(tx, lines, resource, None, columns)

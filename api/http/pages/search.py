@@ -8,12 +8,12 @@ from operator import eq, gt, lt
 
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.problems import Problem
-from rmctl.controllers.fleet.status_index import Line
+from rmctl.controllers.fleet.status_index import StatusEntry
 
 TERM = re.compile(r'(-?)(?:([A-Za-z]+)([:<>=]))?("[^"]*"?|\S*)')
 MAX_SEARCH = 500
-Predicate = Callable[[Line, float], bool]
-STRING_FIELDS: Mapping[str, Callable[[Line], str]] = {
+Predicate = Callable[[StatusEntry, float], bool]
+STRING_FIELDS: Mapping[str, Callable[[StatusEntry], str]] = {
     "name": lambda line: line.name,
     "node": lambda line: line.node,
     "pool": lambda line: line.pool,
@@ -21,7 +21,7 @@ STRING_FIELDS: Mapping[str, Callable[[Line], str]] = {
     "state": lambda line: line.reason,
     "why": lambda line: line.message,
 }
-NUMERIC_FIELDS: Mapping[str, Callable[[Line, float], float]] = {
+NUMERIC_FIELDS: Mapping[str, Callable[[StatusEntry, float], float]] = {
     "restarts": lambda line, _now: line.restarts,
     "minutes": lambda line, now: (now - line.since) / 60 if line.since else 0.0,
 }
@@ -79,7 +79,7 @@ def _name(needle: str) -> Predicate:
     if "/" not in needle:
         return lambda line, _now: needle in line.name.lower()
 
-    def matches(line: Line, _now: float) -> bool:
+    def matches(line: StatusEntry, _now: float) -> bool:
         name, part = line.name.lower(), needle.removeprefix(f"{line.kind}/")
         return part in name or (line.kind == "job" and part in "/".join(name.split("/")[::2]))
 

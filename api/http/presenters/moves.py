@@ -8,7 +8,7 @@ from rmctl.api.http.presenters.base import joined
 from rmctl.api.http.presenters.drain import DrainPresenter
 from rmctl.api.http.presenters.interruption import InterruptionPresenter, cause_row
 from rmctl.api.http.presenters.report import Link, Row, Section
-from rmctl.controllers.move_rules import is_past_return
+from rmctl.controllers.move_rules import is_committed
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.interruption import Interruption
@@ -47,7 +47,7 @@ def next_steps(migration: Migration) -> tuple[str, ...]:
     if status.over:
         return (f"rmctl why job/{job}", f"rmctl migrate {job}")
     watch = f"rmctl get {migration.ref} -w"
-    if status.phases and is_past_return(_strategy(status), status.phases[-1].name):
+    if status.phases and is_committed(_strategy(status), status.phases[-1].name):
         return (watch,)
     return (watch, f"rmctl migration abort {migration.name} --reason TEXT")
 
@@ -122,7 +122,7 @@ def _at_deadline(tx: Tx, status: MigrationStatus) -> str:
     """Describe what happens at the earlier of the current phase's deadline and the source node's forced eviction."""
     phase, source, drain = status.phases[-1], status.source_node or "", _running_drain(tx, status.source_node)
     evicted_at = drain.status.ends_at if drain and drain.status.force else None
-    can_abort = not is_past_return(_strategy(status), phase.name)
+    can_abort = not is_committed(_strategy(status), phase.name)
     if can_abort and evicted_at is not None and (phase.deadline is None or evicted_at <= phase.deadline):
         remaining = format_duration(evicted_at - tx.now)
         return (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from rmctl.api.http.presenters.report import Link, Section
-from rmctl.controllers.disruption import Budget, Request, Wait, may_disturb
+from rmctl.controllers.disruption import Budget, Request, Wait, may_disrupt
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import people, shown
@@ -43,7 +43,7 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
     match deferred.reason:
         case "Busy" | "LastReady":
             budget = Budget.of(None if job.owner is None else resources.by_uid(tx, job.owner))
-            verdict = may_disturb(job, _siblings(tx, job), Request(deferred.cause), budget)
+            verdict = may_disrupt(job, _siblings(tx, job), Request(deferred.cause), budget)
             return (f"rmctl why {shown('job', verdict.job.name)}",) if isinstance(verdict, Wait) else ()
         case "RunningToCompletion":
             return (f"rmctl logs {name} -f", f"rmctl stop {name} --now   # ends the run")

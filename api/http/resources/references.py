@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from rmctl.controllers.admission import Lookups, expected
+from rmctl.controllers.admission import Lookups, expected_jobs
 from rmctl.controllers.expansion import interruptions, template_names
 from rmctl.controllers.peers import restarts_for_peers
 from rmctl.controllers.service_jobs import selects
@@ -71,7 +71,7 @@ class References:
     def experiment(self, name: str) -> bool:
         return name in (meta.find(self._tx, EXPERIMENTS) or ())
 
-    def fenced(self, pool: str) -> Iterable[str]:
+    def fenced_jobs(self, pool: str) -> Iterable[str]:
         jobs = (job for job in resources.list_all(self._tx, "job") if isinstance(job, Job))
         return [people(job.name) for job in jobs if job.spec.pool == pool and job.spec.on_disconnect == "stop"]
 
@@ -163,7 +163,7 @@ def stopped_jobs(tx: Tx, written: AnyResource) -> tuple[str, ...]:
 
 def _interrupted_by_bundle(tx: Tx, bundle: AnyResource, lookups: Lookups) -> Interrupted:
     try:
-        new_jobs = expected(bundle.ref, bundle.spec, lookups)
+        new_jobs = expected_jobs(bundle.ref, bundle.spec, lookups)
     except Invalid:
         return UNINTERRUPTED
     jobs = {
@@ -203,7 +203,7 @@ def warn_of_empty_volumes(tx: Tx, restored: AnyResource, lookups: Lookups) -> tu
     if restored.ref.kind != "bundle":
         return ()
     retained = {job.name for job in _jobs(tx, restored.uid) if not job.deleting}
-    recreated = [job for job in expected(restored.ref, restored.spec, lookups) if job.key.wire not in retained]
+    recreated = [job for job in expected_jobs(restored.ref, restored.spec, lookups) if job.key.wire not in retained]
     volumes = _listed_volumes(AffectedJob(job.key.people, "", _named_volumes(job.spec)) for job in recreated)
     return (f"will start with empty volumes: {volumes}",) if volumes else ()
 

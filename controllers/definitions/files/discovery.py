@@ -6,28 +6,28 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from rmctl.controllers.definitions.files.loading import SUFFIX, WORKFLOW_SUFFIX, Unusable, kind_of
+from rmctl.controllers.definitions.files.loading import SUFFIX, WORKFLOW_SUFFIX, InvalidDefinition, kind_of
 from rmctl.resources import registry
 from rmctl.resources.names import RESERVED_KINDS
 
 FOLDER = "resource-managers"
 WORKFLOWS = "workflows"
-TAKEN = frozenset(
+RESERVED_NAMES = frozenset(
     "audit backup batch definitions diagnosis effect effects event events log metrics namespace namespaces plan "
     "project queue resource resources runs secret secrets server token tokens user users why".split()
 )
 
 
 @dataclass(frozen=True)
-class Found:
+class DiscoveredFiles:
     """Definition files by kind, and rejected files with the reason for each."""
 
     files: Mapping[str, Path]
-    refused: Mapping[Path, str] = field(default_factory=dict)
+    rejected: Mapping[Path, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
-class Folders:
+class SearchPath:
     """The directories to search. A project's own directory shadows the user's, which shadows the `shipped` one.
 
     Each has one subdirectory for definitions, which is searched by default, and one for workflows.
@@ -42,10 +42,10 @@ class Folders:
     def suffix(self) -> str:
         return SUFFIX if self.folder == FOLDER else WORKFLOW_SUFFIX
 
-    def workflows(self) -> Folders:
+    def workflows(self) -> SearchPath:
         return replace(self, folder=WORKFLOWS)
 
-    def find_files(self, project: str) -> Found:
+    def find_files(self, project: str) -> DiscoveredFiles:
         """Return the files available to a project."""
         files: dict[str, Path] = {}
         rejected: dict[Path, str] = {}
@@ -54,11 +54,11 @@ class Folders:
                 try:
                     name = _kind(path) if self.folder == FOLDER else kind_of(path, self.suffix)
                     files[name] = path
-                except Unusable as error:
+                except InvalidDefinition as error:
                     rejected[path] = str(error)
-        return Found(files, rejected)
+        return DiscoveredFiles(files, rejected)
 
-    def places(self) -> tuple[Path, ...]:
+    def editable_directories(self) -> tuple[Path, ...]:
         """Return the directories where users can add files, project directories first."""
         project_directories = (self._project_directory(project) for project in self.projects)
         return tuple(
@@ -101,11 +101,11 @@ def _kind(path: Path) -> str:
     kind = kind_of(path)
     other = registry.find_kind(kind)
     newer_built_in = other is not None and other.name in registry.BUILT_IN - RESERVED_KINDS
-    if kind in TAKEN or (
+    if kind in RESERVED_NAMES or (
         other is not None and not newer_built_in and (other.name in RESERVED_KINDS or other.name != kind)
     ):
-        raise Unusable(f"{path}: the name {kind} is reserved by rmctl: choose a different name")
+        raise InvalidDefinition(f"{path}: the name {kind} is reserved by rmctl: choose a different name")
     stored = registry.stored_name(kind)
     if stored != kind and path.with_name(stored + SUFFIX).exists():
-        raise Unusable(f"{path}: {stored}{SUFFIX} defines the same kind: remove one of them")
+        raise InvalidDefinition(f"{path}: {stored}{SUFFIX} defines the same kind: remove one of them")
     return stored

@@ -26,7 +26,7 @@ EXTRAS = {"gidgethub": "github", "httpx": "github"}
 MAX_SOURCE = 1024 * 1024
 
 
-class Unusable(Exception):
+class InvalidDefinition(Exception):
     """The file cannot be used as a definition. The message gives the reason."""
 
 
@@ -42,7 +42,7 @@ def kind_of(path: Path, suffix: str = SUFFIX) -> str:
     """Return the kind or workflow name derived from the filename. Raises InvalidDefinition."""
     name = path.name.removesuffix(suffix)
     if name == path.name or not KIND.fullmatch(name):
-        raise Unusable(f"{path.name}: expected NAME{suffix}, where NAME matches {KIND.pattern}")
+        raise InvalidDefinition(f"{path.name}: expected NAME{suffix}, where NAME matches {KIND.pattern}")
     return name
 
 
@@ -51,7 +51,7 @@ def source(path: Path) -> Code:
     text = _read(path)
     modules = {}
     for module in find_modules(path.parent):
-        with suppress(Unusable):
+        with suppress(InvalidDefinition):
             modules[module.stem] = _read(module)
     digest = hashlib.sha256(text)
     for name, content in modules.items():
@@ -63,13 +63,13 @@ def _read(path: Path) -> bytes:
     """Read a source file. Raises InvalidDefinition if it is unreadable or too large."""
     try:
         if not stat.S_ISREG(path.stat().st_mode):
-            raise Unusable(f"{path}: not a regular file")
+            raise InvalidDefinition(f"{path}: not a regular file")
         with path.open("rb") as file:
             text = file.read(MAX_SOURCE + 1)
     except OSError as error:
-        raise Unusable(f"{path}: {error.strerror or error}") from error
+        raise InvalidDefinition(f"{path}: {error.strerror or error}") from error
     if len(text) > MAX_SOURCE:
-        raise Unusable(f"{path}: exceeds the limit of {MAX_SOURCE} bytes")
+        raise InvalidDefinition(f"{path}: exceeds the limit of {MAX_SOURCE} bytes")
     return text
 
 
@@ -87,7 +87,7 @@ def _exported(path: Path, suffix: str, type_: type[Named], digest: str | None) -
     name = kind_of(path, suffix)
     code = source(path)
     if digest is not None and code.digest != digest:
-        raise Unusable(f"{path}: changed since it was hashed")
+        raise InvalidDefinition(f"{path}: changed since it was hashed")
     module = ModuleType(f"rmctl_definition_{name.replace('-', '_')}")
     module.__file__ = str(path)
     sys.modules[module.__name__] = module
@@ -95,17 +95,17 @@ def _exported(path: Path, suffix: str, type_: type[Named], digest: str | None) -
     try:
         exec(compile(code.text, str(path), "exec", dont_inherit=True), module.__dict__)  # noqa: S102  a definition is code
     except SystemExit as error:
-        raise Unusable(f"{path}: calls sys.exit({error.code}) when it is imported") from error
+        raise InvalidDefinition(f"{path}: calls sys.exit({error.code}) when it is imported") from error
     except MemoryError as error:
-        raise Unusable(f"{path}: out of memory") from error
+        raise InvalidDefinition(f"{path}: out of memory") from error
     except Exception as error:
-        raise Unusable(f"{path}: {_describe(error, path)}") from error
+        raise InvalidDefinition(f"{path}: {_describe(error, path)}") from error
     exported = {id(value): value for value in vars(module).values() if isinstance(value, type_)}
     if len(exported) != 1:
-        raise Unusable(f"{path}: expected one {type_.__name__.lower()}, found {len(exported) or 'none'}")
+        raise InvalidDefinition(f"{path}: expected one {type_.__name__.lower()}, found {len(exported) or 'none'}")
     (definition,) = exported.values()
     if definition.name != name:
-        raise Unusable(f'{path}: defines "{definition.name}", but the filename requires "{name}"')
+        raise InvalidDefinition(f'{path}: defines "{definition.name}", but the filename requires "{name}"')
     return definition
 
 

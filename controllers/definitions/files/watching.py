@@ -8,7 +8,7 @@ from pathlib import Path
 
 import structlog
 
-from rmctl.controllers.definitions.files.discovery import Folders
+from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.definitions.files.shared_modules import find_modules
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.controllers.runtime.retry import RetryingWriter
@@ -28,7 +28,7 @@ Watched = dict[Ref, dict[Path, Stamp | None]]
 class FileWatch:
     """Enqueues the resources affected by a changed file, so that their next reconcile rereads it."""
 
-    def __init__(self, store: Store, environment: Environment, folders: Folders, watched: Watched) -> None:
+    def __init__(self, store: Store, environment: Environment, folders: SearchPath, watched: Watched) -> None:
         self._store = store
         self._folders = folders
         self._watched = watched

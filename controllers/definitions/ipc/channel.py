@@ -15,10 +15,10 @@ from urllib.parse import quote, quote_plus
 from rmctl.resources.canonical_json import Document, canonical
 
 MAX_LINE = 8 * 1024 * 1024
-CHUNK = 65536
-STARS = "***"
+READ_SIZE_BYTES = 65536
+MASK = "***"
 LEAST_SECRET = 6
-WORDS = frozenset(
+PROTOCOL_KEYWORDS = frozenset(
     """
     Normal Unknown Warning absent answered applied cancel cancelled checkpoint conditions deadline deferred
     description effect ensure errors events failed finalizers input lastTransitionTime loaded manual message
@@ -71,7 +71,7 @@ class Channel:
                 raise MalformedMessage(f"a message larger than {MAX_LINE} bytes")
             try:
                 self._socket.settimeout(timeout)
-                chunk = self._socket.recv(CHUNK)
+                chunk = self._socket.recv(READ_SIZE_BYTES)
             except TimeoutError:
                 return None
             except OSError as error:
@@ -84,7 +84,7 @@ class Channel:
         return _parse_message(line, self._mask)
 
     @property
-    def quiet(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether the peer is connected and there are no unread messages."""
         try:
             self._socket.settimeout(0)
@@ -125,14 +125,14 @@ def mask(secrets: Iterable[str]) -> Callable[[str], str]:
     if not forms:
         return str
     pattern = re.compile("|".join(map(re.escape, sorted(forms, key=lambda form: (-len(form), form)))))
-    return lambda text: pattern.sub(STARS, text)
+    return lambda text: pattern.sub(MASK, text)
 
 
 def masked(value: Any, hide: Callable[[str], str]) -> Any:
     """Apply `hide` to every string and key in a JSON value."""
     match value:
         case str():
-            return value if value in WORDS else hide(value)
+            return value if value in PROTOCOL_KEYWORDS else hide(value)
         case list():
             return [masked(item, hide) for item in value]
         case dict():

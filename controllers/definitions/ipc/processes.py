@@ -20,14 +20,14 @@ from rmctl.resources.canonical_json import Document
 
 log = structlog.get_logger("rmctl.runner")
 MODULE = "rmctl.controllers.definitions.runner.main"
-KEPT = ("PATH", "HOME", "USER", "LOGNAME", "LANG", "TZ", "TMPDIR", "XDG_CONFIG_HOME", "VIRTUAL_ENV")
+INHERITED_VARIABLES = ("PATH", "HOME", "USER", "LOGNAME", "LANG", "TZ", "TMPDIR", "XDG_CONFIG_HOME", "VIRTUAL_ENV")
 GRACE_SECONDS = 2.0
 SEND_SECONDS = 30.0
 """A process that does not read its messages within this timeout is stopped."""
 TAIL_BYTES = 16 * 1024
-WAS_AT = "rmctl: interrupted at "
+LOCATION_PREFIX = "rmctl: interrupted at "
 """An interrupted runner prints this prefix, followed by the file and line that it was executing."""
-ADVERTISING = ("(Background on this error", "[SQL: ", "[parameters: ")
+SQL_ERROR_TRAILERS = ("(Background on this error", "[SQL: ", "[parameters: ")
 """Prefixes of the lines that SQLAlchemy appends to an error. They do not describe its cause."""
 
 
@@ -46,7 +46,7 @@ class Limits:
     @property
     def environment(self) -> dict[str, str]:
         """The runner's environment. It imports packages from the same location as the server."""
-        allowed = (*KEPT, *self.pass_on)
+        allowed = (*INHERITED_VARIABLES, *self.pass_on)
         inherited = {key: value for key, value in os.environ.items() if key in allowed or key.startswith("LC_")}
         defaults = {"RMCTL_SERVER": self.server} if self.server else {}
         return {
@@ -62,13 +62,15 @@ class Limits:
         return tuple(os.environ[name] for name in self.pass_on if name in os.environ)
 
 
-class Process(ChildProcess):
+class RunnerProcess(ChildProcess):
     """A runner process for a single file.
 
     `pid_directory` holds a file per running process, which `reap` uses to find a crashed server's runners.
     """
 
-    def __init__(self, path: Path, digest: str, limits: Limits, notes: Path | None, *, module: str = MODULE) -> None:
+    def __init__(
+        self, path: Path, digest: str, limits: Limits, pid_directory: Path | None, *, module: str = MODULE
+    ) -> None:
         self.path = path
         self.digest = digest
         self.deadline = 0.0
@@ -85,7 +87,7 @@ class Process(ChildProcess):
             directory=path.parent,
         )
         self.channel = Channel(self.socket, secrets=limits.secrets, patience=SEND_SECONDS)
-        self._pid_file = None if notes is None else notes / str(self.pid)
+        self._pid_file = None if pid_directory is None else pid_directory / str(self.pid)
         if self._pid_file is not None:
             self._pid_file.parent.mkdir(mode=0o700, exist_ok=True)
             with suppress(psutil.NoSuchProcess, OSError):
@@ -101,14 +103,14 @@ class Process(ChildProcess):
         try:
             response = self.channel.receive(self._limits.load_seconds)
         except ConnectionClosed:
-            self.end(now=True)
+            self.stop(now=True)
             return {"unusable": f"{self.path}: the process exited while loading it{self._last_line()}"}
         if response is None:
-            self.end()
+            self.stop()
             return {"unusable": f"{self.path}: loading timed out after {self._limits.load_seconds:g} s"}
         return response
 
-    def end(self, *, now: bool = False) -> None:
+    def stop(self, *, now: bool = False) -> None:
         """Stop the process and its descendants with SIGTERM, then SIGKILL. With `now`, send only SIGKILL."""
         if self.exit_code is not None:
             return
@@ -136,11 +138,13 @@ class Process(ChildProcess):
 
     def location_suffix(self) -> str:
         """Return ", at FILE:LINE" for where the reconcile was interrupted, or "" if unknown."""
-        locations = [line for line in self.tail.splitlines() if line.startswith(WAS_AT)]
-        return f", at {locations[-1].removeprefix(WAS_AT)}" if locations else ""
+        locations = [line for line in self.tail.splitlines() if line.startswith(LOCATION_PREFIX)]
+        return f", at {locations[-1].removeprefix(LOCATION_PREFIX)}" if locations else ""
 
     def _last_line(self) -> str:
-        lines = [line for line in self.tail.strip().splitlines() if line.strip() and not line.startswith(ADVERTISING)]
+        lines = [
+            line for line in self.tail.strip().splitlines() if line.strip() and not line.startswith(SQL_ERROR_TRAILERS)
+        ]
         return f": {lines[-1][:200]}" if lines else ""
 
     def _read_tail(self, output: IO[bytes]) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from rmctl.controllers.definitions.files.loading import Unusable, load
+from rmctl.controllers.definitions.files.loading import InvalidDefinition, load
 from rmctl.controllers.definitions.ipc.channel import Channel, ConnectionClosed
 from rmctl.controllers.definitions.runner.execution import reconcile, resolve, schema
 from rmctl.controllers.definitions.sdk.context import Cancellation, Clock
@@ -45,7 +45,7 @@ class DevRunner:
     def location_suffix(self) -> str:
         return ""
 
-    def end(self, *, now: bool = False) -> None:  # noqa: ARG002  there is no process to kill
+    def stop(self, *, now: bool = False) -> None:  # noqa: ARG002  there is no process to kill
         self.channel.close()
 
 
@@ -85,7 +85,7 @@ def serve(
 def _execute(path: Path, message: Document, ask: Any, clock: Clock) -> Document:
     try:
         definition = load(path)
-    except Unusable as error:
+    except InvalidDefinition as error:
         problem = {"path": "", "message": str(error), "hint": "", "unknown": False}
         return {"failed": str(error), "proposals": [{"errors": [problem]}]}
     if message.get("do") == "resolve":

@@ -13,7 +13,7 @@ from rmctl.controllers.definitions.ipc.errors import bounded, describe_with_loca
 from rmctl.controllers.definitions.runner import stored
 from rmctl.controllers.definitions.sdk.context import Cancellation, Cancelled, Clock, Context
 from rmctl.controllers.definitions.sdk.effects import Ask, CancelTask, EndPass
-from rmctl.controllers.definitions.sdk.models import Definition, Metadata, Resource, own_status
+from rmctl.controllers.definitions.sdk.models import Definition, Metadata, Resource, serialize_status
 from rmctl.controllers.definitions.sdk.results import KEEP, Result, condition_false
 from rmctl.resources.canonical_json import Document, canonical, size
 from rmctl.resources.conditions import Condition
@@ -147,7 +147,7 @@ def _result(definition: Definition, result: Any, events: list[Document]) -> Docu
         "events": events,
     }
     if result.status is not KEEP:
-        response["status"] = own_status(definition, result.status)
+        response["status"] = serialize_status(definition, result.status)
     if result.finalizers is not None:
         response["finalizers"] = list(result.finalizers)
     try:

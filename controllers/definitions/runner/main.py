@@ -13,11 +13,11 @@ from functools import partial
 from pathlib import Path
 from types import FrameType
 
-from rmctl.controllers.definitions.files.loading import WORKFLOW_SUFFIX, Unusable, load, load_workflow
+from rmctl.controllers.definitions.files.loading import WORKFLOW_SUFFIX, InvalidDefinition, load, load_workflow
 from rmctl.controllers.definitions.ipc.channel import Channel
 from rmctl.controllers.definitions.ipc.child import connect_to_parent
 from rmctl.controllers.definitions.ipc.errors import locate
-from rmctl.controllers.definitions.ipc.processes import WAS_AT
+from rmctl.controllers.definitions.ipc.processes import LOCATION_PREFIX
 from rmctl.controllers.definitions.runner.execution import reconcile, resolve, schema
 from rmctl.controllers.definitions.sdk.context import Cancellation, Cancelled
 from rmctl.controllers.definitions.sdk.effects import CancelTask, EndPass
@@ -47,7 +47,7 @@ class Runner:
         threading.Thread(target=self._channel.listen, args=(self._inbox.put,), daemon=True).start()
         try:
             loaded = load_workflow(path, digest) if path.name.endswith(WORKFLOW_SUFFIX) else load(path, digest)
-        except Unusable as error:
+        except InvalidDefinition as error:
             self._send({"unusable": str(error)})
             return
         self._send({"loaded": loaded.name, "deadline": loaded.deadline})
@@ -96,7 +96,7 @@ class Runner:
         self._cancellation.set()
         position = locate(frame) or _locate_await()
         if position:
-            os.write(2, f"\n{WAS_AT}{position}\n".encode())
+            os.write(2, f"\n{LOCATION_PREFIX}{position}\n".encode())
         if self._cancel_task is not None:
             self._cancel_task()
         else:

@@ -6,7 +6,7 @@ from collections.abc import Generator, Iterable
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from rmctl.controllers.definitions.sdk.effects import EffectMismatch, EndPass, PendingAwaits, Step, require_text
+from rmctl.controllers.definitions.sdk.effects import EffectMismatch, EndPass, PendingAwaits, Step, require_strings
 from rmctl.resources.canonical_json import Document
 
 
@@ -44,7 +44,7 @@ class Workflows:
         Reusing a key with a different workflow or input is an error. A failed run is not retried, so use a new key. An
         interrupted run is retried with exponential backoff. The resource is reconciled when the run finishes.
         """
-        require_text(request_key=key, workflow=workflow)
+        require_strings(request_key=key, workflow=workflow)
         steps = _ensure({"workflow": "ensure", "key": key, "name": workflow, "input": input})
         return self._pending.start(steps, f"ctx.workflows.ensure for {key}")
 
@@ -53,7 +53,7 @@ class Workflows:
 
         Does nothing if the run does not exist or has already finished.
         """
-        require_text(request_key=key, reason=reason)
+        require_strings(request_key=key, reason=reason)
         steps = _cancel({"workflow": "cancel", "key": key, "reason": reason})
         return self._pending.start(steps, f"ctx.workflows.cancel for {key}")
 

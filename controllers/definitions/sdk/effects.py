@@ -89,14 +89,14 @@ class Effects:
         Each reconcile applies at most one effect. A second effect, or an effect with no final result, ends the
         reconcile, and the next reconcile continues from there.
         """
-        require_text(effect_key=key, kind=kind)
+        require_strings(effect_key=key, kind=kind)
         if not isinstance(request, dict):
             raise TypeError(f"effects.ensure: request: expected a dict, got {type(request).__name__}")
         steps = _steps(key, {"key": key, "kind": kind, "request": request}, observe, apply)
         return self._pending.start(steps, f"ctx.effects.ensure for {key}")
 
 
-def require_text(**arguments: Any) -> None:
+def require_strings(**arguments: Any) -> None:
     """Raise TypeError if any argument is not a string."""
     for name, value in arguments.items():
         if not isinstance(value, str):

@@ -92,8 +92,8 @@ class Definition:
     def first_status(self, spec: Any) -> Document:
         """Return a new resource's initial status as JSON."""
         if self.initial_status is not None:
-            return own_status(self, self.initial_status(spec))
-        return {} if self.status is None else own_status(self, self.status())
+            return serialize_status(self, self.initial_status(spec))
+        return {} if self.status is None else serialize_status(self, self.status())
 
 
 def resource_manager(
@@ -172,7 +172,7 @@ def _validate_reconcile(reconcile: Callable[..., Any]) -> Callable[..., Any]:
     return reconcile
 
 
-def own_status(definition: Definition, status: Any) -> Document:
+def serialize_status(definition: Definition, status: Any) -> Document:
     """Serialize a status to JSON. Raises ValueError for an unexpected type or a reserved field."""
     document = _as_json(definition, status)
     _check_reserved(document)

@@ -24,7 +24,7 @@ from rmctl.resources.records.effect import CANCELLED, Rejected
 
 KINDS = {"worktree": "git-worktree", "worktree-removal": "git-worktree-removal"}
 """Maps an effect key's prefix to its effect kind."""
-MAKE, REMOVE = KINDS
+CREATE, REMOVE = KINDS
 WAIT_SECONDS = 30.0
 MOST_SECONDS = 300.0
 """The maximum backoff between attempts to create or remove a worktree."""
@@ -52,7 +52,7 @@ class Place(NamedTuple):
 
     @property
     def path(self) -> str:
-        return git_worktrees.beside(self.clone, self.name)
+        return git_worktrees.worktree_path(self.clone, self.name)
 
 
 class Claim(Frozen):
@@ -201,7 +201,7 @@ def kept(resource: Resource[Any, S], finalizer: str, status: S) -> list[str]:
 
 async def _create_worktree(ctx: Context, claim: Claim, run: str, sha: str, place: Place) -> tuple[Claim, str]:
     """Create the worktree. Return the updated claim and an error message, which is empty on success."""
-    key = f"{MAKE}:{claim.number}:{claim.tries}:{sha}:{run}"
+    key = f"{CREATE}:{claim.number}:{claim.tries}:{sha}:{run}"
     await _settle_others(ctx, claim, keep=key)
     create = partial(git_worktrees.make, claim.clone, claim.path, sha, ref=place.ref, login=place.login)
     effect = await _ensure(ctx, claim, key, create)
@@ -213,14 +213,14 @@ async def _create_worktree(ctx: Context, claim: Claim, run: str, sha: str, place
 async def _settle_others(ctx: Context, claim: Claim, *, keep: str) -> None:
     """Resolve all open effects except `keep`, cancelling those that have not been applied yet."""
     for key in sorted(ctx.effects.open):
-        if key != keep and key.startswith((f"{MAKE}:{claim.number}:", f"{REMOVE}:{claim.number}:")):
+        if key != keep and key.startswith((f"{CREATE}:{claim.number}:", f"{REMOVE}:{claim.number}:")):
             await _ensure(ctx, claim, key, lambda: Rejected("cancelled: no longer needed", CANCELLED))
 
 
 async def _ensure(ctx: Context, claim: Claim, key: str, apply: Callable[[], Any]) -> Effect:
     """Ensure a worktree effect. The request depends only on the claim and key, so an open effect can be repeated."""
     action, _, _, *rest = key.split(":", 4)
-    if action == MAKE:
+    if action == CREATE:
         commit = {"headSha": rest[0]}
         observe: Callable[[], Any] = partial(git_worktrees.observe, claim.clone, claim.path, rest[0])
     else:

@@ -12,7 +12,7 @@ from pydantic import Field, ValidationError
 from rmctl.controllers.definitions.ipc.errors import bounded
 from rmctl.controllers.definitions.server.effects import ProtocolError
 from rmctl.controllers.runtime.decision import Decision
-from rmctl.controllers.runtime.retry import Draws
+from rmctl.controllers.runtime.retry import RandomSource
 from rmctl.resources import conditions, deletion
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition, condition
@@ -65,7 +65,13 @@ def read_answer(message: Document) -> Answer:
 
 
 def decision_of(
-    resource: Resource[Any, Any], response: Answer, *, again: bool, run: RunRecord | None, now: float, random: Draws
+    resource: Resource[Any, Any],
+    response: Answer,
+    *,
+    again: bool,
+    run: RunRecord | None,
+    now: float,
+    random: RandomSource,
 ) -> Decision:
     """Build the decision for a response. `again` forces a requeue even if the resource settled."""
     own = resource.status.own if response.status is None else response.status
@@ -108,7 +114,7 @@ def _summarize(run: RunRecord | None) -> WorkflowRun | None:
     return WorkflowRun(request_id=run.key, run_id=run.run_id, state=run.state, attempt=run.attempt)
 
 
-def _next_poll(response: Answer, now: float, random: Draws) -> float | None:
+def _next_poll(response: Answer, now: float, random: RandomSource) -> float | None:
     """Return the seconds until a settled resource's next periodic reconcile, based on `every` and `cron`."""
     times = [] if response.every is None else [response.every * random.uniform(*JITTER)]
     if response.at is not None:

@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-from rmctl.controllers.definitions.files.discovery import Folders
-from rmctl.controllers.definitions.files.loading import Unusable, source
+from rmctl.controllers.definitions.files.discovery import SearchPath
+from rmctl.controllers.definitions.files.loading import InvalidDefinition, source
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.resources import registry
@@ -24,7 +24,7 @@ MAX_CACHED_SCHEMAS = 256
 AT_ONCE = 4
 
 
-class Source(NamedTuple):
+class DefinitionFile(NamedTuple):
     """A definition file and the digest of its current contents."""
 
     path: Path
@@ -37,7 +37,7 @@ class Definitions:
     Validation happens in a runner process. Results are cached by file digest and spec fingerprint.
     """
 
-    def __init__(self, folders: Folders, pool: RunnerPool) -> None:
+    def __init__(self, folders: SearchPath, pool: RunnerPool) -> None:
         self._folders = folders
         self._pool = pool
         self._lock = threading.Lock()
@@ -51,19 +51,19 @@ class Definitions:
         registry.SHADOWED.update(shadowed)
         registry.SHADOWED.intersection_update(shadowed)
 
-    def find(self, ref: Ref) -> Source:
+    def find(self, ref: Ref) -> DefinitionFile:
         """Return the file that defines a resource's kind in its project. Raises Undefined."""
         discovered = self._folders.find_files(ref.project)
         path = discovered.files.get(ref.kind)
         if path is None:
             hint = f"define the kind in the project's .rm/resource-managers/{ref.kind}.resource_manager.py"
             rejection = next(
-                (reason for file, reason in discovered.refused.items() if file.name.startswith(f"{ref.kind}.")), ""
+                (reason for file, reason in discovered.rejected.items() if file.name.startswith(f"{ref.kind}.")), ""
             )
             raise Undefined(ref, rejection or f'no definition of {ref.kind} in project "{ref.project}"', hint)
         try:
-            return Source(path, source(path).digest)
-        except Unusable as error:
+            return DefinitionFile(path, source(path).digest)
+        except InvalidDefinition as error:
             raise Undefined(ref, str(error)) from error
 
     def propose(self, ref: Ref, spec: Document) -> Document:
@@ -78,7 +78,7 @@ class Definitions:
         status: Document = cached["status"]
         return status
 
-    def _validate(self, ref: Ref, file: Source, spec: Document) -> None:
+    def _validate(self, ref: Ref, file: DefinitionFile, spec: Document) -> None:
         """Validate a spec in a runner and cache the result. Raises Undefined.
 
         A failure is ignored if the file changed in the meantime.
@@ -97,11 +97,11 @@ class Definitions:
             while len(self._cache) > MAX_CACHED_PROPOSALS:
                 self._cache.popitem(last=False)
 
-    def ask(self, ref: Ref, file: Source, request: Document) -> Document:
+    def ask(self, ref: Ref, file: DefinitionFile, request: Document) -> Document:
         """Send a request to a runner that has loaded the file, and return its response. Raises Undefined."""
         try:
             runner = self._pool.acquire(file.path, file.digest, ref.project)
-        except Unusable as error:
+        except InvalidDefinition as error:
             raise Undefined(ref, str(error)) from error
         try:
             runner.channel.send(request)
@@ -129,7 +129,7 @@ def _proposal(response: Document) -> Document | None:
 class SchemaCache:
     """Loads the JSON Schemas of custom kinds, and caches them by file digest."""
 
-    def __init__(self, folders: Folders, definitions: Definitions) -> None:
+    def __init__(self, folders: SearchPath, definitions: Definitions) -> None:
         self._folders = folders
         self._definitions = definitions
         self._lock = threading.Lock()
@@ -147,13 +147,13 @@ class SchemaCache:
             shapes = executor.map(lambda entry: self._load_if_usable(*entry), sources)
         return tuple(shape for shape in shapes if shape is not None)
 
-    def _load_if_usable(self, ref: Ref, file: Source) -> Shape | None:
+    def _load_if_usable(self, ref: Ref, file: DefinitionFile) -> Shape | None:
         try:
             return self._load(ref, file)
         except Undefined:
             return None
 
-    def _load(self, ref: Ref, file: Source) -> Shape:
+    def _load(self, ref: Ref, file: DefinitionFile) -> Shape:
         with self._lock:
             cached = self._cache.get((ref.kind, file.digest))
         if cached is not None:
@@ -168,14 +168,14 @@ class SchemaCache:
                 self._cache.popitem(last=False)
         return shape
 
-    def _find_shared(self) -> dict[str, Source]:
+    def _find_shared(self) -> dict[str, DefinitionFile]:
         """Return the kinds whose definition is identical in every project that defines them."""
-        by_kind: dict[str, dict[str, Source]] = {}
+        by_kind: dict[str, dict[str, DefinitionFile]] = {}
         for project in ("", *self._folders.projects):
             for kind, path in self._folders.find_files(project).files.items():
                 try:
-                    file = Source(path, source(path).digest)
-                except Unusable:
-                    file = Source(path, "")
+                    file = DefinitionFile(path, source(path).digest)
+                except InvalidDefinition:
+                    file = DefinitionFile(path, "")
                 by_kind.setdefault(kind, {})[file.digest] = file
         return {kind: file for kind, sources in by_kind.items() for file in sources.values() if len(sources) == 1}

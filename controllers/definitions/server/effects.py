@@ -25,7 +25,7 @@ from rmctl.store.store import Store
 
 PROVIDER = "definition"
 MAX_KEY = 512
-HELD_SECONDS = 30.0
+PAUSED_REQUEUE_SECONDS = 30.0
 LONGEST_PAUSE_SECONDS = 60.0
 """Applies to retrying a child run, and to re-observing an effect that remains indeterminate."""
 
@@ -58,17 +58,17 @@ class EffectBroker:
         self._has_workflow = has_workflow
         self.run: RunRecord | None = None
         """The child run most recently requested by the reconcile."""
-        self.asked: set[str] = set()
+        self.requested_keys: set[str] = set()
         """The keys of the effects that the reconcile requested."""
         self._open: dict[str, EffectClaim] = {}
-        self.made = False
+        self.applied_effect = False
         """Whether this reconcile applied an effect, in which case the resource is requeued."""
 
     def answer(self, ask: Document) -> Document:
         """Handle one request from the runner. Raises ClaimLost or ProtocolError."""
         match ask:
             case {"effect": "reserve", "key": str() as key, "kind": str() as kind, "request": request}:
-                self.asked.add(key)
+                self.requested_keys.add(key)
                 problem = _find_problem(key, kind, request)
                 if problem:
                     return {"next": "mismatch", "reason": problem}
@@ -141,8 +141,8 @@ class EffectBroker:
         """Return a message that ends the reconcile if the effect cannot be applied now, or else None."""
         hold = pauses.find_hold(tx)
         if hold is not None:
-            return _end_reconcile(HELD_SECONDS, f"effects are paused: {hold.reason}")
-        if self.made:
+            return _end_reconcile(PAUSED_REQUEUE_SECONDS, f"effects are paused: {hold.reason}")
+        if self.applied_effect:
             return _end_reconcile(0.0, "only one effect is applied per reconcile; continuing in the next one")
         return _defer(existing, tx.now) if existing is not None and _due_time(existing) > tx.now else None
 
@@ -163,7 +163,7 @@ class EffectBroker:
         if event is not None:
             events.add(tx, stored.owner, stored.uid, event)
         if step == "answered" and stored.state in ("applied", "indeterminate"):
-            self.made = True
+            self.applied_effect = True
         return _final_result(stored) if stored.final else _defer(stored, tx.now)
 
 

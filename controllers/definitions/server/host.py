@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from rmctl.controllers.definitions.files.discovery import Folders
+from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.definitions.files.watching import FileWatch
 from rmctl.controllers.definitions.ipc.processes import Limits, reap
-from rmctl.controllers.definitions.runner_pool import NotLent, RunnerPool
+from rmctl.controllers.definitions.runner_pool import DevSessionRejected, RunnerPool
 from rmctl.controllers.definitions.server.definitions import Definitions, SchemaCache
 from rmctl.controllers.definitions.server.passes import DefinitionPasses
 from rmctl.controllers.definitions.workflows.dbos_engine import DbosEngine
@@ -31,7 +31,7 @@ class DefinitionHost:
         self,
         store: Store,
         environment: Environment,
-        folders: Folders,
+        folders: SearchPath,
         limits: Limits,
         *,
         workers: int = 4,
@@ -79,24 +79,24 @@ class DefinitionHost:
             registry.define(kind, self.definitions.propose)
         self.definitions.refresh()
         registry.SEEKERS.append(self.definitions.refresh)
-        registry.PLACES.append(self._folders.places)
+        registry.PLACES.append(self._folders.editable_directories)
         self.passes.start()
         for scheduler in self.engines.values():
             scheduler.start()
         self._watch.start()
 
-    def lend(self, ref: Ref, file: Path, socket: Path) -> None:
+    def attach_dev_session(self, ref: Ref, file: Path, socket: Path) -> None:
         """Route a kind's reconciles in a project to the development session at `socket`, until it closes.
 
         Raises Undefined, or DevSessionRejected if another file defines the kind or it already has a session.
         """
         path = self.definitions.find(ref).path
         if file.resolve() != path.resolve():
-            raise NotLent(
+            raise DevSessionRejected(
                 f'{ref.kind} in project "{ref.project}" is defined by {path}, not by {file}',
                 "run the command from that file's directory, or select another project with -p",
             )
-        self._pool.dev_sessions.lend(ref.project, path, socket)
+        self._pool.dev_sessions.attach(ref.project, path, socket)
 
     def stop(self) -> None:
         """Stop all components. Does nothing if not running."""
@@ -104,7 +104,7 @@ class DefinitionHost:
             return
         self._running = False
         registry.SEEKERS.remove(self.definitions.refresh)
-        registry.PLACES.remove(self._folders.places)
+        registry.PLACES.remove(self._folders.editable_directories)
         registry.SHADOWED.clear()
         self._watch.stop()
         for scheduler in self.engines.values():

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Protocol
 
 import structlog
 
-from rmctl.controllers.definitions.files.loading import Unusable
+from rmctl.controllers.definitions.files.loading import InvalidDefinition
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MalformedMessage, SendTimeout
 from rmctl.controllers.definitions.server.decision import (
     Answer,
@@ -19,7 +19,7 @@ from rmctl.controllers.definitions.server.decision import (
     read_answer,
     stalled,
 )
-from rmctl.controllers.definitions.server.definitions import Source
+from rmctl.controllers.definitions.server.definitions import DefinitionFile
 from rmctl.controllers.definitions.server.effects import EffectBroker
 from rmctl.controllers.definitions.server.fairness import RunnerQuota
 from rmctl.controllers.runtime import pausing
@@ -86,7 +86,7 @@ class RunnerSource(Protocol):
 class DefinitionSource(Protocol):
     """The subset of `Definitions` that the reconciler uses."""
 
-    def find(self, ref: Ref) -> Source: ...
+    def find(self, ref: Ref) -> DefinitionFile: ...
 
 
 class DefinitionPasses:
@@ -179,7 +179,7 @@ class DefinitionPasses:
     ) -> Decision | Failure:
         try:
             source, runner = self._take_runner(resource.ref)
-        except (Undefined, Unusable) as error:
+        except (Undefined, InvalidDefinition) as error:
             if self._stopping:  # closing the pool interrupts any load in progress
                 return Stopped()
             reason = "NoDefinition" if isinstance(error, Undefined) else "DefinitionUnusable"
@@ -193,18 +193,18 @@ class DefinitionPasses:
         fields["reason"] = response.reason
         self._watch_files(resource.ref, response)
         now, random = self._environment.now(), self._environment.random()
-        decision = decision_of(resource, response, again=broker.made, run=broker.run, now=now, random=random)
+        decision = decision_of(resource, response, again=broker.applied_effect, run=broker.run, now=now, random=random)
         return explain_blocked_deletion(
-            resource, decision, [key for key in unfinished.effects if key not in broker.asked]
+            resource, decision, [key for key in unfinished.effects if key not in broker.requested_keys]
         )
 
-    def _take_runner(self, ref: Ref) -> tuple[Source, Any]:
+    def _take_runner(self, ref: Ref) -> tuple[DefinitionFile, Any]:
         """Acquire a runner for the current file, retrying if it changes. Raises Undefined or InvalidDefinition."""
         source = self._definitions.find(ref)
         while True:
             try:
                 return source, self._pool.acquire(source.path, source.digest, ref.project)
-            except Unusable:
+            except InvalidDefinition:
                 latest = self._definitions.find(ref)
                 if latest == source or self._stopping:
                     raise

@@ -13,10 +13,10 @@ from queue import SimpleQueue
 
 import structlog
 
-from rmctl.controllers.definitions.files.loading import Unusable
+from rmctl.controllers.definitions.files.loading import InvalidDefinition
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MalformedMessage, SendTimeout
-from rmctl.controllers.definitions.ipc.processes import Limits, Process, reap
-from rmctl.controllers.definitions.workflows.store_engine import Died, answer
+from rmctl.controllers.definitions.ipc.processes import Limits, RunnerProcess, reap
+from rmctl.controllers.definitions.workflows.store_engine import RunProcessDied, answer
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.workflow_run import RunRecord
@@ -37,17 +37,17 @@ NOT_INSTALLED = (
     "the dbos engine is not installed: run pip install '.[workflows]' in a checkout of rmctl, "
     "or pip install 'rmctl-fleet[workflows] @ git+URL'"
 )
-LOST = "go on without the steps that workflows.db has lost"
+LOST_STEPS_CHECKPOINT = "go on without the steps that workflows.db has lost"
 Messages = SimpleQueue[Document | None]
 
 
-class Worker:
+class WorkerHandle:
     """A worker process, with one message queue per run. None in a queue means that the process has exited."""
 
     def __init__(self, store: Store, file: Path, limits: Limits, pid_directory: Path) -> None:
         """Start the worker. Raises InvalidDefinition if the process fails to start."""
         if find_spec("dbos") is None:
-            raise Unusable(NOT_INSTALLED)
+            raise InvalidDefinition(NOT_INSTALLED)
         self._store = store
         self._queues: dict[str, Messages] = {}
         self._lock = threading.Lock()
@@ -58,12 +58,12 @@ class Worker:
         runners = pid_directory.with_name("workflow-runners")
         reap(runners)
         worker_limits = Limits(0, max(limits.load_seconds, LOAD_SECONDS), GRACE_SECONDS, limits.pass_on, limits.server)
-        self.process = Process(file, "-", worker_limits, pid_directory, module=MODULE)
+        self.process = RunnerProcess(file, "-", worker_limits, pid_directory, module=MODULE)
         self._send({"do": "setup", **asdict(limits), "pass_on": list(limits.pass_on), "notes": str(runners)})
         response = self.process.load()
         if "loaded" not in response:
-            self.process.end(now=True)
-            raise Unusable(str(response.get("unusable")))
+            self.process.stop(now=True)
+            raise InvalidDefinition(str(response.get("unusable")))
         for loop in (self._read, self._write, self._watch):
             name = f"workflow-worker-{self.process.pid}{loop.__name__}"
             threading.Thread(target=loop, name=name, daemon=True).start()
@@ -112,7 +112,7 @@ class Worker:
             while (message := self.process.channel.receive()) is not None:
                 self._dispatch(message)
         except (ConnectionClosed, OSError):
-            self.process.end(now=True)
+            self.process.stop(now=True)
         self._ended.set()
         self.post({"do": "ping"})  # unblocks the writer thread so that it exits
         with self._lock:
@@ -147,7 +147,7 @@ class DbosEngine:
         self._file = file
         self._limits = limits
         self._pid_directory = pid_directory
-        self._worker: Worker | None = None
+        self._worker: WorkerHandle | None = None
         self._start_lock = threading.Lock()
         self._stopping = threading.Event()
 
@@ -158,17 +158,17 @@ class DbosEngine:
                 if self._worker is not None and self._worker.alive:
                     return True
                 try:
-                    self._worker = Worker(self._store, self._file, self._limits, self._pid_directory)
+                    self._worker = WorkerHandle(self._store, self._file, self._limits, self._pid_directory)
                     if self._stopping.is_set():
-                        self._worker.process.end()
-                except Unusable as error:
+                        self._worker.process.stop()
+                except InvalidDefinition as error:
                     log.error("the workflow worker failed to start", error=str(error))
                     report(f"the workflow worker failed to start: {error}")
                     self._stopping.wait(seconds)
                     seconds = min(seconds * 2, 30.0)
         return False
 
-    def carry(self, run: RunRecord, path: Path) -> Document:
+    def execute(self, run: RunRecord, path: Path) -> Document:
         worker = self._worker
         assert worker is not None
         messages = worker.open_queue(run.run_id)
@@ -188,7 +188,7 @@ class DbosEngine:
             if "ask" in message:
                 worker.post({"do": "answer", "run": run.run_id, "answer": reply})
         if message is None:
-            raise Died(worker.process.exit_description())
+            raise RunProcessDied(worker.process.exit_description())
         if superseded:
             raise Superseded(run.run_id)
         return failure or self._read_outcome(run, message["over"])
@@ -201,7 +201,7 @@ class DbosEngine:
         self._stopping.set()
         self._writer.stop()
         if self._worker is not None:
-            self._worker.process.end()
+            self._worker.process.stop()
 
     def _message(self, run: RunRecord, path: Path) -> Document:
         with self._store.read() as tx:
@@ -220,14 +220,14 @@ class DbosEngine:
     def _read_outcome(self, run: RunRecord, outcome: Document) -> Document:
         match outcome:
             case {"unusable": str() as reason}:
-                raise Unusable(reason)
+                raise InvalidDefinition(reason)
             case {"left": str() as description}:
-                raise Died(description)
+                raise RunProcessDied(description)
             case {"cancelled": _}:
                 raise Superseded(run.run_id)
             case {"lost": _}:
-                self._writer.write(partial(workflow_steps.checkpoint, run=run, name=LOST))
-                return {"waits": LOST}
+                self._writer.write(partial(workflow_steps.checkpoint, run=run, name=LOST_STEPS_CHECKPOINT))
+                return {"waits": LOST_STEPS_CHECKPOINT}
             case _:
                 return outcome
 
@@ -243,7 +243,7 @@ def _record(tx: Tx, *, run: RunRecord, message: Document) -> Document | None:
 def _can_start_fresh(tx: Tx, *, run: RunRecord) -> bool:
     """Return True if a run unknown to DBOS can start: it has no completed steps, or an operator has approved it."""
     steps = workflow_steps.list_of(tx, run.run_id)
-    if any(step.name == LOST and step.state == "done" for step in steps):
-        workflow_steps.forget(tx, run, LOST)
+    if any(step.name == LOST_STEPS_CHECKPOINT and step.state == "done" for step in steps):
+        workflow_steps.forget(tx, run, LOST_STEPS_CHECKPOINT)
         return True
     return all(step.manual or step.state == "started" for step in steps)

@@ -19,12 +19,12 @@ from typing import Any
 from dbos import DBOS, DBOSClient, DBOSPortableJSONSerializer, SetWorkflowID
 from dbos import error as dbos_errors
 
-from rmctl.controllers.definitions.files.loading import Unusable, source
+from rmctl.controllers.definitions.files.loading import InvalidDefinition, source
 from rmctl.controllers.definitions.ipc.channel import Channel, ConnectionClosed, MalformedMessage
 from rmctl.controllers.definitions.ipc.child import connect_to_parent
-from rmctl.controllers.definitions.ipc.processes import Limits, Process
+from rmctl.controllers.definitions.ipc.processes import Limits, RunnerProcess
 from rmctl.controllers.definitions.runner_pool import RunnerPool
-from rmctl.controllers.definitions.workflows.store_engine import converse
+from rmctl.controllers.definitions.workflows.store_engine import run_workflow
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.canonical_json import Document, fingerprint, without
 from rmctl.store.db.engine import database_url, open_workflow_file
@@ -36,11 +36,11 @@ QUEUE = "runs"
 POLL_SECONDS = 0.2
 GRACE_SECONDS = 4.0
 AT_ONCE = 500
-UNDER_WAY = ["PENDING", "ENQUEUED"]
-BROKEN_FILE = 74
+ACTIVE_STATUSES = ["PENDING", "ENQUEUED"]
+IO_ERROR_EXIT_CODE = 74
 Record = Callable[[str, Document], Document]
 """Records a step's result under its name, or returns the previously recorded result."""
-FORKED = "rmctl.forked-from:"
+FORK_MARKER_PREFIX = "rmctl.forked-from:"
 """The prefix of the marker step that separates a fork's copied steps from its new ones."""
 
 
@@ -52,7 +52,7 @@ class Worker:
         self._path = path
         self._send_lock = threading.Lock()
         self._inbox: queue.SimpleQueue[Document] = queue.SimpleQueue()
-        self._runs: dict[str, Run] = {}
+        self._runs: dict[str, Execution] = {}
         self._environment = Threads()
         self._ended = threading.Event()
         self._external_executor = ThreadPoolExecutor(1)
@@ -78,7 +78,7 @@ class Worker:
             pass  # creates the file with write-ahead logging before DBOS opens it
         DBOS.migrate(url)
         client = DBOSClient(system_database_engine=engine, serializer=DBOSPortableJSONSerializer())
-        unfinished = client.list_workflows(status=UNDER_WAY, load_input=False, load_output=False)
+        unfinished = client.list_workflows(status=ACTIVE_STATUSES, load_input=False, load_output=False)
         client.cancel_workflows([workflow.workflow_id for workflow in unfinished])
         client.destroy()
         DBOS(
@@ -96,22 +96,22 @@ class Worker:
         @DBOS.workflow(name=NAME)
         def carry(workflow_input: Document) -> Document:  # noqa: ARG001  stored by DBOS for `_begin` to compare
             dbos_id = str(DBOS.workflow_id)
-            return self._execute(next(run for run in tuple(self._runs.values()) if run.kept_as == dbos_id))
+            return self._execute(next(run for run in tuple(self._runs.values()) if run.dbos_id == dbos_id))
 
         self._workflow = carry
         DBOS.launch()
         DBOS.register_queue(QUEUE, polling_interval_sec=POLL_SECONDS)
 
-    def _execute(self, run: Run) -> Document:
-        run.begun = True
+    def _execute(self, run: Execution) -> Document:
+        run.started = True
         try:
-            outcome = run.carry(self._list_steps(run.kept_as), _record, self._pool)
+            outcome = run.execute(self._list_steps(run.dbos_id), _record, self._pool)
             final = "result" in outcome or "failed" in outcome
             if not final:
-                self._call_outside(DBOS.cancel_workflow, run.kept_as)
+                self._call_outside(DBOS.cancel_workflow, run.dbos_id)
         except Exception as error:  # noqa: BLE001  the database is not writable; a new process will retry
             print(f"{type(error).__name__}: {error}", flush=True)
-            os._exit(BROKEN_FILE)
+            os._exit(IO_ERROR_EXIT_CODE)
         except BaseException:  # the run was cancelled externally in DBOS
             self._finish(run, {"left": "cancelled in DBOS"})
             raise
@@ -120,7 +120,7 @@ class Worker:
             raise dbos_errors.DBOSWorkflowCancelledError("suspended")
         return outcome
 
-    def _finish(self, run: Run, outcome: Document) -> None:
+    def _finish(self, run: Execution, outcome: Document) -> None:
         self._runs.pop(run.id, None)
         self._ended.set()
         run.report(outcome)
@@ -135,7 +135,7 @@ class Worker:
     def _handle(self, message: Document) -> None:
         match message:
             case {"do": "run"}:
-                self._begin(Run(message, self._send, self._environment.monotonic))
+                self._begin(Execution(message, self._send, self._environment.monotonic))
             case {"do": "answer", "run": str() as run_id, "answer": response}:
                 if run_id in self._runs:
                     self._runs[run_id].receive_answer(response)
@@ -147,7 +147,7 @@ class Worker:
             case {"do": "drop", "ids": [*ids]}:
                 DBOS.delete_workflows(list(map(str, ids)))
 
-    def _begin(self, run: Run) -> None:
+    def _begin(self, run: Execution) -> None:
         """Start or resume a run, first checking that its input matches the stored input, which DBOS does not do."""
         stored = _find_first(run.ids)
         same_input = stored is not None and _fingerprint(stored.input) == run.fingerprint
@@ -161,28 +161,28 @@ class Worker:
         elif same_input and stored.status != "ERROR":
             self._resume(run, stored.workflow_id)
         elif same_input:
-            run.behind = [stored.workflow_id]
+            run.fork_source_ids = [stored.workflow_id]
             self._start(run, stored.workflow_id)
         else:
-            fork_source = _find_first(run.behind)
+            fork_source = _find_first(run.fork_source_ids)
             if fork_source is not None and _fingerprint(fork_source.input) == run.fingerprint:
                 self._start(run, fork_source.workflow_id)
             elif run.fresh:
-                run.behind = []
+                run.fork_source_ids = []
                 self._start(run, None)
             else:
                 run.report({"lost": True})
 
-    def _resume(self, run: Run, dbos_id: str) -> None:
-        run.kept_as = dbos_id
+    def _resume(self, run: Execution, dbos_id: str) -> None:
+        run.dbos_id = dbos_id
         self._runs[run.id] = run
         DBOS.resume_workflow(dbos_id, queue_name=QUEUE)
 
-    def _start(self, run: Run, fork_source_id: str | None) -> None:
+    def _start(self, run: Execution, fork_source_id: str | None) -> None:
         self._runs[run.id] = run
         with SetWorkflowID(run.id):
             if fork_source_id is None:
-                DBOS.start_workflow(self._workflow, run.given)
+                DBOS.start_workflow(self._workflow, run.workflow_input)
             else:
                 step = len(DBOS.list_workflow_steps(fork_source_id, load_output=False)) + 1
                 DBOS.fork_workflow(fork_source_id, step, application_version=VERSION, queue_name=QUEUE)
@@ -198,7 +198,7 @@ class Worker:
         self._pool.close()
         clock = self._environment.monotonic
         for now in (False, True):
-            active = [run for run in tuple(self._runs.values()) if run.begun]
+            active = [run for run in tuple(self._runs.values()) if run.started]
             for run in active:
                 run.interrupt(now=now)
             deadline = clock() + GRACE_SECONDS
@@ -242,18 +242,18 @@ def main(argv: list[str]) -> None:
     Worker(Channel(connection), Path(path)).run()
 
 
-class Run:
+class Execution:
     """A single execution of a run, as requested by the server."""
 
     def __init__(self, message: Document, send: Callable[[Document], None], clock: Callable[[], float]) -> None:
         self.ids: list[str] = message["ids"]
         self.id = self.ids[0]
-        self.kept_as = self.id
+        self.dbos_id = self.id
         """The run's ID in DBOS. A new attempt resumes the interrupted one under the original ID."""
-        self.behind: list[str] = message["behind"]
-        self.given: Document = {"workflow": message["workflow"], "input": message["input"]}
+        self.fork_source_ids: list[str] = message["behind"]
+        self.workflow_input: Document = {"workflow": message["workflow"], "input": message["input"]}
         self.fresh = bool(message["fresh"])
-        self.begun = False
+        self.started = False
         self._path = Path(message["path"])
         self._send = send
         self._clock = clock
@@ -262,11 +262,11 @@ class Run:
         self._responses: queue.SimpleQueue[Document | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._cancelled = False
-        self._runner: Process | None = None
+        self._runner: RunnerProcess | None = None
 
     @property
     def fingerprint(self) -> str:
-        return fingerprint(self.given)
+        return fingerprint(self.workflow_input)
 
     def report(self, outcome: Document) -> None:
         self._send({"run": self.id, "over": outcome})
@@ -282,19 +282,21 @@ class Run:
             runner = self._runner
         self._responses.put(None)
         if runner is not None:
-            runner.end(now=True) if now else runner.interrupt()
+            runner.stop(now=True) if now else runner.interrupt()
 
-    def carry(self, recorded: Sequence[str], record: Record, pool: RunnerPool) -> Document:
+    def execute(self, recorded: Sequence[str], record: Record, pool: RunnerPool) -> Document:
         """Execute the run. An outcome with `result` or `failed` is final, and any other can be resumed."""
         self._replay(recorded, record)
         try:
             runner = pool.acquire(self._path, source(self._path).digest)
-        except Unusable as error:
+        except InvalidDefinition as error:
             return {"unusable": str(error)}
-        assert isinstance(runner, Process)
+        assert isinstance(runner, RunnerProcess)
         try:
             self._attach(runner)
-            outcome = converse(runner, self.given["input"], lambda ask: self._handle_request(ask, record), self._clock)
+            outcome = run_workflow(
+                runner, self.workflow_input["input"], lambda ask: self._handle_request(ask, record), self._clock
+            )
         except MalformedMessage as error:
             pool.retire(runner, now=True)
             return {"failed": f"the workflow sent {error}"}
@@ -310,7 +312,7 @@ class Run:
         pool.release(runner, outcome)
         return without(outcome, "spent", "busy")
 
-    def _attach(self, runner: Process) -> None:
+    def _attach(self, runner: RunnerProcess) -> None:
         with self._lock:
             if self._cancelled:
                 raise ConnectionClosed("interrupted")
@@ -318,10 +320,10 @@ class Run:
 
     def _replay(self, recorded: Sequence[str], record: Record) -> None:
         """Replay all recorded steps in order, so that DBOS numbers the next step correctly."""
-        markers = [f"{FORKED}{source_id}" for source_id in self.behind[:1]]
+        markers = [f"{FORK_MARKER_PREFIX}{source_id}" for source_id in self.fork_source_ids[:1]]
         for name in [*recorded, *(marker for marker in markers if marker not in recorded)]:
             result = record(name, {})
-            if name.startswith(FORKED):  # a fork reuses completed steps and retries failed ones
+            if name.startswith(FORK_MARKER_PREFIX):  # a fork reuses completed steps and retries failed ones
                 self._recorded = {key: entry for key, entry in self._recorded.items() if "error" not in entry}
             else:
                 self._recorded[name] = result

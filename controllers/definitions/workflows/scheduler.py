@@ -9,9 +9,9 @@ from typing import Any
 
 import structlog
 
-from rmctl.controllers.definitions.files.discovery import Folders
-from rmctl.controllers.definitions.files.loading import Unusable
-from rmctl.controllers.definitions.workflows.store_engine import Died, WorkflowEngine
+from rmctl.controllers.definitions.files.discovery import SearchPath
+from rmctl.controllers.definitions.files.loading import InvalidDefinition
+from rmctl.controllers.definitions.workflows.store_engine import RunProcessDied, WorkflowEngine
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.workflow_run import Completion, RunRecord
@@ -39,7 +39,7 @@ class RunScheduler:
         self,
         store: Store,
         environment: Environment,
-        folders: Folders,
+        folders: SearchPath,
         engine: WorkflowEngine,
         *,
         new: bool = True,
@@ -48,7 +48,7 @@ class RunScheduler:
         self._store = store
         self._environment = environment
         self._folders = folders
-        self._carrier = engine
+        self._engine = engine
         self._new = new
         self._writer = RetryingWriter(store, environment)
         self._due: deque[str] = deque()
@@ -63,7 +63,7 @@ class RunScheduler:
         with self._store.read() as tx:
             self._due.extend(workflow_runs.due(tx))
         self._tasks = [
-            self._environment.spawn(f"workflow-{self._carrier.name}-{number}", partial(self._serve, number))
+            self._environment.spawn(f"workflow-{self._engine.name}-{number}", partial(self._serve, number))
             for number in range(len(self._signals))
         ]
         self._notify_workers()
@@ -72,7 +72,7 @@ class RunScheduler:
         """Interrupt all runs. They resume when the server next starts."""
         self._stopping = True
         self._writer.stop()
-        self._carrier.stop()
+        self._engine.stop()
         self._notify_workers()
         for task in self._tasks:
             task.join(timeout)
@@ -87,7 +87,7 @@ class RunScheduler:
             self._notify_workers()
         for cancelled in notes_of(notifications, RunCancelled):
             if cancelled.run_id in self._running:
-                self._carrier.interrupt(cancelled.run_id)
+                self._engine.interrupt(cancelled.run_id)
 
     def _notify_workers(self) -> None:
         for signal in self._signals:
@@ -120,7 +120,7 @@ class RunScheduler:
         except Failed as failed:  # the server is stopping, or the database is unavailable
             log.warning("workflow run postponed", run=run_id)
             self._requeue.add(run_id)
-            self._writer.rest(failed)
+            self._writer.back_off(failed)
         except Exception:
             self._requeue.add(run_id)
             raise
@@ -134,10 +134,10 @@ class RunScheduler:
     def _claim(self, run_id: str) -> RunRecord | None:
         with self._store.read() as tx:
             stored = workflow_runs.by_id(tx, run_id)
-        is_ours = stored is not None and (stored.engine == self._carrier.name or (self._new and stored.engine is None))
-        if not is_ours or not self._carrier.ready(lambda reason: self._record_obstacle(run_id, reason)):
+        is_ours = stored is not None and (stored.engine == self._engine.name or (self._new and stored.engine is None))
+        if not is_ours or not self._engine.ready(lambda reason: self._record_obstacle(run_id, reason)):
             return None
-        begin = partial(workflow_runs.begin, run_id=run_id, engine=self._carrier.name, new=self._new)
+        begin = partial(workflow_runs.begin, run_id=run_id, engine=self._engine.name, new=self._new)
         run: RunRecord | None = self._writer.write(begin)
         return run
 
@@ -151,14 +151,14 @@ class RunScheduler:
         if path is None:
             return self._complete(run, "interrupted", error=f"the file for workflow {run.workflow} was removed")
         try:
-            outcome = self._carrier.carry(run, path)
-        except Unusable as error:
+            outcome = self._engine.execute(run, path)
+        except InvalidDefinition as error:
             if self._stopping:  # closing the pool interrupts any load in progress
                 return "left"
             return self._complete(run, "interrupted", error=str(error))
         except Superseded:
             return "left"
-        except Died as died:
+        except RunProcessDied as died:
             if self._stopping:
                 return "left"
             log.warning("workflow process died", run=run.run_id, how=str(died))

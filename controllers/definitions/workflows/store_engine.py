@@ -9,7 +9,7 @@ from typing import Protocol
 
 from rmctl.controllers.definitions.files.loading import source
 from rmctl.controllers.definitions.ipc.channel import Channel, ConnectionClosed, MalformedMessage
-from rmctl.controllers.definitions.ipc.processes import Process
+from rmctl.controllers.definitions.ipc.processes import RunnerProcess
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.canonical_json import Document
@@ -20,7 +20,7 @@ from rmctl.store.environment import Environment
 from rmctl.store.store import Store
 
 
-class Died(Exception):
+class RunProcessDied(Exception):
     """A run's process died. Its recorded steps are preserved."""
 
 
@@ -34,7 +34,7 @@ class WorkflowEngine(Protocol):
         """Block until the engine is ready, passing any reason for delay to `report`. Return False if it is stopped."""
         ...
 
-    def carry(self, run: RunRecord, path: Path) -> Document:
+    def execute(self, run: RunRecord, path: Path) -> Document:
         """Execute a run until it finishes or has to wait. Return `result`, `failed`, `waits` or `interrupted`.
 
         Raises RunProcessDied, Superseded or InvalidDefinition.
@@ -56,24 +56,24 @@ class StoreEngine:
         self._writer = RetryingWriter(store, environment)
         self._clock = environment.monotonic
         self._pool = pool
-        self._running: dict[str, Process] = {}
+        self._running: dict[str, RunnerProcess] = {}
 
     def ready(self, _report: Callable[[str], None]) -> bool:
         return True
 
-    def carry(self, run: RunRecord, path: Path) -> Document:
+    def execute(self, run: RunRecord, path: Path) -> Document:
         runner = self._pool.acquire(path, source(path).digest)
-        assert isinstance(runner, Process)
+        assert isinstance(runner, RunnerProcess)
         self._running[run.run_id] = runner
         try:
-            outcome = converse(runner, run.input, partial(self._handle_request, run), self._clock)
+            outcome = run_workflow(runner, run.input, partial(self._handle_request, run), self._clock)
         except MalformedMessage as error:
             self._pool.retire(runner, now=True)
             return {"failed": f"the workflow sent {error}"}
         except BaseException as error:
             self._pool.retire(runner, now=True)
             if isinstance(error, ConnectionClosed):
-                raise Died(runner.exit_description()) from error
+                raise RunProcessDied(runner.exit_description()) from error
             raise
         finally:
             self._running.pop(run.run_id, None)
@@ -125,7 +125,7 @@ class Runner(Protocol):
     def channel(self) -> Channel: ...
 
 
-def converse(
+def run_workflow(
     runner: Runner, run_input: Document, handle: Callable[[Document], Document], clock: Callable[[], float]
 ) -> Document:
     """Run a workflow, serving its requests until it sends `result`, `failed` or `waits`.

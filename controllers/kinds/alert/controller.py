@@ -7,15 +7,15 @@ from dataclasses import dataclass
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.alert.groups import OUTAGE, failing_jobs, group_of
-from rmctl.controllers.kinds.alert.messages import message_of, name_of
-from rmctl.controllers.kinds.alert.news import (
+from rmctl.controllers.kinds.alert.messages import build_message, name_of
+from rmctl.controllers.kinds.alert.updates import (
     MAX_REPORTED,
-    News,
+    AlertUpdates,
     after_message,
     covered_by,
     fold_into_groups,
     key,
-    news_for,
+    pending_updates,
     with_clearing,
     with_outcome,
 )
@@ -141,17 +141,19 @@ def _next_message(
     if delivery.sent_at is not None and now < delivery.sent_at + MESSAGE_INTERVAL_SECONDS and not changed:
         return delivery, None
     is_paging = destination.format == "pagerduty"
-    updates = news_for(delivery, alert.spec, due, now)
+    updates = pending_updates(delivery, alert.spec, due, now)
     if is_paging:
         delivery, updates = _limit_to_incidents(delivery, updates)
     if not (any(updates) or changed):
         return delivery, None
     delivery = after_message(delivery, updates, number, alert.generation, now)
-    message = {"events": _incident_events(alert, delivery, updates)} if is_paging else message_of(alert.name, *updates)
+    message = (
+        {"events": _incident_events(alert, delivery, updates)} if is_paging else build_message(alert.name, *updates)
+    )
     return delivery, send(number, destination, alert.project, message)
 
 
-def _limit_to_incidents(delivery: Delivery, updates: News) -> tuple[Delivery, News]:
+def _limit_to_incidents(delivery: Delivery, updates: AlertUpdates) -> tuple[Delivery, AlertUpdates]:
     """Drop resolved problems whose incident is still open, and postpone updates beyond MAX_UPDATES.
 
     With a paging service, problems that were first reported together share an incident until all are resolved.
@@ -166,14 +168,14 @@ def _limit_to_incidents(delivery: Delivery, updates: News) -> tuple[Delivery, Ne
     updated = list(dict.fromkeys(incidents[problem_key] for problem_key in mentioned if problem_key in incidents))[
         :MAX_UPDATES
     ]
-    return delivery.model_copy(update={"reported": reported}), News(
+    return delivery.model_copy(update={"reported": reported}), AlertUpdates(
         [problem for problem in updates.fresh if key(problem) not in incidents or incidents[key(problem)] in updated],
         [problem for problem in updates.lasting if incidents[key(problem)] in updated],
         [record for record in updates.ended if incidents.get(key(record)) in updated],
     )
 
 
-def _incident_events(alert: Alert, delivery: Delivery, updates: News) -> list[Document]:
+def _incident_events(alert: Alert, delivery: Delivery, updates: AlertUpdates) -> list[Document]:
     """Return the trigger and resolve events for the delivery's latest message.
 
     A test message resolves a nonexistent incident, so that editing an alert does not page anyone.
@@ -182,7 +184,9 @@ def _incident_events(alert: Alert, delivery: Delivery, updates: News) -> list[Do
     problems = (*updates.fresh, *updates.lasting)
     events = []
     for number in sorted({incidents[key(problem)] for problem in problems}):
-        message = message_of(alert.name, [problem for problem in problems if incidents[key(problem)] == number], (), ())
+        message = build_message(
+            alert.name, [problem for problem in problems if incidents[key(problem)] == number], (), ()
+        )
         events.append({"action": "trigger", "key": _dedup_key(alert, number), **message})
     resolved = sorted({record.message for record in updates.ended}) if any(updates) else [delivery.message]
     return events + [{"action": "resolve", "key": _dedup_key(alert, number)} for number in resolved]

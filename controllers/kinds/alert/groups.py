@@ -27,7 +27,7 @@ def group_of(problem: Problem) -> str:
     return problem.uid
 
 
-def leading(problems: Iterable[Problem]) -> list[Problem]:
+def representatives(problems: Iterable[Problem]) -> list[Problem]:
     """Return one representative problem per group, in order of the groups' first appearance."""
     groups = defaultdict(list)
     for problem in problems:

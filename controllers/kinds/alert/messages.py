@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.controllers.kinds.alert.groups import OUTAGE, leading
+from rmctl.controllers.kinds.alert.groups import OUTAGE, representatives
 from rmctl.controllers.messages import counted
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
@@ -13,12 +13,12 @@ from rmctl.resources.kinds.alert import ReportedProblem
 from rmctl.resources.records.messages import scoped
 from rmctl.resources.records.problem import Problem
 
-LISTED = 10
+MAX_DESCRIBED_PROBLEMS = 10
 """Maximum number of problems described in full; the rest are only counted."""
-TEST = "This is a test notification. Problems will be reported here."
+TEST_MESSAGE = "This is a test notification. Problems will be reported here."
 
 
-def message_of(
+def build_message(
     alert: str,
     fresh: Sequence[Problem],
     lasting: Sequence[Problem],
@@ -28,7 +28,7 @@ def message_of(
 
     The subject and text name one problem per group; the items are not grouped. With no problems, it is a test message.
     """
-    new, repeated, resolved = leading(fresh), leading(lasting), _first_per_group(ended)
+    new, repeated, resolved = representatives(fresh), representatives(lasting), _first_per_group(ended)
     subject = _subject(new, repeated, resolved)
     sections = (
         _section("", [_line(problem) for problem in new], _list_command(new)),
@@ -37,10 +37,13 @@ def message_of(
     )
     text = "\n\n".join("\n".join(lines) for lines in sections if lines)
     items = [
-        *(_item(problem) for problem in (*fresh, *lasting)[:LISTED]),
-        *({"state": "over", "resource": record.resource, "condition": record.condition} for record in ended[:LISTED]),
+        *(_item(problem) for problem in (*fresh, *lasting)[:MAX_DESCRIBED_PROBLEMS]),
+        *(
+            {"state": "over", "resource": record.resource, "condition": record.condition}
+            for record in ended[:MAX_DESCRIBED_PROBLEMS]
+        ),
     ]
-    return {"subject": f"rmctl: {subject or f'test of alert {alert}'}", "text": text or TEST, "items": items}
+    return {"subject": f"rmctl: {subject or f'test of alert {alert}'}", "text": text or TEST_MESSAGE, "items": items}
 
 
 def _first_per_group(ended: Sequence[ReportedProblem]) -> list[ReportedProblem]:
@@ -73,8 +76,8 @@ def _section(title: str, lines: list[str], command: str = "") -> list[str]:
     if not lines:
         return []
     hint = f": {command}" if command else ""
-    more = [f"- and {len(lines) - LISTED} more{hint}"] if len(lines) > LISTED else []
-    return [*([title] if title else []), *lines[:LISTED], *more]
+    more = [f"- and {len(lines) - MAX_DESCRIBED_PROBLEMS} more{hint}"] if len(lines) > MAX_DESCRIBED_PROBLEMS else []
+    return [*([title] if title else []), *lines[:MAX_DESCRIBED_PROBLEMS], *more]
 
 
 def _line(problem: Problem) -> str:

@@ -13,8 +13,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from rmctl.controllers.disruption import is_serving
-from rmctl.controllers.expansion import Expected
-from rmctl.controllers.kinds.bundle.view import Neighbours
+from rmctl.controllers.expansion import ExpectedJob
+from rmctl.controllers.kinds.bundle.view import Peers
 from rmctl.controllers.peers import is_listed_as_ready
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.kinds.job import Job
@@ -22,7 +22,7 @@ from rmctl.resources.kinds.job_references import READY, JobReference, Place, fir
 from rmctl.resources.names import ROLES, JobKey, job_key, people
 from rmctl.resources.substitution import NODE_ADDRESS
 
-PLACED = ("scheduled", "starting", "running", "stopping")
+SCHEDULED_PHASES = ("scheduled", "starting", "running", "stopping")
 """Phases in which a job is assigned to a node."""
 OWN_ADDRESS = f"${{{NODE_ADDRESS}}}"
 """Placeholder for a job's own address. The node substitutes it, so a job's own move never forces another restart."""
@@ -40,11 +40,11 @@ class Addressing:
 
 
 def with_addresses(
-    expected: Sequence[Expected],
+    expected: Sequence[ExpectedJob],
     documents: Mapping[str, Document],
     held: Collection[str],
     jobs: Mapping[str, Job],
-    neighbours: Neighbours,
+    neighbours: Peers,
     current_document: Callable[[Job], Document],
 ) -> Addressing:
     """Add peer endpoints to the job specs. Jobs in `held` keep their current spec for now.
@@ -97,7 +97,7 @@ def _serialize(place: Place) -> Document:
 
 
 def _resolve_references(
-    own: JobKey, keys: Mapping[str, bool], old: Mapping[str, Sequence[Place]], neighbours: Neighbours
+    own: JobKey, keys: Mapping[str, bool], old: Mapping[str, Sequence[Place]], neighbours: Peers
 ) -> dict[str, tuple[Place, ...]]:
     """Resolve each key to its current endpoints, falling back to the previous ones."""
     resolved = {}
@@ -118,7 +118,7 @@ def _roles(own: JobKey, reference: JobReference, before: Sequence[Place]) -> Ite
 
 
 def _first_endpoint(
-    own: JobKey, reference: JobReference, before: Sequence[Place], neighbours: Neighbours
+    own: JobKey, reference: JobReference, before: Sequence[Place], neighbours: Peers
 ) -> Sequence[Place]:
     for role in _roles(own, reference, before):
         key = JobKey(reference.bundle or own.bundle, role, reference.job)
@@ -129,9 +129,7 @@ def _first_endpoint(
     return ()
 
 
-def _all_endpoints(
-    own: JobKey, reference: JobReference, before: Sequence[Place], neighbours: Neighbours
-) -> Sequence[Place]:
+def _all_endpoints(own: JobKey, reference: JobReference, before: Sequence[Place], neighbours: Peers) -> Sequence[Place]:
     """Return the current or last endpoint of each job in the entry, or none while some await their first placement."""
     for role in _roles(own, reference, before):
         members = _members(own, reference, role, neighbours)
@@ -146,7 +144,7 @@ def _all_endpoints(
 
 
 def _ready_endpoints(
-    own: JobKey, reference: JobReference, before: Sequence[Place], neighbours: Neighbours
+    own: JobKey, reference: JobReference, before: Sequence[Place], neighbours: Peers
 ) -> Sequence[Place]:
     """Return the entry's ready jobs, each with its running instance's port, which a deferred update may change."""
     for role in _roles(own, reference, before):
@@ -157,7 +155,7 @@ def _ready_endpoints(
     return _all_endpoints(own, reference, before, neighbours)
 
 
-def _members(own: JobKey, reference: JobReference, role: str, neighbours: Neighbours) -> list[Job]:
+def _members(own: JobKey, reference: JobReference, role: str, neighbours: Peers) -> list[Job]:
     bundle = neighbours.jobs.get(reference.bundle or own.bundle, ())
     members = (job for job in bundle if (job.spec.role, job.spec.entry) == (role, reference.job) and not job.deleting)
     return sorted(members, key=lambda job: job.spec.member)
@@ -170,7 +168,7 @@ def _awaits_first_placement(job: Job) -> bool:
 
 
 def _endpoint_of(
-    own: JobKey, job: Job, before: Iterable[Place], neighbours: Neighbours, ports: Sequence[str] | None = None
+    own: JobKey, job: Job, before: Iterable[Place], neighbours: Peers, ports: Sequence[str] | None = None
 ) -> Place | None:
     """Return the job's endpoint. An unchanged endpoint is reused, because it also records the previous node.
 
@@ -181,7 +179,7 @@ def _endpoint_of(
         return Place(job=name, address=OWN_ADDRESS, port=port)
     node = job.status.node
     address = neighbours.addresses.get(node or "")
-    if job.deleting or node is None or not address or job.status.phase not in PLACED:
+    if job.deleting or node is None or not address or job.status.phase not in SCHEDULED_PHASES:
         return None
     old = next((place for place in before if place.job == name), None)
     if old is not None and (old.node, old.address, old.port) == (node, address, port):

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from functools import partial
 
-from rmctl.controllers.expansion import JOBS_FINALIZER, Expected
+from rmctl.controllers.expansion import JOBS_FINALIZER, ExpectedJob
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.image_pins import pin_bundle
 from rmctl.controllers.kinds.bundle import status as bundle_status
 from rmctl.controllers.kinds.bundle.addresses import with_addresses
-from rmctl.controllers.kinds.bundle.jobs import ExpansionCache, changes, held_document, texts_of, wanted_document
+from rmctl.controllers.kinds.bundle.jobs import ExpansionCache, changes, desired_document, held_document, texts_of
 from rmctl.controllers.kinds.bundle.members import member_counts
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView, observe
@@ -55,7 +55,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     except Invalid as invalid:
         return _reject_spec(bundle, view, broken, str(invalid))
     documents = {
-        expected_job.key.wire: wanted_document(
+        expected_job.key.wire: desired_document(
             bundle, expected_job.document, jobs.get(expected_job.key.wire), broken=broken is not None
         )
         for expected_job in expected
@@ -64,7 +64,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     plan = plan_rollout(bundle, expected, documents, view, now)
     current_document = partial(held_document, bundle, broken=broken is not None)
     documents |= {name: current_document(jobs[name]) for name in plan.held}
-    addressing = with_addresses(expected, documents, plan.held, jobs, view.neighbours, current_document)
+    addressing = with_addresses(expected, documents, plan.held, jobs, view.peers, current_document)
     children = changes(bundle, expected, addressing.documents, jobs)
     status = _status(bundle, view, expected, broken, changed(plan, waiting=addressing.waiting))
     status = status.model_copy(update={"uses": addressing.uses, "images": images})
@@ -91,7 +91,7 @@ def _reject_spec(bundle: Bundle, view: BundleView, broken: bundle_status.Breakag
 def _status(
     bundle: Bundle,
     view: BundleView,
-    expected: tuple[Expected, ...] | None,
+    expected: tuple[ExpectedJob, ...] | None,
     broken: bundle_status.Breakage | None,
     plan: RolloutPlan,
     problem: str = "",
@@ -126,7 +126,7 @@ def _deleting(bundle: Bundle, view: BundleView) -> Decision:
     """Delete every job; each stops its instance first. The bundle is removed once no jobs remain."""
     remaining = len(view.jobs)
     message = deletion.progress(f"{counted(remaining, 'job')} left to stop" if remaining else "")
-    message += bundle_status.deletion_way_out(view.jobs)
+    message += bundle_status.deletion_hint(view.jobs)
     status = BundleStatus(
         observed_generation=bundle.generation,
         conditions=(condition("Ready", False, "Deleting", message),),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from rmctl.controllers.expansion import INSTANCE_FINALIZER, Expected, expand
+from rmctl.controllers.expansion import INSTANCE_FINALIZER, ExpectedJob, expand
 from rmctl.controllers.runtime.decision import Apply, Delete
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.instants import latest, rfc3339
@@ -14,13 +14,13 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import Ref
 
-VERBS = ("active",)
+USER_OWNED_FIELDS = ("active",)
 """Fields set by `rmctl start` and `rmctl stop`, which the bundle never overwrites."""
 MAX_CACHED_EXPANSIONS = 1024
 """Maximum number of bundles whose expansion is cached. The oldest entry is evicted first."""
 
 
-def wanted_document(bundle: Bundle, document: Document, job: Job | None, *, broken: bool) -> Document:
+def desired_document(bundle: Bundle, document: Document, job: Job | None, *, broken: bool) -> Document:
     """Return the job's desired spec. If both the bundle and the job were restarted, the later restart wins.
 
     Cron jobs follow their schedule and are unaffected when the bundle is restarted or broken.
@@ -37,7 +37,7 @@ def held_document(bundle: Bundle, job: Job, *, broken: bool) -> Document:
 
 def _with_bundle_fields(bundle: Bundle, document: Document, restarted: float | None, *, broken: bool) -> Document:
     return {
-        **without(document, *VERBS, "restartedAt", "placingStopped", "historyGeneration"),
+        **without(document, *USER_OWNED_FIELDS, "restartedAt", "placingStopped", "historyGeneration"),
         "historyGeneration": bundle.generation,
         **({} if restarted is None else {"restartedAt": rfc3339(restarted)}),
         **({"placingStopped": True} if broken and "schedule" not in document else {}),
@@ -46,7 +46,7 @@ def _with_bundle_fields(bundle: Bundle, document: Document, restarted: float | N
 
 def changes(
     bundle: Bundle,
-    expected: Iterable[Expected],
+    expected: Iterable[ExpectedJob],
     documents: Mapping[str, Document],
     jobs: Mapping[str, Job],
 ) -> tuple[Apply | Delete, ...]:
@@ -65,7 +65,7 @@ def changes(
     return tuple(writes)
 
 
-def texts_of(children: Iterable[Apply | Delete], expected: Iterable[Expected]) -> Mapping[str, str]:
+def texts_of(children: Iterable[Apply | Delete], expected: Iterable[ExpectedJob]) -> Mapping[str, str]:
     """Return the file contents of the jobs being written, by digest. Those of a held spec are already stored."""
     texts = {digest: text for expected_job in expected for digest, text in expected_job.texts.items()}
     files = (file for child in children if isinstance(child, Apply) for file in child.spec.get("files", {}).values())
@@ -74,13 +74,13 @@ def texts_of(children: Iterable[Apply | Delete], expected: Iterable[Expected]) -
 
 
 def _is_up_to_date(job: Job, document: Document, labels: Mapping[str, str]) -> bool:
-    return without(job.document, *VERBS) == document and labels.items() <= job.labels.items()
+    return without(job.document, *USER_OWNED_FIELDS) == document and labels.items() <= job.labels.items()
 
 
 class _CacheEntry(NamedTuple):
     document: Document
     templates: Mapping[str, TemplateSpec]
-    expected: tuple[Expected, ...]
+    expected: tuple[ExpectedJob, ...]
 
 
 class ExpansionCache:
@@ -89,7 +89,7 @@ class ExpansionCache:
     def __init__(self) -> None:
         self._entries: dict[str, _CacheEntry] = {}
 
-    def expanded(self, bundle: Bundle, templates: Mapping[str, TemplateSpec]) -> tuple[Expected, ...]:
+    def expanded(self, bundle: Bundle, templates: Mapping[str, TemplateSpec]) -> tuple[ExpectedJob, ...]:
         """Return the bundle's expected jobs. Raises Invalid if the spec cannot be expanded."""
         cached = self._entries.get(bundle.uid)
         if cached is not None and cached.document == bundle.document and cached.templates == templates:

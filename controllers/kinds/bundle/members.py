@@ -27,7 +27,7 @@ def member_counts(bundle: Bundle, jobs: Sequence[Job]) -> dict[str, MemberCounts
     }
 
 
-def lacking_members(bundle: Bundle, jobs: Sequence[Job]) -> str:
+def describe_unready_entries(bundle: Bundle, jobs: Sequence[Job]) -> str:
     """Return a suffix such as `; 4 of 5 web ready` for each entry that is not fully ready."""
     counts = member_counts(bundle, jobs).items()
     return "".join(
@@ -35,7 +35,7 @@ def lacking_members(bundle: Bundle, jobs: Sequence[Job]) -> str:
     )
 
 
-def replaceable(bundle: Bundle) -> frozenset[str]:
+def redundant_entries(bundle: Bundle) -> frozenset[str]:
     """Return the entries that need only one running job for a replica to count as available."""
     return frozenset(entry.job_name for entry in counted_entries(bundle) if entry.requirements.essential is None)
 

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from rmctl.controllers.expansion import Expected
-from rmctl.controllers.kinds.bundle.view import BundleView, Neighbours
+from rmctl.controllers.expansion import ExpectedJob
+from rmctl.controllers.kinds.bundle.view import BundleView, Peers
 from rmctl.controllers.members import PROBES
 from rmctl.controllers.messages import counted
 from rmctl.controllers.rollout import Batch, Member, Policy, Version, next_batch
@@ -44,12 +44,12 @@ class RolloutPlan:
 
 def plan_rollout(
     bundle: Bundle,
-    expected: Sequence[Expected],
+    expected: Sequence[ExpectedJob],
     documents: Mapping[str, Document],
     view: BundleView,
     now: float,
 ) -> RolloutPlan:
-    jobs, neighbours = {job.name: job for job in view.jobs}, view.neighbours
+    jobs, neighbours = {job.name: job for job in view.jobs}, view.peers
     desired = {
         expected_job.key.wire: _desired_spec(expected_job, documents[expected_job.key.wire])
         for expected_job in expected
@@ -72,16 +72,14 @@ def plan_rollout(
     return changed(plan, failed=failed, stalled=describe_halt(failed, bundle, has_held_jobs=bool(batch.held)))
 
 
-def _desired_spec(expected_job: Expected, document: Document) -> JobSpec:
+def _desired_spec(expected_job: ExpectedJob, document: Document) -> JobSpec:
     """Return the desired spec. Of the fields that the bundle adds, only `restartedAt` affects the version."""
     if document.get("restartedAt") == expected_job.document.get("restartedAt"):
         return expected_job.spec
     return JobSpec.model_validate(document)
 
 
-def _member(
-    bundle: Bundle, expected_job: Expected, desired: JobSpec, job: Job | None, neighbours: Neighbours
-) -> Member:
+def _member(bundle: Bundle, expected_job: ExpectedJob, desired: JobSpec, job: Job | None, neighbours: Peers) -> Member:
     label, group = expected_job.key.people, desired.entry
     if job is None or job.deleting:
         return Member(
@@ -94,7 +92,7 @@ def _member(
     return changed(member, stuck="") if will_retry else member
 
 
-def _uses_disturbed_job(expected_job: Expected, neighbours: Neighbours) -> bool:
+def _uses_disturbed_job(expected_job: ExpectedJob, neighbours: Peers) -> bool:
     return any(
         other.status.disruption is not None
         for reference in expected_job.references
@@ -103,7 +101,7 @@ def _uses_disturbed_job(expected_job: Expected, neighbours: Neighbours) -> bool:
     )
 
 
-def _version(expected: Sequence[Expected]) -> Version:
+def _version(expected: Sequence[ExpectedJob]) -> Version:
     """Return the rollout version. Only each entry's first job per replica is hashed, so `count` does not affect it.
 
     Probes are included even though they cause no restart, so that fixing a probe clears the halt that it caused.

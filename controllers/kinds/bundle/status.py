@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.disruption import is_serving
-from rmctl.controllers.kinds.bundle.members import lacking_members, on_one_node, replaceable
+from rmctl.controllers.kinds.bundle.members import describe_unready_entries, on_one_node, redundant_entries
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan
 from rmctl.controllers.kinds.bundle.view import Domain, is_ready, ready_of
 from rmctl.controllers.messages import counted, dormant, fix_and_restart
@@ -16,15 +16,15 @@ from rmctl.resources.kinds.bundle import Broken, Bundle, JobCounts, ResiliencePo
 from rmctl.resources.kinds.job import Job, JobSpec, Verdict
 from rmctl.resources.names import JobKey
 
-STALLED = {"RestartCeiling": "RestartCeiling", "InvalidSpec": "InvalidSpec", "Dropped": "JobDropped"}
+STALLED_REASONS = {"RestartCeiling": "RestartCeiling", "InvalidSpec": "InvalidSpec", "Dropped": "JobDropped"}
 """Maps a job's terminal reason to the reason of the bundle's Stalled condition."""
-LACKING = ("DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused")
+NEEDS_OPERATOR_REASONS = ("DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused")
 """Reasons of jobs that need operator action, after which they resume automatically."""
-WORST = ("CrashLooping", *LACKING, "NoFit", "Recovering", "NodeSilent", "Paused")
+REASONS_BY_SEVERITY = ("CrashLooping", *NEEDS_OPERATOR_REASONS, "NoFit", "Recovering", "NodeSilent", "Paused")
 """Job reasons that propagate to the bundle, most severe first."""
 BUNDLE_REASONS = {"NotReady": "Recovering", "Broken": "Recovering"}
-COMPLIES = "both replicas comply with the policy"
-DOWN = ("backoff", "dropped")
+COMPLIANT_MESSAGE = "both replicas comply with the policy"
+DOWN_PHASES = ("backoff", "dropped")
 """Phases in which a backup job is neither running nor starting, although it should be."""
 
 
@@ -56,21 +56,21 @@ def _services(jobs: Sequence[Job]) -> list[Job]:
 
 def find_broken(bundle: Bundle, jobs: Sequence[Job], now: float) -> Breakage | None:
     """Return the failed essential job that breaks the bundle, if any. Changing the bundle resets this."""
-    failed = [job for job in jobs if job.spec.requirements.essential and gave_up(bundle, job)]
+    failed = [job for job in jobs if job.spec.requirements.essential and has_failed(bundle, job)]
     if not failed:
         return None
     before = bundle.status.broken
-    names = [people(job) for job in failed]
+    names = [job_display_name(job) for job in failed]
     if before is not None and before.job in names:
-        failed = [job for job in failed if people(job) == before.job]
+        failed = [job for job in failed if job_display_name(job) == before.job]
     job = failed[0]
     verdict, text = job.status.verdict, job.status.terminal or ""
     assert verdict is not None
-    since = before.since if before is not None and (before.job, before.reason) == (people(job), text) else now
-    return Breakage(Broken(since=since, reason=text, job=people(job)), verdict)
+    since = before.since if before is not None and (before.job, before.reason) == (job_display_name(job), text) else now
+    return Breakage(Broken(since=since, reason=text, job=job_display_name(job)), verdict)
 
 
-def gave_up(bundle: Bundle, job: Job) -> bool:
+def has_failed(bundle: Bundle, job: Job) -> bool:
     """Return True if the job failed permanently under the bundle's current generation."""
     return job.status.verdict is not None and _is_current(bundle, job) and not job.deleting
 
@@ -80,7 +80,7 @@ def _is_current(bundle: Bundle, job: Job) -> bool:
     return job.status.history_generation >= bundle.generation
 
 
-def people(job: Job) -> str:
+def job_display_name(job: Job) -> str:
     return JobKey(job.spec.bundle, job.spec.role, job.spec.job_name).people
 
 
@@ -92,19 +92,19 @@ def ready_condition(
     plan: RolloutPlan,
     problem: str,
 ) -> Condition:
-    summary = _describe_counts(job_counts) + lacking_members(bundle, jobs)
+    summary = _describe_counts(job_counts) + describe_unready_entries(bundle, jobs)
     if broken_by is not None:
         cause = broken_by.verdict.message
         return condition("Ready", False, "Broken", f"is broken by {broken_by.status.job}: {cause}")
     if problem:
         reason = "RollingOut" if jobs else "Starting"
         return condition("Ready", False, reason, f"cannot be expanded into jobs: {problem}")
-    dropped = [people(job) for job in jobs if gave_up(bundle, job)]
+    dropped = [job_display_name(job) for job in jobs if has_failed(bundle, job)]
     if dropped:
         return condition("Ready", False, "JobDropped", f"{summary}; failed: {', '.join(dropped)}")
     services = _services(jobs)
     reasons = [_reason(job) for job in services]
-    worst = next((reason for reason in WORST if reason in reasons), None)
+    worst = next((reason for reason in REASONS_BY_SEVERITY if reason in reasons), None)
     if worst is not None:
         status = None if worst == "NodeSilent" else False
         return condition("Ready", status, worst, summary + _warnings(worst, services, plan))
@@ -118,7 +118,7 @@ def ready_condition(
     if job_counts.scheduled and job_counts.dormant == len(services):
         return condition("Ready", True, "Scheduled", summary + _failed_runs(jobs))
     if job_counts.dormant == job_counts.total:
-        return condition("Ready", True, "Dormant", dormant(people(jobs[0])))
+        return condition("Ready", True, "Dormant", dormant(job_display_name(jobs[0])))
     if job_counts.completed == job_counts.total:
         return condition("Ready", True, "Completed", "all jobs completed" if job_counts.total > 1 else "job completed")
     details = _restarts(services) + _zones(services) + _failed_runs(jobs)
@@ -144,11 +144,11 @@ def _warnings(reason: str, jobs: Sequence[Job], plan: RolloutPlan) -> str:
     return text
 
 
-def deletion_way_out(jobs: Sequence[Job]) -> str:
+def deletion_hint(jobs: Sequence[Job]) -> str:
     """Return a hint for a job whose deletion is blocked by an unresponsive node, or an empty string."""
     for job in jobs:
         if blocker := job.blocker_for("Deleting"):
-            return f"; {people(job)} {blocker}"
+            return f"; {job_display_name(job)} {blocker}"
     return ""
 
 
@@ -159,7 +159,7 @@ def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[J
     """
     relevant = [job for job in jobs if job.status.phase not in ("dormant", "completed") and not job.spec.by_clock]
     replicas = {
-        role: list(_required_groups([job for job in relevant if job.spec.role == role], replaceable(bundle)))
+        role: list(_required_groups([job for job in relevant if job.spec.role == role], redundant_entries(bundle)))
         for role in ("primary", "backup")
     }
     incomplete = {spec.role for spec in missing if spec.active and spec.requirements.essential and not spec.by_clock}
@@ -180,17 +180,17 @@ def stalled_condition(
 ) -> Condition | None:
     if broken_by is not None:
         message = fix_and_restart(f"{broken_by.status.job}: {broken_by.verdict.message}", str(bundle.ref))
-        return condition("Stalled", True, STALLED[broken_by.verdict.reason], message)
+        return condition("Stalled", True, STALLED_REASONS[broken_by.verdict.reason], message)
     if problem:
         return condition("Stalled", True, "InvalidSpec", problem)
     for job in jobs:
-        if gave_up(bundle, job) and (verdict := job.status.verdict) is not None:
-            message = fix_and_restart(f"{people(job)}: {verdict.message}", str(bundle.ref))
+        if has_failed(bundle, job) and (verdict := job.status.verdict) is not None:
+            message = fix_and_restart(f"{job_display_name(job)}: {verdict.message}", str(bundle.ref))
             return condition("Stalled", True, "JobDropped", message)
     for job in _services(jobs):
         stalled = conditions.find(job.status.conditions, "Stalled") if _is_current(bundle, job) else None
-        if stalled is not None and stalled.status == "True" and stalled.reason in LACKING:
-            return condition("Stalled", True, stalled.reason, f"{people(job)}: {stalled.message}")
+        if stalled is not None and stalled.status == "True" and stalled.reason in NEEDS_OPERATOR_REASONS:
+            return condition("Stalled", True, stalled.reason, f"{job_display_name(job)}: {stalled.message}")
     if plan.failed:
         return condition("Stalled", True, "RolloutFailed", plan.stalled)
     return None
@@ -272,14 +272,18 @@ def resilience_condition(bundle: Bundle, jobs: Sequence[Job], domains: Mapping[s
         violations.append(("SameNode", text))
         job_to_move = job_to_move or job
     if violations:
-        remedy = "" if job_to_move is None else f". Run `rmctl migrate {people(job_to_move)}` to find a better node"
+        remedy = (
+            ""
+            if job_to_move is None
+            else f". Run `rmctl migrate {job_display_name(job_to_move)}` to find a better node"
+        )
         return condition(
             "ResilienceDegraded", True, violations[0][0], "; ".join(text for _, text in violations) + remedy
         )
     if conditions.find(bundle.status.conditions, "ResilienceDegraded") is None:
         return None
     spread = "the jobs of each entry with count are spread across nodes"
-    return condition("ResilienceDegraded", False, "Compliant", COMPLIES if policy is not None else spread)
+    return condition("ResilienceDegraded", False, "Compliant", COMPLIANT_MESSAGE if policy is not None else spread)
 
 
 def _violations(
@@ -322,7 +326,7 @@ def _domains_of(jobs: Sequence[Job], role: str, domains: Mapping[str, Domain]) -
 def _is_down(job: Job) -> bool:
     """Return True if the job should be running but is not. A job awaiting its first placement is not down."""
     is_waiting = job.status.phase == "pending" and (job.status.plans > 0 or job.status.ever_ran)
-    return job.spec.active and not job.deleting and (job.status.phase in DOWN or is_waiting)
+    return job.spec.active and not job.deleting and (job.status.phase in DOWN_PHASES or is_waiting)
 
 
 def deletion_time(bundle: Bundle, jobs: Sequence[Job], now: float) -> float | None:

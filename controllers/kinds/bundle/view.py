@@ -10,7 +10,7 @@ from rmctl.controllers.expansion import run_fingerprint, template_names
 from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.peers import restarting_peers
-from rmctl.controllers.undo_rules import Change, observe_change
+from rmctl.controllers.undo_rules import RolloutOrigin, observe_change
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition
 from rmctl.resources.kinds.bundle import Bundle
@@ -31,7 +31,7 @@ class Domain(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Neighbours:
+class Peers:
     """The jobs that a bundle's jobs refer to, and their nodes' addresses."""
 
     jobs: Mapping[str, Sequence[Job]] = field(default_factory=dict)
@@ -44,10 +44,10 @@ class BundleView:
     jobs: Sequence[Job] = ()
     templates: Mapping[str, TemplateSpec] = field(default_factory=dict)
     domains: Mapping[str, Domain] = field(default_factory=dict)
-    neighbours: Neighbours = Neighbours()
+    peers: Peers = Peers()
     used_templates: Sequence[Template] = ()
     """The resources that `templates` was read from."""
-    change: Change = field(default_factory=Change)
+    change: RolloutOrigin = field(default_factory=RolloutOrigin)
 
 
 def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
@@ -63,17 +63,17 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
 
 def _read_peers(
     bundle: Bundle, own: Sequence[Job], templates: Mapping[str, TemplateSpec], reader: FleetReader
-) -> Neighbours:
+) -> Peers:
     specs = (*bundle.spec.jobs, *templates.values())
     used = set(job_references(text for spec in specs for _, text in spec.texts_with_references()))
     if not used:
-        return Neighbours()
+        return Peers()
     jobs = {bundle.name: own}
     for name in sorted({reference.bundle for reference in used} - {"", bundle.name}):
         jobs[name] = reader.bundle_jobs(name, bundle.project)
     nodes = {job.status.node for bundle_jobs in jobs.values() for job in bundle_jobs if job.status.node}
     node_resources = (reader.by_name(Node, name) for name in sorted(nodes))
-    return Neighbours(jobs, {node.name: node.status.address or "" for node in node_resources if node is not None})
+    return Peers(jobs, {node.name: node.status.address or "" for node in node_resources if node is not None})
 
 
 def _domain(name: str, reader: FleetReader) -> Domain | None:

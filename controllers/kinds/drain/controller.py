@@ -10,9 +10,9 @@ from rmctl.controllers.disruption import Urgency
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.drain import jobs, report
-from rmctl.controllers.kinds.drain.jobs import JobSeen
-from rmctl.controllers.kinds.drain.obstacles import Obstacle, Terms, find_obstacles
-from rmctl.controllers.kinds.drain.places import Place, find_places
+from rmctl.controllers.kinds.drain.jobs import ObservedJob
+from rmctl.controllers.kinds.drain.obstacles import DrainContext, Obstacle, find_obstacles
+from rmctl.controllers.kinds.drain.targets import MoveTarget, find_targets
 from rmctl.controllers.kinds.drain.view import DrainView, keeps_machine, observe
 from rmctl.controllers.runtime.decision import Apply, Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks
@@ -20,7 +20,7 @@ from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.drain import DRAIN_ENDS, Drain, DrainCounts, DrainedJob, DrainPhase, DrainStatus
 from rmctl.resources.names import Ref
 
-CHECK_SECONDS = 2.0
+POLL_INTERVAL_SECONDS = 2.0
 """Polling interval for target nodes, and for jobs that left without a migration."""
 TERMINATING_SECONDS = 600.0
 """Timeout for the `terminating` phase."""
@@ -58,7 +58,7 @@ class DrainController:
             children=() if phase in DRAIN_ENDS else migrations,
             events=report.events(resource, status),
             wake=_refs_to_enqueue(resource, view, status),
-            requeue_after=None if is_finished else CHECK_SECONDS,
+            requeue_after=None if is_finished else POLL_INTERVAL_SECONDS,
         )
 
 
@@ -78,10 +78,12 @@ class _ReconcileContext:
         return self.late and self.status.force and self.status.phase not in DRAIN_ENDS
 
     @property
-    def terms(self) -> Terms:
+    def terms(self) -> DrainContext:
         urgency = Urgency.FORCED if self.status.force else Urgency.NORMAL  # beyond that, only `Busy` is waived
         timeout_seconds = self.status.timeout_ms / 1000
-        return Terms(self.drain.spec, urgency, timeout_seconds, self.view.node, self.view.pool, self.now, self.late)
+        return DrainContext(
+            self.drain.spec, urgency, timeout_seconds, self.view.node, self.view.pool, self.now, self.late
+        )
 
 
 def _cancelled(drain: Drain, view: DrainView) -> Decision:
@@ -120,24 +122,30 @@ def _entries(context: _ReconcileContext) -> tuple[tuple[DrainedJob, ...], tuple[
     previous = {(entry.project, entry.job_id): entry for entry in context.status.jobs}
     obstacles = find_obstacles(context.view.jobs, context.terms)
     movable = (
-        observed for observed in context.view.jobs if observed.needs_place(node) and observed.ref not in obstacles
+        observed for observed in context.view.jobs if observed.needs_target(node) and observed.ref not in obstacles
     )
-    waiting = sorted(movable, key=lambda observed: observed.under_way is None)
-    targets: Mapping[Ref, Place] = {}
-    if any(observed.under_way is None for observed in waiting) and context.status.phase not in DRAIN_ENDS:
+    waiting = sorted(movable, key=lambda observed: observed.active_migration is None)
+    targets: Mapping[Ref, MoveTarget] = {}
+    if any(observed.active_migration is None for observed in waiting) and context.status.phase not in DRAIN_ENDS:
         reasons = {
-            observed.ref: Place(None, entry.reason, entry.would_fit)
+            observed.ref: MoveTarget(None, entry.reason, entry.would_fit)
             for observed in waiting
             if (entry := previous.get((observed.ref.project, jobs.name_of(observed))))
         }
-        targets = find_places(
-            [candidate.job for candidate in waiting if candidate.job], context.view.plans, (node,), context.now, reasons
+        targets = find_targets(
+            [candidate.job for candidate in waiting if candidate.job],
+            context.view.placement_inputs,
+            (node,),
+            context.now,
+            reasons,
         )
     entries: list[DrainedJob] = []
     migrations: list[Apply] = []
     for observed in context.view.jobs:
-        if not observed.here:
-            entries.append(jobs.left_job(observed, node, previous.get((observed.ref.project, jobs.name_of(observed)))))
+        if not observed.on_node:
+            entries.append(
+                jobs.departed_job(observed, node, previous.get((observed.ref.project, jobs.name_of(observed))))
+            )
             continue
         result = _remaining_job(context, observed, targets.get(observed.ref), obstacles.get(observed.ref))
         if isinstance(result, Apply):
@@ -148,13 +156,13 @@ def _entries(context: _ReconcileContext) -> tuple[tuple[DrainedJob, ...], tuple[
 
 
 def _remaining_job(
-    context: _ReconcileContext, observed: JobSeen, target: Place | None, obstacle: Obstacle | None
+    context: _ReconcileContext, observed: ObservedJob, target: MoveTarget | None, obstacle: Obstacle | None
 ) -> DrainedJob | Apply:
     """Return the status entry for a job that is still on the node, or the migration that it needs."""
-    node, job, move = context.drain.spec.node, observed.job, observed.under_way
+    node, job, move = context.drain.spec.node, observed.job, observed.active_migration
     if job is None or job.deleting:
         return jobs.entry(observed, "stuck", f"is being deleted and is stopping on {node}")
-    if context.ends_jobs and not (move is not None and jobs.is_past_returning(move)):
+    if context.ends_jobs and not (move is not None and jobs.is_irreversible(move)):
         return jobs.evicted_job(observed)
     if move is not None and observed.arrives_at(node):
         return jobs.entry(
@@ -183,27 +191,27 @@ def _remaining_job(
     return jobs.entry(observed, "stuck", failure) if failure else no_fit or jobs.migration_for(context.drain, observed)
 
 
-class Seen(NamedTuple):
+class DrainState(NamedTuple):
     """The inputs to a drain's phase transitions."""
 
     occupied: bool = True
     """The node still has jobs, or any allocation at all if its machine is to be terminated."""
     moving: bool = False
     """A job is moving or stopping."""
-    late: bool = False
+    timed_out: bool = False
     """The drain has timed out."""
     forced: bool = False
-    kept: bool = False
+    keep_machine: bool = False
     """The machine is left running after the drain."""
-    ordered: bool = False
+    termination_requested: bool = False
     """Termination of the machine has been requested."""
-    refused: bool = False
+    termination_rejected: bool = False
     """The provider has permanently rejected the termination."""
     overdue: bool = False
     """The `terminating` phase has timed out."""
 
 
-def next_phase(phase: DrainPhase, state: Seen) -> DrainPhase:
+def next_phase(phase: DrainPhase, state: DrainState) -> DrainPhase:
     """Return the next phase, or the current phase if the drain can only wait.
 
     Every phase ends eventually, regardless of how the migrations go.
@@ -213,41 +221,43 @@ def next_phase(phase: DrainPhase, state: Seen) -> DrainPhase:
     if phase == "terminating":
         return _while_terminating(state)
     if not state.occupied:
-        return "done" if state.kept else "terminating"
-    if state.late:
+        return "done" if state.keep_machine else "terminating"
+    if state.timed_out:
         return "terminating" if state.forced else "partial"
     return "migrating" if state.moving else "waiting"
 
 
-def _while_terminating(state: Seen) -> DrainPhase:
-    if state.refused:
+def _while_terminating(state: DrainState) -> DrainPhase:
+    if state.termination_rejected:
         return "failed"
-    if state.ordered or (state.kept and not state.occupied):
+    if state.termination_requested or (state.keep_machine and not state.occupied):
         return "done"
     if state.overdue:
         return "failed"
-    if state.occupied and not (state.late and state.forced):
+    if state.occupied and not (state.timed_out and state.forced):
         return "migrating"
     return "terminating"
 
 
-def _observe_state(context: _ReconcileContext, entries: tuple[DrainedJob, ...]) -> Seen:
+def _observe_state(context: _ReconcileContext, entries: tuple[DrainedJob, ...]) -> DrainState:
     view, status = context.view, context.status
     node = view.node
     keep_machine = keeps_machine(context.drain, node)
-    occupied = any(observed.here for observed in view.jobs)
+    occupied = any(observed.on_node for observed in view.jobs)
     since = status.terminating_since
     leaving = [
-        entry for entry, observed in zip(entries, view.jobs, strict=True) if observed.here and entry.status != "stuck"
+        entry
+        for entry, observed in zip(entries, view.jobs, strict=True)
+        if observed.on_node and entry.status != "stuck"
     ]
-    return Seen(
+    return DrainState(
         occupied=occupied or (not keep_machine and bool(view.reservations)),
         moving=bool(leaving),
-        late=context.late,
+        timed_out=context.late,
         forced=status.force,
-        kept=keep_machine,
-        ordered=node is not None and node.status.terminate is not None,
-        refused=bool(view.refusal),
+        keep_machine=keep_machine,
+        termination_requested=node is not None and node.status.terminate is not None,
+        termination_rejected=bool(view.termination_error),
         overdue=since is not None and context.now >= since + TERMINATING_SECONDS,
     )
 
@@ -260,7 +270,7 @@ def _refs_to_enqueue(drain: Drain, view: DrainView, status: DrainStatus) -> tupl
     job_refs = [
         observed.ref
         for observed in view.jobs
-        if observed.here and (observed.ref.project, jobs.name_of(observed)) in ending
+        if observed.on_node and (observed.ref.project, jobs.name_of(observed)) in ending
     ]
     changed = status.phase != drain.status.phase or drain.status.started is None
     node = (Ref("node", drain.spec.node),) if changed or status.phase == "terminating" else ()

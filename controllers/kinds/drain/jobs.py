@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from rmctl.controllers.disruption import Budget
 from rmctl.controllers.expansion import run_fingerprint
-from rmctl.controllers.move_rules import is_past_return
+from rmctl.controllers.move_rules import is_committed
 from rmctl.controllers.runtime.decision import Apply
 from rmctl.resources import conditions
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain, DrainedJob, DrainJobState, ObstacleReason
@@ -19,16 +19,16 @@ from rmctl.resources.names import Ref, people
 
 RETRY_SECONDS = 30.0
 """Delay before a drain retries a failed move."""
-LEFT: frozenset[DrainJobState] = frozenset({"migrated", "moved", "terminated"})
+DEPARTED_STATES: frozenset[DrainJobState] = frozenset({"migrated", "moved", "terminated"})
 
 
 @dataclass(frozen=True)
-class JobSeen:
+class ObservedJob:
     """A job that is or was on the node. `migrations` lists its migrations, oldest first."""
 
     ref: Ref
     job: Job | None = None
-    here: bool = True
+    on_node: bool = True
     """The job holds capacity on the node."""
     migrations: Sequence[Migration] = ()
     siblings: Sequence[Job] = ()
@@ -48,25 +48,25 @@ class JobSeen:
         return self.job is not None and self.job.spec.requirements.on_runtime_failure == "drop"
 
     @property
-    def under_way(self) -> Migration | None:
+    def active_migration(self) -> Migration | None:
         """The job's active migration, regardless of who requested it."""
         return next((migration for migration in self.migrations if not migration.status.over), None)
 
     def arrives_at(self, node: str) -> bool:
-        move = self.under_way
+        move = self.active_migration
         return move is not None and move.status.target_node == node
 
-    def needs_place(self, node: str) -> bool:
+    def needs_target(self, node: str) -> bool:
         """Return True if the job must move and has no target node yet."""
-        job, move = self.job, self.under_way
-        if job is None or not self.here or job.deleting or not job.spec.active or job.status.node != node:
+        job, move = self.job, self.active_migration
+        if job is None or not self.on_node or job.deleting or not job.spec.active or job.status.node != node:
             return False
         return job.status.phase != "backoff" and (move is None or move.status.target_node is None)
 
 
-def left_job(observed: JobSeen, node: str, previous: DrainedJob | None) -> DrainedJob:
+def departed_job(observed: ObservedJob, node: str, previous: DrainedJob | None) -> DrainedJob:
     """Return the entry for a job that has left the node. Once recorded, the outcome does not change."""
-    if previous is not None and previous.status in LEFT:
+    if previous is not None and previous.status in DEPARTED_STATES:
         return previous
     last = observed.migrations[-1] if observed.migrations else None
     if last is not None and last.status.outcome in (None, "done") and last.status.source_node == node:
@@ -83,7 +83,7 @@ def _describe_departure(job: Job | None) -> str:
     return "has left the node" if ready is None or not ready.message else ready.message
 
 
-def moving_job(observed: JobSeen, move: Migration) -> DrainedJob:
+def moving_job(observed: ObservedJob, move: Migration) -> DrainedJob:
     """Return the entry for a migrating job, which counts as stuck while no target node fits."""
     ready = conditions.find(move.status.conditions, "Ready")
     reason = "is waiting for its turn" if ready is None else ready.message
@@ -91,16 +91,16 @@ def moving_job(observed: JobSeen, move: Migration) -> DrainedJob:
     return entry(observed, "stuck" if stuck else "migrating", reason, move.name)
 
 
-def is_past_returning(move: Migration) -> bool:
-    return move.status.strategy is not None and is_past_return(move.status.strategy, move.status.phase)
+def is_irreversible(move: Migration) -> bool:
+    return move.status.strategy is not None and is_committed(move.status.strategy, move.status.phase)
 
 
-def name_of(observed: JobSeen) -> str:
+def name_of(observed: ObservedJob) -> str:
     """Return the job's display name, BUNDLE/ROLE/JOB."""
     return people(observed.ref.name)
 
 
-def entry(observed: JobSeen, status: DrainJobState, reason: str, migration: str | None = None) -> DrainedJob:
+def entry(observed: ObservedJob, status: DrainJobState, reason: str, migration: str | None = None) -> DrainedJob:
     return DrainedJob(
         job_id=name_of(observed),
         project=observed.ref.project,
@@ -110,13 +110,13 @@ def entry(observed: JobSeen, status: DrainJobState, reason: str, migration: str 
     )
 
 
-def stuck_job(observed: JobSeen, obstacle: ObstacleReason, reason: str, would_fit: str | None = None) -> DrainedJob:
-    move = observed.under_way
+def stuck_job(observed: ObservedJob, obstacle: ObstacleReason, reason: str, would_fit: str | None = None) -> DrainedJob:
+    move = observed.active_migration
     stuck = entry(observed, "stuck", reason, None if move is None else move.name)
     return stuck.model_copy(update={"obstacle": obstacle, "would_fit": would_fit})
 
 
-def evicted_job(observed: JobSeen) -> DrainedJob:
+def evicted_job(observed: ObservedJob) -> DrainedJob:
     dropped = observed.is_dropped_by_eviction
     outcome = (
         "will not restart because onRuntimeFailure is drop" if dropped else "will restart elsewhere without penalty"
@@ -124,13 +124,13 @@ def evicted_job(observed: JobSeen) -> DrainedJob:
     return entry(observed, "terminated", f"was evicted when the drain timed out; it {outcome}")
 
 
-def restarting_job(observed: JobSeen, job: Job) -> DrainedJob:
+def restarting_job(observed: ObservedJob, job: Job) -> DrainedJob:
     """Return the entry for a job that leaves the node by restarting with a new spec."""
     deferred = "" if job.status.deferred is None else f": {job.status.deferred.message}"
     return entry(observed, "migrating", f"is restarting elsewhere with its new spec{deferred}")
 
 
-def failed_move(drain: Drain, observed: JobSeen, now: float) -> str:
+def failed_move(drain: Drain, observed: ObservedJob, now: float) -> str:
     """Explain why the job's last move for this drain failed, or return an empty string if it may be retried."""
     own = [migration for migration in observed.migrations if migration.labels.get(DRAIN_LABEL) == drain.uid]
     if not own or own[-1].status.outcome != "aborted":
@@ -142,7 +142,7 @@ def failed_move(drain: Drain, observed: JobSeen, now: float) -> str:
     return f"its move failed: {last.status.reason}" if now < ended + RETRY_SECONDS else ""
 
 
-def migration_for(drain: Drain, observed: JobSeen) -> Apply:
+def migration_for(drain: Drain, observed: ObservedJob) -> Apply:
     """Build a migration. Its name is derived from the drain, job and attempt number, so creating it is idempotent."""
     assert observed.job is not None
     job, spec = observed.job, drain.spec

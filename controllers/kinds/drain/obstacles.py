@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from rmctl.controllers import disruption
-from rmctl.controllers.disruption import Go, Request, Urgency, Wait
-from rmctl.controllers.kinds.drain.jobs import JobSeen
-from rmctl.controllers.messages import give_up_node
+from rmctl.controllers.disruption import Proceed, Request, Urgency, Wait
+from rmctl.controllers.kinds.drain.jobs import ObservedJob
+from rmctl.controllers.messages import node_lost_command
 from rmctl.controllers.move_rules import has_had_turn
 from rmctl.resources.cron import next_time
 from rmctl.resources.durations import format_duration
@@ -38,7 +38,7 @@ class Obstacle(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Terms:
+class DrainContext:
     """The parameters of one node's drain, at a point in time."""
 
     spec: DrainSpec
@@ -47,7 +47,7 @@ class Terms:
     node: Node | None
     pool: Pool | None
     now: float
-    late: bool = False
+    timed_out: bool = False
     """The drain has timed out."""
 
     @property
@@ -55,7 +55,7 @@ class Terms:
         return self.urgency >= Urgency.FORCED
 
     @property
-    def opening(self) -> float | None:
+    def next_window(self) -> float | None:
         """When the pool's next window opens; None if the drain need not wait for one."""
         return None if self.forced or self.pool is None else _next_opening(self.pool.spec.disruption.windows, self.now)
 
@@ -63,7 +63,7 @@ class Terms:
         return self.spec.strategies.get(people(job.name), self.spec.strategy)
 
 
-def find_obstacles(jobs: Sequence[JobSeen], terms: Terms) -> dict[Ref, Obstacle]:
+def find_obstacles(jobs: Sequence[ObservedJob], terms: DrainContext) -> dict[Ref, Obstacle]:
     """Return each blocked job's obstacle. Co-located jobs move together, so one job's obstacle blocks the others."""
     waiting = [
         (observed, observed.job)
@@ -82,24 +82,24 @@ def find_obstacles(jobs: Sequence[JobSeen], terms: Terms) -> dict[Ref, Obstacle]
     return shared | own
 
 
-def ask(observed: JobSeen, job: Job, terms: Terms) -> Go | Wait:
+def check_disruption(observed: ObservedJob, job: Job, terms: DrainContext) -> Proceed | Wait:
     """Return the disruption check's result for moving or stopping the job."""
     if not job.spec.active:
-        return disruption.may_disturb(job, observed.siblings, Request("move", Urgency.IMMEDIATE), observed.budget)
-    move = observed.under_way
+        return disruption.may_disrupt(job, observed.siblings, Request("move", Urgency.IMMEDIATE), observed.budget)
+    move = observed.active_migration
     urgency = max(terms.urgency, Urgency.FORCED if move is not None and move.spec.force else Urgency.NORMAL)
     request = disruption.move_request(job, observed.siblings, urgency, terms.strategy_for)
-    return disruption.may_disturb(job, observed.siblings, request, observed.budget)
+    return disruption.may_disrupt(job, observed.siblings, request, observed.budget)
 
 
-def _has_yet_to_leave(observed: JobSeen, job: Job, terms: Terms) -> bool:
-    if not observed.here or job.deleting or job.status.node != terms.spec.node or job.status.phase == "backoff":
+def _has_yet_to_leave(observed: ObservedJob, job: Job, terms: DrainContext) -> bool:
+    if not observed.on_node or job.deleting or job.status.node != terms.spec.node or job.status.phase == "backoff":
         return False
-    return observed.under_way is None or not has_had_turn(observed.under_way.status.phase)
+    return observed.active_migration is None or not has_had_turn(observed.active_migration.status.phase)
 
 
-def _obstacle(observed: JobSeen, job: Job, terms: Terms) -> Obstacle | None:
-    verdict = ask(observed, job, terms)
+def _obstacle(observed: ObservedJob, job: Job, terms: DrainContext) -> Obstacle | None:
+    verdict = check_disruption(observed, job, terms)
     if isinstance(verdict, Wait) and verdict.job.uid == job.uid and verdict.reason == "RunningToCompletion":
         return _unresponsive_node(terms) or _running_to_completion(terms)
     if not job.spec.active:
@@ -109,17 +109,17 @@ def _obstacle(observed: JobSeen, job: Job, terms: Terms) -> Obstacle | None:
         return persistent
     if observed.restarts_itself:
         return _blocked_update(job)
-    return _disruption_obstacle(verdict) or (_window(terms) if observed.under_way is None else None)
+    return _disruption_obstacle(verdict) or (_window(terms) if observed.active_migration is None else None)
 
 
-def _disruption_obstacle(verdict: Go | Wait) -> Obstacle | None:
+def _disruption_obstacle(verdict: Proceed | Wait) -> Obstacle | None:
     """`Busy` is not an obstacle: the move is prepared while another job holds the permit."""
-    if isinstance(verdict, Go) or verdict.reason == "Busy":
+    if isinstance(verdict, Proceed) or verdict.reason == "Busy":
         return None
     return Obstacle(verdict.reason, disruption.explain(verdict, "move"), is_clause=True)
 
 
-def _unresponsive_node(terms: Terms) -> Obstacle | None:
+def _unresponsive_node(terms: DrainContext) -> Obstacle | None:
     node = terms.node
     if node is None or node.status.phase not in ("silent", "lost"):
         return None
@@ -127,11 +127,11 @@ def _unresponsive_node(terms: Terms) -> Obstacle | None:
         state = "is not responding: waiting until it is declared lost"
     else:
         state = "is lost: waiting for it to return"
-    return Obstacle("NodeSilent", f"{node.name} {state}, or for {give_up_node(node.name)}")
+    return Obstacle("NodeSilent", f"{node.name} {state}, or for {node_lost_command(node.name)}")
 
 
-def _running_to_completion(terms: Terms) -> Obstacle:
-    if terms.late:
+def _running_to_completion(terms: DrainContext) -> Obstacle:
+    if terms.timed_out:
         return Obstacle("RunningToCompletion", "is still running to completion")
     waiting = f"is running to completion; waiting up to {format_duration(terms.timeout_seconds)}"
     return Obstacle("RunningToCompletion", f"{waiting}, then evicting it" if terms.forced else waiting)
@@ -149,7 +149,7 @@ def _pinned(job: Job, node: str) -> Obstacle | None:
     return Obstacle("Pinned", f"is pinned to {node} by its {volume_list}; {remedy}")
 
 
-def _missing_secret(observed: JobSeen) -> Obstacle | None:
+def _missing_secret(observed: ObservedJob) -> Obstacle | None:
     if observed.missing_secret is None:
         return None
     secret, key = observed.missing_secret.secret, observed.missing_secret.key
@@ -164,8 +164,8 @@ def _blocked_update(job: Job) -> Obstacle | None:
     return Obstacle("UpdateBlocked", f"will leave when its update is applied, which is deferred: {deferred.message}")
 
 
-def _window(terms: Terms) -> Obstacle | None:
-    opening = terms.opening
+def _window(terms: DrainContext) -> Obstacle | None:
+    opening = terms.next_window
     if opening is None or terms.pool is None:
         return None
     waiting = f"is waiting until {rfc3339(opening)}, when pool {terms.pool.name} allows moves"

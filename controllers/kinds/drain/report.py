@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.controllers.kinds.drain.jobs import LEFT
+from rmctl.controllers.kinds.drain.jobs import DEPARTED_STATES
 from rmctl.controllers.kinds.drain.view import DrainView, keeps_machine
 from rmctl.controllers.messages import counted
 from rmctl.resources.conditions import Condition, condition
@@ -13,7 +13,7 @@ from rmctl.resources.kinds.drain import Drain, DrainCounts, DrainPhase, DrainSta
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.records.event import Event
 
-MOST_NAMED = 3
+MAX_NAMES_LISTED = 3
 """Maximum number of jobs named in a message; the rest are only counted."""
 _PHASE_MESSAGES: dict[DrainPhase, str] = {
     "migrating": "drain is moving jobs",
@@ -26,20 +26,20 @@ _PHASE_MESSAGES: dict[DrainPhase, str] = {
 
 
 def with_phase(status: DrainStatus, phase: DrainPhase, view: DrainView, now: float) -> DrainStatus:
-    moved = sum(job.status in LEFT for job in status.jobs)
+    moved = sum(job.status in DEPARTED_STATES for job in status.jobs)
     stuck = sum(job.status == "stuck" for job in status.jobs)
     since = status.terminating_since if status.phase == phase else now
     return status.model_copy(
         update={
             "phase": phase,
             "counts": DrainCounts(total=len(status.jobs), moved=moved, stuck=stuck),
-            "reservations": tuple(map(staying, view.reservations)),
+            "reservations": tuple(map(remaining_reservation, view.reservations)),
             "terminating_since": since if phase == "terminating" else None,
         }
     )
 
 
-def staying(reservation: Reservation) -> StayingReservation:
+def remaining_reservation(reservation: Reservation) -> StayingReservation:
     end = reservation.status.end
     until = "" if end is None else f" until {rfc3339(end)}"
     reason = f"holds capacity{until} unless it fits on another node; run `rmctl delete {reservation.ref}` to release it"
@@ -84,7 +84,7 @@ def _ready(drain: Drain, status: DrainStatus, view: DrainView) -> Condition:
         case "terminating":
             return condition("Ready", False, "Terminating", f"{node} is empty; terminating its machine")
         case "failed":
-            why = f": {view.refusal}" if view.refusal else " in time"
+            why = f": {view.termination_error}" if view.termination_error else " in time"
             return condition("Ready", False, "TerminateFailed", f"{node} was not terminated{why}")
         case _:
             return condition("Ready", False, "Partial", f"timed out with {progress}")
@@ -96,10 +96,10 @@ def _describe_done(drain: Drain, view: DrainView) -> str:
         return f"{drain.spec.node} was deleted"
     if node.status.terminate is not None:
         return f"{node.name} was drained and its machine terminated"
-    if not view.closed:
+    if not view.cordoned:
         return f"{node.name} was drained and is schedulable again"
-    state = "is running only node services" if view.served else "has no jobs"
-    reserved = named([str(reservation.ref) for reservation in view.reservations])
+    state = "is running only node services" if view.has_node_services else "has no jobs"
+    reserved = join_names([str(reservation.ref) for reservation in view.reservations])
     message = f"{node.name} {state} and stays cordoned until you run `rmctl uncordon {node.name}`"
     return message + (reserved and f"; still reserved by {reserved}")
 
@@ -108,16 +108,16 @@ def _describe_remaining(status: DrainStatus) -> str:
     """List the remaining jobs and reservations, grouped by reason."""
     reasons: dict[str, list[str]] = {}
     for job in status.jobs:
-        if job.status not in LEFT:
+        if job.status not in DEPARTED_STATES:
             reasons.setdefault(job.reason, []).append(job.job_id)
     for reservation in status.reservations:
         reasons.setdefault(reservation.reason, []).append(f"reservation/{reservation.name}")
-    return "; ".join(f"{named(names)} ({reason})" for reason, names in reasons.items())
+    return "; ".join(f"{join_names(names)} ({reason})" for reason, names in reasons.items())
 
 
-def named(names: Sequence[str]) -> str:
-    more = f" and {len(names) - MOST_NAMED} more" if len(names) > MOST_NAMED else ""
-    return ", ".join(names[:MOST_NAMED]) + more
+def join_names(names: Sequence[str]) -> str:
+    more = f" and {len(names) - MAX_NAMES_LISTED} more" if len(names) > MAX_NAMES_LISTED else ""
+    return ", ".join(names[:MAX_NAMES_LISTED]) + more
 
 
 def _remedy(drain: Drain, status: DrainStatus) -> str:
@@ -141,7 +141,7 @@ def events(drain: Drain, status: DrainStatus) -> tuple[Event, ...]:
     if not changed and not begun and (status.phase, status.cancelled) == (drain.status.phase, drain.status.cancelled):
         return ()
     phase = "drain was cancelled" if status.cancelled else _PHASE_MESSAGES[status.phase]
-    message = f"{phase}: {named(changed)}" if changed else phase
+    message = f"{phase}: {join_names(changed)}" if changed else phase
     failed = status.phase in ("partial", "failed") and not status.cancelled
     payload = {"phase": status.phase, "counts": status.counts.model_dump(mode="json")}
     return (Event("DrainProgress", message, "Warning" if failed else "Normal", payload),)

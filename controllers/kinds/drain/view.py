@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 from rmctl.controllers.disruption import Budget
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.drain.jobs import JobSeen
-from rmctl.controllers.kinds.drain.places import Plans
+from rmctl.controllers.kinds.drain.jobs import ObservedJob
+from rmctl.controllers.kinds.drain.targets import PlacementInputs
 from rmctl.controllers.machine_requests import TERMINATE
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.provisioner import Provisioner
@@ -27,16 +27,16 @@ from rmctl.resources.records.allocation import DRAINING
 class DrainView:
     node: Node | None = None
     pool: Pool | None = None
-    jobs: Sequence[JobSeen] = ()
+    jobs: Sequence[ObservedJob] = ()
     """Jobs that are on the node or were when the drain began, ordered by bundle."""
     reservations: Sequence[Reservation] = ()
     """Reservations that hold capacity on the node."""
-    plans: Plans = field(default_factory=Plans)
-    refusal: str = ""
+    placement_inputs: PlacementInputs = field(default_factory=PlacementInputs)
+    termination_error: str = ""
     """The provider's reason for rejecting the termination."""
-    served: bool = False
+    has_node_services: bool = False
     """The node runs node services, which a drain never moves."""
-    closed: bool = True
+    cordoned: bool = True
     """The node is still cordoned by a drain."""
 
 
@@ -51,36 +51,38 @@ def observe(drain: Drain, reader: FleetReader) -> DrainView:
     owners = {claim.owner for claim in claims if not claim.service}
     on_node = {ref for ref in owners if ref.kind == "job"}
     recorded = {job_ref(entry.job_id, entry.project) for entry in drain.status.jobs}
-    jobs = see_jobs(on_node, recorded, reader)
+    jobs = observe_jobs(on_node, recorded, reader)
     reservations = [reader.find(ref) for ref in sorted(owners) if ref.kind == "reservation"]
     return DrainView(
         node=node,
         pool=None if node is None else reader.by_name(Pool, node.spec.pool),
         jobs=jobs,
         reservations=tuple(resource for resource in reservations if isinstance(resource, Reservation)),
-        plans=read_plans([observed.job for observed in jobs if observed.job is not None and observed.here], reader),
-        refusal="" if node is None else _termination_error(node, reader),
-        served=any(claim.service for claim in claims),
-        closed=any(row.reason == DRAINING for row in reader.blocks(drain.spec.node)),
+        placement_inputs=read_placement_inputs(
+            [observed.job for observed in jobs if observed.job is not None and observed.on_node], reader
+        ),
+        termination_error="" if node is None else _termination_error(node, reader),
+        has_node_services=any(claim.service for claim in claims),
+        cordoned=any(row.reason == DRAINING for row in reader.blocks(drain.spec.node)),
     )
 
 
-def see_jobs(here: Collection[Ref], left: Collection[Ref], reader: FleetReader) -> tuple[JobSeen, ...]:
+def observe_jobs(here: Collection[Ref], left: Collection[Ref], reader: FleetReader) -> tuple[ObservedJob, ...]:
     """Read the jobs on a node and the jobs that have left it, loading each bundle only once."""
     jobs = {ref: job for ref in {*here, *left} if isinstance(job := reader.find(ref), Job)}
     names = {(job.project, job.spec.bundle) for job in jobs.values()}
     bundles = {(project, name): reader.by_name(Bundle, name, project) for project, name in names}
     members = {(project, name): reader.bundle_jobs(name, project) for project, name in names}
 
-    def see(ref: Ref) -> JobSeen:
+    def see(ref: Ref) -> ObservedJob:
         job = jobs.get(ref)
         if job is None:
-            return JobSeen(ref, here=ref in here)
+            return ObservedJob(ref, on_node=ref in here)
         if ref not in here:
-            return JobSeen(ref, job, here=False, migrations=reader.migrations(job))
+            return ObservedJob(ref, job, on_node=False, migrations=reader.migrations(job))
         bundle = (job.project, job.spec.bundle)
         keys = (key for _, key in job.spec.secret_keys())
-        return JobSeen(
+        return ObservedJob(
             ref,
             job,
             migrations=reader.migrations(job),
@@ -92,7 +94,9 @@ def see_jobs(here: Collection[Ref], left: Collection[Ref], reader: FleetReader) 
     return _sort_jobs(map(see, {*here, *left}), bundles)
 
 
-def _sort_jobs(jobs: Iterable[JobSeen], bundles: Mapping[tuple[str, str], Bundle | None]) -> tuple[JobSeen, ...]:
+def _sort_jobs(
+    jobs: Iterable[ObservedJob], bundles: Mapping[tuple[str, str], Bundle | None]
+) -> tuple[ObservedJob, ...]:
     """Sort by project, bundle and role, and then by position in the bundle's `jobs`."""
     order = {
         name: [member for entry in bundle.spec.jobs for member in entry.members]
@@ -100,7 +104,7 @@ def _sort_jobs(jobs: Iterable[JobSeen], bundles: Mapping[tuple[str, str], Bundle
         if bundle is not None
     }
 
-    def place(observed: JobSeen) -> tuple[str, str, int, int, str]:
+    def place(observed: ObservedJob) -> tuple[str, str, int, int, str]:
         key = job_key(observed.ref.name)
         if key is None:
             return (observed.ref.project, observed.ref.name, 0, 0, "")
@@ -111,19 +115,19 @@ def _sort_jobs(jobs: Iterable[JobSeen], bundles: Mapping[tuple[str, str], Bundle
     return tuple(sorted(jobs, key=place))
 
 
-def read_plans(jobs: Iterable[Job], reader: FleetReader) -> Plans:
+def read_placement_inputs(jobs: Iterable[Job], reader: FleetReader) -> PlacementInputs:
     """Read the inputs needed to find targets for these jobs."""
     job_list = list(jobs)
     pools = {name: reader.by_name(Pool, name) for name in sorted({job.spec.pool for job in job_list})}
     bundles = {(job.project, job.spec.bundle) for job in job_list}
-    return Plans(
+    return PlacementInputs(
         fleet=reader.fleet(),
         provisioners={
             name: Provisioner(pool, reader.scheduling(), Supply.of(reader, name))
             for name, pool in pools.items()
             if pool is not None
         },
-        mates={(project, bundle): _siblings(project, bundle, reader) for project, bundle in sorted(bundles)},
+        siblings={(project, bundle): _siblings(project, bundle, reader) for project, bundle in sorted(bundles)},
     )
 
 

@@ -14,7 +14,7 @@ from rmctl.resources.kinds.job_references import Place, changed_peers, reference
 from rmctl.resources.records.event import Event
 
 
-def follow(builder: DecisionBuilder) -> DecisionBuilder:
+def restart_on_address_change(builder: DecisionBuilder) -> DecisionBuilder:
     """Restart an instance that was started with outdated addresses, on the same node and without counting a restart.
 
     If there is no instance, the next one receives the new addresses.
@@ -30,7 +30,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     if not restarting_peers(spec, status.peers) and not spec.runs_to_completion:
         event = Event("PeerMoved", f"is reloading its files because {_describe_changes(changed)}")
         return builder.with_status(peers=current).adding(events=(event,))
-    verdict = after_backup(builder.job, builder.view.sibling_jobs, permits.ask(builder, Request("addresses")))
+    verdict = after_backup(builder.job, builder.view.sibling_jobs, permits.check(builder, Request("addresses")))
     if isinstance(verdict, Wait):
         return permits.wait(builder, "addresses", verdict)
     builder = permits.take(builder, "addresses", verdict)
@@ -50,7 +50,7 @@ def _short(job: str) -> str:
     return job.rpartition("/")[2]
 
 
-def missing(builder: DecisionBuilder) -> str:
+def describe_missing(builder: DecisionBuilder) -> str:
     """Describe the address that the job is waiting for and why it is missing, or return an empty string."""
     spec = builder.job.spec
     key = next((key for key, places in spec.peers.items() if not places), None)
@@ -65,7 +65,7 @@ def missing(builder: DecisionBuilder) -> str:
         for other in builder.view.siblings
         if other.mate.spec.role == spec.role and reference.job in (other.mate.spec.job_name, other.mate.spec.entry)
     ]
-    if any(other.waits for other in referenced):
+    if any(other.is_pending for other in referenced):
         return f"is waiting for the address of {name}, which is waiting for a node"
     if any(other.node for other in referenced):
         return f"is waiting for the address of {name}, whose node has not reported it yet"
@@ -75,5 +75,5 @@ def missing(builder: DecisionBuilder) -> str:
 def wait(builder: DecisionBuilder, node: str, *, cite: Event | None = None) -> DecisionBuilder:
     """Keep the allocation while waiting, because other jobs may be waiting for this job's address."""
     address = builder.view.node(node).address or None
-    ready = condition("Ready", False, "Starting", f"is assigned to {node} and {missing(builder)}")
+    ready = condition("Ready", False, "Starting", f"is assigned to {node} and {describe_missing(builder)}")
     return builder.with_status(phase="starting", address=address).report(ready, placed_on=node, cite=cite)

@@ -9,9 +9,9 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job import (
     addresses,
     clock,
+    colocation,
     delisting,
-    ends,
-    group,
+    exits,
     launches,
     leaving,
     moves,
@@ -65,7 +65,7 @@ class JobController:
 
     def decide(self, resource: Job, view: JobView, facts: Facts) -> Decision:
         builder = moves.advance(DecisionBuilder.of(resource, view, facts))
-        if not resource.deleting and not moves.is_past_return(builder):
+        if not resource.deleting and not moves.is_past_point_of_no_return(builder):
             for step in CHOOSE_INSTANCE:
                 builder = step(builder)
         for step in CONVERGE:
@@ -87,14 +87,14 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
     """Track the desired instance, recover from its exit, or find it a node. This step sets the conditions."""
     if builder.job.deleting:
         return stopping.delete(builder)
-    if moves.is_between(builder):
+    if moves.is_between_instances(builder):
         return moves.report_gap(builder)
     claim = builder.wanted_claim
     if claim is not None:
         state = builder.states[claim.instance]
         if not isinstance(state, ENDED):
             return running.reconcile_running(_release_abandoned_claims(builder), claim, state)
-        recovered = clock.after_end(ends.after_end(builder, claim, state))
+        recovered = clock.after_end(exits.after_end(builder, claim, state))
         if isinstance(state, NodeLost) and placement.may_return(builder, claim):
             return placement.move_or_wait(builder, _with_ended_claims(recovered), claim)
         builder = recovered
@@ -106,12 +106,12 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
 CHOOSE_INSTANCE: tuple[Step, ...] = (
     updates.advance,
     clock.follow,
-    addresses.follow,
+    addresses.restart_on_address_change,
     reloading.advance,
     leaving.leave_failed_machine,
     launches.claim_reported_devices,
     leaving.leave_drained_node,
-    group.follow,
+    colocation.follow,
 )
 """Steps that may replace or reload the desired instance. Each checks `permits` first. Updates come first, because
 the new instance also picks up the smaller changes."""
@@ -135,7 +135,7 @@ CONVERGE: tuple[Step, ...] = (
 
 def _release_abandoned_claims(builder: DecisionBuilder) -> DecisionBuilder:
     """Release the allocations of instances that a move has left behind."""
-    keep = builder.kept_instances
+    keep = builder.protected_instances
     ended = _with_ended_claims(builder).ended_claims
     return builder.adding(claims=tuple(Release(claim.id) for claim in ended if claim.instance not in keep))
 

@@ -61,18 +61,18 @@ class DecisionBuilder(Builder[JobStatus]):
         return next((claim for claim in self.view.allocations if claim.instance == wanted), None)
 
     @property
-    def move_under_way(self) -> Move | None:
+    def active_move(self) -> Move | None:
         move = self.status.move
         return None if move is None or move.over else move
 
     @property
     def move_target(self) -> str | None:
         """The ID of the active move's new instance."""
-        move = self.move_under_way
+        move = self.active_move
         return None if move is None else move.target
 
     @property
-    def kept_instances(self) -> frozenset[str]:
+    def protected_instances(self) -> frozenset[str]:
         """The instances that must not be stopped."""
         return frozenset(() if self.job.deleting else filter(None, (self.wanted, self.move_target)))
 
@@ -143,7 +143,7 @@ class DecisionBuilder(Builder[JobStatus]):
         return changed(decision, requeue_after=0.0) if self.cancel else decision
 
 
-def is_drained(builder: DecisionBuilder, node: str) -> bool:
+def is_draining_node(builder: DecisionBuilder, node: str) -> bool:
     """Return True if the node is draining, in which case no capacity is held there for this job."""
     fleet_node = builder.view.fleet.node(node)
     return fleet_node is not None and DRAINING in fleet_node.no_schedule

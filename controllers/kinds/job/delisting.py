@@ -33,7 +33,7 @@ def hold_stops(builder: DecisionBuilder) -> DecisionBuilder:
     before = {stop.instance: stop for stop in builder.status.pending_stops}
     if not before and not any(user.status.ready_lists for user in builder.view.address_users):
         return builder
-    keep, pending = builder.kept_instances, []
+    keep, pending = builder.protected_instances, []
     for claim in builder.view.allocations:
         state = builder.states[claim.instance]
         if claim.instance not in keep and isinstance(state, Running) and _may_wait(builder, claim, state.row):
@@ -46,11 +46,11 @@ def _may_wait(builder: DecisionBuilder, claim: Allocation, row: Instance) -> boo
     """Return True if the instance may have been listed, has no stop command yet, and is not being evicted."""
     permit = builder.status.disruption
     evicted = (
-        claim.node in builder.view.ending
+        claim.node in builder.view.evicting
         or (claim.ends_at is not None and claim.ends_at <= builder.now)
         or (permit is not None and (permit.cause, permit.instance) == ("eviction", row.id))
     )
-    stop_sent = instances.read(row.id).stop_key in builder.view.effects
+    stop_sent = instances.parse_id(row.id).stop_key in builder.view.effects
     return row.state == "ready" and bool(row.ports) and not evicted and not stop_sent
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rmctl.controllers.kinds.job.view import START, JobView, NodeState
-from rmctl.controllers.node_loss import fenced, gives_up_lost_instance
+from rmctl.controllers.node_loss import fenced, may_replace_lost_instance
 from rmctl.resources.kinds.job import JobSpec, JobStatus
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
@@ -46,7 +46,7 @@ class InstanceId(NamedTuple):
         return f"stop/{self.generation}/{self.attempt}"
 
 
-def read(text: str) -> InstanceId:
+def parse_id(text: str) -> InstanceId:
     """Parse an instance ID. Raises ValueError if it is malformed."""
     uid, generation, attempt = text.rsplit(".", 2)
     return InstanceId(uid, int(generation), int(attempt))
@@ -105,13 +105,13 @@ def state_of(claim: Allocation, spec: JobSpec, view: JobView, now: float) -> Ins
     row = view.instance(claim.instance)
     if row is not None and not row.alive:
         return Exited(row)
-    key = read(claim.instance)
+    key = parse_id(claim.instance)
     start = start_of(view, claim.instance)
     if start is None and row is None:
         return NotStarted()
     if row is None and start is not None and start.state == "rejected":
         return StartRefused(start)
-    if is_given_up(view.node(claim.node), spec, start):
+    if is_lost_with_node(view.node(claim.node), spec, start):
         return NodeLost()
     if row is not None:
         return Running(row)
@@ -128,11 +128,11 @@ def may_have_started(state: InstanceState | None) -> bool:
 
 def start_of(view: JobView, instance: str) -> EffectRecord | None:
     """Return the start or prepare command that created an instance."""
-    key = read(instance)
+    key = parse_id(instance)
     return view.effects.get(key.start_key) or view.effects.get(key.prepare_key)
 
 
-def is_given_up(node: NodeState, spec: JobSpec, start: EffectRecord | None) -> bool:
+def is_lost_with_node(node: NodeState, spec: JobSpec, start: EffectRecord | None) -> bool:
     """Return True if an instance on this node counts as ended because the node is lost.
 
     With `onDisconnect: replace`, this also applies as soon as a terminating machine disconnects.
@@ -140,7 +140,7 @@ def is_given_up(node: NodeState, spec: JobSpec, start: EffectRecord | None) -> b
     gone = node.terminating_since is not None and not node.connected
     if gone and spec.on_disconnect == "replace" and not spec.node_service:
         return True
-    return node.lost and (node.given_up or gives_up_lost_instance(spec.on_disconnect, start))
+    return node.lost and (node.given_up or may_replace_lost_instance(spec.on_disconnect, start))
 
 
 def _is_missing(start: EffectRecord, key: InstanceId, view: JobView, now: float) -> bool:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from rmctl.controllers.disruption import Request, Urgency
-from rmctl.controllers.kinds.job import ends, permits
-from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
+from rmctl.controllers.kinds.job import exits, permits
+from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, StartSent, StartUnknown, may_have_started
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
 
-KILL_SECONDS = 5.0
+KILL_GRACE_SECONDS = 5.0
 """Grace period for jobs to stop after a forced drain times out."""
 
 
@@ -21,7 +21,7 @@ def leave_ended_reservation(builder: DecisionBuilder) -> DecisionBuilder:
     reservation = builder.status.reservation
     end = "has ended" if reservation is None or reservation.until == claim.ends_at else "was preempted"
     builder = permits.override(builder, "eviction")
-    return ends.end_instance(builder, claim.node, "preempted", f"its reservation {end}, so it is leaving {claim.node}")
+    return exits.end_instance(builder, claim.node, "preempted", f"its reservation {end}, so it is leaving {claim.node}")
 
 
 def leave_failed_machine(builder: DecisionBuilder) -> DecisionBuilder:
@@ -41,9 +41,9 @@ def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
     claim = _live_claim(builder)
     if claim is None or claim.service:
         return builder
-    if claim.node in builder.view.ending:
-        return ends.evict(permits.override(builder, "eviction").with_status(deferred=None), claim.node)
-    if not is_drained(builder, claim.node):
+    if claim.node in builder.view.evicting:
+        return exits.evict(permits.override(builder, "eviction").with_status(deferred=None), claim.node)
+    if not is_draining_node(builder, claim.node):
         return builder
     if not builder.job.spec.active:
         builder, granted = permits.acquire(builder, Request("move", Urgency.IMMEDIATE))
@@ -57,7 +57,7 @@ def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
 
 def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
     """Return the instances that outlived the grace period after a forced drain timed out."""
-    overdue_nodes = {node for node, ended in builder.view.ending.items() if builder.now >= ended + KILL_SECONDS}
+    overdue_nodes = {node for node, ended in builder.view.evicting.items() if builder.now >= ended + KILL_GRACE_SECONDS}
     remaining = (claim for claim in builder.view.allocations if claim.node in overdue_nodes and not claim.service)
     return frozenset(claim.instance for claim in remaining)
 

@@ -17,7 +17,7 @@ from rmctl.resources.records.exits import exit_status
 
 RECOVERING = "recovering from this node"
 """Why the placer avoids the node on which a job has just failed."""
-UNHEARD = "its agent has not connected since the server started"
+NOT_CONNECTED = "its agent has not connected since the server started"
 """Why the placer avoids a node that may be down."""
 
 REMEDIES = {

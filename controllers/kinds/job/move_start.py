@@ -5,8 +5,8 @@ from __future__ import annotations
 from rmctl.controllers.disruption import Request, Urgency, Wait, explain, move_request
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.fleet.changes import Release, Reserve, TakeSlot
-from rmctl.controllers.kinds.job import ends, group, instances, launches, move_steps, permits
-from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
+from rmctl.controllers.kinds.job import colocation, exits, instances, launches, move_steps, permits
+from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running
 from rmctl.controllers.kinds.job.placer import claim_for, gpu_index, placement_event, placement_request, reservation_of
 from rmctl.controllers.messages import counted, missing_pool
@@ -23,11 +23,11 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.values import changed
 
-LEAVES = "the job is moving off this node"
+MOVING_AWAY = "the job is moving off this node"
 """Why the placer excludes a moving job's source node."""
 
 
-def take_up(builder: DecisionBuilder, migration: Migration) -> DecisionBuilder:
+def begin_migration(builder: DecisionBuilder, migration: Migration) -> DecisionBuilder:
     number = builder.status.moves_made + 1
     strategy = migration.spec.strategy or builder.job.spec.migration_strategy
     move = Move(
@@ -56,7 +56,7 @@ def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionB
     return None if isinstance(preparing, str) else preparing
 
 
-def refuse_others(builder: DecisionBuilder) -> DecisionBuilder:
+def reject_other_migrations(builder: DecisionBuilder) -> DecisionBuilder:
     """Reject other migrations, since a job makes one move at a time. They read the rejection from its status."""
     move = move_steps.current_move(builder)
     others = tuple(m.name for m in builder.view.migrations if m.name != move.migration and not m.status.over)
@@ -67,10 +67,10 @@ def refuse_others(builder: DecisionBuilder) -> DecisionBuilder:
     return move_steps.with_fields(builder, refused=(*move.refused, *added)).adding(wake=refs)
 
 
-def find_place(builder: DecisionBuilder) -> DecisionBuilder:
+def find_target(builder: DecisionBuilder) -> DecisionBuilder:
     """Allocate a target, unless the move may have to wait indefinitely before using it."""
     move = move_steps.current_move(builder)
-    abort_reason = move_steps.why_unwanted(builder)
+    abort_reason = move_steps.abort_reason(builder)
     if abort_reason:
         return move_steps.end(builder, "aborted", abort_reason)
     state = builder.wanted_state
@@ -79,8 +79,8 @@ def find_place(builder: DecisionBuilder) -> DecisionBuilder:
     if not isinstance(state, Running) or state.row.state not in ("running", "ready"):
         return move_steps.with_fields(builder, reason="is waiting for the job to start")
     builder = move_steps.with_fields(builder, source=builder.wanted, source_node=state.row.node)
-    verdict = permits.ask(builder, request_of(builder))
-    if isinstance(verdict, Wait) and may_last(verdict):
+    verdict = permits.check(builder, request_of(builder))
+    if isinstance(verdict, Wait) and may_wait_indefinitely(verdict):
         return _wait_without_target(builder, verdict)
     if move.phase == "pending":
         builder = move_steps.enter(move_steps.with_fields(builder, reason=""), "placing")
@@ -92,7 +92,7 @@ def find_place(builder: DecisionBuilder) -> DecisionBuilder:
     return move_steps.with_fields(builder, reason=f"is waiting for a node: {target}")
 
 
-def may_last(verdict: Wait) -> bool:
+def may_wait_indefinitely(verdict: Wait) -> bool:
     """Return True if the move should wait without a target, because the blocking job may need that capacity."""
     return verdict.reason != "Busy" or verdict.job.status.phase == "pending"
 
@@ -107,8 +107,10 @@ def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBui
             return move_steps.end(builder, "aborted", reason)
         builder = move_steps.end(builder, "aborted", "the job was running to completion, so it was evicted instead")
         evicted = permits.override(builder, "eviction")
-        evicted = ends.end_instance(evicted, move.source_node, "evicted", f"evicted by {migration.ref}")
-        return evicted.with_status(excluded_node=move.source_node, excluded_cause="evicted", excluded_reason=LEAVES)
+        evicted = exits.end_instance(evicted, move.source_node, "evicted", f"evicted by {migration.ref}")
+        return evicted.with_status(
+            excluded_node=move.source_node, excluded_cause="evicted", excluded_reason=MOVING_AWAY
+        )
     is_starting = any(not sibling.serves for sibling in builder.view.siblings if sibling.ref == verdict.job.ref)
     if verdict.reason == "LastReady" and not is_starting and move_steps.has_waited_for_place(builder):
         return move_steps.end(builder, "aborted", reason)
@@ -123,7 +125,7 @@ def _claim_target(builder: DecisionBuilder) -> DecisionBuilder | str:
         return missing_pool(job.spec.pool, "bundle")
     if builder.facts.conflicts:
         return "other jobs took the capacity while this job was being scheduled"
-    if blocker := group.why_it_stays(builder, move.source_node):
+    if blocker := colocation.colocation_blocker(builder, move.source_node):
         return blocker
     provisioner = view.provisioner(view.pool).for_job(job, builder.status, builder.now)
     with view.fleet.without(_claims_left_behind(builder)) as fleet:
@@ -153,7 +155,7 @@ def _claim_target(builder: DecisionBuilder) -> DecisionBuilder | str:
 def _claims_left_behind(builder: DecisionBuilder) -> list[str]:
     """Return the allocations to ignore when planning: the group's on the source node and on any failed target."""
     job, view = builder.job, builder.view
-    owners = {f"{job.project}/{job.name}", *(peer.mate.owner for peer in group.mates(builder))}
+    owners = {f"{job.project}/{job.name}", *(peer.mate.owner for peer in colocation.colocated_jobs(builder))}
     names = {claim.node for claim in view.allocations if _launch_problem(builder, claim.node)}
     nodes = map(view.fleet.node, (move_steps.current_move(builder).source_node, *sorted(names)))
     left = [name for node in nodes if node is not None for name, claim in node.claims.items() if claim.owner in owners]
@@ -164,7 +166,7 @@ def _claims_left_behind(builder: DecisionBuilder) -> list[str]:
 
 def _assign(builder: DecisionBuilder, provisioner: Provisioner, fleet: FleetView) -> Assignment | str:
     source, migration = move_steps.current_move(builder).source_node, move_steps.migration_of(builder)
-    excluded = {**builder.facts.excluded, source: LEAVES}
+    excluded = {**builder.facts.excluded, source: MOVING_AWAY}
     request = placement_request(builder.job, builder.status, builder.view, fleet, excluded, now=builder.now)
     if request.pin is not None:
         return f"is pinned to {request.pin}"
@@ -173,7 +175,7 @@ def _assign(builder: DecisionBuilder, provisioner: Provisioner, fleet: FleetView
         request = changed(request, pin=migration.spec.target_node_id, override_reservation=overrides, spare="any")
     identity, seed = launches.identity(builder, builder.status.next_attempt), builder.facts.seed
     assignment = provisioner.assign(request, fleet, identity, seed=seed, first=FIRST_RANKED)
-    if assignment.placed is None and request.pin is not None and is_drained(builder, source):
+    if assignment.placed is None and request.pin is not None and is_draining_node(builder, source):
         request = changed(request, pin=None)  # leaving the node matters more than the destination
         assignment = provisioner.assign(request, fleet, identity, seed=seed, first=FIRST_RANKED)
     if assignment.placed is not None:
@@ -185,7 +187,7 @@ def _assign(builder: DecisionBuilder, provisioner: Provisioner, fleet: FleetView
     return pinned or sentence(assignment.plan) + no_machines(request, fleet, provisioner.policy)
 
 
-def give_up_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
+def abandon_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
     """Restart a move that has not had its turn if its target is unusable. A new target is found in this reconcile.
 
     This is also how a move swaps a new instance's planned devices for the real ones.
@@ -202,12 +204,12 @@ def give_up_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
                 claims=(Release(claim.id),) if isinstance(state, NotStarted) else (),
                 events=(Event("JobUpdated", f"cannot move to {claim.node}: {problem}", "Warning"),) * bool(problem),
             )
-    if not move.is_replacement and group.have_left(builder, move):
+    if not move.is_replacement and colocation.have_left(builder, move):
         return builder
-    verdict = permits.ask(builder, request_of(builder))
-    if isinstance(verdict, Wait) and may_last(verdict):
+    verdict = permits.check(builder, request_of(builder))
+    if isinstance(verdict, Wait) and may_wait_indefinitely(verdict):
         return move_steps.start_over(builder)
-    is_target_drained = not move.is_replacement and is_drained(builder, move.target_node or "")
+    is_target_drained = not move.is_replacement and is_draining_node(builder, move.target_node or "")
     return move_steps.start_over(builder) if is_target_drained else builder
 
 
@@ -222,7 +224,7 @@ def _launch_problem(builder: DecisionBuilder, name: str) -> str:
 def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
     """Acquire the permit and one of the pool's `maxMoving` slots atomically. An update needs no slot."""
     move, request = move_steps.current_move(builder), request_of(builder)
-    verdict = permits.ask(builder, request)
+    verdict = permits.check(builder, request)
     if isinstance(verdict, Wait):
         waiting = permits.wait(builder, request.cause, verdict)
         return move_steps.with_fields(waiting, reason=f"is waiting: {explain(verdict, request.cause)}"), False
@@ -244,7 +246,7 @@ def request_of(builder: DecisionBuilder) -> Request:
     move, migration = move_steps.current_move(builder), move_steps.migration_of(builder)
     if move.is_replacement:
         return Request("update", overlap=move.strategy == "overlap")
-    if group.have_left(builder, move):
+    if colocation.have_left(builder, move):
         return Request("move", Urgency.OVERRIDE)
     forced = move.source_node in builder.view.urgent or (migration is not None and migration.spec.force)
     job = changed(builder.job, status=builder.status)
@@ -254,8 +256,8 @@ def request_of(builder: DecisionBuilder) -> Request:
 def _slot(builder: DecisionBuilder) -> MoveSlot:
     """Return the job's move slot. Co-located jobs share a slot."""
     job, spec = builder.job, builder.job.spec
-    colocated = {mate.ref for mate in group.mates(builder)}
+    colocated = {mate.ref for mate in colocation.colocated_jobs(builder)}
     grouped = any(slot.taken and slot.job in colocated for slot in builder.view.slots)
     exempt = grouped or move_steps.current_move(builder).source_node in builder.view.urgent
-    exempt = exempt or group.have_left(builder, move_steps.current_move(builder))
+    exempt = exempt or colocation.have_left(builder, move_steps.current_move(builder))
     return MoveSlot(job.uid, job.ref, spec.bundle, spec.role, spec.pool, exempt)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers.expansion import run_fingerprint
-from rmctl.controllers.kinds.job import ends
+from rmctl.controllers.kinds.job import exits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.move_rules import has_had_turn
 from rmctl.resources.kinds.job import Move, MovePhase, MoveStep
@@ -31,7 +31,7 @@ def migration_of(builder: DecisionBuilder) -> Migration | None:
     return next((migration for migration in builder.view.migrations if migration.name == name), None)
 
 
-def why_unwanted(builder: DecisionBuilder) -> str:
+def abort_reason(builder: DecisionBuilder) -> str:
     """Return why the move should be aborted, or an empty string."""
     job, move, migration = builder.job, current_move(builder), migration_of(builder)
     if job.deleting:
@@ -41,7 +41,7 @@ def why_unwanted(builder: DecisionBuilder) -> str:
     if migration is not None and migration.spec.abort is not None:
         return migration.spec.abort.reason
     abandoned = move.migration in builder.view.abandoned and not has_had_turn(move.phase)
-    if abandoned or builder.status.node in builder.view.ending:
+    if abandoned or builder.status.node in builder.view.evicting:
         return f"the drain of {builder.status.node} has ended"
     if not job.spec.active:
         return "the job was stopped and will not be restarted"
@@ -91,7 +91,7 @@ def end(builder: DecisionBuilder, phase: MovePhase, reason: str) -> DecisionBuil
     if phase != "lost":
         return builder.adding(events=(Event("JobUpdated", outcome, "Normal" if phase == "done" else "Warning"),))
     node = builder.status.node or current_move(builder).source_node
-    return ends.end_instance(builder, node, "moveLost", outcome).with_status(instance_id=None, instance_key=None)
+    return exits.end_instance(builder, node, "moveLost", outcome).with_status(instance_id=None, instance_key=None)
 
 
 def _outcome(builder: DecisionBuilder, phase: MovePhase, reason: str) -> str:
@@ -111,12 +111,12 @@ def _outcome(builder: DecisionBuilder, phase: MovePhase, reason: str) -> str:
 
 
 def step_now(builder: DecisionBuilder, phase: MovePhase, extra_seconds: float = 0.0) -> MoveStep:
-    seconds = _seconds(builder, phase)
+    seconds = _timeout_seconds(builder, phase)
     deadline = None if seconds is None else builder.now + seconds + extra_seconds
     return MoveStep(name=phase, started_at=builder.now, deadline=deadline)
 
 
-def _seconds(builder: DecisionBuilder, phase: MovePhase) -> float | None:
+def _timeout_seconds(builder: DecisionBuilder, phase: MovePhase) -> float | None:
     """Return the phase's timeout in seconds, or None if it has none."""
     pool = builder.view.pool
     limits = MigrationDeadlines() if pool is None else pool.spec.migration
@@ -141,7 +141,7 @@ def _seconds(builder: DecisionBuilder, phase: MovePhase) -> float | None:
 
 def has_waited_for_place(builder: DecisionBuilder) -> bool:
     """Return True if the current phase has lasted at least as long as the `placing` timeout."""
-    limit = _seconds(builder, "placing")
+    limit = _timeout_seconds(builder, "placing")
     return limit is not None and builder.now >= current_move(builder).steps[-1].started_at + limit
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from rmctl.controllers import move_rules
 from rmctl.controllers.disruption import Wait, explain
 from rmctl.controllers.fleet.changes import FreeSlot
-from rmctl.controllers.kinds.job import effects, group, instances, messages, move_start, move_steps, permits
+from rmctl.controllers.kinds.job import colocation, effects, instances, messages, move_start, move_steps, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import (
     ENDED,
@@ -30,7 +30,7 @@ from rmctl.controllers.kinds.job.recovery import (
     with_new_run,
     with_refusal,
 )
-from rmctl.controllers.move_rules import Seen, TargetState
+from rmctl.controllers.move_rules import MoveState, TargetState
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import FailedReplacement, LastExit, Move, MovePhase
 from rmctl.resources.model import updated
@@ -39,13 +39,13 @@ from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
 from rmctl.resources.records.machine import are_planned
 from rmctl.resources.values import changed
 
-TRY_AGAIN_SECONDS = 5.0
+RETRY_SECONDS = 5.0
 """How often a move that has not had its turn looks for a target, or rechecks its current one."""
 
 
 def advance(builder: DecisionBuilder) -> DecisionBuilder:
     """Begin, continue or close the job's move."""
-    return group.wake_after_step(_advance(builder))
+    return colocation.wake_after_step(_advance(builder))
 
 
 def _advance(builder: DecisionBuilder) -> DecisionBuilder:
@@ -57,27 +57,27 @@ def _advance(builder: DecisionBuilder) -> DecisionBuilder:
         migration = next((candidate for candidate in builder.view.migrations if not candidate.status.over), None)
         if migration is None:
             return builder
-        builder = move_start.take_up(builder, migration)
-    if builder.move_under_way is not None:  # once this move is over, the next may begin
-        builder = move_start.refuse_others(builder)
-    builder = move_start.give_up_unusable_target(builder)
+        builder = move_start.begin_migration(builder, migration)
+    if builder.active_move is not None:  # once this move is over, the next may begin
+        builder = move_start.reject_other_migrations(builder)
+    builder = move_start.abandon_unusable_target(builder)
     if move_steps.phase_of(builder) in ("pending", "placing"):
-        builder = move_start.find_place(builder)
+        builder = move_start.find_target(builder)
     if move_steps.phase_of(builder) in ("pending", "placing"):
         return builder
     return _advance_phases(builder)
 
 
-def is_past_return(builder: DecisionBuilder) -> bool:
+def is_past_point_of_no_return(builder: DecisionBuilder) -> bool:
     """Return True if the move is active and its old instance has been told to stop."""
-    move = builder.move_under_way
-    return move is not None and move_rules.is_past_return(move.strategy, move.phase)
+    move = builder.active_move
+    return move is not None and move_rules.is_committed(move.strategy, move.phase)
 
 
-def is_between(builder: DecisionBuilder) -> bool:
+def is_between_instances(builder: DecisionBuilder) -> bool:
     """Return True if the old instance is stopping or has ended, and the new one is not serving yet."""
-    move = builder.move_under_way
-    if move is None or not is_past_return(builder):
+    move = builder.active_move
+    if move is None or not is_past_point_of_no_return(builder):
         return False
     return move.strategy == "stopThenStart" or _target_state(builder, move) == "over"
 
@@ -103,7 +103,7 @@ def report_gap(builder: DecisionBuilder) -> DecisionBuilder:
 
 def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
     """Return the old instance if it has outlived its grace period."""
-    move = builder.move_under_way
+    move = builder.active_move
     late = move is not None and move.phase == "stoppingSource" and move_steps.is_late(move, builder.now)
     return frozenset({move.source}) if move is not None and late else frozenset()
 
@@ -113,21 +113,23 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     move = builder.status.move
     if move is None or move.over:  # an update's move has no migration to enqueue the job for cleanup
         unclosed = move is not None and move.is_replacement
-        return builder.requeue_at(builder.now + TRY_AGAIN_SECONDS) if unclosed else builder
+        return builder.requeue_at(builder.now + RETRY_SECONDS) if unclosed else builder
     destination = f" to {move.target_node}" if move.target_node else ""
     detail = f": {move.reason}" if move.reason else ""
     reason = "Interrupted" if move.source_node in builder.view.interrupted else "Migrating"
     initiator = "its update" if move.is_replacement else f"migration/{move.migration}"
     moving = condition("Moving", True, reason, f"is moving{destination}, in phase {move.phase} of {initiator}{detail}")
     progress = (
-        f"the old instance on {move.source_node} is stopping" if is_past_return(builder) else f"is moving{destination}"
+        f"the old instance on {move.source_node} is stopping"
+        if is_past_point_of_no_return(builder)
+        else f"is moving{destination}"
     )
     conditions = [
         existing if builder.outdated else _as_moving(existing, progress) for existing in builder.status.conditions
     ]
     deadline = move.steps[-1].deadline
     return builder.with_status(conditions=(*conditions, moving)).requeue_at(
-        None if move_rules.has_had_turn(move.phase) else builder.now + TRY_AGAIN_SECONDS,
+        None if move_rules.has_had_turn(move.phase) else builder.now + RETRY_SECONDS,
         deadline if deadline is not None and deadline > builder.now else None,
     )
 
@@ -146,7 +148,7 @@ def _advance_phases(builder: DecisionBuilder) -> DecisionBuilder:
         phase, reason = move_rules.next_phase(move.strategy, move.phase, observed)
         if phase == move.phase:
             return _issue_commands(_with_delay(builder, move), move, observed)
-        if not move_rules.is_past_return(move.strategy, move.phase) and phase != "aborted":
+        if not move_rules.is_committed(move.strategy, move.phase) and phase != "aborted":
             builder, may_enter = _pass_gates(builder, phase)
             if not may_enter:
                 return _issue_commands(builder, move, observed)
@@ -163,7 +165,7 @@ def _pass_gates(builder: DecisionBuilder, phase: MovePhase) -> tuple[DecisionBui
     move = move_steps.current_move(builder)
     if phase in ("cutover", "stoppingSource"):
         builder = move_steps.with_fields(builder, ready=True)
-        if not group.may_enter(builder, move, phase):
+        if not colocation.may_enter(builder, move, phase):
             return builder, False
     if move.phase == "preparing":
         return move_start.take_turn(builder)
@@ -185,7 +187,7 @@ def _with_delay(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
     return move_steps.with_fields(builder, reason=f"cannot start on {move.target_node} yet: {error}" if error else "")
 
 
-def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, observed: Seen) -> DecisionBuilder:
+def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, observed: MoveState) -> DecisionBuilder:
     """End a failed move. An update is not retried if the new instance itself failed."""
     move = move_steps.current_move(builder)
     target = builder.states.get(move.target or "")
@@ -207,7 +209,7 @@ def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, observed: See
 
 
 def _starts_of_target(builder: DecisionBuilder, move: Move) -> list[EffectRecord]:
-    target = None if move.target is None else instances.read(move.target)
+    target = None if move.target is None else instances.parse_id(move.target)
     keys = () if target is None else (target.start_key, target.prepare_key, target.begin_key)
     return [builder.view.effects[key] for key in keys if key in builder.view.effects]
 
@@ -222,11 +224,11 @@ def _describe_target_failure(target: InstanceState | None) -> str:
             return ""
 
 
-def _observe_move(builder: DecisionBuilder, move: Move) -> Seen:
+def _observe_move(builder: DecisionBuilder, move: Move) -> MoveState:
     source = builder.states.get(move.source)
     pause = builder.view.effects.get(f"pause/{move.number}")
-    follows = group.have_left(builder, move) and not builder.job.deleting
-    return Seen(
+    follows = colocation.have_left(builder, move) and not builder.job.deleting
+    return MoveState(
         source_over=source is None or isinstance(source, ENDED),
         target=_target_state(builder, move),
         paused=pause is not None and pause.state == "applied",
@@ -257,17 +259,17 @@ def _abort_reason(builder: DecisionBuilder, move: Move) -> str:
 
     An overlapping move may still interrupt a co-located job, whose peers can have failed since the permit was taken.
     """
-    reason = move_steps.why_unwanted(builder) or group.why_it_stays(builder, move.source_node)
+    reason = move_steps.abort_reason(builder) or colocation.colocation_blocker(builder, move.source_node)
     if reason or not builder.job.spec.co_locate_with or move.phase == "preparing":
         return reason
-    verdict = permits.ask(builder, move_start.request_of(builder))
+    verdict = permits.check(builder, move_start.request_of(builder))
     return explain(verdict, "move") if isinstance(verdict, Wait) else ""
 
 
 def _target_state(builder: DecisionBuilder, move: Move) -> TargetState:
     if move.target is None:
         return "none"
-    key = instances.read(move.target)
+    key = instances.parse_id(move.target)
     state = builder.states.get(move.target)
     begin = builder.view.effects.get(key.begin_key)
     if state is None:
@@ -311,7 +313,7 @@ def _handover_rejection(builder: DecisionBuilder, move: Move) -> str:
     return ""
 
 
-def _issue_commands(builder: DecisionBuilder, move: Move, observed: Seen) -> DecisionBuilder:
+def _issue_commands(builder: DecisionBuilder, move: Move, observed: MoveState) -> DecisionBuilder:
     records = builder.view.effects
     commands = move_rules.commands_for(
         move.strategy, move.phase, observed, pause_ordered=f"pause/{move.number}" in records
@@ -329,7 +331,7 @@ def _effects(builder: DecisionBuilder, move: Move, commands: frozenset[move_rule
     """Yield the effects for these commands. Later steps issue the stops, for every instance that is not protected."""
     job = builder.job
     if move.target is not None and move.target_node is not None:
-        target = instances.read(move.target)
+        target = instances.parse_id(move.target)
         devices = _target_devices(builder, move)
         if commands & {"prepare", "start"} and not are_planned(devices):
             start = effects.start(
@@ -366,7 +368,7 @@ def _switch(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
     else:
         builder = builder.with_status(restarts=restarts.model_copy(update={"moved": restarts.moved + 1}))
     return builder.with_status(
-        attempt=instances.read(move.target).attempt,
+        attempt=instances.parse_id(move.target).attempt,
         instance_id=move.target,
         instance_key=_target_key(builder, move),
         node=move.target_node,

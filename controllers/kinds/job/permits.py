@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers import disruption, move_rules
-from rmctl.controllers.disruption import Go, Request, Urgency, Wait
+from rmctl.controllers.disruption import Proceed, Request, Urgency, Wait
 from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running, may_have_started
@@ -19,7 +19,7 @@ RECHECK_SECONDS = 30.0
 
 def acquire(builder: DecisionBuilder, request: Request) -> tuple[DecisionBuilder, bool]:
     """Acquire the permit, or record what is blocking it. Return whether the instance may be disrupted."""
-    verdict = ask(builder, request)
+    verdict = check(builder, request)
     if isinstance(verdict, Wait):
         return wait(builder, request.cause, verdict), False
     return take(builder, request.cause, verdict), True
@@ -29,28 +29,28 @@ def override(builder: DecisionBuilder, cause: DisruptionCause) -> DecisionBuilde
     """Acquire the permit unconditionally, for a disruption that cannot wait."""
     permit = builder.status.disruption
     is_held = permit is not None and (permit.cause, permit.instance) == (cause, builder.wanted)
-    if is_held or instances.read(builder.wanted).stop_key in builder.view.effects:
+    if is_held or instances.parse_id(builder.wanted).stop_key in builder.view.effects:
         return builder
     return acquire(builder, Request(cause, Urgency.OVERRIDE))[0]
 
 
-def ask(builder: DecisionBuilder, request: Request) -> Go | Wait:
+def check(builder: DecisionBuilder, request: Request) -> Proceed | Wait:
     """Evaluate a request. It inherits the urgency of any drain of the node, since a restart also moves the job."""
     drain = builder.view.drains.get(builder.status.node or "")
     if drain is not None:
         request = changed(request, urgency=max(request.urgency, disruption.urgency_of_drain(drain, builder.now)))
-    return disruption.may_disturb(_as_observed(builder), builder.view.sibling_jobs, request, builder.view.budget)
+    return disruption.may_disrupt(_as_observed(builder), builder.view.sibling_jobs, request, builder.view.budget)
 
 
 def wait(builder: DecisionBuilder, cause: DisruptionCause, verdict: Wait) -> DecisionBuilder:
     drain = builder.view.drains.get(builder.status.node or "")
-    hurries_at = None if drain is None else disruption.drain_hurries_at(drain)
+    hurries_at = None if drain is None else disruption.drain_escalates_at(drain)
     waiting = builder.deferring(cause, verdict.reason, disruption.explain(verdict, cause))
     waiting = waiting.requeue_at(builder.now + RECHECK_SECONDS)
     return waiting.requeue_at(hurries_at) if hurries_at is not None and hurries_at > builder.now else waiting
 
 
-def take(builder: DecisionBuilder, cause: DisruptionCause, verdict: Go) -> DecisionBuilder:
+def take(builder: DecisionBuilder, cause: DisruptionCause, verdict: Proceed) -> DecisionBuilder:
     if not verdict.needs_permit:
         return builder
     deadline = builder.now + builder.view.budget.timeout_seconds

@@ -7,9 +7,10 @@ from typing import NamedTuple
 
 from rmctl.controllers import current_catalogs
 from rmctl.controllers.fleet.changes import Reserve
-from rmctl.controllers.kinds.job import group, instances, launches, messages, running
+from rmctl.controllers.kinds.job import colocation, instances, launches, messages, running
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.ends import find_breaking_job, with_last_exit
+from rmctl.controllers.kinds.job.exits import find_breaking_job, with_last_exit
+from rmctl.controllers.kinds.job.idle import decide_if_idle
 from rmctl.controllers.kinds.job.messages import display_name
 from rmctl.controllers.kinds.job.placer import (
     RECORDED_FIELDS,
@@ -19,8 +20,7 @@ from rmctl.controllers.kinds.job.placer import (
     placement_request,
     reservation_of,
 )
-from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, SPACING_SECONDS, known_refusals
-from rmctl.controllers.kinds.job.resting import rest
+from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, RESTART_BACKOFF_SECONDS, known_refusals
 from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
 from rmctl.controllers.kinds.job.view import Sibling
 from rmctl.controllers.launch_limits import hourly_limit
@@ -50,7 +50,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import SKIPPED, are_planned
 from rmctl.resources.values import changed
 
-AGENTS_SECONDS = 1.0
+AGENT_POLL_SECONDS = 1.0
 """How often a job checks for connected agents after a server start."""
 BROKEN_CHECK_SECONDS = 1.0
 RETRY_SECONDS = 30.0
@@ -59,7 +59,7 @@ LARGE_BACKLOG = 1000
 """Above this backlog size, each job retries less often, so that the pool's total retry rate stays constant."""
 AFTER_RESERVATION_SECONDS = 1.0
 """Head start that jobs waiting for a reservation's capacity get over the job that is leaving it."""
-PASSING = frozenset({"schedulable", "fits", "ports", "exclusive"})
+TRANSIENT_FILTERS = frozenset({"schedulable", "fits", "ports", "exclusive"})
 """Filters that a node may pass later without any change to the job."""
 AFTER_PRIMARY_SECONDS = 1.0
 """How long a backup waits for its primary's first placement attempt, unless it is enqueued sooner."""
@@ -88,7 +88,7 @@ class _Failure(NamedTuple):
 def reconcile_unplaced(builder: DecisionBuilder) -> DecisionBuilder:
     """Reconcile a job without an instance: leave it idle, wait for an older instance or another job, or schedule it."""
     builder = with_last_exit(builder)
-    resting = rest(builder)
+    resting = decide_if_idle(builder)
     if resting is not None:
         return resting
     breaking = find_breaking_job(builder)
@@ -161,7 +161,7 @@ def _wait_for_pool(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _wait_for_agents(builder: DecisionBuilder) -> DecisionBuilder:
     ready = condition("Ready", False, "Starting", "is waiting for agents to connect after a server start")
-    return _pending(builder).report(ready, next_pass=builder.now + AGENTS_SECONDS)
+    return _pending(builder).report(ready, next_pass=builder.now + AGENT_POLL_SECONDS)
 
 
 def _left_reservation(builder: DecisionBuilder) -> bool:
@@ -188,7 +188,7 @@ def _primaries_to_retry(builder: DecisionBuilder) -> tuple[Ref, ...]:
     ready = conditions.find(builder.status.conditions, "Ready") if primaries else None
     if ready is not None and ready.reason == "Starting" and builder.status.planned_at is not None:
         return ()
-    return tuple(job.ref for job in primaries if job.waits and job.planned_at not in (None, builder.now))
+    return tuple(job.ref for job in primaries if job.is_pending and job.planned_at not in (None, builder.now))
 
 
 def _primaries_to_avoid(builder: DecisionBuilder) -> list[Sibling]:
@@ -216,7 +216,7 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     unlimited = view.provisioner(pool)
     provisioner = unlimited.for_job(builder.job, status, builder.now)
     policy = provisioner.policy
-    departure = group.plan_departure(builder, policy)
+    departure = colocation.plan_departure(builder, policy)
     without = [*(claim.id for claim in builder.ended_claims), *departure.claims]
     excluded = {**builder.facts.excluded, **departure.nodes}
     with view.fleet.without(without) as fleet:
@@ -320,7 +320,7 @@ def _needs_program(builder: DecisionBuilder, request: Request, fleet: FleetView,
     excluded = {node: why for node, why in request.excluded.items() if node not in refused}
     result = plan(changed(request, excluded=excluded), fleet, policy)
     fits = not isinstance(result.answer, Unschedulable)
-    return fits and not any(rejection.filter in PASSING for rejection in result.rejections)
+    return fits and not any(rejection.filter in TRANSIENT_FILTERS for rejection in result.rejections)
 
 
 def _replay_inputs(builder: DecisionBuilder) -> dict[str, object]:
@@ -407,7 +407,7 @@ def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure
         condition("Ready", False, cause, f"cannot start: {start_problem}") if stuck else _no_fit(problem),
         unschedulable=(reason, problem),
         stalled=(cause, start_problem) if stuck else None,
-        next_pass=builder.now + SPACING_SECONDS[0] if avoided_once else _next_plan_at(builder),
+        next_pass=builder.now + RESTART_BACKOFF_SECONDS[0] if avoided_once else _next_plan_at(builder),
         needs_capacity=True,
         cite=event,
     )
@@ -437,7 +437,7 @@ def _jobs_to_enqueue(builder: DecisionBuilder, *, only_untried: bool = False) ->
         other_spec = other.mate.spec
         grouped = other_spec.role == spec.role and other_spec.job_name in spec.co_locate_with
         backup = spec.role == "primary" and other_spec.role == "backup"
-        if other.waits and (grouped or backup) and (other.untried or not only_untried):
+        if other.is_pending and (grouped or backup) and (other.untried or not only_untried):
             refs.append(other.ref)
     return tuple(refs)
 

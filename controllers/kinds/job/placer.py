@@ -48,7 +48,7 @@ def placement_request(
         [sibling.mate for sibling in view.siblings],
         fleet,
         ever_ran=status.ever_ran,
-        excluded={**dict.fromkeys(view.unheard, messages.UNHEARD), **refused, **avoided, **lost},
+        excluded={**dict.fromkeys(view.unheard, messages.NOT_CONNECTED), **refused, **avoided, **lost},
         second_chance=_second_chances(status, view, refusals, now) - lost.keys(),
         now=now,
         pin=status.data_node or _data_of_group(job, view),

@@ -79,7 +79,7 @@ def _write(builder: DecisionBuilder, sent: Sequence[EffectRecord]) -> DecisionBu
         return builder
     if any(not write.final or write.generation == job.generation for write in writes_to(builder, builder.wanted)):
         return builder
-    instance, request = instances.read(builder.wanted), base.request
+    instance, request = instances.parse_id(builder.wanted), base.request
     key = f"{KEY_PREFIX}{instance.generation}/{instance.attempt}/{job.generation}"
     copied_fields = ("project", "job", "jobUid", "instance", "values", "each", "runTime")
     repeated = {name: request[name] for name in copied_fields if name in request} | {

@@ -27,9 +27,9 @@ from rmctl.resources.records.effect import (
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import FAILURE_CAUSES, ExitCause
 
-SPACING_SECONDS = (5.0, 10.0, 20.0, 40.0, 60.0)
+RESTART_BACKOFF_SECONDS = (5.0, 10.0, 20.0, 40.0, 60.0)
 """Restart delays, indexed by consecutive failures. The last value repeats."""
-STEADY_SECONDS = 600.0
+STABLE_RUN_SECONDS = 600.0
 """Uptime after which the consecutive failure count is reset."""
 DEFAULT_RESTART_LIMIT = 6
 MOST_REFUSALS = 20
@@ -38,36 +38,36 @@ Counter = Literal["failed", "lost", "reclaimed", "moved"]
 """The name of a counter in `status.restarts`."""
 
 
-class Rule(NamedTuple):
+class RecoveryRule(NamedTuple):
     """The recovery policy for one exit cause."""
 
     counter: Counter | None = None
     limited: bool = False
     """The restart counts against the restart limit."""
     backoff: bool = False
-    spares_services: bool = False
+    always_restarts_services: bool = False
     """A job that does not run to completion restarts even with `onRuntimeFailure: drop`."""
     severity: Literal["Normal", "Warning"] = "Normal"
 
 
-FAILURE = Rule("failed", limited=True, backoff=True, severity="Warning")
-LOSS = Rule("lost", limited=True, severity="Warning")
-RULES: dict[ExitCause, Rule] = {
+FAILURE = RecoveryRule("failed", limited=True, backoff=True, severity="Warning")
+LOSS = RecoveryRule("lost", limited=True, severity="Warning")
+RULES: dict[ExitCause, RecoveryRule] = {
     **dict.fromkeys(FAILURE_CAUSES, FAILURE),
-    "internalError": Rule(backoff=True, severity="Warning"),
+    "internalError": RecoveryRule(backoff=True, severity="Warning"),
     "nodeLost": LOSS,
     "fenced": LOSS,
-    "nodeShutdown": Rule(),
-    "engineRestarted": Rule(spares_services=True),
-    "evicted": Rule("moved"),
-    "preempted": Rule(spares_services=True),
-    "reclaimed": Rule("reclaimed", severity="Warning"),
-    "moveLost": Rule(severity="Warning"),
-    "stopped": Rule(),
+    "nodeShutdown": RecoveryRule(),
+    "engineRestarted": RecoveryRule(always_restarts_services=True),
+    "evicted": RecoveryRule("moved"),
+    "preempted": RecoveryRule(always_restarts_services=True),
+    "reclaimed": RecoveryRule("reclaimed", severity="Warning"),
+    "moveLost": RecoveryRule(severity="Warning"),
+    "stopped": RecoveryRule(),
 }
 
 
-class End(NamedTuple):
+class InstanceEnd(NamedTuple):
     """How the desired instance ended. `summary` is used in events and verdicts."""
 
     exit: LastExit
@@ -84,7 +84,7 @@ class Recovery:
     """The node that rejected the start. It is enqueued so that it can count rejections."""
 
 
-def after_end(job: Job, status: JobStatus, end: End, pool: Pool | None, now: float) -> Recovery:
+def after_end(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool | None, now: float) -> Recovery:
     """Complete the job, schedule its next attempt, or mark it as failed. The cause overrides the exit code."""
     last, rule = end.exit, RULES[end.exit.cause]
     if (last.cause, last.code) == ("exited", 0) and (job.spec.restart_on == "failure" or job.spec.schedule is not None):
@@ -103,11 +103,11 @@ def after_end(job: Job, status: JobStatus, end: End, pool: Pool | None, now: flo
     return Recovery(status, (event, *recovery.events))
 
 
-def reported_end(row: Instance) -> End:
-    return End(LastExit.of(row), messages.exit_and_cause(row))
+def reported_end(row: Instance) -> InstanceEnd:
+    return InstanceEnd(LastExit.of(row), messages.exit_and_cause(row))
 
 
-def unreported_end(job: Job, status: JobStatus, node: str, cause: ExitCause, reason: str, now: float) -> End:
+def unreported_end(job: Job, status: JobStatus, node: str, cause: ExitCause, reason: str, now: float) -> InstanceEnd:
     """Build an exit that the server caused or inferred, which has no exit status."""
     last = LastExit(
         at=now,
@@ -118,12 +118,12 @@ def unreported_end(job: Job, status: JobStatus, node: str, cause: ExitCause, rea
         reason=reason,
         cause=cause,
     )
-    return End(last, reason)
+    return InstanceEnd(last, reason)
 
 
 def _with_streaks(status: JobStatus, last: LastExit) -> JobStatus:
     """Update the counts of consecutive failures and consecutive internal errors."""
-    before = _without_streaks(status) if last.ran_seconds >= STEADY_SECONDS else status
+    before = _without_streaks(status) if last.ran_seconds >= STABLE_RUN_SECONDS else status
     if last.cause == "internalError":
         return updated(status, consecutive_internal_errors=before.consecutive_internal_errors + 1)
     failures = before.consecutive_failures + 1 if RULES[last.cause] is FAILURE else status.consecutive_failures
@@ -148,7 +148,7 @@ def after_refusal(job: Job, status: JobStatus, start: EffectRecord, now: float, 
         return Recovery(recovery.status, (event, *recovery.events), start.target)
     status = updated(
         status,
-        next_start_at=now + SPACING_SECONDS[0],
+        next_start_at=now + RESTART_BACKOFF_SECONDS[0],
         excluded_node=start.target,
         excluded_cause="refused",
         excluded_reason=refused_start(reason),
@@ -182,10 +182,10 @@ def with_refusal(status: JobStatus, start: EffectRecord, now: float, machine_ima
     return updated(status, refusals=(*others, latest)[-MOST_REFUSALS:])
 
 
-def _restart_or_fail(job: Job, status: JobStatus, end: End, pool: Pool | None, now: float) -> Recovery:
+def _restart_or_fail(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool | None, now: float) -> Recovery:
     """Schedule the next attempt, unless the job's policy or its restart limit forbids one."""
     spec, rule = job.spec, RULES[end.exit.cause]
-    is_exempt = rule.spares_services and not spec.runs_to_completion
+    is_exempt = rule.always_restarts_services and not spec.runs_to_completion
     if spec.requirements.on_runtime_failure == "drop" and spec.active and not is_exempt:
         return _mark_failed(job, status, Verdict(reason="Dropped", message=f"{end.summary}; onRuntimeFailure is drop"))
     if rule.counter is not None:
@@ -207,7 +207,7 @@ def _restart_or_fail(job: Job, status: JobStatus, end: End, pool: Pool | None, n
 
 
 def _backoff_seconds(consecutive_failures: int) -> float:
-    return SPACING_SECONDS[min(max(consecutive_failures, 1), len(SPACING_SECONDS)) - 1]
+    return RESTART_BACKOFF_SECONDS[min(max(consecutive_failures, 1), len(RESTART_BACKOFF_SECONDS)) - 1]
 
 
 def _increment(status: JobStatus, counter: Counter) -> JobStatus:
@@ -261,7 +261,7 @@ def after_clock_change(status: JobStatus, clock_set_at: float | None, now: float
         return status
     changed = whole_milliseconds(clock_set_at)
     restarts = tuple(at if changed <= at <= now else min(changed, now) for at in status.restarts.at)
-    start = None if status.next_start_at is None else min(status.next_start_at, now + SPACING_SECONDS[-1])
+    start = None if status.next_start_at is None else min(status.next_start_at, now + RESTART_BACKOFF_SECONDS[-1])
     return updated(status, restarts=status.restarts.model_copy(update={"at": restarts}), next_start_at=start)
 
 

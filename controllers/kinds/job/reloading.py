@@ -14,8 +14,8 @@ from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 from rmctl.resources.records.event import Event
 
-NOTHING: Document = {}
-FILLED = ""
+NO_FILES: Document = {}
+VALUES_KEY = ""
 """The key under which `contents` stores the substitution values."""
 WRITING = "the new files are being written"
 SETTLE_SECONDS = 2.0
@@ -35,7 +35,7 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     if not isinstance(state, Running) or state.row.state != "ready":
         return builder
-    instance, files = instances.read(builder.wanted), contents(spec.files, effects.filled_values(spec))
+    instance, files = instances.parse_id(builder.wanted), contents(spec.files, effects.filled_values(spec))
     writes = _writes(builder, instance)
     latest = writes[0] if writes else None
     if latest is not None and _writes_current_files(latest, job, files):
@@ -46,7 +46,7 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     sent, certain = _last_sent(builder, instance)
     if certain and sent == files:
         return builder
-    if without(sent, FILLED) != without(files, FILLED) or spec.runs_to_completion:
+    if without(sent, VALUES_KEY) != without(files, VALUES_KEY) or spec.runs_to_completion:
         builder, granted = permits.acquire(builder, Request("reload"))
         if not granted:
             return builder
@@ -86,9 +86,9 @@ def _settle_seconds(spec: JobSpec) -> float:
     return max(SETTLE_SECONDS, 0.0 if probe is None else probe.period_seconds * probe.failures + REPORT_SECONDS)
 
 
-def contents(files: Mapping[str, JobFile], filled: Document = NOTHING) -> Document:
+def contents(files: Mapping[str, JobFile], filled: Document = NO_FILES) -> Document:
     """Return a value for comparing file contents. `filled` holds the values substituted into the files."""
-    return {path: file.content for path, file in files.items()} | ({FILLED: filled} if filled else {})
+    return {path: file.content for path, file in files.items()} | ({VALUES_KEY: filled} if filled else {})
 
 
 def changed_files(old: JobSpec, new: JobSpec) -> tuple[str, ...]:
@@ -117,4 +117,4 @@ def _last_sent(builder: DecisionBuilder, instance: InstanceId) -> tuple[Document
         if write.state == "applied" or (write.attempts and not ready_lists.is_list_write(write)):
             return _files_in(write), write.state == "applied"
     start = instances.start_of(builder.view, str(instance))
-    return (NOTHING, False) if start is None else (_files_in(start), True)
+    return (NO_FILES, False) if start is None else (_files_in(start), True)

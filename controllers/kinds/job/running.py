@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job import addresses, clock, effects, group, instances, launches
-from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
+from rmctl.controllers.kinds.job import addresses, clock, colocation, effects, instances, launches
+from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown, next_start_check
 from rmctl.controllers.kinds.job.stopping import blocking_instances, describe_silence, silent_condition, wait_for_stop
 from rmctl.resources import conditions
@@ -76,8 +76,8 @@ def _start(builder: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
     Releasing the allocation consumes the attempt, because a launched node may be named after it.
     """
     spec, node = builder.job.spec, claim.node
-    if not spec.active or spec.placing_stopped or is_drained(builder, node):
-        cause = "is no longer needed" if not is_drained(builder, node) else f"{node} is draining"
+    if not spec.active or spec.placing_stopped or is_draining_node(builder, node):
+        cause = "is no longer needed" if not is_draining_node(builder, node) else f"{node} is draining"
         released = builder.with_status(attempt=builder.status.next_attempt).adding(claims=(Release(claim.id),))
         return released.report(_starting(f"{cause}: releasing its capacity on {node}"), next_pass=builder.now)
     older = blocking_instances(builder)
@@ -100,9 +100,9 @@ def issue_start(
     builder = builder.with_status(phase="starting")
     if are_planned(devices):
         return launches.wait_for_devices(builder, node, cite=cite)
-    if addresses.missing(builder):
+    if addresses.describe_missing(builder):
         return addresses.wait(builder, node, cite=cite)
-    instance = instances.read(builder.wanted)
+    instance = instances.parse_id(builder.wanted)
     effect = effects.start(builder.job, instance, node, tuple(devices), builder.status.gpu_index, status=planned)
     silent = silent_condition(builder, builder.wanted, node, "is starting on") if node in builder.view.nodes else None
     return builder.adding(effects=(effect,)).report(
@@ -175,7 +175,7 @@ def _report_instance(builder: DecisionBuilder, claim: Allocation, row: Instance)
         and builder.job.status.ready_at != whole_milliseconds(row.ready_at)
     ):
         event = Event("JobUpdated", _became_ready(row))
-        builder = builder.adding(events=(event,), wake=group.jobs_to_follow(builder, claim.node))
+        builder = builder.adding(events=(event,), wake=colocation.jobs_to_follow(builder, claim.node))
     if is_running and node.silent:
         builder = builder.blocked_by("NodeSilent", describe_silence(builder, claim.instance, claim.node))
     silent = silent_condition(builder, claim.instance, claim.node, "is running on" if is_running else "is starting on")

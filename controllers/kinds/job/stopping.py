@@ -15,15 +15,15 @@ from rmctl.controllers.kinds.job.instances import (
     NotStarted,
     Running,
     StartSent,
-    is_given_up,
+    is_lost_with_node,
     may_be_alive,
     next_start_check,
     start_of,
     unconfirmed_starts,
 )
-from rmctl.controllers.kinds.job.recovery import SPACING_SECONDS
+from rmctl.controllers.kinds.job.recovery import RESTART_BACKOFF_SECONDS
 from rmctl.controllers.kinds.job.view import JobView
-from rmctl.controllers.messages import give_up_node
+from rmctl.controllers.messages import node_lost_command
 from rmctl.controllers.node_loss import fenced
 from rmctl.resources import deletion
 from rmctl.resources.conditions import Condition, condition
@@ -54,7 +54,7 @@ def request_stops(builder: DecisionBuilder, *, kill: frozenset[str]) -> Decision
     Instances in `kill` were already told to stop and get no further grace period. Those in `status.pendingStops` are
     skipped until they have left other jobs' ready lists.
     """
-    keep = builder.kept_instances | {stop.instance for stop in builder.status.pending_stops}
+    keep = builder.protected_instances | {stop.instance for stop in builder.status.pending_stops}
     view = builder.view
     stops: list[Effect] = []
     cancel: list[str] = []
@@ -76,14 +76,14 @@ def request_stops(builder: DecisionBuilder, *, kill: frozenset[str]) -> Decision
 
 def _stop(builder: DecisionBuilder, instance: str, node: str, *, kill: bool) -> Iterator[Effect]:
     """Send one stop per instance. Retry after a delay if it was rejected, and resend without grace to `kill`."""
-    key = instances.read(instance)
+    key = instances.parse_id(instance)
     sent = [r for r in builder.view.effects.values() if r.key == key.stop_key or r.key.startswith(f"{key.stop_key}/")]
     refused = [record for record in sent if record.state == "rejected"]
     if len(sent) > len(refused):
         if kill and not any("graceSeconds" in record.request for record in sent):
             yield effects.stop(builder.job, key, node, previous_stops=len(sent), kill=True)
         return
-    if refused and builder.now < max(r.completed_at or r.created_at for r in refused) + SPACING_SECONDS[0]:
+    if refused and builder.now < max(r.completed_at or r.created_at for r in refused) + RESTART_BACKOFF_SECONDS[0]:
         return
     yield effects.stop(builder.job, key, node, previous_stops=len(refused))
 
@@ -183,12 +183,12 @@ def describe_silence(builder: DecisionBuilder, instance: str, node: str) -> str:
     if not state.lost:
         return f"has not responded since {utc_time(state.silent_since or builder.now)}"
     unfenced = f"; {UNFENCED}" if _unfenced(builder, instance) else ""
-    return f"is lost{unfenced}; waiting for it to return, or for {give_up_node(node)}"
+    return f"is lost{unfenced}; waiting for it to return, or for {node_lost_command(node)}"
 
 
 def _silent_node(builder: DecisionBuilder, live: LiveInstance) -> str:
     """Return a message suffix that says what a stop on an unresponsive node is waiting for."""
-    command = give_up_node(live.node)
+    command = node_lost_command(live.node)
     if builder.view.node(live.node).lost:
         return f", which {describe_silence(builder, *live)}"
     if builder.job.spec.on_disconnect == "hold" or _unfenced(builder, live.instance):
@@ -203,7 +203,7 @@ def _unfenced(builder: DecisionBuilder, instance: str) -> bool:
 
 def _is_given_up(builder: DecisionBuilder, row: Instance) -> bool:
     view = builder.view
-    return is_given_up(view.node(row.node), builder.job.spec, start_of(view, row.id))
+    return is_lost_with_node(view.node(row.node), builder.job.spec, start_of(view, row.id))
 
 
 def _next_check(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> float | None:
@@ -216,11 +216,11 @@ def _next_check(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> float
         state = builder.states.get(instance)
         if instance not in claimed and not view.node(node).connected:
             due.append(builder.now + DISCONNECTED_CHECK_SECONDS)
-        if node in view.ending:
+        if node in view.evicting:
             due.append(builder.now + EVICTION_CHECK_SECONDS)
         if isinstance(state, StartSent):
             due.append(next_start_check(state.record, builder.now))
-        stop_key = instances.read(instance).stop_key
+        stop_key = instances.parse_id(instance).stop_key
         refused = (r for r in view.effects.values() if r.key.startswith(stop_key) and r.state == "rejected")
-        due += [(record.completed_at or record.created_at) + SPACING_SECONDS[0] for record in refused]
+        due += [(record.completed_at or record.created_at) + RESTART_BACKOFF_SECONDS[0] for record in refused]
     return next_after(builder.now, due)

@@ -1,6 +1,6 @@
 """Replaces a job's running instance when its spec changes.
 
-The old instance keeps running until the new one can start and `may_disturb` allows it. A slow registry, a wrong tag, a
+The old instance keeps running until the new one can start and `may_disrupt` allows it. A slow registry, a wrong tag, a
 missing secret or an unschedulable request therefore causes no downtime.
 """
 
@@ -10,8 +10,8 @@ import math
 
 from rmctl.controllers.disruption import Request, Urgency, Wait, co_located
 from rmctl.controllers.expansion import run_fingerprint
-from rmctl.controllers.kinds.job import clock, ends, messages, move_start, moves, permits
-from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
+from rmctl.controllers.kinds.job import clock, exits, messages, move_start, moves, permits
+from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.effects import PULL, pull, pull_key_prefix
 from rmctl.controllers.kinds.job.instances import ENDED, Running
 from rmctl.controllers.kinds.job.placer import placement_request
@@ -28,9 +28,9 @@ from rmctl.resources.records.effect import CANCELLED, EffectRecord
 from rmctl.resources.records.images import short_reference
 from rmctl.resources.values import changed
 
-REFUSED = "PULL_REFUSED"
+PULL_REFUSED = "PULL_REFUSED"
 """The error code of a pull that keeps failing until an operator intervenes."""
-STALLED: tuple[DeferralReason, ...] = ("NoImage", "FilesRefused", "ReplacementFailed")
+STALLED_REASONS: tuple[DeferralReason, ...] = ("NoImage", "FilesRefused", "ReplacementFailed")
 """Deferral reasons that need operator action."""
 RETRY_SECONDS = 30.0
 SECRET_RETRY_SECONDS = 5.0
@@ -46,7 +46,7 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     if not builder.outdated:
         return builder
     request, node = _request(builder), None
-    verdict = permits.ask(builder, request)
+    verdict = permits.check(builder, request)
     if isinstance(verdict, Wait) and verdict.reason == "RunningToCompletion":
         return permits.wait(builder, request.cause, verdict)
     if _has_instance_to_keep(builder):
@@ -99,8 +99,8 @@ def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuil
             return builder.deferring(request.cause, "ReplacementFailed", failed.reason)
         if not permits.is_ready(builder):
             return None
-        verdict = permits.ask(builder, changed(request, overlap=strategy == "overlap"))
-        if isinstance(verdict, Wait) and move_start.may_last(verdict):
+        verdict = permits.check(builder, changed(request, overlap=strategy == "overlap"))
+        if isinstance(verdict, Wait) and move_start.may_wait_indefinitely(verdict):
             return permits.wait(builder, request.cause, verdict)
     if move is None:
         begun = move_start.begin_replacement(builder, strategy)
@@ -128,7 +128,7 @@ def _prepare_node(builder: DecisionBuilder, cause: DisruptionCause) -> tuple[Dec
     pulls = [record for record in builder.view.effects.values() if _is_current_pull(builder, record)]
     image = short_reference(builder.job.spec.image or "")
     pulled = next((record.target for record in pulls if record.state == "applied"), None)
-    pulling = next((record for record in pulls if not record.final and record.code != REFUSED), None)
+    pulling = next((record for record in pulls if not record.final and record.code != PULL_REFUSED), None)
     if pulled is None and pulling is not None:
         return builder.deferring(cause, "Pulling", pulling.error or f"pulling {image}"), None
     refusals = _refusals(pulls, image, builder.now)
@@ -214,8 +214,8 @@ def _claims_being_replaced(builder: DecisionBuilder) -> list[str]:
 
 def _claims_of_followers(builder: DecisionBuilder, node: str) -> list[str]:
     """Return the allocations of co-located jobs that a drain moves after this job stops, to avoid a deadlock."""
-    colocated = co_located(builder.job, builder.view.sibling_jobs) if is_drained(builder, node) else []
-    verdict = permits.ask(builder, Request("move")) if colocated else None
+    colocated = co_located(builder.job, builder.view.sibling_jobs) if is_draining_node(builder, node) else []
+    verdict = permits.check(builder, Request("move")) if colocated else None
     if isinstance(verdict, Wait) and verdict.reason != "Busy":
         return []
     return [sibling.status.instance_id for sibling in colocated if sibling.status.instance_id is not None]
@@ -225,7 +225,7 @@ def _begin_run(builder: DecisionBuilder, node: str | None) -> DecisionBuilder:
     """Begin a new run, preferring `node`, which has its image. If `node` is None, the placer chooses."""
     job, claim, state = builder.job, builder.wanted_claim, builder.wanted_state
     if job.spec.runs_to_completion and claim is not None and isinstance(state, ENDED):
-        builder = clock.after_end(ends.after_end(builder, claim, state))  # or the finished run would be repeated
+        builder = clock.after_end(exits.after_end(builder, claim, state))  # or the finished run would be repeated
     status = builder.status
     keeps_data = job.spec.container is not None and job.spec.container.keeps_data
     new_run = updated(
@@ -263,7 +263,7 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
         return builder.with_status(kept=False) if status.kept else builder
     is_serving = any((existing.type, existing.status) == ("Ready", "True") for existing in status.conditions)
     conditions = tuple(_as_deferred(existing, deferred) for existing in status.conditions)
-    if deferred.reason in STALLED:
+    if deferred.reason in STALLED_REASONS:
         conditions = (*conditions, condition("Stalled", True, deferred.reason, deferred.message))
     return builder.with_status(conditions=conditions, kept=is_serving).requeue_at(builder.now + RETRY_SECONDS)
 

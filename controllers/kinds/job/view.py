@@ -10,7 +10,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.launch_limits import machine_image
 from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.placement_requests import Mate
-from rmctl.controllers.placement_settings import PLAIN, Scheduling
+from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.provisioner import Provisioner
 from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.placement import FleetView
@@ -35,7 +35,7 @@ START = "StartJob"
 DEFAULT_BUDGET = Budget()
 RECONNECT_SECONDS = 10.0
 """Running agents reconnect to a restarted server within this time."""
-COMING = frozenset({"starting", "running", "stopping", "backoff"})
+READY_SOON_PHASES = frozenset({"starting", "running", "stopping", "backoff"})
 """Phases of a job that is likely to be ready soon."""
 NEW_INSTANCE_SECONDS = 3600.0
 
@@ -77,13 +77,13 @@ class Sibling:
     ref: Ref
     mate: Mate
     untried: bool = False
-    waits: bool = False
+    is_pending: bool = False
     """The job is pending and may be scheduled."""
     planned_at: float | None = None
     serves: bool = True
     """The job is ready, or is not expected to be soon, so there is no point in waiting for it."""
     node: str | None = None
-    moves: bool = False
+    is_moving: bool = False
     """A migration is requested or in progress."""
     data_node: str | None = None
     """The node that holds its volumes."""
@@ -104,7 +104,7 @@ class JobView:
     nodes: Mapping[str, NodeState] = field(default_factory=dict)
     siblings: Sequence[Sibling] = ()
     sibling_jobs: Sequence[Job] = ()
-    """The owner's other jobs, for `may_disturb`. For a node service, they are read only when a permit is needed."""
+    """The owner's other jobs, for `may_disrupt`. For a node service, they are read only when a permit is needed."""
     address_users: Sequence[Job] = ()
     """The jobs that may have its address in a ready list: its siblings, and those that refer to its bundle."""
     server_started_at: float = 0.0
@@ -115,7 +115,7 @@ class JobView:
     drains: Mapping[str, Drain] = field(default_factory=dict)
     """The drains of the job's nodes."""
     fleet: FleetView = field(default_factory=FleetView)
-    scheduling: Scheduling = PLAIN
+    scheduling: Scheduling = DEFAULT_SCHEDULING
     unheard: frozenset[str] = frozenset()
     """Nodes that may be down: their agents have not connected since the server started, unlike others of the pool."""
     agents_expected: bool = False
@@ -133,7 +133,7 @@ class JobView:
     """The interrupted nodes that are certain to be reclaimed. Their jobs do not wait for other moves."""
     abandoned: frozenset[str] = frozenset()
     """The job's migrations whose drains have ended. Those that have not begun are aborted."""
-    ending: Mapping[str, float] = field(default_factory=dict)
+    evicting: Mapping[str, float] = field(default_factory=dict)
     """Nodes whose forced drain has timed out or whose machine is being terminated, mapped to the Unix time at which
     that began. Jobs that remain on them are evicted."""
     waiting_jobs: int = 0
@@ -142,7 +142,7 @@ class JobView:
     """The job is pending, and a job ahead of it in the backlog may fit."""
     failed_essential: Job | None = None
     """An essential job in its bundle that has failed permanently. The bundle may not have observed that yet."""
-    neighbours: Sequence[tuple[Job, JobView]] = ()
+    essential_peers: Sequence[tuple[Job, JobView]] = ()
     """The bundle's essential jobs on the node where this job's instance ended, each with its own view.
     Their instances may also have ended without having been reconciled yet."""
 
@@ -163,7 +163,7 @@ class JobView:
 
 def observe(job: Job, reader: FleetReader) -> JobView:
     own = _observe_instances(job, reader)
-    unheard, all_unheard = reader.unheard_nodes(job.spec.pool)
+    unheard, all_unheard = reader.unconnected_nodes(job.spec.pool)
     siblings = () if job.spec.node_service else _siblings(job, reader)
     essentials = _essentials(siblings)
     vacated = _vacated_nodes(job, own)
@@ -190,7 +190,7 @@ def observe(job: Job, reader: FleetReader) -> JobView:
         unheard=frozenset() if all_unheard else unheard,
         agents_expected=all_unheard and reader.now < reader.server_started_at + RECONNECT_SECONDS,
         failed_essential=next((other for other in essentials if other.status.verdict), None),
-        neighbours=tuple(
+        essential_peers=tuple(
             (other, _observe_instances(other, reader)) for other in essentials if other.status.node in vacated
         ),
     )
@@ -248,7 +248,7 @@ def _observe_instances(job: Job, reader: FleetReader) -> JobView:
         interrupted=frozenset(interruptions),
         urgent=frozenset(name for name, notice in interruptions.items() if notice.spec.kind == "spot-interruption"),
         drains=drains,
-        ending=terminating | ending,
+        evicting=terminating | ending,
         fleet=reader.fleet(),
     )
 
@@ -287,7 +287,7 @@ def _essentials(siblings: Sequence[Job]) -> list[Job]:
 
 def _vacated_nodes(job: Job, view: JobView) -> set[str]:
     """Return the nodes that the job may have lost or been forced off. An ordinary exit does not implicate the node."""
-    nodes = {name for name, node in view.nodes.items() if node.lost} | view.ending.keys()
+    nodes = {name for name, node in view.nodes.items() if node.lost} | view.evicting.keys()
     if any(row.alive and row.node not in nodes for row in view.instances):
         return set()
     exits = [*map(LastExit.of, view.instances), job.status.last_exit]
@@ -346,7 +346,7 @@ def node_state(node: Node, facts: NodeFacts | None) -> NodeState:
         address=status.address or "",
         zone=status.zone or "",
         heard_at=0.0 if facts is None else facts.last_heartbeat,
-        machine=_machine(node) if facts is None else "",
+        machine=_describe_instance(node) if facts is None else "",
         failed_machine="" if facts is not None or status.machine is None else status.machine.problem,
         terminating_since=None if status.terminate is None else status.terminate.issued_at,
         instance=node.spec.instance,
@@ -354,7 +354,7 @@ def node_state(node: Node, facts: NodeFacts | None) -> NodeState:
     )
 
 
-def _machine(node: Node) -> str:
+def _describe_instance(node: Node) -> str:
     """Describe the instance, such as `m5.large on aws in eu-west-1a`. Empty for a self-registered machine."""
     spec = node.spec
     if spec.provider == "agent":
@@ -374,16 +374,16 @@ def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
     ready = conditions.find(status.conditions, "Ready")
     untried = is_pending and not planned
     refusals = status.recent_refusals(now) if status.refusals else ()
-    is_expected_soon = job.spec.active and (untried or status.phase in COMING)
+    is_expected_soon = job.spec.active and (untried or status.phase in READY_SOON_PHASES)
     return Sibling(
         job.ref,
         Mate(job.ref, job.spec),
         untried=untried,
-        waits=is_pending,
+        is_pending=is_pending,
         planned_at=status.planned_at,
         serves=not is_expected_soon or (ready is not None and ready.status == "True"),
         node=status.node,
-        moves=moves,
+        is_moving=moves,
         data_node=status.data_node,
         move=None if status.move is None or status.move.over else status.move,
         lacking=frozenset(refusal.node for refusal in refusals) - {status.node},

@@ -28,7 +28,7 @@ from rmctl.controllers.machine_requests import ENDED_ANNOTATION
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.controllers.service_jobs import is_there, selects
+from rmctl.controllers.service_jobs import is_present, selects
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.drain import Drain
@@ -56,7 +56,7 @@ class DecisionBuilder(Builder[NodeStatus]):
     view: NodeView
     status: NodeStatus = EMPTY
     """Starts empty. The previous status is `node.status`."""
-    life: Liveness = UNKNOWN
+    liveness: Liveness = UNKNOWN
     launch: Launch | None = None
     """Set until the agent of a launched instance connects."""
     conditions: tuple[Condition, ...] = ()
@@ -114,7 +114,7 @@ def follow_heartbeats(builder: DecisionBuilder) -> DecisionBuilder:
         liveness = lifecycle.assess_liveness(node, view.facts, view.pool_spec, view.silence, started=started, now=now)
         liveness = lifecycle.give_up(node, liveness, now, terminated_at=view.ended_at, occupied=bool(view.allocations))
     builder = (
-        changed(builder, life=liveness).adding(events=_phase_events(node, liveness)).requeue_at(liveness.next_check)
+        changed(builder, liveness=liveness).adding(events=_phase_events(node, liveness)).requeue_at(liveness.next_check)
     )
     return builder.with_status(
         phase=liveness.phase, silent_since=liveness.silent_since, lost_at=liveness.lost_at, given_up=liveness.given_up
@@ -181,7 +181,9 @@ def request_termination(builder: DecisionBuilder) -> DecisionBuilder:
     node, view, now, claims = builder.node, builder.view, builder.now, builder.view.claims
     single_use = termination.single_use_job(node, view.single_use)
     reclaimed = view.interruption is not None or machine.is_launch_rejected(view.effects)
-    after_loss = termination.after_loss(node, builder.life.lost_at, claims, view.kept_seconds, now, reclaimed=reclaimed)
+    after_loss = termination.after_loss(
+        node, builder.liveness.lost_at, claims, view.keep_lost_seconds, now, reclaimed=reclaimed
+    )
     terminate = (
         termination.after_single_use(node, single_use, claims, now)
         or termination.after_drain(node, view.drain, claims, now)
@@ -189,7 +191,7 @@ def request_termination(builder: DecisionBuilder) -> DecisionBuilder:
         or after_loss
         or termination.after_deletion(node, now)
     )
-    if claims and (terminate is not None or builder.life.phase == "terminated"):
+    if claims and (terminate is not None or builder.liveness.phase == "terminated"):
         builder = builder.requeue_at(now + termination.JOB_CHECK_SECONDS)
         if not _drain_ends_jobs(builder):
             terminate = node.status.terminate
@@ -202,8 +204,8 @@ def request_termination(builder: DecisionBuilder) -> DecisionBuilder:
 def terminate_instance(builder: DecisionBuilder) -> DecisionBuilder:
     """Terminate the instance, and remove the node once it is gone. Both commits fail if a job has since arrived."""
     node, view, status = builder.node, builder.view, builder.status
-    if machine.is_managed(node) and status.lost_at and status.lost_at + view.kept_seconds > builder.now:
-        builder = builder.requeue_at(status.lost_at + view.kept_seconds)
+    if machine.is_managed(node) and status.lost_at and status.lost_at + view.keep_lost_seconds > builder.now:
+        builder = builder.requeue_at(status.lost_at + view.keep_lost_seconds)
     gone = machine.is_managed(node) and not view.allocations and machine.is_gone(view.effects)
     ended = gone and (status.terminate is not None or status.phase == "terminated")
     is_starting_termination = status.terminate != node.status.terminate and not _drain_ends_jobs(builder)
@@ -220,7 +222,7 @@ def block_scheduling(builder: DecisionBuilder) -> DecisionBuilder:
     reasons = schedulable.unschedulable_reasons(
         node,
         view.facts,
-        builder.life,
+        builder.liveness,
         unhealthy=status.unhealthy is not None,
         terminating=status.terminate is not None or node.deleting,
         late=builder.launch is not None and bool(builder.launch.status.problem),
@@ -240,7 +242,7 @@ def request_drain(builder: DecisionBuilder) -> DecisionBuilder:
     """Drain a node that is being deleted, or whose instance has been idle for too long and holds no volumes."""
     node, view, now, claims = builder.node, builder.view, builder.now, builder.view.claims
     in_use = bool(claims) or builder.status.terminate is not None or termination.is_held_by(view.drain, view.blocks)
-    since = termination.idle_since(node, now, unused=builder.life.phase == "running" and not in_use)
+    since = termination.idle_since(node, now, unused=builder.liveness.phase == "running" and not in_use)
     until = termination.idle_until(node, view.pool_spec, since)
     expired = until is not None and now >= until
     if expired and view.volume_jobs:
@@ -259,14 +261,16 @@ def warm_spare(builder: DecisionBuilder) -> DecisionBuilder:
         spare = SpareStatus(consumed=consumed, warmth=0 if view.facts is None else warmth(held, view.images))
         builder = builder.with_status(spare=spare)
         wanted = () if consumed or builder.status.terminate is not None or node.deleting else view.images
-    pulls = images.assess(node.name, wanted, held, view.effects, builder.now, running=builder.life.phase == "running")
+    pulls = images.assess(
+        node.name, wanted, held, view.effects, builder.now, running=builder.liveness.phase == "running"
+    )
     builder = builder.adding(effects=pulls.effects, cancel=pulls.cancel, events=images.events(node, pulls.condition))
     return builder.reporting(pulls.condition).requeue_at(pulls.next_check)
 
 
 def report_readiness(builder: DecisionBuilder) -> DecisionBuilder:
     node, view, status = builder.node, builder.view, builder.status
-    ready = lifecycle.ready_condition(node, builder.life, view.silence, view.facts)
+    ready = lifecycle.ready_condition(node, builder.liveness, view.silence, view.facts)
     if builder.launch is not None:
         ready = builder.launch.ready
     if ready.status == "True":
@@ -406,7 +410,7 @@ def _reservations_of_failed_gpus(node: Node, status: NodeStatus, allocations: Se
 
 def _services_of(node: Node, status: NodeStatus, view: NodeView) -> tuple[Ref, ...]:
     """Return the node services that need to add a job to this node or remove one from it."""
-    is_eligible = not node.deleting and is_there(status)
+    is_eligible = not node.deleting and is_present(status)
     return tuple(
         service.ref
         for name, service in view.services.items()

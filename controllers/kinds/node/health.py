@@ -20,12 +20,12 @@ from rmctl.resources.values import changed
 
 MOST_REJECTIONS = 3
 """Maximum number of rejections listed in the status."""
-AT_ONCE_SECONDS = 1.0
+IMMEDIATE_FAILURE_SECONDS = 1.0
 """An instance that exits within this time is treated as never having been ready."""
-PROOF_SECONDS = 60.0
+SUSPICION_SECONDS = 60.0
 """How long a node stays suspect after its jobs fail. If they then run on other nodes, the node is at fault."""
-SUSPECT_SECONDS = 5.0
-LIVING = ("running", "ready")
+SUSPECT_POLL_SECONDS = 5.0
+LIVE_STATES = ("running", "ready")
 
 
 @dataclass(frozen=True)
@@ -51,7 +51,7 @@ class HealthState:
     next_check: float | None = None
 
 
-NOTHING = HealthReport()
+EMPTY_REPORT = HealthReport()
 
 
 @dataclass(frozen=True)
@@ -65,9 +65,13 @@ def observe(node: Node, rules: Health, reader: FleetReader) -> HealthReport:
     since, threshold = _counts_from(node, rules, reader.now), rules.rejection_escalation_count
     refused = (record for record in reader.refusals(node.name, since) if not _is_node_service(record, reader))
     refusals = tuple(map(_rejection, refused))
-    ended = [instance for instance in reader.ended_at_once(node.name, since, AT_ONCE_SECONDS) if _failed(instance)]
+    ended = [
+        instance for instance in reader.early_exits(node.name, since, IMMEDIATE_FAILURE_SECONDS) if _failed(instance)
+    ]
     matters = node.status.unhealthy is not None or max(len(refusals), len(ended)) >= threshold
-    live = [instance for instance in reader.instances(node=node.name) if instance.state in LIVING] if matters else []
+    live = (
+        [instance for instance in reader.instances(node=node.name) if instance.state in LIVE_STATES] if matters else []
+    )
     suspects = {instance.uid for instance in ended} if len(ended) >= threshold else set()
     return HealthReport(
         refusals=refusals,
@@ -93,7 +97,9 @@ def assess_health(node: Node, report: HealthReport, rules: Health, now: float) -
     if unhealthy is not None and now < unhealthy.since + cooldown:
         return HealthState(unhealthy, since, rejections, unhealthy.since + cooldown)
     suspected = _find_streak(_failure_times(report.ended), rules, distinct=True)
-    next_check = now + SUSPECT_SECONDS if suspected is not None and now < suspected.at + PROOF_SECONDS else None
+    next_check = (
+        now + SUSPECT_POLL_SECONDS if suspected is not None and now < suspected.at + SUSPICION_SECONDS else None
+    )
     return HealthState(None, since, rejections, next_check)
 
 

@@ -16,7 +16,7 @@ from rmctl.resources.records.event import Event
 PREFETCHED = "ImagesPrefetched"
 AT_ONCE = 2
 """Maximum concurrent pulls per node. Pulls that are waiting for a retry do not count."""
-AGAIN_SECONDS = 3600.0
+PULL_RETRY_SECONDS = 3600.0
 """Delay before pulling an image again after it was rejected or removed."""
 
 
@@ -85,7 +85,7 @@ def _due(pull: EffectRecord | None) -> float | None:
     """Return when the image may be pulled again, or None while its last pull is in progress."""
     if pull is None or pull.code == CANCELLED:
         return 0.0
-    return (pull.completed_at or 0.0) + AGAIN_SECONDS if pull.final else None
+    return (pull.completed_at or 0.0) + PULL_RETRY_SECONDS if pull.final else None
 
 
 def _last_pulls(effects: Mapping[str, EffectRecord]) -> dict[str, EffectRecord]:

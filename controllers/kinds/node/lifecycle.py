@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.machine_requests import ENDED_ANNOTATION
-from rmctl.controllers.messages import give_up_node
+from rmctl.controllers.messages import node_lost_command
 from rmctl.controllers.node_loss import Silence, is_machine_ending
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.durations import format_duration
@@ -20,13 +20,13 @@ from rmctl.resources.values import changed
 
 LOST_ANNOTATION = "rmctl/lost"
 """The time at which an operator gave up on the node. A later heartbeat overrides it."""
-BRAKED_SECONDS = 5.0
+BRAKED_POLL_SECONDS = 5.0
 """Polling interval for a silent node that the pool's brake prevents from being declared lost."""
-REST_SECONDS = 300.0
+HEALTHY_POLL_SECONDS = 300.0
 """Polling interval for a healthy node. `SilenceDetector` detects the moment at which a node goes silent."""
 NEAR_SECONDS = 1.0
 """A node this close to its heartbeat timeout schedules its own check, in case the system clock changes first."""
-LATE_SECONDS = 2.0
+DETECTION_SLACK_SECONDS = 2.0
 """A silence detected within this margin is dated to the timeout. Otherwise it is dated to its detection."""
 INTERRUPTED = "Interrupted"
 INTERRUPTIONS = {"spot-interruption": "SpotInterruption", "rebalance": "Rebalance"}
@@ -74,8 +74,10 @@ def assess_liveness(
     if not still_silent and now < last + silent_after:
         can_poll_slowly = facts.connected and now + NEAR_SECONDS < last + facts.silent_seconds
         silent_at = last + silent_after
-        return Liveness("running", next_check=max(silent_at, now + REST_SECONDS) if can_poll_slowly else silent_at)
-    began = last + silent_after if now <= last + silent_after + LATE_SECONDS else now
+        return Liveness(
+            "running", next_check=max(silent_at, now + HEALTHY_POLL_SECONDS) if can_poll_slowly else silent_at
+        )
+    began = last + silent_after if now <= last + silent_after + DETECTION_SLACK_SECONDS else now
     since = previous.silent_since if still_silent and previous.silent_since is not None else began
     if previous.phase == "lost" and still_silent:
         return Liveness("lost", since, previous.lost_at, given_up=previous.given_up or _given_up(node, facts))
@@ -87,7 +89,7 @@ def assess_liveness(
     affected = Silence(silence.nodes, (*silence.names, node.name))
     expected = given_up or is_machine_ending(node)
     if affected.exceeds(Brake() if pool is None else pool.brake) and not expected:
-        return Liveness("silent", since, braked=True, next_check=now + BRAKED_SECONDS)
+        return Liveness("silent", since, braked=True, next_check=now + BRAKED_POLL_SECONDS)
     return Liveness("lost", since, now, given_up=given_up)
 
 
@@ -137,7 +139,7 @@ def ready_condition(node: Node, liveness: Liveness, silence: Silence, facts: Nod
         case "lost" if liveness.given_up:
             return condition("Ready", False, "Lost", "is lost and is not expected to return")
         case "lost":
-            remedy = f"Restart the agent, or run {give_up_node(node.name)} if the node will not return"
+            remedy = f"Restart the agent, or run {node_lost_command(node.name)} if the node will not return"
             if node.spec.provider != "agent":
                 remedy = (
                     "Its instance will be terminated unless it returns. "

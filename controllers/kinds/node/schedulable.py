@@ -14,7 +14,7 @@ from rmctl.resources.records.allocation import DRAINING
 
 Reason = tuple[str, str]
 """The reason as the placer reports it, and its source, which is empty for this controller."""
-WRITTEN = ("unreachable", "terminating", "unhealthy", "not ready", "dedicated")
+MANAGED_REASONS = ("unreachable", "terminating", "unhealthy", "not ready", "dedicated")
 """Reasons whose rows this controller manages. A cordon's row is written together with the spec instead."""
 
 
@@ -124,4 +124,4 @@ def _is_own(row: NoSchedule) -> bool:
 
 
 def _is_managed(reason: str) -> bool:
-    return reason.partition("=")[0] in WRITTEN
+    return reason.partition("=")[0] in MANAGED_REASONS

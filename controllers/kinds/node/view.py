@@ -23,7 +23,7 @@ from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EFFECTS_FINALIZER, EffectRecord
 
-ALONE = Silence(1, ())
+NO_SILENCE = Silence(1, ())
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class NodeView:
     facts: NodeFacts | None = None
     allocations: Sequence[Allocation] = ()
     pool: Pool | None = None
-    silence: Silence = ALONE
+    silence: Silence = NO_SILENCE
     """The pool's other silent nodes. Counted only if this node is silent."""
     server_started_at: float = 0.0
     """Heartbeat timeouts never start before this time."""
@@ -53,7 +53,7 @@ class NodeView:
     """The default region, used if the node does not specify one."""
     supply: Supply = NO_SUPPLY
     """Only read until the agent of a launched instance connects."""
-    kept_seconds: float = 3600.0
+    keep_lost_seconds: float = 3600.0
     """How long to keep a lost node's instance in case it comes back."""
     drain: Drain | None = None
     interruption: Interruption | None = None
@@ -81,7 +81,7 @@ class NodeView:
 def observe(node: Node, reader: FleetReader) -> NodeView:
     pool = reader.by_name(Pool, node.spec.pool)
     facts = reader.facts(node.name)
-    silence = ALONE
+    silence = NO_SILENCE
     if facts is not None and lifecycle.is_silent(facts, None if pool is None else pool.spec, reader):
         silence = reader.silence_around(node)
     allocations = tuple(reader.allocations(node=node.name))
@@ -103,7 +103,7 @@ def observe(node: Node, reader: FleetReader) -> NodeView:
         agents=reader.scheduling().agents,
         region=reader.scheduling().regions.get(node.spec.provider, ""),
         supply=Supply.of(reader, node.spec.pool) if is_launching else NO_SUPPLY,
-        kept_seconds=reader.scheduling().keep_lost_seconds,
+        keep_lost_seconds=reader.scheduling().keep_lost_seconds,
         drain=reader.by_name(Drain, node.name),
         interruption=_find_interruption(node, reader),
         services=services,

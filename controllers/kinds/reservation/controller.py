@@ -25,7 +25,7 @@ from rmctl.controllers.kinds.reservation.preemption import (
     format_names,
 )
 from rmctl.controllers.messages import counted, missing_pool
-from rmctl.controllers.placement_settings import PLAIN, Scheduling
+from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.placement import FleetView
@@ -66,7 +66,7 @@ class ReservationView:
     """The capacity that this reservation may preempt."""
     preemption_requests: Sequence[str] = ()
     """Higher-priority reservations that are asking to preempt this reservation."""
-    scheduling: Scheduling = PLAIN
+    scheduling: Scheduling = DEFAULT_SCHEDULING
     backlog: Sequence[Reservation] = ()
     """The pool's pending reservations, oldest first."""
     jobs: Sequence[Ref] = ()
@@ -177,7 +177,7 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
             preemption_plan = preemption.plan_preemption(resource, context, view.occupied)
     match outcome:
         case Pending() if preemption_plan is not None and all(victim.agreed for victim in preemption_plan.victims):
-            return _take(resource, view, preemption_plan, now)
+            return _take_over(resource, view, preemption_plan, now)
         case Pending(reason=reason):
             victims = () if preemption_plan is None else preemption_plan.victims
             waiting = _wait(resource, view, now, "NoFit", requests.unschedulable_message(reason, policy), victims)
@@ -199,7 +199,7 @@ def _book(view: ReservationView, placed: Placed, booking: Decision, victims: Seq
     return replace(booking, claims=claims, events=(event,), wake=(*placed.wake, *booking.wake))
 
 
-def _take(resource: Reservation, view: ReservationView, preemption_plan: PreemptionPlan, now: float) -> Decision:
+def _take_over(resource: Reservation, view: ReservationView, preemption_plan: PreemptionPlan, now: float) -> Decision:
     """Take over the victims' capacity. The claims are ordered so that the ledger can apply them in sequence."""
     names = _names(resource, preemption_plan.victims)
     allocations = preemption_plan.placed.allocations

@@ -9,7 +9,7 @@ from typing import Protocol
 from rmctl.controllers.fleet.changes import Reserve
 from rmctl.controllers.fleet.view import claim_of
 from rmctl.controllers.kinds.reservation import requests
-from rmctl.controllers.placement_settings import PLAIN, Scheduling
+from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.placement import FleetView, PoolPolicy, Request
 from rmctl.placement import Placed as Place
 from rmctl.placement.gang import gang
@@ -32,7 +32,7 @@ class PlacerContext:
     seed: int = 0
     excluded: Mapping[str, str] = field(default_factory=dict)
     backlog: Sequence[Reservation] = ()
-    scheduling: Scheduling = PLAIN
+    scheduling: Scheduling = DEFAULT_SCHEDULING
 
 
 @dataclass(frozen=True)

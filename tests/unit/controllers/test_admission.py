@@ -4,7 +4,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from rmctl.controllers.admission import check, expected
+from rmctl.controllers.admission import check, expected_jobs
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.validation import Invalid
@@ -50,7 +50,7 @@ class Known:
     def experiment(self, name):
         return name in self.experiments
 
-    def fenced(self, pool):
+    def fenced_jobs(self, pool):
         return self.stopped if pool == "local" else ()
 
 
@@ -180,7 +180,9 @@ def test_a_template_with_the_jobs_name_supplies_missing_fields():
     known = Known(templates={("default", "encode"): {**template, "images": ["x"]}})
     bundle = spec_of("bundle", {"pool": "local", "jobs": [{"jobName": "encode"}]})
     check(Ref("bundle", "x", "default"), bundle, known)
-    assert [job.key.people for job in expected(Ref("bundle", "x", "default"), bundle, known)] == ["x/primary/encode"]
+    assert [job.key.people for job in expected_jobs(Ref("bundle", "x", "default"), bundle, known)] == [
+        "x/primary/encode"
+    ]
 
 
 def test_a_template_in_another_project_is_ignored():

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.expansion import expand, run_fingerprint
-from rmctl.controllers.kinds.bundle.view import Neighbours
+from rmctl.controllers.kinds.bundle.view import Peers
 from rmctl.controllers.peers import restarts_for_peers
 from rmctl.resources.kinds.job_references import shown_peers
 from rmctl.resources.names import Ref
@@ -28,7 +28,7 @@ def known(stage: BundleStage, **others: BundleStage) -> BundleStage:
     """Refresh the bundle's view of its peers, on nodes with the addresses 10.0.0.a, 10.0.0.b and so on."""
     jobs = {"ch": tuple(stage.jobs.values())} | {name: tuple(other.jobs.values()) for name, other in others.items()}
     addresses = {f"node-{letter}": f"10.0.0.{letter}" for letter in "abcdef"}
-    stage.neighbours = Neighbours(jobs, addresses)
+    stage.neighbours = Peers(jobs, addresses)
     return stage
 
 

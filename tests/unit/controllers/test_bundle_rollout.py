@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.kinds.bundle.view import Neighbours
+from rmctl.controllers.kinds.bundle.view import Peers
 from rmctl.controllers.rollout_jobs import policy_of
-from rmctl.controllers.undo_rules import Change
+from rmctl.controllers.undo_rules import RolloutOrigin
 from rmctl.resources.canonical_json import digest_of
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Rollout
@@ -205,7 +205,7 @@ def test_a_crash_does_not_count_while_a_referenced_job_holds_a_permit() -> None:
     uses_db = {"env": {"DB": "${job.db.address}"}}
     stage = BundleStage.of(a_job_entry(**uses_db), a_job_entry("db")).up()
     stage.job("ch.primary.db", node="node-a")
-    stage.neighbours = Neighbours({"ch": tuple(stage.jobs.values())}, {"node-a": "10.0.0.1"})
+    stage.neighbours = Peers({"ch": tuple(stage.jobs.values())}, {"node-a": "10.0.0.1"})
     stage.change(a_job_entry(command=["new"], **uses_db), a_job_entry("db")).run()
     stage.job("ch.primary.db", disruption=Permit(cause="move", since=stage.now, deadline=stage.now + 600, instance="i"))
     stage.neighbours = replace(stage.neighbours, jobs={"ch": tuple(stage.jobs.values())})
@@ -237,15 +237,15 @@ def test_a_job_that_is_waiting_for_a_permit_suspends_the_rollout() -> None:
 @pytest.mark.parametrize(
     ("update", "change", "expected"),
     [
-        ({"canary": 1}, Change(), (0, 1)),
-        ({"canary": 1}, Change(guarded=True), (30, 1)),
-        ({"canary": 1, "onFailure": "undo"}, Change(), (30, 1)),
-        ({"canary": 1, "onFailure": "undo"}, Change(undo=True), (0, 0)),
-        ({"minReadySeconds": 0}, Change(guarded=True), (0, 0)),
+        ({"canary": 1}, RolloutOrigin(), (0, 1)),
+        ({"canary": 1}, RolloutOrigin(guarded=True), (30, 1)),
+        ({"canary": 1, "onFailure": "undo"}, RolloutOrigin(), (30, 1)),
+        ({"canary": 1, "onFailure": "undo"}, RolloutOrigin(undo=True), (0, 0)),
+        ({"minReadySeconds": 0}, RolloutOrigin(guarded=True), (0, 0)),
     ],
 )
 def test_undo_settings_determine_the_rollout_policy_defaults(
-    update: dict[str, Any], change: Change, expected: tuple[int, int]
+    update: dict[str, Any], change: RolloutOrigin, expected: tuple[int, int]
 ) -> None:
     stage = three(**update)
     spec = stage.jobs["ch.primary.web"].spec

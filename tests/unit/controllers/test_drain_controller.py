@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.kinds.drain.controller import DrainController, Seen, next_phase
-from rmctl.controllers.kinds.drain.jobs import JobSeen
-from rmctl.controllers.kinds.drain.places import Plans
+from rmctl.controllers.kinds.drain.controller import DrainController, DrainState, next_phase
+from rmctl.controllers.kinds.drain.jobs import ObservedJob
+from rmctl.controllers.kinds.drain.targets import PlacementInputs
 from rmctl.controllers.kinds.drain.view import DrainView
-from rmctl.controllers.placement_settings import PLAIN
+from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING
 from rmctl.controllers.provisioner import Provisioner
 from rmctl.controllers.runtime.decision import Apply, Decision, Facts
 from rmctl.controllers.supply import NO_SUPPLY
@@ -62,7 +62,9 @@ def a_move(job: Job, phase: MovePhase, *, by: str = "", at: float = NOON, **fiel
     return Migration(Ref("migration", "0a1b2c3d", job.project), "m", 1, 1, spec, status, labels=labels, created_at=at)
 
 
-def a_view(*jobs: JobSeen, room: int = 4, provider: str = "agent", pool: Pool | None = None, **more: Any) -> DrainView:
+def a_view(
+    *jobs: ObservedJob, room: int = 4, provider: str = "agent", pool: Pool | None = None, **more: Any
+) -> DrainView:
     fleet = FleetView()
     labels = {"rmctl/driver.process": ("1", "system")}
     for name, vcpu in (("a", 4), ("b", room)):
@@ -71,12 +73,16 @@ def a_view(*jobs: JobSeen, room: int = 4, provider: str = "agent", pool: Pool | 
     node = Node(Ref("node", "a"), "n", 1, 1, spec, NodeStatus(phase="running"))
     pool = pool or a_pool_with()
     return DrainView(
-        node=node, pool=pool, jobs=jobs, plans=Plans(fleet, {"local": Provisioner(pool, PLAIN, NO_SUPPLY)}), **more
+        node=node,
+        pool=pool,
+        jobs=jobs,
+        placement_inputs=PlacementInputs(fleet, {"local": Provisioner(pool, DEFAULT_SCHEDULING, NO_SUPPLY)}),
+        **more,
     )
 
 
-def here(job: Job, *moves: Migration) -> JobSeen:
-    return JobSeen(job.ref, job, migrations=moves)
+def here(job: Job, *moves: Migration) -> ObservedJob:
+    return ObservedJob(job.ref, job, migrations=moves)
 
 
 def decide(drain: Drain, view: DrainView, seconds: float = 0.0) -> Decision:
@@ -379,19 +385,19 @@ def test_a_drain_defaults_to_a_ten_minute_timeout_without_force() -> None:
 @pytest.mark.parametrize(
     ("phase", "seen", "then"),
     [
-        ("migrating", Seen(moving=True), "migrating"),
-        ("migrating", Seen(), "waiting"),
-        ("waiting", Seen(moving=True, late=True), "partial"),
-        ("waiting", Seen(late=True, forced=True), "terminating"),
-        ("terminating", Seen(late=True, forced=True, kept=True), "terminating"),
-        ("terminating", Seen(occupied=False, kept=True), "done"),
-        ("terminating", Seen(occupied=False), "terminating"),
-        ("terminating", Seen(occupied=True), "migrating"),
-        ("terminating", Seen(occupied=False, ordered=True), "done"),
-        ("terminating", Seen(occupied=False, ordered=True, refused=True), "failed"),
-        ("terminating", Seen(occupied=False, overdue=True), "failed"),
-        ("partial", Seen(occupied=False), "partial"),
+        ("migrating", DrainState(moving=True), "migrating"),
+        ("migrating", DrainState(), "waiting"),
+        ("waiting", DrainState(moving=True, timed_out=True), "partial"),
+        ("waiting", DrainState(timed_out=True, forced=True), "terminating"),
+        ("terminating", DrainState(timed_out=True, forced=True, keep_machine=True), "terminating"),
+        ("terminating", DrainState(occupied=False, keep_machine=True), "done"),
+        ("terminating", DrainState(occupied=False), "terminating"),
+        ("terminating", DrainState(occupied=True), "migrating"),
+        ("terminating", DrainState(occupied=False, termination_requested=True), "done"),
+        ("terminating", DrainState(occupied=False, termination_requested=True, termination_rejected=True), "failed"),
+        ("terminating", DrainState(occupied=False, overdue=True), "failed"),
+        ("partial", DrainState(occupied=False), "partial"),
     ],
 )
-def test_phase_transitions(phase: Any, seen: Seen, then: str) -> None:
+def test_phase_transitions(phase: Any, seen: DrainState, then: str) -> None:
     assert next_phase(phase, seen) == then

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.controllers.kinds.drain.jobs import JobSeen, left_job
+from rmctl.controllers.kinds.drain.jobs import ObservedJob, departed_job
 from tests.unit.controllers.test_drain_controller import a_drain, a_job, a_move, a_view, decide, here, told
 
 
@@ -12,14 +12,14 @@ def test_a_job_that_is_starting_on_its_target_counts_as_migrated() -> None:
     """The state is recorded only once, so it must not say "without a migration"."""
     job = a_job(node="b")
     move = a_move(job, "startingTarget", source_node="a", target_node="b")
-    drained = left_job(JobSeen(job.ref, job, here=False, migrations=(move,)), "a", None)
+    drained = departed_job(ObservedJob(job.ref, job, on_node=False, migrations=(move,)), "a", None)
     assert (drained.status, drained.reason, drained.migration_id) == ("migrated", "runs on b", move.name)
 
 
 def test_a_job_that_left_after_an_aborted_migration_counts_as_moved() -> None:
     job = a_job(node="b")
     move = a_move(job, "aborted", source_node="a", target_node="b")
-    assert left_job(JobSeen(job.ref, job, here=False, migrations=(move,)), "a", None).status == "moved"
+    assert departed_job(ObservedJob(job.ref, job, on_node=False, migrations=(move,)), "a", None).status == "moved"
 
 
 @pytest.mark.req("F269")
@@ -27,8 +27,8 @@ def test_a_drain_records_a_distinct_state_for_each_outcome() -> None:
     left = a_job("a", node="b")
     moved = a_move(left, "done", source_node="a", target_node="b")
     jobs = (
-        JobSeen(left.ref, left, here=False, migrations=(moved,)),
-        JobSeen(a_job("b").ref, a_job("b", node="b"), here=False),
+        ObservedJob(left.ref, left, on_node=False, migrations=(moved,)),
+        ObservedJob(a_job("b").ref, a_job("b", node="b"), on_node=False),
         here(a_job("c")),
         here(a_job("d", requirements={"requiredCapacity": 9, "onRuntimeFailure": "avoidSpare"})),
         here(a_job("e", active=False)),

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.expansion import Expected, expand, run_fingerprint
+from rmctl.controllers.expansion import ExpectedJob, expand, run_fingerprint
 from rmctl.resources.canonical_json import digest_of
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec
@@ -15,7 +15,7 @@ from rmctl.resources.validation import Invalid
 from tests.support.builders import a_bundle, a_job_entry
 
 
-def expanded(template: dict[str, Any] | None = None, **fields: Any) -> Expected:
+def expanded(template: dict[str, Any] | None = None, **fields: Any) -> ExpectedJob:
     templates = {} if template is None else {"t": TemplateSpec.model_validate(template)}
     named = {} if template is None else {"template": "t"}
     bundle = BundleSpec.model_validate(a_bundle(a_job_entry(**named, **fields)))

@@ -54,7 +54,7 @@ def preview(store: Store, **spec: Any) -> dict[str, Any]:
     def run_preview(tx) -> dict[str, Any]:
         reservation = resources.find(tx, ref) or resources.create(tx, ref, document)
         assert isinstance(reservation, Reservation)
-        return preview_reservation(tx, resources.replace(tx, reservation, document=document), fleet, fleet.scratch())
+        return preview_reservation(tx, resources.replace(tx, reservation, document=document), fleet, fleet.copy_view())
 
     before = fleet.view.revision
     result = store.write(run_preview)
@@ -155,7 +155,7 @@ def test_booked_reservation_previews_its_current_node(store: Store) -> None:
     booked = store.write(book)
     fleet.hydrate()
     with store.read() as tx:
-        candidates = preview_reservation(tx, booked, fleet, fleet.scratch())["candidates"]
+        candidates = preview_reservation(tx, booked, fleet, fleet.copy_view())["candidates"]
     assert [(candidate["node"], len(candidate["atoms"])) for candidate in candidates] == [("b", 4)]
 
 
@@ -166,7 +166,7 @@ def test_previews_in_one_batch_share_capacity(store: Store) -> None:
     spec = {"pool": "local", "devices": [{"class": "gpu", "count": 3}]}
 
     def look(tx) -> list[bool]:
-        scratch = fleet.scratch()
+        scratch = fleet.copy_view()
         reservations = [resources.create(tx, Ref("reservation", name, "default"), spec) for name in ("one", "two")]
         return [preview_reservation(tx, reservation, fleet, scratch)["fits"] for reservation in reservations]
 

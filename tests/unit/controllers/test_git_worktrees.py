@@ -11,12 +11,12 @@ import pytest
 
 from rmctl.controllers.providers.git_worktrees import (
     Login,
-    beside,
     clone_problem,
     make,
     observe,
     observe_removal,
     remove,
+    worktree_path,
 )
 from rmctl.resources.records.effect import Absent, Applied, Rejected
 from tests.support.git_site import PAGE, Site, git
@@ -36,7 +36,7 @@ def site(tmp_path: Path) -> Site:
 
 @pytest.fixture
 def path(site: Site) -> str:
-    return beside(str(site.clone), "one")
+    return worktree_path(str(site.clone), "one")
 
 
 @pytest.fixture

@@ -59,8 +59,8 @@ class Stage:
             rule=self.rule,
             drain=self.drain,
             blocks=tuple(self.rows),
-            here=self.here,
-            living=self.living,
+            jobs_on_node=self.here,
+            live_job_uids=self.living,
             holds_volumes=self.holds_volumes,
             jobs={ref: self.jobs[ref] for ref in {*self.here, *(job.ref for job in known)} if ref in self.jobs},
         )

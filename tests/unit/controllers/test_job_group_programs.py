@@ -41,7 +41,7 @@ def running_beside(*, lacking: str, node: str | None, serves: bool = True) -> St
     if node is not None:
         env.sibling("ch.primary.log", on=node, coLocateWith=["web"]).siblings.pop()
     env.siblings[0] = replace(
-        env.siblings[0], lacking=frozenset({lacking}), node=node, serves=serves, waits=node is None
+        env.siblings[0], lacking=frozenset({lacking}), node=node, serves=serves, is_pending=node is None
     )
     env.run()
     return env

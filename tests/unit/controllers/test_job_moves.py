@@ -399,7 +399,7 @@ def test_co_located_jobs_move_together():
     env.siblings[0] = replace(env.siblings[0], node="node-a")
     env.run()
     assert env.job.status.move.reason.startswith("waits for a place: must stay on one node with ch/primary/log")
-    env.siblings[0] = replace(env.siblings[0], moves=True)
+    env.siblings[0] = replace(env.siblings[0], is_moving=True)
     env.run()
     assert phases(env)[-1] == "preparing"
     env.answer("prepare/1/2", "applied").told("prepared", NEW).run()
@@ -421,7 +421,7 @@ def grouped(strategy: str) -> Stage:
     env = stage("node-a", "node-b", coLocateWith=["log"])
     env.sibling("ch.primary.log", on="node-a", coLocateWith=["web"])
     env.up().migrate(strategy=strategy)
-    env.siblings[0] = replace(env.siblings[0], node="node-a", moves=True)
+    env.siblings[0] = replace(env.siblings[0], node="node-a", is_moving=True)
     env.run()
     return env
 
@@ -461,7 +461,7 @@ def test_move_cannot_be_aborted_once_a_co_located_job_is_leaving(mate):
 def test_move_is_aborted_if_a_co_located_job_stays():
     env = grouped("handover")
     env.answer("start/1/2", "applied").told("ready", NEW, handover="warm").run()
-    env.siblings[0] = replace(env.siblings[0], moves=False)
+    env.siblings[0] = replace(env.siblings[0], is_moving=False)
     env.run()
     assert phases(env)[-1] == "aborted"
 
@@ -472,7 +472,7 @@ def test_target_must_fit_the_whole_group():
     env.node("node-a", vcpu=6)
     env.sibling("ch.primary.log", on="node-a", coLocateWith=["web"], requirements={"requiredCapacity": 4})
     env.up().migrate()
-    env.siblings[0] = replace(env.siblings[0], node="node-a", moves=True)
+    env.siblings[0] = replace(env.siblings[0], node="node-a", is_moving=True)
     env.run()
     assert "4 vcpu free, 5 needed" in env.job.status.move.reason
 

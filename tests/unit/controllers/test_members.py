@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.expansion import Expected, expand, run_fingerprint
+from rmctl.controllers.expansion import ExpectedJob, expand, run_fingerprint
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.template import TemplateSpec
@@ -21,7 +21,7 @@ def ports(*host_ports: str, **more: Any) -> dict[str, Any]:
     return {"requirements": {"requiredHostPorts": list(host_ports), **more}}
 
 
-def made(*entries: dict[str, Any], **fields: Any) -> tuple[Expected, ...]:
+def made(*entries: dict[str, Any], **fields: Any) -> tuple[ExpectedJob, ...]:
     return expand("ch", parse(BundleSpec, a_bundle(*entries, **fields)), {})
 
 

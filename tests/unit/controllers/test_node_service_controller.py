@@ -9,7 +9,7 @@ import pytest
 
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.fleet.job_summary import summarized
-from rmctl.controllers.kinds.node_service import NodeServiceController, ServiceView
+from rmctl.controllers.kinds.node_service import NodeServiceController, NodeServiceView
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.resources import conditions
 from rmctl.resources.conditions import condition
@@ -70,7 +70,7 @@ class Stage:
 
     def run(self) -> Decision:
         jobs = {name: summarized(job) for name, job in self.jobs.items()}
-        view = ServiceView(tuple(self.nodes.values()), jobs, self.templates)
+        view = NodeServiceView(tuple(self.nodes.values()), jobs, self.templates)
         decision = NodeServiceController().decide(self.service, view, Facts(now=NOW))
         assert isinstance(decision.status, NodeServiceStatus)
         self.status = decision.status

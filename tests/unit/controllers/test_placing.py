@@ -10,7 +10,7 @@ from rmctl.controllers.expansion import expand
 from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.placement_requests import Mate, policy_of, request_for
-from rmctl.controllers.placement_settings import PLAIN
+from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING
 from rmctl.placement import LEXICOGRAPHIC, Amounts, FleetView, Forbid, NodeView, Request, Spare
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobStatus
@@ -205,7 +205,7 @@ def test_policy_uses_the_pools_ranking(ranking: Any, names: tuple[str, ...]) -> 
 )
 def test_ranking_ignores_the_criteria_of_a_removed_plugin(levels: Any, names: tuple[str, ...]) -> None:
     pool = PoolSpec.model_validate(a_pool(ranking={"levels": levels}))
-    assert (policy_of(pool).ranking.names, PLAIN.strangers(pool)) == (names, ("heat",))
+    assert (policy_of(pool).ranking.names, DEFAULT_SCHEDULING.unknown_criteria(pool)) == (names, ("heat",))
 
 
 @pytest.mark.req("F205", "F210")

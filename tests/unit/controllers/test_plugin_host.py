@@ -19,7 +19,7 @@ import pytest
 import structlog
 
 from rmctl.controllers.definitions.ipc.channel import MalformedMessage
-from rmctl.controllers.plugins.host import Limits, PluginHost
+from rmctl.controllers.plugins.host import PluginHost, PluginLimits
 from rmctl.controllers.plugins.loading import load, sources
 from rmctl.controllers.plugins.protocol import admission, parse_answer, picks
 from rmctl.controllers.runtime.outcomes import Stopped
@@ -31,7 +31,7 @@ from tests.support.definition_host import gone
 from tests.support.placement_cards import a_gpu_node, gpus
 from tests.support.placement_worlds import LOCAL, a_claim, a_fleet, a_node, a_request
 
-PATIENT = Limits(answer_seconds=60, load_seconds=60, reload_seconds=60)
+PATIENT = PluginLimits(answer_seconds=60, load_seconds=60, reload_seconds=60)
 HASTY = replace(PATIENT, answer_seconds=1)
 """A short timeout, for rules that hang."""
 FLEET = a_fleet(a_node("a"), a_node("b"))
@@ -46,7 +46,7 @@ GONE = "did not answer within 1s, and is not called for 1m"
 class House:
     """A plugin host for a single file, with a manual clock."""
 
-    def __init__(self, folder: Path, text: str, limits: Limits) -> None:
+    def __init__(self, folder: Path, text: str, limits: PluginLimits) -> None:
         self.path = folder / "plugin.py"
         self.path.write_text(HEAD + text)
         self.now = 1000.0
@@ -79,7 +79,7 @@ def under(plugins: tuple[Plugin, ...]) -> PoolPolicy:
 def house(tmp_path: Path) -> Iterator[Callable[..., House]]:
     harnesses: list[House] = []
 
-    def build(text: str, limits: Limits = PATIENT) -> House:
+    def build(text: str, limits: PluginLimits = PATIENT) -> House:
         harnesses.append(House(tmp_path, text, limits))
         return harnesses[-1].load()
 

@@ -59,7 +59,7 @@ def test_a_job_that_was_dropped_stays_down_until_its_bundle_changes(store: Store
         with store.read() as tx:
             bundle = resources.get(tx, BUNDLE)
             assert isinstance(bundle, Bundle)
-            return [placement.answer for placement in preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))]
+            return [placement.answer for placement in preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))]
 
     assert answers() == ["dropped"]
     other = a_bundle(a_job_entry("web"), a_job_entry("more"), pool=POOL.name)
@@ -122,7 +122,7 @@ def test_plan_counts_shared_instances_once_and_stops_at_the_budget(store: Store)
     store.write(change)
     fleet = Fleet(store, Scheduling(clouds=frozenset({"aws"})))
     fleet.hydrate()
-    planned = PlannedFleet(fleet.scratch())
+    planned = PlannedFleet(fleet.copy_view())
     with store.read() as tx:
         bundle = resources.get(tx, BUNDLE)
         assert isinstance(bundle, Bundle)
@@ -160,7 +160,7 @@ def test_spare_pool_plan_lists_its_instances_and_their_price(store: Store, limit
     spares = store.write(change)
     fleet = Fleet(store, Scheduling(clouds=frozenset({"aws"})))
     fleet.hydrate()
-    planned = PlannedFleet(fleet.scratch())
+    planned = PlannedFleet(fleet.copy_view())
     with store.read() as tx:
         message = plan_spares(tx, spares, fleet, planned)
     assert message.startswith(obstacle)
@@ -196,7 +196,7 @@ def test_plan_lists_every_node_in_a_random_tie_break(store: Store) -> None:
     with store.read() as tx:
         bundle = resources.get(tx, BUNDLE)
         assert isinstance(bundle, Bundle)
-        (placement,) = preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))
+        (placement,) = preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))
     assert (placement.node, placement.drawn) == ("a", ("a", "b"))
 
 
@@ -217,7 +217,7 @@ def test_cron_job_plan_lists_its_next_runs_and_uses_no_capacity(store: Store) ->
     with store.read() as tx:
         bundle, now = resources.get(tx, BUNDLE), tx.now
         assert isinstance(bundle, Bundle)
-        placements = preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))
+        placements = preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))
     times = [next_time("0 3 * * *", "UTC", now + day * 86_400) for day in range(3)]
     assert [(placement.node, placement.answer) for placement in placements] == [
         ("a", "scheduled"),
@@ -244,7 +244,7 @@ def test_plan_warns_if_provisioning_may_outlast_the_start_deadline(store: Store)
     with store.read() as tx:
         bundle = resources.get(tx, BUNDLE)
         assert isinstance(bundle, Bundle)
-        (placement,) = preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))
+        (placement,) = preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))
     warning = "would get a new machine now; that may take 10m, but startWithinSeconds is 60"
     assert (placement.answer, placement.sentence.partition("; ")[2]) == ("scheduled", warning)
 
@@ -263,7 +263,7 @@ def test_a_plan_names_the_image_that_a_node_has_to_pull(store: Store) -> None:
         with store.read() as tx:
             bundle = resources.get(tx, BUNDLE)
             assert isinstance(bundle, Bundle)
-            (placement,) = preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))
+            (placement,) = preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))
         pulls[image] = (placement.answer, placement.pulls)
     assert pulls == {"nginx:1.26": ("placed", ""), "nginx:1.27": ("placed", "nginx:1.27")}
 
@@ -277,5 +277,5 @@ def test_identical_unschedulable_jobs_share_one_search_for_advice(store: Store, 
         "rmctl.controllers.planning.preview.would_fit", lambda asked, *_: searched.append(asked.job) or ()
     )
     with store.read() as tx:
-        placements = preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))
+        placements = preview(tx, bundle, fleet, PlannedFleet(fleet.copy_view()))
     assert (searched, [placement.missing for placement in placements]) == (["web", "db"], [(), (), (), ("ssd",)])

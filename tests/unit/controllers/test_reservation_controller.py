@@ -11,7 +11,7 @@ from rmctl.controllers.fleet.changes import Release, Reserve
 from rmctl.controllers.fleet.view import claim_of
 from rmctl.controllers.kinds.reservation.controller import ReservationController, ReservationView
 from rmctl.controllers.kinds.reservation.preemption import NOTHING_OCCUPIED, Occupied, Preemptible
-from rmctl.controllers.placement_settings import PLAIN, Scheduling
+from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.placement import FleetView
 from rmctl.resources import conditions
@@ -50,7 +50,7 @@ class Stage:
     holder_jobs: tuple[Ref, ...] = ()
     pool: bool = True
     archived: bool = False
-    scheduling: Scheduling = PLAIN
+    scheduling: Scheduling = DEFAULT_SCHEDULING
     now: float = NOW
 
     def run(self) -> Decision:

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.definitions.files.discovery import Folders
-from rmctl.controllers.definitions.files.loading import MAX_SOURCE, Unusable, load, source
+from rmctl.controllers.definitions.files.discovery import SearchPath
+from rmctl.controllers.definitions.files.loading import MAX_SOURCE, InvalidDefinition, load, source
 from rmctl.controllers.definitions.ipc.processes import Limits
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.controllers.definitions.server.definitions import Definitions
@@ -43,25 +43,25 @@ def test_project_files_take_precedence_over_user_files(tmp_path: Path) -> None:
     mine = put(user / "resource-managers", "gadget")
     shared = put(user / "resource-managers", "lamp")
     own = put(project / ".rm" / "resource-managers", "gadget")
-    folders = Folders(user, {"acme": project})
+    folders = SearchPath(user, {"acme": project})
     assert dict(folders.find_files("acme").files) == {"gadget": own, "lamp": shared}
     assert dict(folders.find_files("other").files) == {"gadget": mine, "lamp": shared}
     assert folders.kinds() == {"gadget", "lamp"}
-    assert folders.places() == (own.parent, shared.parent)
+    assert folders.editable_directories() == (own.parent, shared.parent)
 
 
 @pytest.mark.req("T47", "CC6")
 @pytest.mark.parametrize("name", ["Gadget", "9lives", "a_b", "bundle", "pools", "queue", "x" * 64])
 def test_file_with_an_invalid_or_reserved_kind_name_is_rejected(tmp_path: Path, name: str) -> None:
     path = put(tmp_path / "resource-managers", name, "")
-    listing = Folders(tmp_path).find_files("default")
-    assert (dict(listing.files), list(listing.refused)) == ({}, [path])
+    listing = SearchPath(tmp_path).find_files("default")
+    assert (dict(listing.files), list(listing.rejected)) == ({}, [path])
 
 
 @pytest.fixture
-def folders(tmp_path: Path) -> Iterator[Folders]:
+def folders(tmp_path: Path) -> Iterator[SearchPath]:
     """Directories that are rescanned whenever an unknown kind is looked up, as in a running server."""
-    search_path = Folders(tmp_path)
+    search_path = SearchPath(tmp_path)
     seeker = Definitions(search_path, RunnerPool(Limits(), None, lambda: 0.0)).refresh
     registry.SEEKERS.append(seeker)
     yield search_path
@@ -69,7 +69,7 @@ def folders(tmp_path: Path) -> Iterator[Folders]:
 
 
 @pytest.mark.req("T47", "CC6")
-def test_file_added_later_is_found_when_its_kind_is_looked_up(folders: Folders, tmp_path: Path) -> None:
+def test_file_added_later_is_found_when_its_kind_is_looked_up(folders: SearchPath, tmp_path: Path) -> None:
     assert registry.kind_named("latecomer") is None
     put(tmp_path / "resource-managers", "latecomer")
     kind = registry.kind_named("latecomers")
@@ -78,10 +78,10 @@ def test_file_added_later_is_found_when_its_kind_is_looked_up(folders: Folders, 
 
 
 @pytest.mark.req("T47", "CC6")
-def test_file_with_a_reserved_name_is_not_registered(folders: Folders, tmp_path: Path) -> None:
+def test_file_with_a_reserved_name_is_not_registered(folders: SearchPath, tmp_path: Path) -> None:
     path = put(tmp_path / "resource-managers", "metrics")
     assert (registry.kind_named("metrics"), folders.paths()) == (None, frozenset())
-    assert folders.find_files("default").refused == {
+    assert folders.find_files("default").rejected == {
         path: f"{path}: the name metrics is reserved by rmctl: choose another one"
     }
 
@@ -92,8 +92,8 @@ def test_files_without_the_suffix_are_ignored(tmp_path: Path) -> None:
     folder.mkdir()
     (folder / "notes.py").write_text("")
     (folder / "gadget.resource_manager.py.bak").write_text("")
-    listing = Folders(tmp_path).find_files("default")
-    assert (dict(listing.files), dict(listing.refused)) == ({}, {})
+    listing = SearchPath(tmp_path).find_files("default")
+    assert (dict(listing.files), dict(listing.rejected)) == ({}, {})
 
 
 @pytest.mark.req("T47", "CC3")
@@ -118,7 +118,7 @@ def test_file_exports_one_definition_matching_its_name(tmp_path: Path) -> None:
 )
 def test_invalid_file_is_rejected_with_the_reason(tmp_path: Path, text: str, why: str) -> None:
     path = put(tmp_path, "gadget", text)
-    with pytest.raises(Unusable) as refused:
+    with pytest.raises(InvalidDefinition) as refused:
         load(path)
     assert str(refused.value).startswith(f"{path}: ")
     assert why in str(refused.value)
@@ -132,7 +132,7 @@ def test_non_regular_file_is_rejected_without_blocking(tmp_path: Path) -> None:
     endless = tmp_path / "endless.resource_manager.py"
     endless.symlink_to("/dev/zero")
     for path in (pipe, folder, endless):
-        with pytest.raises(Unusable, match="is not a regular file"):
+        with pytest.raises(InvalidDefinition, match="is not a regular file"):
             source(path)
 
 
@@ -142,7 +142,7 @@ def test_load_fails_if_the_file_changed_since_it_was_hashed(tmp_path: Path) -> N
     digest = source(path).digest
     assert load(path, digest).name == "gadget"
     path.write_text(path.read_text() + "\n# another one\n")
-    with pytest.raises(Unusable, match="changed since it was hashed"):
+    with pytest.raises(InvalidDefinition, match="changed since it was hashed"):
         load(path, digest)
 
 
@@ -156,7 +156,7 @@ def test_definitions_can_import_sibling_modules(tmp_path: Path) -> None:
         assert [load(path).reconcile.__globals__["SECONDS"] for path in paths] == [seconds] * 2
     assert digests[0].isdisjoint(digests[1])
     shared.write_text("\ndef (")
-    with pytest.raises(Unusable, match=r"shared_bits\.py, line 2: "):
+    with pytest.raises(InvalidDefinition, match=r"shared_bits\.py, line 2: "):
         load(paths[0])
 
 
@@ -165,12 +165,12 @@ class SavingPool(RunnerPool):
 
     def acquire(self, path: Path, _digest: str, _project: str = "") -> Any:
         path.write_text(path.read_text() + "#")
-        raise Unusable("changed since it was hashed")
+        raise InvalidDefinition("changed since it was hashed")
 
 
 def test_spec_is_validated_again_if_the_file_changes_concurrently(tmp_path: Path) -> None:
     put(tmp_path / "resource-managers", "gadget")
-    definitions = Definitions(Folders(tmp_path), SavingPool(Limits(), None, lambda: 0.0))
+    definitions = Definitions(SearchPath(tmp_path), SavingPool(Limits(), None, lambda: 0.0))
     for _ in range(2):
         with pytest.raises(Unresolved) as unresolved:
             definitions.propose(Ref("gadget", "g", "default"), {})
@@ -208,7 +208,7 @@ def test_spec_is_validated_again_if_the_file_changes_concurrently(tmp_path: Path
 )
 def test_invalid_definition_arguments_are_rejected_at_load_time(tmp_path: Path, asked: str, why: str) -> None:
     path = put(tmp_path, "gadget", MINIMAL.format(name="gadget").replace('"gadget", spec=S', asked))
-    with pytest.raises(Unusable, match=why):
+    with pytest.raises(InvalidDefinition, match=why):
         load(path)
 
 
@@ -233,7 +233,7 @@ def test_reconcile_with_a_wrong_signature_is_rejected_at_load_time(
 ) -> None:
     text = MINIMAL.format(name="gadget").replace("def reconcile(ctx, resource):", head)
     path = put(tmp_path, "gadget", text.replace("return ctx.settled()", body))
-    with pytest.raises(Unusable, match=why) as refused:
+    with pytest.raises(InvalidDefinition, match=why) as refused:
         load(path)
     assert "line 7: ValueError: reconcile: " in str(refused.value)
 
@@ -247,16 +247,18 @@ def test_bundled_kind_has_a_short_name() -> None:
 def test_a_missing_extra_is_named_with_the_command_that_installs_it(tmp_path: Path) -> None:
     path = tmp_path / "review.resource_manager.py"
     path.write_text("import gidgethub.not_installed\n")
-    with pytest.raises(Unusable, match=r"""from the extra "github" of rmctl.*pipx install --force '\.\[github\]'"""):
+    with pytest.raises(
+        InvalidDefinition, match=r"""from the extra "github" of rmctl.*pipx install --force '\.\[github\]'"""
+    ):
         load(path)
 
 
 def test_only_the_original_built_in_kind_names_are_reserved(tmp_path: Path) -> None:
     for name in ("pool", "jobs", "bd", "alert", "drain", "custom-drain"):
         put(tmp_path / "resource-managers", name)
-    listing = Folders(tmp_path).find_files("default")
+    listing = SearchPath(tmp_path).find_files("default")
     assert {kind: path.name.partition(".")[0] for kind, path in listing.files.items()} == {
         "custom-alert": "alert",
         "custom-drain": "custom-drain",
     }
-    assert sorted(path.name.partition(".")[0] for path in listing.refused) == ["bd", "drain", "jobs", "pool"]
+    assert sorted(path.name.partition(".")[0] for path in listing.rejected) == ["bd", "drain", "jobs", "pool"]

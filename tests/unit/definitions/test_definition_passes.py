@@ -24,9 +24,9 @@ from rmctl import (
     condition_unknown,
     resource_manager,
 )
-from rmctl.controllers.definitions.files.loading import Unusable
+from rmctl.controllers.definitions.files.loading import InvalidDefinition
 from rmctl.controllers.definitions.sdk.effects import EndPass
-from rmctl.controllers.definitions.server.definitions import Source
+from rmctl.controllers.definitions.server.definitions import DefinitionFile
 from rmctl.controllers.definitions.server.passes import DefinitionPasses
 from rmctl.resources.names import Ref
 from rmctl.testing import Invalid, ThreadRunners, Trial
@@ -658,13 +658,13 @@ class SavedMeanwhile(ThreadRunners):
 
     digest = "old"
 
-    def find(self, ref: Ref) -> Source:
-        return Source(super().find(ref).path, self.digest)
+    def find(self, ref: Ref) -> DefinitionFile:
+        return DefinitionFile(super().find(ref).path, self.digest)
 
     def acquire(self, path: Path, digest: str, project: str) -> Any:
         self.digest = "new"
         if digest == "old":
-            raise Unusable("changed since it was hashed")
+            raise InvalidDefinition("changed since it was hashed")
         return super().take(path, digest, project)
 
 

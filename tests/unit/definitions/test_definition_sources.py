@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from rmctl import Spec, resource_manager
-from rmctl.controllers.definitions.files.discovery import Folders
+from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.definitions.files.watching import FileWatch
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.names import Ref
@@ -84,7 +84,7 @@ def test_each_change_to_a_watched_file_enqueues_the_resource_once(tmp_path: Path
     used.write_text("one")
     status = used.stat()
     watched: Any = {ref: {used: (status.st_mtime_ns, status.st_size, status.st_ino), tmp_path / "none": None}}
-    watch = FileWatch(store, clock, Folders(tmp_path / "definitions"), watched)
+    watch = FileWatch(store, clock, SearchPath(tmp_path / "definitions"), watched)
     store.write(lambda tx: resources.create(tx, ref, {}))
     store.write(lambda tx: queue.remove(tx, ref))
 
@@ -114,7 +114,7 @@ def test_new_sibling_module_enqueues_the_resources_of_the_kind(tmp_path: Path) -
     folder.mkdir()
     (folder / "clock.resource_manager.py").touch()
     store.write(lambda tx: resources.create(tx, ref, {}))
-    watch = FileWatch(store, clock, Folders(tmp_path), {})
+    watch = FileWatch(store, clock, SearchPath(tmp_path), {})
     watch.check_files()
     store.write(lambda tx: queue.remove(tx, ref))
     watch.check_files()

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.placement_requests import PLAIN, policy_of
+from rmctl.controllers.placement_requests import DEFAULT_SCHEDULING, policy_of
 from rmctl.placement import Amounts, FleetView, PoolPolicy, Provision, Unschedulable, plan
 from rmctl.placement.explain.explanation import no_machines
 from rmctl.resources.kinds.pool import MigrationDeadlines, PoolSpec
@@ -31,7 +31,7 @@ def pool(*tiers: dict[str, Any], **fields: Any) -> PoolSpec:
 
 def launching(*tiers: dict[str, Any]) -> PoolPolicy:
     """Returns the policy for a pool with these tiers, with provisioning enabled on both clouds."""
-    return policy_of(pool(*tiers), replace(PLAIN, clouds=frozenset({"aws", "oci"})))
+    return policy_of(pool(*tiers), replace(DEFAULT_SCHEDULING, clouds=frozenset({"aws", "oci"})))
 
 
 def problems(*tiers: Any, **fields: Any) -> dict[str, str]:

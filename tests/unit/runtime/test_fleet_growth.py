@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks.one_thread import SingleThreadedServer
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.kinds.node.lifecycle import REST_SECONDS
+from rmctl.controllers.kinds.node.lifecycle import HEALTHY_POLL_SECONDS
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
 from rmctl.store.resource_rows import resource_of
@@ -55,7 +55,7 @@ def _count(folder: Path, nodes: int) -> dict[str, int]:
         server.wait(1.0)
         server.wait(1.0)
         counts["no place"] = calls_of_pass(server, Ref("job", "huge.primary.j", "default"), "pending")
-        server.wait(REST_SECONDS)
+        server.wait(HEALTHY_POLL_SECONDS)
         server.wait(1.0)
         counts["outage"] = calls_of_pass(server, NODE, "silent")
     return counts

@@ -12,7 +12,7 @@ from rmctl.controllers.runtime.environment import Threads
 
 @pytest.mark.parametrize("failure", [RuntimeError("x"), SystemExit(3), KeyboardInterrupt(), GeneratorExit()])
 def test_a_failed_task_is_restarted(failure: BaseException, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(environment, "AGAIN_SECONDS", 0.0)
+    monkeypatch.setattr(environment, "RESTART_DELAY_SECONDS", 0.0)
     attempts, succeeded = [], threading.Event()
 
     def task() -> None:

@@ -171,7 +171,7 @@ def test_a_sweep_runs_daily_across_restarts_and_clock_jumps(kept: Kept) -> None:
 
 
 def test_housekeeping_runs_as_a_background_task_and_stops(kept: Kept) -> None:
-    housekeeping = Housekeeping(kept.store, kept.clock, Retention(revisions=1, look_seconds=0.01), CHORES)
+    housekeeping = Housekeeping(kept.store, kept.clock, Retention(revisions=1, interval_seconds=0.01), CHORES)
     housekeeping.start()
     poll = kept.clock.signal()
     while True:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.fleet import status_index
-from rmctl.controllers.fleet.status_index import Lines, StatusIndex
+from rmctl.controllers.fleet.status_index import StatusIndex, StatusSnapshot
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
@@ -55,7 +55,7 @@ def subscribed(store: Store) -> StatusIndex:
     return index
 
 
-def snapshot(store: Store, index: StatusIndex) -> Lines:
+def snapshot(store: Store, index: StatusIndex) -> StatusSnapshot:
     with store.read() as tx:
         return index.read(tx)
 
@@ -68,8 +68,8 @@ def alerting(store: Store, index: StatusIndex) -> list[str]:
 @pytest.fixture
 def parsed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The names of the rows that any index has parsed."""
-    names, line_of = [], status_index.line_of
-    monkeypatch.setattr(status_index, "line_of", lambda row: names.append(row.name) or line_of(row))
+    names, line_of = [], status_index.entry_of
+    monkeypatch.setattr(status_index, "entry_of", lambda row: names.append(row.name) or line_of(row))
     return names
 
 

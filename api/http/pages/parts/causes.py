@@ -10,7 +10,7 @@ from typing import NamedTuple
 from urllib.parse import urlencode
 
 from rmctl.api.http.pages.render import HOME, page_url
-from rmctl.controllers.fleet.status_index import Line, Lines
+from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.resources.records.messages import scoped
 from rmctl.resources.registry import BUILT_IN, stored_kind
 
@@ -69,7 +69,7 @@ class Cause(NamedTuple):
         return self.number - len(self.members)
 
 
-def causes(lines: Lines, now: float) -> tuple[Cause, ...]:
+def causes(lines: StatusSnapshot, now: float) -> tuple[Cause, ...]:
     """Return the causes, most severe first. Omit an owner if a child has a problem, since that is more specific."""
     problems = lines.problems(now)
     owners = {line.owner for line in problems}
@@ -80,7 +80,7 @@ def causes(lines: Lines, now: float) -> tuple[Cause, ...]:
     return tuple(_cause(key, groups[key], now) for key in sorted(groups, key=lambda key: _rank(lines, groups[key])))
 
 
-def _rank(lines: Lines, group: Sequence[Line]) -> tuple[int, int, float]:
+def _rank(lines: StatusSnapshot, group: Sequence[StatusEntry]) -> tuple[int, int, float]:
     """Sort key: outages first, then stalled resources, then the rest; larger groups first within each level."""
     owners = (lines.unsettled.get(line.owner or "") for line in group)
     if any(line is not None and line.down for line in (*group, *owners)):
@@ -92,11 +92,11 @@ def _rank(lines: Lines, group: Sequence[Line]) -> tuple[int, int, float]:
     return level, -len(group), _oldest(group)
 
 
-def _oldest(group: Iterable[Line]) -> float:
+def _oldest(group: Iterable[StatusEntry]) -> float:
     return min((line.since for line in group if line.since), default=0.0)
 
 
-def _cause(key: Key, group: Sequence[Line], now: float) -> Cause:
+def _cause(key: Key, group: Sequence[StatusEntry], now: float) -> Cause:
     first, plural = group[0], stored_kind(key.kind).plural
     by_message = {_detail(line): line for line in reversed(group)}
     named = sorted(group, key=lambda line: by_message[_detail(line)] is not line)  # distinct messages first
@@ -121,12 +121,12 @@ def _cause(key: Key, group: Sequence[Line], now: float) -> Cause:
     )
 
 
-def _detail(line: Line) -> str:
+def _detail(line: StatusEntry) -> str:
     """Return the member's message, omitting any state that the title already names."""
     return line.cause if line.reason in PREDICATES else line.message
 
 
-def _address(line: Line) -> str:
+def _address(line: StatusEntry) -> str:
     return page_url(line.kind, line.stored_name, line.project)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from rmctl.api.http.pages.render import page_url
-from rmctl.controllers.fleet.status_index import Line
+from rmctl.controllers.fleet.status_index import StatusEntry
 from rmctl.resources.devices import WHOLE
 from rmctl.resources.names import shown
 from rmctl.store.capacity import device_bookings, device_counts, ledger
@@ -42,7 +42,7 @@ class NodeDevice(NamedTuple):
     users: tuple[User, ...]
 
 
-def count_models(tx: Tx, nodes: Iterable[Line]) -> tuple[Model, ...]:
+def count_models(tx: Tx, nodes: Iterable[StatusEntry]) -> tuple[Model, ...]:
     pools = {node.stored_name: node.pool for node in nodes}
     groups: dict[tuple[str, str], list[Alike]] = {}
     for alike in device_counts.list_all(tx):

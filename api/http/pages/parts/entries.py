@@ -15,7 +15,7 @@ from rmctl.api.http.presenters.node import UNITS
 from rmctl.api.http.presenters.registry import present
 from rmctl.api.http.resources.endpoints import read_tiers
 from rmctl.api.http.resources.records import event_document
-from rmctl.controllers.fleet.status_index import Line, line_of
+from rmctl.controllers.fleet.status_index import StatusEntry, entry_of
 from rmctl.resources.durations import format_age
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import shown
@@ -49,7 +49,7 @@ class Row(NamedTuple):
     """A list row. `entry` holds the displayed values, and `line` the sort keys."""
 
     entry: Entry
-    line: Line
+    line: StatusEntry
     look: str
     columns: tuple[str, ...] = ()
     """The values for a custom kind's extra columns."""
@@ -87,17 +87,17 @@ class EventRow(NamedTuple):
     at: float
 
 
-def read_resources(tx: Tx, lines: Iterable[Line]) -> list[tuple[Line, AnyResource]]:
+def read_resources(tx: Tx, lines: Iterable[StatusEntry]) -> list[tuple[StatusEntry, AnyResource]]:
     """Load resources in order, skipping deleted or corrupt ones. Re-reads lines, as the index may be ahead of `tx`."""
     uids, stored = [line.uid for line in lines], {}
     for row in listing.rows_of(tx, uids):
         with suppress(Corrupt):
             resource = resource_of(row)
-            stored[row.uid] = line_of(row), resource
+            stored[row.uid] = entry_of(row), resource
     return [stored[uid] for uid in uids if uid in stored]
 
 
-def read_rows(tx: Tx, lines: Iterable[Line], named: Sequence[CustomColumn] = ()) -> tuple[Row, ...]:
+def read_rows(tx: Tx, lines: Iterable[StatusEntry], named: Sequence[CustomColumn] = ()) -> tuple[Row, ...]:
     stored = read_resources(tx, lines)
     return tuple(
         Row(entry, line, line.look(tx.now), tuple(column.read(resource) for column in named))

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.admission import expected
+from rmctl.controllers.admission import expected_jobs
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
@@ -47,7 +47,7 @@ def _create_jobs(tx: Tx) -> None:
             return None
 
     bundle = resources.get(tx, HOME)
-    for job in expected(HOME, bundle.spec, Lookups()):
+    for job in expected_jobs(HOME, bundle.spec, Lookups()):
         ref = Ref("job", job.key.wire, HOME.project)
         resources.create(tx, ref, job.document, labels=job.labels, owner=bundle.uid)
 

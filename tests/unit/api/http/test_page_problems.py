@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.controllers.fleet.status_index import Line
+from rmctl.controllers.fleet.status_index import StatusEntry
 
 
 @pytest.mark.parametrize(
@@ -17,5 +17,10 @@ from rmctl.controllers.fleet.status_index import Line
     ],
 )
 def test_a_change_in_progress_is_a_problem_only_if_it_needs_an_operator(kind, reason, stalled, listed):
-    fields = dict.fromkeys(Line._fields, "") | {"kind": kind, "ready": "False", "reason": reason, "stalled": stalled}
-    assert Line(**fields | {"since": 100.0}).is_problem(101.0) == listed
+    fields = dict.fromkeys(StatusEntry._fields, "") | {
+        "kind": kind,
+        "ready": "False",
+        "reason": reason,
+        "stalled": stalled,
+    }
+    assert StatusEntry(**fields | {"since": 100.0}).is_problem(101.0) == listed

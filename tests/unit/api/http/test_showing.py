@@ -48,7 +48,7 @@ SAMPLES = [
         noSchedule=[{"reason": "Cordoned", "by": "spec"}],
     ),
     a_node("node-e", 2, 1, spec={"tier": "spot", "pool": "other"}, noSchedule=[{"reason": "Draining", "by": "ana"}]),
-    an_object("bundle", "behind", ("True", "AllRunning", "runs"), spec=ONE_JOB, generation=2, observed=1),
+    an_object("bundle", "fork_source_ids", ("True", "AllRunning", "runs"), spec=ONE_JOB, generation=2, observed=1),
     an_object(
         "bundle", "going", ("False", "Deleting", "1 job left"), spec=ONE_JOB, metadata={"deletionTimestamp": ago(3)}
     ),

@@ -5,16 +5,16 @@ from __future__ import annotations
 from rmctl.controllers.kinds.job import recovery
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import ENDED, Exited, InstanceState, NodeLost, StartRefused
-from rmctl.controllers.kinds.job.recovery import End, Recovery
+from rmctl.controllers.kinds.job.recovery import InstanceEnd, Recovery
 from rmctl.resources.kinds.job import Job, LastExit
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.values import changed
 
-WITH_NODE: frozenset[ExitCause] = frozenset({"nodeLost", "fenced", "nodeShutdown"})
+NODE_CAUSES: frozenset[ExitCause] = frozenset({"nodeLost", "fenced", "nodeShutdown"})
 """Exit causes that are attributed to the machine's termination or reclamation, if there was one."""
-BY_SERVER: frozenset[ExitCause] = frozenset({"evicted", "preempted", "reclaimed", "moveLost"})
+SERVER_CAUSES: frozenset[ExitCause] = frozenset({"evicted", "preempted", "reclaimed", "moveLost"})
 """Exit causes that are determined by the server. They take precedence over what the agent reports later."""
 
 
@@ -50,7 +50,7 @@ def find_breaking_job(builder: DecisionBuilder) -> Job | None:
     """
     if builder.job.spec.schedule is not None:
         return None
-    siblings = (DecisionBuilder.of(job, view, builder.facts) for job, view in builder.view.neighbours)
+    siblings = (DecisionBuilder.of(job, view, builder.facts) for job, view in builder.view.essential_peers)
     return builder.view.failed_essential or next(
         (sibling.job for sibling in siblings if _is_about_to_fail(sibling)), None
     )
@@ -63,7 +63,7 @@ def _is_about_to_fail(builder: DecisionBuilder) -> bool:
     state = builder.states[claim.instance]
     if isinstance(state, ENDED):
         return after_end(builder, claim, state).status.verdict is not None
-    return claim.node in view.ending and evict(builder, claim.node).status.verdict is not None
+    return claim.node in view.evicting and evict(builder, claim.node).status.verdict is not None
 
 
 def with_last_exit(builder: DecisionBuilder) -> DecisionBuilder:
@@ -71,7 +71,7 @@ def with_last_exit(builder: DecisionBuilder) -> DecisionBuilder:
     rows = (builder.view.instance(claim.instance) for claim in builder.ended_claims)
     exits = [LastExit.of(row) for row in rows if row is not None and not row.alive]
     recorded = builder.status.last_exit
-    if recorded is not None and recorded.cause in BY_SERVER:
+    if recorded is not None and recorded.cause in SERVER_CAUSES:
         matching = next(
             (last for last in exits if (last.node, last.attempt) == (recorded.node, recorded.attempt)), None
         )
@@ -85,7 +85,7 @@ def with_last_exit(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.with_status(last_exit=newest)
 
 
-def _observed_end(builder: DecisionBuilder, node: str, state: InstanceState) -> End:
+def _observed_end(builder: DecisionBuilder, node: str, state: InstanceState) -> InstanceEnd:
     match state:
         case Exited(row=row):
             end = recovery.reported_end(row)
@@ -93,23 +93,23 @@ def _observed_end(builder: DecisionBuilder, node: str, state: InstanceState) -> 
             end = _unreported(builder, node, "nodeLost", f"lost with {node}")
         case _:
             end = _unreported(builder, node, "shimLost", f"{node} has no record of the instance that it started")
-    if end.exit.cause in WITH_NODE and node in builder.view.interrupted:
+    if end.exit.cause in NODE_CAUSES and node in builder.view.interrupted:
         return _unreported(builder, node, "reclaimed", f"lost with {node}, whose machine was reclaimed")
-    if end.exit.cause in WITH_NODE and node in builder.view.ending:
+    if end.exit.cause in NODE_CAUSES and node in builder.view.evicting:
         return _eviction(builder, node)
     return end
 
 
-def _eviction(builder: DecisionBuilder, node: str) -> End:
+def _eviction(builder: DecisionBuilder, node: str) -> InstanceEnd:
     cause: ExitCause = "reclaimed" if node in builder.view.interrupted else "evicted"
     return _unreported(builder, node, cause, f"evicted by the drain of {node}")
 
 
-def _unreported(builder: DecisionBuilder, node: str, cause: ExitCause, reason: str) -> End:
+def _unreported(builder: DecisionBuilder, node: str, cause: ExitCause, reason: str) -> InstanceEnd:
     return recovery.unreported_end(builder.job, builder.status, node, cause, reason, builder.now)
 
 
-def _recover(builder: DecisionBuilder, end: End) -> DecisionBuilder:
+def _recover(builder: DecisionBuilder, end: InstanceEnd) -> DecisionBuilder:
     return _apply_recovery(
         builder, recovery.after_end(builder.job, builder.status, end, builder.view.pool, builder.now)
     )

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.kinds.job import clock, messages
-from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
+from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.messages import dormant, fix_and_restart
 from rmctl.resources.conditions import condition
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Verdict
 
 
-def rest(builder: DecisionBuilder) -> DecisionBuilder | None:
+def decide_if_idle(builder: DecisionBuilder) -> DecisionBuilder | None:
     """Return the decision for a job that should not be scheduled now, or None if it needs a node."""
     idle = builder.releasing_claims().without_instance().with_status(waiting_since=None)
     spec, status = builder.job.spec, builder.status
@@ -69,7 +69,7 @@ def _back_off(builder: DecisionBuilder, start: float) -> DecisionBuilder:
     """Hold the allocation for the next start, unless its node is unresponsive, draining or rejected the start."""
     refused = builder.status.excluded_cause == "refused"
     unusable_nodes = {
-        c.node for c in builder.ended_claims if builder.view.node(c.node).silent or is_drained(builder, c.node)
+        c.node for c in builder.ended_claims if builder.view.node(c.node).silent or is_draining_node(builder, c.node)
     }
     retained = [claim for claim in builder.ended_claims if not refused and claim.node not in unusable_nodes]
     released = tuple(Release(claim.id) for claim in builder.ended_claims if claim not in retained)

@@ -20,12 +20,12 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 
 BEING_DRAINED = "it is draining"
-MOST_HELPED = 3
+MAX_SUGGESTIONS_PER_RECONCILE = 3
 """Maximum number of jobs per reconcile to compute a suggested fix for, which is slow in a large pool."""
 
 
 @dataclass(frozen=True)
-class Place:
+class MoveTarget:
     """The node or new instance that a job could move to now. If there is none, `reason` explains why."""
 
     node: str | None
@@ -35,22 +35,22 @@ class Place:
 
 
 @dataclass(frozen=True)
-class Plans:
+class PlacementInputs:
     """The inputs to placement. Each bundle's jobs are keyed by (project, bundle)."""
 
     fleet: FleetView = field(default_factory=FleetView)
     provisioners: Mapping[str, Provisioner] = field(default_factory=dict)
     """Keyed by pool name."""
-    mates: Mapping[tuple[str, str], Sequence[Mate]] = field(default_factory=dict)
+    siblings: Mapping[tuple[str, str], Sequence[Mate]] = field(default_factory=dict)
 
 
-def find_places(
+def find_targets(
     jobs: Sequence[Job],
-    plans: Plans,
+    plans: PlacementInputs,
     nodes: Sequence[str],
     now: float,
-    known: Mapping[Ref, Place] = MappingProxyType({}),
-) -> dict[Ref, Place]:
+    known: Mapping[Ref, MoveTarget] = MappingProxyType({}),
+) -> dict[Ref, MoveTarget]:
     """Find a target outside `nodes` for each job, assuming that all of the jobs have already left those nodes.
 
     `known` holds earlier results. A suggested fix is not recomputed while the reason is unchanged.
@@ -73,7 +73,7 @@ def find_places(
 class _Search:
     """Allocates each target in `fleet` as it is found, and records the allocations in `planned`."""
 
-    plans: Plans
+    plans: PlacementInputs
     fleet: FleetView
     provisioners: dict[str, Provisioner]
     excluded: Mapping[str, str]
@@ -81,12 +81,12 @@ class _Search:
     planned: list[str] = field(default_factory=list)
     launched: dict[str, str] = field(default_factory=dict)
     """Placeholder nodes added for new instances, mapped to their descriptions."""
-    helped: int = 0
+    suggestions_computed: int = 0
 
-    def find(self, job: Job, known: Place | None) -> Place:
+    def find(self, job: Job, known: MoveTarget | None) -> MoveTarget:
         provisioner = self.provisioners.get(job.spec.pool)
         if provisioner is None:
-            return Place(None, missing_pool(job.spec.pool, "bundle"))
+            return MoveTarget(None, missing_pool(job.spec.pool, "bundle"))
         limited, allocation = provisioner.for_job(job, job.status, self.now), f"drain/{job.uid}"
         request, result, placed, machine = limited.assign(self._request(job), self.fleet, allocation)
         if machine is not None:
@@ -96,18 +96,18 @@ class _Search:
         if placed is not None:
             self.planned.append(allocation)
             self.fleet.put_claim(claim_for(request, placed.node, allocation, placed.devices, placed.inside))
-            return Place(self.launched.get(placed.node, placed.node))
+            return MoveTarget(self.launched.get(placed.node, placed.node))
         reason = sentence(result) + no_machines(request, self.fleet, limited.policy)
         if known is not None and known == _no_target(reason, known.would_fit):
             return known
-        if self.helped == MOST_HELPED:
-            return Place(None, reason)
-        self.helped += 1
+        if self.suggestions_computed == MAX_SUGGESTIONS_PER_RECONCILE:
+            return MoveTarget(None, reason)
+        self.suggestions_computed += 1
         return _no_target(reason, _suggest_fix(request, self.fleet, limited.policy))
 
     def _request(self, job: Job) -> Request:
         siblings = [
-            sibling for sibling in self.plans.mates.get((job.project, job.spec.bundle), ()) if sibling.ref != job.ref
+            sibling for sibling in self.plans.siblings.get((job.project, job.spec.bundle), ()) if sibling.ref != job.ref
         ]
         refused = {refusal.node: refused_start(refusal.reason) for refusal in image_refusals(job.status, self.now)}
         request = placement_requests.request_for(
@@ -116,8 +116,8 @@ class _Search:
         return replace(request, spare="any")
 
 
-def _no_target(reason: str, change: str | None) -> Place:
-    return Place(None, reason if change is None else f"{reason}. Would fit if {change}", change)
+def _no_target(reason: str, change: str | None) -> MoveTarget:
+    return MoveTarget(None, reason if change is None else f"{reason}. Would fit if {change}", change)
 
 
 def _suggest_fix(request: Request, fleet: FleetView, policy: PoolPolicy) -> str | None:

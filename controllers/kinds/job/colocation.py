@@ -33,7 +33,7 @@ class Departure:
     claims: tuple[str, ...] = ()
 
 
-def mates(builder: DecisionBuilder) -> list[Sibling]:
+def colocated_jobs(builder: DecisionBuilder) -> list[Sibling]:
     """Return the jobs that are co-located with this job."""
     spec = builder.job.spec
     replica = (sibling for sibling in builder.view.siblings if sibling.mate.spec.role == spec.role)
@@ -42,7 +42,7 @@ def mates(builder: DecisionBuilder) -> list[Sibling]:
 
 def plan_departure(builder: DecisionBuilder, policy: PoolPolicy) -> Departure:
     """Plan to leave only if another node fits the whole group and is not known to lack any of its programs."""
-    view, others = builder.view, mates(builder)
+    view, others = builder.view, colocated_jobs(builder)
     reasons = {node: f"cannot run the program of {people(mate.ref.name)}" for mate in others for node in mate.lacking}
     nodes_to_leave = reasons.keys() | {refusal.node for refusal in builder.status.recent_refusals(builder.now)}
     if not others or not nodes_to_leave:
@@ -65,7 +65,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     if builder.status.move is not None or not isinstance(state, Running):
         return builder
     node, own = state.row.node, {refusal.node for refusal in builder.status.recent_refusals(builder.now)}
-    for mate in mates(builder):
+    for mate in colocated_jobs(builder):
         if node in mate.lacking and mate.serves and mate.node is not None and mate.node not in own:
             reason = f"is leaving {node}, which cannot run {people(mate.ref.name)}, to join it on {mate.node}"
             builder, granted = permits.acquire(builder, Request("restart", Urgency.IMMEDIATE))
@@ -77,12 +77,12 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
 
 def jobs_to_follow(builder: DecisionBuilder, node: str) -> tuple[Ref, ...]:
     """Return the co-located jobs that are on a node other than `node`."""
-    return tuple(mate.ref for mate in mates(builder) if mate.node not in (None, node))
+    return tuple(mate.ref for mate in colocated_jobs(builder) if mate.node not in (None, node))
 
 
-def why_it_stays(builder: DecisionBuilder, node: str) -> str:
+def colocation_blocker(builder: DecisionBuilder, node: str) -> str:
     """Explain that a co-located job that is not moving holds this job on the node, or return an empty string."""
-    staying = [peer for peer in mates(builder) if peer.node == node and not peer.moves]
+    staying = [peer for peer in colocated_jobs(builder) if peer.node == node and not peer.is_moving]
     if not staying:
         return ""
     return f"must share a node with {people(staying[0].ref.name)}, which is not moving; drain the node to move both"
@@ -92,7 +92,7 @@ def have_left(builder: DecisionBuilder, move: Move) -> bool:
     """Return True if a co-located job has already begun to leave, so that this job must follow."""
     return move.ready and any(
         peer.node not in (None, move.source_node) or (peer.move is not None and peer.move.phase == "cutover")
-        for peer in mates(builder)
+        for peer in colocated_jobs(builder)
     )
 
 
@@ -100,7 +100,7 @@ def may_enter(builder: DecisionBuilder, move: Move, phase: MovePhase) -> bool:
     """Return True if the co-located jobs are ready for this job to enter a disruptive phase."""
     if move.phase == "cutover":
         return True
-    staying = [peer.move for peer in mates(builder) if peer.node == move.source_node]
+    staying = [peer.move for peer in colocated_jobs(builder) if peer.node == move.source_node]
     return all(
         other is not None and other.ready and (phase == "cutover" or other.strategy != "handover") for other in staying
     )
@@ -111,4 +111,4 @@ def wake_after_step(builder: DecisionBuilder) -> DecisionBuilder:
     before, move = builder.job.status.move, builder.status.move
     if before is None or move is None or (before.phase, before.ready) == (move.phase, move.ready):
         return builder
-    return builder.adding(wake=tuple(peer.ref for peer in mates(builder) if peer.move is not None))
+    return builder.adding(wake=tuple(peer.ref for peer in colocated_jobs(builder) if peer.move is not None))

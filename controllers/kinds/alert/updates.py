@@ -17,7 +17,7 @@ MAX_REPORTED = 1000
 """Limit per destination. Further problems are reported as earlier ones resolve."""
 
 
-class News(NamedTuple):
+class AlertUpdates(NamedTuple):
     """The content of one message. `lasting` problems were already reported and are due for a reminder."""
 
     fresh: Sequence[Problem]
@@ -114,7 +114,7 @@ def _record(problem: Problem, message: int, sent_at: float) -> ReportedProblem:
     )
 
 
-def news_for(delivery: Delivery, spec: AlertSpec, due: Sequence[Problem], now: float) -> News:
+def pending_updates(delivery: Delivery, spec: AlertSpec, due: Sequence[Problem], now: float) -> AlertUpdates:
     reported = {key(record): record for record in delivery.reported}
     fresh, lasting, capacity = [], [], MAX_REPORTED - len(reported)
     for problem in due:
@@ -131,10 +131,10 @@ def news_for(delivery: Delivery, spec: AlertSpec, due: Sequence[Problem], now: f
     ended = [
         record for record in delivery.reported if record.cleared_at is not None and record.cleared_at <= cleared_by
     ]
-    return News(fresh, lasting, ended)
+    return AlertUpdates(fresh, lasting, ended)
 
 
-def after_message(delivery: Delivery, updates: News, number: int, generation: int, now: float) -> Delivery:
+def after_message(delivery: Delivery, updates: AlertUpdates, number: int, generation: int, now: float) -> Delivery:
     """Return the delivery after a message is queued. An earlier error stays visible until a message is delivered."""
     ended = set(map(key, updates.ended))
     reported = {key(record): record for record in delivery.reported if key(record) not in ended}
