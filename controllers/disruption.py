@@ -154,7 +154,7 @@ def is_serving(job: Job) -> bool:
 
 def is_running_to_completion(job: Job) -> bool:
     """Return True if the job runs to completion and may already have started."""
-    is_cron_run = job.spec.by_clock and job.status.schedule is not None
+    is_cron_run = job.spec.is_cron and job.status.schedule is not None
     if not job.spec.run_to_completion and not is_cron_run:
         return False
     return job.status.phase in ("starting", "running") and job.status.instance_id is not None

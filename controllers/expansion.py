@@ -163,7 +163,7 @@ def restarts(current: JobSpec, desired: JobSpec, run: str = "") -> bool:
 
     `run` is the instance's run fingerprint. It differs from the current spec's while that spec's image is being pulled.
     """
-    return needs_new_instance(current, desired, run) and not (current.by_clock and desired.by_clock)
+    return needs_new_instance(current, desired, run) and not (current.is_cron and desired.is_cron)
 
 
 def needs_new_instance(current: JobSpec, desired: JobSpec, run: str = "") -> bool:
@@ -274,7 +274,7 @@ def _job(
         ROLE_LABEL: key.role,
         JOB_LABEL: key.job,
         TEMPLATE_LABEL: document["template"],
-        **({SCHEDULE_LABEL: "true"} if parsed.by_clock else {}),
+        **({SCHEDULE_LABEL: "true"} if parsed.is_cron else {}),
     }
     return ExpectedJob(key, index, document, parsed, labels)
 

@@ -47,7 +47,7 @@ def restarts_for_peers(spec: JobSpec, current: Collection[JobSpec], desired: Col
     The collections hold all the bundle's jobs before and after the change. Cron runs are never restarted.
     """
     changed = [key for key in spec.peers if _ports(key, spec.role, current) != _ports(key, spec.role, desired)]
-    return not spec.by_clock and bool(_restarting(spec, changed))
+    return not spec.is_cron and bool(_restarting(spec, changed))
 
 
 def _ports(key: str, role: str, jobs: Iterable[JobSpec]) -> dict[str, list[str]]:

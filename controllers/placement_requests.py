@@ -41,7 +41,7 @@ PRICE_TOLERANCE = 1e-6
 SPARES: Mapping[str, SparePreference] = {"preferSpare": "prefer", "avoidSpare": "avoid", "drop": "any"}
 
 
-class Mate(NamedTuple):
+class SiblingSpec(NamedTuple):
     """Another job in the same bundle."""
 
     ref: Ref
@@ -65,7 +65,7 @@ def amounts_of(spec: JobSpec) -> Amounts:
 def request_for(
     ref: Ref,
     spec: JobSpec,
-    siblings: Sequence[Mate],
+    siblings: Sequence[SiblingSpec],
     fleet: FleetView,
     *,
     ever_ran: bool = False,
@@ -152,7 +152,7 @@ def asks_of_devices(asks: Sequence[DeviceAsk]) -> tuple[Ask, ...]:
     return tuple(Ask(ask.device_class, ask.count or 1, ask.units or WHOLE, ask.selects, ask.topology) for ask in asks)
 
 
-def exclusive(spec: JobSpec, siblings: Sequence[Mate]) -> bool:
+def exclusive(spec: JobSpec, siblings: Sequence[SiblingSpec]) -> bool:
     """Return True if the co-located group needs a dedicated node, which is the case if any member is exclusive."""
     group = (
         sibling.spec
@@ -221,7 +221,7 @@ def _owners(ref: Ref, spec: JobSpec, names: Sequence[str]) -> frozenset[str]:
     return frozenset(f"{ref.project}/{JobKey(spec.bundle, spec.role, name).wire}" for name in names)
 
 
-def _forbid(spec: JobSpec, siblings: Sequence[Mate], fleet: FleetView) -> Forbid:
+def _forbid(spec: JobSpec, siblings: Sequence[SiblingSpec], fleet: FleetView) -> Forbid:
     """Return the primary replica's nodes, zones and clouds that the job must avoid."""
     primaries = [sibling.owner for sibling in siblings if sibling.spec.role == "primary"]
     names = {name for owner in primaries for name in fleet.nodes_of(owner)}

@@ -98,7 +98,7 @@ def change_warnings(bundle: Bundle, change: BundleChange, desired: ExpectedJob) 
     if _loses_last_ready_peer(job, change, remaining, budget):
         entry = f"{bundle.name}/{job.spec.entry}"
         yield f"is not ready, and lowering the count deletes the ready jobs: {entry} will have no ready jobs"
-    if job.spec.by_clock or not needs_new_instance(job.spec, desired.spec, job.status.run_fingerprint):
+    if job.spec.is_cron or not needs_new_instance(job.spec, desired.spec, job.status.run_fingerprint):
         return
     siblings = [other for other in remaining if other.uid != job.uid]
     request = Request("update", overlap=desired.spec.migration_strategy == "overlap")

@@ -13,7 +13,7 @@ from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.reloading import changed_files
 from rmctl.controllers.kinds.job.view import JobView, Sibling
 from rmctl.controllers.messages import missing_pool
-from rmctl.controllers.placement_requests import Mate, request_for
+from rmctl.controllers.placement_requests import SiblingSpec, request_for
 from rmctl.controllers.planning.bundle_change import (
     BundleChange,
     change_warnings,
@@ -105,7 +105,7 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
         for allocation in reader.allocations(uid=job.uid):
             view.drop_claim(allocation.id)
         specs = [
-            Mate(other.ref, other.spec)
+            SiblingSpec(other.ref, other.spec)
             for other in reader.bundle_jobs(job.spec.bundle, job.project)
             if other.uid != job.uid
         ]
@@ -157,7 +157,7 @@ def preview(
 
 def _active(change: BundleChange, desired: ExpectedJob) -> bool:
     """Return True if the job should run. An existing job keeps the state set by `rmctl start` or `rmctl stop`."""
-    if desired.spec.schedule is not None and not desired.spec.by_clock:
+    if desired.spec.schedule is not None and not desired.spec.is_cron:
         return False
     job = change.jobs.get(desired.key.wire)
     return desired.spec.active if job is None else job.spec.active
@@ -179,7 +179,7 @@ def _placed(
     if pool is None:
         return Preview(name, None, None, missing_pool(desired.spec.pool, "bundle"))
     others = [
-        Mate(Ref("job", other.key.wire, bundle.project), other.spec)
+        SiblingSpec(Ref("job", other.key.wire, bundle.project), other.spec)
         for other in change.expected
         if other.key != desired.key
     ]
@@ -196,7 +196,7 @@ def _placed(
     if traced:  # ignore the job's current allocations
         with view.without(allocated) as reduced_view:
             trace_text = tree(trace(request, reduced_view, policy))
-    if desired.spec.by_clock:
+    if desired.spec.is_cron:
         with view.without(allocated) as reduced_view:
             return _scheduled(
                 name, desired.spec, job, pool, plan(request, reduced_view, policy), now=reader.now, tree=trace_text

@@ -11,7 +11,7 @@ from rmctl.controllers.current_catalogs import replayed_catalogs
 from rmctl.controllers.fleet.view import Fleet, board_of, claim_of, service_of, spare_of
 from rmctl.controllers.kinds.job.placer import RECORDED_FIELDS, placement_request
 from rmctl.controllers.kinds.job.view import JobView, Sibling
-from rmctl.controllers.placement_requests import Mate
+from rmctl.controllers.placement_requests import SiblingSpec
 from rmctl.controllers.placement_settings import changes
 from rmctl.controllers.provisioner import with_closed_tiers
 from rmctl.controllers.supply import Supply
@@ -76,7 +76,7 @@ def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
         view.drop_claim(name)
     other_jobs = [_job(ref, other) for ref, other in jobs.items() if ref != record.ref]
     siblings = tuple(
-        Sibling(sibling.ref, Mate(sibling.ref, sibling.spec))
+        Sibling(sibling.ref, SiblingSpec(sibling.ref, sibling.spec))
         for sibling in other_jobs
         if sibling.spec.bundle == job.spec.bundle and sibling.project == job.project and not job.spec.node_service
     )

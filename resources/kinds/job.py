@@ -110,14 +110,14 @@ class JobSpec(Work, Spec):
         return self.job_name.removesuffix(f"-{self.member}") if self.member > 1 else self.job_name
 
     @property
-    def by_clock(self) -> bool:
+    def is_cron(self) -> bool:
         """Whether the job runs on a cron schedule. False for a backup, which would otherwise duplicate every run."""
         return self.schedule is not None and self.role == "primary"
 
     @property
     def runs_to_completion(self) -> bool:
         """Whether the job does finite work, so a running instance is allowed to finish."""
-        return self.run_to_completion or self.by_clock
+        return self.run_to_completion or self.is_cron
 
 
 class LastExit(Frozen):

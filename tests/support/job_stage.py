@@ -12,7 +12,7 @@ from rmctl.controllers.fleet.view import board_of, claim_of, node_of
 from rmctl.controllers.kinds.job.controller import JobController
 from rmctl.controllers.kinds.job.view import JobView, NodeState, Sibling, _sibling
 from rmctl.controllers.kinds.migration import MigrationController, MigrationView
-from rmctl.controllers.placement_requests import Mate
+from rmctl.controllers.placement_requests import SiblingSpec
 from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.supply import Supply
@@ -161,7 +161,7 @@ class Stage:
         self, name: str, *, waits: bool = False, untried: bool = False, on: str | None = None, **spec: Any
     ) -> Stage:
         job = a_job(name=name, uid=name, **{"jobName": name.rsplit(".", 1)[1], **spec})
-        self.siblings.append(Sibling(job.ref, Mate(job.ref, job.spec), untried=untried, is_pending=waits))
+        self.siblings.append(Sibling(job.ref, SiblingSpec(job.ref, job.spec), untried=untried, is_pending=waits))
         if on is not None:
             amount = int(job.spec.requirements.required_capacity * 1000)
             ports = job.spec.requirements.host_ports

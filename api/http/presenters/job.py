@@ -383,7 +383,7 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
             return (f"rmctl restart {name}",)
         case "RunFailed":
             return (f"rmctl logs {name} --previous", f"rmctl restart {name}   # runs it now")
-        case "RunMissed" | "Scheduled" if job.spec.by_clock and not job.status.node:
+        case "RunMissed" | "Scheduled" if job.spec.is_cron and not job.status.node:
             return (f"rmctl restart {name}   # runs it now",)
         case "CrashLooping" | "Recovering" | "Broken" | "Dropped":
             return (f"rmctl logs {name} --previous", f"rmctl restart {job.belongs_to}")

@@ -163,7 +163,7 @@ def _members(own: JobKey, reference: JobReference, role: str, neighbours: Peers)
 
 def _awaits_first_placement(job: Job) -> bool:
     """Return True if the job is waiting for its first placement attempt."""
-    is_held = job.spec.placing_stopped or job.status.verdict is not None or not job.spec.active or job.spec.by_clock
+    is_held = job.spec.placing_stopped or job.status.verdict is not None or not job.spec.active or job.spec.is_cron
     return job.status.phase == "pending" and not job.status.plans and not is_held
 
 

@@ -51,7 +51,7 @@ def counts(jobs: Sequence[Job], missing: int = 0) -> JobCounts:
 
 def _services(jobs: Sequence[Job]) -> list[Job]:
     """Exclude cron jobs, whose runs and failures do not affect the bundle's health."""
-    return [job for job in jobs if not job.spec.by_clock]
+    return [job for job in jobs if not job.spec.is_cron]
 
 
 def find_broken(bundle: Bundle, jobs: Sequence[Job], now: float) -> Breakage | None:
@@ -157,12 +157,12 @@ def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[J
 
     An entry with a `count` needs only one running job. `missing` holds the specs of jobs not yet created.
     """
-    relevant = [job for job in jobs if job.status.phase not in ("dormant", "completed") and not job.spec.by_clock]
+    relevant = [job for job in jobs if job.status.phase not in ("dormant", "completed") and not job.spec.is_cron]
     replicas = {
         role: list(_required_groups([job for job in relevant if job.spec.role == role], redundant_entries(bundle)))
         for role in ("primary", "backup")
     }
-    incomplete = {spec.role for spec in missing if spec.active and spec.requirements.essential and not spec.by_clock}
+    incomplete = {spec.role for spec in missing if spec.active and spec.requirements.essential and not spec.is_cron}
     if not any(replicas.values()) and not incomplete:
         return None
     complete = {role: needed for role, needed in replicas.items() if needed and role not in incomplete}
@@ -343,7 +343,7 @@ def deletion_time(bundle: Bundle, jobs: Sequence[Job], now: float) -> float | No
 def _has_ended(job: Job) -> bool:
     """Return True if the job will not run again. A changed job may, and a cron job always does."""
     return (
-        not job.spec.by_clock
+        not job.spec.is_cron
         and job.status.phase in ("completed", "dropped")
         and job.status.observed_generation == job.generation
     )

@@ -22,7 +22,7 @@ def affects_bundle(bundle: Bundle, before: Job, after: Job) -> bool:
 
 def _is_first_start(before: Job, after: Job) -> bool:
     status = after.status
-    if before.status.observed_generation or status.phase != "starting" or status.plans or after.spec.by_clock:
+    if before.status.observed_generation or status.phase != "starting" or status.plans or after.spec.is_cron:
         return False
     ready = conditions.find(status.conditions, "Ready")
     return ready is not None and ready.reason == "Starting"

@@ -10,7 +10,7 @@ from rmctl.controllers import placement_requests
 from rmctl.controllers.fleet.view import node_of
 from rmctl.controllers.launch_limits import image_refusals
 from rmctl.controllers.messages import missing_pool, refused_start
-from rmctl.controllers.placement_requests import Mate
+from rmctl.controllers.placement_requests import SiblingSpec
 from rmctl.controllers.provisioner import Provisioner
 from rmctl.placement import FleetView, PoolPolicy, Request, claim_for
 from rmctl.placement.explain.explanation import no_machines
@@ -41,7 +41,7 @@ class PlacementInputs:
     fleet: FleetView = field(default_factory=FleetView)
     provisioners: Mapping[str, Provisioner] = field(default_factory=dict)
     """Keyed by pool name."""
-    siblings: Mapping[tuple[str, str], Sequence[Mate]] = field(default_factory=dict)
+    siblings: Mapping[tuple[str, str], Sequence[SiblingSpec]] = field(default_factory=dict)
 
 
 def find_targets(

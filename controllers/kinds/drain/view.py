@@ -10,7 +10,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.targets import PlacementInputs
 from rmctl.controllers.machine_requests import TERMINATE
-from rmctl.controllers.placement_requests import Mate
+from rmctl.controllers.placement_requests import SiblingSpec
 from rmctl.controllers.provisioner import Provisioner
 from rmctl.controllers.supply import Supply
 from rmctl.resources.kinds.bundle import Bundle
@@ -131,8 +131,8 @@ def read_placement_inputs(jobs: Iterable[Job], reader: FleetReader) -> Placement
     )
 
 
-def _siblings(project: str, bundle: str, reader: FleetReader) -> tuple[Mate, ...]:
-    return tuple(Mate(job.ref, job.spec) for job in reader.bundle_jobs(bundle, project))
+def _siblings(project: str, bundle: str, reader: FleetReader) -> tuple[SiblingSpec, ...]:
+    return tuple(SiblingSpec(job.ref, job.spec) for job in reader.bundle_jobs(bundle, project))
 
 
 def _termination_error(node: Node, reader: FleetReader) -> str:

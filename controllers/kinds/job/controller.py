@@ -8,8 +8,8 @@ from rmctl.controllers.fleet.changes import AwaitOffer, Release
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job import (
     addresses,
-    clock,
     colocation,
+    cron,
     delisting,
     exits,
     launches,
@@ -94,7 +94,7 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
         state = builder.states[claim.instance]
         if not isinstance(state, ENDED):
             return running.reconcile_running(_release_abandoned_claims(builder), claim, state)
-        recovered = clock.after_end(exits.after_end(builder, claim, state))
+        recovered = cron.after_end(exits.after_end(builder, claim, state))
         if isinstance(state, NodeLost) and placement.may_return(builder, claim):
             return placement.move_or_wait(builder, _with_ended_claims(recovered), claim)
         builder = recovered
@@ -105,7 +105,7 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
 
 CHOOSE_INSTANCE: tuple[Step, ...] = (
     updates.advance,
-    clock.follow,
+    cron.follow_schedule,
     addresses.restart_on_address_change,
     reloading.advance,
     leaving.leave_failed_machine,
@@ -117,14 +117,14 @@ CHOOSE_INSTANCE: tuple[Step, ...] = (
 the new instance also picks up the smaller changes."""
 CONVERGE: tuple[Step, ...] = (
     leaving.leave_ended_reservation,
-    clock.close_failed_run,
+    cron.close_failed_run,
     updates.cancel_pulls,
     ready_lists.follow,
     permit_deletion,
     delisting.hold_stops,
     stop_unwanted,
     run_wanted,
-    clock.report,
+    cron.report,
     moves.report,
     updates.report,
     delisting.report,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job import clock, messages
+from rmctl.controllers.kinds.job import cron, messages
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.messages import dormant, fix_and_restart
 from rmctl.resources.conditions import condition
@@ -23,10 +23,10 @@ def decide_if_idle(builder: DecisionBuilder) -> DecisionBuilder | None:
         return _dormant(idle)
     if spec.placing_stopped:
         return _bundle_broken(idle)
-    between_runs = None if spec.schedule is None else clock.resting(idle)
+    between_runs = None if spec.schedule is None else cron.decide_between_runs(idle)
     if between_runs is not None:
         return between_runs
-    start = clock.start_time(spec, status)
+    start = cron.start_time(spec, status)
     if start is not None:
         lead_seconds = 0.0 if builder.view.pool is None else builder.view.pool.spec.lead_seconds
         if builder.now < start - lead_seconds:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job import addresses, clock, colocation, effects, instances, launches
+from rmctl.controllers.kinds.job import addresses, colocation, cron, effects, instances, launches
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown, next_start_check
 from rmctl.controllers.kinds.job.stopping import blocking_instances, describe_silence, silent_condition, wait_for_stop
@@ -93,7 +93,7 @@ def issue_start(
 
     `planned` is the job's status at the time it was scheduled.
     """
-    start = clock.start_time(builder.job.spec, builder.status)
+    start = cron.start_time(builder.job.spec, builder.status)
     if start is not None and start > builder.now:
         ready = condition("Ready", False, "Scheduled", f"is assigned to {node} and will start at {rfc3339(start)}")
         return builder.with_status(phase="scheduled").report(ready, placed_on=node, next_pass=start, cite=cite)

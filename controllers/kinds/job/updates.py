@@ -10,7 +10,7 @@ import math
 
 from rmctl.controllers.disruption import Request, Urgency, Wait, co_located
 from rmctl.controllers.expansion import run_fingerprint
-from rmctl.controllers.kinds.job import clock, exits, messages, move_start, moves, permits
+from rmctl.controllers.kinds.job import cron, exits, messages, move_start, moves, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.effects import PULL, pull, pull_key_prefix
 from rmctl.controllers.kinds.job.instances import ENDED, Running
@@ -225,7 +225,7 @@ def _begin_run(builder: DecisionBuilder, node: str | None) -> DecisionBuilder:
     """Begin a new run, preferring `node`, which has its image. If `node` is None, the placer chooses."""
     job, claim, state = builder.job, builder.wanted_claim, builder.wanted_state
     if job.spec.runs_to_completion and claim is not None and isinstance(state, ENDED):
-        builder = clock.after_end(exits.after_end(builder, claim, state))  # or the finished run would be repeated
+        builder = cron.after_end(exits.after_end(builder, claim, state))  # or the finished run would be repeated
     status = builder.status
     keeps_data = job.spec.container is not None and job.spec.container.keeps_data
     new_run = updated(

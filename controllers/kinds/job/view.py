@@ -9,7 +9,7 @@ from rmctl.controllers.disruption import Budget
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.launch_limits import machine_image
 from rmctl.controllers.messages import missing_secret
-from rmctl.controllers.placement_requests import Mate
+from rmctl.controllers.placement_requests import SiblingSpec
 from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.provisioner import Provisioner
 from rmctl.controllers.supply import NO_SUPPLY, Supply
@@ -75,7 +75,7 @@ class Sibling:
     """Another job in the same bundle. `untried` means that it is waiting for its first placement attempt."""
 
     ref: Ref
-    mate: Mate
+    mate: SiblingSpec
     untried: bool = False
     is_pending: bool = False
     """The job is pending and may be scheduled."""
@@ -377,7 +377,7 @@ def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
     is_expected_soon = job.spec.active and (untried or status.phase in READY_SOON_PHASES)
     return Sibling(
         job.ref,
-        Mate(job.ref, job.spec),
+        SiblingSpec(job.ref, job.spec),
         untried=untried,
         is_pending=is_pending,
         planned_at=status.planned_at,

@@ -9,7 +9,7 @@ import pytest
 from rmctl.controllers.expansion import expand
 from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.view import JobView
-from rmctl.controllers.placement_requests import Mate, policy_of, request_for
+from rmctl.controllers.placement_requests import SiblingSpec, policy_of, request_for
 from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING
 from rmctl.placement import LEXICOGRAPHIC, Amounts, FleetView, Forbid, NodeView, Request, Spare
 from rmctl.resources.kinds.bundle import BundleSpec
@@ -25,15 +25,15 @@ COMMAND = {"rmctl/driver.process": "*"}
 ITS_OWN = {"rmctl/driver.process": ("1", "system")}
 
 
-def asked(mates: list[Mate] | None = None, fleet: FleetView | None = None, **spec: Any) -> Request:
+def asked(mates: list[SiblingSpec] | None = None, fleet: FleetView | None = None, **spec: Any) -> Request:
     job = a_job(**spec)
     return request_for(job.ref, job.spec, mates or [], fleet or FleetView())
 
 
-def mate(name: str, **spec: Any) -> Mate:
+def mate(name: str, **spec: Any) -> SiblingSpec:
     _, role, job = name.split(".")
     resource = a_job(name=name, **{"role": role, "index": int(role == "backup"), "jobName": job, **spec})
-    return Mate(resource.ref, resource.spec)
+    return SiblingSpec(resource.ref, resource.spec)
 
 
 def a_fleet(**owners: str) -> FleetView:
@@ -277,7 +277,7 @@ def test_one_exclusive_member_makes_the_whole_group_exclusive() -> None:
         a_job_entry("log"),
     ]
     jobs = expand("ch", BundleSpec.model_validate(a_bundle(*entries)), {})
-    refs = {job.key.job: Mate(Ref("job", job.key.wire, "default"), job.spec) for job in jobs}
+    refs = {job.key.job: SiblingSpec(Ref("job", job.key.wire, "default"), job.spec) for job in jobs}
     for name, other in (("web", "log"), ("log", "web")):
         assert request_for(refs[name].ref, refs[name].spec, [refs[other]], FleetView()).exclusive
     assert [job.spec.single_use for job in jobs] == [True, False]

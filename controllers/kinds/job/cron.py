@@ -1,6 +1,6 @@
 """Cron scheduling: starts runs when they are due, records their outcomes, and reports their status.
 
-While a run is open, a cron job is placed, started and restarted like any other. `follow` opens runs, `after_end` closes
+While a run is open, a cron job is placed, started and restarted like any other. `follow_schedule` opens runs, `after_end` closes
 them when an instance has ended, and `report` completes the status.
 """
 
@@ -25,20 +25,20 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import exit_status
 from rmctl.resources.values import changed
 
-KEPT_RUNS = 10
-WRONG_CLOCK_SECONDS = 86_400.0
+RUN_HISTORY_LIMIT = 10
+MAX_CLOCK_SKEW_SECONDS = 86_400.0
 """If the last handled time is this far in the future, the system clock was wrong, and the schedule is reset."""
-STILL_GOING = "the previous run is still in progress"
-NO_SERVER = "the server was down or paused"
-BY_PERSON = "by a user"
+PREVIOUS_RUN_ACTIVE = "the previous run is still in progress"
+SERVER_UNAVAILABLE = "the server was down or paused"
+BY_USER = "by a user"
 BY_NEXT_RUN = "by the next run"
 HEALTHY_REASONS = ("Scheduled", "Starting", "Running")
 """Ready reasons of a run that is waiting for its start time, starting or running."""
-Ended = Literal["succeeded", "failed", "missed", "stopped"]
+RunOutcome = Literal["succeeded", "failed", "missed", "stopped"]
 EVENTS = {"succeeded": "RunSucceeded", "failed": "RunFailed", "missed": "RunSkipped"}
 
 
-def due(schedule: Schedule, since: float, now: float, lead: float = 0.0) -> float | None:
+def due_time(schedule: Schedule, since: float, now: float, lead: float = 0.0) -> float | None:
     """Return the scheduled time of the run that is due: the latest one after `since` that is not in the future.
 
     If there is none, the next run becomes due `lead` seconds early, so that an instance can be launched in time.
@@ -50,11 +50,11 @@ def due(schedule: Schedule, since: float, now: float, lead: float = 0.0) -> floa
     return upcoming if upcoming - lead <= now else None
 
 
-def follow(builder: DecisionBuilder) -> DecisionBuilder:
+def follow_schedule(builder: DecisionBuilder) -> DecisionBuilder:
     """Open the run that is due, and close any run that is late, stopped or replaced."""
     spec, schedule = builder.job.spec, builder.job.spec.schedule
     is_running = may_have_started(builder.wanted_state)
-    if schedule is None or not spec.by_clock:
+    if schedule is None or not spec.is_cron:
         return _without_schedule(builder, is_running=is_running)
     if builder.status.schedule is None:
         builder = _initialize_schedule(builder, is_running=is_running)
@@ -64,7 +64,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     if builder.status.verdict is not None:
         return builder
     if not spec.active:
-        return builder if is_running else _close_run(builder, "stopped", BY_PERSON)
+        return builder if is_running else _close_run(builder, "stopped", BY_USER)
     return _open_due_run(_skip_late_run(builder, schedule, is_running=is_running), schedule, is_running=is_running)
 
 
@@ -121,7 +121,7 @@ def _reset_if_changed(builder: DecisionBuilder, schedule: Schedule) -> DecisionB
     begin = builder.job.spec.start_date_time
     timetable = f"{schedule.cron} {schedule.time_zone}" + ("" if begin is None else f" from {rfc3339(begin)}")
     resumed = clock.suspended and active
-    if clock.timetable != timetable or resumed or clock.since > now + WRONG_CLOCK_SECONDS:
+    if clock.timetable != timetable or resumed or clock.since > now + MAX_CLOCK_SKEW_SECONDS:
         builder = _update_cron_status(builder, timetable=timetable, since=now, next_run_time=None)
     return _update_cron_status(builder, suspended=not active)
 
@@ -129,7 +129,7 @@ def _reset_if_changed(builder: DecisionBuilder, schedule: Schedule) -> DecisionB
 def _apply_manual_request(builder: DecisionBuilder) -> DecisionBuilder:
     """Handle `rmctl restart`, which starts a run now, and `rmctl stop --now`. The schedule is unaffected."""
     spec = builder.job.spec
-    builder = _update_cron_status(_close_run(builder, "stopped", BY_PERSON), restarted_at=spec.restarted_at)
+    builder = _update_cron_status(_close_run(builder, "stopped", BY_USER), restarted_at=spec.restarted_at)
     if not spec.active or spec.restarted_at is None:
         return builder
     builder = builder.with_status(refusals=(), launches=(), machines_at=())
@@ -152,18 +152,20 @@ def _skip_late_run(builder: DecisionBuilder, schedule: Schedule, *, is_running: 
 def _open_due_run(builder: DecisionBuilder, schedule: Schedule, *, is_running: bool) -> DecisionBuilder:
     run, pool = open_run(builder.status), builder.view.pool
     lead = 0.0 if run is not None or pool is None else pool.spec.lead_seconds
-    time = due(schedule, last_handled(builder.job.spec, _cron_status(builder)), builder.now, lead)
+    time = due_time(schedule, last_handled(builder.job.spec, _cron_status(builder)), builder.now, lead)
     if time is None:
         return builder
     builder = _update_cron_status(builder, since=time)
     if run is not None and is_running and schedule.overlap == "skip":
         skipped = run.model_copy(update={"skipped": run.skipped + 1})
-        return _update_cron_status(builder, run=skipped).adding(events=(Event("RunSkipped", STILL_GOING, "Warning"),))
+        return _update_cron_status(builder, run=skipped).adding(
+            events=(Event("RunSkipped", PREVIOUS_RUN_ACTIVE, "Warning"),)
+        )
     if builder.now - time >= schedule.start_within_seconds:
         return (
             builder
             if run is not None
-            else _close_run(_update_cron_status(builder, run=Run(time=time)), "missed", NO_SERVER)
+            else _close_run(_update_cron_status(builder, run=Run(time=time)), "missed", SERVER_UNAVAILABLE)
         )
     if run is not None and is_running:
         builder = _update_cron_status(
@@ -201,7 +203,7 @@ def _begin_run(builder: DecisionBuilder, run: Run) -> DecisionBuilder:
     )
 
 
-def _close_run(builder: DecisionBuilder, outcome: Ended, detail: str) -> DecisionBuilder:
+def _close_run(builder: DecisionBuilder, outcome: RunOutcome, detail: str) -> DecisionBuilder:
     """Close the open run, if any. Consecutive missed runs share one history entry."""
     clock, now = _cron_status(builder), builder.now
     if clock.run is None:
@@ -218,7 +220,7 @@ def _close_run(builder: DecisionBuilder, outcome: Ended, detail: str) -> Decisio
     if outcome in EVENTS:
         severity: Literal["Normal", "Warning"] = "Normal" if outcome == "succeeded" else "Warning"
         builder = builder.adding(events=(Event(EVENTS[outcome], _event_message(builder.status, run), severity),))
-    builder = _update_cron_status(builder, run=None, runs=(run, *runs)[:KEPT_RUNS])
+    builder = _update_cron_status(builder, run=None, runs=(run, *runs)[:RUN_HISTORY_LIMIT])
     if _invalid_spec(builder.status) is None:
         builder = builder.with_status(verdict=None, terminal=None)
     return builder.with_status(phase="pending", next_start_at=None, owes_restart=False)
@@ -286,9 +288,9 @@ def last_handled(spec: JobSpec, clock: Clock) -> float:
     return clock.since if spec.start_date_time is None else max(clock.since, spec.start_date_time - 1)
 
 
-def resting(builder: DecisionBuilder) -> DecisionBuilder | None:
+def decide_between_runs(builder: DecisionBuilder) -> DecisionBuilder | None:
     """Return the decision for a cron job between runs, or None if a run is open."""
-    if not builder.job.spec.by_clock:
+    if not builder.job.spec.is_cron:
         message = "is stopped: only the primary replica runs on the schedule"
         return builder.with_status(phase="dormant").report(condition("Ready", True, "Dormant", message))
     clock = builder.status.schedule or Clock(since=builder.now)
