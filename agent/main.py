@@ -22,7 +22,7 @@ from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import AgentError, InvalidSettings, JoinRejected, root_cause
 from rmctl.agent.hardware import device_file, inventory
 from rmctl.agent.hardware.gpu_devices import GPU
-from rmctl.agent.hardware.gpus import Gpus
+from rmctl.agent.hardware.gpus import GpuMonitor
 from rmctl.agent.hardware.inventory import DEVICE_LIMITS
 from rmctl.agent.jobs import log_space
 from rmctl.agent.jobs.admission import NodeResources
@@ -179,7 +179,7 @@ class Agent:
             if self._settings.devices is not None:
                 watching.start_soon(supervised, self._watch_devices, self._settings.devices)
             elif self._settings.gpus:
-                await watching.start(Gpus(self._update_gpus).watch)
+                await watching.start(GpuMonitor(self._update_gpus).watch)
             if self._metadata is not None:
                 watch = NoticeWatcher(MetadataService(self._metadata), self._outbox.add_notice)
                 watching.start_soon(supervised, watch.run)

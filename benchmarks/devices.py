@@ -26,7 +26,7 @@ from rmctl.placement import (
 )
 from rmctl.resources.selectors import parse_devices
 
-NODES, CARDS, WARM_UP, ROUNDS, CHECKED_PLACEMENTS = 10_000, 8, 200, 1_200, 6
+NODES, GPUS_PER_NODE, WARM_UP, ROUNDS, CHECKED_PLACEMENTS = 10_000, 8, 200, 1_200, 6
 POLICY = PoolPolicy(tiers=(TierPolicy(name="local"),))
 MODELS = (("H100", "80"), ("A100", "40"), ("L4", "24"))
 REQUEST_SHAPES = (
@@ -43,12 +43,12 @@ def a_node(name: str, random: Random) -> NodeView:
     model, vram = MODELS[kind]
     gpus = [
         Atom(f"{name}-{at}", "gpu", (("gpuModel", model), ("vramGiB", vram)), at // 4, position=at)
-        for at in range(CARDS)
+        for at in range(GPUS_PER_NODE)
     ]
     links = {
         (gpus[a].id, gpus[b].id): "NV4" if kind == 0 or (kind == 1 and a // 4 == b // 4) else "PHB"
-        for a in range(CARDS)
-        for b in range(a + 1, CARDS)
+        for a in range(GPUS_PER_NODE)
+        for b in range(a + 1, GPUS_PER_NODE)
     }
     capacity = Amounts(64_000, 64, 1 << 19)
     return NodeView(
@@ -67,7 +67,7 @@ def a_fleet(random: Random) -> FleetView:
         name = f"n{number:05}"
         fleet.put_node(a_node(name, random))
         for slot in range(random.randrange(5)):
-            gpus = random.sample(range(CARDS), random.choice((1, 1, 2)))
+            gpus = random.sample(range(GPUS_PER_NODE), random.choice((1, 1, 2)))
             amounts = Amounts(random.choice((1000, 2000, 4000)), 0, 1024)
             devices = tuple((f"{name}-{card}", 1000) for card in gpus)
             fleet.put_claim(
@@ -154,7 +154,7 @@ def time_windows(fleet: FleetView) -> tuple[float, float, float, bool]:
         name = f"n{number:05}"
         for slot in range(3):
             start = random.uniform(0, 100_000)
-            gpus = random.sample(range(CARDS), random.choice((1, 2, 4)))
+            gpus = random.sample(range(GPUS_PER_NODE), random.choice((1, 2, 4)))
             devices = tuple((f"{name}-{card}", 1000) for card in gpus)
             owner = f"default/r{number}-{slot}"
             end = start + random.uniform(1_000, 30_000)

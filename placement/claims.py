@@ -18,7 +18,7 @@ from rmctl.placement.node import Claim, NodeView
 from rmctl.placement.plugins.interface import PluginRun
 from rmctl.placement.plugins.sandbox import PluginFailed, Unanswered
 from rmctl.placement.request import Request
-from rmctl.placement.wording import refused_by, short_of, short_of_joined
+from rmctl.placement.wording import no_nvlink_set, refused_by, short_of
 from rmctl.resources.quantities import plain
 
 NO_DEVICES = DeviceVerdict()
@@ -97,7 +97,7 @@ def _validate_picks(board: NodeDevices, want: DeviceRequest, picks: dict[int, tu
     for index, link in links.items():
         ask = want.asks[index]
         if ask.topology == "nvlink-all" and link < NV:
-            return DeviceVerdict(filter="topology", reason=short_of_joined(ask.count, ask.kind))
+            return DeviceVerdict(filter="topology", reason=no_nvlink_set(ask.count, ask.kind))
     worst = UNKNOWN if UNKNOWN in links.values() else min(links.values(), default=None)
     return DeviceVerdict(tuple(picks[index] for index in range(len(want.asks))), worst)
 
@@ -121,7 +121,7 @@ def granted_devices(
     )
 
 
-def leased(node: NodeView) -> tuple[Granted, ...]:
+def leased_devices(node: NodeView) -> tuple[Granted, ...]:
     """Return all of the node's bookable devices, as granted to a whole-node lease."""
     if node.board is None:
         return ()

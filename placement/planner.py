@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Protocol
 
-from rmctl.placement.claims import Granted, granted_devices, leased
+from rmctl.placement.claims import Granted, granted_devices, leased_devices
 from rmctl.placement.context import PlanContext, context_of
 from rmctl.placement.criteria import ranking_key, violations
 from rmctl.placement.filters import Rejection, refusal
@@ -217,7 +217,7 @@ class Cascade:
         node = self.fleet.node(best.node)
         assert node is not None
         if self.request.lease:
-            return Placed(best.node, tier.name, best.violated, leased(node))
+            return Placed(best.node, tier.name, best.violated, leased_devices(node))
         return Placed(best.node, tier.name, best.violated, self._devices_on(node, tier))
 
     def _devices_on(self, node: NodeView, tier: TierPolicy) -> tuple[Granted, ...]:

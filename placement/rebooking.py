@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import NamedTuple
 
-from rmctl.placement.claims import granted_devices, leased
+from rmctl.placement.claims import granted_devices, leased_devices
 from rmctl.placement.context import context_of
 from rmctl.placement.criteria import violations
 from rmctl.placement.filters import refusal
@@ -55,7 +55,7 @@ def _keep_member(request: Request, placement: CurrentPlacement, fleet: FleetView
         if refusal(request, view, context) is None:
             violated = violations(request, node)
             if request.lease:
-                return Placed(node.name, tier.name, violated, leased(node))
+                return Placed(node.name, tier.name, violated, leased_devices(node))
             devices = granted_devices(request, view, binpack=tier.packing == "binpack", plugins=context.plugins)
             return Placed(node.name, tier.name, violated, devices)
     return None

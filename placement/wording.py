@@ -53,7 +53,7 @@ def short_of(free: str, needed: str, condition: str = "") -> str:
     return f"has {free} free{condition}, {needed} needed"
 
 
-def short_of_joined(count: int, kind: str, *, reported: bool = True) -> str:
+def no_nvlink_set(count: int, kind: str, *, reported: bool = True) -> str:
     """Describe a missing NVLink set. `reported` is False if the node reports no links between the devices."""
     unknown = "" if reported else ": it reports no links between them"
     return f"has no free set of {count} {kind} connected by NVLink{unknown}"

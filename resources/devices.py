@@ -11,8 +11,8 @@ WHOLE = 1000
 ID = re.compile(r"[!-+\--~]{1,253}", re.ASCII)
 """Printable ASCII without spaces or commas, because device ids are passed to jobs as a comma-separated list."""
 CLASS = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?", re.ASCII)
-IDS = "1 to 253 printable ASCII characters without spaces or commas"
-CLASSES = "1 to 63 letters, digits, dots, dashes or underscores, starting and ending with a letter or digit"
+ID_RULE = "1 to 253 printable ASCII characters without spaces or commas"
+CLASS_RULE = "1 to 63 letters, digits, dots, dashes or underscores, starting and ending with a letter or digit"
 MOST_NUMA = 65535
 
 

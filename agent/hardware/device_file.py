@@ -10,7 +10,7 @@ from typing import Any
 from rmctl.agent.errors import InvalidSettings
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import MOST_DEVICES, device_to_wire
-from rmctl.resources.devices import CLASS, CLASSES, ID, IDS, MOST_NUMA, Device
+from rmctl.resources.devices import CLASS, CLASS_RULE, ID, ID_RULE, MOST_NUMA, Device
 from rmctl.resources.selectors import spelling
 
 FIELDS = frozenset({"id", "class", "attributes", "healthy", "bookable", "numa", "parent", "links"})
@@ -96,15 +96,15 @@ def _device(entry: Any, where: str) -> Device:
     if numa is not None and (type(numa) is not int or not 0 <= numa <= MOST_NUMA):
         raise InvalidFile(f"{where}.numa: expected an integer from 0 to {MOST_NUMA}")
     parent = entry.get("parent")
-    name = _string(entry.get("id"), ID, IDS, f"{where}.id")
+    name = _string(entry.get("id"), ID, ID_RULE, f"{where}.id")
     return Device(
         id=name,
-        kind=_string(entry.get("class"), CLASS, CLASSES, f"{where}.class"),
+        kind=_string(entry.get("class"), CLASS, CLASS_RULE, f"{where}.class"),
         attributes=_attributes(entry.get("attributes", {}), f"{where}.attributes"),
         healthy=_flag(entry, "healthy", where),
         bookable=_flag(entry, "bookable", where),
         numa=numa,
-        parent=None if parent is None else _string(parent, ID, IDS, f"{where}.parent"),
+        parent=None if parent is None else _string(parent, ID, ID_RULE, f"{where}.parent"),
         links=_links(entry.get("links", {}), name, f"{where}.links"),
     )
 

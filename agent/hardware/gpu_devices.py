@@ -20,7 +20,7 @@ class GpuHealth(NamedTuple):
     reason: str = ""
 
     @property
-    def well(self) -> bool:
+    def healthy(self) -> bool:
         return not self.reason
 
 
@@ -48,7 +48,7 @@ class Gpu(NamedTuple):
     capability: str | None = None
     cuda_major: int | None = None
     mig_capable: bool = False
-    parts: tuple[MigInstance, ...] | None = None
+    mig_instances: tuple[MigInstance, ...] | None = None
     health: GpuHealth = GpuHealth()
     links: Mapping[str, str] = NO_LINKS
     """The link type to each other GPU, by ID: NV, PIX, PXB, PHB, NODE or SYS."""
@@ -70,9 +70,9 @@ def _devices(gpu: Gpu) -> Iterator[Device]:
         "migCapable": gpu.mig_capable,
         "cuda.driver.major": gpu.cuda_major,
     }
-    healthy = gpu.health.well
-    if not gpu.parts:
-        mig_disabled = gpu.parts is None
+    healthy = gpu.health.healthy
+    if not gpu.mig_instances:
+        mig_disabled = gpu.mig_instances is None
         yield Device(
             gpu.id,
             GPU,
@@ -83,7 +83,7 @@ def _devices(gpu: Gpu) -> Iterator[Device]:
             links=dict(gpu.links),
         )
         return
-    for instance in gpu.parts:
+    for instance in gpu.mig_instances:
         instance_attributes = attributes | {
             "gpuProduct": instance.product,
             "vramGiB": _gib(instance.memory),
@@ -93,7 +93,7 @@ def _devices(gpu: Gpu) -> Iterator[Device]:
             instance.id,
             GPU,
             _to_text(instance_attributes),
-            healthy=healthy and instance.health.well,
+            healthy=healthy and instance.health.healthy,
             numa=gpu.numa,
             parent=gpu.id,
         )

@@ -16,26 +16,26 @@ from rmctl.agent.hardware.gpu_devices import Gpu, GpuHealth, MigInstance, device
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import MOST_DEVICES, device_to_wire
 
-CHECK_SECONDS = 5.0
+POLL_INTERVAL_SECONDS = 5.0
 TIMEOUT_SECONDS = 20.0
 """Timeout for the initial GPU query. The agent must manage its jobs even if the driver hangs."""
 log = structlog.get_logger()
 LIBRARY = "libnvidia-ml.so.1"
 SYSFS = Path("/sys/bus/pci/devices")
 MOST_EVENTS = 100
-PROGRAMS_FAULT = frozenset({13, 31, 43, 45, 68, 109})
+APPLICATION_XIDS = frozenset({13, 31, 43, 45, 68, 109})
 """Xid errors that a faulty application causes on a healthy GPU."""
-CONTAINED = frozenset({63, 94, 154})
+CONTAINED_XIDS = frozenset({63, 94, 154})
 """Xids that leave the GPU usable: a row remapping, an error contained to one application, and a recovery hint."""
 WHOLE_GPU = 0xFFFFFFFF
 """The MIG instance ID in events that apply to the whole GPU."""
-RECOVERY = {
+RECOVERY_ACTIONS = {
     1: "a GPU reset", 2: "a reboot", 3: "a GPU reset after its jobs have exited",
     4: "a GPU reset after its jobs have exited", 5: "an NVLink domain restart", 6: "a bus reset",
     7: "a reboot",
 }  # fmt: skip
 """Descriptions of the driver's GPU recovery actions."""
-LEVELS = {10: "PIX", 20: "PXB", 30: "PHB", 40: "NODE", 50: "SYS"}
+TOPOLOGY_LEVELS = {10: "PIX", 20: "PXB", 30: "PHB", 40: "NODE", 50: "SYS"}
 ARCHITECTURES = {
     2: "kepler", 3: "maxwell", 4: "pascal", 5: "volta", 6: "turing", 7: "ampere", 8: "ada", 9: "hopper",
     10: "blackwell", 13: "rubin",
@@ -43,7 +43,7 @@ ARCHITECTURES = {
 Answer = TypeVar("Answer")
 
 
-class Gpus:
+class GpuMonitor:
     """Polls the GPUs and passes them to `report`. After a driver error, the previous report remains in effect."""
 
     def __init__(self, report: Callable[[list[wire.Device]], None]) -> None:
@@ -67,13 +67,13 @@ class Gpus:
         if timeout.cancelled_caught and library is None:
             library = await anyio.to_thread.run_sync(Nvml.open, abandon_on_cancel=True)
         while library is not None:
-            await anyio.sleep(CHECK_SECONDS)
+            await anyio.sleep(POLL_INTERVAL_SECONDS)
             await self._check(library)
 
     async def _check(self, library: Nvml) -> None:
         try:
-            gpus = await anyio.to_thread.run_sync(library.cards, abandon_on_cancel=True)
-        except Unreadable as error:
+            gpus = await anyio.to_thread.run_sync(library.list_gpus, abandon_on_cancel=True)
+        except NvmlUnavailable as error:
             if not self._unreadable:
                 log.error("cannot read the GPUs; keeping the previous list", reason=str(error))
             self._unreadable = True
@@ -83,8 +83,8 @@ class Gpus:
         self._report([device_to_wire(device) for device in devices_of(gpus)[:MOST_DEVICES]])
 
     def _log_health(self, gpus: Sequence[Gpu]) -> None:
-        listed: list[Gpu | MigInstance] = [*gpus, *(instance for gpu in gpus for instance in gpu.parts or ())]
-        unhealthy = {device.id: device.health.reason for device in listed if not device.health.well}
+        listed: list[Gpu | MigInstance] = [*gpus, *(instance for gpu in gpus for instance in gpu.mig_instances or ())]
+        unhealthy = {device.id: device.health.reason for device in listed if not device.health.healthy}
         for name, reason in unhealthy.items():
             if self._unhealthy.get(name) != reason:
                 log.error("a GPU is unhealthy", gpu=name, reason=reason)
@@ -93,7 +93,7 @@ class Gpus:
         self._unhealthy = unhealthy
 
 
-class Unreadable(Exception):
+class NvmlUnavailable(Exception):
     """NVML itself failed, so the state of the GPUs is unknown."""
 
 
@@ -127,13 +127,13 @@ class Nvml:
             return None
         return cls(pynvml, sysfs)
 
-    def cards(self) -> list[Gpu]:
+    def list_gpus(self) -> list[Gpu]:
         """Return all GPUs, ordered by bus address. Raises NvmlUnavailable."""
         try:
             count = self._library.nvmlDeviceGetCount()
             driver = self._call_or_default(None, self._library.nvmlSystemGetCudaDriverVersion)
         except self._library.NVMLError as error:
-            raise Unreadable(str(error)) from error
+            raise NvmlUnavailable(str(error)) from error
         self._read_events()
         handles: dict[str, Any] = {}
         gpus: dict[str, Gpu] = {}
@@ -180,7 +180,7 @@ class Nvml:
             capability=None if capability is None else ".".join(map(str, capability)),
             cuda_major=None if driver is None else driver // 1000,
             mig_capable=mig is not None,
-            parts=self._mig_instances(name, handle)
+            mig_instances=self._mig_instances(name, handle)
             if mig is not None and mig[0] == library.NVML_DEVICE_MIG_ENABLE
             else None,
             health=health,
@@ -195,7 +195,7 @@ class Nvml:
         recovery = self._recovery(handle)
         if recovery is not None:
             self._xids = {key: xid for key, xid in self._xids.items() if key[0] != name}
-            return GpuHealth(f"the driver requires {RECOVERY.get(recovery, 'a repair')}" if recovery else "")
+            return GpuHealth(f"the driver requires {RECOVERY_ACTIONS.get(recovery, 'a repair')}" if recovery else "")
         xid = self._xids.get((name, WHOLE_GPU))
         if xid is not None:
             return GpuHealth(f"Xid {xid}")
@@ -251,7 +251,7 @@ class Nvml:
 
     def _topology_level(self, handle: Any, other: Any) -> str | None:
         try:
-            return LEVELS.get(self._library.nvmlDeviceGetTopologyCommonAncestor(handle, other))
+            return TOPOLOGY_LEVELS.get(self._library.nvmlDeviceGetTopologyCommonAncestor(handle, other))
         except self._library.NVMLError:
             return None
 
@@ -291,7 +291,7 @@ class Nvml:
                 name = _text(self._library.nvmlDeviceGetUUID(event.device))
             except self._library.NVMLError:
                 return
-            if event.eventData not in PROGRAMS_FAULT | CONTAINED:
+            if event.eventData not in APPLICATION_XIDS | CONTAINED_XIDS:
                 self._xids[name, event.gpuInstanceId] = event.eventData
 
     def _numa(self, bus: str) -> int | None:

@@ -15,7 +15,7 @@ INHERITED = ("PATH", "HOME", "USER", "LANG", "TZ")
 INHERITED_PREFIX = "LC_"
 RESERVED = ("RM_", "NORSK_")
 NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
-UUID_OF_GPU = re.compile(r"(GPU|MIG)-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+GPU_UUID = re.compile(r"(GPU|MIG)-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 """Matches the ID of a GPU or MIG instance."""
 
 
@@ -115,7 +115,7 @@ def build(
 
 def gpus_of(devices: Sequence[str]) -> tuple[str, ...]:
     """Return the NVIDIA GPUs among a job's devices."""
-    return tuple(device for device in devices if UUID_OF_GPU.fullmatch(device))
+    return tuple(device for device in devices if GPU_UUID.fullmatch(device))
 
 
 def _visible_gpus(devices: Sequence[str], node_gpus: Collection[str]) -> dict[str, str]:

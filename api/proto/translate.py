@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import get_args
 
 from rmctl.api.proto import agent_pb2 as wire
-from rmctl.resources.devices import CLASS, CLASSES, ID, IDS, Device
+from rmctl.resources.devices import CLASS, CLASS_RULE, ID, ID_RULE, Device
 from rmctl.resources.records.agent_report import Driver, Instance, InstanceState, Inventory, Nic
 from rmctl.resources.records.exits import CAUSES
 from rmctl.resources.records.images import DIGEST
@@ -170,9 +170,9 @@ def _devices(messages: Iterable[wire.Device]) -> tuple[Device, ...]:
     for message in messages:
         kind = getattr(message, "class")
         if not ID.fullmatch(message.id):
-            raise ValueError(f"inventory.devices.id: {message.id!r} is not {IDS}")
+            raise ValueError(f"inventory.devices.id: {message.id!r} is not {ID_RULE}")
         if not CLASS.fullmatch(kind):
-            raise ValueError(f"inventory.devices.class: {kind!r} is not {CLASSES}")
+            raise ValueError(f"inventory.devices.class: {kind!r} is not {CLASS_RULE}")
         if message.id in devices:
             raise ValueError(f'inventory.devices: "{message.id}" is listed twice')
         devices[message.id] = Device(

@@ -165,7 +165,7 @@ class Fleet:
             self._update_service(service)
         self._capacities = ledger.all_capacities(tx)
         self._blocks = ledger.all_blocks(tx)
-        self._devices = {node: board_of(devices) for node, devices in device_bookings.all_devices(tx).items()}
+        self._devices = {node: node_devices_of(devices) for node, devices in device_bookings.all_devices(tx).items()}
         self._facts = {facts.node: facts for facts in nodes.all_facts(tx)}
         self._unconnected = {name for name, facts in self._facts.items() if not facts.connected}
         for allocation in ledger.list_allocations(tx):  # before the nodes, so each sums its claims only once
@@ -204,7 +204,7 @@ class Fleet:
                     self._refresh_node(name)
                 case DevicesSet(node=name, devices=devices):
                     self._placements = max(self._placements, notification.number)
-                    self._devices[name] = board_of(devices)
+                    self._devices[name] = node_devices_of(devices)
                     self.touched.add(("node", name))
                     self._refresh_node(name)
                 case BlocksChanged(node=name, reasons=reasons):
@@ -406,12 +406,12 @@ def node_of(machine: LaunchRequest) -> NodeView:
         booted=False,
         labels={key: (value, "system") for key, value in machine.labels.items()},
         capacity=Amounts(*(machine.amounts.get(resource, 0) for resource in ("vcpu", "cores", "memory"))),
-        board=board_of(machine.devices),
+        board=node_devices_of(machine.devices),
         spare=spare_of(NodeSpec.model_validate(machine.spec), NodeStatus()),
     )
 
 
-def board_of(devices: Sequence[Device]) -> NodeDevices | None:
+def node_devices_of(devices: Sequence[Device]) -> NodeDevices | None:
     """Convert a node's devices to the placer's representation. Returns None if there are none."""
     if not devices:
         return None

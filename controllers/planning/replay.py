@@ -8,7 +8,7 @@ from typing import Any
 
 from rmctl.controllers import placement_requests
 from rmctl.controllers.current_catalogs import replayed_catalogs
-from rmctl.controllers.fleet.view import Fleet, board_of, claim_of, service_of, spare_of
+from rmctl.controllers.fleet.view import Fleet, claim_of, node_devices_of, service_of, spare_of
 from rmctl.controllers.kinds.job.placer import RECORDED_FIELDS, placement_request
 from rmctl.controllers.kinds.job.view import JobView, Sibling
 from rmctl.controllers.placement_requests import SiblingSpec
@@ -145,7 +145,7 @@ def _view(
                 capacity=Amounts(round(caps[0] * 1000), round(caps[1]), round(caps[2])),
                 images=frozenset(status.images),
                 spare=spare_of(spec, status),
-                board=board_of(devices.get(ref.name, ())),
+                board=node_devices_of(devices.get(ref.name, ())),
             )
         )
     return view

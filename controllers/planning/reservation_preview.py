@@ -20,7 +20,7 @@ from rmctl.controllers.messages import missing_pool
 from rmctl.controllers.planning.reader import PlanReader
 from rmctl.placement import FleetView, Placed, PoolPolicy, Ranked, Request, Unschedulable
 from rmctl.placement.amounts import SCALE
-from rmctl.placement.claims import granted_devices, leased
+from rmctl.placement.claims import granted_devices, leased_devices
 from rmctl.placement.gang import gang
 from rmctl.placement.rebooking import CurrentPlacement, keep_in_place
 from rmctl.placement.search.search import place
@@ -101,7 +101,9 @@ def _candidate(ranked: Ranked, request: Request, view: FleetView, policy: PoolPo
     node = view.node(ranked.node)
     assert node is not None
     tier = next(tier for tier in policy.tiers if tier.name == ranked.tier)
-    devices = leased(node) if request.lease else granted_devices(request, node, binpack=tier.packing == "binpack")
+    devices = (
+        leased_devices(node) if request.lease else granted_devices(request, node, binpack=tier.packing == "binpack")
+    )
     score = round(sum(ranked.key) / (1000 * SCALE), 6)
     return {"node": ranked.node, "atoms": [device.id for device in devices], "score": score}
 

@@ -11,18 +11,18 @@ from typing import Literal, NamedTuple
 
 from rmctl.placement.amounts import SCALE
 from rmctl.placement.devices.selection import (
-    EXACT,
+    MAX_EXHAUSTIVE_CANDIDATES,
     SelectionLimits,
     bits,
     broken_links,
-    keeps_limits,
-    pick_atoms,
+    pick_devices,
     pick_linked_sets,
+    within_limits,
     worst_link,
 )
 from rmctl.placement.devices.topology import NV, UNKNOWN, WHOLE, Topology
 from rmctl.placement.errors import InvalidRequest
-from rmctl.placement.wording import short_of, short_of_joined
+from rmctl.placement.wording import no_nvlink_set, short_of
 from rmctl.resources.quantities import plain
 from rmctl.resources.selectors import ANYTHING, Selector, formatted
 
@@ -207,7 +207,7 @@ def _pick_all(
     order = sorted(range(len(masks)), key=lambda index: _difficulty(want.asks[index], index))
     linked = [index for index in order if want.asks[index].topology == "nvlink-all" and want.asks[index].count > 1]
     picks: dict[int, tuple[int, ...]] = {}
-    if len(linked) > 1 and reduce(or_, (masks[index] for index in linked)).bit_count() <= EXACT:
+    if len(linked) > 1 and reduce(or_, (masks[index] for index in linked)).bit_count() <= MAX_EXHAUSTIVE_CANDIDATES:
         limits = _selection_limits([(want.asks[index], masks[index]) for index in order if index not in linked])
         joint = pick_linked_sets(layout, [(masks[index], want.asks[index].count) for index in linked], limits)
         if joint is None:
@@ -222,7 +222,7 @@ def _pick_all(
         if ask.units < WHOLE:
             chosen = _pick_share(layout, free, mask, limits, binpack=binpack)
         else:
-            chosen = pick_atoms(layout, mask, ask.count, limits)
+            chosen = pick_devices(layout, mask, ask.count, limits)
         picks[index] = chosen
         taken |= sum(1 << device for device in chosen)
     links = {index: worst_link(layout, chosen) for index, chosen in picks.items() if len(chosen) > 1}
@@ -236,11 +236,11 @@ def _explain_unlinked(layout: Topology, want: DeviceRequest, masks: list[int], l
     """Explain the first ask that has no NVLink set. If every ask has one, the asks conflict with each other."""
     for index in linked:
         ask = want.asks[index]
-        if worst_link(layout, pick_atoms(layout, masks[index], ask.count)) < NV:
+        if worst_link(layout, pick_devices(layout, masks[index], ask.count)) < NV:
             reported = any(layout.links[a][b] != UNKNOWN for a, b in combinations(bits(masks[index]), 2))
-            return short_of_joined(ask.count, ask.kind, reported=reported)
+            return no_nvlink_set(ask.count, ask.kind, reported=reported)
     ask = want.asks[linked[0]]
-    return f"{short_of_joined(ask.count, ask.kind)} in addition to the other requested devices"
+    return f"{no_nvlink_set(ask.count, ask.kind)} in addition to the other requested devices"
 
 
 def _pick_share(
@@ -256,7 +256,7 @@ def _pick_share(
         broken = broken_links(layout, device, unused) if unused >> device & 1 else ()
         return (free[device] if binpack else -free[device], broken, layout.positions[device])
 
-    return next((device,) for device in sorted(bits(mask), key=rank) if keeps_limits(1 << device, limits))
+    return next((device,) for device in sorted(bits(mask), key=rank) if within_limits(1 << device, limits))
 
 
 def _difficulty(ask: Ask, index: int) -> tuple[bool, bool, int, int]:

@@ -12,7 +12,7 @@ from operator import or_
 
 from rmctl.placement.devices.topology import LINKS, NV, Topology
 
-EXACT = 16
+MAX_EXHAUSTIVE_CANDIDATES = 16
 """Up to this many candidates, the search is exhaustive. Beyond it, sets are grown greedily from each device."""
 SelectionLimits = tuple[tuple[int, int], ...]
 """Pairs of a bitmask and the maximum number of its devices that may be taken, because other asks need the rest."""
@@ -20,7 +20,7 @@ SetRequest = tuple[int, int]
 """A bitmask of candidates, and the number of devices needed."""
 
 
-def pick_atoms(layout: Topology, mask: int, count: int, limits: SelectionLimits = ()) -> tuple[int, ...]:
+def pick_devices(layout: Topology, mask: int, count: int, limits: SelectionLimits = ()) -> tuple[int, ...]:
     """Return the best `count` candidates. At least one such set must satisfy the limits."""
     key = ("pick", mask, count, limits)
     picked: tuple[int, ...] | None = layout.memo.get(key)
@@ -34,10 +34,10 @@ def _pick_best(layout: Topology, mask: int, count: int, limits: SelectionLimits)
     if len(devices) == count:
         return devices
     if count == 1:
-        eligible = [device for device in devices if keeps_limits(1 << device, limits)]
+        eligible = [device for device in devices if within_limits(1 << device, limits)]
         return (min(eligible, key=lambda device: (broken_links(layout, device, mask), device)),)
-    if len(devices) <= EXACT:
-        sets = (subset for subset in combinations(devices, count) if not limits or keeps_limits(_mask(subset), limits))
+    if len(devices) <= MAX_EXHAUSTIVE_CANDIDATES:
+        sets = (subset for subset in combinations(devices, count) if not limits or within_limits(_mask(subset), limits))
         return min(sets, key=lambda subset: (-worst_link(layout, subset), count_numa_nodes(layout, subset), subset))
     return _best_grown_set(layout, mask, count, limits)
 
@@ -48,7 +48,7 @@ def _best_grown_set(layout: Topology, mask: int, count: int, limits: SelectionLi
     nearest = min(rank for device in bits(mask) for rank, others in enumerate(links[device]) if others & mask)
     best, worst, best_numa_count = 0, len(LINKS), 0
     for seed in bits(mask):
-        grown = _grow_set(layout, mask, count, seed, limits, worst) if keeps_limits(1 << seed, limits) else None
+        grown = _grow_set(layout, mask, count, seed, limits, worst) if within_limits(1 << seed, limits) else None
         if grown is None or grown[0] == best:
             continue
         subset, link = grown
@@ -145,7 +145,7 @@ def _can_pick(
     dead_ends: set[tuple[int, int]],
 ) -> bool:
     """Return True if the requests can be satisfied without the taken devices. `dead_ends` memoizes failures."""
-    if not keeps_limits(taken, limits):
+    if not within_limits(taken, limits):
         return False
     if not requests:
         return True
@@ -172,7 +172,7 @@ def _linked_sets(neighbors: list[int], mask: int, count: int, subset: int = 0) -
         yield from _linked_sets(neighbors, mask & neighbors[low.bit_length() - 1], count - 1, subset | low)
 
 
-def keeps_limits(subset: int, limits: SelectionLimits) -> bool:
+def within_limits(subset: int, limits: SelectionLimits) -> bool:
     return all((subset & mask).bit_count() <= limit for mask, limit in limits)
 
 

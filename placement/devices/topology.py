@@ -75,7 +75,7 @@ def node_devices(atoms: Iterable[Atom], links: Mapping[tuple[str, str], str] | N
     """Build a node's devices. `links` is keyed by unordered id pairs; missing or unrecognized links are unknown."""
     ordered = sorted(atoms)
     ids = tuple(device.id for device in ordered)
-    known = {frozenset(pair): rank_of(link_type) for pair, link_type in (links or {}).items()}
+    known = {frozenset(pair): link_rank(link_type) for pair, link_type in (links or {}).items()}
     parts = tuple(
         (device.kind, device.attributes, device.numa, device.healthy and device.bookable, device.position)
         for device in ordered
@@ -86,7 +86,7 @@ def node_devices(atoms: Iterable[Atom], links: Mapping[tuple[str, str], str] | N
     return NodeDevices(ids, _layout(parts, matrix), (parts, matrix))
 
 
-def rank_of(link_type: str) -> int:
+def link_rank(link_type: str) -> int:
     """Return the link type's index in LINKS. Variants such as NV4 and NV18 count as NV."""
     normalized = "NV" if link_type.startswith("NV") and link_type[2:].isdecimal() else link_type
     return LINKS.index(normalized) if normalized in LINKS else UNKNOWN

@@ -16,7 +16,7 @@ from rmctl.placement.devices.topology import WHOLE, Topology
 from rmctl.placement.index.classes import BucketKey, NodeClass
 from rmctl.placement.node import Claim, NodeView
 
-MOST_ATOMS = 16
+MAX_DEVICES = 16
 MOST_CLAIMS = 32
 MOST_VERDICTS = 1 << 22
 EXTRA_CACHED_AMOUNTS = 1024
@@ -45,11 +45,11 @@ class DeviceType(NamedTuple):
     free: tuple[int, ...]
 
 
-class DeviceAnswer(NamedTuple):
+class DeviceMatch(NamedTuple):
     """The result of matching a node's devices for one time window."""
 
-    refusal: str
-    has: Figures
+    rejection: str
+    total: Figures
     used: Figures
     topology: int
 
@@ -95,8 +95,8 @@ class Calendar:
         self._types_by_offset: list[tuple[int, DeviceType]] = []
         self._verdicts: Numbers = np.full(FEWEST, -1, np.int64)
         self._filled = 0
-        self._match_ids: dict[DeviceAnswer, int] = {}
-        self._matches: list[DeviceAnswer] = []
+        self._match_ids: dict[DeviceMatch, int] = {}
+        self._matches: list[DeviceMatch] = []
         self._pairs: Numbers = np.full((FEWEST, 8), -1, np.int64)
 
     def put(self, node: NodeView, amounts: NodeWithoutDevices) -> None:
@@ -105,7 +105,7 @@ class Calendar:
         assert board is not None
         timed = [claim for claim in node.claims.values() if claim.devices and claim.timed]
         whole = all(units == WHOLE for claim in timed for _, units in claim.devices)
-        if len(timed) > MOST_CLAIMS or len(board.ids) > MOST_ATOMS or not whole:
+        if len(timed) > MOST_CLAIMS or len(board.ids) > MAX_DEVICES or not whole:
             self.drop(node.name)
             self.odd.add(node.name)
             return
@@ -181,10 +181,10 @@ class Calendar:
         free = tuple(0 if mask >> index & 1 else units for index, units in enumerate(device_type.free))
         verdict = match_devices(device_type.layout, free, self.want, device_type.labels, binpack=True)
         if verdict.filter:
-            device_match = DeviceAnswer(verdict.reason, (), (), NEUTRAL)
+            device_match = DeviceMatch(verdict.reason, (), (), NEUTRAL)
         else:
             used, total = count_units(self.want, device_type.layout, free)
-            device_match = DeviceAnswer("", total, used, verdict.score)
+            device_match = DeviceMatch("", total, used, verdict.score)
         number = self._match_ids.setdefault(device_match, len(self._matches))
         if number == len(self._matches):
             self._matches.append(device_match)

@@ -27,7 +27,7 @@ _counts = prepared(
 )
 
 
-class Alike(NamedTuple):
+class DeviceGroup(NamedTuple):
     """A node's bookable devices that have identical attributes. `free` counts those that are healthy and unbooked."""
 
     node: str
@@ -38,8 +38,10 @@ class Alike(NamedTuple):
     unhealthy: int
 
 
-def list_all(tx: Tx) -> tuple[Alike, ...]:
-    return tuple(Alike(node, sort, _read_model(text), *numbers) for node, sort, text, *numbers in tx.execute(_counts))
+def list_all(tx: Tx) -> tuple[DeviceGroup, ...]:
+    return tuple(
+        DeviceGroup(node, sort, _read_model(text), *numbers) for node, sort, text, *numbers in tx.execute(_counts)
+    )
 
 
 def model_of(attributes: Mapping[str, str]) -> str:

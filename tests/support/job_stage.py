@@ -8,7 +8,7 @@ from typing import Any
 from rmctl.controllers.disruption import Budget
 from rmctl.controllers.expansion import INSTANCE_FINALIZER, run_fingerprint
 from rmctl.controllers.fleet.changes import FreeSlot, Release, Reserve, TakeSlot
-from rmctl.controllers.fleet.view import board_of, claim_of, node_of
+from rmctl.controllers.fleet.view import claim_of, node_devices_of, node_of
 from rmctl.controllers.kinds.job.controller import JobController
 from rmctl.controllers.kinds.job.view import JobView, NodeState, Sibling, _sibling
 from rmctl.controllers.kinds.migration import MigrationController, MigrationView
@@ -154,7 +154,7 @@ class Stage:
         view = self.fleet.node(name)
         assert view is not None
         self.nodes[name] = NodeState(name)
-        self.fleet.put_node(replace(view, booted=True, board=board_of(devices)))
+        self.fleet.put_node(replace(view, booted=True, board=node_devices_of(devices)))
         return self
 
     def sibling(

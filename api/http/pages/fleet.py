@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.api.http.envelope import printable
-from rmctl.api.http.pages.parts.devices import Model, count_models
+from rmctl.api.http.pages.parts.devices import DeviceModelCount, count_models
 from rmctl.api.http.pages.parts.entries import Row, read_rows
 from rmctl.api.http.pages.render import format_vcpu, page_url
 from rmctl.api.http.presenters.base import Tiers
@@ -68,7 +68,7 @@ class Fleet(NamedTuple):
     pools: tuple[PoolTiers, ...]
     pool: str
     """The pool that the page is filtered to, or empty."""
-    devices: tuple[Model, ...]
+    devices: tuple[DeviceModelCount, ...]
     shows_names: bool
 
 

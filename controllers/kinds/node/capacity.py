@@ -16,7 +16,7 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.values import changed
 
 GPU = "gpu"
-REMEMBERED_SECONDS = 86400.0
+DEVICE_HISTORY_SECONDS = 86400.0
 
 
 def amounts(
@@ -94,7 +94,7 @@ def devices_for_placement(
     since = {
         name: healthy_at
         for name, healthy_at in status.devices_well_since.items()
-        if now - healthy_at < REMEMBERED_SECONDS
+        if now - healthy_at < DEVICE_HISTORY_SECONDS
     }
     absent = {name: healthy_at for name, healthy_at in since.items() if name not in listed_before}
     unhealthy_before = {device.id for device in before if not device.healthy} | absent.keys()

@@ -21,7 +21,14 @@ from rmctl.placement import (
     plan,
 )
 from rmctl.placement.amounts import SCALE
-from rmctl.placement.devices.selection import EXACT, bits, count_numa_nodes, keeps_limits, pick_atoms, worst_link
+from rmctl.placement.devices.selection import (
+    MAX_EXHAUSTIVE_CANDIDATES,
+    bits,
+    count_numa_nodes,
+    pick_devices,
+    within_limits,
+    worst_link,
+)
 from rmctl.resources.selectors import parse_devices
 from tests.support.placement_cards import a_gpu_node, cards, gpus
 from tests.support.placement_worlds import LOCAL, ONE_TIER, a_claim, a_fleet, a_node, a_request
@@ -347,7 +354,7 @@ def test_beyond_sixteen_candidates_a_set_is_grown_from_every_seed(links, numa, c
     """Devices are added by their worst link to the set. Ties prefer the seed's NUMA node."""
     every = dict.fromkeys(combinations(range(20), 2), "SYS") | links
     layout = cards(20, links=every, numa=numa).layout
-    assert pick_atoms(layout, (1 << 20) - 1, 3) == chosen
+    assert pick_devices(layout, (1 << 20) - 1, 3) == chosen
 
 
 def grown(layout, mask, count, limits, seed):
@@ -357,7 +364,7 @@ def grown(layout, mask, count, limits, seed):
         candidates = [
             atom
             for atom in bits(mask)
-            if atom not in chosen and keeps_limits(sum(1 << a for a in (*chosen, atom)), limits)
+            if atom not in chosen and within_limits(sum(1 << a for a in (*chosen, atom)), limits)
         ]
         if not candidates:
             return None
@@ -374,16 +381,16 @@ def test_greedy_search_matches_the_reference_implementation():
         layout = cards(20, links=links, numa=[draw.choice((0, 1, None)) for _ in range(20)]).layout
         mask, count = (1 << 20) - 1 - (1 << draw.randrange(20)), draw.randint(2, 9)
         limits = tuple((draw.getrandbits(20), draw.randint(0, 6)) for _ in range(draw.choice((0, 1, 3))))
-        seeds = (grown(layout, mask, count, limits, seed) for seed in bits(mask) if keeps_limits(1 << seed, limits))
+        seeds = (grown(layout, mask, count, limits, seed) for seed in bits(mask) if within_limits(1 << seed, limits))
         full = [some for some in seeds if some is not None]
         if full:
             best = min(full, key=lambda some: (-worst_link(layout, some), count_numa_nodes(layout, some), some))
-            assert pick_atoms(layout, mask, count, limits) == best
+            assert pick_devices(layout, mask, count, limits) == best
 
 
 def test_large_device_count_is_handled_quickly():
     layout = cards(512, links="?", numa=[at % 2 for at in range(512)]).layout
-    assert pick_atoms(layout, (1 << 512) - 1, 200) == tuple(at for at in range(512) if layout.numa[at] == 0)[:200]
+    assert pick_devices(layout, (1 << 512) - 1, 200) == tuple(at for at in range(512) if layout.numa[at] == 0)[:200]
 
 
 @pytest.mark.req("PA14")
@@ -400,11 +407,11 @@ def test_up_to_sixteen_candidates_the_pick_is_the_best_of_all_sets():
             combinations(range(8), 4),
             key=lambda some: (-worst_link(layout, some), count_numa_nodes(layout, some), some),
         )
-        assert pick_atoms(layout, 255, 4) == best
+        assert pick_devices(layout, 255, 4) == best
 
 
 def test_exact_search_limit_is_sixteen():
-    assert EXACT == 16
+    assert MAX_EXHAUSTIVE_CANDIDATES == 16
 
 
 def test_identical_machines_share_their_layout():

@@ -10,11 +10,11 @@ from rmctl.controllers.fleet.status_index import StatusEntry
 from rmctl.resources.devices import WHOLE
 from rmctl.resources.names import shown
 from rmctl.store.capacity import device_bookings, device_counts, ledger
-from rmctl.store.capacity.device_counts import Alike, model_of
+from rmctl.store.capacity.device_counts import DeviceGroup, model_of
 from rmctl.store.db.transaction import Tx
 
 
-class Model(NamedTuple):
+class DeviceModelCount(NamedTuple):
     """Device counts for one model in one pool."""
 
     pool: str
@@ -26,7 +26,7 @@ class Model(NamedTuple):
     unhealthy_on: tuple[str, ...]
 
 
-class User(NamedTuple):
+class DeviceUser(NamedTuple):
     """The holder of a device booking. `starts_at` is 0 unless the booking starts in the future."""
 
     name: str
@@ -39,12 +39,12 @@ class NodeDevice(NamedTuple):
     id: str
     model: str
     state: str
-    users: tuple[User, ...]
+    users: tuple[DeviceUser, ...]
 
 
-def count_models(tx: Tx, nodes: Iterable[StatusEntry]) -> tuple[Model, ...]:
+def count_models(tx: Tx, nodes: Iterable[StatusEntry]) -> tuple[DeviceModelCount, ...]:
     pools = {node.stored_name: node.pool for node in nodes}
-    groups: dict[tuple[str, str], list[Alike]] = {}
+    groups: dict[tuple[str, str], list[DeviceGroup]] = {}
     for alike in device_counts.list_all(tx):
         if alike.node in pools:
             groups.setdefault((pools[alike.node], f"{alike.sort} {alike.model}".strip()), []).append(alike)
@@ -55,12 +55,14 @@ def count_models(tx: Tx, nodes: Iterable[StatusEntry]) -> tuple[Model, ...]:
             sum(entry.unhealthy for entry in group),
             sorted({entry.node for entry in group if entry.unhealthy}),
         )
-        models.append(Model(pool, name, number, number - free - unhealthy, free, unhealthy, tuple(unhealthy_nodes)))
+        models.append(
+            DeviceModelCount(pool, name, number, number - free - unhealthy, free, unhealthy, tuple(unhealthy_nodes))
+        )
     return tuple(models)
 
 
 def list_devices(tx: Tx, node: str) -> tuple[NodeDevice, ...]:
-    users: dict[str, list[User]] = {}
+    users: dict[str, list[DeviceUser]] = {}
     for allocation in ledger.list_allocations(tx, node=node):
         owner, future_start = (
             allocation.owner,
@@ -68,7 +70,7 @@ def list_devices(tx: Tx, node: str) -> tuple[NodeDevice, ...]:
         )
         for booking in allocation.devices:
             href = page_url(owner.kind, owner.name, owner.project)
-            user = User(shown(owner.kind, owner.name), booking.units * 100 / WHOLE, future_start, href)
+            user = DeviceUser(shown(owner.kind, owner.name), booking.units * 100 / WHOLE, future_start, href)
             users.setdefault(booking.device, []).append(user)
     devices = []
     for device in device_bookings.devices_of(tx, node):
