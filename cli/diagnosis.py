@@ -20,14 +20,14 @@ from rmctl.resources.records.messages import abridged
 from rmctl.resources.version import is_older
 
 MIB = 1024 * 1024
-LOW_BYTES = 256 * MIB
-LEAST_BYTES = 32 * MIB
-STALE_SECONDS = 26 * 3600
-LATE_SECONDS = 30.0
-SKEW_SECONDS = 2.0
-PINNED_FRAMES = 2000
+LOW_DISK_BYTES = 256 * MIB
+MIN_DISK_BYTES = 32 * MIB
+MAX_BACKUP_AGE_SECONDS = 26 * 3600
+MAX_QUEUE_DELAY_SECONDS = 30.0
+MAX_CLOCK_SKEW_SECONDS = 2.0
+MAX_PINNED_FRAMES = 2000
 MAX_NAMED_AGENTS = 10
-OLDEST_PYTHON = (3, 11)
+MIN_PYTHON = (3, 11)
 MISMATCHES = {
     "StaleDatabase": "this database was superseded by a restore, and these agents have switched to the restored one",
     "ForeignDatabase": "these agents belong to another database",
@@ -52,7 +52,7 @@ def database(facts: dict[str, Any]) -> Iterator[Finding]:
     yield Finding(state, "log", f"{size_of(size)} (limit {size_of(limit)})")
     behind = int(facts.get("logFrames") or 0) - int(facts.get("logFramesDone") or 0)
     pinned = f"a long-running read is pinning {behind} pages in the log" if behind else "no long-running reads"
-    yield Finding("warn" if behind > PINNED_FRAMES else "ok", "readers", pinned)
+    yield Finding("warn" if behind > MAX_PINNED_FRAMES else "ok", "readers", pinned)
     yield from _corrupt_rows(facts)
     yield _backup(facts)
     network = facts.get("networkFileSystem")
@@ -91,20 +91,20 @@ def _backup(facts: dict[str, Any]) -> Finding:
     at, now = parse_timestamp(last.get("at")), parse_timestamp(facts.get("now"))
     age = (now - at) if at is not None and now is not None else 0.0
     message = f"verified {format_duration(age)} ago, revision {last.get('revision')}, {last.get('where')}"
-    return Finding("warn" if age > STALE_SECONDS else "ok", "backup", message)
+    return Finding("warn" if age > MAX_BACKUP_AGE_SECONDS else "ok", "backup", message)
 
 
 def _disk(free: int, size: int) -> Finding:
     message = f"{size_of(free)} free; the database uses {size_of(size)}"
     return Finding(
-        "FAIL" if free < LEAST_BYTES else "warn" if free < max(LOW_BYTES, 2 * size) else "ok", "disk", message
+        "FAIL" if free < MIN_DISK_BYTES else "warn" if free < max(LOW_DISK_BYTES, 2 * size) else "ok", "disk", message
     )
 
 
 def _pending_work(facts: dict[str, Any]) -> Iterator[Finding]:
     delay = float(facts.get("oldestDueSeconds") or 0)
     message = f"{facts.get('queueDepth')} queued, the oldest overdue by {format_duration(delay)}"
-    yield Finding("warn" if delay > LATE_SECONDS else "ok", "queue", message)
+    yield Finding("warn" if delay > MAX_QUEUE_DELAY_SECONDS else "ok", "queue", message)
     indeterminate = int(facts.get("effectsIndeterminate") or 0)
     if indeterminate:
         yield Finding("warn", "effects", f"{indeterminate} with an unknown outcome; see `rmctl effects`")
@@ -159,7 +159,9 @@ def server_clock(facts: dict[str, Any], now: float) -> Finding:
     if at is None:
         return Finding("warn", "clock", "the server did not report its time")
     skew = abs(now - at)
-    return Finding("warn" if skew > SKEW_SECONDS else "ok", "clock", f"{format_duration(skew)} skew from this machine")
+    return Finding(
+        "warn" if skew > MAX_CLOCK_SKEW_SECONDS else "ok", "clock", f"{format_duration(skew)} skew from this machine"
+    )
 
 
 def stopped_server(session: Session, data: Path | None, unreachable: str) -> list[Finding]:
@@ -183,7 +185,7 @@ def machine(session: Session, facts: dict[str, Any] | None, data: Path | None) -
 
 def _python() -> Finding:
     version = ".".join(map(str, sys.version_info[:3]))
-    return Finding("ok" if sys.version_info >= OLDEST_PYTHON else "FAIL", "python", f"{version}, {sys.executable}")
+    return Finding("ok" if sys.version_info >= MIN_PYTHON else "FAIL", "python", f"{version}, {sys.executable}")
 
 
 def _import_paths() -> Iterator[Finding]:

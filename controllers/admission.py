@@ -24,7 +24,7 @@ from rmctl.resources.kinds.job_references import PREFIX, JobReference, job_refer
 from rmctl.resources.kinds.launch_rules import launch_warnings
 from rmctl.resources.kinds.node import NodeSpec, SpareSpec
 from rmctl.resources.kinds.node_service import PROJECT, NodeServiceSpec
-from rmctl.resources.kinds.pool import FENCE_MARGIN_SECONDS, LEAST_FENCE_SECONDS, Disconnect, PoolSpec
+from rmctl.resources.kinds.pool import FENCE_MARGIN_SECONDS, MIN_FENCE_SECONDS, Disconnect, PoolSpec
 from rmctl.resources.kinds.reservation import ReservationSpec
 from rmctl.resources.kinds.spare_pool import SparePoolSpec
 from rmctl.resources.kinds.template import TemplateSpec
@@ -42,7 +42,7 @@ NOT_ENABLED = "node services are experimental and are not enabled on this server
 ENABLE = "add experimental.nodeServices = true at the top of the `rmctl server --config` file, and restart the server"
 NO_ADDRESSES = "node services cannot reference job addresses"
 FENCE_MARGIN_TEXT = format_duration(FENCE_MARGIN_SECONDS)
-MIN_LOST_SECONDS_TEXT = f"{FENCE_MARGIN_SECONDS + LEAST_FENCE_SECONDS:g}"
+MIN_LOST_SECONDS_TEXT = f"{FENCE_MARGIN_SECONDS + MIN_FENCE_SECONDS:g}"
 
 
 class Lookups(Protocol):

@@ -12,7 +12,7 @@ from functools import lru_cache
 from rmctl.placement.amounts import RESOURCES, Amounts
 from rmctl.resources.quantities import plain
 
-MOST_GROUPS = 5
+MAX_LISTED_REASONS = 5
 PLURAL_VERBS = {"has": "have", "is": "are", "lacks": "lack"}
 """Every reason starts with one of these verbs."""
 SHARED = "is in use by other jobs, exclusive use needed"
@@ -24,7 +24,7 @@ def no_node_fits(reason_counts: Mapping[str, int], nodes: int) -> str:
     `reason_counts` holds the node count per reason, most common first. At most five reasons are listed, and a final
     clause counts the pool's remaining nodes.
     """
-    named = list(reason_counts.items())[:MOST_GROUPS]
+    named = list(reason_counts.items())[:MAX_LISTED_REASONS]
     clauses = [_clause(reason, count) for reason, count in named]
     others = nodes - sum(count for _, count in named)
     if others:

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from functools import lru_cache
 
-LAST = 253402214400.0
+MAX_TIMESTAMP = 253402214400.0
 """9999-12-31T00:00:00Z. Later times cannot be written as RFC 3339 in every time zone."""
 OUTSIDE = "must be between 1970-01-01T00:00:00Z and 9999-12-31T00:00:00Z"
 
@@ -54,7 +54,7 @@ def instant(value: object) -> float:
         return _parsed(value)
     if isinstance(value, bool) or not isinstance(value, int | float):
         return timestamp(value)
-    if not 0 <= value <= LAST:
+    if not 0 <= value <= MAX_TIMESTAMP:
         raise ValueError(OUTSIDE)
     return float(value)
 
@@ -78,6 +78,6 @@ def _parsed(text: str) -> float:
         seconds = parsed.timestamp()
     except (OverflowError, ValueError):
         raise ValueError(OUTSIDE) from None
-    if not 0 <= seconds <= LAST:
+    if not 0 <= seconds <= MAX_TIMESTAMP:
         raise ValueError(OUTSIDE)
     return seconds

@@ -109,14 +109,14 @@ def _since(*, of_kind: bool, of_project: bool) -> Statement:
     return prepared(query.order_by(changes.c.revision).limit(bindparam("limit")))
 
 
-def compact(tx: Tx, keep: int, most: int | None = None) -> int:
+def compact(tx: Tx, keep: int, batch_size: int | None = None) -> int:
     """Delete all but the newest `keep` revisions, oldest first and at most `batch_size`. Returns the number deleted.
 
     The newest revision is always retained, so that `head` never decreases.
     """
     limit = head(tx) - max(keep, 1)
-    if most is not None:
-        limit = min(limit, oldest(tx) + most - 1)
+    if batch_size is not None:
+        limit = min(limit, oldest(tx) + batch_size - 1)
     return int(tx.write(delete(changes).where(changes.c.revision <= limit)).rowcount)
 
 

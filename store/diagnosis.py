@@ -27,7 +27,7 @@ from rmctl.store.resource_rows import corrupt_refs
 from rmctl.store.store import Store
 
 _stuck = select(runs.c.error).where(runs.c.state.in_(("pending", "running")), runs.c.error.is_not(None))
-SHOWN = 5
+MAX_LISTED_ROWS = 5
 
 
 def content(tx: Tx) -> Document:
@@ -125,5 +125,5 @@ def check(folder: Path) -> tuple[str, str]:
 def describe_corrupt_rows(rows: Sequence[str]) -> str:
     """Return a message that lists the corrupt rows and says how to recover."""
     count = "1 resource is corrupt" if len(rows) == 1 else f"{len(rows)} resources are corrupt"
-    more = ", …" if len(rows) > SHOWN else ""
-    return f"{count}: {', '.join(rows[:SHOWN])}{more}; restore a backup with rmctl restore"
+    more = ", …" if len(rows) > MAX_LISTED_ROWS else ""
+    return f"{count}: {', '.join(rows[:MAX_LISTED_ROWS])}{more}; restore a backup with rmctl restore"

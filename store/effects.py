@@ -42,7 +42,7 @@ from rmctl.store.queue import hashed
 LEASE_SECONDS = 120.0
 OPEN = or_(table.c.state == "pending", table.c.state == "indeterminate")
 UNWANTED = "no longer wanted"
-MAX_ERROR = 8192
+MAX_ERROR_LENGTH = 8192
 UNSURE_SECONDS = 5.0
 """How long an indeterminate effect waits before it is observed again."""
 UNREADABLE_SECONDS = 60.0
@@ -475,4 +475,4 @@ EFFECTS = CachedTable(table.c.uid, record_of, order_by=["created_at", "key"])
 
 def shortened(text: str) -> str:
     """Truncate the text to MAX_ERROR characters, adding an ellipsis if it was cut."""
-    return text if len(text) <= MAX_ERROR else text[:MAX_ERROR] + "…"
+    return text if len(text) <= MAX_ERROR_LENGTH else text[:MAX_ERROR_LENGTH] + "…"

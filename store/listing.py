@@ -180,7 +180,7 @@ _changed = prepared(
     select(changes.c.uid).where(changes.c.revision > bindparam("after"), changes.c.kind != "event").distinct()
 )
 _everything = prepared(select(table))
-MOST_NAMED = 500
+MAX_UIDS_PER_QUERY = 500
 """The maximum number of UIDs per query."""
 
 
@@ -196,5 +196,5 @@ def everything(tx: Tx) -> Any:
 
 def rows_of(tx: Tx, uids: Sequence[str]) -> Iterator[Any]:
     """Yield the rows of the given resources that still exist, in no particular order and without verifying them."""
-    for start in range(0, len(uids), MOST_NAMED):
-        yield from tx.execute(select(table).where(table.c.uid.in_(uids[start : start + MOST_NAMED])))
+    for start in range(0, len(uids), MAX_UIDS_PER_QUERY):
+        yield from tx.execute(select(table).where(table.c.uid.in_(uids[start : start + MAX_UIDS_PER_QUERY])))

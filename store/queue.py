@@ -34,7 +34,7 @@ LEASE_SECONDS = 120.0
 MIN_LEASE_SECONDS = 0.3
 FAILING_SECONDS = 1.0
 """The minimum interval between reconciles of a failing key, no matter how often it is enqueued."""
-RERUNS = 5
+MAX_CONFLICT_RETRIES = 5
 """The number of consecutive conflicts that are retried immediately. Further conflicts count as errors."""
 MAIN, DEFINED, BULK = 0, 1, 2
 """Queue lanes for built-in kinds, custom kinds, and the keys of a large apply."""
@@ -300,7 +300,7 @@ def _failure_delay(delay: float, *, enqueued: bool) -> float:
 def rerun(tx: Tx, claim: Claim, delay: float) -> None:
     """Retry after a conflict: immediately up to RERUNS times in a row, then like `fail` with `delay`."""
     conflicts = claim.conflicts + 1
-    if conflicts > RERUNS:
+    if conflicts > MAX_CONFLICT_RETRIES:
         fail(tx, claim, delay, conflicts=conflicts)
     else:
         _end_claim(tx, claim, at=tx.now, errors=claim.errors, conflicts=conflicts)

@@ -26,11 +26,11 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt, TooLarge
 from rmctl.store.specs.texts import document_in_log, shortened
 
-MAX_DOCUMENT = 1024 * 1024
+MAX_DOCUMENT_BYTES = 1024 * 1024
 AnyResource = Resource[Any, Any]
 T = TypeVar("T")
 CACHED_TEXTS = 4096
-LONGEST_CACHED = 8192
+MAX_CACHED_LENGTH = 8192
 """The maximum length of a JSON string whose parsed value is cached."""
 _family = prepared(
     select(resources).where(
@@ -124,8 +124,8 @@ def change_of(tx: Tx, resource: AnyResource) -> str:
 
 
 def _bounded(field: str, text: str) -> str:
-    if len(text) * 4 > MAX_DOCUMENT and len(text.encode()) > MAX_DOCUMENT:
-        raise TooLarge(field, len(text.encode()), MAX_DOCUMENT)
+    if len(text) * 4 > MAX_DOCUMENT_BYTES and len(text.encode()) > MAX_DOCUMENT_BYTES:
+        raise TooLarge(field, len(text.encode()), MAX_DOCUMENT_BYTES)
     return text
 
 
@@ -187,7 +187,7 @@ RESOURCES = CachedResources(parse=resource_of, serialize=row_of)
 def cached(parse: Callable[[Any, str], T]) -> Callable[[Any, str], T]:
     """Memoize a parser for short strings. The results are shared, so they must be treated as immutable."""
     fast = lru_cache(CACHED_TEXTS)(parse)
-    return lambda model, text: fast(model, text) if len(text) <= LONGEST_CACHED else parse(model, text)
+    return lambda model, text: fast(model, text) if len(text) <= MAX_CACHED_LENGTH else parse(model, text)
 
 
 @cached

@@ -23,7 +23,7 @@ from rmctl.store.effects import shortened
 from rmctl.store.errors import EffectMismatch
 from rmctl.store.notifications import RunCancelled, RunDue
 
-LISTED = 1000
+DEFAULT_LIST_LIMIT = 1000
 
 
 def ensure(tx: Tx, owner: Resource[Any, Any], request: RunRequest) -> RunRecord:
@@ -157,7 +157,12 @@ def active_keys(tx: Tx, uid: str) -> list[str]:
 
 
 def list_all(
-    tx: Tx, *, project: str = "", begins: str = "", limit: int = LISTED, projects: Collection[str] | None = None
+    tx: Tx,
+    *,
+    project: str = "",
+    begins: str = "",
+    limit: int = DEFAULT_LIST_LIMIT,
+    projects: Collection[str] | None = None,
 ) -> tuple[tuple[RunRecord, ...], int]:
     """Return up to `limit` runs, newest first, and the number omitted. Finished runs are omitted first.
 
@@ -295,10 +300,10 @@ def cancel(tx: Tx, run: RunRecord, why: str) -> None:
         events.add(tx, run.owner, run.uid, Event("WorkflowUncertain", message, "Warning"))
 
 
-def drop_old(tx: Tx, before: float, most: int) -> int:
+def drop_old(tx: Tx, before: float, limit: int) -> int:
     """Delete up to `limit` finished runs whose owners no longer exist, and return the number deleted."""
     owner = select(resources_table.c.uid).where(resources_table.c.uid == table.c.uid).exists()
-    statement = select(table.c.run_id).where(table.c.completed_at < before, ~owner).limit(most)
+    statement = select(table.c.run_id).where(table.c.completed_at < before, ~owner).limit(limit)
     old = [row.run_id for row in tx.execute(statement)]
     for target in (workflow_steps, table):
         tx.write(delete(target).where(target.c.run_id.in_(old)))

@@ -29,7 +29,7 @@ PULL_TIMEOUT_SECONDS = 6 * 3600.0
 """A pull also fails if the engine reports no progress for the duration of the regular call timeout."""
 MAX_API_VERSION = "1.45"
 """The newest Docker API version that this client was tested against. Later versions drop deprecated fields."""
-MAX_MESSAGE = 500
+MAX_MESSAGE_LENGTH = 500
 UNNAMED = "<none>"
 NOT_FOUND = 404
 PODMAN_API = "/libpod"
@@ -355,7 +355,7 @@ class Engine:
             raise self._connection_error(error) from error
         message = error_body.get("message") if isinstance(error_body, dict) else None
         error_type = EngineNotFound if response.status == NOT_FOUND else EngineError
-        raise error_type(str(message or f"{self._path} returned HTTP {response.status}")[:MAX_MESSAGE])
+        raise error_type(str(message or f"{self._path} returned HTTP {response.status}")[:MAX_MESSAGE_LENGTH])
 
     def _negotiate_version(self) -> str:
         """Return the path prefix for the API version, which is negotiated on the first call and then cached."""
@@ -384,9 +384,9 @@ class Engine:
         for line in self._lines(response):
             match _parse_json(line):
                 case {"errorDetail": {"message": message}} if message:
-                    failure = EngineError(str(message)[:MAX_MESSAGE])
+                    failure = EngineError(str(message)[:MAX_MESSAGE_LENGTH])
                 case {"error": message} if message:  # deprecated since API 1.48
-                    failure = EngineError(str(message)[:MAX_MESSAGE])
+                    failure = EngineError(str(message)[:MAX_MESSAGE_LENGTH])
                 case dict(report):
                     yield report
                     continue

@@ -36,7 +36,7 @@ PERMANENT_FAILURE_RETRY_SECONDS = 300.0
 """Retry delay after a permanent failure, which needs operator action."""
 BACKOFF_SECONDS = (5.0, 10.0, 20.0, 40.0, 60.0)
 """Retry delays after transient failures, by consecutive failure count. The last value repeats."""
-AT_ONCE = 2
+MAX_CONCURRENT_PULLS = 2
 PULL_FAILED, PULL_REFUSED = "PULL_FAILED", "PULL_REFUSED"
 NO_ENGINE = "this node has no container engine: install Docker or Podman, and enable its socket"
 T = TypeVar("T")
@@ -155,7 +155,7 @@ class ImageManager:
 
     async def watch(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """List images periodically until cancelled. Counts as started after the first list or its timeout."""
-        self._pull_slots = anyio.Semaphore(AT_ONCE)
+        self._pull_slots = anyio.Semaphore(MAX_CONCURRENT_PULLS)
         async with anyio.create_task_group() as self._tasks:
             with anyio.move_on_after(FIRST_SECONDS):
                 await self._list()

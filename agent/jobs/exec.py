@@ -20,9 +20,9 @@ from rmctl.agent.jobs.watchdog import Watchdog
 from rmctl.agent.tasks import wait_in_thread
 from rmctl.api.proto import agent_pb2 as wire
 
-OUTPUT_BYTES = 512 * 1024
+MAX_OUTPUT_BYTES = 512 * 1024
 """The size limit for each of stdout and stderr. Further output is discarded."""
-LONGEST_SECONDS = 600.0
+MAX_TIMEOUT_SECONDS = 600.0
 EXIT_CANNOT_EXECUTE = 126
 CHUNK_BYTES = 65536
 DRAIN_CHUNKS = 16
@@ -46,7 +46,7 @@ class _OutputBuffer:
                 return True
             if not chunk:
                 return False
-            remaining = OUTPUT_BYTES - len(self.data)
+            remaining = MAX_OUTPUT_BYTES - len(self.data)
             self.data += chunk[:remaining]
             self.truncated = self.truncated or len(chunk) > remaining
         return True
@@ -54,7 +54,7 @@ class _OutputBuffer:
 
 async def execute(instance: JobInstance, command: wire.Exec) -> wire.Executed:
     """Run a command until it exits or times out, then kill all processes in its session."""
-    seconds = min(max(command.timeout_seconds, 0.1), LONGEST_SECONDS)
+    seconds = min(max(command.timeout_seconds, 0.1), MAX_TIMEOUT_SECONDS)
     try:
         process, watchdog = await to_thread.run_sync(_spawn, instance, tuple(command.argv))
     except (OSError, ValueError) as error:

@@ -47,7 +47,7 @@ CHUNK = 64 * 1024
 MAX_LINE_BYTES = 8 * MAX_HANDOVER_BYTES
 """JSON escaping can expand one byte of a string to six."""
 MAX_HELLO_BYTES = 1024 * 1024
-MAX_FAULTS = 20
+MAX_INVALID_LINES = 20
 """A job that sends more invalid lines than this is disconnected, to keep it from flooding the log."""
 ANSWERS = {"start": "started", "takeOver": "ready", "pause": "paused", "apply": "applied"}
 """Maps each of the agent's message types to the response expected from the job."""
@@ -416,7 +416,7 @@ class JobConnection:
     def reject(self, fault: str) -> None:
         """Respond to an invalid line with an error, or disconnect if there have been too many."""
         self._faults += 1
-        if self._faults > MAX_FAULTS:
+        if self._faults > MAX_INVALID_LINES:
             self.close()
         else:
             self.send({"type": "error", "message": fault})

@@ -17,9 +17,9 @@ from rmctl.agent.jobs.logs import LogFile, list_files
 from rmctl.agent.shim import output
 
 SWEEP_INTERVAL_SECONDS = 60.0
-LEAST_FREE = 0.05
+MIN_FREE_FRACTION = 0.05
 """The fraction of the disk to keep free."""
-KEPT_FILES = 2
+MIN_RETAINED_FILES = 2
 """The number of recent files to retain per job, no matter how full the disk is."""
 KEEP_DELETED_SECONDS = 86_400.0
 
@@ -46,7 +46,7 @@ def sweep(root: Path, space: int, alive: frozenset[str], now: float) -> None:
         if mark.exists() and now - mark.stat().st_mtime > KEEP_DELETED_SECONDS:
             remove_or_log(folder)
     disk, used = shutil.disk_usage(root), sum(path.stat().st_size for path in root.glob("*/*.log"))
-    excess = max(used - space, int(disk.total * LEAST_FREE) - disk.free)
+    excess = max(used - space, int(disk.total * MIN_FREE_FRACTION) - disk.free)
     if excess <= 0:
         return
     files = [file for folder in folders for file in list_files(folder)]
@@ -58,7 +58,7 @@ def sweep(root: Path, space: int, alive: frozenset[str], now: float) -> None:
 def select_for_removal(files: list[LogFile], excess: int, alive: frozenset[str]) -> Iterator[LogFile]:
     """Select files to remove to free `excess` bytes: those of exited instances first, and oldest first."""
     jobs = [list(group) for _, group in groupby(files, key=lambda file: file.folder)]
-    removable = [file for job in jobs for file in job[:-KEPT_FILES]]
+    removable = [file for job in jobs for file in job[:-MIN_RETAINED_FILES]]
     for file in sorted(removable, key=lambda file: (file.instance in alive, file.changed)):
         if excess <= 0:
             return

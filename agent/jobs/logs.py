@@ -19,7 +19,7 @@ from rmctl.agent.start_request import StartRequest
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 
-PART_BYTES = 1024 * 1024
+MAX_CHUNK_BYTES = 1024 * 1024
 """The maximum amount of output in one response."""
 BLOCK_BYTES = 64 * 1024
 STAMP_BYTES = len("2026-01-31T10:00:00Z ")
@@ -140,7 +140,7 @@ def read(
         is_first = (number, offset) == (files[0].number, 0) and since <= files[0].began
         reached = 0 if is_first else UNKNOWN
     parts: list[bytes] = []
-    limit = PART_BYTES // (1 + STAMP_BYTES) if timestamps else PART_BYTES  # each byte may be a line
+    limit = MAX_CHUNK_BYTES // (1 + STAMP_BYTES) if timestamps else MAX_CHUNK_BYTES  # each byte may be a line
     remaining, removed = limit, 0
     for file in files:
         if file.number < number:

@@ -11,9 +11,9 @@ from typing import NamedTuple
 from rmctl.agent.shim.files import PRIVATE_FILE, read_json, replace, replace_json
 from rmctl.agent.shim.secrets import MASK, partial_match_length
 
-LEAST = 6
+MIN_SECRET_LENGTH = 6
 """In characters. Shorter secrets are not masked, because they also occur in ordinary text."""
-HELD_BACK = 3
+MIN_PARTIAL_LENGTH = 3
 """If output ends with at least this many characters of a secret, they are dropped, because the rest may follow."""
 KEY_BYTES = 32
 KEY_FILE = "mask-key"
@@ -50,7 +50,7 @@ def needles(values: Iterable[str]) -> tuple[bytes, ...]:
     patterns: set[bytes] = set()
     for value in values:
         for text in (value, value.strip(), *value.splitlines()):
-            if len(text) >= LEAST:
+            if len(text) >= MIN_SECRET_LENGTH:
                 patterns.add(text.encode())
     return tuple(sorted(patterns, key=lambda text: (-len(text), text)))
 
@@ -110,7 +110,7 @@ def _mask_by_digest(data: bytes, digest: Digest, key: bytes) -> bytes:
 def _partial_length(data: bytes, needle: bytes) -> int:
     """Return the length of a partial secret at the end of `data`, or 0 if it is too short to matter."""
     length = partial_match_length(data, needle)
-    return length if length >= HELD_BACK else 0
+    return length if length >= MIN_PARTIAL_LENGTH else 0
 
 
 EMPTY_MASK = Mask()

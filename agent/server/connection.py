@@ -29,11 +29,11 @@ RETRY_INTERVAL_SECONDS = 9.0
 """The retry interval while the server is down. Agents spread their attempts across it."""
 IDLE_WAIT_SECONDS = 5.0
 """How long a Hello waits for running commands. Instances whose commands take longer are reported as starting."""
-MESSAGE_BYTES = 4 * 1024 * 1024
+MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 SOCKET_PATH_BYTES = 107
 OPTIONS = (
-    ("grpc.max_receive_message_length", MESSAGE_BYTES),
-    ("grpc.max_send_message_length", MESSAGE_BYTES),
+    ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
+    ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
     ("grpc.http2.bdp_probe", 0),  # otherwise every heartbeat response triggers a ping

@@ -44,9 +44,11 @@ class Entry:
 class Journal:
     """The journal file and its in-memory state. `last_report` is the latest report's sequence number, starting at 1."""
 
-    def __init__(self, path: Path, *, kept: int = RETAINED_COMMANDS, compact_bytes: int = COMPACT_BYTES) -> None:
+    def __init__(
+        self, path: Path, *, max_commands: int = RETAINED_COMMANDS, compact_bytes: int = COMPACT_BYTES
+    ) -> None:
         self._path = path
-        self._max_commands = kept
+        self._max_commands = max_commands
         self._compact_bytes = self._compact_at = compact_bytes
         self._write_lock = threading.Lock()
         """Serializes writers, and is held during disk I/O."""

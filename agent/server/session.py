@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     Call = StreamStreamCall[wire.Up, wire.Down]
 
 WELCOME_SECONDS = 10.0
-MISSED_HEARTBEATS = 3
+MAX_MISSED_HEARTBEATS = 3
 TICKS_PER_INTERVAL = 5
 """The number of points in each interval at which a fleet's heartbeats are aligned."""
 DIRECTORY_CHECK_SECONDS = 60.0
@@ -155,7 +155,7 @@ class Session:
             await self._welcomed.wait()
         if not self._welcomed.is_set():
             raise StreamLost("timed out: the server did not respond to the Hello")
-        timeout = MISSED_HEARTBEATS * self._welcome.heartbeat_seconds
+        timeout = MAX_MISSED_HEARTBEATS * self._welcome.heartbeat_seconds
         while True:
             remaining = self._heartbeats.answered + timeout - boottime()
             if remaining <= 0:

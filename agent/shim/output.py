@@ -21,8 +21,8 @@ from typing import Any, NamedTuple
 from rmctl.agent.shim.files import PRIVATE_FILE, PRIVATE_FOLDER
 from rmctl.agent.shim.secrets import SecretFilter
 
-FILE_BYTES = 8 * 1024 * 1024
-FILES = 4
+MAX_FILE_BYTES = 8 * 1024 * 1024
+MIN_FILES = 4
 """A job's log is split into at least this many files, however small its size limit is."""
 LINE_RESERVE_DIVISOR = 8
 """A file is rotated at the first line break in its last eighth. Only longer lines are split, at the size limit."""
@@ -44,7 +44,7 @@ class Writer:
         self._instance = instance
         self._folder: str = config["folder"]
         self._retained_bytes: int = config["keep"]
-        self._max_file_bytes: int = min(FILE_BYTES, self._retained_bytes // FILES)
+        self._max_file_bytes: int = min(MAX_FILE_BYTES, self._retained_bytes // MIN_FILES)
         self._rotate_from: int = self._max_file_bytes - self._max_file_bytes // LINE_RESERVE_DIVISOR
         self._at_line_end = True
         self._facts: dict[str, Any] = config["facts"]

@@ -14,7 +14,7 @@ from rmctl.store.auth import node_credentials
 from rmctl.store.db.transaction import Tx
 
 DEFAULT_POOL = "default"
-MIN_CREDENTIAL = 40
+MIN_CREDENTIAL_LENGTH = 40
 INVALID_CREDENTIAL = "the node's credential or join token is not valid"
 
 
@@ -86,8 +86,8 @@ def _join(tx: Tx, hello: Hello) -> Unauthenticated | PermissionDenied | None:
         return Unauthenticated(hello.node)
     if token.node != hello.node:
         return PermissionDenied(f"this join token is not for node {hello.node}")
-    if hello.credential and len(hello.credential) < MIN_CREDENTIAL:
-        return PermissionDenied(f"the credential is too short: it needs at least {MIN_CREDENTIAL} characters")
+    if hello.credential and len(hello.credential) < MIN_CREDENTIAL_LENGTH:
+        return PermissionDenied(f"the credential is too short: it needs at least {MIN_CREDENTIAL_LENGTH} characters")
     if token.pool and hello.pool and token.pool != hello.pool:
         return PermissionDenied(f"this join token is for pool {token.pool}, not {hello.pool}")
     ref = Ref("node", hello.node)

@@ -14,7 +14,7 @@ from anyio import to_thread
 from grpc import aio
 from pydantic import BaseModel, ConfigDict
 
-from rmctl.api.agents.service import MESSAGE_BYTES
+from rmctl.api.agents.service import MAX_MESSAGE_BYTES
 from rmctl.api.certificate_authority import SERVER_NAME
 from rmctl.api.listeners import listener
 from rmctl.controllers.providers.agent_commands import Command, ExecJob, ReadOutput
@@ -27,9 +27,9 @@ from rmctl.store.store import Store
 
 SERVICE = "rmctl.server.v1.Servers"
 MARGIN_SECONDS = 2.0
-AT_ONCE = 64
+MAX_CONCURRENT_CALLS = 64
 OPTIONS = (
-    ("grpc.max_receive_message_length", MESSAGE_BYTES),
+    ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
 )
@@ -73,7 +73,7 @@ class Relay:
         self._connections = connections
         self._token = token
         self._ca = ca
-        self._limiter = anyio.CapacityLimiter(AT_ONCE)
+        self._limiter = anyio.CapacityLimiter(MAX_CONCURRENT_CALLS)
 
     def handler(self) -> grpc.GenericRpcHandler[bytes, bytes]:
         """Return the gRPC handler to register on the agent listeners."""

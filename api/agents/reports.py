@@ -30,10 +30,10 @@ from rmctl.store.maintenance import epochs
 from rmctl.store.notifications import ResourceDeleted, ResourceWritten
 from rmctl.store.store import Store, notes_of
 
-NAMED_IMAGES = 5
+MAX_IMAGES_PER_EVENT = 5
 """The maximum number of images that an event lists by name."""
 UNRESPONSIVE_PHASES = frozenset({"silent", "lost"})
-TAKEOVERS, TAKEOVER_WINDOW_SECONDS = 5, 60.0
+MAX_TAKEOVERS, TAKEOVER_WINDOW_SECONDS = 5, 60.0
 """A reconnecting agent replaces its old stream once. Two agents that share a credential do so repeatedly."""
 DUPLICATE_AGENT = (
     "two agents are using this node's credential and keep disconnecting each other; "
@@ -225,7 +225,9 @@ def _store_images(tx: Tx, node: str, references: tuple[str, ...]) -> None:
     pulled = [reference for reference in references if reference not in facts.inventory.images]
     resource = resources.find(tx, Ref("node", node))
     if pulled and resource is not None:
-        events.add(tx, resource.ref, resource.uid, Event("ImagePulled", f"pulled {abridged(pulled, NAMED_IMAGES)}"))
+        events.add(
+            tx, resource.ref, resource.uid, Event("ImagePulled", f"pulled {abridged(pulled, MAX_IMAGES_PER_EVENT)}")
+        )
     effects.make_due(tx, node)
     _enqueue_node(tx, node)
 
@@ -267,7 +269,7 @@ class DuplicateAgents:
 
     def __init__(self) -> None:
         self._open: set[str] = set()
-        self._takeovers: dict[str, deque[float]] = defaultdict(lambda: deque(maxlen=TAKEOVERS))
+        self._takeovers: dict[str, deque[float]] = defaultdict(lambda: deque(maxlen=MAX_TAKEOVERS))
 
     def connected(self, node: str, now: float) -> bool:
         """Record a new stream. Return True if an open stream has been replaced too often within the window."""
@@ -276,7 +278,7 @@ class DuplicateAgents:
             return False
         takeovers = self._takeovers[node]
         takeovers.append(now)
-        duplicate = len(takeovers) == TAKEOVERS and 0 <= now - takeovers[0] <= TAKEOVER_WINDOW_SECONDS
+        duplicate = len(takeovers) == MAX_TAKEOVERS and 0 <= now - takeovers[0] <= TAKEOVER_WINDOW_SECONDS
         if duplicate:
             takeovers.clear()
         return duplicate

@@ -51,25 +51,25 @@ from rmctl.store.store import Store
 
 T = TypeVar("T")
 SERVICE = "rmctl.agent.v1.Agents"
-MESSAGE_BYTES = 4 * 1024 * 1024
-METADATA_BYTES = 16 * 1024
+MAX_MESSAGE_BYTES = 4 * 1024 * 1024
+MAX_METADATA_BYTES = 16 * 1024
 HELLO_SECONDS = 10.0
 HEARTBEAT_SECONDS = 5.0
-QUIET_HEARTBEATS = 6
+MAX_MISSED_HEARTBEATS = 6
 """A stream is closed after this many heartbeat intervals without a message."""
-WRITES_AT_ONCE = 32
-HELLOS_AT_ONCE = 64
-HEARTBEATS_AT_ONCE = 10_000
+MAX_CONCURRENT_WRITES = 32
+HELLO_BATCH_SIZE = 64
+HEARTBEAT_BATCH_SIZE = 10_000
 GATHER_SECONDS = 0.1
 """How long a heartbeat waits to be batched with others."""
-MOST_REPORTS = 256
+MAX_PENDING_REPORTS = 256
 """The maximum number of reports per node that may be waiting to be stored."""
 RESYNC = "the server is asking every node to report its instances again"
 OPTIONS = (
-    ("grpc.max_receive_message_length", MESSAGE_BYTES),
-    ("grpc.max_send_message_length", MESSAGE_BYTES),
-    ("grpc.max_metadata_size", METADATA_BYTES),
-    ("grpc.absolute_max_metadata_size", METADATA_BYTES),
+    ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
+    ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
+    ("grpc.max_metadata_size", MAX_METADATA_BYTES),
+    ("grpc.absolute_max_metadata_size", MAX_METADATA_BYTES),
     ("grpc.so_reuseport", 0),
     ("grpc.http2.bdp_probe", 0),  # otherwise every heartbeat triggers a needless bandwidth probe
     ("grpc.http2.min_ping_interval_without_data_ms", 1000),
@@ -168,13 +168,13 @@ class AgentService:
         targets = [target(address) for address in addresses]
         if credentials is None and any(tls for _, tls in targets):
             raise InvalidListenAddress("remote agents require TLS, but this server has no certificate")
-        self._limiter = anyio.CapacityLimiter(WRITES_AT_ONCE)
-        self._disconnect_limiter = anyio.CapacityLimiter(WRITES_AT_ONCE)
+        self._limiter = anyio.CapacityLimiter(MAX_CONCURRENT_WRITES)
+        self._disconnect_limiter = anyio.CapacityLimiter(MAX_CONCURRENT_WRITES)
         """Disconnects have their own limiter, so that thousands of them cannot starve connected nodes' heartbeats."""
-        self._heartbeats = SharedWrites[str, None](self._store_heartbeats, HEARTBEATS_AT_ONCE, GATHER_SECONDS)
-        self._hellos = SharedWrites[Hello, HelloResult](partial(self._write, self._facts.hello_all), HELLOS_AT_ONCE)
+        self._heartbeats = SharedWrites[str, None](self._store_heartbeats, HEARTBEAT_BATCH_SIZE, GATHER_SECONDS)
+        self._hellos = SharedWrites[Hello, HelloResult](partial(self._write, self._facts.hello_all), HELLO_BATCH_SIZE)
         self._effect_retries = SharedWrites[str, None](
-            partial(self._write, self._facts.retry_effects), HEARTBEATS_AT_ONCE
+            partial(self._write, self._facts.retry_effects), HEARTBEAT_BATCH_SIZE
         )
         self._reports = Batcher[tuple[Report, _Stream]](
             partial(store_reports, partial(self._write, self._facts.report_all))
@@ -301,7 +301,7 @@ class AgentService:
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(self._heartbeat_seconds)
-            limit = loop.time() - QUIET_HEARTBEATS * self._heartbeat_seconds
+            limit = loop.time() - MAX_MISSED_HEARTBEATS * self._heartbeat_seconds
             for stream in tuple(self._streams):
                 if stream.waiting_since is not None and stream.waiting_since < limit:
                     stream.put(StreamEnded(grpc.StatusCode.DEADLINE_EXCEEDED, "timed out waiting for a heartbeat"))
@@ -451,7 +451,7 @@ class _Stream:
         await self._has_capacity.wait()
         self._received += 1
         self._drained.clear()
-        if self._received - self._done >= MOST_REPORTS:
+        if self._received - self._done >= MAX_PENDING_REPORTS:
             self._has_capacity.clear()
 
     def stored(self, seq: int, result: ReportResult) -> None:

@@ -17,7 +17,7 @@ from rmctl.resources.selectors import Selector, SelectorError, parse, parse_fiel
 
 Validation = Literal["Strict", "Warn", "Ignore"]
 MAX_LIMIT = 10_000
-MAX_MANAGER = 128
+MAX_MANAGER_LENGTH = 128
 FIELDS = ("metadata.name", "metadata.namespace", "metadata.key")
 NODE_FIELD = "status.node"
 """Jobs can also be selected by their node."""
@@ -67,8 +67,8 @@ def write_options(query: Query, user_agent: str) -> WriteOptions:
 
 def checked_manager(name: object) -> str:
     """Validate and return a field manager name. Raises a 400 problem if it is invalid."""
-    if not isinstance(name, str) or not name.isprintable() or not 0 < len(name) <= MAX_MANAGER:
-        raise bad_request(f"fieldManager: expected 1 to {MAX_MANAGER} printable characters")
+    if not isinstance(name, str) or not name.isprintable() or not 0 < len(name) <= MAX_MANAGER_LENGTH:
+        raise bad_request(f"fieldManager: expected 1 to {MAX_MANAGER_LENGTH} printable characters")
     return name
 
 

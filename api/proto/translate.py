@@ -19,11 +19,11 @@ MAX_NICS = 64
 MAX_HANDOVER_BYTES = 64 * 1024
 """The size limit for the payloads that two instances exchange during a handover."""
 MOST_IMAGES = 250
-MAX_REFERENCE = 512
+MAX_REFERENCE_LENGTH = 512
 """Limits for a node's image list. Longer references and excess images are dropped."""
-MAX_VERSION = 63
-MAX_TEXT = 128
-MAX_PROBLEM = 512
+MAX_VERSION_LENGTH = 63
+MAX_STRING_LENGTH = 128
+MAX_PROBLEM_LENGTH = 512
 """Longer names, addresses and messages from a node are truncated."""
 TOO_OLD_FOR_HANDOVER = "RM_AGENT_TOO_OLD_FOR_HANDOVER"
 """A variable set when starting a handover target. Agents without handover support reject its reserved prefix."""
@@ -98,19 +98,19 @@ def instance_from_wire(message: wire.Instance, node: str, *, now: float) -> Inst
         image_digest=_digest(message.image_digest),
         cause=CAUSES.get(message.exit.cause),
         cpus=_cpu_list(message.cpus),
-        unpinned_reason=message.unpinned_reason[:MAX_PROBLEM] or None,
+        unpinned_reason=message.unpinned_reason[:MAX_PROBLEM_LENGTH] or None,
     )
 
 
 def _cpu_list(text: str) -> str | None:
     if text and not CPU_LIST.fullmatch(text):
-        raise ValueError(f"instance.cpus: {text[:MAX_TEXT]!r} is not a CPU list such as 2-3,6")
+        raise ValueError(f"instance.cpus: {text[:MAX_STRING_LENGTH]!r} is not a CPU list such as 2-3,6")
     return text or None
 
 
 def _digest(text: str) -> str | None:
     if text and not DIGEST.fullmatch(text):
-        raise ValueError(f"instance.image_digest: {text[:MAX_TEXT]!r} is not a digest such as sha256:…")
+        raise ValueError(f"instance.image_digest: {text[:MAX_STRING_LENGTH]!r} is not a digest such as sha256:…")
     return text or None
 
 
@@ -137,17 +137,19 @@ def inventory_from_wire(message: wire.Inventory, agent_version: str) -> Inventor
         agent_version=agent_version,
         labels=dict(message.labels),
         devices=_devices(message.devices),
-        machine_id=message.machine_id[:MAX_TEXT],
+        machine_id=message.machine_id[:MAX_STRING_LENGTH],
         nics=tuple(_nic(nic) for nic in message.nics[:MAX_NICS]),
         drivers=tuple(
-            Driver(driver.id, driver.version[:MAX_VERSION], tuple(driver.kinds)) for driver in message.drivers
+            Driver(driver.id, driver.version[:MAX_VERSION_LENGTH], tuple(driver.kinds)) for driver in message.drivers
         ),
-        problem=message.problem[:MAX_PROBLEM],
+        problem=message.problem[:MAX_PROBLEM_LENGTH],
     )
 
 
 def images_from_wire(references: Iterable[str]) -> tuple[str, ...]:
-    return tuple(sorted({reference for reference in references if len(reference) <= MAX_REFERENCE})[:MOST_IMAGES])
+    return tuple(
+        sorted({reference for reference in references if len(reference) <= MAX_REFERENCE_LENGTH})[:MOST_IMAGES]
+    )
 
 
 def device_to_wire(device: Device) -> wire.Device:
@@ -191,8 +193,8 @@ def _devices(messages: Iterable[wire.Device]) -> tuple[Device, ...]:
 
 
 def _nic(message: wire.Nic) -> Nic:
-    addresses = tuple(address[:MAX_TEXT] for address in message.addresses[:MAX_NICS])
-    return Nic(message.name[:MAX_TEXT], addresses, max(message.speed_mbit, 0))
+    addresses = tuple(address[:MAX_STRING_LENGTH] for address in message.addresses[:MAX_NICS])
+    return Nic(message.name[:MAX_STRING_LENGTH], addresses, max(message.speed_mbit, 0))
 
 
 def _instant(field: str, value: float, now: float) -> float:

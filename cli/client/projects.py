@@ -13,7 +13,7 @@ from rmctl.cli.output.terminal import on_terminal, print_info
 AllProjects = Annotated[
     bool, typer.Option("-A", "--all-projects", help="list across all projects, adding a project column")
 ]
-MOST_COUNTED = 100
+OTHER_PROJECTS_COUNT_LIMIT = 100
 """The maximum number of resources fetched from other projects in order to count them."""
 
 
@@ -25,10 +25,12 @@ def all_projects_with_name_error() -> UsageError:
 def other_projects_query(session: Session, fields: str = "") -> dict[str, str]:
     """Build a query for the resources that match `fields` outside the session's project."""
     other = f"metadata.namespace!={session.project}"
-    return {"fieldSelector": f"{fields},{other}" if fields else other, "limit": str(MOST_COUNTED)}
+    return {"fieldSelector": f"{fields},{other}" if fields else other, "limit": str(OTHER_PROJECTS_COUNT_LIMIT)}
 
 
 def report_other_projects(count: int) -> None:
     """On a terminal, report how many resources the list omits because they belong to other projects."""
     if count and on_terminal():
-        print_info(f"{count}{' or more' if count >= MOST_COUNTED else ''} more in other projects; use -A to list them")
+        print_info(
+            f"{count}{' or more' if count >= OTHER_PROJECTS_COUNT_LIMIT else ''} more in other projects; use -A to list them"
+        )

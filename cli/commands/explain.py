@@ -23,7 +23,7 @@ WIDTH = 100
 STEP = re.compile(r"[^.\[\]]+")
 INDEX = re.compile(r"\[[0-9]+\]")
 """List indexes are ignored, so that a path can be pasted from an error message."""
-DEEPEST = 8
+MAX_DEPTH = 8
 BOUNDS = {
     "minimum": "at least {}",
     "maximum": "at most {}",
@@ -149,7 +149,7 @@ def field_rows(schemas: SchemaSet, schema: Schema, prefix: str, *, recursive: bo
         notes = "; ".join(part for part in (required, _notes(resolved)) if part)
         yield Row(f"{prefix}{name}", _type(schemas, resolved), notes, _description(schemas, resolved))
         inner, inner_path = _inner_object(schemas, resolved, f"{prefix}{name}")
-        if recursive and depth < DEEPEST:
+        if recursive and depth < MAX_DEPTH:
             yield from field_rows(schemas, inner, f"{inner_path}.", recursive=True, depth=depth + 1)
 
 

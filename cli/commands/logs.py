@@ -32,8 +32,8 @@ Write = Callable[[str], None]
 TAIL_BYTES = 65536
 MAX_FOLLOWED = 64
 EXEC_TIMEOUT = "60s"
-LONGEST_EXEC_SECONDS = 600.0
-MAX_INPUT = 1024 * 1024
+MAX_EXEC_SECONDS = 600.0
+MAX_STDIN_BYTES = 1024 * 1024
 OUTPUT_TRUNCATED = "{command} printed more than 512 KiB; the output was truncated"
 OUTPUT_TRUNCATED_HINT = "redirect the output to a file in the job's directory, or reduce it with gzip or tail"
 RECONNECT_SECONDS = 45.0
@@ -274,7 +274,7 @@ def execute(
     session: Session = context.obj
     output_format = session.output("json")
     timeout_seconds = parse_duration(timeout, "--timeout")
-    if timeout_seconds > LONGEST_EXEC_SECONDS:
+    if timeout_seconds > MAX_EXEC_SECONDS:
         raise UsageError(f"--timeout {timeout}: must be at most 10m")
     target, command = _split_job_and_command(words)
     body = {"command": command, "timeoutSeconds": timeout_seconds, "input": _read_stdin() if stdin else ""}
@@ -307,8 +307,8 @@ def _split_job_and_command(words: list[str]) -> tuple[Target, list[str]]:
 
 
 def _read_stdin() -> str:
-    data = sys.stdin.buffer.read(MAX_INPUT + 1)
-    if len(data) > MAX_INPUT:
+    data = sys.stdin.buffer.read(MAX_STDIN_BYTES + 1)
+    if len(data) > MAX_STDIN_BYTES:
         raise UsageError("stdin exceeds the limit of 1 MiB")
     return base64.b64encode(data).decode()
 

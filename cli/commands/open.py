@@ -35,7 +35,7 @@ RESPONSE_HEADERS = ("Content-Type", "Content-Encoding", "Content-Disposition", "
                "Cache-Control", "Referrer-Policy", "X-Content-Type-Options", "Content-Security-Policy",
                "Cross-Origin-Opener-Policy", "Cross-Origin-Resource-Policy")  # fmt: skip
 ANSWER_SECONDS = 60.0
-MOST_SENT = 64 * 1024
+MAX_FORM_BYTES = 64 * 1024
 CHUNK_BYTES = 64 * 1024
 
 
@@ -102,7 +102,7 @@ def _proxy(server: Address, port: int) -> ThreadingHTTPServer:
 
         def do_POST(self) -> None:
             length = self.headers.get("Content-Length", "")
-            if not length.isdigit() or int(length) > MOST_SENT:
+            if not length.isdigit() or int(length) > MAX_FORM_BYTES:
                 self.send_error(413)
                 return
             self._forward(self.rfile.read(int(length)))

@@ -38,7 +38,7 @@ LOG_RETENTION_MIB = 2048
 """Equal to a node's default log space for all jobs, so that a slow reader of stdout loses no output."""
 UNESCAPED = re.compile(r"(?<!\$)\$\{(?!(?:node\.address|job\.[-a-z0-9/]+\.(?:address|port|all))\})")
 """Matches a `${` that is neither escaped nor the start of an address reference."""
-MOST_REPEATED = 32 * 1024 * 1024
+MAX_REPLAY_BYTES = 32 * 1024 * 1024
 """The maximum amount of output to read again and skip in order to resume after a lost connection."""
 
 
@@ -156,7 +156,7 @@ def _attach(session: Session, bundle: Target, timeout_seconds: float | None) -> 
                     output.print_stored_end()
                     return _check_output(output, _exit_code(document))
         except Unreachable as error:
-            if output.printed > MOST_REPEATED:
+            if output.printed > MAX_REPLAY_BYTES:
                 hint = f"the command is still running: rmctl logs {bundle.name} -f"
                 raise Unreachable(error.message, hint=hint) from None
             outage.report(error)

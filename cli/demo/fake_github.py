@@ -18,7 +18,7 @@ from starlette.responses import JSONResponse, RedirectResponse, Response
 from starlette.routing import Route
 
 Document = dict[str, Any]
-LIMIT = 5000
+RATE_LIMIT = 5000
 HOUR = 3600
 
 
@@ -79,7 +79,7 @@ class FakeGitHub:
         self.renamed: dict[str, str] = {}
         """Maps old repository names to new ones. Requests for an old name are redirected."""
         self.faults: dict[str, list[str]] = {}
-        self.remaining = LIMIT
+        self.remaining = RATE_LIMIT
         self.calls: list[str] = []
 
     def app(self) -> Starlette:
@@ -274,7 +274,7 @@ class FakeGitHub:
 
     def _limits(self) -> dict[str, str]:
         return {
-            "x-ratelimit-limit": str(LIMIT),
+            "x-ratelimit-limit": str(RATE_LIMIT),
             "x-ratelimit-remaining": str(max(self.remaining, 0)),
             "x-ratelimit-reset": str(int(time.time()) + HOUR),
         }

@@ -12,7 +12,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.text import step
 
 KIB = 1024
-LARGEST = 256 * KIB
+MAX_FILE_BYTES = 256 * KIB
 """The per-file limit. The server enforces the limit on the total."""
 
 
@@ -60,7 +60,7 @@ def _read(folder: Path, name: Any, field: str) -> str:
         data = read_file(str(path))
     except BadManifest as error:
         raise BadFile(field, f'"{name}": {error.problems[0].message}') from None
-    if len(data) > LARGEST:
+    if len(data) > MAX_FILE_BYTES:
         size = -(-len(data) // KIB)
         raise BadFile(field, f'"{name}" is {size} KiB; the limit is 64 KiB in a bundle (256 KiB in a template)')
     if b"\0" in data:

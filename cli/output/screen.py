@@ -16,9 +16,9 @@ from rmctl.resources.durations import format_duration
 
 GAP = 2
 INDENT = 4
-LEAST_DETAIL = 28
+MIN_DETAIL_WIDTH = 28
 """Below this width, the last column would wrap after almost every word."""
-MOST_LIVE = 8
+MAX_LIVE_LINES = 8
 """Limits the progress view, so that the command above it stays visible."""
 COLOURS = {"True": "green", "False": "red", "Unknown": "yellow"}
 
@@ -45,14 +45,14 @@ def draw_table(rows: Sequence[Sequence[str]], header: Sequence[str] | None = Non
             style = "dim" if is_header else COLOURS.get(row[status], "") if column == status else ""
             line.append(cell.ljust(width + GAP), style)
         detail = Text(row[-1], "dim" if is_header or is_ready else "")
-        if detail_width >= LEAST_DETAIL:
+        if detail_width >= MIN_DETAIL_WIDTH:
             first, *others = detail.wrap(screen, detail_width) or [Text()]
             rendered = [line + first, *(Text(" " * offset) + other for other in others)]
         elif is_header or is_ready:
             detail.truncate(max(detail_width, 0), overflow="ellipsis")
             rendered = [line + detail]
         else:
-            width = max(screen.width - INDENT, LEAST_DETAIL)
+            width = max(screen.width - INDENT, MIN_DETAIL_WIDTH)
             rendered = [line, *(Text(" " * INDENT) + part for part in detail.wrap(screen, width) if row[-1])]
         for text in rendered:
             text.rstrip()
@@ -82,8 +82,8 @@ class LiveStates:
     def __rich__(self) -> Table:
         elapsed = Text(format_duration(int(time.monotonic() - self._started)), "dim")
         rows = [(Text(safe(name)), Text(safe(state), "dim")) for name, state in self._states.items()]
-        if len(rows) > MOST_LIVE:
-            rows[MOST_LIVE:] = [(Text(f"and {len(rows) - MOST_LIVE} more", "dim"), Text())]
+        if len(rows) > MAX_LIVE_LINES:
+            rows[MAX_LIVE_LINES:] = [(Text(f"and {len(rows) - MAX_LIVE_LINES} more", "dim"), Text())]
         left = len(elapsed) + max((len(name) for name, _ in rows), default=0) + 3 * GAP + 1
         for _, state in rows:  # otherwise rich would truncate the names too
             state.truncate(max(self._live.console.width - left, 0), overflow="ellipsis")

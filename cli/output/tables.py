@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from rmctl.cli.output.terminal import out_lines, safe, supports_color
 
 GAP = "  "
-MOST_DRAWN = 2000
+MAX_RICH_ROWS = 2000
 """Larger tables are printed as plain text: terminal layout would be slow, and they are too long to read anyway."""
 
 
 def print_table(rows: Sequence[Sequence[str]], header: Sequence[str] | None = None, *, status: int) -> None:
     """Print a table, fitted to the terminal if there is one. `status` is the index of the True/False column."""
-    if supports_color() and len(rows) <= MOST_DRAWN:
+    if supports_color() and len(rows) <= MAX_RICH_ROWS:
         from rmctl.cli.output.screen import draw_table
 
         draw_table(rows, header, status=status)

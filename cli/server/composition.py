@@ -30,7 +30,7 @@ from rmctl.cli.server.clouds import catalog_sources, drivers
 from rmctl.cli.server.failpoints import Failpoint
 from rmctl.cli.server.settings import ServerSettings, folders
 from rmctl.cli.server.sockets import local_host_names, tcp_socket, unix_socket
-from rmctl.controllers.definitions.ipc.processes import Limits
+from rmctl.controllers.definitions.ipc.processes import RunnerLimits
 from rmctl.controllers.definitions.server.host import DefinitionHost
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
@@ -140,7 +140,7 @@ class Server:
             self._store,
             self._environment,
             folders(definition_settings.projects),
-            Limits(
+            RunnerLimits(
                 memory_bytes=definition_settings.memory_mi_b * 1024 * 1024,
                 load_seconds=definition_settings.load_seconds,
                 pass_on=definition_settings.pass_environment,

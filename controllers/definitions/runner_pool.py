@@ -8,7 +8,7 @@ from pathlib import Path
 
 from rmctl.controllers.definitions.files.loading import InvalidDefinition
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed
-from rmctl.controllers.definitions.ipc.processes import Limits, RunnerProcess
+from rmctl.controllers.definitions.ipc.processes import RunnerLimits, RunnerProcess
 from rmctl.controllers.definitions.runner.dev_session import DevRunner
 from rmctl.resources.canonical_json import Document
 
@@ -24,7 +24,7 @@ class RunnerPool:
     `acquire` checks out a process. The caller must `release` it, or `retire` it if it cannot be reused.
     """
 
-    def __init__(self, limits: Limits, pid_directory: Path | None, clock: Callable[[], float]) -> None:
+    def __init__(self, limits: RunnerLimits, pid_directory: Path | None, clock: Callable[[], float]) -> None:
         self.limits = limits
         self.dev_sessions = DevSessions(limits)
         self._clock = clock
@@ -146,7 +146,7 @@ class DevSessionRejected(Exception):
 class DevSessions:
     """Tracks the terminals that run a definition's reconciles. Each definition has at most one."""
 
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, limits: RunnerLimits) -> None:
         self._limits = limits
         self._lock = threading.Lock()
         self._attach_lock = threading.Lock()

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rmctl.placement.plugins.interface import Plugin, Scorer
-from rmctl.placement.plugins.sandbox import MOST_TEXT, readable, shown
+from rmctl.placement.plugins.sandbox import MAX_MESSAGE_CHARS, readable, shown
 from rmctl.placement.policy import CRITERION_NAMES
 from rmctl.resources.validation import FieldError, Invalid
 
@@ -138,7 +138,7 @@ def _is_scorer(value: object) -> bool:
 
 
 def _is_valid_name(value: object) -> bool:
-    return type(value) is str and 0 < len(value) <= MOST_TEXT and value.isprintable()
+    return type(value) is str and 0 < len(value) <= MAX_MESSAGE_CHARS and value.isprintable()
 
 
 def _is_valid_weight(weight: object) -> bool:

@@ -14,7 +14,7 @@ import structlog
 
 from rmctl.controllers.definitions.ipc.channel import Channel, ConnectionClosed
 from rmctl.controllers.definitions.ipc.child import ChildProcess
-from rmctl.placement.plugins.sandbox import MOST_TEXT, readable
+from rmctl.placement.plugins.sandbox import MAX_MESSAGE_CHARS, readable
 from rmctl.resources.canonical_json import Document
 
 log = structlog.get_logger("rmctl.plugins")
@@ -95,7 +95,7 @@ def _log_output(output: IO[bytes]) -> None:
     """Log the child's output, up to the line limit."""
     with output:
         for _ in range(MOST_LINES):
-            line = output.readline(MOST_TEXT)
+            line = output.readline(MAX_MESSAGE_CHARS)
             if not line:
                 return
             log.info("plugin output", text=readable(line.decode(errors="replace").rstrip("\n")))

@@ -21,7 +21,7 @@ API = "https://api.github.com"
 CONNECT_SECONDS, READ_SECONDS = 5.0, 20.0
 DEADLINE_SECONDS = 60.0
 """The timeout for a whole request. httpx timeouts apply per read, so a slowly trickling response never hits them."""
-LEAST_WAIT_SECONDS, UNTOLD_WAIT_SECONDS, MOST_WAIT_SECONDS = 1.0, 60.0, 3600.0
+MIN_WAIT_SECONDS, DEFAULT_WAIT_SECONDS, MOST_WAIT_SECONDS = 1.0, 60.0, 3600.0
 REDIRECTS = (301, 302, 307, 308)
 RATE_LIMIT_PHRASES = (b"rate limit", b"abuse detection")
 PASSING_CONCLUSIONS = frozenset({"success", "neutral", "skipped"})
@@ -95,8 +95,8 @@ def _seconds_to_wait(headers: Mapping[str, str]) -> float:
     elif headers.get("x-ratelimit-remaining") == "0" and reset.isdecimal():
         seconds = float(reset) - Threads().now()
     else:
-        seconds = UNTOLD_WAIT_SECONDS
-    return min(max(seconds, LEAST_WAIT_SECONDS), MOST_WAIT_SECONDS)
+        seconds = DEFAULT_WAIT_SECONDS
+    return min(max(seconds, MIN_WAIT_SECONDS), MOST_WAIT_SECONDS)
 
 
 class GitHub:
@@ -206,7 +206,7 @@ class GitHub:
             code = "HeadChanged" if error.status_code == 409 else "MergeRejected"
             return Rejected(f"{int(error.status_code)}: {error}", code)  # callers match GitHub's status and text
         except httpx.ConnectError as error:
-            return Deferred(f"cannot reach GitHub: {error}", LEAST_WAIT_SECONDS * 10)
+            return Deferred(f"cannot reach GitHub: {error}", MIN_WAIT_SECONDS * 10)
         except httpx.HTTPError as error:
             return Unknown(f"{type(error).__name__}: {error}")
         return Applied(str(response["sha"]))

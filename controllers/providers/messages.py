@@ -38,7 +38,7 @@ log = structlog.get_logger("rmctl.effect")
 DEADLINE_SECONDS = 30.0
 """The timeout for a whole attempt, including name resolution, connecting, TLS, and all requests and responses."""
 CONNECT_SECONDS = 15.0
-FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS = 5.0, 600.0
+FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS = 5.0, 600.0
 GIVE_UP_SECONDS = 3600.0
 NO_MAIL = "the server has no [mail] settings"
 
@@ -165,7 +165,7 @@ class MessageDriver:
     def _failed(self, effect: EffectRecord, reason: str) -> Answer:
         if self._environment.now() >= effect.created_at + GIVE_UP_SECONDS:
             return Rejected(f"{reason}; gave up after an hour", "UNDELIVERED")
-        return Deferred(reason, exponential_delay(effect.attempts, FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS))
+        return Deferred(reason, exponential_delay(effect.attempts, FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS))
 
     def _send_mail(self, effect: EffectRecord, address: str, attempt: Attempt) -> None:
         server, recipients = self._mail, mail_recipients(address)

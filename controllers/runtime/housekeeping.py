@@ -71,7 +71,9 @@ class Housekeeping:
         """Delete the revisions that are beyond the watch retention limit, and return how many were deleted."""
         dropped = 0
         while not self._writer.stopped:
-            count = self._writer.write(partial(changes.compact, keep=self._policy.revisions, most=DELETE_BATCH_SIZE))
+            count = self._writer.write(
+                partial(changes.compact, keep=self._policy.revisions, batch_size=DELETE_BATCH_SIZE)
+            )
             dropped += count
             if count < DELETE_BATCH_SIZE:
                 break
@@ -97,10 +99,10 @@ class Housekeeping:
         for start in range(0, len(unused), DELETE_BATCH_SIZE):
             self._writer.write(partial(texts.drop, digests=unused[start : start + DELETE_BATCH_SIZE]))
         credentials = self._writer.write(partial(retention.drop_credentials, before=before))
-        runs = self._writer.write(partial(workflow_runs.drop_old, before=before, most=DELETE_BATCH_SIZE))
+        runs = self._writer.write(partial(workflow_runs.drop_old, before=before, limit=DELETE_BATCH_SIZE))
         for uid in orphans:
             self._writer.write(partial(removal.delete_orphan, uid=uid))
-        while self._writer.write(partial(generations.drop_deleted, most=DELETE_BATCH_SIZE)) == DELETE_BATCH_SIZE:
+        while self._writer.write(partial(generations.drop_deleted, limit=DELETE_BATCH_SIZE)) == DELETE_BATCH_SIZE:
             pass
         self._writer.write(retention.note_sweep)
         deleted = {"effects": len(effects), "events": len(events), "credentials": credentials}

@@ -105,7 +105,7 @@ class Outcomes:
 
     def _rerun(self, tx: Tx, claim: Claim, conflict: Conflict) -> None:
         queue.rerun(tx, claim, self.backoff(claim.errors + 1))
-        if claim.conflicts >= queue.RERUNS:
+        if claim.conflicts >= queue.MAX_CONFLICT_RETRIES:
             _add_event(tx, claim, Event("ReconcileConflict", str(conflict), "Warning"))
 
     def _fail(self, tx: Tx, claim: Claim, error: Exception) -> None:

@@ -29,7 +29,7 @@ from rmctl.resources.selectors import ANYTHING, Selector, formatted
 TopologyRule = Literal["any", "nvlink-all"]
 MOST_ASKS = 8
 MAX_CACHED_MATCHES = 65_536
-MOST_TOLD = 120
+MAX_SELECTOR_CHARS = 120
 """Longer selectors are truncated in rejection reasons."""
 SCORES = tuple(SCALE * tenths // 10 for tenths in (5, 0, 2, 4, 6, 8, 10))
 """Topology scores, indexed by the worst link. An unknown link is neutral."""
@@ -180,7 +180,7 @@ def _largest_free(layout: Topology, free: tuple[int, ...], ask: Ask, labels: Map
 
 def selector_text(selector: Selector) -> str:
     text = formatted(selector)
-    return text if len(text) <= MOST_TOLD else f"{text[: MOST_TOLD - 1]}…"
+    return text if len(text) <= MAX_SELECTOR_CHARS else f"{text[: MAX_SELECTOR_CHARS - 1]}…"
 
 
 def _find_conflict(asks: tuple[Ask, ...] | list[Ask], masks: list[int]) -> tuple[Ask, int] | None:

@@ -36,7 +36,7 @@ from rmctl.resources.quantities import plain
 from rmctl.resources.selectors import ANYTHING, Selector
 
 MOST_SUGGESTIONS = 5
-MOST_TRIES = 8
+MAX_TRIALS_PER_KIND = 8
 """Maximum number of trials for each kind of change."""
 DEFAULT_POOL = "default"
 OWN_DRIVER = f"{DRIVER_PREFIX}process"
@@ -59,7 +59,9 @@ def would_fit(request: Request, fleet: FleetView, policy: PoolPolicy) -> tuple[S
     suggestions: list[Suggestion] = []
     for proposals, limit in PROPOSALS:
         confirmed = (
-            suggestion for trial in islice(proposals(study), MOST_TRIES) if (suggestion := confirm_trial(trial))
+            suggestion
+            for trial in islice(proposals(study), MAX_TRIALS_PER_KIND)
+            if (suggestion := confirm_trial(trial))
         )
         suggestions.extend(islice(confirmed, limit))
     return tuple(suggestions[:MOST_SUGGESTIONS])

@@ -18,7 +18,7 @@ from rmctl.placement.request import Request
 from rmctl.placement.result import MOST_REASONS, Answer, Placed, Plan, Provision, Unschedulable
 from rmctl.resources.instants import rfc3339
 
-FIRST_RANKED = 10
+MAX_RANKED_IN_SUMMARY = 10
 Outcome = Literal["placed", "provision", "unschedulable"]
 NodeVerdict = Literal["chosen", "drawn", "kept", "refused", "not looked at"]
 
@@ -140,7 +140,7 @@ def summary(result: Plan, ranking: Ranking) -> Summary:
         None if isinstance(answer, Unschedulable) else answer.tier,
         () if isinstance(answer, Unschedulable) else answer.violated,
         dict(islice(result.refused.items(), MOST_REASONS)),
-        tuple((entry.node, shares(ranking, entry.key)) for entry in result.ranked[:FIRST_RANKED]),
+        tuple((entry.node, shares(ranking, entry.key)) for entry in result.ranked[:MAX_RANKED_IN_SUMMARY]),
     )
 
 

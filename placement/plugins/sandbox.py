@@ -13,7 +13,7 @@ from typing import NamedTuple, TypeVar
 from rmctl.placement.amounts import SCALE
 
 T = TypeVar("T")
-MOST_TEXT = 300
+MAX_MESSAGE_CHARS = 300
 """Longer plugin messages are truncated."""
 ADDRESS = re.compile(r" at 0x[0-9A-Fa-f]+(?=>)")
 MOST_STEPS = 50_000
@@ -98,9 +98,9 @@ def as_picks(candidates: Sequence[str], count: int, result: object) -> tuple[str
 
 def readable(text: str) -> str:
     """Reduce text to one line without memory addresses, so the same reason reads identically on different nodes."""
-    truncated = ADDRESS.sub("", str.__getitem__(text, slice(2 * MOST_TEXT)))
+    truncated = ADDRESS.sub("", str.__getitem__(text, slice(2 * MAX_MESSAGE_CHARS)))
     escaped = "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in truncated)
-    return escaped if len(escaped) <= MOST_TEXT else f"{escaped[: MOST_TEXT - 1]}…"
+    return escaped if len(escaped) <= MAX_MESSAGE_CHARS else f"{escaped[: MAX_MESSAGE_CHARS - 1]}…"
 
 
 def shown(value: object) -> str:

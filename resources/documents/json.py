@@ -21,7 +21,7 @@ SEPARATOR = re.compile(r"---(?:[ \t]+#[^\n]*|[ \t\r]*)(?:\n|\Z)")
 SURROGATE = re.compile(r"[\ud800-\udfff]|\\u[dD][89a-fA-F]")
 MIN_INTEGER, MAX_INTEGER = -(2**63), 2**63 - 1
 MAX_INTEGER_DIGITS = 19
-LEAST_WITH_EXPONENT = 1e21
+MIN_EXPONENT_FORM = 1e21
 """Go, and therefore kubectl, encodes whole numbers below this value as integers."""
 REMEDIES = {
     "`": "; remove the Markdown code fences (```)",
@@ -232,7 +232,7 @@ def checked_float(text: str, offset: int, position: Position) -> float:
     mantissa = re.split("[eE]", text)[0]
     if value in (float("inf"), float("-inf")) or (value == 0 and mantissa.strip("+-0.")):
         raise position.error("number out of range", offset)
-    if MAX_INTEGER < abs(value) < LEAST_WITH_EXPONENT:
+    if MAX_INTEGER < abs(value) < MIN_EXPONENT_FORM:
         raise position.error("integer outside the 64-bit range", offset)
     return value
 

@@ -20,7 +20,7 @@ LEAD_SECONDS = 300.0
 """The assumed boot time of a cloud instance, unless its tier overrides it."""
 FENCE_MARGIN_SECONDS = 20.0
 """A job with `onDisconnect: stop` is stopped this long before its node is declared lost."""
-LEAST_FENCE_SECONDS = 1.0
+MIN_FENCE_SECONDS = 1.0
 BEATS_WITHIN = 3
 """The number of heartbeats that must fit within the shortest heartbeat timeout."""
 Percentage = Annotated[Number, Field(gt=0, le=1)]
@@ -29,7 +29,7 @@ NO_MACHINE = "machine.image is not set"
 IMAGE_SOURCES = ("image", "stockImage", "launchTemplate")
 TAG_PREFIX = "rmctl:"
 """The prefix of the tags that rmctl uses to identify its instances. Users cannot set these tags."""
-LEAST_WEIGHT, MOST_WEIGHT = 0.001, 1_000_000
+MIN_WEIGHT, MOST_WEIGHT = 0.001, 1_000_000
 """The range of a ranking criterion's weight. Weights are stored in thousandths."""
 
 
@@ -257,7 +257,7 @@ class Disconnect(Frozen):
     @property
     def fences(self) -> bool:
         """Whether there is enough time to stop a job before its node is declared lost."""
-        return self.lost_seconds >= FENCE_MARGIN_SECONDS + LEAST_FENCE_SECONDS
+        return self.lost_seconds >= FENCE_MARGIN_SECONDS + MIN_FENCE_SECONDS
 
     @property
     def fence_seconds(self) -> float:
@@ -547,8 +547,8 @@ def _ranking(levels: object) -> Iterator[BrokenRule]:
                 yield BrokenRule(path, f'duplicate criterion "{name}"')
             seen.add(name)
         for name, weight in level.items() if isinstance(level, dict) else ():
-            if isinstance(weight, int | float) and not LEAST_WEIGHT <= weight <= MOST_WEIGHT:
-                yield BrokenRule(f"{path}.{name}", f"must be between {LEAST_WEIGHT} and {MOST_WEIGHT}")
+            if isinstance(weight, int | float) and not MIN_WEIGHT <= weight <= MOST_WEIGHT:
+                yield BrokenRule(f"{path}.{name}", f"must be between {MIN_WEIGHT} and {MOST_WEIGHT}")
 
 
 def _tier(path: str, tier: Mapping[str, Any]) -> Iterator[BrokenRule]:

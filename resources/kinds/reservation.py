@@ -8,13 +8,13 @@ from pydantic import Field, model_validator
 
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.errors import InvalidField
-from rmctl.resources.instants import LAST, OUTSIDE
+from rmctl.resources.instants import MAX_TIMESTAMP, OUTSIDE
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Text, Timestamp
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource, Spec, Status
 
 RESERVATION_FINALIZER = "rmctl/bookings"
-LONGEST_SECONDS = 100 * 366 * 86400
+MAX_DURATION_SECONDS = 100 * 366 * 86400
 Phase = Literal["pending", "booked", "active", "expired", "released"]
 
 
@@ -56,7 +56,7 @@ class ReservationSpec(Spec):
     end: Timestamp | None = None
     """When the reservation ends; another one may start at that instant. Without `end` or `durationSeconds`, it lasts
     until it is deleted."""
-    duration_seconds: Annotated[Int, Field(ge=1, le=LONGEST_SECONDS)] | None = None
+    duration_seconds: Annotated[Int, Field(ge=1, le=MAX_DURATION_SECONDS)] | None = None
     """The length of the reservation. Cannot be combined with `end`."""
     gang: Gang | None = None
     """Book several identical allocations, all or nothing."""
@@ -82,7 +82,7 @@ class ReservationSpec(Spec):
             raise InvalidField("durationSeconds", "cannot be combined with end")
         if self.start is not None and self.end is not None and self.end <= self.start:
             raise InvalidField("end", "must be after start")
-        if self.start is not None and self.start + (self.duration_seconds or 0) > LAST:
+        if self.start is not None and self.start + (self.duration_seconds or 0) > MAX_TIMESTAMP:
             raise InvalidField("durationSeconds", f"the end time {OUTSIDE}")
         if self.preemptible and self.preempts:
             raise InvalidField("preempts", "a preemptible reservation cannot preempt others")

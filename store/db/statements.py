@@ -20,7 +20,7 @@ from rmctl.store.db.scopes import Scope, pinned_columns, scope_reader
 Values = Mapping[str, Any]
 Arguments = Callable[[Values], Sequence[Any]]
 """Converts named values to the driver's positional arguments."""
-ROWS_AT_ONCE = (32, 8)
+INSERT_BATCH_SIZES = (32, 8)
 """Only a few sizes, so that the driver keeps them all prepared. Old SQLite versions allow 999 values per statement."""
 LOOKUPS_PER_QUERY = 32
 INSERT = re.compile(r"(INSERT INTO \w+ \([^()]*\) VALUES )(\([^()]*\))( ON CONFLICT [^?%]*)?")
@@ -188,7 +188,7 @@ def _multi_row_inserts(sql: str, dialect: str) -> tuple[tuple[int, str], ...]:
     match = INSERT.fullmatch(sql)
     if match is None or (match[3] and dialect != "sqlite"):
         return ()
-    return tuple((size, match[1] + ", ".join([match[2]] * size) + (match[3] or "")) for size in ROWS_AT_ONCE)
+    return tuple((size, match[1] + ", ".join([match[2]] * size) + (match[3] or "")) for size in INSERT_BATCH_SIZES)
 
 
 @cache

@@ -6,7 +6,7 @@ from sqlalchemy import Connection, Table, delete, insert, select, tuple_
 
 from rmctl.store.db.tables import commits, metadata, servers, streams
 
-AT_ONCE = 500
+COPY_BATCH_SIZE = 500
 OF_RUNNING_SERVERS = (commits, servers, streams)
 
 
@@ -21,7 +21,7 @@ def replace_rows(source: Connection, target: Connection) -> None:
 
 def _copy(source: Connection, target: Connection, table: Table) -> None:
     key = tuple(table.primary_key)
-    page = first = select(table).order_by(*key).limit(AT_ONCE)
+    page = first = select(table).order_by(*key).limit(COPY_BATCH_SIZE)
     unclaimed = {"server": None} if "server" in table.c else {}
     unclaimed |= {"token_hash": None, "expires_at": None} if "token_hash" in table.c else {}
     while rows := source.execute(page).mappings().all():

@@ -30,7 +30,7 @@ from rmctl.store.errors import Failed, RunAgain, StoreError, TransactionLost, Wr
 
 T = TypeVar("T")
 MAX_BATCH = 256
-CROWD = 4
+LINGER_MIN_CALLERS = 4
 """The minimum number of callers in a batch for the writer to wait briefly for their next writes."""
 LINGER_SECONDS = 0.001
 Listener = Callable[[Sequence[object]], None]
@@ -414,7 +414,7 @@ class Writer:
         Many of them are likely to write again immediately. Without the wait, half of them would always be waiting for
         the other half's commit.
         """
-        if callers < CROWD:
+        if callers < LINGER_MIN_CALLERS:
             return
         self._gathered.clear()
         with self._lock:

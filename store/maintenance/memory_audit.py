@@ -21,7 +21,7 @@ from rmctl.store.errors import Corrupt
 from rmctl.store.maintenance.integrity import Finding
 from rmctl.store.resource_rows import RESOURCES, AnyResource
 
-AT_ONCE = 100
+AUDIT_BATCH_SIZE = 100
 """Entries compared per transaction, so that other writes are not held up."""
 DIFFERS = "differs between the server's cache and the database; restart the server"
 Key = Ref | tuple[str, Any]
@@ -31,7 +31,7 @@ Key = Ref | tuple[str, Any]
 def verify(writer: Writer) -> tuple[Finding, ...]:
     """Compare the cache with the database. Read-only, but runs in the writer, the only place where both must agree."""
     keys = writer.write(lambda tx: tx.cache.keys())
-    batches = (keys[first : first + AT_ONCE] for first in range(0, len(keys), AT_ONCE))
+    batches = (keys[first : first + AUDIT_BATCH_SIZE] for first in range(0, len(keys), AUDIT_BATCH_SIZE))
     return tuple(finding for batch in batches for finding in writer.write(partial(_compare_in_write, keys=batch)))
 
 

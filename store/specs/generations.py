@@ -294,9 +294,9 @@ def adopt(tx: Tx, ref: Ref, old_uid: str, new_uid: str) -> None:
     tx.write(_forget_deleted, _name(ref))
 
 
-def drop_deleted(tx: Tx, most: int) -> int:
+def drop_deleted(tx: Tx, limit: int) -> int:
     """Purge up to `limit` resources that were deleted more than a day ago, and return the number purged."""
-    old = select(deleted_table.c.uid).where(deleted_table.c.at <= tx.now - DELETED_RETENTION_SECONDS).limit(most)
+    old = select(deleted_table.c.uid).where(deleted_table.c.at <= tx.now - DELETED_RETENTION_SECONDS).limit(limit)
     uids = list(tx.execute(old).scalars())
     if uids:
         tx.write(delete(table).where(table.c.uid.in_(uids)))

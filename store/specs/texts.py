@@ -22,7 +22,7 @@ REFERENCE = '{"$text":"%s"}'
 """The placeholder for a large spec in the change log."""
 IN_LOG = '"spec":{"$text":"'
 DIGEST_FIELD = re.compile(r'"digest": ?"([^"]*)"')
-LARGE = 8192
+MAX_INLINE_SPEC_LENGTH = 8192
 """The maximum length, in characters, of a spec that is stored inline."""
 RETENTION_SECONDS = 3600.0
 """How long a text is retained after it was last assigned to a job."""
@@ -46,7 +46,7 @@ def find(tx: Tx, digest: str) -> str | None:
 
 def shortened(tx: Tx, spec: str) -> str:
     """Return a spec's JSON for the change log. A large spec is stored once, and replaced by a reference to it."""
-    if len(spec) <= LARGE:
+    if len(spec) <= MAX_INLINE_SPEC_LENGTH:
         return spec
     digest = digest_of(spec)
     put(tx, {digest: spec})

@@ -15,7 +15,7 @@ from grpc import aio
 
 from rmctl.agent.server import connection
 from rmctl.api.agents.messages import hello_of
-from rmctl.api.agents.service import WRITES_AT_ONCE, AgentService, bind, build, target
+from rmctl.api.agents.service import MAX_CONCURRENT_WRITES, AgentService, bind, build, target
 from rmctl.api.listeners import InvalidListenAddress
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
@@ -86,7 +86,9 @@ async def test_heartbeats_are_acknowledged_while_other_nodes_wait_to_connect(
         await connected.read()
         world.facts.welcoming.clear()
         try:
-            pending = [AgentsStub(channel).Session(iter([a_hello(f"n{number}")])) for number in range(WRITES_AT_ONCE)]
+            pending = [
+                AgentsStub(channel).Session(iter([a_hello(f"n{number}")])) for number in range(MAX_CONCURRENT_WRITES)
+            ]
             for _ in (connected, *pending):
                 await arrived.get()
             await connected.write(wire.Up(heartbeat=wire.Heartbeat(seq=7)))

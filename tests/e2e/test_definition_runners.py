@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from rmctl.controllers.definitions.ipc.processes import Limits, reap
+from rmctl.controllers.definitions.ipc.processes import RunnerLimits, reap
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.store import queue, resources
 from tests.support.definition_host import HEAD, House, a_house, gone
@@ -46,7 +46,7 @@ def test_a_runner_has_its_own_process_group_and_a_restricted_environment(
     body = """Path(resource.spec.folder, "seen").write_text(
         f"{os.getpgid(0) == os.getpid()} {os.environ.get('GREETING')} {sorted(os.environ)} {sys.flags.safe_path}"
     )"""
-    with a_house(tmp_path, limits=Limits(load_seconds=60, pass_on=("GREETING",))) as house:
+    with a_house(tmp_path, limits=RunnerLimits(load_seconds=60, pass_on=("GREETING",))) as house:
         house.put("gadget", body)
         house.create("gadget", "g", {"folder": str(tmp_path)})
         house.run()
@@ -283,7 +283,7 @@ def test_definition_output_is_drained_and_only_its_tail_is_retained(house: House
 def test_a_file_that_cannot_be_loaded_stalls_its_own_resources(
     tmp_path: Path, text: str, told: str, seconds: float
 ) -> None:
-    with a_house(tmp_path, limits=Limits(load_seconds=seconds, grace_seconds=0.5)) as house:
+    with a_house(tmp_path, limits=RunnerLimits(load_seconds=seconds, grace_seconds=0.5)) as house:
         house.put("bad")
         (house.files / "bad.resource_manager.py").write_text(text)
         bad = house.create("bad", "b")
@@ -403,7 +403,7 @@ def test_a_secret_leaked_by_a_definition_is_masked_and_never_stored(
         os._exit(1)
     return ctx.settled({"size": 1}, conditions=[condition_true("Ready", "Fine", f"efficient {token}")])
     """
-    limits = Limits(load_seconds=60, grace_seconds=0.5, pass_on=("THE_TOKEN", "SHORT"))
+    limits = RunnerLimits(load_seconds=60, grace_seconds=0.5, pass_on=("THE_TOKEN", "SHORT"))
     with a_house(tmp_path, limits=limits) as house:
         house.put("leaky", body)
         ref = house.create("leaky", "l")

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.controllers.definitions.ipc.processes import Limits
+from rmctl.controllers.definitions.ipc.processes import RunnerLimits
 from rmctl.controllers.definitions.runner.dev_session import serve
 from rmctl.controllers.definitions.runner_pool import DevSessionRejected
 from rmctl.controllers.runtime.environment import Threads
@@ -117,7 +117,7 @@ def test_a_terminal_gets_the_runner_environment_and_its_secrets_are_redacted(
     body = """
     return ctx.settled(conditions=[condition_true("Ready", "Fine", os.environ["THE_TOKEN"])])
     """
-    with a_house(folder, limits=Limits(pass_on=("THE_TOKEN",))) as house:
+    with a_house(folder, limits=RunnerLimits(pass_on=("THE_TOKEN",))) as house:
         file = house.put("gadget", body)
         with a_bench(folder, file) as bench:
             house.host.attach_dev_session(Ref("gadget", "", "default"), file, bench.socket)

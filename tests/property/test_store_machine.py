@@ -246,7 +246,7 @@ class QueueAndResources(RuleBasedStateMachine):
         row = queue_rows().get(ref)
         if how == "settle" and ref not in self.woken:
             assert row is None, "a settled key is still queued without an enqueue"
-        if how == "fail" or (how == "rerun" and one.claim.conflicts >= queue.RERUNS):
+        if how == "fail" or (how == "rerun" and one.claim.conflicts >= queue.MAX_CONFLICT_RETRIES):
             assert row is not None
             assert row.errors == one.claim.errors + 1
             self.failed[ref] = CLOCK.time

@@ -11,7 +11,7 @@ from typing import Any
 import psutil
 
 from rmctl.controllers.definitions.files.discovery import SearchPath
-from rmctl.controllers.definitions.ipc.processes import Limits
+from rmctl.controllers.definitions.ipc.processes import RunnerLimits
 from rmctl.controllers.definitions.server.host import DefinitionHost
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources import conditions
@@ -52,7 +52,7 @@ class House:
         self,
         folder: Path,
         *,
-        limits: Limits | None = None,
+        limits: RunnerLimits | None = None,
         engine: str = "store",
         projects: Mapping[str, Path] | None = None,
     ) -> None:
@@ -67,7 +67,7 @@ class House:
             self.store,
             self.environment,
             SearchPath(folder / "rm", projects or {}),
-            limits or Limits(load_seconds=60, grace_seconds=0.5),
+            limits or RunnerLimits(load_seconds=60, grace_seconds=0.5),
             engine=engine,
         )
 
@@ -129,7 +129,7 @@ class House:
 def a_house(
     folder: Path,
     *,
-    limits: Limits | None = None,
+    limits: RunnerLimits | None = None,
     engine: str = "store",
     projects: Mapping[str, Path] | None = None,
 ) -> Iterator[House]:

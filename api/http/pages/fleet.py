@@ -19,7 +19,7 @@ from rmctl.store.capacity import fleet_capacity, ledger
 from rmctl.store.capacity.fleet_capacity import CapacityUsage, DeviceCount, UsageByName
 from rmctl.store.db.transaction import Tx
 
-MOST_ODD = 50
+MAX_ATTENTION_NODES = 50
 MOST_SQUARES = 400
 """With more nodes, the map shows a utilization histogram instead of a square per node."""
 MAX_NAMED_SQUARES = 50
@@ -116,8 +116,8 @@ def fleet(tx: Tx, lines: StatusSnapshot, shown: str, pool: str = "") -> Fleet:
     return Fleet(
         _sentence(nodes),
         shown,
-        tuple(_with_blocks(tx, row) for row in read_rows(tx, odd[:MOST_ODD])),
-        max(0, len(odd) - MOST_ODD),
+        tuple(_with_blocks(tx, row) for row in read_rows(tx, odd[:MAX_ATTENTION_NODES])),
+        max(0, len(odd) - MAX_ATTENTION_NODES),
         tuple(_pools([pool] if pool else pools, nodes, tiers, view)),
         pool,
         count_models(tx, nodes),

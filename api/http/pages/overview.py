@@ -31,11 +31,11 @@ from rmctl.store.db.transaction import Tx
 
 MOST_LINES = 1000
 MOST_NODES = 200
-EVENTS = 8
-AMONG = 1000
+MAX_EVENTS = 8
+EVENT_SCAN_LIMIT = 1000
 """How many recent events to scan for those caused by users or failures."""
 PAGE_TOKEN_AUDIT_VERB = "issued a token for the web pages"
-NAMED = 3
+MAX_NAMED_CORRUPT_ROWS = 3
 """Maximum corrupt rows listed by name."""
 RESERVATION_ORDER = 40
 """Sorts reservations before bundles, as `rmctl get resources` does."""
@@ -124,18 +124,20 @@ def _recent_events(tx: Tx, projects: frozenset[str] | None) -> tuple[EventRow, .
     if projects is None:
         recent = [
             event
-            for event in events.latest(tx, 3 * EVENTS, AMONG)
+            for event in events.latest(tx, 3 * MAX_EVENTS, EVENT_SCAN_LIMIT)
             if event.payload.get("verb") != PAGE_TOKEN_AUDIT_VERB
         ]
     else:
-        recent = [event for event in events.latest(tx, AMONG, AMONG) if event.ref.project in projects]
-    return events_of(tx, recent[:EVENTS])
+        recent = [
+            event for event in events.latest(tx, EVENT_SCAN_LIMIT, EVENT_SCAN_LIMIT) if event.ref.project in projects
+        ]
+    return events_of(tx, recent[:MAX_EVENTS])
 
 
 def _summary(lines: StatusSnapshot, ranked: Sequence[Cause]) -> tuple[str, str, str]:
     """Return the headline, the subheading and the suggested command."""
     if lines.corrupt:
-        names = ", ".join(map(str, list(lines.corrupt.values())[:NAMED]))
+        names = ", ".join(map(str, list(lines.corrupt.values())[:MAX_NAMED_CORRUPT_ROWS]))
         return f"{counted(len(lines.corrupt), 'row is', 'rows are')} corrupt: {names}.", "", "rmctl doctor"
     if not len(lines):
         return "There are no resources yet.", "", "rmctl apply -f FILE"

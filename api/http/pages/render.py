@@ -48,7 +48,7 @@ NAVIGATION = (
 )
 """The navigation entries, as (last path segment, title)."""
 AGES = re.compile(r"(<time [^>]*data-age>)[^<]*")
-LEAST_COMPRESSED = 1024
+MIN_COMPRESSED_BYTES = 1024
 
 
 def render(name: str, **values: Any) -> str:
@@ -81,7 +81,7 @@ def response(text: str, request_headers: Mapping[str, str], status: int = 200) -
     if request_headers.get("if-none-match") == tag:
         return not_modified(tag)
     body, headers = text.encode(), {**HEADERS, "ETag": tag, "Vary": "Accept, Accept-Encoding"}
-    if len(body) >= LEAST_COMPRESSED and "gzip" in request_headers.get("accept-encoding", ""):
+    if len(body) >= MIN_COMPRESSED_BYTES and "gzip" in request_headers.get("accept-encoding", ""):
         body, headers = gzip.compress(body, 5, mtime=0), {**headers, "Content-Encoding": "gzip"}
     return Response(body, media_type="text/html; charset=utf-8", headers=headers)
 

@@ -17,7 +17,7 @@ from rmctl.store.db.transaction import Tx
 MOST_RUNS = 100
 MOST_STEPS = 200
 LOOKS = {"failed": "bad", "waiting": "unsure", "succeeded": "good", "done": "good"}
-LEAST_WIDTH = 2.0
+MIN_BAR_WIDTH = 2.0
 
 
 class Run(NamedTuple):
@@ -109,7 +109,7 @@ def run_detail(tx: Tx, run: RunRecord) -> RunDetail:
 def _step(step: StepRecord, start: float, end: float, now: float) -> Step:
     duration, ended = max(end - start, 0.001), step.ended_at or now
     x = min(max(step.started_at - start, 0.0) / duration, 1.0) * WIDTH
-    width = min(max((ended - step.started_at) / duration * WIDTH, LEAST_WIDTH), WIDTH)
+    width = min(max((ended - step.started_at) / duration * WIDTH, MIN_BAR_WIDTH), WIDTH)
     kind = "failed" if step.state == "failed" else "claimed"
     bar = Segment(kind, round(min(x, WIDTH - width), 1), round(width, 1))
     took = format_duration(ended - step.started_at)

@@ -15,7 +15,7 @@ from rmctl.store.events import EventRecord
 from rmctl.store.specs import generations
 
 Row = tuple[str, ...]
-NEWEST_EVENTS = 50
+EVENT_SCAN_LIMIT = 50
 MAX_RANKED = 10
 
 
@@ -82,7 +82,7 @@ def _request(tx: Tx, job: Job, *, before: float) -> list[tuple[float, str]]:
 
 
 def _decision(tx: Tx, job: Job) -> EventRecord | None:
-    recent = events.list_for(tx, uid=job.uid, limit=NEWEST_EVENTS, without=CHRONICLE)
+    recent = events.list_for(tx, uid=job.uid, limit=EVENT_SCAN_LIMIT, without=CHRONICLE)
     return next((event for event in recent if event.type == "PlacementDecision"), None)
 
 

@@ -139,7 +139,7 @@ def read_batch(body: Any, options: WriteOptions) -> tuple[WriteOptions, Sequence
     if not isinstance(documents, list) or not documents:
         raise bad_request("documents: expected a non-empty list of objects")
     if len(documents) > MAX_DOCUMENTS:
-        raise bad_request(f"documents: must have at most {MAX_DOCUMENTS} items", hint=limits.SPLIT)
+        raise bad_request(f"documents: must have at most {MAX_DOCUMENTS} items", hint=limits.SPLIT_HINT)
     dry_run = body.get("dryRun")
     if dry_run not in (None, False, True, "", "All"):
         raise bad_request('dryRun: expected true, false or "All"')

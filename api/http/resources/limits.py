@@ -22,7 +22,7 @@ SMALL_BODY_BYTES = 16 * 1024
 """Applies to single-resource writes."""
 ALWAYS_PREVALIDATED = ("reservation", "template")
 """A rejected reservation must not wait for the writer, and a template can affect any number of bundles."""
-SPLIT = "split the documents across several requests"
+SPLIT_HINT = "split the documents across several requests"
 
 
 class Size(NamedTuple):
@@ -38,12 +38,12 @@ def check(specs: Mapping[Ref, Document], *, planned: bool) -> Size:
     limit = MAX_PLANNED_JOBS if planned else MAX_JOBS
     if size.jobs > limit:
         message = f"the request expands to {size.jobs:,} jobs; the limit for {'a plan' if planned else 'a request'}"
-        raise Problem(413, "RequestEntityTooLarge", f"{message} is {limit:,}", hint=SPLIT)
+        raise Problem(413, "RequestEntityTooLarge", f"{message} is {limit:,}", hint=SPLIT_HINT)
     if size.job_bytes > MAX_JOB_MIB * 1024**2:
         message = (
             f"the request expands to {size.job_bytes // 1024**2:,} MiB of job specs; the limit is {MAX_JOB_MIB} MiB"
         )
-        raise Problem(413, "RequestEntityTooLarge", message, hint=SPLIT)
+        raise Problem(413, "RequestEntityTooLarge", message, hint=SPLIT_HINT)
     return size
 
 

@@ -12,7 +12,7 @@ from rmctl.controllers.providers.agent_commands import ReadOutput
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import Applied
 
-AT_ONCE = 16
+MAX_CONCURRENT_READS = 16
 ANSWER_SECONDS = 10.0
 
 
@@ -45,7 +45,7 @@ class NodeOutput:
 
     def __init__(self, services: Services) -> None:
         self._services = services
-        self._executor = ThreadPoolExecutor(AT_ONCE, "http-output")
+        self._executor = ThreadPoolExecutor(MAX_CONCURRENT_READS, "http-output")
 
     async def find(self, job: ReadOutput, nodes: Sequence[str]) -> tuple[list[Source], list[str]]:
         """Return the instances with output on these nodes, oldest first, and the nodes that did not respond."""

@@ -14,7 +14,7 @@ from rmctl.resources.instants import instant
 from rmctl.resources.names import people
 
 Include = Literal["Metadata", "Object", "None"]
-MAX_CELL = 2000
+MAX_CELL_LENGTH = 2000
 COLUMNS = (
     ("Name", "The resource's name, as accepted by other commands.", "name"),
     ("Ready", "The Ready condition; Unknown if it refers to an older generation.", ""),
@@ -103,7 +103,7 @@ def table_from_rows(columns: Sequence[str], rows: Sequence[Document], metadata: 
 
 
 def cell(text: str) -> str:
-    return printable(text, MAX_CELL)
+    return printable(text, MAX_CELL_LENGTH)
 
 
 def object_of(document: Document, include: Include) -> Document | None:

@@ -20,7 +20,7 @@ from rmctl.resources.records.messages import shortened
 HEADER: tuple[str, ...] = ("GENERATION", "AGE", "BY", "CHANGED", "RESULT")
 REDACTED_FIELDS = (".env", ".parameters", ".files")
 """Fields whose paths contain one of these have their values hidden, because they may be secret or long."""
-LONGEST_VALUE = 40
+MAX_VALUE_LENGTH = 40
 Item = dict[str, Any]
 
 
@@ -84,7 +84,9 @@ def _describe_change(change: Item) -> str:
     if old is None or new is None:
         return f"{field} {'added' if old is None else 'removed'}"
     texts = [str(value) for value in (old, new)]
-    plain = all(isinstance(value, str | int | float) for value in (old, new)) and max(map(len, texts)) <= LONGEST_VALUE
+    plain = (
+        all(isinstance(value, str | int | float) for value in (old, new)) and max(map(len, texts)) <= MAX_VALUE_LENGTH
+    )
     return (
         f"{field} {texts[0]} → {texts[1]}"
         if plain and not any(part in f".{field}" for part in REDACTED_FIELDS)

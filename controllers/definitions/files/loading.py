@@ -23,7 +23,7 @@ WORKFLOW_SUFFIX = ".workflow.py"
 Named = TypeVar("Named", Definition, Workflow)
 EXTRAS = {"gidgethub": "github", "httpx": "github"}
 """Maps the SDK's optional imports to the extra that installs them."""
-MAX_SOURCE = 1024 * 1024
+MAX_SOURCE_BYTES = 1024 * 1024
 
 
 class InvalidDefinition(Exception):
@@ -65,11 +65,11 @@ def _read(path: Path) -> bytes:
         if not stat.S_ISREG(path.stat().st_mode):
             raise InvalidDefinition(f"{path}: not a regular file")
         with path.open("rb") as file:
-            text = file.read(MAX_SOURCE + 1)
+            text = file.read(MAX_SOURCE_BYTES + 1)
     except OSError as error:
         raise InvalidDefinition(f"{path}: {error.strerror or error}") from error
-    if len(text) > MAX_SOURCE:
-        raise InvalidDefinition(f"{path}: exceeds the limit of {MAX_SOURCE} bytes")
+    if len(text) > MAX_SOURCE_BYTES:
+        raise InvalidDefinition(f"{path}: exceeds the limit of {MAX_SOURCE_BYTES} bytes")
     return text
 
 

@@ -14,10 +14,10 @@ from urllib.parse import quote, quote_plus
 
 from rmctl.resources.canonical_json import Document, canonical
 
-MAX_LINE = 8 * 1024 * 1024
+MAX_LINE_BYTES = 8 * 1024 * 1024
 READ_SIZE_BYTES = 65536
 MASK = "***"
-LEAST_SECRET = 6
+MIN_SECRET_LENGTH = 6
 PROTOCOL_KEYWORDS = frozenset(
     """
     Normal Unknown Warning absent answered applied cancel cancelled checkpoint conditions deadline deferred
@@ -67,8 +67,8 @@ class Channel:
     def receive(self, timeout: float | None = None) -> Document | None:
         """Return the next message, or None on timeout. Raises ConnectionClosed."""
         while (end := self._buffer.find(b"\n")) < 0:
-            if len(self._buffer) > MAX_LINE:
-                raise MalformedMessage(f"a message larger than {MAX_LINE} bytes")
+            if len(self._buffer) > MAX_LINE_BYTES:
+                raise MalformedMessage(f"a message larger than {MAX_LINE_BYTES} bytes")
             try:
                 self._socket.settimeout(timeout)
                 chunk = self._socket.recv(READ_SIZE_BYTES)
@@ -121,7 +121,7 @@ def _parse_message(line: bytes, hide: Callable[[str], str] | None) -> Document:
 
 def mask(secrets: Iterable[str]) -> Callable[[str], str]:
     """Return a function that masks secrets in a string. Secrets shorter than MIN_SECRET_LENGTH are not masked."""
-    forms = {form for secret in secrets if len(secret) >= LEAST_SECRET for form in _forms(secret)}
+    forms = {form for secret in secrets if len(secret) >= MIN_SECRET_LENGTH for form in _forms(secret)}
     if not forms:
         return str
     pattern = re.compile("|".join(map(re.escape, sorted(forms, key=lambda form: (-len(form), form)))))

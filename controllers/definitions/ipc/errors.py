@@ -7,7 +7,7 @@ from types import FrameType
 
 from pydantic import ValidationError
 
-MAX_TEXT = 8192
+MAX_MESSAGE_LENGTH = 8192
 SUFFIXES = (".resource_manager.py", ".workflow.py")
 
 
@@ -43,7 +43,7 @@ def locate(frame: FrameType | None) -> str:
 
 def bounded(text: str) -> str:
     text = text.encode(errors="backslashreplace").decode()  # lone surrogates cannot be encoded
-    return text if len(text) <= MAX_TEXT else text[:MAX_TEXT] + "…"
+    return text if len(text) <= MAX_MESSAGE_LENGTH else text[:MAX_MESSAGE_LENGTH] + "…"
 
 
 def _file_name(path: str) -> str:

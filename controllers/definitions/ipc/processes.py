@@ -32,7 +32,7 @@ SQL_ERROR_TRAILERS = ("(Background on this error", "[SQL: ", "[parameters: ")
 
 
 @dataclass(frozen=True)
-class Limits:
+class RunnerLimits:
     """A runner process's limits. `memory_bytes` limits the address space, and 0 means unlimited."""
 
     memory_bytes: int = 1024 * 1024 * 1024
@@ -69,7 +69,7 @@ class RunnerProcess(ChildProcess):
     """
 
     def __init__(
-        self, path: Path, digest: str, limits: Limits, pid_directory: Path | None, *, module: str = MODULE
+        self, path: Path, digest: str, limits: RunnerLimits, pid_directory: Path | None, *, module: str = MODULE
     ) -> None:
         self.path = path
         self.digest = digest

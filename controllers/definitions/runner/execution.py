@@ -20,7 +20,7 @@ from rmctl.resources.conditions import Condition
 from rmctl.resources.cron import next_time
 from rmctl.resources.validation import FieldError, Invalid, parse
 
-MAX_STATUS = 1024 * 1024
+MAX_STATUS_BYTES = 1024 * 1024
 MAX_FILES = 100
 
 
@@ -154,8 +154,8 @@ def _result(definition: Definition, result: Any, events: list[Document]) -> Docu
         status_bytes = size(response.get("status"))
     except ValueError as error:
         raise ValueError(f"status: {error}") from None
-    if status_bytes > MAX_STATUS:
-        raise ValueError(f"status exceeds the limit of {MAX_STATUS} bytes")
+    if status_bytes > MAX_STATUS_BYTES:
+        raise ValueError(f"status exceeds the limit of {MAX_STATUS_BYTES} bytes")
     canonical(response).encode()
     return response
 

@@ -18,8 +18,8 @@ from rmctl.resources.names import KIND
 from rmctl.resources.validation import Invalid, parse
 
 DEADLINE_SECONDS = 3600.0
-MAX_NAME = 512
-MAX_RESULT = 4 * 1024 * 1024
+MAX_STEP_NAME_LENGTH = 512
+MAX_RESULT_BYTES = 4 * 1024 * 1024
 """The limit on the JSON-encoded result of a step or a run."""
 
 
@@ -88,8 +88,8 @@ class WorkflowContext:
         """Validate and reserve a step name. Raises TypeError or ValueError."""
         if not isinstance(name, str):
             raise TypeError(f"step name: expected a string, got {type(name).__name__}")
-        if not 0 < len(name) <= MAX_NAME or not all(map(_printable, name)):
-            raise ValueError(f"step name: expected 1 to {MAX_NAME} characters without control characters")
+        if not 0 < len(name) <= MAX_STEP_NAME_LENGTH or not all(map(_printable, name)):
+            raise ValueError(f"step name: expected 1 to {MAX_STEP_NAME_LENGTH} characters without control characters")
         if name in self._names:
             raise ValueError(f'step "{name}": duplicate name: step names must be unique within a run')
         self._names.add(name)
@@ -130,8 +130,8 @@ def _printable(character: str) -> bool:
 
 def _check_result(value: Any) -> None:
     """Raise ValueError if a result is not JSON-serializable or is too large."""
-    if (result_bytes := size(value)) > MAX_RESULT:
-        raise ValueError(f"the result is {result_bytes} bytes, but the limit is {MAX_RESULT}")
+    if (result_bytes := size(value)) > MAX_RESULT_BYTES:
+        raise ValueError(f"the result is {result_bytes} bytes, but the limit is {MAX_RESULT_BYTES}")
     if depth(value) > MAX_DEPTH:
         raise ValueError(f"the result is nested more than {MAX_DEPTH} levels deep")
 

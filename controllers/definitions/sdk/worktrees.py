@@ -26,7 +26,7 @@ KINDS = {"worktree": "git-worktree", "worktree-removal": "git-worktree-removal"}
 """Maps an effect key's prefix to its effect kind."""
 CREATE, REMOVE = KINDS
 WAIT_SECONDS = 30.0
-MOST_SECONDS = 300.0
+MAX_BACKOFF_SECONDS = 300.0
 """The maximum backoff between attempts to create or remove a worktree."""
 
 
@@ -138,7 +138,7 @@ async def begun(ctx: Context, status: S, asked: Asked, place: Place | None, sha:
     if place is not None and previous != asked:
         problem = await asyncio.to_thread(git_worktrees.clone_problem, place.clone)
         if problem:
-            return Later(status, f"{place.clone} is not a usable clone: {problem}", MOST_SECONDS, "Unusable")
+            return Later(status, f"{place.clone} is not a usable clone: {problem}", MAX_BACKOFF_SECONDS, "Unusable")
     if previous != asked:
         claim = status.worktree
         if place is not None and claim is None:
@@ -236,4 +236,4 @@ async def _ensure(ctx: Context, claim: Claim, key: str, apply: Callable[[], Any]
 
 
 def _backoff_seconds(claim: Claim) -> float:
-    return float(min(2.0 ** min(claim.tries, 10), MOST_SECONDS))
+    return float(min(2.0 ** min(claim.tries, 10), MAX_BACKOFF_SECONDS))

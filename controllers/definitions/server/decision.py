@@ -26,10 +26,10 @@ from rmctl.resources.resource import Resource
 
 MAX_CONDITIONS = 100
 MAX_EVENTS = 100
-MAX_EVENT = 64 * 1024
+MAX_EVENT_BYTES = 64 * 1024
 MAX_FILES = 100
 JITTER = (0.8, 1.2)
-LONGEST_SECONDS = 365 * 86_400.0
+MAX_REQUEUE_SECONDS = 365 * 86_400.0
 
 
 class ReportedEvent(Frozen):
@@ -83,7 +83,7 @@ def decision_of(
         status_of(own, conditions=merged, workflow_run=_summarize(run) or resource.status.workflow_run),
         finalizers=response.finalizers,
         events=tuple(Event(event.type, event.message, event.severity) for event in response.events),  # type: ignore[arg-type]
-        requeue_after=None if after is None else min(after, LONGEST_SECONDS),
+        requeue_after=None if after is None else min(after, MAX_REQUEUE_SECONDS),
     )
 
 
@@ -162,7 +162,7 @@ def _validate(response: Answer) -> None:
         problem = f'condition {malformed.type}: the reason "{malformed.reason[:80]}" must be one word in PascalCase'
         raise ProtocolError(f"{problem}; put any details in the message")
     for event in response.events:
-        if not TYPE.fullmatch(event.type) or len(event.message.encode()) > MAX_EVENT:
+        if not TYPE.fullmatch(event.type) or len(event.message.encode()) > MAX_EVENT_BYTES:
             raise ProtocolError(
                 f'event "{event.type[:80]}": the type must match {TYPE.pattern}, and the message is limited to 64 KiB'
             )

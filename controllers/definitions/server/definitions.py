@@ -21,7 +21,7 @@ from rmctl.resources.validation import FieldError, Invalid
 MAX_CACHED_PROPOSALS = 1024
 Key = tuple[Path, str, str]
 MAX_CACHED_SCHEMAS = 256
-AT_ONCE = 4
+MAX_CONCURRENT_SCHEMA_LOADS = 4
 
 
 class DefinitionFile(NamedTuple):
@@ -143,7 +143,7 @@ class SchemaCache:
         """Return the schemas of kinds that are defined identically in all projects, skipping any that fail to load."""
         self._definitions.refresh()
         sources = [(Ref(kind, ""), file) for kind, file in self._find_shared().items()]
-        with ThreadPoolExecutor(AT_ONCE, thread_name_prefix="shapes") as executor:
+        with ThreadPoolExecutor(MAX_CONCURRENT_SCHEMA_LOADS, thread_name_prefix="shapes") as executor:
             shapes = executor.map(lambda entry: self._load_if_usable(*entry), sources)
         return tuple(shape for shape in shapes if shape is not None)
 

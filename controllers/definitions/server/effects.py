@@ -24,9 +24,9 @@ from rmctl.store.queue import Claim
 from rmctl.store.store import Store
 
 PROVIDER = "definition"
-MAX_KEY = 512
+MAX_KEY_LENGTH = 512
 PAUSED_REQUEUE_SECONDS = 30.0
-LONGEST_PAUSE_SECONDS = 60.0
+MAX_BACKOFF_SECONDS = 60.0
 """Applies to retrying a child run, and to re-observing an effect that remains indeterminate."""
 
 
@@ -168,8 +168,8 @@ class EffectBroker:
 
 
 def _find_problem(key: str, kind: str, request: Any) -> str | None:
-    if not 0 < len(key) <= MAX_KEY or any(ord(c) < 32 or ord(c) == 127 for c in key):
-        return f"key: expected 1 to {MAX_KEY} characters without control characters"
+    if not 0 < len(key) <= MAX_KEY_LENGTH or any(ord(c) < 32 or ord(c) == 127 for c in key):
+        return f"key: expected 1 to {MAX_KEY_LENGTH} characters without control characters"
     if not TYPE.fullmatch(kind):
         return f"kind: must match {TYPE.pattern}"
     if not isinstance(request, dict):
@@ -201,7 +201,7 @@ def _retry_time(last: RunRecord) -> float:
     """Return when to retry: immediately after the first interruption, then with backoff of up to a minute."""
     if last.attempt == 1:
         return 0.0
-    return (last.completed_at or 0.0) + exponential_delay(last.attempt - 1, 1.0, LONGEST_PAUSE_SECONDS)
+    return (last.completed_at or 0.0) + exponential_delay(last.attempt - 1, 1.0, MAX_BACKOFF_SECONDS)
 
 
 def _due_time(record: EffectRecord) -> float:
@@ -210,7 +210,7 @@ def _due_time(record: EffectRecord) -> float:
         return record.available_at
     if record.attempts < 2 or record.started_at is None:
         return 0.0
-    return record.started_at + exponential_delay(record.attempts, 1.0, LONGEST_PAUSE_SECONDS)
+    return record.started_at + exponential_delay(record.attempts, 1.0, MAX_BACKOFF_SECONDS)
 
 
 def _final_result(record: EffectRecord) -> Document:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.definitions.files.watching import FileWatch
-from rmctl.controllers.definitions.ipc.processes import Limits, reap
+from rmctl.controllers.definitions.ipc.processes import RunnerLimits, reap
 from rmctl.controllers.definitions.runner_pool import DevSessionRejected, RunnerPool
 from rmctl.controllers.definitions.server.definitions import Definitions, SchemaCache
 from rmctl.controllers.definitions.server.passes import DefinitionPasses
@@ -32,7 +32,7 @@ class DefinitionHost:
         store: Store,
         environment: Environment,
         folders: SearchPath,
-        limits: Limits,
+        limits: RunnerLimits,
         *,
         workers: int = 4,
         engine: str = "store",

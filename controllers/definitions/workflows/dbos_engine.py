@@ -15,7 +15,7 @@ import structlog
 
 from rmctl.controllers.definitions.files.loading import InvalidDefinition
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MalformedMessage, SendTimeout
-from rmctl.controllers.definitions.ipc.processes import Limits, RunnerProcess, reap
+from rmctl.controllers.definitions.ipc.processes import RunnerLimits, RunnerProcess, reap
 from rmctl.controllers.definitions.workflows.store_engine import RunProcessDied, answer
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.canonical_json import Document
@@ -31,7 +31,7 @@ MODULE = "rmctl.controllers.definitions.workflows.dbos_worker"
 LOAD_SECONDS = 60.0
 GRACE_SECONDS = 10.0
 PING_SECONDS = 5.0
-MOST_UNANSWERED = 12
+MAX_MISSED_PINGS = 12
 """A worker that misses this many consecutive pings is killed and replaced."""
 NOT_INSTALLED = (
     "the dbos engine is not installed: run pip install '.[workflows]' in a checkout of rmctl, "
@@ -44,7 +44,7 @@ Messages = SimpleQueue[Document | None]
 class WorkerHandle:
     """A worker process, with one message queue per run. None in a queue means that the process has exited."""
 
-    def __init__(self, store: Store, file: Path, limits: Limits, pid_directory: Path) -> None:
+    def __init__(self, store: Store, file: Path, limits: RunnerLimits, pid_directory: Path) -> None:
         """Start the worker. Raises InvalidDefinition if the process fails to start."""
         if find_spec("dbos") is None:
             raise InvalidDefinition(NOT_INSTALLED)
@@ -57,7 +57,9 @@ class WorkerHandle:
         self._missed_pings = 0
         runners = pid_directory.with_name("workflow-runners")
         reap(runners)
-        worker_limits = Limits(0, max(limits.load_seconds, LOAD_SECONDS), GRACE_SECONDS, limits.pass_on, limits.server)
+        worker_limits = RunnerLimits(
+            0, max(limits.load_seconds, LOAD_SECONDS), GRACE_SECONDS, limits.pass_on, limits.server
+        )
         self.process = RunnerProcess(file, "-", worker_limits, pid_directory, module=MODULE)
         self._send({"do": "setup", **asdict(limits), "pass_on": list(limits.pass_on), "notes": str(runners)})
         response = self.process.load()
@@ -100,7 +102,7 @@ class WorkerHandle:
 
     def _watch(self) -> None:
         while not self._ended.wait(PING_SECONDS):
-            if self._missed_pings >= MOST_UNANSWERED:
+            if self._missed_pings >= MAX_MISSED_PINGS:
                 log.error("killed the unresponsive workflow worker", pid=self.process.pid)
                 self.process.signal(signal.SIGKILL)
                 return
@@ -141,7 +143,9 @@ class DbosEngine:
 
     name = "dbos"
 
-    def __init__(self, store: Store, environment: Environment, file: Path, limits: Limits, pid_directory: Path) -> None:
+    def __init__(
+        self, store: Store, environment: Environment, file: Path, limits: RunnerLimits, pid_directory: Path
+    ) -> None:
         self._store = store
         self._writer = RetryingWriter(store, environment)
         self._file = file

@@ -22,7 +22,7 @@ from dbos import error as dbos_errors
 from rmctl.controllers.definitions.files.loading import InvalidDefinition, source
 from rmctl.controllers.definitions.ipc.channel import Channel, ConnectionClosed, MalformedMessage
 from rmctl.controllers.definitions.ipc.child import connect_to_parent
-from rmctl.controllers.definitions.ipc.processes import Limits, RunnerProcess
+from rmctl.controllers.definitions.ipc.processes import RunnerLimits, RunnerProcess
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.controllers.definitions.workflows.store_engine import run_workflow
 from rmctl.controllers.runtime.environment import Threads
@@ -35,7 +35,7 @@ VERSION = "1"
 QUEUE = "runs"
 POLL_SECONDS = 0.2
 GRACE_SECONDS = 4.0
-AT_ONCE = 500
+SWEEP_BATCH_SIZE = 500
 ACTIVE_STATUSES = ["PENDING", "ENQUEUED"]
 IO_ERROR_EXIT_CODE = 74
 Record = Callable[[str, Document], Document]
@@ -190,8 +190,8 @@ class Worker:
     def _sweep(self) -> None:
         """Send all stored run IDs to the server, which replies with the IDs to delete."""
         ids = [workflow.workflow_id for workflow in DBOS.list_workflows(load_input=False, load_output=False)]
-        for start in range(0, len(ids), AT_ONCE):
-            self._send({"known": ids[start : start + AT_ONCE]})
+        for start in range(0, len(ids), SWEEP_BATCH_SIZE):
+            self._send({"known": ids[start : start + SWEEP_BATCH_SIZE]})
 
     def _shut_down(self) -> None:
         """Interrupt all runs before shutting down DBOS, which might otherwise record them as failed."""
@@ -227,7 +227,7 @@ def _fingerprint(stored_input: Any) -> str:
 
 
 def _pool(setup: Document) -> RunnerPool:
-    limits = Limits(
+    limits = RunnerLimits(
         memory_bytes=int(setup["memory_bytes"]),
         load_seconds=float(setup["load_seconds"]),
         grace_seconds=float(setup["grace_seconds"]),

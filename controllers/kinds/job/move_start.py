@@ -13,7 +13,7 @@ from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.provisioner import Assignment, Provisioner
 from rmctl.placement import FleetView, plan
 from rmctl.placement.explain.explanation import no_machines
-from rmctl.placement.explain.trace import FIRST_RANKED, sentence, summary
+from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, sentence, summary
 from rmctl.resources.kinds.drain import DRAIN_LABEL
 from rmctl.resources.kinds.job import Move
 from rmctl.resources.kinds.job_references import shown_peers
@@ -174,10 +174,10 @@ def _assign(builder: DecisionBuilder, provisioner: Provisioner, fleet: FleetView
         overrides = request.override_reservation or migration.spec.override_reservation
         request = changed(request, pin=migration.spec.target_node_id, override_reservation=overrides, spare="any")
     identity, seed = launches.identity(builder, builder.status.next_attempt), builder.facts.seed
-    assignment = provisioner.assign(request, fleet, identity, seed=seed, first=FIRST_RANKED)
+    assignment = provisioner.assign(request, fleet, identity, seed=seed, first=MAX_RANKED_IN_SUMMARY)
     if assignment.placed is None and request.pin is not None and is_draining_node(builder, source):
         request = changed(request, pin=None)  # leaving the node matters more than the destination
-        assignment = provisioner.assign(request, fleet, identity, seed=seed, first=FIRST_RANKED)
+        assignment = provisioner.assign(request, fleet, identity, seed=seed, first=MAX_RANKED_IN_SUMMARY)
     if assignment.placed is not None:
         return assignment
     rejections = () if request.pin is None else plan(request, fleet, provisioner.policy).rejections

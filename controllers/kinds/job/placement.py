@@ -38,7 +38,7 @@ from rmctl.placement import (
     plan,
 )
 from rmctl.placement.explain.explanation import no_machines, own_ports, own_reservations
-from rmctl.placement.explain.trace import FIRST_RANKED, drawn, summary
+from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, drawn, summary
 from rmctl.placement.result import NO_CAPACITY, NOT_ADMITTED, after_lost_races
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
@@ -225,7 +225,7 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
             with_image = changed(request, pin=status.next_node)
             request = with_image if plan(with_image, fleet, policy).placed else request
         identity = launches.identity(builder, status.attempt)
-        assignment = provisioner.assign(request, fleet, identity, seed=builder.facts.seed, first=FIRST_RANKED)
+        assignment = provisioner.assign(request, fleet, identity, seed=builder.facts.seed, first=MAX_RANKED_IN_SUMMARY)
         payload = summary(assignment.plan, policy.ranking).to_dict()
         payload["drawn"] = list(drawn(assignment.plan, policy.ranking))
         payload["replay"] = {**_replay_inputs(builder), "without": without, "excluded": excluded}

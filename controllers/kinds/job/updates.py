@@ -19,7 +19,7 @@ from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, with_new_run, wit
 from rmctl.controllers.messages import refused_start
 from rmctl.placement import Placed, Provision, Unschedulable, place
 from rmctl.placement.explain.explanation import no_machines
-from rmctl.placement.explain.trace import FIRST_RANKED, summary
+from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, summary
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, Refusal
 from rmctl.resources.kinds.migration import Strategy
@@ -182,9 +182,9 @@ def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[R
     with view.fleet.without([*(own.id for own in view.allocations), *leaving]) as fleet:
         request = placement_request(job, status, view, fleet, {**facts.excluded, **lacking}, now=builder.now)
         pinned = changed(request, pin=request.pin or preferred or claim.node)
-        result = place(pinned, fleet, policy, seed=facts.seed, first=FIRST_RANKED)
+        result = place(pinned, fleet, policy, seed=facts.seed, first=MAX_RANKED_IN_SUMMARY)
         if not result.placed:
-            result = place(request, fleet, policy, seed=facts.seed, first=FIRST_RANKED)
+            result = place(request, fleet, policy, seed=facts.seed, first=MAX_RANKED_IN_SUMMARY)
         launches = no_machines(request, fleet, policy) if isinstance(result.answer, Unschedulable) else ""
     if isinstance(result.answer, Placed):
         return result.answer.node, ""

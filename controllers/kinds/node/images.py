@@ -14,7 +14,7 @@ from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
 from rmctl.resources.records.event import Event
 
 PREFETCHED = "ImagesPrefetched"
-AT_ONCE = 2
+MAX_CONCURRENT_PULLS = 2
 """Maximum concurrent pulls per node. Pulls that are waiting for a retry do not count."""
 PULL_RETRY_SECONDS = 3600.0
 """Delay before pulling an image again after it was rejected or removed."""
@@ -45,7 +45,9 @@ def assess(
     missing = sorted({*wanted} - {*held})
     due = {image: _due(last.get(image)) for image in missing if running}
     in_flight = sum(not pull.final and not pull.code for pull in last.values())
-    new = [image for image, at in due.items() if at is not None and at <= now][: max(AT_ONCE - in_flight, 0)]
+    new = [image for image, at in due.items() if at is not None and at <= now][
+        : max(MAX_CONCURRENT_PULLS - in_flight, 0)
+    ]
     return Prefetch(
         tuple(_pull(node, image, last.get(image)) for image in new),
         tuple(pull.key for image, pull in last.items() if not pull.final and image not in wanted),

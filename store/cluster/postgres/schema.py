@@ -10,7 +10,7 @@ from rmctl.store.db.schema import Schema, find_revision
 from rmctl.store.db.tables import metadata, servers
 from rmctl.store.errors import Newer, Refused
 
-OLDEST_VERSION = 14
+MIN_POSTGRES_VERSION = 14
 
 
 def prepare(connection: Connection, schema: Schema) -> None:
@@ -35,8 +35,8 @@ def refuse_running_servers(connection: Connection, purpose: str) -> None:
 def _create(connection: Connection, schema: Schema) -> None:
     """Create the current tables directly, because the early migrations only run on SQLite."""
     version = int((connection.dialect.server_version_info or (0,))[0])
-    if version < OLDEST_VERSION:
-        raise Refused(f"PostgreSQL {version} is too old: use {OLDEST_VERSION} or newer")
+    if version < MIN_POSTGRES_VERSION:
+        raise Refused(f"PostgreSQL {version} is too old: use {MIN_POSTGRES_VERSION} or newer")
     encoding = connection.exec_driver_sql("SHOW server_encoding").scalar_one()
     if encoding != "UTF8":
         raise Refused(

@@ -16,7 +16,7 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 
 from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.handover import (
-    MAX_FAULTS,
+    MAX_INVALID_LINES,
     MAX_LINE_BYTES,
     Handover,
     HandoverProgress,
@@ -263,7 +263,7 @@ async def test_a_64_kib_position_is_accepted_even_if_fully_escaped(tmp_path: Pat
 async def test_a_job_is_disconnected_after_too_many_unsolicited_messages(tmp_path: Path):
     agent = Agent(tmp_path)
     async with agent.source() as job:
-        for _ in range(MAX_FAULTS):
+        for _ in range(MAX_INVALID_LINES):
             await job.says({"type": "paused"})
             error = {"type": "error", "message": 'type: expected no answer now, got "paused"'}
             assert await job.hears() == error

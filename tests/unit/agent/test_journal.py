@@ -83,7 +83,7 @@ def test_compaction_retains_pending_and_recently_completed_commands(tmp_path: Pa
         journal.record_command(f"e{number}", "start", "f", f"i{number}")
         journal.record_result(f"e{number}", Rejected("CODE", "words"))
     journal.close()
-    reopened = Journal(tmp_path / "journal", kept=2)
+    reopened = Journal(tmp_path / "journal", max_commands=2)
     assert (reopened.find("e2"), reopened.find("open")) == (None, Entry("start", "f", "i"))
     assert reopened.find("e3") == Entry("start", "f", "i3", Rejected("CODE", "words"))
 
@@ -134,7 +134,7 @@ def test_the_record_that_triggers_a_compaction_survives_it(tmp_path: Path, paddi
 
 def test_the_journal_does_not_grow_with_commands_that_never_get_a_result(tmp_path: Path):
     path = tmp_path / "journal"
-    journal = Journal(path, kept=4, compact_bytes=1000)
+    journal = Journal(path, max_commands=4, compact_bytes=1000)
     for number in range(100):
         journal.record_command(f"start{number}", "start", "f", f"i{number}")
         journal.record_command(f"stop{number}", "stop", "f", f"i{number}")

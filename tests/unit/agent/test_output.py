@@ -115,7 +115,7 @@ def test_output_is_read_in_chunks_from_the_beginning(tmp_path: Path, monkeypatch
     parts, position, at_end = [], "", False
     while not at_end:
         part = logs.read(files, position=position)
-        assert len(part.data) <= logs.PART_BYTES
+        assert len(part.data) <= logs.MAX_CHUNK_BYTES
         parts.append(part.data)
         position, at_end = part.position, part.at_end
     assert b"".join(parts) == lines
@@ -165,7 +165,7 @@ def test_a_line_has_the_timestamp_of_its_first_byte(tmp_path: Path):
 
 def test_timestamps_count_toward_the_chunk_size_limit(tmp_path: Path):
     written(tmp_path, b"\n" * MIB)
-    assert len(logs.read(logs.list_files(tmp_path / "logs"), timestamps=True).data) <= logs.PART_BYTES
+    assert len(logs.read(logs.list_files(tmp_path / "logs"), timestamps=True).data) <= logs.MAX_CHUNK_BYTES
 
 
 def test_each_instance_has_its_own_files(tmp_path: Path):
@@ -211,7 +211,7 @@ def test_a_long_log_has_one_marked_gap_and_no_secret(tmp_path: Path, monkeypatch
     log_writer.finish()
     files = logs.list_files(tmp_path / "logs")
     retained = b"".join(file.path.read_bytes() for file in files)
-    assert keep - 2 * output.FILE_BYTES < len(retained) <= keep
+    assert keep - 2 * output.MAX_FILE_BYTES < len(retained) <= keep
     assert b"hunter22" not in retained
     assert retained.count(b"bytes of output were lost") == 1
     assert retained.endswith(block.replace(b"hunter22", b"***"))

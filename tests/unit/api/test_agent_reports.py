@@ -13,7 +13,7 @@ import pytest
 from rmctl.api.agents.hello import Restored, StaleDatabase
 from rmctl.api.agents.join import PermissionDenied, Unauthenticated
 from rmctl.api.agents.messages import Hello, JobFolder
-from rmctl.api.agents.reports import TAKEOVER_WINDOW_SECONDS, TAKEOVERS, DuplicateAgents, Welcomed
+from rmctl.api.agents.reports import MAX_TAKEOVERS, TAKEOVER_WINDOW_SECONDS, DuplicateAgents, Welcomed
 from rmctl.api.http.operations.diagnosis import describe_agents
 from rmctl.cli.diagnosis import connections
 from rmctl.controllers.providers.agent_commands import StopJob
@@ -574,22 +574,22 @@ def test_only_the_first_hello_after_a_restore_excuses_a_missing_instance(store: 
 
 def test_every_fifth_takeover_in_a_short_time_counts_as_a_duplicate_agent() -> None:
     duplicates = DuplicateAgents()
-    assert [duplicates.connected("a", 10.0 + n) for n in range(TAKEOVERS + 1)] == [False] * TAKEOVERS + [True]
+    assert [duplicates.connected("a", 10.0 + n) for n in range(MAX_TAKEOVERS + 1)] == [False] * MAX_TAKEOVERS + [True]
     assert not duplicates.connected("a", 20.0)
 
 
 def test_a_clean_reconnect_is_not_a_duplicate_agent() -> None:
     duplicates = DuplicateAgents()
-    for n in range(3 * TAKEOVERS):
+    for n in range(3 * MAX_TAKEOVERS):
         assert not duplicates.connected("a", 10.0 + n)
         duplicates.disconnected("a")
 
 
 def test_infrequent_takeovers_are_not_a_duplicate_agent() -> None:
     duplicates = DuplicateAgents()
-    assert not any(duplicates.connected("a", n * TAKEOVER_WINDOW_SECONDS) for n in range(3 * TAKEOVERS))
+    assert not any(duplicates.connected("a", n * TAKEOVER_WINDOW_SECONDS) for n in range(3 * MAX_TAKEOVERS))
 
 
 def test_takeovers_are_counted_per_node() -> None:
     duplicates = DuplicateAgents()
-    assert not any(duplicates.connected(name, 10.0) for _ in range(TAKEOVERS) for name in ("a", "b"))
+    assert not any(duplicates.connected(name, 10.0) for _ in range(MAX_TAKEOVERS) for name in ("a", "b"))

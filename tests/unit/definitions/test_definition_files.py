@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.definitions.files.discovery import SearchPath
-from rmctl.controllers.definitions.files.loading import MAX_SOURCE, InvalidDefinition, load, source
-from rmctl.controllers.definitions.ipc.processes import Limits
+from rmctl.controllers.definitions.files.loading import MAX_SOURCE_BYTES, InvalidDefinition, load, source
+from rmctl.controllers.definitions.ipc.processes import RunnerLimits
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.controllers.definitions.server.definitions import Definitions
 from rmctl.resources import registry
@@ -62,7 +62,7 @@ def test_file_with_an_invalid_or_reserved_kind_name_is_rejected(tmp_path: Path, 
 def folders(tmp_path: Path) -> Iterator[SearchPath]:
     """Directories that are rescanned whenever an unknown kind is looked up, as in a running server."""
     search_path = SearchPath(tmp_path)
-    seeker = Definitions(search_path, RunnerPool(Limits(), None, lambda: 0.0)).refresh
+    seeker = Definitions(search_path, RunnerPool(RunnerLimits(), None, lambda: 0.0)).refresh
     registry.SEEKERS.append(seeker)
     yield search_path
     registry.SEEKERS.remove(seeker)
@@ -112,7 +112,7 @@ def test_file_exports_one_definition_matching_its_name(tmp_path: Path) -> None:
         ("def (", "line 1: "),
         ("\n1 / 0\n", "line 2: ZeroDivisionError: division by zero"),
         ("import sys; sys.exit(4)", "calls sys.exit(4) when it is imported"),
-        ("#" * (MAX_SOURCE + 1), f"at most {MAX_SOURCE} bytes"),
+        ("#" * (MAX_SOURCE_BYTES + 1), f"at most {MAX_SOURCE_BYTES} bytes"),
     ],
     ids=["none", "two", "another's name", "syntax", "raises", "exits", "long"],
 )
@@ -170,7 +170,7 @@ class SavingPool(RunnerPool):
 
 def test_spec_is_validated_again_if_the_file_changes_concurrently(tmp_path: Path) -> None:
     put(tmp_path / "resource-managers", "gadget")
-    definitions = Definitions(SearchPath(tmp_path), SavingPool(Limits(), None, lambda: 0.0))
+    definitions = Definitions(SearchPath(tmp_path), SavingPool(RunnerLimits(), None, lambda: 0.0))
     for _ in range(2):
         with pytest.raises(Unresolved) as unresolved:
             definitions.propose(Ref("gadget", "g", "default"), {})

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.definitions.sdk.context import Cancellation
-from rmctl.controllers.definitions.sdk.workflows import MAX_RESULT, WorkflowContext, execute, workflow
+from rmctl.controllers.definitions.sdk.workflows import MAX_RESULT_BYTES, WorkflowContext, execute, workflow
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.canonical_json import MAX_DEPTH, Document, canonical
 
@@ -49,7 +49,7 @@ def nested(depth: int) -> Any:
     return value
 
 
-@pytest.mark.parametrize("value", ["x" * MAX_RESULT, "\ud800", float("nan"), {1, 2}, nested(MAX_DEPTH + 1)])
+@pytest.mark.parametrize("value", ["x" * MAX_RESULT_BYTES, "\ud800", float("nan"), {1, 2}, nested(MAX_DEPTH + 1)])
 def test_unstorable_result_fails_its_step_immediately(value: Any) -> None:
     outcome, requests = carried_out(lambda ctx: ctx.step("a", lambda: value))
     assert "Error: " in outcome["failed"]

@@ -64,7 +64,7 @@ def test_an_externally_modified_row_is_detected(server: SingleThreadedServer, ch
 
 
 def test_stale_negative_cache_entries_are_detected_in_every_batch(server: SingleThreadedServer) -> None:
-    refs = [Ref("pool", f"p{number:03}") for number in range(memory_audit.AT_ONCE + 1)]
+    refs = [Ref("pool", f"p{number:03}") for number in range(memory_audit.AUDIT_BATCH_SIZE + 1)]
     server.store.write(lambda tx: [resources.find(tx, ref) for ref in refs])
     with bypass_writer(server.store) as tx:
         for ref in refs:

@@ -11,7 +11,7 @@ from markupsafe import Markup, escape
 from rmctl.api.http.pages.render import escape_invisible
 
 ESCAPES = re.compile(r"\x1b(?:\[[0-9;:<=>?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\^_])")
-LONGEST_ESCAPE = 200
+MAX_ESCAPE_LENGTH = 200
 """Longer escape sequences are displayed as text."""
 
 
@@ -37,7 +37,7 @@ class OutputCleaner:
 
 def _incomplete_suffix(text: str) -> str:
     """Return the trailing text that could be the start of an escape sequence or a CRLF."""
-    start = text.rfind("\x1b", max(0, len(text) - LONGEST_ESCAPE))
+    start = text.rfind("\x1b", max(0, len(text) - MAX_ESCAPE_LENGTH))
     if start >= 0 and ESCAPES.match(text, start) is None:
         return text[start:]
     return "\r" if text.endswith("\r") else ""
