@@ -23,7 +23,7 @@ from rmctl.resources.records.effect import Absent, Applied, Effect, EffectRecord
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceWritten
-from rmctl.store.store import Store, notes_of
+from rmctl.store.store import Store, notifications_of
 
 ROUNDS = 5
 KEYS = 300
@@ -100,7 +100,7 @@ class Cycles:
 
     def _count_settled(self, notifications: Any) -> None:
         settled = sum(
-            notification.resource.status.node_count for notification in notes_of(notifications, ResourceWritten)
+            notification.resource.status.node_count for notification in notifications_of(notifications, ResourceWritten)
         )
         if settled:
             self._in_progress -= settled

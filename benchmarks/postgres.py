@@ -27,7 +27,7 @@ from rmctl.store.cluster.servers import Server
 from rmctl.store.cluster.store import SharedStore
 from rmctl.store.db import meta
 from rmctl.store.notifications import ResourceWritten
-from rmctl.store.store import Store, notes_of
+from rmctl.store.store import Store, notifications_of
 from tests.support import postgres
 
 ROUNDS = 5
@@ -58,7 +58,7 @@ class Reconciler:
     def _count(self, notifications: list[object]) -> None:
         self._open -= {
             write.resource.name
-            for write in notes_of(notifications, ResourceWritten)
+            for write in notifications_of(notifications, ResourceWritten)
             if write.resource.status.node_count
         }
         self._done.set()

@@ -19,7 +19,7 @@ from rmctl.resources.names import Ref
 from rmctl.store import queue
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import KeyDue
-from rmctl.store.store import Store, notes_of
+from rmctl.store.store import Store, notifications_of
 
 ROUNDS = 5
 CALLERS = ((1, 200, 0.6), (8, 100, 4.0), (64, 40, 12.0))
@@ -54,7 +54,7 @@ class Items:
         return callers * items
 
     def applies(self, notifications: Sequence[object]) -> bool:
-        self._put = sum(1 for _ in notes_of(notifications, KeyDue))
+        self._put = sum(1 for _ in notifications_of(notifications, KeyDue))
         return self._put > 0
 
     def run(self, tx: Tx) -> tuple[queue.Claim, ...]:

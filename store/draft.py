@@ -28,7 +28,7 @@ class Journal:
     """A record of a draft's `defer` calls and notifications. A direct write marks it as incomplete."""
 
     rows: list[tuple[Statement, dict[str, Any], Scope | None]] = field(default_factory=list)
-    notes: list[object] = field(default_factory=list)
+    notifications: list[object] = field(default_factory=list)
     is_complete: bool = True
 
 
@@ -91,7 +91,7 @@ class Draft(Tx):
     def notify(self, notification: object) -> None:
         """Record the notification in the journal. It is never delivered to listeners or followers."""
         if self._journal is not None:
-            self._journal.notes.append(notification)
+            self._journal.notifications.append(notification)
         match notification:
             case ResourceWritten(resource=new, before=old) if old is None or old.generation != new.generation:
                 self.new_specs.add(new.ref)

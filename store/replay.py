@@ -35,7 +35,7 @@ REVISION_COLUMNS = {
 MAX_OUTDATED = 500
 """If more resources than this have changed since the rehearsal, it is repeated instead of holding up the writer."""
 MAX_REHEARSALS = 5
-NOTES = (EventRecorded, KeyDue, ResourceWritten, RevisionAdded)
+REPLAYABLE_NOTIFICATIONS = (EventRecorded, KeyDue, ResourceWritten, RevisionAdded)
 
 
 class _Row(NamedTuple):
@@ -109,7 +109,7 @@ class Replay(Generic[T]):
         live = resources.find(draft, ref)
         with draft.journaling() as journal:
             result = write()
-        written = [notification for notification in journal.notes if isinstance(notification, ResourceWritten)]
+        written = [notification for notification in journal.notifications if isinstance(notification, ResourceWritten)]
         if len(written) <= 1 and _is_replayable(journal):
             self._recordings[ref] = _Recording(
                 result,
@@ -121,7 +121,7 @@ class Replay(Generic[T]):
                     if row[0].table != tables.queue.name
                 ],
                 written[0] if written else None,
-                [notification for notification in journal.notes if isinstance(notification, EventRecorded)],
+                [notification for notification in journal.notifications if isinstance(notification, EventRecorded)],
                 range(revision + 1, changes.REVISIONS.last(draft) + 1),
                 range(event_id + 1, events.IDS.last(draft) + 1),
             )
@@ -150,7 +150,7 @@ def _is_replayable(journal: Journal) -> bool:
     return (
         journal.is_complete
         and all(row[0].table in REVISION_COLUMNS or row[0].table == tables.queue.name for row in journal.rows)
-        and all(isinstance(notification, NOTES) for notification in journal.notes)
+        and all(isinstance(notification, REPLAYABLE_NOTIFICATIONS) for notification in journal.notifications)
     )
 
 
@@ -168,8 +168,8 @@ def _replay(tx: Tx, recording: _Recording[T]) -> AnyResource | None:
             if "id" in values:
                 row["id"] += id_shift
         tx.defer(statement, row, about)
-    tx.notes += [RevisionAdded(revision + shift) for revision in revisions]
-    tx.notes += recording.events
+    tx.notifications += [RevisionAdded(revision + shift) for revision in revisions]
+    tx.notifications += recording.events
     if recording.written is None:
         return None
     drafted = recording.written.resource

@@ -149,7 +149,9 @@ class Store:
         self._listeners.append(listener)
 
     def _record_revision(self, notifications: Sequence[object]) -> None:
-        newest = max((notification.revision for notification in notes_of(notifications, RevisionAdded)), default=0)
+        newest = max(
+            (notification.revision for notification in notifications_of(notifications, RevisionAdded)), default=0
+        )
         if newest and self._lock is not None:
             self._lock.record_revision(newest)
 
@@ -224,6 +226,6 @@ class Store:
             log.warning("cannot checkpoint the write-ahead log", error=str(error))
 
 
-def notes_of(notifications: Sequence[object], type_: type[T]) -> list[T]:
+def notifications_of(notifications: Sequence[object], type_: type[T]) -> list[T]:
     """Return the notifications of one type, in order."""
     return [notification for notification in notifications if type(notification) is type_]

@@ -28,7 +28,7 @@ from rmctl.store.cluster import streams
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import epochs
 from rmctl.store.notifications import ResourceDeleted, ResourceWritten
-from rmctl.store.store import Store, notes_of
+from rmctl.store.store import Store, notifications_of
 
 MAX_IMAGES_PER_EVENT = 5
 """The maximum number of images that an event lists by name."""
@@ -174,10 +174,10 @@ class AgentFacts:
         self._store.write(lambda tx: _store_disconnect(tx, node))
 
     def _on_commit(self, notifications: Sequence[object]) -> None:
-        for written in notes_of(notifications, ResourceWritten):
+        for written in notifications_of(notifications, ResourceWritten):
             if isinstance(written.resource, Node):
                 self._track_unresponsive(written.resource)
-        for deleted in notes_of(notifications, ResourceDeleted):
+        for deleted in notifications_of(notifications, ResourceDeleted):
             ref = deleted.resource.ref
             for node in self._job_folders.remove(deleted.resource.uid):
                 self._forget(node, JobFolder(ref.project, ref.name, deleted.resource.uid))

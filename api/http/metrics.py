@@ -54,7 +54,7 @@ COUNTERS_BY_EVENT = {
     "ReconcileFailed": ("rm_reconcile_failures_total",),
     "AlertFailed": ("rm_alerts_failed_total",),
 }
-COUNTED = frozenset({Reserved, EventRecorded, EffectFinished})
+COUNTED_NOTIFICATIONS = frozenset({Reserved, EventRecorded, EffectFinished})
 RESTART_CAUSES = ("failed", "lost", "reclaimed", "moved")
 DISPATCHES = frozenset({"StartJob", "PrepareJob", "RunNode"})
 REJECTED_BY_AGENT = "JOB_REJECTED"
@@ -117,7 +117,7 @@ class Counters:
         names = [
             name
             for notification in notifications
-            if type(notification) in COUNTED
+            if type(notification) in COUNTED_NOTIFICATIONS
             for name in counter_names(notification)
         ]
         causes = [

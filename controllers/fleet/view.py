@@ -42,7 +42,7 @@ from rmctl.store.notifications import (
 )
 from rmctl.store.store import Store
 
-FOLLOWED = frozenset(
+VIEW_NOTIFICATIONS = frozenset(
     {ResourceWritten, ResourceDeleted, Reserved, Released, RoomSet, DevicesSet, BlocksChanged, NodeReported}
 ) | {CatalogChanged, JobOutranked}
 """The notification types that update the view."""
@@ -182,7 +182,9 @@ class Fleet:
 
     def follow(self, notifications: Sequence[object]) -> None:
         released = []
-        for notification in [notification for notification in notifications if type(notification) in FOLLOWED]:
+        for notification in [
+            notification for notification in notifications if type(notification) in VIEW_NOTIFICATIONS
+        ]:
             match notification:
                 case ResourceWritten(resource=resource):
                     self._revision = max(self._revision, resource.resource_version)

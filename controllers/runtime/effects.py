@@ -23,7 +23,7 @@ from rmctl.store.effects import EffectClaim
 from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import ClaimLost, Failed
 from rmctl.store.notifications import EffectDue
-from rmctl.store.store import Store, notes_of
+from rmctl.store.store import Store, notifications_of
 
 log = structlog.get_logger("rmctl.effect")
 OBSERVE_RETRY_SECONDS = 5.0
@@ -130,7 +130,7 @@ class EffectWorkers:
         return min(
             (
                 notification.at
-                for notification in notes_of(notifications, EffectDue)
+                for notification in notifications_of(notifications, EffectDue)
                 if notification.provider == provider
             ),
             default=None,

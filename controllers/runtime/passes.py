@@ -40,7 +40,7 @@ from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import Failed, InsufficientCapacity, RunAgain
 from rmctl.store.notifications import KeyDue
 from rmctl.store.queue import Claim
-from rmctl.store.store import Store, notes_of
+from rmctl.store.store import Store, notifications_of
 
 log = structlog.get_logger("rmctl.pass")
 MAX_RECONCILES_PER_TX = 256
@@ -111,7 +111,7 @@ class Passes:
     def applies(self, notifications: Sequence[object]) -> bool:
         """Return True if a key is ready or the trigger is due."""
         sooner = False
-        for notification in notes_of(notifications, KeyDue):
+        for notification in notifications_of(notifications, KeyDue):
             if notification.at < self._next_due and queue.lane_of(notification.ref) == queue.MAIN:
                 self._next_due, sooner = notification.at, True
         sooner = self._trigger.start_timer() or sooner

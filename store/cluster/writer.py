@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from rmctl.store.cluster import commits, note_texts
+from rmctl.store.cluster import commits, notification_codec
 from rmctl.store.cluster.commits import Position
 from rmctl.store.cluster.health import Health
 from rmctl.store.db.cache import Cache
@@ -159,7 +159,7 @@ class SharedWriter(Writer):
             newest, texts = commits.since(self._transaction(), self._read)
         except OutOfStep as error:
             raise TransactionLost from error
-        notifications = [notification for text in texts for notification in note_texts.decode(text)]
+        notifications = [notification for text in texts for notification in notification_codec.decode(text)]
         if newest != self._read:
             self._read, self._cache = newest, Cache()
             self._foreign += notifications
@@ -173,7 +173,7 @@ class SharedWriter(Writer):
         self._begun_at = self._environment.monotonic()
 
     def _store(self, notifications: Sequence[object]) -> None:
-        text = note_texts.encode(notifications)
+        text = notification_codec.encode(notifications)
         if not text and not self._connection.has_written():
             self._connection.commit()
             self._flush_foreign()

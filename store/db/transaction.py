@@ -95,7 +95,7 @@ class PinnedConnection:
 class Tx:
     """A read or write transaction, passed to every store function.
 
-    `notes` holds the notifications that are delivered in order to the store's listeners after COMMIT. A request that is
+    `notifications` holds the notifications that are delivered in order to the store's listeners after COMMIT. A request that is
     rolled back produces none. Followers receive them earlier, through `follow`, as soon as the subtransaction that
     produced them completes.
 
@@ -145,7 +145,7 @@ class Tx:
         self.now = now
         self.writable = writable
         self.new_uuid = new_uuid or _no_uuid
-        self.notes: list[object] = []
+        self.notifications: list[object] = []
         self.corrupt_rows: dict[Ref, None] | None = None
         self.read_ahead: ReadAhead | None = None
         """Set for a rehearsed write. Subtransactions do not inherit it."""
@@ -221,7 +221,7 @@ class Tx:
         return self.execute(statement, parameters)
 
     def notify(self, notification: object) -> None:
-        self.notes.append(notification)
+        self.notifications.append(notification)
 
     def attempt(self, fn: Callable[[Tx], T]) -> T:
         """Run `fn` in a subtransaction. If it raises, its writes are rolled back.
@@ -260,10 +260,10 @@ class Tx:
                 raise
             raise translated from error
         self._change_part(self.buffer.end_part)
-        self.tell_followers()
-        part.tell_followers()
-        self.notes += part.notes
-        self._followed = len(self.notes)
+        self.notify_followers()
+        part.notify_followers()
+        self.notifications += part.notifications
+        self._followed = len(self.notifications)
         return result
 
     def _change_part(self, change: Callable[[], None]) -> None:
@@ -272,11 +272,11 @@ class Tx:
         except self._pinned.errors as error:
             raise TransactionLost from translate_error(error)
 
-    def tell_followers(self) -> None:
+    def notify_followers(self) -> None:
         """Send followers the notifications that they have not received yet. Call only after the writes are complete."""
-        if self._followed < len(self.notes):
-            self._follow(self.notes[self._followed :])
-            self._followed = len(self.notes)
+        if self._followed < len(self.notifications):
+            self._follow(self.notifications[self._followed :])
+            self._followed = len(self.notifications)
 
 
 def _no_uuid() -> str:

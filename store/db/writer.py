@@ -39,7 +39,7 @@ Listener = Callable[[Sequence[object]], None]
 class CommitHook(Protocol):
     """A write that piggybacks on other writes' transactions, so that it needs no separate commit."""
 
-    def applies(self, notes: Sequence[object]) -> bool:
+    def applies(self, notifications: Sequence[object]) -> bool:
         """Return True to run the hook. Called before each COMMIT with all notifications so far, from hooks too."""
         ...
 
@@ -55,7 +55,7 @@ class CommitHook(Protocol):
 class Follower(Protocol):
     """An in-memory view of the store that includes the open transaction's changes, for hooks to base decisions on."""
 
-    def follow(self, notes: Sequence[object]) -> None:
+    def follow(self, notifications: Sequence[object]) -> None:
         """Called with the notifications of each completed subtransaction, while the `publishing` lock is held."""
         ...
 
@@ -67,13 +67,13 @@ class Follower(Protocol):
 class Request:
     """One caller's write function, and its result or error."""
 
-    __slots__ = ("error", "fn", "notes", "result")
+    __slots__ = ("error", "fn", "notifications", "result")
 
     def __init__(self, fn: Callable[[Tx], Any]) -> None:
         self.fn = fn
         self.result: Any = None
         self.error: BaseException | None = None
-        self.notes: list[object] = []
+        self.notifications: list[object] = []
 
 
 class Batch:
@@ -232,7 +232,7 @@ class Writer:
                 if not self._run_all(requests, savepoints=False, deferring=deferring) and len(requests) > 1:
                     self._run_all(requests, savepoints=True, deferring=deferring)
                 succeeded = [request for request in requests if request.error is None]
-                notifications = [notification for request in succeeded for notification in request.notes]
+                notifications = [notification for request in succeeded for notification in request.notifications]
                 ran = self._run_hooks(notifications) if succeeded and hooks else []
                 if succeeded:
                     self._connection.buffer.flush()
@@ -275,7 +275,7 @@ class Writer:
         self._connection.buffer.flush()  # before notifying followers, which would have to reload if this failed
         for part, request in zip(parts, requests, strict=True):
             if request.error is None:
-                part.tell_followers()
+                part.notify_followers()
         return True
 
     def _run_hooks(self, notifications: list[object]) -> list[tuple[CommitHook, Request]]:
@@ -295,8 +295,8 @@ class Writer:
             except TransactionLost as lost:
                 raise LostByHook from lost.__cause__
             if request.error is None:
-                part.tell_followers()
-                notifications += request.notes
+                part.notify_followers()
+                notifications += request.notifications
                 ran.append((hook, request))
             elif buffer.deferring:
                 raise buffer.give_up() from request.error
@@ -317,7 +317,7 @@ class Writer:
         )
 
     def _run_one(self, request: Request, tx: Tx, *, savepoint: bool) -> None:
-        request.error, request.notes = None, []
+        request.error, request.notifications = None, []
         try:
             request.result = tx.attempt(request.fn) if savepoint else request.fn(tx)
         except TransactionLost:
@@ -328,7 +328,7 @@ class Writer:
                 raise TransactionLost from translate_error(error)
             request.error = translate_error(error)
         else:
-            request.notes = tx.notes
+            request.notifications = tx.notifications
 
     @contextmanager
     def _rolled_back_on_error(self) -> Iterator[None]:
@@ -370,7 +370,7 @@ class Writer:
         self._followed = False
 
     def _publish(self, succeeded: list[Request]) -> None:
-        notifications = [notification for request in succeeded for notification in request.notes]
+        notifications = [notification for request in succeeded for notification in request.notifications]
         if notifications:
             for listener in self._listeners:
                 listener(notifications)

@@ -40,7 +40,7 @@ class Cluster:
             publish(done)
             if server in self.servers:
                 world.server = server
-            if notifications := [note for request in done for note in request.notes]:
+            if notifications := [note for request in done for note in request.notifications]:
                 world.watcher.follow(notifications)
                 for other in self.servers:
                     if other is not server and (delay := world.random.choice(DELAYS)) is not None:

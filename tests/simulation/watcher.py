@@ -87,12 +87,13 @@ class Watcher:
 
     # Store notifications
 
-    def follow(self, notes: Sequence[object]) -> None:
+    def follow(self, notifications: Sequence[object]) -> None:
         moving = self._moving()
-        self._follow(notes)
-        self._follow_commands(notes)
+        self._follow(notifications)
+        self._follow_commands(notifications)
         if any(
-            isinstance(note, ResourceWritten | ResourceDeleted) and isinstance(note.resource, Node) for note in notes
+            isinstance(note, ResourceWritten | ResourceDeleted) and isinstance(note.resource, Node)
+            for note in notifications
         ):
             with self._world.committed() as tx:
                 for problem in self._world.machines.laws.problems(tx):

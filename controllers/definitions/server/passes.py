@@ -38,7 +38,7 @@ from rmctl.store.environment import Environment
 from rmctl.store.errors import ClaimLost
 from rmctl.store.notifications import KeyDue
 from rmctl.store.queue import Claim, Lease
-from rmctl.store.store import Store, notes_of
+from rmctl.store.store import Store, notifications_of
 
 log = structlog.get_logger("rmctl.pass")
 RETRY_UNUSABLE_SECONDS = 15.0
@@ -281,7 +281,9 @@ def _describe_disconnect(runner: Runner, error: ConnectionClosed) -> str:
 
 
 def _next_due(notifications: Sequence[object]) -> float | None:
-    return min((n.at for n in notes_of(notifications, KeyDue) if queue.lane_of(n.ref) == queue.DEFINED), default=None)
+    return min(
+        (n.at for n in notifications_of(notifications, KeyDue) if queue.lane_of(n.ref) == queue.DEFINED), default=None
+    )
 
 
 def _find_unfinished(tx: Tx, resource: Resource[Any, Any]) -> Unfinished:

@@ -19,7 +19,7 @@ from rmctl.store import workflow_runs
 from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import Failed
 from rmctl.store.notifications import RunCancelled, RunDue
-from rmctl.store.store import Store, notes_of
+from rmctl.store.store import Store, notifications_of
 from rmctl.store.workflow_steps import Superseded
 
 log = structlog.get_logger("rmctl.workflow")
@@ -82,10 +82,10 @@ class RunScheduler:
         return name in self._folders.find_files(project).files
 
     def _on_commit(self, notifications: Sequence[object]) -> None:
-        for due in notes_of(notifications, RunDue):
+        for due in notifications_of(notifications, RunDue):
             self._due.append(due.run_id)
             self._notify_workers()
-        for cancelled in notes_of(notifications, RunCancelled):
+        for cancelled in notifications_of(notifications, RunCancelled):
             if cancelled.run_id in self._running:
                 self._engine.interrupt(cancelled.run_id)
 

@@ -25,7 +25,7 @@ from rmctl.store.catalogs import StoredCatalog
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from rmctl.store.notifications import ResourceWritten
-from rmctl.store.store import Store, notes_of
+from rmctl.store.store import Store, notifications_of
 
 log = structlog.get_logger("rmctl.machines")
 REFRESH_SECONDS = 3600.0
@@ -117,7 +117,7 @@ class CatalogRefresh:
         return [stored.due_at]
 
     def _on_commit(self, notifications: Sequence[object]) -> None:
-        for written in notes_of(notifications, ResourceWritten):
+        for written in notifications_of(notifications, ResourceWritten):
             match written.resource:
                 case Pool() as pool if written.before is None or written.before.generation != pool.generation:
                     self._trigger_tasks()

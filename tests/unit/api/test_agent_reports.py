@@ -28,7 +28,7 @@ from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance.epochs import Epoch
 from rmctl.store.notifications import KeyDue
-from rmctl.store.store import Store, notes_of
+from rmctl.store.store import Store, notifications_of
 from tests.support.agent_facts import UnbatchedFacts
 from tests.support.builders import POOL, a_job_spec, a_pool
 from tests.support.fake_environment import Clocked
@@ -90,7 +90,7 @@ class Wakes:
 
     def __init__(self, store: Store) -> None:
         self._enqueued: set[Ref] = set()
-        store.subscribe(lambda notes: self._enqueued.update(note.ref for note in notes_of(notes, KeyDue)))
+        store.subscribe(lambda notes: self._enqueued.update(note.ref for note in notifications_of(notes, KeyDue)))
 
     def since(self) -> set[Ref]:
         keys = set(self._enqueued)

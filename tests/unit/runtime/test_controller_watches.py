@@ -64,7 +64,7 @@ def enqueued_pools(store: Store, write: Callable[[Tx], object]) -> dict[str, flo
         write(tx)
         return {
             notification.ref.name: notification.at - tx.now
-            for notification in tx.notes
+            for notification in tx.notifications
             if isinstance(notification, KeyDue) and notification.ref in POOLS
         }
 

@@ -28,7 +28,7 @@ from rmctl.store.db import meta
 from rmctl.store.db.tables import workflow_runs as runs
 from rmctl.store.errors import ClaimLost, Failed, OutOfStep, Refused, StreamMoved
 from rmctl.store.notifications import ResourceWritten, RunDue
-from rmctl.store.store import notes_of
+from rmctl.store.store import notifications_of
 from tests.support import postgres
 from tests.support.builders import a_pool
 from tests.support.effect_workers import try_effect
@@ -101,7 +101,7 @@ def test_writes_from_both_servers_are_serialized_and_reach_all_listeners_in_orde
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda store: store.write(raise_label), [a, b] * 15))
     first, second = until(
-        lambda: [list(notes_of(notes, ResourceWritten)) for notes in received.values()],
+        lambda: [list(notifications_of(notes, ResourceWritten)) for notes in received.values()],
         lambda both: min(map(len, both)) > 30,
     )
     assert first == second

@@ -187,8 +187,8 @@ class CountingHook:
         self.error = error
         self.results: list[object] = []
 
-    def applies(self, notes):
-        return bool(notes)
+    def applies(self, notifications):
+        return bool(notifications)
 
     def run(self, tx):
         put(self.name)(tx)
