@@ -24,7 +24,7 @@ from rmctl.placement import (
     place,
     plan,
 )
-from rmctl.placement.amounts import fullness
+from rmctl.placement.amounts import mean_utilization
 
 WARM_UP = 500
 POLICY = PoolPolicy(tiers=(TierPolicy(name="local"),))
@@ -99,7 +99,7 @@ def brute_force(request: Request, members: Mapping[str, NodeView]) -> str | None
             continue
         if ports and not ports.isdisjoint(node.taken_ports):
             continue
-        key = (-fullness(requested, used, capacity), node.name)
+        key = (-mean_utilization(requested, used, capacity), node.name)
         if best is None or key < best:
             best = key
     return None if best is None else best[1]

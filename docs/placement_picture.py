@@ -20,8 +20,8 @@ from rmctl.placement import (
     plan,
 )
 from rmctl.placement.context import context_of
-from rmctl.placement.criteria import shares
-from rmctl.placement.explain.trace import trace, tree
+from rmctl.placement.criteria import level_scores
+from rmctl.placement.explain.trace import format_trace, trace
 from rmctl.placement.filters import FILTERS
 
 HERE = Path(__file__).resolve().parent
@@ -89,7 +89,7 @@ def rows() -> list[Row]:
     decision, context = plan(REQUEST, view, POLICY), context_of(REQUEST, view, POLICY.tiers[0])
     results = []
     for index, entry in enumerate(decision.ranked):
-        packing = shares(POLICY.ranking, entry.key)["packing"]
+        packing = level_scores(POLICY.ranking, entry.key)["packing"]
         results.append(Row(entry.node, None, "feasible" if index else "chosen", f"packing {packing:g}", packing))
     rules = [rule for name, rule in FILTERS if name != "pool"]
     for rejection in decision.rejections:
@@ -107,7 +107,7 @@ def table() -> str:
 
 def generated() -> str:
     """Return the generated part of the page: the diagram, its table, and the output of `plan --trace`."""
-    printed = "".join(f"    {line}\n" for line in tree(trace(REQUEST, fleet(), POLICY)).splitlines())
+    printed = "".join(f"    {line}\n" for line in format_trace(trace(REQUEST, fleet(), POLICY)).splitlines())
     picture = f"![The filters that each of five nodes passes, and where it is rejected]({PICTURE.name})\n"
     return f"{picture}\n{table()}\n`rmctl plan --trace` prints the same decision as:\n\n{printed}"
 

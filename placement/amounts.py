@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 RESOURCES = ("vcpu", "cores", "memory")
 SCALE = 1 << 20
-Figures = tuple[int, ...]
+ResourceVector = tuple[int, ...]
 """Amounts per resource, then per device class. Resources that are not requested may be 0 or omitted."""
 
 
@@ -31,7 +31,7 @@ class Amounts(NamedTuple):
 NOTHING = Amounts()
 
 
-def fullness(requested: Figures, used: Figures, capacity: Figures) -> int:
+def mean_utilization(requested: ResourceVector, used: ResourceVector, capacity: ResourceVector) -> int:
     """Return the node's mean utilization of the requested resources after placement, from 0 to SCALE.
 
     The request must fit. The sum is an exact fraction that is rounded down only once, so equal means compare equal.

@@ -18,7 +18,7 @@ from rmctl.placement.node import Claim, NodeView
 from rmctl.placement.plugins.interface import PluginRun
 from rmctl.placement.plugins.sandbox import PluginFailed, Unanswered
 from rmctl.placement.request import Request
-from rmctl.placement.wording import no_nvlink_set, refused_by, short_of
+from rmctl.placement.wording import no_nvlink_set, rejected_by, short_of
 from rmctl.resources.quantities import plain
 
 NO_DEVICES = DeviceVerdict()
@@ -53,10 +53,10 @@ def _pick_with_plugins(request: Request, node: NodeView, plugins: PluginRun, *, 
         try:
             chosen = _call_picker(request, node, board, plugins, ask, free, want)
         except Unanswered as error:
-            return DeviceVerdict(filter="pick", reason=refused_by(f"the picker for {ask.kind}", str(error)))
+            return DeviceVerdict(filter="pick", reason=rejected_by(f"the picker for {ask.kind}", str(error)))
         except PluginFailed:
             return DeviceVerdict(
-                filter="pick", reason=refused_by(f"the picker for {ask.kind}", "returned an invalid selection")
+                filter="pick", reason=rejected_by(f"the picker for {ask.kind}", "returned an invalid selection")
             )
         picks[index] = chosen
         for device in chosen:

@@ -21,7 +21,7 @@ class PlanContext(NamedTuple):
     group_reason: str
     zones: tuple[tuple[str, frozenset[str]], ...]
     """Each placed peer, paired with the zones of its claims."""
-    near: frozenset[str]
+    peer_zones: frozenset[str]
     """Named zones that contain a placed peer."""
     plugins: PluginRun | None = None
     """None if no plugins are configured."""

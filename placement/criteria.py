@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import lru_cache
 
-from rmctl.placement.amounts import SCALE, fullness
+from rmctl.placement.amounts import SCALE, mean_utilization
 from rmctl.placement.claims import device_amounts, devices_on
 from rmctl.placement.context import PlanContext
 from rmctl.placement.node import NodeView
@@ -40,7 +40,7 @@ def _measure(name: str, request: Request, node: NodeView, context: PlanContext) 
     return 0 if context.plugins is None else context.plugins.score(name, request, node)
 
 
-def shares(ranking: Ranking, key: tuple[int, ...]) -> dict[str, float]:
+def level_scores(ranking: Ranking, key: tuple[int, ...]) -> dict[str, float]:
     """Return a ranking key in readable form: a score from 0 to 1 for each level name."""
     return _level_scores(ranking.levels, key).copy()
 
@@ -61,10 +61,10 @@ def violations(request: Request, node: NodeView) -> tuple[str, ...]:
     """Return the resilience flags that this node would violate. Only backup replicas can violate them."""
     if request.role != "backup":
         return ()
-    return find_broken_flags(request, node.name, node.zone, node.cloud)
+    return find_violated_flags(request, node.name, node.zone, node.cloud)
 
 
-def find_broken_flags(request: Request, name: str | None, zone: str, cloud: str) -> tuple[str, ...]:
+def find_violated_flags(request: Request, name: str | None, zone: str, cloud: str) -> tuple[str, ...]:
     """Return the resilience flags violated by these failure domains. `name` is None for a new instance."""
     forbid = request.forbid
     flags = (
@@ -109,15 +109,15 @@ def prefer_spare(request: Request, node: NodeView, context: PlanContext) -> int:
 def packing(request: Request, node: NodeView, context: PlanContext) -> int:
     """Score the node's utilization after placement. A tier with `spread` packing prefers emptier nodes."""
     if request.want is None:
-        utilization = fullness(request.asked, node.used, node.capacity)
+        utilization = mean_utilization(request.asked, node.used, node.capacity)
     else:
         used, totals = device_amounts(request, node)
-        utilization = fullness(request.asked + request.want.units, node.used + used, node.capacity + totals)
+        utilization = mean_utilization(request.asked + request.want.units, node.used + used, node.capacity + totals)
     return utilization if context.tier.packing == "binpack" else SCALE - utilization
 
 
 def same_zone(request: Request, node: NodeView, context: PlanContext) -> int:
-    return SCALE if request.same_zone == "soft" and node.zone in context.near else 0
+    return SCALE if request.same_zone == "soft" and node.zone in context.peer_zones else 0
 
 
 def spread(request: Request, node: NodeView, context: PlanContext) -> int:

@@ -11,7 +11,7 @@ from rmctl.placement import wording
 from rmctl.placement.claims import devices_on
 from rmctl.placement.context import PlanContext
 from rmctl.placement.node import NodeView
-from rmctl.placement.request import ANY_VALUE, Request, label_text, spoken, spoken_to
+from rmctl.placement.request import ANY_VALUE, Request, label_text, spoken, visible_owner_name
 from rmctl.resources.records.allocation import DRAINING, UNUSABLE
 
 DEDICATED = "dedicated="
@@ -26,12 +26,12 @@ class Rejection(NamedTuple):
     text: str
 
 
-def refusal(request: Request, node: NodeView, context: PlanContext) -> Rejection | None:
+def first_rejection(request: Request, node: NodeView, context: PlanContext) -> Rejection | None:
     """Return the first rejection for this node, or None if it passes every filter."""
     return next(_rejections(request, node, context), None)
 
 
-def refusals(request: Request, node: NodeView, context: PlanContext) -> tuple[Rejection, ...]:
+def list_rejections(request: Request, node: NodeView, context: PlanContext) -> tuple[Rejection, ...]:
     """Return all rejections for this node; only the first is counted. Plugins run only if all other filters pass."""
     return tuple(_rejections(request, node, context))
 
@@ -52,9 +52,9 @@ def _rejections(request: Request, node: NodeView, context: PlanContext) -> Itera
             yield Rejection(node.name, name, reason)
     if not passed or context.plugins is None:
         return
-    plugin_rejection = context.plugins.refusal(request, node)
+    plugin_rejection = context.plugins.rejection(request, node)
     if plugin_rejection is not None:
-        yield Rejection(node.name, plugin_rejection[0], wording.refused_by(*plugin_rejection))
+        yield Rejection(node.name, plugin_rejection[0], wording.rejected_by(*plugin_rejection))
         return
     reason = pick(request, node, context)
     if reason is not None:
@@ -92,7 +92,7 @@ def schedulable(request: Request, node: NodeView, context: PlanContext) -> str |
         if request.lease and reason != DRAINING and not reason.startswith(DEDICATED):
             continue
         if request.tenant is None or reason != f"{DEDICATED}{request.tenant}":
-            return wording.closed(reason)
+            return wording.no_schedule_reason(reason)
     return None
 
 
@@ -155,7 +155,7 @@ def exclusive(request: Request, node: NodeView, context: PlanContext) -> str | N
         return None
     other_holders = node.holders - request.allies
     if other_holders:
-        return wording.used_exclusively(spoken_to(request, min(other_holders)))
+        return wording.used_exclusively(visible_owner_name(request, min(other_holders)))
     if request.exclusive and node.owners - request.allies:
         return wording.SHARED
     return None

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from rmctl.placement.index.pool_index import PoolIndex
 from rmctl.placement.node import Claim, NodeView, with_new_claim
-from rmctl.placement.services import Service, claims_to_come
+from rmctl.placement.services import Service, expected_service_claims
 
 _NO_CLAIMS: Mapping[str, Claim] = {}
 _NO_NODES: Mapping[str, str] = {}
@@ -51,7 +51,7 @@ class FleetView:
         Those come from `put_claim` and `put_services`. Writing an unchanged node does not bump the revision.
         """
         if self.services or node.services:
-            node = replace(node, services=claims_to_come(self.services, node))
+            node = replace(node, services=expected_service_claims(self.services, node))
         claims = self._claims_by_node.get(node.name, _NO_CLAIMS)
         new = node if node.claims == claims else node.with_claims(claims)
         old = self._nodes.get(node.name)

@@ -40,11 +40,11 @@ def gang(
     return _place_anywhere(request, fleet, policy, size, domain, seed)
 
 
-Group = tuple[Gang, tuple[tuple[int, ...], ...]]
+RankedGang = tuple[Gang, tuple[tuple[int, ...], ...]]
 """A gang placed in a single domain, with its members' ranking keys."""
 
 
-def _sort_key(group: Group) -> tuple[int, ...]:
+def _sort_key(group: RankedGang) -> tuple[int, ...]:
     """Sort key that orders gangs by the sum of their members' ranking keys, greatest first."""
     return tuple(-sum(level) for level in zip(*group[1], strict=True))
 
@@ -56,7 +56,7 @@ def _list_domains(request: Request, fleet: FleetView, domain: str) -> list[str]:
 
 def _place_in_domain(
     request: Request, fleet: FleetView, policy: PoolPolicy, size: int, domain: str, value: str, seed: Seed
-) -> Group | None:
+) -> RankedGang | None:
     domain_request = replace(request, labels={**request.labels, domain: value})
     scratch = fleet.copy()
     members, keys = [], []

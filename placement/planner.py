@@ -9,10 +9,10 @@ from typing import Protocol
 from rmctl.placement.claims import Granted, granted_devices, leased_devices
 from rmctl.placement.context import PlanContext, context_of
 from rmctl.placement.criteria import ranking_key, violations
-from rmctl.placement.filters import Rejection, refusal
+from rmctl.placement.filters import Rejection, first_rejection
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.node import NodeView
-from rmctl.placement.policy import PoolPolicy, Ranking, TierPolicy, draw
+from rmctl.placement.policy import PoolPolicy, Ranking, TierPolicy, seeded_index
 from rmctl.placement.provisioning import NewMachine, machine_for
 from rmctl.placement.request import Request
 from rmctl.placement.reservations import ReservedShare, reserved_shares
@@ -31,7 +31,7 @@ from rmctl.placement.result import (
 from rmctl.placement.wording import no_node_fits, outside_tiers
 
 Seed = int | str | None
-STRAY = TierPolicy(name="")
+UNKNOWN_TIER = TierPolicy(name="")
 """Placeholder for a node's tier when the policy does not define that tier."""
 
 
@@ -39,22 +39,22 @@ def plan(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed =
     """Plan one request and account for every node. With a `seed`, the ranking may break near-ties at random."""
     if policy.archived:
         return Plan(Unschedulable(ARCHIVED), len(fleet.pool(request.pool)))
-    survey = Survey(request, fleet, policy, seed)
-    admission_error = None if survey.context.plugins is None else survey.context.plugins.inadmissible(request)
+    survey = FullScan(request, fleet, policy, seed)
+    admission_error = None if survey.context.plugins is None else survey.context.plugins.admission_error(request)
     if admission_error is not None:
         return Plan(Unschedulable(admission_error, NOT_ADMITTED), len(survey.pool))
     cascade = Cascade(request, fleet, policy, seed, survey)
-    answer = cascade.answer()
-    searched = [survey.made[tier.name] for tier in policy.tiers if tier.name in survey.made]
-    feasible = [entry for tier_scan in searched for entry in tier_scan.kept]
-    rejections = [rejection for tier_scan in searched for rejection in tier_scan.refused]
+    answer = cascade.solve()
+    searched = [survey.scans[tier.name] for tier in policy.tiers if tier.name in survey.scans]
+    feasible = [entry for tier_scan in searched for entry in tier_scan.feasible]
+    rejections = [rejection for tier_scan in searched for rejection in tier_scan.rejected]
     if cascade.special_choice is not None:
         feasible = [entry for entry in feasible if entry.node != cascade.special_choice.node]
         feasible.append(cascade.special_choice)
         rejections = [rejection for rejection in rejections if rejection.node != cascade.special_choice.node]
     if answer is None:
         final = {rejection.node: rejection for rejection in rejections if rejection.node not in request.second_chance}
-        rejections = [final.get(node.name) or final_refusal(node, cascade, survey.context) for node in survey.pool]
+        rejections = [final.get(node.name) or final_rejection(node, cascade, survey.context) for node in survey.pool]
     reason_counts = count_reasons(rejections)
     return Plan(
         answer or Unschedulable(no_node_fits(reason_counts, len(survey.pool)) if survey.pool else NO_NODES),
@@ -67,7 +67,7 @@ def plan(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed =
     )
 
 
-class Survey:
+class FullScan:
     """Searches tiers by checking every node, and caches the result per tier."""
 
     def __init__(self, request: Request, fleet: FleetView, policy: PoolPolicy, seed: Seed) -> None:
@@ -76,62 +76,62 @@ class Survey:
         self.seed = seed
         pinned = fleet.node(request.pin) if request.service and request.pin else None
         self.pool = fleet.pool(request.pool) if pinned is None else (pinned,)
-        self.context = context_of(request, fleet, STRAY, policy.plugins)
-        self.made: dict[str, TierSurvey] = {}
+        self.context = context_of(request, fleet, UNKNOWN_TIER, policy.plugins)
+        self.scans: dict[str, TierScan] = {}
 
     def best(self, tier: TierPolicy, *, compliant: bool) -> Ranked | None:
-        feasible = self.survey_tier(tier).kept
+        feasible = self.scan_tier(tier).feasible
         if compliant:
             feasible = [entry for entry in feasible if not entry.violated]
         return choose_node(feasible, self.policy.ranking, self.seed) if feasible else None
 
     def machine(self, tier: TierPolicy) -> NewMachine | str:
-        return self.survey_tier(tier).machine
+        return self.scan_tier(tier).machine
 
     def context_for(self, tier: TierPolicy) -> PlanContext:
         return self.context._replace(tier=tier)
 
-    def survey_tier(self, tier: TierPolicy) -> TierSurvey:
-        if tier.name not in self.made:
-            self.made[tier.name] = TierSurvey(self.request, self.nodes_of(tier), self.context_for(tier), self.policy)
-        return self.made[tier.name]
+    def scan_tier(self, tier: TierPolicy) -> TierScan:
+        if tier.name not in self.scans:
+            self.scans[tier.name] = TierScan(self.request, self.nodes_of(tier), self.context_for(tier), self.policy)
+        return self.scans[tier.name]
 
     def nodes_of(self, tier: TierPolicy) -> list[NodeView]:
         return [node for node in self.pool if node.tier == tier.name]
 
     def outcomes(self) -> Iterator[TierOutcome]:
         for tier in self.policy.tiers:
-            survey = self.made.get(tier.name)
+            survey = self.scans.get(tier.name)
             if survey is None:
                 yield TierOutcome(tier.name, len(self.nodes_of(tier)), 0, "", looked_at=False)
             else:
                 no_machine = "" if isinstance(survey.machine, NewMachine) else survey.machine
-                yield TierOutcome(tier.name, len(survey.nodes), len(survey.kept), no_machine)
+                yield TierOutcome(tier.name, len(survey.nodes), len(survey.feasible), no_machine)
 
 
-class TierSurvey:
+class TierScan:
     """One tier's nodes, split into feasible and rejected."""
 
-    __slots__ = ("kept", "machine", "nodes", "refused")
+    __slots__ = ("feasible", "machine", "nodes", "rejected")
 
     def __init__(self, request: Request, nodes: list[NodeView], context: PlanContext, policy: PoolPolicy) -> None:
         self.nodes = nodes
-        self.refused: list[Rejection] = []
-        self.kept: list[Ranked] = []
+        self.rejected: list[Rejection] = []
+        self.feasible: list[Ranked] = []
         for node in nodes:
-            rejection = refusal(request, node, context)
+            rejection = first_rejection(request, node, context)
             if rejection is None:
-                self.kept.append(rank_node(request, node, context, policy.ranking))
+                self.feasible.append(rank_node(request, node, context, policy.ranking))
             else:
-                self.refused.append(rejection)
-        self.kept.sort(key=sort_key)
+                self.rejected.append(rejection)
+        self.feasible.sort(key=sort_key)
         self.machine = machine_for(request, context, policy, len(nodes))
 
 
 class Cascade:
     """Tries a pool's tiers in order for one request."""
 
-    def __init__(self, request: Request, fleet: FleetView, policy: PoolPolicy, seed: Seed, finder: Finder) -> None:
+    def __init__(self, request: Request, fleet: FleetView, policy: PoolPolicy, seed: Seed, finder: NodeFinder) -> None:
         self.request = request
         self.fleet = fleet
         self.policy = policy
@@ -142,7 +142,7 @@ class Cascade:
         self.special_choice: Ranked | None = None
         """A node chosen without searching its tier: either from a reservation or as a second chance."""
 
-    def answer(self) -> Placed | Provision | None:
+    def solve(self) -> Placed | Provision | None:
         """Return a placement or an instance to launch, or None if there is neither. Reservations are tried first."""
         if self.request.role == "backup" and any(self.request.forbid):
             result = self._use_reservation(compliant=True) or self._try_tiers(compliant=True)
@@ -155,7 +155,7 @@ class Cascade:
         request, candidates = self.with_second_chances, list[tuple[Ranked, ReservedShare, TierPolicy]]()
         for share in reserved_shares(request, self.fleet):
             tier = next((tier for tier in self.policy.tiers if tier.name == share.node.tier), None)
-            if tier is None or refusal(request, share.node, self.finder.context_for(tier)) is not None:
+            if tier is None or first_rejection(request, share.node, self.finder.context_for(tier)) is not None:
                 continue
             entry = rank_node(request, share.node, self.finder.context_for(tier), self.policy.ranking)
             if not (compliant and entry.violated):
@@ -227,7 +227,7 @@ class Cascade:
         return granted_devices(self.request, node, binpack=tier.packing == "binpack", plugins=plugins)
 
 
-class Finder(Protocol):
+class NodeFinder(Protocol):
     """Searches one tier on behalf of the cascade, either node by node or through an index."""
 
     def best(self, tier: TierPolicy, *, compliant: bool) -> Ranked | None:
@@ -241,10 +241,10 @@ class Finder(Protocol):
     def context_for(self, tier: TierPolicy) -> PlanContext: ...
 
 
-def final_refusal(node: NodeView, cascade: Cascade, context: PlanContext) -> Rejection:
+def final_rejection(node: NodeView, cascade: Cascade, context: PlanContext) -> Rejection:
     """Return the reason a node is rejected in its own tier, even after a second chance."""
-    tier = next((tier for tier in cascade.policy.tiers if tier.name == node.tier), STRAY)
-    rejection = refusal(cascade.with_second_chances, node, context._replace(tier=tier))
+    tier = next((tier for tier in cascade.policy.tiers if tier.name == node.tier), UNKNOWN_TIER)
+    rejection = first_rejection(cascade.with_second_chances, node, context._replace(tier=tier))
     return rejection or Rejection(node.name, "tier", outside_tiers(node.tier))
 
 
@@ -261,7 +261,7 @@ def choose_node(candidates: list[Ranked], ranking: Ranking, seed: Seed) -> Ranke
     if ranking.top_n == 1:
         return candidates[0]
     ties = equal_to_best(candidates, ranking)
-    return ties[draw(seed, len(ties))]
+    return ties[seeded_index(seed, len(ties))]
 
 
 def equal_to_best(candidates: list[Ranked], ranking: Ranking) -> list[Ranked]:
@@ -273,7 +273,9 @@ def rank_nodes(
     request: Request, nodes: Iterable[NodeView], context: PlanContext, ranking: Ranking, *, compliant: bool
 ) -> list[Ranked]:
     """Return the nodes that pass every filter, best first."""
-    feasible = [rank_node(request, node, context, ranking) for node in nodes if refusal(request, node, context) is None]
+    feasible = [
+        rank_node(request, node, context, ranking) for node in nodes if first_rejection(request, node, context) is None
+    ]
     return sorted((entry for entry in feasible if not (compliant and entry.violated)), key=sort_key)
 
 

@@ -172,7 +172,7 @@ def reweighted(ranking: Ranking, weights: Mapping[str, float]) -> Ranking:
     return ranking._replace(levels=tuple(levels))
 
 
-def draw(seed: int | str | None, count: int) -> int:
+def seeded_index(seed: int | str | None, count: int) -> int:
     """Return a pseudo-random index in range(count), determined by the seed. Returns 0 if there is no seed."""
     if seed is None or count <= 1:
         return 0

@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 from rmctl.placement.claims import devices_on
 from rmctl.placement.context import PlanContext
-from rmctl.placement.criteria import find_broken_flags
+from rmctl.placement.criteria import find_violated_flags
 from rmctl.placement.node import NodeView
 from rmctl.placement.policy import PoolPolicy, Shape
 from rmctl.placement.request import ANY_VALUE, CONTAINER, Request, driver_label, label_text
-from rmctl.placement.services import Service, claims_to_come
+from rmctl.placement.services import Service, expected_service_claims
 from rmctl.placement.wording import port_in_use, shortage
 
 MAX_NAMED_TYPES = 4
@@ -52,7 +52,7 @@ def machine_for(request: Request, context: PlanContext, policy: PoolPolicy, node
         problems.append(f"it is at its node limit ({nodes} of {tier.max_nodes})")
     if _allowed_zones(request, context, tier.zones) is None:
         problems.append("the job must run in the same zone as its peers, and the tier does not cover that zone")
-    misfits = [misfit(request, shape, tier.name, context.services) for shape in tier.shapes]
+    misfits = [shape_rejection(request, shape, tier.name, context.services) for shape in tier.shapes]
     if all(misfits):
         problems += _summarize(request, tier.shapes, list(filter(None, misfits))) or ["it has no instance types"]
     if problems:
@@ -75,10 +75,10 @@ def _in_best_zones(request: Request, context: PlanContext, shape: Shape) -> NewM
     if request.role != "backup":
         return NewMachine(shape, zones, ())
     best = tuple(zone for zone in zones if not request.forbid.may_share_zone(zone, tier.kind)) or zones
-    return NewMachine(shape, best, find_broken_flags(request, None, best[0] if best else "", tier.kind))
+    return NewMachine(shape, best, find_violated_flags(request, None, best[0] if best else "", tier.kind))
 
 
-def misfit(request: Request, shape: Shape, tier: str, services: tuple[Service, ...] = ()) -> str | None:
+def shape_rejection(request: Request, shape: Shape, tier: str, services: tuple[Service, ...] = ()) -> str | None:
     """Return the reason this shape cannot serve the request, or None if it fits and can be launched.
 
     The request is checked against a new instance that runs only node services.
@@ -88,7 +88,7 @@ def misfit(request: Request, shape: Shape, tier: str, services: tuple[Service, .
     labels = {key: (value, "system") for key, value in shape.labels.items()}
     empty = NodeView(name="", pool=request.pool, tier=tier, labels=labels, capacity=shape.capacity, board=shape.board)
     if services:
-        empty = replace(empty, services=claims_to_come(services, empty))
+        empty = replace(empty, services=expected_service_claims(services, empty))
     shortfall = shortage(empty.free, request.asked)
     taken = next((port for port in request.asked_ports if port in empty.taken_ports), None)
     if shortfall is not None or taken is not None:

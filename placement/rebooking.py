@@ -9,7 +9,7 @@ from typing import NamedTuple
 from rmctl.placement.claims import granted_devices, leased_devices
 from rmctl.placement.context import context_of
 from rmctl.placement.criteria import violations
-from rmctl.placement.filters import refusal
+from rmctl.placement.filters import first_rejection
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.gang import book_member, member_request
 from rmctl.placement.node import Claim, NodeView
@@ -52,7 +52,7 @@ def _keep_member(request: Request, placement: CurrentPlacement, fleet: FleetView
         return None
     context = context_of(request, fleet, tier, policy.plugins)
     for view in _views_with_devices(request, node, placement):
-        if refusal(request, view, context) is None:
+        if first_rejection(request, view, context) is None:
             violated = violations(request, node)
             if request.lease:
                 return Placed(node.name, tier.name, violated, leased_devices(node))

@@ -167,7 +167,7 @@ def project_of(owner: str) -> str:
     return owner.rpartition("/")[0]
 
 
-def spoken_to(request: Request, owner: str) -> str:
+def visible_owner_name(request: Request, owner: str) -> str:
     """Return the owner's display name for this request's messages. Names in other projects are never revealed."""
     return spoken(owner) if project_of(owner) == project_of(request.owner) else "a job in another project"
 

@@ -20,7 +20,7 @@ class Service(NamedTuple):
     owner: Callable[[str], str]
 
 
-def claims_to_come(services: Iterable[Service], node: NodeView) -> tuple[Claim, ...]:
+def expected_service_claims(services: Iterable[Service], node: NodeView) -> tuple[Claim, ...]:
     """Return the claims that these services will eventually make on a node."""
     labels = {key: value for key, (value, _) in node.labels.items()}
     return tuple(

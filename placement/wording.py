@@ -70,7 +70,7 @@ def amount(resource: str, number: int) -> str:
             return f"{number} MiB of memory"
 
 
-def closed(reason: str) -> str:
+def no_schedule_reason(reason: str) -> str:
     """Describe a NoSchedule reason: `is cordoned`, `has no inventory`."""
     kind, _, tenant = reason.partition("=")
     if kind == "dedicated":
@@ -96,6 +96,6 @@ def used_exclusively(owner: str) -> str:
     return f"is used exclusively by {owner}"
 
 
-def refused_by(rule: str, reason: str) -> str:
+def rejected_by(rule: str, reason: str) -> str:
     """Describe a rejection by a plugin rule."""
     return f"is rejected by {rule}: {reason}"

@@ -27,9 +27,9 @@ from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.provisioner import Assignment, Provisioner
 from rmctl.controllers.supply import Supply
 from rmctl.placement import FleetView, Placed, Plan, PoolPolicy, Provision, Request, claim_for, plan
-from rmctl.placement.explain.explanation import no_machines, own_ports, own_reservations
+from rmctl.placement.explain.explanation import launch_blocked_clause, port_conflict_clause, reservation_clause
 from rmctl.placement.explain.suggestions import Suggestion, would_fit
-from rmctl.placement.explain.trace import Trace, drawn, sentence, trace, trace_of, tree
+from rmctl.placement.explain.trace import Trace, describe_plan, format_trace, random_candidates, trace, trace_of
 from rmctl.placement.filters import Rejection
 from rmctl.placement.request import CAPABILITY_PREFIX
 from rmctl.resources.cron import next_time
@@ -195,7 +195,7 @@ def _placed(
     trace_text = ""
     if traced:  # ignore the job's current allocations
         with view.without(allocated) as reduced_view:
-            trace_text = tree(trace(request, reduced_view, policy))
+            trace_text = format_trace(trace(request, reduced_view, policy))
     if desired.spec.is_cron:
         with view.without(allocated) as reduced_view:
             return _scheduled(
@@ -233,7 +233,7 @@ def _placed(
                 )
             answer = "restarts" if allocated else "placed"
             within = inside.name if inside is not None else None
-            candidates = drawn(result, policy.ranking)
+            candidates = random_candidates(result, policy.ranking)
             node_view = view.node(chosen)
             image = desired.spec.image or ""
             pulls = image if image and node_view is not None and short_reference(image) not in node_view.images else ""
@@ -241,7 +241,7 @@ def _placed(
                 name,
                 chosen,
                 tier,
-                sentence(result),
+                describe_plan(result),
                 answer,
                 tree=trace_text,
                 reservation=within,
@@ -256,7 +256,7 @@ def _placed(
                 name,
                 None,
                 None,
-                sentence(result) + message,
+                describe_plan(result) + message,
                 would_fit=suggestions,
                 tree=trace_text,
                 missing=missing,
@@ -313,7 +313,11 @@ def _advice(request: Request, policy: PoolPolicy, planned: PlannedFleet, *, is_n
     if cache_key is not None and planned.advice is not None and planned.advice[:2] == (view.revision, cache_key):
         return planned.advice[2]
     suggestions = tuple(map(_suggested, would_fit(request, view, policy)))
-    suffix = own_ports(request, view) + own_reservations(request, view, policy) + no_machines(request, view, policy)
+    suffix = (
+        port_conflict_clause(request, view)
+        + reservation_clause(request, view, policy)
+        + launch_blocked_clause(request, view, policy)
+    )
     planned.advice = (view.revision, cache_key, (suffix, suggestions, _missing(request, view, policy)))
     return planned.advice[2]
 
@@ -335,7 +339,9 @@ def _scheduled(
         when = f"changes at the next run ({near(times[0], now, schedule.time_zone)})"
     else:
         when = f"runs at {listed(times, schedule.time_zone)}"
-    base = Preview(name, None, None, f"{when}; would not fit now: {sentence(result)}", tree=tree, times=tuple(times))
+    base = Preview(
+        name, None, None, f"{when}; would not fit now: {describe_plan(result)}", tree=tree, times=tuple(times)
+    )
     match result.answer:
         case Placed(node=node, tier=tier):
             message = f"{when}; would fit on {node} now"

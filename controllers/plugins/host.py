@@ -31,7 +31,7 @@ from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.placement.amounts import SCALE
 from rmctl.placement.node import NodeView
 from rmctl.placement.plugins.interface import Plugin, Scorer
-from rmctl.placement.plugins.sandbox import Hosted, PluginFailed, Unanswered
+from rmctl.placement.plugins.sandbox import OutOfProcessRule, PluginFailed, Unanswered
 from rmctl.placement.request import Request
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
@@ -152,13 +152,13 @@ class PluginHost:
     def _proxy(self, description: Document) -> Plugin:
         return Plugin(
             description["id"],
-            {name: Hosted(partial(self._filter, ("filter", name))) for name in description["filters"]},
+            {name: OutOfProcessRule(partial(self._filter, ("filter", name))) for name in description["filters"]},
             tuple(
-                Scorer(name, Hosted(partial(self._score, ("scorer", name))), weight)
+                Scorer(name, OutOfProcessRule(partial(self._score, ("scorer", name))), weight)
                 for name, weight in description["scorers"]
             ),
-            {kind: Hosted(partial(self._pick, ("picker", kind))) for kind in description["pickers"]},
-            Hosted(partial(self._admit, ("admit", description["id"]))) if description["admit"] else None,
+            {kind: OutOfProcessRule(partial(self._pick, ("picker", kind))) for kind in description["pickers"]},
+            OutOfProcessRule(partial(self._admit, ("admit", description["id"]))) if description["admit"] else None,
         )
 
     def _filter(self, rule: Rule, request: Request, node: NodeView) -> str | None:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rmctl.placement.plugins.interface import Plugin, Scorer
-from rmctl.placement.plugins.sandbox import MAX_MESSAGE_CHARS, readable, shown
+from rmctl.placement.plugins.sandbox import MAX_MESSAGE_CHARS, describe_value, sanitize_message
 from rmctl.placement.policy import CRITERION_NAMES
 from rmctl.resources.validation import FieldError, Invalid
 
@@ -67,7 +67,7 @@ def load(
         message = (
             f'plugin "{invalid[0].id}": the weight of scorer "{invalid[1].id}" must be a number from 0.001 to 1000000'
         )
-        raise Invalid([FieldError(FIELD, f"{message}, not {shown(invalid[1].weight)}")])
+        raise Invalid([FieldError(FIELD, f"{message}, not {describe_value(invalid[1].weight)}")])
     return tuple(plugins)
 
 
@@ -110,7 +110,7 @@ def _load_file(index: int, name: str) -> tuple[Plugin, ...]:
 def _type_error(plugin: Plugin) -> str | None:
     """Describe the first field that has the wrong type, or return None if all are valid."""
     if not _is_valid_name(plugin.id):
-        return f"a plugin id must be a single-line string, not {shown(plugin.id)}"
+        return f"a plugin id must be a single-line string, not {describe_value(plugin.id)}"
     for field, rules in (("filters", plugin.filters), ("pickers", plugin.pickers)):
         if not _is_function_map(rules):
             return f'plugin "{plugin.id}": {field} must map names to functions'
@@ -152,4 +152,4 @@ def _format_error(error: BaseException) -> str:
     except BaseException:  # noqa: BLE001  str() runs plugin code
         text = ""
     name = type(error).__name__
-    return readable(f"{name}: {text}" if text else name)
+    return sanitize_message(f"{name}: {text}" if text else name)

@@ -14,7 +14,7 @@ import structlog
 
 from rmctl.controllers.definitions.ipc.channel import Channel, ConnectionClosed
 from rmctl.controllers.definitions.ipc.child import ChildProcess
-from rmctl.placement.plugins.sandbox import MAX_MESSAGE_CHARS, readable
+from rmctl.placement.plugins.sandbox import MAX_MESSAGE_CHARS, sanitize_message
 from rmctl.resources.canonical_json import Document
 
 log = structlog.get_logger("rmctl.plugins")
@@ -98,7 +98,7 @@ def _log_output(output: IO[bytes]) -> None:
             line = output.readline(MAX_MESSAGE_CHARS)
             if not line:
                 return
-            log.info("plugin output", text=readable(line.decode(errors="replace").rstrip("\n")))
+            log.info("plugin output", text=sanitize_message(line.decode(errors="replace").rstrip("\n")))
         log.warning("plugin output limit reached; discarding the rest", lines=MOST_LINES)
         while output.read(65536):
             pass

@@ -15,7 +15,7 @@ from rmctl.controllers.definitions.ipc.channel import MalformedMessage
 from rmctl.placement.amounts import SCALE
 from rmctl.placement.node import NodeView
 from rmctl.placement.plugins.interface import Plugin
-from rmctl.placement.plugins.sandbox import readable
+from rmctl.placement.plugins.sandbox import sanitize_message
 from rmctl.placement.request import Request
 from rmctl.resources.canonical_json import Document
 
@@ -36,7 +36,7 @@ def parse_answer(response: Document) -> NodeAnswer:
     """Parse the response for a node. Raises MalformedMessage if it is invalid."""
     match response:
         case {"refused": str(name), "why": str(reason)}:
-            return NodeAnswer(name, readable(reason))
+            return NodeAnswer(name, sanitize_message(reason))
         case {"scores": dict(scores)} if all(type(score) is int and 0 <= score <= SCALE for score in scores.values()):
             return NodeAnswer(None, scores=scores)
         case _:
@@ -60,7 +60,7 @@ def admission(response: Document) -> str | None:
         case {"said": None}:
             return None
         case {"said": str(reason)}:
-            return readable(reason)
+            return sanitize_message(reason)
         case _:
             raise MalformedMessage("an invalid admission response")
 

@@ -26,8 +26,8 @@ from rmctl.controllers.plugins.protocol import (
     read,
     rules_of,
 )
-from rmctl.placement.plugins.interface import Plugin, PluginRun, sealed_request
-from rmctl.placement.plugins.sandbox import PluginFailed, as_reason, contained
+from rmctl.placement.plugins.interface import Plugin, PluginRun, read_only_request
+from rmctl.placement.plugins.sandbox import PluginFailed, as_reason, call_sandboxed
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.validation import Invalid
 
@@ -54,7 +54,7 @@ class QueryHandler:
         run.clear_cache()
         match query:
             case AskAboutNode(node):
-                rejection = run.refusal(request, node)
+                rejection = run.rejection(request, node)
                 if rejection is None:
                     return {"scores": {name: run.score(name, request, node) for name in run.scorers}}
                 return {"refused": rejection[0], "why": rejection[1]}
@@ -67,7 +67,7 @@ class QueryHandler:
                 rule = next(candidate.admit for candidate in self._plugins if candidate.id == plugin)
                 assert rule is not None
                 try:
-                    return {"said": contained(as_reason, rule, sealed_request(request))}
+                    return {"said": call_sandboxed(as_reason, rule, read_only_request(request))}
                 except PluginFailed as error:
                     return {"said": str(error)}
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.placement.context import context_of
-from rmctl.placement.filters import refusal
+from rmctl.placement.filters import first_rejection
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.policy import PoolPolicy
 from rmctl.placement.provisioning import machine_for
@@ -12,7 +12,7 @@ from rmctl.placement.reservations import reserved_shares
 from rmctl.resources.instants import rfc3339
 
 
-def no_machines(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
+def launch_blocked_clause(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
     """Return a clause per blocked elastic tier, such as `; tier spot cannot launch an instance: …`, or ""."""
     text = ""
     for tier in policy.tiers:
@@ -23,7 +23,7 @@ def no_machines(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
     return text
 
 
-def own_ports(request: Request, fleet: FleetView) -> str:
+def port_conflict_clause(request: Request, fleet: FleetView) -> str:
     """Return a hint if the job's own replicas hold a port that it needs, or ""."""
     for port in request.ports:
         nodes = {name for owner in request.members for name in fleet.nodes_of(owner)}
@@ -35,12 +35,14 @@ def own_ports(request: Request, fleet: FleetView) -> str:
     return ""
 
 
-def own_reservations(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
+def reservation_clause(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
     """Return a clause on why the job does not fit in its reservation, or when its next reservation starts, or ""."""
     tiers = {tier.name: tier for tier in policy.tiers}
     for share in reserved_shares(request, fleet):
         tier = tiers.get(share.node.tier)
-        rejection = refusal(request, share.node, context_of(request, fleet, tier, policy.plugins)) if tier else None
+        rejection = (
+            first_rejection(request, share.node, context_of(request, fleet, tier, policy.plugins)) if tier else None
+        )
         if rejection is not None:
             return f"; in its reservation {share.inside.name}, {share.node.name} {rejection.text}"
     now = request.start or 0.0

@@ -13,11 +13,11 @@ from rmctl.placement.amounts import RESOURCES, Amounts
 from rmctl.placement.context import context_of
 from rmctl.placement.devices.matching import Ask, selector_text
 from rmctl.placement.devices.topology import WHOLE
-from rmctl.placement.filters import Rejection, refusal, refusals
+from rmctl.placement.filters import Rejection, first_rejection, list_rejections
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.node import Claim, NodeView
 from rmctl.placement.policy import PoolPolicy, TierPolicy
-from rmctl.placement.provisioning import misfit
+from rmctl.placement.provisioning import shape_rejection
 from rmctl.placement.request import (
     ANY_VALUE,
     CAPABILITY_PREFIX,
@@ -26,7 +26,7 @@ from rmctl.placement.request import (
     Request,
     project_of,
     spoken,
-    spoken_to,
+    visible_owner_name,
 )
 from rmctl.placement.result import Answer, Placed, Unschedulable
 from rmctl.placement.search.search import place
@@ -39,7 +39,7 @@ MOST_SUGGESTIONS = 5
 MAX_TRIALS_PER_KIND = 8
 """Maximum number of trials for each kind of change."""
 DEFAULT_POOL = "default"
-OWN_DRIVER = f"{DRIVER_PREFIX}process"
+BUILTIN_DRIVER = f"{DRIVER_PREFIX}process"
 """Every agent has this driver, so suggestions do not mention it."""
 
 
@@ -55,7 +55,7 @@ def would_fit(request: Request, fleet: FleetView, policy: PoolPolicy) -> tuple[S
     fleet = fleet.copy()  # trials modify this copy temporarily, so they all share one index
     if policy.archived or not isinstance(place(request, fleet, policy).answer, Unschedulable):
         return ()
-    study = study_request(request, fleet, policy)
+    study = diagnose_request(request, fleet, policy)
     suggestions: list[Suggestion] = []
     for proposals, limit in PROPOSALS:
         confirmed = (
@@ -67,23 +67,27 @@ def would_fit(request: Request, fleet: FleetView, policy: PoolPolicy) -> tuple[S
     return tuple(suggestions[:MOST_SUGGESTIONS])
 
 
-def study_request(request: Request, fleet: FleetView, policy: PoolPolicy) -> Study:
+def diagnose_request(request: Request, fleet: FleetView, policy: PoolPolicy) -> Diagnosis:
     contexts = {tier.name: context_of(request, fleet, tier, policy.plugins) for tier in policy.tiers}
     nodes = (node for node in fleet.pool(request.pool) if node.tier in contexts)
-    return Study(request, fleet, policy, tuple((node, refusals(request, node, contexts[node.tier])) for node in nodes))
+    return Diagnosis(
+        request, fleet, policy, tuple((node, list_rejections(request, node, contexts[node.tier])) for node in nodes)
+    )
 
 
-def confirm_trial(trial: Trial) -> Suggestion | None:
+def confirm_trial(trial: SuggestionTrial) -> Suggestion | None:
     """Return the trial's suggestion if the change makes the job schedulable."""
     with trial.fleet as fleet:
         result = place(trial.request, fleet, trial.policy).answer
     if isinstance(result, Unschedulable):
         return None
     text, command = trial.suggestion
-    return Suggestion(f"{text} (it would run on {describe_place(result)})" if trial.names_place else text, command)
+    return Suggestion(
+        f"{text} (it would run on {describe_placement(result)})" if trial.include_placement else text, command
+    )
 
 
-def describe_place(result: Answer) -> str:
+def describe_placement(result: Answer) -> str:
     match result:
         case Placed(node=node):
             return node
@@ -93,18 +97,18 @@ def describe_place(result: Answer) -> str:
             return f"a new {result.shape.instance_type} in {result.tier}"
 
 
-class Trial(NamedTuple):
+class SuggestionTrial(NamedTuple):
     """A suggestion, plus the modified request, fleet and policy used to verify it."""
 
     suggestion: Suggestion
-    names_place: bool
+    include_placement: bool
     """Whether to append the resulting placement to the suggestion's text."""
     request: Request
     fleet: AbstractContextManager[FleetView]
     policy: PoolPolicy
 
 
-class Study(NamedTuple):
+class Diagnosis(NamedTuple):
     """An unschedulable request, with all rejections for every node in the pool."""
 
     request: Request
@@ -120,9 +124,9 @@ class Study(NamedTuple):
         request: Request | None = None,
         fleet: AbstractContextManager[FleetView] | None = None,
         policy: PoolPolicy | None = None,
-    ) -> Trial:
+    ) -> SuggestionTrial:
         trial_request, trial_policy = request or self.request, policy or self.policy
-        return Trial(
+        return SuggestionTrial(
             Suggestion(text, command),
             request is not None,
             trial_request,
@@ -130,11 +134,11 @@ class Study(NamedTuple):
             trial_policy,
         )
 
-    def edit(self) -> str:
+    def edit_command(self) -> str:
         return f"rmctl edit {'node-service' if self.request.service else 'bundle'}/{self.request.bundle}"
 
 
-def wait_for_reservation(diagnosis: Study) -> Iterator[Trial]:
+def wait_for_reservation(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
     """Propose waiting until one of the job's reservations starts."""
     request = diagnosis.request
     for claim in diagnosis.fleet.held_for(request.holders):
@@ -143,7 +147,7 @@ def wait_for_reservation(diagnosis: Study) -> Iterator[Trial]:
             yield diagnosis.trial(text, request=replace(request, start=claim.start, end=None))
 
 
-def uncordon_node(diagnosis: Study) -> Iterator[Trial]:
+def uncordon_node(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
     """Propose uncordoning a node that rejects the job for no other reason."""
     for node, rejections in diagnosis.nodes:
         if node.no_schedule == ("cordoned",) and [rejection.filter for rejection in rejections] == ["schedulable"]:
@@ -151,7 +155,7 @@ def uncordon_node(diagnosis: Study) -> Iterator[Trial]:
             yield diagnosis.trial(f"{node.name} was not cordoned", f"rmctl uncordon {node.name}", fleet=fleet)
 
 
-def request_less(diagnosis: Study) -> Iterator[Trial]:
+def request_less(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
     """Propose the largest request that fits on an existing node, or on an instance that a tier can launch."""
     capacities = [
         node.over(diagnosis.request).free
@@ -171,14 +175,16 @@ def request_less(diagnosis: Study) -> Iterator[Trial]:
             continue
         text = f"{subject} requested {_amounts_text(amounts, differing_from=requested)}"
         own = Amounts(*(min(have, want) for have, want in zip(amounts, diagnosis.request.amounts, strict=True)))
-        yield diagnosis.trial(text, diagnosis.edit(), request=replace(diagnosis.request, amounts=own, room=amounts))
+        yield diagnosis.trial(
+            text, diagnosis.edit_command(), request=replace(diagnosis.request, amounts=own, room=amounts)
+        )
 
 
-def request_fewer_devices(diagnosis: Study) -> Iterator[Trial]:
+def request_fewer_devices(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
     """Propose requesting only as many devices as a node has available."""
     if any({rejection.filter for rejection in rejections} <= {"fits", "topology"} for _, rejections in diagnosis.nodes):
         for text, reduced in _with_fewer_devices(diagnosis.request):
-            yield diagnosis.trial(text, diagnosis.edit(), request=reduced)
+            yield diagnosis.trial(text, diagnosis.edit_command(), request=reduced)
 
 
 def _with_fewer_devices(request: Request) -> Iterator[tuple[str, Request]]:
@@ -191,7 +197,7 @@ def _with_fewer_devices(request: Request) -> Iterator[tuple[str, Request]]:
                 yield f"the job requested {count} {ask.kind}", _replace_ask(request, index, replace(ask, count=count))
 
 
-def remove_other_job(diagnosis: Study) -> Iterator[Trial]:
+def remove_other_job(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
     """Propose removing one other job from a node, smallest job first."""
     removable, request = {"fits", "ports", "exclusive", "separate"}, diagnosis.request
     contexts = {
@@ -207,7 +213,7 @@ def remove_other_job(diagnosis: Study) -> Iterator[Trial]:
     ]
     for _, allocation, node, claim in sorted(others, key=lambda entry: entry[:2]):
         remaining = {key: other for key, other in node.claims.items() if key != allocation}
-        if refusal(request, node.with_claims(remaining), contexts[node.tier]):
+        if first_rejection(request, node.with_claims(remaining), contexts[node.tier]):
             continue
         fleet = diagnosis.fleet.without((allocation,))
         if claim.reservation is not None and not claim.inside:
@@ -215,7 +221,9 @@ def remove_other_job(diagnosis: Study) -> Iterator[Trial]:
             continue
         port = next((port for port in diagnosis.request.asked_ports if port in claim.ports), None)
         reason = f" (it holds {port})" if port else ""
-        yield diagnosis.trial(f"{spoken_to(request, claim.owner)} was removed from {node.name}{reason}", fleet=fleet)
+        yield diagnosis.trial(
+            f"{visible_owner_name(request, claim.owner)} was removed from {node.name}{reason}", fleet=fleet
+        )
 
 
 def _removal_candidates(node: NodeView, request: Request) -> list[tuple[str, Claim]]:
@@ -236,7 +244,7 @@ def _delete_reservation(claim: Claim, request: Request) -> tuple[str, str | None
     return f"reservation {name} did not hold {claim.node}{since}", f"rmctl delete reservation/{name}"
 
 
-def add_node(diagnosis: Study) -> Iterator[Trial]:
+def add_node(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
     """Propose adding a node to a fixed tier. Nodes that share an address would compete for the job's ports."""
     needs_address = any(rejection.filter == "ports" for _, rejections in diagnosis.nodes for rejection in rejections)
     for tier in diagnosis.policy.tiers:
@@ -282,7 +290,7 @@ def describe_node(node: NodeView) -> str:
     parts = [amount("vcpu", node.capacity.capacity_milli)]
     if node.capacity.memory_mib:
         parts.append(amount("memory", node.capacity.memory_mib))
-    parts += [_label_text(key, value) for key, (value, _) in node.labels.items() if key != OWN_DRIVER]
+    parts += [_label_text(key, value) for key, (value, _) in node.labels.items() if key != BUILTIN_DRIVER]
     listed = f"{', '.join(parts[:-1])} and {parts[-1]}" if len(parts) > 1 else parts[0]
     return f"a node with {listed}" + (f" in {node.zone}" if node.zone else "")
 
@@ -297,7 +305,7 @@ def join_command(node: NodeView) -> str | None:
     """Return the command that joins the node, or None if the node needs a label that no option can set."""
     args = ["rmctl node join", node.name, "--capacity", plain(node.capacity.capacity_milli)]
     for key, (value, _) in node.labels.items():
-        if key == OWN_DRIVER:
+        if key == BUILTIN_DRIVER:
             continue
         if key.startswith(CAPABILITY_PREFIX) and not value:
             args += ["--capability", key.removeprefix(CAPABILITY_PREFIX)]
@@ -312,7 +320,7 @@ def join_command(node: NodeView) -> str | None:
     return " ".join(args)
 
 
-def enlarge_tier(diagnosis: Study) -> Iterator[Trial]:
+def enlarge_tier(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
     """Propose raising a tier's node limit, or offering larger instance types."""
     requested = diagnosis.request.asked
     for tier in diagnosis.policy.tiers if diagnosis.policy.provisioning else ():
@@ -322,7 +330,7 @@ def enlarge_tier(diagnosis: Study) -> Iterator[Trial]:
             yield diagnosis.trial(f"tier {tier.name} allowed {nodes + 1} nodes", _edit_pool(diagnosis), policy=policy)
         too_small = next((shape.capacity for shape in tier.shapes if not shape.capacity.covers(requested)), None)
         if too_small is not None and all(
-            misfit(diagnosis.request, shape, tier.name, diagnosis.fleet.services) for shape in tier.shapes
+            shape_rejection(diagnosis.request, shape, tier.name, diagnosis.fleet.services) for shape in tier.shapes
         ):
             needed = _at_least(too_small, requested)
             text = f"tier {tier.name} offered {_amounts_text(needed, differing_from=too_small)} or more"
@@ -331,7 +339,7 @@ def enlarge_tier(diagnosis: Study) -> Iterator[Trial]:
             yield diagnosis.trial(text, _edit_pool(diagnosis), policy=policy)
 
 
-def raise_budget(diagnosis: Study) -> Iterator[Trial]:
+def raise_budget(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
     """Propose raising the pool's budget."""
     for budget in diagnosis.policy.budgets if diagnosis.policy.provisioning else ():
         text = f"the pool could spend {budget:g} per hour"
@@ -343,7 +351,7 @@ def _with_tier(policy: PoolPolicy, changed: TierPolicy) -> PoolPolicy:
     return replace(policy, tiers=tiers)
 
 
-def _edit_pool(diagnosis: Study) -> str:
+def _edit_pool(diagnosis: Diagnosis) -> str:
     return f"rmctl edit pool/{diagnosis.request.pool}"
 
 
@@ -351,25 +359,29 @@ def _at_least(capacity: Amounts, requested: Amounts) -> Amounts:
     return Amounts(*(max(have, want) for have, want in zip(capacity, requested, strict=True)))
 
 
-def drop_own_rule(diagnosis: Study) -> Iterator[Trial]:
+def relax_constraint(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
     """Propose dropping one of the job's own constraints."""
     request = diagnosis.request
     failed_filters = {rejection.filter for _, rejections in diagnosis.nodes for rejection in rejections}
     if "zone" in failed_filters:
-        yield diagnosis.trial("sameAz was soft", diagnosis.edit(), request=replace(request, same_zone="soft"))
+        yield diagnosis.trial("sameAz was soft", diagnosis.edit_command(), request=replace(request, same_zone="soft"))
     if "exclusive" in failed_filters and request.exclusive:
-        yield diagnosis.trial("it could share a node", diagnosis.edit(), request=replace(request, exclusive=False))
+        yield diagnosis.trial(
+            "it could share a node", diagnosis.edit_command(), request=replace(request, exclusive=False)
+        )
     if "separate" in failed_filters:
         for owner in sorted(request.separate):
             relaxed = replace(request, separate=request.separate - {owner})
-            yield diagnosis.trial(f"it could share a node with {spoken(owner)}", diagnosis.edit(), request=relaxed)
+            yield diagnosis.trial(
+                f"it could share a node with {spoken(owner)}", diagnosis.edit_command(), request=relaxed
+            )
     if "ports" in failed_filters:
         for port in request.asked_ports:
             ports, group = (
                 tuple(p for p in port_list if p != port) for port_list in (request.ports, request.group_ports)
             )
             without = replace(request, ports=ports, group_ports=group)
-            yield diagnosis.trial(f"the job did not need port {port}", diagnosis.edit(), request=without)
+            yield diagnosis.trial(f"the job did not need port {port}", diagnosis.edit_command(), request=without)
     if "labels" in failed_filters:
         for key, value in request.labels.items():
             if key.startswith(DRIVER_PREFIX):
@@ -377,16 +389,16 @@ def drop_own_rule(diagnosis: Study) -> Iterator[Trial]:
             labels = {name: want for name, want in request.labels.items() if name != key}
             requirement = key.removeprefix(CAPABILITY_PREFIX) if value == ANY_VALUE else f"{key}={value}"
             yield diagnosis.trial(
-                f"the job did not need {requirement}", diagnosis.edit(), request=replace(request, labels=labels)
+                f"the job did not need {requirement}", diagnosis.edit_command(), request=replace(request, labels=labels)
             )
     for rule, others in (("fits", _without_conditions(request)), ("topology", _without_links(request))):
         for text, other in others if rule in failed_filters else ():
-            yield diagnosis.trial(text, diagnosis.edit(), request=other)
+            yield diagnosis.trial(text, diagnosis.edit_command(), request=other)
     if "pin" in failed_filters and not request.service:
         yield diagnosis.trial(f"it was not pinned to {request.pin}", request=replace(request, pin=None))
     if "reserved" in failed_filters:
         override = replace(request, override_reservation=True)
-        yield diagnosis.trial("it could use a reserved spare", diagnosis.edit(), request=override)
+        yield diagnosis.trial("it could use a reserved spare", diagnosis.edit_command(), request=override)
 
 
 def _without_conditions(request: Request) -> Iterator[tuple[str, Request]]:
@@ -424,7 +436,7 @@ def _amounts_text(amounts: Amounts, *, differing_from: Amounts) -> str:
     return " and ".join(amount(resource, number) for resource, number, other in pairs if number != other)
 
 
-PROPOSALS: tuple[tuple[Callable[[Study], Iterator[Trial]], int], ...] = (
+PROPOSALS: tuple[tuple[Callable[[Diagnosis], Iterator[SuggestionTrial]], int], ...] = (
     (wait_for_reservation, 1),
     (uncordon_node, 1),
     (request_less, 1),
@@ -433,6 +445,6 @@ PROPOSALS: tuple[tuple[Callable[[Study], Iterator[Trial]], int], ...] = (
     (add_node, 1),
     (raise_budget, 1),
     (enlarge_tier, 2),
-    (drop_own_rule, 2),
+    (relax_constraint, 2),
 )
 """Suggestion generators, cheapest change first, each with its maximum number of suggestions."""

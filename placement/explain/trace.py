@@ -9,10 +9,10 @@ from typing import Any, Literal
 
 from rmctl.placement.claims import ReservationShare
 from rmctl.placement.context import context_of
-from rmctl.placement.criteria import shares
-from rmctl.placement.filters import refusals
+from rmctl.placement.criteria import level_scores
+from rmctl.placement.filters import list_rejections
 from rmctl.placement.fleet import FleetView
-from rmctl.placement.planner import STRAY, Seed, equal_to_best, plan, with_second_chances
+from rmctl.placement.planner import UNKNOWN_TIER, Seed, equal_to_best, plan, with_second_chances
 from rmctl.placement.policy import PoolPolicy, Ranking
 from rmctl.placement.request import Request
 from rmctl.placement.result import MOST_REASONS, Answer, Placed, Plan, Provision, Unschedulable
@@ -31,15 +31,15 @@ def trace(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed 
 def trace_of(result: Plan, request: Request, fleet: FleetView, policy: PoolPolicy) -> Trace:
     """Like `trace`, but for an existing plan."""
     contexts = {tier.name: context_of(request, fleet, tier, policy.plugins) for tier in policy.tiers}
-    unknown_tier_context = context_of(request, fleet, STRAY, policy.plugins)
+    unknown_tier_context = context_of(request, fleet, UNKNOWN_TIER, policy.plugins)
     feasible = {entry.node: entry for entry in result.ranked}
     rejected = {rejection.node: rejection for rejection in result.rejections}
     nodes = []
-    drawn_nodes = drawn(result, policy.ranking)
+    drawn_nodes = random_candidates(result, policy.ranking)
     for entry in result.ranked:
         chosen = isinstance(result.answer, Placed) and result.answer.node == entry.node
         verdict: NodeVerdict = "drawn" if entry.node in drawn_nodes else "chosen" if chosen else "kept"
-        nodes.append(NodeTrace(entry.node, entry.tier, verdict, (), shares(policy.ranking, entry.key)))
+        nodes.append(NodeTrace(entry.node, entry.tier, verdict, (), level_scores(policy.ranking, entry.key)))
     lenient = with_second_chances(request)
     for node in fleet.pool(request.pool):
         if node.name in feasible:
@@ -49,10 +49,10 @@ def trace_of(result: Plan, request: Request, fleet: FleetView, policy: PoolPolic
             nodes.append(NodeTrace(node.name, node.tier, "not looked at"))
             continue
         effective_request = request if first.filter == "excluded" else lenient
-        all_rejections = refusals(effective_request, node, contexts.get(node.tier, unknown_tier_context))
+        all_rejections = list_rejections(effective_request, node, contexts.get(node.tier, unknown_tier_context))
         nodes.append(NodeTrace(node.name, node.tier, "refused", tuple(rejection.text for rejection in all_rejections)))
     tiers = (TierTrace(t.tier, t.looked_at, t.nodes, t.kept, t.no_machine) for t in result.tiers)
-    return Trace(outcome_of(result.answer), sentence(result), tuple(nodes), tuple(tiers))
+    return Trace(outcome_of(result.answer), describe_plan(result), tuple(nodes), tuple(tiers))
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +69,7 @@ class Trace:
 class NodeTrace:
     """The result for one node: its rejections, starting with the counted one, and its level scores from 0 to 1.
 
-    The verdict `drawn` marks the nodes from which the winner was picked at random.
+    The verdict `random_candidates` marks the nodes from which the winner was picked at random.
     """
 
     node: str
@@ -90,7 +90,7 @@ class TierTrace:
     no_machine: str
 
 
-def tree(result: Trace) -> str:
+def format_trace(result: Trace) -> str:
     """Render the trace as text: the summary sentence, the nodes, and the elastic tiers."""
     lines = [result.sentence]
     checked = [node for node in result.nodes if node.verdict != "not looked at"]
@@ -134,13 +134,13 @@ def summary(result: Plan, ranking: Ranking) -> Summary:
     answer = result.answer
     return Summary(
         outcome_of(answer),
-        sentence(result),
+        describe_plan(result),
         result.nodes,
         answer.node if isinstance(answer, Placed) else None,
         None if isinstance(answer, Unschedulable) else answer.tier,
         () if isinstance(answer, Unschedulable) else answer.violated,
         dict(islice(result.refused.items(), MOST_REASONS)),
-        tuple((entry.node, shares(ranking, entry.key)) for entry in result.ranked[:MAX_RANKED_IN_SUMMARY]),
+        tuple((entry.node, level_scores(ranking, entry.key)) for entry in result.ranked[:MAX_RANKED_IN_SUMMARY]),
     )
 
 
@@ -188,7 +188,7 @@ def outcome_of(result: Answer) -> Outcome:
             return "unschedulable"
 
 
-def sentence(result: Plan) -> str:
+def describe_plan(result: Plan) -> str:
     """Describe the plan in one self-contained sentence."""
     match result.answer:
         case Placed(node=node, tier=tier, inside=inside):
@@ -206,7 +206,7 @@ def _reservation_text(inside: ReservationShare | None) -> str:
     return f", in its reservation {inside.name}{until}"
 
 
-def drawn(result: Plan, ranking: Ranking) -> tuple[str, ...]:
+def random_candidates(result: Plan, ranking: Ranking) -> tuple[str, ...]:
     """Return the nodes from which the winner was picked at random, best first. Empty if the choice was not random."""
     answer = result.answer
     if not isinstance(answer, Placed) or answer.inside is not None or ranking.top_n == 1:

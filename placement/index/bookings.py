@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from rmctl.placement.amounts import Figures
+from rmctl.placement.amounts import ResourceVector
 from rmctl.placement.claims import count_units
 from rmctl.placement.devices.matching import NEUTRAL, DeviceRequest, match_devices
 from rmctl.placement.devices.topology import WHOLE, Topology
@@ -21,9 +21,9 @@ MOST_CLAIMS = 32
 MOST_VERDICTS = 1 << 22
 EXTRA_CACHED_AMOUNTS = 1024
 """The number of distinct amount combinations to cache, in addition to four per node."""
-FEWEST = 64
+INITIAL_ARRAY_SIZE = 64
 
-Numbers = NDArray[np.int64]
+IntArray = NDArray[np.int64]
 BucketRef = tuple[NodeClass, BucketKey]
 
 
@@ -33,8 +33,8 @@ class NodeWithoutDevices(NamedTuple):
     group: NodeClass
     port: str
     exclusive_use: str
-    capacity: Figures
-    used: Figures
+    capacity: ResourceVector
+    used: ResourceVector
 
 
 class DeviceType(NamedTuple):
@@ -49,8 +49,8 @@ class DeviceMatch(NamedTuple):
     """The result of matching a node's devices for one time window."""
 
     rejection: str
-    total: Figures
-    used: Figures
+    total: ResourceVector
+    used: ResourceVector
     topology: int
 
 
@@ -65,22 +65,22 @@ class Calendar:
         self.want = want
         self.names: list[str] = []
         self.rows: dict[str, int] = {}
-        self.odd: set[str] = set()
+        self.irregular: set[str] = set()
         """Nodes that cannot be stored in columns, because of fractional bookings or too many devices or claims."""
         self.buckets: list[BucketRef] = []
         self.memo: dict[Hashable, Any] = {}
         """Per-bucket results, keyed by request kind, and extended as new buckets appear."""
-        self.order: NDArray[np.float64] = np.zeros(FEWEST)
+        self.order: NDArray[np.float64] = np.zeros(INITIAL_ARRAY_SIZE)
         """A sort key per row, in the same order as the node names."""
         self._sorted: list[str] = []
         self._facts: list[tuple[NodeWithoutDevices, DeviceType]] = []
-        self._starts = np.full((4, FEWEST), np.inf)
-        self._ends = np.full((4, FEWEST), -np.inf)
-        self._masks: Numbers = np.zeros((4, FEWEST), np.int64)
-        self._base: Numbers = np.zeros(FEWEST, np.int64)
-        self._amounts: Numbers = np.zeros(FEWEST, np.int64)
-        self._device_types: Numbers = np.zeros(FEWEST, np.int64)
-        self._last: tuple[tuple[float | None, float | None], Numbers] | None = None
+        self._starts = np.full((4, INITIAL_ARRAY_SIZE), np.inf)
+        self._ends = np.full((4, INITIAL_ARRAY_SIZE), -np.inf)
+        self._masks: IntArray = np.zeros((4, INITIAL_ARRAY_SIZE), np.int64)
+        self._base: IntArray = np.zeros(INITIAL_ARRAY_SIZE, np.int64)
+        self._amounts: IntArray = np.zeros(INITIAL_ARRAY_SIZE, np.int64)
+        self._device_types: IntArray = np.zeros(INITIAL_ARRAY_SIZE, np.int64)
+        self._last: tuple[tuple[float | None, float | None], IntArray] | None = None
         self._max_verdicts = MOST_VERDICTS
         self._reset()
 
@@ -93,11 +93,11 @@ class Calendar:
         self._offsets: dict[DeviceType, int] = {}
         """Each device type's offset into the match table, which has one entry per mask."""
         self._types_by_offset: list[tuple[int, DeviceType]] = []
-        self._verdicts: Numbers = np.full(FEWEST, -1, np.int64)
+        self._verdicts: IntArray = np.full(INITIAL_ARRAY_SIZE, -1, np.int64)
         self._filled = 0
         self._match_ids: dict[DeviceMatch, int] = {}
         self._matches: list[DeviceMatch] = []
-        self._pairs: Numbers = np.full((FEWEST, 8), -1, np.int64)
+        self._pairs: IntArray = np.full((INITIAL_ARRAY_SIZE, 8), -1, np.int64)
 
     def put(self, node: NodeView, amounts: NodeWithoutDevices) -> None:
         """Add or update a node."""
@@ -107,9 +107,9 @@ class Calendar:
         whole = all(units == WHOLE for claim in timed for _, units in claim.devices)
         if len(timed) > MOST_CLAIMS or len(board.ids) > MAX_DEVICES or not whole:
             self.drop(node.name)
-            self.odd.add(node.name)
+            self.irregular.add(node.name)
             return
-        self.odd.discard(node.name)
+        self.irregular.discard(node.name)
         self._last = None
         untimed_free = node.free_always
         row = self.rows.get(node.name)
@@ -130,7 +130,7 @@ class Calendar:
 
     def drop(self, name: str) -> None:
         """Remove a node, if present."""
-        self.odd.discard(name)
+        self.irregular.discard(name)
         row = self.rows.pop(name, None)
         if row is None:
             return
@@ -147,14 +147,14 @@ class Calendar:
         self.names.pop()
         self._facts.pop()
 
-    def at(self, start: float | None, end: float | None) -> Numbers:
+    def at(self, start: float | None, end: float | None) -> IntArray:
         """Return each row's bucket number for this window."""
         window = start, end
         if self._last is None or self._last[0] != window:
             self._last = window, self._buckets_over(-np.inf if start is None else start, np.inf if end is None else end)
         return self._last[1]
 
-    def _buckets_over(self, start: float, end: float) -> Numbers:
+    def _buckets_over(self, start: float, end: float) -> IntArray:
         count = len(self.names)
         overlapping = (self._ends[:, :count] > start) & (self._starts[:, :count] < end)
         masks = np.bitwise_or.reduce(self._masks[:, :count] * overlapping, axis=0) | self._base[:count]
@@ -165,7 +165,7 @@ class Calendar:
                 self._verdicts[slot] = self._match_id_for(slot)
             match_ids = self._verdicts[slots]
         amounts = self._amounts[:count]
-        buckets: Numbers = self._pairs[amounts, match_ids]
+        buckets: IntArray = self._pairs[amounts, match_ids]
         if count and buckets.min() < 0:
             unknown = buckets < 0
             for pair in np.unique(amounts[unknown] << 32 | match_ids[unknown]).tolist():

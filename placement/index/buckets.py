@@ -9,15 +9,15 @@ from heapq import merge
 from itertools import chain, groupby
 from typing import TYPE_CHECKING, Any
 
-from rmctl.placement.amounts import SCALE, Figures, fullness
+from rmctl.placement.amounts import SCALE, ResourceVector, mean_utilization
 from rmctl.placement.claims import device_amounts, devices_on
 from rmctl.placement.devices.matching import NEUTRAL
 from rmctl.placement.index.classes import BucketKey, NodeClass
 from rmctl.placement.index.packing import Blend
 from rmctl.placement.node import NodeView
 from rmctl.placement.plugins.interface import PluginRun
-from rmctl.placement.request import Request, spoken_to
-from rmctl.placement.wording import port_in_use, refused_by, used_exclusively
+from rmctl.placement.request import Request, visible_owner_name
+from rmctl.placement.wording import port_in_use, rejected_by, used_exclusively
 
 if TYPE_CHECKING:
     from rmctl.placement.index.bookings import Calendar
@@ -28,7 +28,7 @@ MAX_CACHED_ORDERS = 32
 MAX_CACHED_MEASURES = 8192
 MAX_CACHED_COUNTS = 32
 MOST_MOVES = 4096
-RUN = 512
+CHUNK_SIZE = 512
 
 
 class BucketIndex:
@@ -55,9 +55,9 @@ class BucketIndex:
         self.calendar: Calendar | None = None
         """For device requests, the nodes with timed device bookings. These nodes are not in any bucket."""
         self.classes: dict[NodeClass, ClassBuckets] = {}
-        self.where: dict[str, tuple[NodeClass, BucketKey]] = {}
+        self.bucket_by_node: dict[str, tuple[NodeClass, BucketKey]] = {}
         """Each node's bucket."""
-        self.refusal_counts: dict[Hashable, Any] = {}
+        self.rejection_counts: dict[Hashable, Any] = {}
         """Rejection counts, keyed by request kind. Each entry tracks how many of `moves` it has applied."""
         self.moves: list[tuple[NodeClass, BucketKey, int]] = []
         """Log of bucket size changes (+1 or -1) since the first count was cached."""
@@ -70,7 +70,7 @@ class BucketIndex:
         if self.calendar is not None:
             self.calendar.drop(node.name)
         name, bucket = node.name, (group, self._key(node))
-        old = self.where.get(name)
+        old = self.bucket_by_node.get(name)
         if old is not None:
             if old == bucket:
                 return
@@ -80,7 +80,7 @@ class BucketIndex:
         if class_buckets is None:
             class_buckets = self.classes[group] = ClassBuckets()
         class_buckets.put(bucket[1], name)
-        self.where[name] = bucket
+        self.bucket_by_node[name] = bucket
         self._record_move(*bucket, 1)
 
     def remove(self, name: str) -> None:
@@ -91,7 +91,7 @@ class BucketIndex:
 
     def evict_counts_if_full(self) -> None:
         """Clear the cached counts if the cache is full."""
-        if len(self.refusal_counts) >= MAX_CACHED_COUNTS:
+        if len(self.rejection_counts) >= MAX_CACHED_COUNTS:
             self._clear_counts()
 
     def _put_in_calendar(self, node: NodeView, group: NodeClass) -> None:
@@ -106,19 +106,19 @@ class BucketIndex:
         self.calendar.put(node, facts)
 
     def _remove_from_bucket(self, name: str) -> None:
-        old = self.where.pop(name, None)
+        old = self.bucket_by_node.pop(name, None)
         if old is not None:
             self.classes[old[0]].take(old[1], name)
             self._record_move(*old, -1)
 
     def _record_move(self, group: NodeClass, key: BucketKey, delta: int) -> None:
-        if self.refusal_counts:
+        if self.rejection_counts:
             self.moves.append((group, key, delta))
             if len(self.moves) > MOST_MOVES:
                 self._clear_counts()
 
     def _clear_counts(self) -> None:
-        self.refusal_counts.clear()
+        self.rejection_counts.clear()
         self.moves.clear()
 
     def _key(self, node: NodeView) -> BucketKey:
@@ -133,7 +133,7 @@ class BucketIndex:
                 capacity, claimed, topology = capacity + device_totals, claimed + in_use, verdict.score
         return rejection or _exclusive_use(node), capacity, claimed, topology
 
-    def _amounts(self, node: NodeView) -> tuple[Figures, Figures]:
+    def _amounts(self, node: NodeView) -> tuple[ResourceVector, ResourceVector]:
         """Return the capacity and usage of the requested resources, with 0 for the others."""
         vcpu, cores, memory = self._requested_resources
         total, used = node.capacity, node.used
@@ -151,10 +151,10 @@ def _exclusive_use(node: NodeView) -> str:
     return HELD_BY + min(node.holders) if node.holders else ""
 
 
-def refusal_of(key: BucketKey, request: Request) -> str:
+def bucket_rejection(key: BucketKey, request: Request) -> str:
     """Return the reason that rejects every node in the bucket, worded for this request, or "" if there is none."""
     reason = key[0]
-    return used_exclusively(spoken_to(request, reason[1:])) if reason.startswith(HELD_BY) else reason
+    return used_exclusively(visible_owner_name(request, reason[1:])) if reason.startswith(HELD_BY) else reason
 
 
 class ClassBuckets:
@@ -165,11 +165,11 @@ class ClassBuckets:
     def __init__(self) -> None:
         self.size = 0
         self.buckets: dict[BucketKey, SortedNames] = {}
-        self.orders: dict[tuple[Figures, bool, Blend | None], BucketOrder] = {}
+        self.orders: dict[tuple[ResourceVector, bool, Blend | None], BucketOrder] = {}
 
     def first(
         self,
-        asked: Figures,
+        asked: ResourceVector,
         exclusion: ExclusionCheck | None,
         *,
         binpack: bool,
@@ -192,7 +192,7 @@ class ClassBuckets:
         return None if best is None else (-worst, best)
 
     def ranked(
-        self, asked: Figures, exclusion: ExclusionCheck | None, *, binpack: bool, blend: Blend | None = None
+        self, asked: ResourceVector, exclusion: ExclusionCheck | None, *, binpack: bool, blend: Blend | None = None
     ) -> Iterator[tuple[int, str]]:
         """Yield the measure and name of every node that fits, best first."""
         for negated, rows in groupby(self.order(asked, binpack=binpack, blend=blend).rows, key=lambda row: row[0]):
@@ -200,7 +200,7 @@ class ClassBuckets:
             entries = ((-negated, name) for name in names)
             yield from entries if exclusion is None else exclusion.remaining(entries)
 
-    def order(self, asked: Figures, *, binpack: bool, blend: Blend | None) -> BucketOrder:
+    def order(self, asked: ResourceVector, *, binpack: bool, blend: Blend | None) -> BucketOrder:
         bucket_order = self.orders.get((asked, binpack, blend))
         if bucket_order is None:
             if len(self.orders) >= MAX_CACHED_ORDERS:
@@ -233,10 +233,10 @@ class ClassBuckets:
 class BucketOrder:
     """The buckets that fit a given request size, sorted by best packing measure, then by key."""
 
-    __slots__ = ("_measures", "asked", "binpack", "blend", "rows")
+    __slots__ = ("_measures", "binpack", "blend", "requested", "rows")
 
-    def __init__(self, asked: Figures, *, binpack: bool, blend: Blend | None = None) -> None:
-        self.asked = asked
+    def __init__(self, asked: ResourceVector, *, binpack: bool, blend: Blend | None = None) -> None:
+        self.requested = asked
         self.binpack = binpack
         self.blend = blend
         self.rows: list[tuple[int, BucketKey, SortedNames]] = []
@@ -262,11 +262,11 @@ class BucketOrder:
             cache[key] = self._measure(*key)
         return cache[key]
 
-    def _measure(self, rejection: str, capacity: Figures, used: Figures, topology: int) -> int | None:
-        amounts = zip(self.asked, used, capacity, strict=True)
+    def _measure(self, rejection: str, capacity: ResourceVector, used: ResourceVector, topology: int) -> int | None:
+        amounts = zip(self.requested, used, capacity, strict=True)
         if rejection or any(want and taken + want > total for want, taken, total in amounts):
             return None
-        utilization = fullness(self.asked, used, capacity)
+        utilization = mean_utilization(self.requested, used, capacity)
         packing = utilization if self.binpack else SCALE - utilization
         return packing if self.blend is None else self.blend.measure(packing, topology)
 
@@ -278,7 +278,7 @@ class SortedNames:
 
     def __init__(self, names: Iterable[str] = ()) -> None:
         ordered = sorted(set(names))
-        self.runs = [ordered[start : start + RUN] for start in range(0, len(ordered), RUN)]
+        self.runs = [ordered[start : start + CHUNK_SIZE] for start in range(0, len(ordered), CHUNK_SIZE)]
         self._firsts = [run[0] for run in self.runs]
 
     def add(self, name: str) -> None:
@@ -290,9 +290,9 @@ class SortedNames:
         index = self._run_of(name)
         run = self.runs[index]
         insort(run, name)
-        if len(run) > 2 * RUN:
-            self.runs[index : index + 1] = [run[:RUN], run[RUN:]]
-            self._firsts.insert(index + 1, run[RUN])
+        if len(run) > 2 * CHUNK_SIZE:
+            self.runs[index : index + 1] = [run[:CHUNK_SIZE], run[CHUNK_SIZE:]]
+            self._firsts.insert(index + 1, run[CHUNK_SIZE])
         self._firsts[index] = self.runs[index][0]
 
     def remove(self, name: str) -> None:
@@ -384,5 +384,5 @@ class ExclusionCheck:
         return port_in_use(next(port for port in self.request.asked_ports if port in in_use))
 
     def plugin_reason(self, name: str) -> str | None:
-        rejection = None if self.filters is None else self.filters.refusal(self.request, self.members[name])
-        return None if rejection is None else refused_by(*rejection)
+        rejection = None if self.filters is None else self.filters.rejection(self.request, self.members[name])
+        return None if rejection is None else rejected_by(*rejection)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from enum import Enum
 
-from rmctl.placement.amounts import Figures
+from rmctl.placement.amounts import ResourceVector
 from rmctl.placement.node import NodeView
 
-BucketKey = tuple[str, Figures, Figures, int]
+BucketKey = tuple[str, ResourceVector, ResourceVector, int]
 """A tuple of rejection reason, capacity, usage and topology score.
 
 The reason rejects the node even if it has enough capacity, and is "" if there is none. It may stem from the request's
@@ -15,7 +15,7 @@ own claim, so such nodes are checked individually. Amounts that are not requeste
 """
 
 
-class State(Enum):
+class Occupancy(Enum):
     """A node's occupancy: empty, shared between jobs, or held exclusively."""
 
     EMPTY = 0
@@ -32,7 +32,7 @@ class NodeClass:
 
     __slots__ = ("exemplar", "matched", "state")
 
-    def __init__(self, exemplar: NodeView, matched: frozenset[tuple[str, str]], state: State) -> None:
+    def __init__(self, exemplar: NodeView, matched: frozenset[tuple[str, str]], state: Occupancy) -> None:
         self.exemplar = exemplar
         self.matched = matched
         self.state = state

@@ -15,10 +15,10 @@ class Blend(NamedTuple):
     """The packing and topology weights of each level, and each level's place value in the combined integer."""
 
     weights: tuple[tuple[int, int], ...]
-    below: tuple[int, ...]
+    place_values: tuple[int, ...]
 
     def measure(self, packing: int, topology: int) -> int:
-        levels = zip(self.weights, self.below, strict=True)
+        levels = zip(self.weights, self.place_values, strict=True)
         return sum(
             (packing_weight * packing + topology_weight * topology) * place_value
             for (packing_weight, topology_weight), place_value in levels
@@ -27,7 +27,7 @@ class Blend(NamedTuple):
     def parts(self, measure: int) -> tuple[int, ...]:
         """Split a measure into its contribution to each level of the ranking key."""
         contributions = []
-        for place_value in self.below:
+        for place_value in self.place_values:
             part, measure = divmod(measure, place_value)
             contributions.append(part)
         return tuple(contributions)

@@ -14,13 +14,13 @@ from typing import Any
 
 from rmctl.placement.devices.matching import DeviceRequest
 from rmctl.placement.index.buckets import BucketIndex
-from rmctl.placement.index.classes import NodeClass, State
+from rmctl.placement.index.classes import NodeClass, Occupancy
 from rmctl.placement.node import NodeView
 from rmctl.placement.request import ANY_VALUE, Request
 
 MOST_BUCKET_INDEXES = 16
 MOST_CLASSES = 1024
-MOST_PASSES = 16
+PORT_INDEX_THRESHOLD = 16
 """A set of ports gets its own bucket index once its exclusions exceed this multiple of the pool size."""
 
 NO_PORTS: frozenset[str] = frozenset()
@@ -34,10 +34,10 @@ class PoolIndex:
         self.members = members
         self.ranked_classes: dict[Hashable, Any] = {}
         """Cached class rankings, keyed by request kind. Cleared whenever a class is added."""
-        self.odd: set[str] = {name for name, node in members.items() if node.odd}
+        self.irregular: set[str] = {name for name, node in members.items() if node.odd}
         """Nodes with timed claims on resources other than devices. Whether a request fits depends on its window."""
         self.timed: set[str] = {name for name, node in members.items() if node.timed}
-        self.holding: dict[str, set[str]] = {}
+        self.nodes_by_port: dict[str, set[str]] = {}
         """Maps each port to the nodes where it is in use."""
         self._ports: dict[str, frozenset[str]] = {}
         for name, node in members.items():
@@ -45,7 +45,7 @@ class PoolIndex:
         self._labels: frozenset[tuple[str, str]] = frozenset()
         self._images: frozenset[str] = frozenset()
         self._classes: dict[Hashable, NodeClass] = {}
-        self._class_cache: dict[str, tuple[object, dict[State, NodeClass]]] = {}
+        self._class_cache: dict[str, tuple[object, dict[Occupancy, NodeClass]]] = {}
         """Each node's class per occupancy state, cached until the node's stamp changes."""
         self._bucket_indexes: dict[BucketIndexKey, BucketIndex] = {}
         self._port_skips: Counter[tuple[str, ...]] = Counter()
@@ -59,7 +59,7 @@ class PoolIndex:
         node = self.members.get(name)
         self._set_ports(name, NO_PORTS if node is None else node.taken_ports)
         for names, belongs in (
-            (self.odd, node is not None and node.odd),
+            (self.irregular, node is not None and node.odd),
             (self.timed, node is not None and node.timed),
         ):
             (names.add if belongs else names.discard)(name)
@@ -82,7 +82,7 @@ class PoolIndex:
         self._track_requirements(request)
         requested = request.asked
         ports = request.asked_ports
-        if ports and self._port_skips[ports] <= MOST_PASSES * len(self.members):
+        if ports and self._port_skips[ports] <= PORT_INDEX_THRESHOLD * len(self.members):
             ports = ()
         key = ((requested[0] > 0, requested[1] > 0, requested[2] > 0), ports, request.want)
         bucket_index = self._bucket_indexes.pop(key, None)
@@ -96,12 +96,12 @@ class PoolIndex:
         self._bucket_indexes[key] = bucket_index
         return bucket_index
 
-    def pass_over(self, ports: tuple[str, ...], times: int) -> None:
+    def record_port_skips(self, ports: tuple[str, ...], times: int) -> None:
         """Record how many nodes had capacity but were skipped because one of these ports was in use."""
         self._port_skips[ports] += times
 
     def class_of(self, node: NodeView) -> NodeClass:
-        state = State.HELD if node.holders else State.SHARED if node.owners else State.EMPTY
+        state = Occupancy.HELD if node.holders else Occupancy.SHARED if node.owners else Occupancy.EMPTY
         stamp, cached = self._class_cache.get(node.name, (None, None))
         if cached is None or stamp is not node.stamp:
             cached = {}
@@ -116,17 +116,17 @@ class PoolIndex:
         if before == ports:
             return
         for port in before - ports:
-            self.holding[port].discard(name)
-            if not self.holding[port]:
-                del self.holding[port]
+            self.nodes_by_port[port].discard(name)
+            if not self.nodes_by_port[port]:
+                del self.nodes_by_port[port]
         for port in ports - before:
-            self.holding.setdefault(port, set()).add(name)
+            self.nodes_by_port.setdefault(port, set()).add(name)
         if ports:
             self._ports[name] = ports
         else:
             del self._ports[name]
 
-    def _classify(self, node: NodeView, state: State) -> NodeClass:
+    def _classify(self, node: NodeView, state: Occupancy) -> NodeClass:
         spare = node.spare if node.unconsumed_spare else None
         matched = frozenset(pair for pair in self._labels if has_label(node, *pair))
         images = node.images & self._images

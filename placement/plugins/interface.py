@@ -9,7 +9,7 @@ from types import MappingProxyType
 
 from rmctl.placement.devices.topology import NodeDevices, Topology
 from rmctl.placement.node import NodeView
-from rmctl.placement.plugins.sandbox import PluginFailed, as_picks, as_reason, as_score, contained
+from rmctl.placement.plugins.sandbox import PluginFailed, as_picks, as_reason, as_score, call_sandboxed
 from rmctl.placement.request import Request
 
 FilterRule = Callable[[Request, NodeView], object]
@@ -63,17 +63,17 @@ class PluginRun:
         self._scores.clear()
         self._picks.clear()
 
-    def inadmissible(self, request: Request) -> str | None:
+    def admission_error(self, request: Request) -> str | None:
         for name, rule in self.admits:
             try:
-                reason = contained(as_reason, rule, self._request(request))
+                reason = call_sandboxed(as_reason, rule, self._request(request))
             except PluginFailed as error:
                 reason = str(error)
             if reason is not None:
                 return f"{name}: {reason}"
         return None
 
-    def refusal(self, request: Request, node: NodeView) -> tuple[str, str] | None:
+    def rejection(self, request: Request, node: NodeView) -> tuple[str, str] | None:
         """Return the id and reason of the first filter that rejects the node, or of the first scorer that fails."""
         if node.name not in self._rejections:
             self._rejections[node.name] = self._first_rejection(request, node)
@@ -82,7 +82,7 @@ class PluginRun:
     def _first_rejection(self, request: Request, node: NodeView) -> tuple[str, str] | None:
         for name, rule in self.filters:
             try:
-                reason = contained(as_reason, rule, self._request(request), self._node(node))
+                reason = call_sandboxed(as_reason, rule, self._request(request), self._node(node))
             except PluginFailed as error:
                 reason = str(error)
             if reason is not None:
@@ -99,7 +99,7 @@ class PluginRun:
         key = name, node.name
         if key not in self._scores:
             rule = self.scorers[name].score
-            self._scores[key] = contained(as_score, rule, self._request(request), self._node(node))
+            self._scores[key] = call_sandboxed(as_score, rule, self._request(request), self._node(node))
         return self._scores[key]
 
     def pick(
@@ -119,7 +119,7 @@ class PluginRun:
     ) -> tuple[str, ...] | PluginFailed:
         rule = self.pickers[kind]
         try:
-            return contained(
+            return call_sandboxed(
                 partial(as_picks, candidates, count), rule, self._request(request), self._node(node), candidates, count
             )
         except PluginFailed as error:
@@ -127,20 +127,20 @@ class PluginRun:
 
     def _request(self, request: Request) -> Request:
         if self._request_cache is None or self._request_cache[0] is not request:
-            self._request_cache = request, sealed_request(request)
+            self._request_cache = request, read_only_request(request)
         return self._request_cache[1]
 
     def _node(self, node: NodeView) -> NodeView:
         if self._node_cache is None or self._node_cache[0] is not node:
-            self._node_cache = node, sealed_node(node)
+            self._node_cache = node, read_only_node(node)
         return self._node_cache[1]
 
 
-def sealed_request(request: Request) -> Request:
+def read_only_request(request: Request) -> Request:
     return replace(request, labels=MappingProxyType(request.labels), excluded=MappingProxyType(request.excluded))
 
 
-def sealed_node(node: NodeView) -> NodeView:
+def read_only_node(node: NodeView) -> NodeView:
     return node.like(
         labels=MappingProxyType(node.labels),
         claims=MappingProxyType(node.claims),

@@ -30,7 +30,7 @@ class Unanswered(PluginFailed):
     """A rule timed out, and is temporarily disabled."""
 
 
-class Hosted:
+class OutOfProcessRule:
     """A rule that is run, limited and validated in another process. Any error but PluginFailed aborts the plan."""
 
     __slots__ = ("_call",)
@@ -42,23 +42,25 @@ class Hosted:
         return self._call(*arguments)
 
 
-class Nonsense(NamedTuple):
+class InvalidResult(NamedTuple):
     """A human-readable description of an invalid result."""
 
     text: str
 
 
-def contained(convert: Callable[[object], T | Nonsense], rule: Callable[..., object], *arguments: object) -> T:
+def call_sandboxed(
+    convert: Callable[[object], T | InvalidResult], rule: Callable[..., object], *arguments: object
+) -> T:
     """Call a rule and convert its result with `convert`, both under the step limit. Raises PluginFailed."""
-    result = convert(rule(*arguments)) if isinstance(rule, Hosted) else _limited(convert, rule, *arguments)
-    if isinstance(result, Nonsense):
+    result = convert(rule(*arguments)) if isinstance(rule, OutOfProcessRule) else _limited(convert, rule, *arguments)
+    if isinstance(result, InvalidResult):
         raise PluginFailed(result.text)
     return result
 
 
 def _limited(
-    convert: Callable[[object], T | Nonsense], rule: Callable[..., object], *arguments: object
-) -> T | Nonsense:
+    convert: Callable[[object], T | InvalidResult], rule: Callable[..., object], *arguments: object
+) -> T | InvalidResult:
     try:
         return run_limited(lambda: convert(rule(*arguments)))
     except StepLimitExceeded:
@@ -67,48 +69,48 @@ def _limited(
         raise PluginFailed(_error_text(error)) from None
 
 
-def as_reason(result: object) -> str | Nonsense | None:
+def as_reason(result: object) -> str | InvalidResult | None:
     """Validate a filter's result. None accepts the node."""
     if result is None or result is True:
         return None
     if isinstance(result, str) and str.__len__(result):
-        return readable(result)
-    return Nonsense(f"returned {shown(result)}, expected None or a reason")
+        return sanitize_message(result)
+    return InvalidResult(f"returned {describe_value(result)}, expected None or a reason")
 
 
-def as_score(result: object) -> int | Nonsense:
+def as_score(result: object) -> int | InvalidResult:
     """Validate a scorer's result, and scale it to an integer from 0 to SCALE."""
     if isinstance(result, bool) or not isinstance(result, int | float):
-        return Nonsense(f"returned {shown(result)}, expected a number")
+        return InvalidResult(f"returned {describe_value(result)}, expected a number")
     if isinstance(result, int):
         return min(max(int.__int__(result), 0), 1) * SCALE
     score = float.__float__(result)
     return 0 if isnan(score) else int(min(max(score, 0.0), 1.0) * SCALE)
 
 
-def as_picks(candidates: Sequence[str], count: int, result: object) -> tuple[str, ...] | Nonsense:
+def as_picks(candidates: Sequence[str], count: int, result: object) -> tuple[str, ...] | InvalidResult:
     """Validate that a picker returned exactly `count` distinct candidates, and return them sorted."""
     if isinstance(result, list | tuple) and len(result) == count:
         picked = set(result)
         valid = tuple(sorted(name for name in candidates if name in picked))
         if len(valid) == count:
             return valid
-    return Nonsense("returned an invalid selection")
+    return InvalidResult("returned an invalid selection")
 
 
-def readable(text: str) -> str:
+def sanitize_message(text: str) -> str:
     """Reduce text to one line without memory addresses, so the same reason reads identically on different nodes."""
     truncated = ADDRESS.sub("", str.__getitem__(text, slice(2 * MAX_MESSAGE_CHARS)))
     escaped = "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in truncated)
     return escaped if len(escaped) <= MAX_MESSAGE_CHARS else f"{escaped[: MAX_MESSAGE_CHARS - 1]}…"
 
 
-def shown(value: object) -> str:
+def describe_value(value: object) -> str:
     """Return the repr of a simple value, or the type name of any other value."""
     kind = type(value)
     if value is None or kind in (bool, float, str) or (isinstance(value, int) and kind is int and _is_small(value)):
-        return readable(repr(value))
-    return f"a value of type {readable(kind.__name__)}"
+        return sanitize_message(repr(value))
+    return f"a value of type {sanitize_message(kind.__name__)}"
 
 
 def _is_small(number: int) -> bool:
@@ -124,7 +126,7 @@ def _error_text(error: BaseException) -> str:
 
 def _with_type(error: BaseException) -> str:
     name, text = type(error).__name__, f"{error}"
-    return readable(f"{name}: {text}" if text else name)
+    return sanitize_message(f"{name}: {text}" if text else name)
 
 
 class StepLimitExceeded(BaseException):

@@ -9,8 +9,8 @@ from typing import TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from rmctl.placement.amounts import Figures
-from rmctl.placement.index.bookings import BucketRef, Calendar, Numbers
+from rmctl.placement.amounts import ResourceVector
+from rmctl.placement.index.bookings import BucketRef, Calendar, IntArray
 from rmctl.placement.index.buckets import BucketOrder, ExclusionCheck
 from rmctl.placement.index.classes import NodeClass
 from rmctl.placement.policy import TierPolicy
@@ -18,12 +18,12 @@ from rmctl.placement.request import Request
 from rmctl.placement.result import Ranked
 from rmctl.placement.search.bucket_search import BucketSearch
 from rmctl.placement.search.ranked_classes import RankedClass, RankedClasses
-from rmctl.placement.search.refusal_counts import BucketReasons
+from rmctl.placement.search.rejection_counts import BucketReasons
 
 MAX_CACHE_ENTRIES = 64
-FEW = 8
+MAX_GROUPS_BEFORE_SORT = 8
 """The number of tied node groups to select incrementally before falling back to sorting all remaining nodes."""
-NOT_KEPT = -1
+NO_ENTRY = -1
 
 Cached = TypeVar("Cached")
 
@@ -31,18 +31,18 @@ Cached = TypeVar("Cached")
 class BucketKeys:
     """The buckets' ranking keys, one row per level. NO_ENTRY in the first row means that the request does not fit."""
 
-    def __init__(self, ranked_classes: RankedClasses, asked: Figures, *, binpack: bool, compliant: bool) -> None:
+    def __init__(self, ranked_classes: RankedClasses, asked: ResourceVector, *, binpack: bool, compliant: bool) -> None:
         self.ranked_classes = ranked_classes
         self.by_class: dict[NodeClass, RankedClass] = {
             entry.group: entry for entry in ranked_classes.classes if not (compliant and entry.violated)
         }
         self._order = BucketOrder(asked, binpack=binpack, blend=ranked_classes.blend)
         self._known = 0
-        self._levels: Numbers = np.zeros((len(ranked_classes.packing), 64), np.int64)
+        self._levels: IntArray = np.zeros((len(ranked_classes.packing), 64), np.int64)
         self._differing_levels: set[int] = {0}
         self._first: tuple[int, ...] | None = None
 
-    def levels(self, buckets: list[BucketRef]) -> list[Numbers]:
+    def levels(self, buckets: list[BucketRef]) -> list[IntArray]:
         """Return the first level, plus any other levels on which buckets differ."""
         while len(buckets) > self._levels.shape[1]:
             self._levels = np.concatenate((self._levels, np.zeros_like(self._levels)), axis=1)
@@ -50,7 +50,7 @@ class BucketKeys:
             group, key = buckets[number]
             ranked_class, measure = self.by_class.get(group), self._order.measure(key)
             if ranked_class is None or measure is None:
-                self._levels[0, number] = NOT_KEPT
+                self._levels[0, number] = NO_ENTRY
                 continue
             ranking_key = self.ranked_classes.key(ranked_class, measure)
             self._levels[:, number] = ranking_key
@@ -63,7 +63,7 @@ class BucketKeys:
         return tuple(self._levels[:, bucket].tolist())
 
 
-class BucketRefusals:
+class BucketRejections:
     """Each bucket's rejection reason for one kind of request, encoded as an integer. NO_ENTRY means not rejected."""
 
     def __init__(self, reasons: BucketReasons) -> None:
@@ -71,9 +71,9 @@ class BucketRefusals:
         self._reasons = reasons
         self._numbers: dict[str, int] = {}
         self._known = 0
-        self._by_bucket: Numbers = np.zeros(64, np.int64)
+        self._by_bucket: IntArray = np.zeros(64, np.int64)
 
-    def by_bucket(self, buckets: list[BucketRef]) -> Numbers:
+    def by_bucket(self, buckets: list[BucketRef]) -> IntArray:
         while len(buckets) > len(self._by_bucket):
             self._by_bucket = np.concatenate((self._by_bucket, self._by_bucket))
         for number in range(self._known, len(buckets)):
@@ -81,10 +81,10 @@ class BucketRefusals:
         self._known = len(buckets)
         return self._by_bucket
 
-    def _number(self, group: NodeClass, key: tuple[str, Figures, Figures, int]) -> int:
+    def _number(self, group: NodeClass, key: tuple[str, ResourceVector, ResourceVector, int]) -> int:
         text = self._reasons.reason_for(group, key) if self._reasons.covers(group) else None
         if text is None:
-            return NOT_KEPT
+            return NO_ENTRY
         number = self._numbers.setdefault(text, len(self.texts))
         if number == len(self.texts):
             self.texts.append(text)
@@ -111,7 +111,7 @@ class WindowQuery:
         compliant: bool,
     ) -> Iterator[Ranked]:
         """Yield the nodes that fit, best first, using the bucket search's amounts and exclusions."""
-        requested, exclusion, binpack = search.asked, search.exclusion, tier.packing == "binpack"
+        requested, exclusion, binpack = search.requested, search.exclusion, tier.packing == "binpack"
         kind = "keys", id(ranked_classes), requested, binpack, compliant
         keys = self._cached(kind, lambda: BucketKeys(ranked_classes, requested, binpack=binpack, compliant=compliant))
         first, *others = keys.levels(self.calendar.buckets)
@@ -124,28 +124,28 @@ class WindowQuery:
                 ranked_class = keys.by_class[self.calendar.buckets[bucket][0]]
                 yield Ranked(name, tier.name, keys.key(bucket), ranked_class.violated)
 
-    def refused(self, reasons: BucketReasons, special: frozenset[str]) -> Counter[str]:
+    def count_rejections(self, reasons: BucketReasons, special: frozenset[str]) -> Counter[str]:
         """Count rejected nodes per reason, ignoring the nodes in `special`."""
-        rejections = self._cached(("reasons", reasons.kind), lambda: BucketRefusals(reasons))
+        rejections = self._cached(("reasons", reasons.kind), lambda: BucketRejections(reasons))
         numbers = rejections.by_bucket(self.calendar.buckets)[self.buckets]
         for name in special & self.calendar.rows.keys():
-            numbers[self.calendar.rows[name]] = NOT_KEPT
+            numbers[self.calendar.rows[name]] = NO_ENTRY
         counts = np.bincount(numbers[numbers >= 0], minlength=len(rejections.texts))
         return Counter({rejections.texts[number]: int(counts[number]) for number in np.flatnonzero(counts).tolist()})
 
-    def _exclude(self, scores: Numbers, exclusion: ExclusionCheck) -> None:
+    def _exclude(self, scores: IntArray, exclusion: ExclusionCheck) -> None:
         rows = self.calendar.rows
         for name in exclusion.skip & rows.keys():
-            scores[rows[name]] = NOT_KEPT
+            scores[rows[name]] = NO_ENTRY
         for name in exclusion.nodes_with_port_in_use() & rows.keys():
             exclusion.blocked += int(scores[rows[name]]) >= 0
-            scores[rows[name]] = NOT_KEPT
+            scores[rows[name]] = NO_ENTRY
 
-    def _in_order(self, scores: Numbers, others: list[Numbers]) -> Iterator[int]:
+    def _in_order(self, scores: IntArray, others: list[IntArray]) -> Iterator[int]:
         order = self.calendar.order
-        for _ in range(FEW):
-            top_score = scores.max(initial=NOT_KEPT)
-            if top_score == NOT_KEPT:
+        for _ in range(MAX_GROUPS_BEFORE_SORT):
+            top_score = scores.max(initial=NO_ENTRY)
+            if top_score == NO_ENTRY:
                 return
             rows: NDArray[np.intp] = np.flatnonzero(scores == top_score)
             for level in others:
@@ -156,8 +156,8 @@ class WindowQuery:
             yield best
             rest = rows[np.argsort(order[rows])].tolist()
             yield from rest[1:]
-            scores[rows] = NOT_KEPT
-        rows = np.flatnonzero(scores > NOT_KEPT)
+            scores[rows] = NO_ENTRY
+        rows = np.flatnonzero(scores > NO_ENTRY)
         levels = [-level[self.buckets[rows]] for level in reversed(others)]
         yield from rows[np.lexsort((order[rows], *levels, -scores[rows]))].tolist()
 

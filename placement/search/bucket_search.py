@@ -7,7 +7,7 @@ from heapq import merge
 from itertools import groupby
 from operator import itemgetter
 
-from rmctl.placement.amounts import Figures
+from rmctl.placement.amounts import ResourceVector
 from rmctl.placement.context import PlanContext
 from rmctl.placement.index.buckets import BucketIndex, ExclusionCheck
 from rmctl.placement.planner import sort_key
@@ -19,16 +19,16 @@ from rmctl.placement.search.ranked_classes import RankedClass, RankedClasses
 class BucketSearch:
     """Ranks the nodes in buckets, omitting those that fail the exclusion check."""
 
-    __slots__ = ("asked", "exclusion", "index")
+    __slots__ = ("exclusion", "index", "requested")
 
-    def __init__(self, index: BucketIndex, asked: Figures, exclusion: ExclusionCheck | None) -> None:
+    def __init__(self, index: BucketIndex, asked: ResourceVector, exclusion: ExclusionCheck | None) -> None:
         self.index = index
-        self.asked = asked
+        self.requested = asked
         self.exclusion = exclusion
 
     def best(self, classes: RankedClasses, context: PlanContext, *, compliant: bool) -> Iterator[Ranked]:
         """Yield the best node that fits, if any."""
-        requested, binpack = self.asked, context.tier.packing == "binpack"
+        requested, binpack = self.requested, context.tier.packing == "binpack"
         best: tuple[RankedClass, int, str] | None = None
         key: tuple[int, ...] = ()
         """The best node's key, computed lazily when it must be compared against a class with a different fixed part."""
@@ -67,7 +67,7 @@ class BucketSearch:
             buckets = self.index.classes.get(ranked_class.group)
             if buckets is not None and not (compliant and ranked_class.violated):
                 binpack = tier.packing == "binpack"
-                entries = buckets.ranked(self.asked, self.exclusion, binpack=binpack, blend=classes.blend)
+                entries = buckets.ranked(self.requested, self.exclusion, binpack=binpack, blend=classes.blend)
                 rows.append(_with_keys(entries, tier, classes, ranked_class))
         return rows[0] if len(rows) == 1 else merge(*rows, key=sort_key)
 

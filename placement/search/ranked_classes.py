@@ -8,7 +8,7 @@ from rmctl.placement.amounts import SCALE
 from rmctl.placement.context import PlanContext
 from rmctl.placement.criteria import CRITERIA, violations
 from rmctl.placement.filters import reserved, schedulable, zone
-from rmctl.placement.index.classes import NodeClass, State
+from rmctl.placement.index.classes import NodeClass, Occupancy
 from rmctl.placement.index.packing import DYNAMIC, Blend, blend_of
 from rmctl.placement.index.pool_index import PoolIndex
 from rmctl.placement.node import NodeView
@@ -95,12 +95,12 @@ def _rank_classes(request: Request, context: PlanContext, ranking: Ranking, inde
 
 def accepts(request: Request, context: PlanContext, group: NodeClass) -> bool:
     """Return True if a node of this class would accept the request, given enough capacity."""
-    if group.state is State.HELD or (request.exclusive and group.state is not State.EMPTY):
+    if group.state is Occupancy.HELD or (request.exclusive and group.state is not Occupancy.EMPTY):
         return False
-    return zone(request, group.exemplar, context) is None and class_refusal(request, context, group) is None
+    return zone(request, group.exemplar, context) is None and class_rejection(request, context, group) is None
 
 
-def class_refusal(request: Request, context: PlanContext, group: NodeClass) -> str | None:
+def class_rejection(request: Request, context: PlanContext, group: NodeClass) -> str | None:
     """Return the reason that rejects every node in the class regardless of capacity, or None."""
     for rule in (schedulable, reserved):
         reason = rule(request, group.exemplar, context)

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from itertools import islice
 
-from rmctl.placement.filters import refusal
+from rmctl.placement.filters import first_rejection
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.index.classes import BucketKey, NodeClass
-from rmctl.placement.planner import Cascade, Seed, final_refusal, plan
+from rmctl.placement.planner import Cascade, Seed, final_rejection, plan
 from rmctl.placement.policy import PoolPolicy
 from rmctl.placement.request import Request
 from rmctl.placement.result import MOST_REASONS, NO_NODES, Plan, Unschedulable, sort_counts
-from rmctl.placement.search.refusal_counts import BucketReasons, count_each_node, refusal_counts
+from rmctl.placement.search.rejection_counts import BucketReasons, count_each_node, rejection_counts
 from rmctl.placement.search.tier_search import TierSearch
 from rmctl.placement.wording import no_node_fits
 
@@ -30,7 +30,7 @@ def place(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed 
     result = _plan_from(cascade, search, first)
     exclusion = search.buckets.exclusion
     if exclusion is not None and exclusion.taken:
-        search.index.pass_over(request.asked_ports, exclusion.blocked)
+        search.index.record_port_skips(request.asked_ports, exclusion.blocked)
     return result
 
 
@@ -44,10 +44,10 @@ def _needs_full_plan(request: Request, policy: PoolPolicy) -> bool:
 
 
 def _plan_from(cascade: Cascade, search: TierSearch, first: int) -> Plan:
-    answer, policy = cascade.answer(), cascade.policy
+    answer, policy = cascade.solve(), cascade.policy
     nodes, levels = len(search.index.members), policy.ranking.names
     if answer is None:
-        reason_counts = RefusalSurvey(search, cascade).count(final=True)
+        reason_counts = RejectionCounter(search, cascade).count(final=True)
         reason = no_node_fits(reason_counts, nodes) if nodes else NO_NODES
         return Plan(Unschedulable(reason), nodes, refused=reason_counts, levels=levels)
     if not first:
@@ -56,11 +56,11 @@ def _plan_from(cascade: Cascade, search: TierSearch, first: int) -> Plan:
     if cascade.special_choice is not None:
         ranked = [entry for entry in ranked if entry.node != cascade.special_choice.node]
         ranked.append(cascade.special_choice)
-    reason_counts = RefusalSurvey(search, cascade).count(final=False)
+    reason_counts = RejectionCounter(search, cascade).count(final=False)
     return Plan(answer, nodes, tuple(ranked[:first]), refused=reason_counts, levels=levels)
 
 
-class RefusalSurvey:
+class RejectionCounter:
     """Counts rejections using the pool index, with the same result as checking every node.
 
     Starts from the cached counts for this kind of request, and corrects them for nodes that it treats specially.
@@ -81,7 +81,7 @@ class RefusalSurvey:
         if search.booked is not None and has_plugins:
             special = special.union(search.booked.calendar.names)
         elif search.booked is not None:
-            counts.update(search.booked.refused(reasons, special))
+            counts.update(search.booked.count_rejections(reasons, special))
         for name in special & search.index.members.keys():
             reason = self._final_reason(name) if final else self._reason_in_tier(name)
             if reason is not None:
@@ -89,14 +89,14 @@ class RefusalSurvey:
         if exclusion is not None and has_plugins:
             counts.update(count_each_node(reasons, index, special, exclusion))
             return dict(islice(sort_counts(+counts).items(), MOST_REASONS))
-        for name in special & index.where.keys():
-            group, key = index.where[name]
+        for name in special & index.bucket_by_node.keys():
+            group, key = index.bucket_by_node[name]
             reason = reasons.reason_for(group, key) if reasons.covers(group) else None
             if reason is not None:
                 counts[reason] -= 1
         if exclusion is not None:
             counts.update(self._port_corrections(reasons, special))
-        return refusal_counts(reasons, index).first(counts, MOST_REASONS)
+        return rejection_counts(reasons, index).most_common(counts, MOST_REASONS)
 
     def _special_nodes(self) -> frozenset[str]:
         """Return the nodes whose bucket does not determine their rejection reason for this request."""
@@ -108,14 +108,14 @@ class RefusalSurvey:
         return special if choice is None else special.union((choice.node,))
 
     def _final_reason(self, name: str) -> str:
-        return final_refusal(self.search.index.members[name], self.cascade, self.search.context).text
+        return final_rejection(self.search.index.members[name], self.cascade, self.search.context).text
 
     def _reason_in_tier(self, name: str) -> str | None:
         node, choice = self.search.index.members[name], self.cascade.special_choice
         context = self.search.searched.get(node.tier)
         if context is None or (choice is not None and choice.node == name):
             return None
-        rejection = refusal(self.search.request, node, context)
+        rejection = first_rejection(self.search.request, node, context)
         return None if rejection is None else rejection.text
 
     def _port_corrections(self, reasons: BucketReasons, special: frozenset[str]) -> Counter[str]:
@@ -135,4 +135,4 @@ class RefusalSurvey:
     def _bucket_of(self, name: str) -> tuple[NodeClass, BucketKey]:
         booked = self.search.booked
         bucket = None if booked is None else booked.bucket(name)
-        return self.search.buckets.index.where[name] if bucket is None else bucket
+        return self.search.buckets.index.bucket_by_node[name] if bucket is None else bucket

@@ -11,7 +11,7 @@ from rmctl.placement.context import PlanContext, context_of
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.index.buckets import ExclusionCheck
 from rmctl.placement.index.pool_index import PoolIndex
-from rmctl.placement.planner import STRAY, Seed, choose_node, find_nodes, rank_nodes, sort_key
+from rmctl.placement.planner import UNKNOWN_TIER, Seed, choose_node, find_nodes, rank_nodes, sort_key
 from rmctl.placement.policy import PoolPolicy, TierPolicy
 from rmctl.placement.provisioning import NewMachine, machine_for
 from rmctl.placement.request import Request
@@ -36,7 +36,7 @@ class TierSearch:
         self.policy = policy
         self.seed = seed
         self.index = fleet.index(request.pool)
-        self.context = context_of(request, fleet, STRAY, policy.plugins)
+        self.context = context_of(request, fleet, UNKNOWN_TIER, policy.plugins)
         self.searched: dict[str, PlanContext] = {}
         """The tiers searched so far."""
         self._ranked: dict[str, list[Ranked]] = {}
@@ -50,7 +50,7 @@ class TierSearch:
             if bucket_index.calendar is not None:
                 from rmctl.placement.search.bookings import WindowQuery  # noqa: PLC0415  numpy is slow to import
 
-                self.special |= bucket_index.calendar.odd
+                self.special |= bucket_index.calendar.irregular
                 self.booked = WindowQuery(bucket_index.calendar, request)
         ports = () if bucket_index.ports else request.asked_ports
         exclusion = _exclusion(request, fleet, self.index, self.special, ports, self.context)
@@ -102,7 +102,7 @@ class TierSearch:
 
 def _special_nodes(request: Request, fleet: FleetView, index: PoolIndex) -> frozenset[str]:
     """Return the nodes on which this request behaves differently from other requests of its kind."""
-    time_dependent = index.timed if request.exclusive or request.lease else index.odd
+    time_dependent = index.timed if request.exclusive or request.lease else index.irregular
     sibling_nodes = (name for owner in request.members for name in fleet.nodes_of(owner))
     return request.forbid.nodes.union(fleet.nodes_of(request.owner), time_dependent, sibling_nodes)
 
@@ -120,4 +120,4 @@ def _exclusion(
     skip = special.union(request.excluded, avoided)
     if not (skip or ports or context.plugins is not None):
         return None
-    return ExclusionCheck(request, skip, ports, index.holding, index.members, context.plugins)
+    return ExclusionCheck(request, skip, ports, index.nodes_by_port, index.members, context.plugins)

@@ -9,7 +9,7 @@ from rmctl.placement.claims import devices_on
 from rmctl.placement.context import context_of
 from rmctl.placement.criteria import CRITERIA
 from rmctl.placement.explain.suggestions import would_fit
-from rmctl.placement.explain.trace import Summary, sentence, summary, trace
+from rmctl.placement.explain.trace import Summary, describe_plan, summary, trace
 from rmctl.placement.filters import FILTERS
 from rmctl.placement.reservations import reserved_shares
 from tests.support.placement_brute import judge
@@ -122,7 +122,7 @@ def test_the_trace_agrees_with_the_plan_on_every_node(source):
     ranked = [node.node for node in traced.nodes if node.verdict in ("chosen", "kept")]
     assert ranked == [entry.node for entry in result.ranked]
     assert sorted(node.node for node in traced.nodes) == [node.name for node in fleet.pool("main")]
-    assert traced.sentence == sentence(result)
+    assert traced.sentence == describe_plan(result)
 
 
 @given(sources)

@@ -99,7 +99,7 @@ def test_placement_does_not_modify_the_view(source):
 
 @given(sources)
 def test_names_stay_sorted(source):
-    with patch.object(buckets, "RUN", 2):
+    with patch.object(buckets, "CHUNK_SIZE", 2):
         names, model = SortedNames(NAMES[:3]), set(NAMES[:3])
         for _ in range(60):
             name = source.any(*NAMES)

@@ -13,9 +13,9 @@ from rmctl.controllers.messages import missing_pool, refused_start
 from rmctl.controllers.placement_requests import SiblingSpec
 from rmctl.controllers.provisioner import Provisioner
 from rmctl.placement import FleetView, PoolPolicy, Request, claim_for
-from rmctl.placement.explain.explanation import no_machines
+from rmctl.placement.explain.explanation import launch_blocked_clause
 from rmctl.placement.explain.suggestions import would_fit
-from rmctl.placement.explain.trace import sentence
+from rmctl.placement.explain.trace import describe_plan
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 
@@ -90,14 +90,14 @@ class _Search:
         limited, allocation = provisioner.for_job(job, job.status, self.now), f"drain/{job.uid}"
         request, result, placed, machine = limited.assign(self._request(job), self.fleet, allocation)
         if machine is not None:
-            self.launched[machine.node] = sentence(result)
+            self.launched[machine.node] = describe_plan(result)
             self.fleet.put_node(node_of(machine))
             self.provisioners[job.spec.pool] = provisioner.after(machine)
         if placed is not None:
             self.planned.append(allocation)
             self.fleet.put_claim(claim_for(request, placed.node, allocation, placed.devices, placed.inside))
             return MoveTarget(self.launched.get(placed.node, placed.node))
-        reason = sentence(result) + no_machines(request, self.fleet, limited.policy)
+        reason = describe_plan(result) + launch_blocked_clause(request, self.fleet, limited.policy)
         if known is not None and known == _no_target(reason, known.would_fit):
             return known
         if self.suggestions_computed == MAX_SUGGESTIONS_PER_RECONCILE:

@@ -12,7 +12,7 @@ from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.recovery import FAILURE, LOSS, RULES
 from rmctl.controllers.provisioner import Assignment
 from rmctl.placement.context import context_of
-from rmctl.placement.filters import refusal
+from rmctl.placement.filters import first_rejection
 from rmctl.resources.conditions import condition
 from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds.job import Launch
@@ -109,7 +109,7 @@ def claim_reported_devices(builder: DecisionBuilder) -> DecisionBuilder:
         request = placement_request(builder.job, builder.status, builder.view, fleet, now=builder.now)
         reported_node = fleet.node(claim.node)
         rejection = (
-            refusal(request, reported_node, context_of(request, fleet, tier))
+            first_rejection(request, reported_node, context_of(request, fleet, tier))
             if reported_node is not None and tier
             else None
         )

@@ -12,8 +12,8 @@ from rmctl.controllers.kinds.job.placer import claim_for, gpu_index, placement_e
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.provisioner import Assignment, Provisioner
 from rmctl.placement import FleetView, plan
-from rmctl.placement.explain.explanation import no_machines
-from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, sentence, summary
+from rmctl.placement.explain.explanation import launch_blocked_clause
+from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, describe_plan, summary
 from rmctl.resources.kinds.drain import DRAIN_LABEL
 from rmctl.resources.kinds.job import Move
 from rmctl.resources.kinds.job_references import shown_peers
@@ -184,7 +184,7 @@ def _assign(builder: DecisionBuilder, provisioner: Provisioner, fleet: FleetView
     pinned = next(
         (f"{rejection.node} {rejection.text}" for rejection in rejections if rejection.node == request.pin), ""
     )
-    return pinned or sentence(assignment.plan) + no_machines(request, fleet, provisioner.policy)
+    return pinned or describe_plan(assignment.plan) + launch_blocked_clause(request, fleet, provisioner.policy)
 
 
 def abandon_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:

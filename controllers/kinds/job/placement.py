@@ -37,8 +37,8 @@ from rmctl.placement import (
     place,
     plan,
 )
-from rmctl.placement.explain.explanation import no_machines, own_ports, own_reservations
-from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, drawn, summary
+from rmctl.placement.explain.explanation import launch_blocked_clause, port_conflict_clause, reservation_clause
+from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, random_candidates, summary
 from rmctl.placement.result import NO_CAPACITY, NOT_ADMITTED, after_lost_races
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
@@ -227,7 +227,7 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
         identity = launches.identity(builder, status.attempt)
         assignment = provisioner.assign(request, fleet, identity, seed=builder.facts.seed, first=MAX_RANKED_IN_SUMMARY)
         payload = summary(assignment.plan, policy.ranking).to_dict()
-        payload["drawn"] = list(drawn(assignment.plan, policy.ranking))
+        payload["drawn"] = list(random_candidates(assignment.plan, policy.ranking))
         payload["replay"] = {**_replay_inputs(builder), "without": without, "excluded": excluded}
         payload["replay"] |= {} if assignment.request.pin is None else {"pin": assignment.request.pin}
         payload["replay"] |= {"closedTiers": provisioner.closed} if provisioner.closed else {}
@@ -236,13 +236,13 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
         elif _is_over_limit(builder, request, fleet, unlimited.policy):
             failure = _Failure(result.code, "ProvisionedTooOften", hourly_limit(builder.job, status, pool, builder.now))
         else:
-            notes = own_ports(request, fleet) + own_reservations(request, fleet, policy)
+            notes = port_conflict_clause(request, fleet) + reservation_clause(request, fleet, policy)
             rejection = _pin_rejection(request, fleet, policy)
             problem = _describe_pin(request, rejection) or _lacks_engines(builder, fleet, policy)
             failure = _Failure(
                 result.code,
                 "SpendCeiling" if _is_too_expensive(request, fleet, policy) else "NoFit",
-                problem or f"{payload['sentence']}{notes}{no_machines(request, fleet, policy)}",
+                problem or f"{payload['sentence']}{notes}{launch_blocked_clause(request, fleet, policy)}",
                 _needs_program(builder, request, fleet, unlimited.policy),
                 rejection,
                 result.code == NO_CAPACITY and not (assignment.plan.nodes or any(t.elastic for t in policy.tiers)),

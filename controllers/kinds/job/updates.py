@@ -18,7 +18,7 @@ from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, with_new_run, without_failures
 from rmctl.controllers.messages import refused_start
 from rmctl.placement import Placed, Provision, Unschedulable, place
-from rmctl.placement.explain.explanation import no_machines
+from rmctl.placement.explain.explanation import launch_blocked_clause
 from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, summary
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, Refusal
@@ -185,7 +185,7 @@ def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[R
         result = place(pinned, fleet, policy, seed=facts.seed, first=MAX_RANKED_IN_SUMMARY)
         if not result.placed:
             result = place(request, fleet, policy, seed=facts.seed, first=MAX_RANKED_IN_SUMMARY)
-        launches = no_machines(request, fleet, policy) if isinstance(result.answer, Unschedulable) else ""
+        launches = launch_blocked_clause(request, fleet, policy) if isinstance(result.answer, Unschedulable) else ""
     if isinstance(result.answer, Placed):
         return result.answer.node, ""
     if isinstance(result.answer, Provision) and not refusals:  # a new instance could not pull the image either

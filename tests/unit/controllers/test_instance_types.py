@@ -12,7 +12,7 @@ from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.providers.machines.catalog_source import offering_of
 from rmctl.controllers.supply import Supply
 from rmctl.placement import FleetView, Provision, place
-from rmctl.placement.explain.explanation import no_machines
+from rmctl.placement.explain.explanation import launch_blocked_clause
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.pool import GpuShape, PoolSpec, Tier
 from rmctl.resources.names import Ref
@@ -66,7 +66,7 @@ def launched(tier: Tier, *sold_out: LaunchBackoff, budget: float | None = None, 
     result = place(request, fleet, policy).answer
     if isinstance(result, Provision):
         return result.shape.instance_type
-    return no_machines(request, fleet, policy).partition(": ")[2]
+    return launch_blocked_clause(request, fleet, policy).partition(": ")[2]
 
 
 def test_only_priced_types_of_the_tiers_architecture_and_zones_are_selected_cheapest_first() -> None:

@@ -12,7 +12,7 @@ from rmctl.controllers.kinds.reservation.requests import holder_of
 from rmctl.controllers.placement_requests import policy_of
 from rmctl.placement import plan
 from rmctl.placement.explain.suggestions import would_fit
-from rmctl.placement.explain.trace import sentence
+from rmctl.placement.explain.trace import describe_plan
 from rmctl.resources.devices import Booking
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.reservation import ReservationSpec
@@ -190,7 +190,7 @@ def test_message_for_an_open_ended_reservation_has_no_end_time() -> None:
     request = placement_request(env.job, env.job.status, env.view(), env.fleet, now=START)
     assert env.pool is not None
     result = plan(request, env.fleet, policy_of(env.pool.spec))
-    assert sentence(result) == "node-a of 1 nodes, tier local, in its reservation night"
+    assert describe_plan(result) == "node-a of 1 nodes, tier local, in its reservation night"
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import pytest
 from rmctl.placement import Forbid, PoolPolicy, Spare, TierPolicy, plan
 from rmctl.placement.amounts import SCALE
 from rmctl.placement.context import context_of
-from rmctl.placement.criteria import packing, shares, violations
+from rmctl.placement.criteria import level_scores, packing, violations
 from rmctl.placement.policy import LEXICOGRAPHIC
 from tests.support.placement_worlds import ONE_TIER, a_claim, a_fleet, a_node, a_request, vcpu
 
@@ -94,7 +94,7 @@ def test_consumed_spare_ranks_like_an_ordinary_node(tag, claims):
     requests = (a_request(template="encode"), a_request(spare="prefer"), a_request(spare="avoid"))
     assert [winner(r, *nodes, claims=claims, policy=p) for r, p in zip(requests, spread, strict=True)] == ["a"] * 3
     level = plan(requests[2], a_fleet(*nodes, claims=claims), SPREAD).ranked[1]
-    assert (level.node, shares(LEXICOGRAPHIC, level.key)["avoid_spare"]) == ("b", 1.0)
+    assert (level.node, level_scores(LEXICOGRAPHIC, level.key)["avoid_spare"]) == ("b", 1.0)
 
 
 @pytest.mark.req("F197")

@@ -7,14 +7,14 @@ import pytest
 
 from rmctl.placement import Amounts, Claim, InvalidRequest, NodeView, Request, Spare, plan
 from rmctl.placement.context import context_of
-from rmctl.placement.filters import FILTERS, Rejection, refusal, refusals
+from rmctl.placement.filters import FILTERS, Rejection, first_rejection, list_rejections
 from tests.support.placement_worlds import LOCAL, ONE_TIER, a_claim, a_fleet, a_node, a_request, vcpu
 
 
 def refused(request, *nodes, claims=()):
     """Returns the reason that the first node is rejected, or None if it passes every filter."""
     fleet = a_fleet(*nodes, claims=claims)
-    rejection = refusal(request, fleet.node(nodes[0].name), context_of(request, fleet, LOCAL))
+    rejection = first_rejection(request, fleet.node(nodes[0].name), context_of(request, fleet, LOCAL))
     return rejection and rejection.text
 
 
@@ -224,8 +224,8 @@ def test_rejections_are_listed_in_filter_order_and_the_first_wins():
         claims=[a_claim("a", "ch/primary/x", ports=("80/tcp",)), a_claim("b", "ch/primary/y")],
     )
     context = context_of(WORST, fleet, LOCAL)
-    assert refusals(WORST, fleet.node("a"), context) == tuple(Rejection("a", *pair) for pair in EVERY)
-    assert refusal(WORST, fleet.node("a"), context) == Rejection("a", *EVERY[0])
+    assert list_rejections(WORST, fleet.node("a"), context) == tuple(Rejection("a", *pair) for pair in EVERY)
+    assert first_rejection(WORST, fleet.node("a"), context) == Rejection("a", *EVERY[0])
 
 
 def test_filters_run_in_the_documented_order():

@@ -8,7 +8,7 @@ import pytest
 
 from rmctl.placement import plan
 from rmctl.placement.explain.suggestions import would_fit
-from rmctl.placement.explain.trace import sentence, trace, tree
+from rmctl.placement.explain.trace import describe_plan, format_trace, trace
 from rmctl.placement.search.search import place
 from tests.support.placement_worlds import ONE_TIER, a_claim, a_fleet, a_node, a_request
 
@@ -20,8 +20,8 @@ def test_a_claim_name_is_visible_only_within_its_project(fields):
 
     def explained(request) -> list[str]:
         suggestions = [f"{suggestion.text} {suggestion.command}" for suggestion in would_fit(request, fleet, ONE_TIER)]
-        sentences = [sentence(search(request, fleet, ONE_TIER)) for search in (plan, place)]
-        return [*sentences, tree(trace(request, fleet, ONE_TIER)), *suggestions]
+        sentences = [describe_plan(search(request, fleet, ONE_TIER)) for search in (plan, place)]
+        return [*sentences, format_trace(trace(request, fleet, ONE_TIER)), *suggestions]
 
     assert "vault" in " ".join(explained(own))
     foreign = " ".join(explained(replace(own, owner="shop/ch.primary.encode")))

@@ -14,9 +14,9 @@ from rmctl.placement import (
     ranking_from,
 )
 from rmctl.placement.amounts import SCALE
-from rmctl.placement.criteria import shares
-from rmctl.placement.explain.trace import drawn, trace
-from rmctl.placement.policy import draw
+from rmctl.placement.criteria import level_scores
+from rmctl.placement.explain.trace import random_candidates, trace
+from rmctl.placement.policy import seeded_index
 from tests.support.placement_worlds import LOCAL, ONE_TIER, a_claim, a_fleet, a_node, a_request
 
 
@@ -85,8 +85,8 @@ def test_a_draw_includes_only_nodes_that_tie_on_higher_levels():
 
 @pytest.mark.req("PD15", "PA17")
 def test_a_draw_returns_an_index_below_the_number_of_choices():
-    assert sorted({draw(seed, 3) for seed in range(100)}) == [0, 1, 2]
-    assert [draw(seed, 1) for seed in range(5)] == [0] * 5
+    assert sorted({seeded_index(seed, 3) for seed in range(100)}) == [0, 1, 2]
+    assert [seeded_index(seed, 1) for seed in range(5)] == [0] * 5
 
 
 @pytest.mark.req("PA18")
@@ -101,14 +101,14 @@ def test_the_candidates_of_a_draw_are_reported_as_drawn():
     policy = PoolPolicy(tiers=(LOCAL,), ranking=ranking)
     fleet = a_fleet(a_node("a", booted=False), a_node("b"), a_node("c"), claims=[a_claim("c", ask=2)])
     for seed in range(9):
-        assert drawn(plan(a_request(), fleet, policy, seed=seed), ranking) == ("c", "b")
-        assert drawn(place(a_request(), fleet, policy, seed=seed, first=10), ranking) == ("c", "b")
+        assert random_candidates(plan(a_request(), fleet, policy, seed=seed), ranking) == ("c", "b")
+        assert random_candidates(place(a_request(), fleet, policy, seed=seed, first=10), ranking) == ("c", "b")
     result = trace(a_request(), fleet, policy)
     assert [(entry.node, entry.verdict) for entry in result.nodes] == [("c", "drawn"), ("b", "drawn"), ("a", "kept")]
     alone = a_fleet(a_node("a", booted=False), a_node("b"))
-    assert drawn(plan(a_request(), alone, policy), ranking) == ()
-    assert drawn(plan(a_request(ask=100), fleet, policy), ranking) == ()
-    assert drawn(plan(a_request(), fleet, PoolPolicy(tiers=(LOCAL,))), LEXICOGRAPHIC) == ()
+    assert random_candidates(plan(a_request(), alone, policy), ranking) == ()
+    assert random_candidates(plan(a_request(ask=100), fleet, policy), ranking) == ()
+    assert random_candidates(plan(a_request(), fleet, PoolPolicy(tiers=(LOCAL,))), LEXICOGRAPHIC) == ()
 
 
 @pytest.mark.req("P10")
@@ -132,7 +132,7 @@ def test_a_level_is_the_weighted_sum_of_measures_between_0_and_1():
     policy = PoolPolicy(tiers=(LOCAL,), ranking=WEIGHTED)
     (entry,) = plan(a_request(tenant="acme"), fleet, policy).ranked
     assert entry.key == (1000 * SCALE // 2 + 1000 * SCALE // 2 + 250 * SCALE // 2,)
-    assert shares(WEIGHTED, entry.key) == {"packing+topology+spread": 0.5}
+    assert level_scores(WEIGHTED, entry.key) == {"packing+topology+spread": 0.5}
 
 
 def test_tier_names_must_be_unique_within_a_pool():

@@ -70,7 +70,7 @@ def test_contended_ports_get_a_bucket_index():
     claims = [a_claim(name, ports=("80/tcp",)) for name in names[:9]]
     fleet = a_fleet(*(a_node(name) for name in names), claims=claims)
     request = a_request(ports=("80/tcp",))
-    with patch.object(pool_index, "MOST_PASSES", 1):
+    with patch.object(pool_index, "PORT_INDEX_THRESHOLD", 1):
         results = [(node_of(request, fleet), fleet.index(POOL).bucket_index(request).ports) for _ in range(3)]
     assert results == [("n9", ()), *[("n9", ("80/tcp",))] * 2]
 

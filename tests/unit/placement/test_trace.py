@@ -6,7 +6,7 @@ import pytest
 
 from rmctl.placement import Forbid, PoolPolicy, Shape, Spare, TierPolicy, plan
 from rmctl.placement.explain.suggestions import would_fit
-from rmctl.placement.explain.trace import summary, trace, tree
+from rmctl.placement.explain.trace import format_trace, summary, trace
 from tests.support.placement_worlds import a_claim, a_fleet, a_node, a_request, vcpu
 
 FLEET = a_fleet(
@@ -78,7 +78,7 @@ CASES = {
 @pytest.mark.parametrize("name", CASES)
 def test_a_trace_matches_its_golden_file(name, golden):
     request, fleet, policy = CASES[name]
-    text = tree(trace(request, fleet, policy))
+    text = format_trace(trace(request, fleet, policy))
     if suggestions := would_fit(request, fleet, policy):
         text += "Would fit if\n"
         text += "".join(f"  {number}. {suggestion.text}\n" for number, suggestion in enumerate(suggestions, 1))

@@ -3,13 +3,13 @@
 import pytest
 
 from rmctl.placement import plan
-from rmctl.placement.explain.trace import sentence
+from rmctl.placement.explain.trace import describe_plan
 from rmctl.placement.result import after_lost_races
 from tests.support.placement_worlds import ONE_TIER, a_claim, a_fleet, a_node, a_request
 
 
 def said(request, fleet):
-    return sentence(plan(request, fleet, ONE_TIER))
+    return describe_plan(plan(request, fleet, ONE_TIER))
 
 
 @pytest.mark.req("P131", "P133", "PA3")

@@ -10,7 +10,7 @@ import pytest
 
 from rmctl.controllers.placement_requests import DEFAULT_SCHEDULING, policy_of
 from rmctl.placement import Amounts, FleetView, PoolPolicy, Provision, Unschedulable, plan
-from rmctl.placement.explain.explanation import no_machines
+from rmctl.placement.explain.explanation import launch_blocked_clause
 from rmctl.resources.kinds.pool import MigrationDeadlines, PoolSpec
 from rmctl.resources.validation import FieldError, Invalid, parse
 from tests.support.builders import a_pool
@@ -266,5 +266,5 @@ def test_a_tier_without_an_image_falls_through_to_the_next() -> None:
 
 
 def test_a_pending_job_reports_that_the_tier_has_no_image() -> None:
-    reason = no_machines(a_request(ask=3), FleetView(), launching(a_tier(machine=None)))
+    reason = launch_blocked_clause(a_request(ask=3), FleetView(), launching(a_tier(machine=None)))
     assert re.fullmatch(r".*\bcloud\b.*machine\.image is not set", reason)

@@ -19,7 +19,7 @@ from rmctl.controllers.registry import WATCHES
 from rmctl.placement import Amounts, Request
 from rmctl.placement.context import context_of
 from rmctl.placement.filters import accepts_some_tenant, schedulable
-from rmctl.placement.planner import STRAY
+from rmctl.placement.planner import UNKNOWN_TIER
 from rmctl.placement.reservations import reserved_shares
 from rmctl.resources.devices import Booking, Device
 from rmctl.resources.names import Ref
@@ -80,7 +80,7 @@ def test_filter_and_ledger_agree_on_blocked_nodes(store: Store) -> None:
                 owner="default/b.primary.w", pool="local", bundle="b", role="primary", job="w",
                 amounts=Amounts(1), tenant=tenant, lease=lease,
             )  # fmt: skip
-            accepted = schedulable(request, view, context_of(request, fleet.view, STRAY)) is None
+            accepted = schedulable(request, view, context_of(request, fleet.view, UNKNOWN_TIER)) is None
             assert (taken(store, an_allocation(tenant, lease=lease)) is None) is accepted, (reasons, tenant, lease)
 
 
@@ -107,7 +107,7 @@ def test_filter_and_ledger_agree_on_blocked_nodes_for_jobs_of_a_reservation(stor
         for reason in reasons:
             store.write(lambda tx, reason=reason: ledger.block(tx, "n", reason))
         (part,) = reserved_shares(request, fleet.view)
-        accepted = schedulable(request, part.node, context_of(request, fleet.view, STRAY)) is None
+        accepted = schedulable(request, part.node, context_of(request, fleet.view, UNKNOWN_TIER)) is None
         inside = replace(an_allocation(part.inside.tenant), inside="r", starts_at=1.0)
         assert (taken(store, inside) is None) is accepted, reasons
         assert accepted is all(block == f"dedicated={tenant}" or (lease and block == "cordoned") for block in reasons)

@@ -11,11 +11,11 @@ from itertools import islice
 from rmctl.placement.amounts import Amounts
 from rmctl.placement.context import PlanContext
 from rmctl.placement.filters import together, zone
-from rmctl.placement.index.buckets import BucketIndex, ExclusionCheck, refusal_of
-from rmctl.placement.index.classes import BucketKey, NodeClass, State
+from rmctl.placement.index.buckets import BucketIndex, ExclusionCheck, bucket_rejection
+from rmctl.placement.index.classes import BucketKey, NodeClass, Occupancy
 from rmctl.placement.policy import PoolPolicy
 from rmctl.placement.request import Request, project_of
-from rmctl.placement.search.ranked_classes import class_refusal
+from rmctl.placement.search.ranked_classes import class_rejection
 from rmctl.placement.wording import SHARED, outside_tiers, shortage
 
 
@@ -63,7 +63,7 @@ class BucketReasons:
     def reason_for(self, group: NodeClass, key: BucketKey) -> str | None:
         """Return the reason the bucket's nodes are rejected, or None if they are feasible."""
         class_reason, late_reason = self._reasons_of_class(group)
-        return class_reason or self.shortage_reason(key) or refusal_of(key, self.request) or late_reason
+        return class_reason or self.shortage_reason(key) or bucket_rejection(key, self.request) or late_reason
 
     def shortage_reason(self, key: BucketKey) -> str | None:
         requested = self.request.asked
@@ -87,10 +87,10 @@ class BucketReasons:
         tier = group.exemplar.tier
         if tier not in self._known:
             return outside_tiers(tier)
-        return class_refusal(self.request, self._context, group)
+        return class_rejection(self.request, self._context, group)
 
     def _late_reason(self, group: NodeClass) -> str | None:
-        if self.request.exclusive and group.state is State.SHARED:
+        if self.request.exclusive and group.state is Occupancy.SHARED:
             return SHARED
         for rule in (together, zone):
             reason = rule(self.request, group.exemplar, self._context)
@@ -99,7 +99,7 @@ class BucketReasons:
         return None
 
 
-class RefusalCounts:
+class RejectionCounts:
     """The rejection counts for one kind of request."""
 
     def __init__(self, reasons: BucketReasons, bucket_index: BucketIndex) -> None:
@@ -120,7 +120,7 @@ class RefusalCounts:
             if delta:
                 self._add(text, delta)
 
-    def first(self, changes: Mapping[str, int], limit: int) -> dict[str, int]:
+    def most_common(self, changes: Mapping[str, int], limit: int) -> dict[str, int]:
         """Return the top `limit` reasons after applying `changes`, sorted by descending count and then by text."""
         rows = islice(self._rows, limit + len(changes))
         unchanged = (row for row in rows if row[1] not in changes)
@@ -141,13 +141,13 @@ class RefusalCounts:
             self._counts.pop(text, None)
 
 
-def refusal_counts(reasons: BucketReasons, bucket_index: BucketIndex) -> RefusalCounts:
+def rejection_counts(reasons: BucketReasons, bucket_index: BucketIndex) -> RejectionCounts:
     """Return the index's cached counts for this kind of request, after bringing them up to date."""
     kind = reasons.kind
-    counts: RefusalCounts | None = bucket_index.refusal_counts.get(kind)
+    counts: RejectionCounts | None = bucket_index.rejection_counts.get(kind)
     if counts is None:
         bucket_index.evict_counts_if_full()
-        counts = bucket_index.refusal_counts[kind] = RefusalCounts(reasons, bucket_index)
+        counts = bucket_index.rejection_counts[kind] = RejectionCounts(reasons, bucket_index)
     else:
         counts.catch_up(bucket_index)
     return counts
@@ -158,8 +158,8 @@ def count_each_node(
 ) -> Counter[str]:
     """Count rejections node by node, except for `special`, so that plugins see each node that passes other filters."""
     counts: Counter[str] = Counter()
-    for name in special & bucket_index.where.keys():
-        group, key = bucket_index.where[name]
+    for name in special & bucket_index.bucket_by_node.keys():
+        group, key = bucket_index.bucket_by_node[name]
         reason = reasons.class_reason(group) or reasons.shortage_reason(key)
         if reason is not None and reasons.covers(group):
             counts[reason] -= 1
@@ -172,7 +172,7 @@ def count_each_node(
             if reason is not None:
                 counts[reason] += len(names)
                 continue
-            bucket_reason = refusal_of(key, reasons.request)
+            bucket_reason = bucket_rejection(key, reasons.request)
             for name in names:
                 if name not in special:
                     text = exclusion.port_reason(name) or bucket_reason or late_reason or exclusion.plugin_reason(name)
@@ -192,7 +192,7 @@ def _count_all(reasons: BucketReasons, bucket_index: BucketIndex) -> dict[str, i
             continue
         late_reason = reasons.late_reason(group)
         for key, names in class_buckets.buckets.items():
-            reason = reasons.shortage_reason(key) or refusal_of(key, reasons.request) or late_reason
+            reason = reasons.shortage_reason(key) or bucket_rejection(key, reasons.request) or late_reason
             if reason:
                 counts[reason] += len(names)
     return dict(+counts)
