@@ -22,7 +22,7 @@ from rmctl.controllers.providers.machines import audit
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
-from rmctl.controllers.runtime import passes, workers
+from rmctl.controllers.runtime import reconcile_loop, workers
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
@@ -56,7 +56,7 @@ def run(jobs: Sequence[Job], types: Sequence[InstanceType], seed: int) -> Outcom
     Idle time is skipped: nodes send no heartbeats, and the server polls hourly. Writes and timers work as usual.
     """
     with (
-        patch.object(passes, "POLL_SECONDS", HOUR),
+        patch.object(reconcile_loop, "POLL_SECONDS", HOUR),
         patch.object(workers, "POLL_SECONDS", HOUR),
         patch.object(audit, "POLL_SECONDS", HOUR),
         patch.object(silence, "CHECK_SECONDS", HOUR),
@@ -121,7 +121,7 @@ class Fleet:
             self._environment,
             controllers,
             [AgentDriver(self.connections), driver],
-            gather_seconds=passes.GATHER_SECONDS,
+            gather_seconds=reconcile_loop.GATHER_SECONDS,
             scheduling=Scheduling(clouds=frozenset({"aws"}), agents="server.invalid:7443"),
         ).start()
         audit.MachineAudit(self.store, self._environment, [driver]).start()

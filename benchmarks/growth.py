@@ -48,8 +48,8 @@ def _scenario(world: World, size: int, report: Callable[[Result], None]) -> None
     def step(name: str, seconds: float, units: int) -> None:
         world.scheduler.sleep(seconds)
         for server in world.cluster.servers:
-            counts["reconciles"] += server.manager.passes.ran
-            server.manager.passes.ran = 0
+            counts["reconciles"] += server.manager.reconciler.reconcile_count
+            server.manager.reconciler.reconcile_count = 0
         text = ", ".join(f"{counts[key] / units:.1f} {key}" for key in ("reconciles", "rows", "notification bytes"))
         report(Result(f"{size} nodes: {name}", text, "", None))
         counts.clear()

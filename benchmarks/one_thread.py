@@ -22,7 +22,7 @@ from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.effects import EffectWorkers
 from rmctl.controllers.runtime.environment import Threads
-from rmctl.controllers.runtime.passes import GATHER_SECONDS, Passes
+from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS, ReconcileLoop
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory
 from rmctl.resources.records.effect import Applied
@@ -74,7 +74,7 @@ class SingleThreadedServer:
         folder: Path,
         nodes: int = NODES,
         vcpu: float = 64,
-        together: int = 10**6,
+        max_reconciles_per_tx: int = 10**6,
         controllers: Iterable[Any] = CONTROLLERS,
     ) -> None:
         clock = self.clock = SteppedEnvironment()
@@ -83,12 +83,12 @@ class SingleThreadedServer:
         prepare(self.store, names)
         self.fleet = Fleet(self.store)
         self.fleet.hydrate()
-        self.passes = Passes(
+        self.passes = ReconcileLoop(
             self.store,
             FleetDomain(self.fleet, clock),
             clock,
             {controller.kind: controller for controller in controllers},
-            together=together,
+            max_per_tx=max_reconciles_per_tx,
             gather_seconds=GATHER_SECONDS,
             started_at=clock.time,
         )

@@ -39,7 +39,7 @@ class Items:
         self._environment = Threads()
         self.store = Store.open(folder, self._environment, WATCHES)
         self._names = itertools.count()
-        self._claims: deque[queue.Claim] = deque()
+        self._claims: deque[queue.QueueClaim] = deque()
         for _ in range(0, backlog, FILL):
             self.store.write(lambda tx: [queue.enqueue(tx, self._key()) for _ in range(min(FILL, backlog))])
         self._put = 0
@@ -57,10 +57,10 @@ class Items:
         self._put = sum(1 for _ in notifications_of(notifications, KeyDue))
         return self._put > 0
 
-    def run(self, tx: Tx) -> tuple[queue.Claim, ...]:
+    def run(self, tx: Tx) -> tuple[queue.QueueClaim, ...]:
         return tuple(queue.claim(tx, queue.DEFINED, self._put, float, lease=queue.Lease(self._environment.token)))
 
-    def committed(self, result: tuple[queue.Claim, ...]) -> None:
+    def committed(self, result: tuple[queue.QueueClaim, ...]) -> None:
         self._claims.extend(result)
 
     def _process(self, items: int) -> None:

@@ -16,7 +16,7 @@ from rmctl.controllers.runtime.driver import EffectDriver
 from rmctl.controllers.runtime.effects import EffectWorkers
 from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
 from rmctl.controllers.runtime.membership import Membership
-from rmctl.controllers.runtime.passes import MAX_RECONCILES_PER_TX, Passes
+from rmctl.controllers.runtime.reconcile_loop import MAX_RECONCILES_PER_TX, ReconcileLoop
 from rmctl.store import effects, nodes, pauses, queue
 from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
@@ -39,7 +39,7 @@ class Manager:
         drivers: Sequence[EffectDriver],
         *,
         effect_workers: int = 8,
-        together: int = MAX_RECONCILES_PER_TX,
+        max_per_tx: int = MAX_RECONCILES_PER_TX,
         gather_seconds: float = 0.0,
         dry: bool = False,
         retention: Retention | None = None,
@@ -56,12 +56,12 @@ class Manager:
         self.started_at = environment.now()
         self.fleet = Fleet(store, scheduling)
         domain = FleetDomain(self.fleet, environment)
-        self.passes = Passes(
+        self.reconciler = ReconcileLoop(
             store,
             domain,
             environment,
             controllers,
-            together=together,
+            max_per_tx=max_per_tx,
             gather_seconds=gather_seconds,
             started_at=self.started_at,
         )
@@ -78,7 +78,7 @@ class Manager:
             )
             for driver in drivers
         )
-        self.silence_detector = SilenceDetector(store, environment, self.passes.epoch)
+        self.silence_detector = SilenceDetector(store, environment, self.reconciler.epoch)
         self.housekeeping = None if retention is None else Housekeeping(store, environment, retention, CHORES)
         self._taken_over = False
 
@@ -94,7 +94,7 @@ class Manager:
         """Take over from previous servers, if not already done, and start all components."""
         self.take_over()
         self.fleet.hydrate()
-        self.passes.start()  # first, since effects are claimed in the transaction that records them
+        self.reconciler.start()  # first, since effects are claimed in the transaction that records them
         for workers in self.effects:
             workers.start()
         self.silence_detector.start()
@@ -106,7 +106,7 @@ class Manager:
         if self.housekeeping is not None:
             self.housekeeping.stop()
         self.silence_detector.stop()
-        self.passes.stop()
+        self.reconciler.stop()
         for workers in self.effects:
             workers.stop()
 

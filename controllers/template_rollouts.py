@@ -25,7 +25,7 @@ def stage_of(user: Bundle | NodeService, template: Template) -> Stage:
     return _stage(user.status.rollout)
 
 
-def templates_to_wake(
+def templates_to_enqueue(
     user: Bundle | NodeService, status: BundleStatus | NodeServiceStatus, templates: Iterable[Template] = ()
 ) -> tuple[Ref, ...]:
     """Return the templates to enqueue when a user's status is replaced by `status`.

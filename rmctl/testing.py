@@ -15,10 +15,10 @@ from rmctl.controllers.definitions.files.loading import load
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed
 from rmctl.controllers.definitions.runner.execution import reconcile, resolve
 from rmctl.controllers.definitions.sdk.context import Cancellation
-from rmctl.controllers.definitions.sdk.effects import EndPass
+from rmctl.controllers.definitions.sdk.effects import EndReconcile
 from rmctl.controllers.definitions.sdk.models import Definition
 from rmctl.controllers.definitions.server.definitions import DefinitionFile
-from rmctl.controllers.definitions.server.passes import DefinitionPasses
+from rmctl.controllers.definitions.server.reconciler import DefinitionReconciler
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources import registry
@@ -35,7 +35,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 
 START = 1_800_000_000.0
-MOST_PASSES = 1000
+MAX_RECONCILES = 1000
 __all__ = ["Clock", "Invalid", "Seen", "Trial"]
 PROCESS_ENDED: Document = {"next": "over", "after": 0.0, "reason": "the process has exited", "unready": ""}
 
@@ -99,7 +99,7 @@ class Trial:
         self._project = project
         self._store = Store.in_memory(self.clock, WATCHES)
         self._runners = ThreadRunners(self.definition, self.clock)
-        self._passes = DefinitionPasses(self._store, self.clock, self._runners, self._runners)
+        self._reconciler = DefinitionReconciler(self._store, self.clock, self._runners, self._runners)
         registry.define(registry.stored_name(self.definition.name))
 
     def __enter__(self) -> Self:
@@ -137,19 +137,19 @@ class Trial:
         """Enqueue a resource, as if it had changed."""
         self._store.write(lambda tx: queue.enqueue(tx, self._ref(key)))
 
-    def run(self, passes: int = MOST_PASSES) -> int:
+    def run(self, passes: int = MAX_RECONCILES) -> int:
         """Reconcile until no key is ready, up to `passes` times. Return the number of reconciles."""
         for number in range(passes):
-            claims = self._store.write(lambda tx: self._passes.take(tx, 1))
+            claims = self._store.write(lambda tx: self._reconciler.claim_keys(tx, 1))
             if not claims:
                 return number
-            self._passes.run(claims[0])
+            self._reconciler.run(claims[0])
         return passes
 
     def run_for(self, seconds: float) -> int:
         """Like `run`, but also advance the clock by `seconds`, reconciling each resource as it becomes due."""
         until, ran = self.clock.time + seconds, self.run()
-        while ran < MOST_PASSES and (due := self._next_due()) is not None and due <= until:
+        while ran < MAX_RECONCILES and (due := self._next_due()) is not None and due <= until:
             self.clock.time = max(due, self.clock.time)
             ran += self.run()
         self.clock.time = until
@@ -306,6 +306,6 @@ class _ThreadRunner:
         """Send a request to the server. Concurrent tasks are serialized, and cannot send after the reconcile ends."""
         with self._request_lock:
             if self._ended:
-                raise EndPass(0.0, "the reconcile has already finished")
+                raise EndReconcile(0.0, "the reconcile has already finished")
             self._messages.put({"ask": message})
             return self._responses.get()

@@ -32,7 +32,7 @@ from rmctl.store.resource_rows import RESOURCES
 
 LEASE_SECONDS = 120.0
 MIN_LEASE_SECONDS = 0.3
-FAILING_SECONDS = 1.0
+MIN_RETRY_SECONDS = 1.0
 """The minimum interval between reconciles of a failing key, no matter how often it is enqueued."""
 MAX_CONFLICT_RETRIES = 5
 """The number of consecutive conflicts that are retried immediately. Further conflicts count as errors."""
@@ -58,7 +58,7 @@ class Lease:
             raise ValueError(f"a lease of {self.seconds} s is too short: the minimum is {MIN_LEASE_SECONDS} s")
 
 
-class Claim(NamedTuple):
+class QueueClaim(NamedTuple):
     """The exclusive right to reconcile a key. The counters are a snapshot of its row at claim time."""
 
     ref: Ref
@@ -94,7 +94,7 @@ _insert = insert(table).values(
     lane=bindparam("lane"),
 )
 _new = _insert.excluded
-_zero, _one, _failing = (literal_column(str(number), Double) for number in (0, 1, FAILING_SECONDS))
+_zero, _one, _failing = (literal_column(str(number), Double) for number in (0, 1, MIN_RETRY_SECONDS))
 _requested_at = case(
     (table.c.errors == _zero, _new.available_at),
     else_=func.max(_new.available_at, func.coalesce(table.c.last_run_at, _zero) + _failing),
@@ -200,7 +200,7 @@ def lane_of(ref: Ref) -> int:
 
 def claim(
     tx: Tx, lane: int, limit: int, backoff: Backoff, *, lease: Lease | None = None, skip: Skip | None = None
-) -> Iterator[Claim]:
+) -> Iterator[QueueClaim]:
     """Claim up to `limit` ready keys, ordered by ready time minus head start, and then by enqueue order.
 
     Each key is claimed when the iterator reaches it, so its claim covers the enqueues of earlier reconciles in the
@@ -220,7 +220,9 @@ def claim(
             if row.expires_at <= tx.now:
                 _revoke_lease(tx, ref, row, backoff)
             continue
-        held = Claim(ref, row.lease_generation, tracked.setdefault(ref, row.wakes), row.errors, row.conflicts, tx.now)
+        held = QueueClaim(
+            ref, row.lease_generation, tracked.setdefault(ref, row.wakes), row.errors, row.conflicts, tx.now
+        )
         yield held if lease is None else _grant_lease(tx, held, lease)
 
 
@@ -243,7 +245,7 @@ def _excluding(query: Statement, skip: Skip | None) -> Any:
     return narrowed.where(tuple_(table.c.kind, table.c.project, table.c.name).not_in(keys)) if keys else narrowed
 
 
-def _grant_lease(tx: Tx, held: Claim, lease: Lease) -> Claim:
+def _grant_lease(tx: Tx, held: QueueClaim, lease: Lease) -> QueueClaim:
     token, expires_at = lease.new_token(), tx.now + lease.seconds
     tx.buffer.numbers.pop(held.ref)
     tx.defer(_lease, {**_claim_values(tx, held), "hash": hashed(token), "expires": expires_at, "by": tx.server})
@@ -258,7 +260,7 @@ def _revoke_lease(tx: Tx, ref: Ref, row: Row[Any], backoff: Backoff) -> None:
     tx.notify(KeyDue(ref, at))
 
 
-def check_claim(tx: Tx, claim: Claim) -> int:
+def check_claim(tx: Tx, claim: QueueClaim) -> int:
     """Return the key's current `wakes`. Raises ClaimLost."""
     wakes = _tracked_wakes(tx, claim) or tx.execute(_find_wakes, _claim_values(tx, claim)).scalar_one_or_none()
     if wakes is None:
@@ -266,13 +268,13 @@ def check_claim(tx: Tx, claim: Claim) -> int:
     return int(wakes)
 
 
-def renew(tx: Tx, claim: Claim, lease: float = LEASE_SECONDS) -> None:
+def renew(tx: Tx, claim: QueueClaim, lease: float = LEASE_SECONDS) -> None:
     """Extend the lease to `lease` seconds from now. Raises ClaimLost if it has expired."""
     if tx.write(_renew, {**_claim_values(tx, claim), "expires": tx.now + lease}).rowcount == 0:
         raise ClaimLost(claim.ref)
 
 
-def settle(tx: Tx, claim: Claim) -> None:
+def settle(tx: Tx, claim: QueueClaim) -> None:
     """Remove a reconciled key. If it was enqueued since the claim, it stays and is ready now."""
     wakes, values = _tracked_wakes(tx, claim), {**_claim_values(tx, claim), "w": claim.wakes}
     if wakes in (None, claim.wakes) and tx.defer(_settle, values, certain=wakes is not None):
@@ -281,23 +283,23 @@ def settle(tx: Tx, claim: Claim) -> None:
         _end_claim(tx, claim, at=tx.now, errors=0, conflicts=0)
 
 
-def requeue(tx: Tx, claim: Claim, delay: float) -> None:
+def requeue(tx: Tx, claim: QueueClaim, delay: float) -> None:
     """Make the key ready after `delay` seconds, or now if it was enqueued since the claim."""
     wakes = check_claim(tx, claim)
     _end_claim(tx, claim, at=tx.now + (delay if wakes == claim.wakes else 0.0), errors=0, conflicts=0)
 
 
-def fail(tx: Tx, claim: Claim, delay: float, *, conflicts: int = 0) -> None:
+def fail(tx: Tx, claim: QueueClaim, delay: float, *, conflicts: int = 0) -> None:
     """Count an error and retry after `delay` seconds, or after the minimum if the key was enqueued since the claim."""
     wait = _failure_delay(delay, enqueued=check_claim(tx, claim) != claim.wakes)
     _end_claim(tx, claim, at=tx.now + wait, errors=claim.errors + 1, conflicts=conflicts)
 
 
 def _failure_delay(delay: float, *, enqueued: bool) -> float:
-    return FAILING_SECONDS if enqueued else max(delay, FAILING_SECONDS)
+    return MIN_RETRY_SECONDS if enqueued else max(delay, MIN_RETRY_SECONDS)
 
 
-def rerun(tx: Tx, claim: Claim, delay: float) -> None:
+def rerun(tx: Tx, claim: QueueClaim, delay: float) -> None:
     """Retry after a conflict: immediately up to RERUNS times in a row, then like `fail` with `delay`."""
     conflicts = claim.conflicts + 1
     if conflicts > MAX_CONFLICT_RETRIES:
@@ -306,12 +308,12 @@ def rerun(tx: Tx, claim: Claim, delay: float) -> None:
         _end_claim(tx, claim, at=tx.now, errors=claim.errors, conflicts=conflicts)
 
 
-def release(tx: Tx, claim: Claim) -> None:
+def release(tx: Tx, claim: QueueClaim) -> None:
     """Release a claim at shutdown. The key is ready immediately, and no error is counted."""
     _end_claim(tx, claim, at=tx.now, errors=claim.errors, conflicts=claim.conflicts)
 
 
-def _end_claim(tx: Tx, claim: Claim, *, at: float, errors: int, conflicts: int) -> None:
+def _end_claim(tx: Tx, claim: QueueClaim, *, at: float, errors: int, conflicts: int) -> None:
     ran_at = claim.claimed_at if claim.token is None else None  # already recorded when a lease is granted
     values = {"at": at, "s": next(tx.buffer.sequence), "e": errors, "c": conflicts, "ran": ran_at}
     values |= _claim_values(tx, claim) | {"to": lane_of(claim.ref)}
@@ -321,7 +323,7 @@ def _end_claim(tx: Tx, claim: Claim, *, at: float, errors: int, conflicts: int) 
     tx.notify(KeyDue(claim.ref, at))
 
 
-def _tracked_wakes(tx: Tx, claim: Claim) -> int | None:
+def _tracked_wakes(tx: Tx, claim: QueueClaim) -> int | None:
     """Return the key's tracked `wakes`, or None if the claim must be checked against the database."""
     return tx.buffer.numbers.get(claim.ref) if claim.token is None else None
 
@@ -384,7 +386,7 @@ def oldest_due(tx: Tx) -> float | None:
     return at
 
 
-def _claim_values(tx: Tx, claim: Claim) -> dict[str, Any]:
+def _claim_values(tx: Tx, claim: QueueClaim) -> dict[str, Any]:
     token_hash = None if claim.token is None else hashed(claim.token)
     return {**_key_values(claim.ref), "hash": token_hash, "g": claim.lease_generation, "now": tx.now}
 

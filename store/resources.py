@@ -227,7 +227,7 @@ def replace_status(
         owner = RESOURCES.peek(tx, resource.owner)
         delay = 0.0 if owner is None else tx.watches.owner_delay_seconds(owner, resource, stored)
         if delay is not None:
-            wake(tx, resource.owner, delay)
+            enqueue_by_uid(tx, resource.owner, delay)
     return stored
 
 
@@ -284,7 +284,7 @@ def _with_revision(tx: Tx, type_: changes.ChangeType, new: AnyResource) -> AnyRe
     return changed(new, resource_version=revision, status=status, texts=Texts(document, spec, status, text))
 
 
-def wake(tx: Tx, uid: str, seconds: float = 0.0) -> bool:
+def enqueue_by_uid(tx: Tx, uid: str, seconds: float = 0.0) -> bool:
     """Enqueue a resource by UID after a delay, if it exists. Returns True if the resource is being deleted."""
     cached = RESOURCES.peek(tx, uid)
     if cached is not None:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from rmctl.api.agents.instances import Ownership, check_ownership, put_instance, put_newer, wake_job
+from rmctl.api.agents.instances import Ownership, check_ownership, enqueue_job, put_instance, put_newer
 from rmctl.api.agents.join import Identified, PermissionDenied, Unauthenticated, identify
 from rmctl.api.agents.messages import Hello, JobFolder
 from rmctl.api.agents.old_agents import retry_refused_jobs
@@ -245,7 +245,7 @@ def _store_instances(tx: Tx, hello: Hello, claims: Sequence[JobAllocation], miss
             ownership.ours and ownership.claimed and (key in current or _is_wanted(tx, instance))
         ):
             superseded.append(instance.id)
-            wake_job(tx, instance.uid)
+            enqueue_job(tx, instance.uid)
     return (*superseded, *sorted(orphans))
 
 

@@ -52,7 +52,7 @@ def put_newer(tx: Tx, instance: Instance, known: Instance | None) -> None:
 def put_instance(tx: Tx, instance: Instance) -> None:
     """Store the instance and enqueue its job. An exit also enqueues the node, since it may indicate a node failure."""
     nodes.put_instance(tx, instance)
-    job_exists = wake_job(
+    job_exists = enqueue_job(
         tx, instance.uid, ANSWER_SECONDS if instance.alive and _awaits_start_result(tx, instance) else 0.0
     )
     if instance.alive:
@@ -71,7 +71,7 @@ def _awaits_start_result(tx: Tx, instance: Instance) -> bool:
     )
 
 
-def wake_job(tx: Tx, uid: str, seconds: float = 0.0) -> bool:
+def enqueue_job(tx: Tx, uid: str, seconds: float = 0.0) -> bool:
     """Enqueue the job after `seconds`, and return True if it exists."""
     job = resources.by_uid(tx, uid)
     if job is not None:

@@ -51,7 +51,7 @@ from rmctl.controllers.providers.messages import MailServer, MessageDriver
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.environment import Threads, tune_interpreter
 from rmctl.controllers.runtime.housekeeping import Retention
-from rmctl.controllers.runtime.passes import GATHER_SECONDS
+from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Answer
 from rmctl.resources.version import VERSION

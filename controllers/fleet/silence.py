@@ -43,7 +43,7 @@ class SilenceDetector:
         self._writer.stop()
         self._task.stop()
 
-    def wake_silent_nodes(self) -> Sequence[str]:
+    def enqueue_silent_nodes(self) -> Sequence[str]:
         """Enqueue the nodes that became unresponsive since the last check, and return their names.
 
         Each check resumes where the previous one ended, so setting the clock back does not leave a gap.
@@ -69,7 +69,7 @@ class SilenceDetector:
             self._writer.write(partial(_add_event, event=Event("ClockChanged", message, "Warning")))
 
     def _check(self) -> None:
-        self.wake_silent_nodes()
+        self.enqueue_silent_nodes()
 
 
 def _add_event(tx: Tx, event: Event) -> None:

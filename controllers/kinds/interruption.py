@@ -209,7 +209,7 @@ def _continue(
             *((RequestDrain(resource.name, _drain_spec(resource, view, status, now)),) if wants_drain else ()),
         ),
         events=(resource.spec.event(),) if is_new else (),
-        wake=(view.node.ref, *pool) if is_new else (),
+        enqueue=(view.node.ref, *pool) if is_new else (),
         requeue_after=0.0 if wants_drain else _next_check(view.node, status, now),
     )
 
@@ -229,7 +229,7 @@ def _end(resource: Interruption, view: InterruptionView, status: InterruptionSta
         finalizers=(),
         changes=(*blocks, *_label(view, None), *drains),
         events=(Event("NodeInterruptionEnded", OUTCOME_MESSAGES[outcome]),) if ends_now else (),
-        wake=(view.node.ref,) if ends_now and view.node is not None else (),
+        enqueue=(view.node.ref,) if ends_now and view.node is not None else (),
     )
 
 

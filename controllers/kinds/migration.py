@@ -60,7 +60,7 @@ class MigrationController:
             status.model_copy(update={"conditions": tuple(_conditions(resource, status))}),
             finalizers=() if status.over else None,
             events=tuple(_events(resource, status)),
-            wake=(
+            enqueue=(
                 *((_job_of(resource),) if status.over or status.phase == "pending" else ()),
                 *((Ref("drain", status.source_node),) if status.source_node and status != resource.status else ()),
             ),

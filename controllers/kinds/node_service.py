@@ -17,7 +17,7 @@ from rmctl.controllers.rollout_jobs import describe_halt, describe_wait, member_
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks, Owns, Watches, referring
 from rmctl.controllers.service_jobs import document_on, expand_service, is_present, selects, template_name
-from rmctl.controllers.template_rollouts import templates_to_wake
+from rmctl.controllers.template_rollouts import templates_to_enqueue
 from rmctl.controllers.undo_rules import RolloutOrigin, observe_change
 from rmctl.placement import FleetView
 from rmctl.resources import conditions, deletion
@@ -94,7 +94,7 @@ class NodeServiceController:
         now = whole_milliseconds(facts.now)
         decision = _deleting(resource, view) if resource.deleting else _reconcile(resource, view, now)
         assert isinstance(decision.status, NodeServiceStatus)
-        return replace(decision, wake=templates_to_wake(resource, decision.status, view.used_templates))
+        return replace(decision, enqueue=templates_to_enqueue(resource, decision.status, view.used_templates))
 
 
 def _reconcile(service: NodeService, view: NodeServiceView, now: float) -> Decision:

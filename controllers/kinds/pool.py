@@ -152,7 +152,7 @@ class PoolController:
         checks += [BRAKE_POLL_SECONDS] if silent.exceeds(resource.spec.brake) else []
         changed = resource.generation != resource.status.observed_generation
         wake = (view.spares.ref,) if view.spares is not None and changed else ()
-        return Decision(status, wake=wake, requeue_after=min(checks, default=None))
+        return Decision(status, enqueue=wake, requeue_after=min(checks, default=None))
 
 
 def _reclaims(pool: Pool, nodes: Iterable[Node], now: float) -> tuple[Reclaim, ...]:

@@ -41,6 +41,6 @@ class ScheduleController:
                 last_run_at=facts.now if due else status.last_run_at,
                 conditions=(condition("Ready", True, "Scheduled", message),),
             ),
-            wake=view if due else (),
+            enqueue=view if due else (),
             requeue_after=max(planned - facts.now, 0.0),
         )

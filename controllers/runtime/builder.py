@@ -32,8 +32,8 @@ class Builder(Generic[S]):
     cancel: tuple[str, ...] = ()
     events: tuple[Event, ...] = ()
     cite: Event | None = None
-    wake: tuple[Ref, ...] = ()
-    next_pass: float | None = None
+    enqueue: tuple[Ref, ...] = ()
+    next_reconcile: float | None = None
     """The Unix time of the next reconcile."""
     remove: bool = False
 
@@ -42,8 +42,8 @@ class Builder(Generic[S]):
 
     def requeue_at(self, *times: float | None) -> Self:
         """Request another reconcile no later than the earliest of these Unix times."""
-        at = earliest((self.next_pass, *times))
-        return self if at == self.next_pass else changed(self, next_pass=at)
+        at = earliest((self.next_reconcile, *times))
+        return self if at == self.next_reconcile else changed(self, next_reconcile=at)
 
     def adding(
         self,
@@ -54,7 +54,7 @@ class Builder(Generic[S]):
         effects: Iterable[Effect] = (),
         cancel: Iterable[str] = (),
         events: Iterable[Event] = (),
-        wake: Iterable[Ref] = (),
+        enqueue: Iterable[Ref] = (),
     ) -> Self:
         return changed(
             self,
@@ -64,7 +64,7 @@ class Builder(Generic[S]):
             effects=(*self.effects, *effects),
             cancel=(*self.cancel, *cancel),
             events=(*self.events, *events),
-            wake=(*self.wake, *wake),
+            enqueue=(*self.enqueue, *enqueue),
         )
 
     def decision(self) -> Decision:
@@ -78,7 +78,7 @@ class Builder(Generic[S]):
             cancel=self.cancel,
             events=self.events,
             cite=self.cite,
-            wake=tuple(dict.fromkeys(self.wake)),
-            requeue_after=None if self.next_pass is None else max(self.next_pass - self.now, 0.0),
+            enqueue=tuple(dict.fromkeys(self.enqueue)),
+            requeue_after=None if self.next_reconcile is None else max(self.next_reconcile - self.now, 0.0),
             remove=self.remove,
         )

@@ -11,14 +11,14 @@ from rmctl.resources.resource import Resource, Status
 from rmctl.store import effects, events, queue, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import StoreError
-from rmctl.store.queue import Claim
+from rmctl.store.queue import QueueClaim
 from rmctl.store.specs import managed_fields, texts
 
 CONTROLLER = "controller"
 """The field manager name for fields that controllers apply to their children."""
 
 
-def commit(tx: Tx, claim: Claim, resource: Resource[Any, Any], decision: Decision) -> None:
+def commit(tx: Tx, claim: QueueClaim, resource: Resource[Any, Any], decision: Decision) -> None:
     """Store a reconcile's decision, provided that its claim and the resource version it read are still valid.
 
     Raises ClaimLost, Conflict, InsufficientCapacity or EffectMismatch, in which case nothing is stored.
@@ -57,7 +57,7 @@ def _store(tx: Tx, resource: Resource[Any, Any], decision: Decision) -> Resource
         status = status.model_copy(update={"decision": str(cited)})
     finalizers = _finalizers(tx, resource, decision, opened=any(not effect.final for effect in records))
     stored = resources.replace_status(tx, resource, status, finalizers=finalizers)
-    for ref in decision.wake:
+    for ref in decision.enqueue:
         queue.enqueue(tx, ref)
     return stored
 

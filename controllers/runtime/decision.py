@@ -107,7 +107,7 @@ class Decision:
     events: tuple[Event, ...] = ()
     cite: Event | None = None
     """The event, from `events`, whose id the commit stores in the `decision` status field."""
-    wake: tuple[Ref, ...] = ()
+    enqueue: tuple[Ref, ...] = ()
     requeue_after: float | None = None
     remove: bool = False
     """Delete the resource because it is no longer needed."""

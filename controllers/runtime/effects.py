@@ -308,7 +308,7 @@ class EffectWorkers:
             events.add_new(
                 tx, stored.owner, stored.uid, Event("EffectApplied", f"{stored.words}: {stored.external_ref}")
             )
-        if resources.wake(tx, stored.uid) and stored.final:
+        if resources.enqueue_by_uid(tx, stored.uid) and stored.final:
             owner = resources.by_uid(tx, stored.uid)
             if owner is not None:
                 resources.remove_if_free(tx, owner)

@@ -20,7 +20,7 @@ from rmctl.store import events, queue, resources
 from rmctl.store.db.transaction import Tx, translate_error
 from rmctl.store.environment import Environment
 from rmctl.store.errors import ClaimLost, Conflict, Corrupt, Failed, TooLarge, TransactionLost
-from rmctl.store.queue import Claim
+from rmctl.store.queue import QueueClaim
 
 log = structlog.get_logger("rmctl.pass")
 LogFields = dict[str, Any]
@@ -49,7 +49,7 @@ class Outcomes:
     def backoff(self, errors: int) -> float:
         return backoff(errors, self._environment.random())
 
-    def run(self, claim: Claim, reconcile: Callable[[LogFields], str], tx: Tx | None = None) -> None:
+    def run(self, claim: QueueClaim, reconcile: Callable[[LogFields], str], tx: Tx | None = None) -> None:
         """Call `reconcile`, which releases the claim and returns its outcome. If it raises, release the claim here.
 
         `tx` is the transaction that holds a claim without a lease. Errors that abort it are raised, not recorded.
@@ -68,7 +68,7 @@ class Outcomes:
             outcome = self._handle_error(claim, error, fields, tx)
         self._log(claim, outcome, started_at, fields)
 
-    def _handle_error(self, claim: Claim, error: Exception, fields: LogFields, tx: Tx | None) -> str:
+    def _handle_error(self, claim: QueueClaim, error: Exception, fields: LogFields, tx: Tx | None) -> str:
         end: Callable[[Tx], None]
         match error:
             case Stopped():
@@ -94,7 +94,7 @@ class Outcomes:
             return "untold"  # the key is retried when its lease expires
         return outcome
 
-    def _end_claim(self, tx: Tx, claim: Claim, end: Callable[[Tx], None]) -> None:
+    def _end_claim(self, tx: Tx, claim: QueueClaim, end: Callable[[Tx], None]) -> None:
         try:
             tx.attempt(end)
         except (ClaimLost, Failed, TransactionLost):
@@ -103,16 +103,16 @@ class Outcomes:
             log.exception("cannot record the reconcile failure")
             queue.fail(tx, claim, self.backoff(claim.errors + 1))
 
-    def _rerun(self, tx: Tx, claim: Claim, conflict: Conflict) -> None:
+    def _rerun(self, tx: Tx, claim: QueueClaim, conflict: Conflict) -> None:
         queue.rerun(tx, claim, self.backoff(claim.errors + 1))
         if claim.conflicts >= queue.MAX_CONFLICT_RETRIES:
             _add_event(tx, claim, Event("ReconcileConflict", str(conflict), "Warning"))
 
-    def _fail(self, tx: Tx, claim: Claim, error: Exception) -> None:
+    def _fail(self, tx: Tx, claim: QueueClaim, error: Exception) -> None:
         queue.fail(tx, claim, self.backoff(claim.errors + 1))
         record_failure(tx, claim, error)
 
-    def _log(self, claim: Claim, outcome: str, started_at: float, fields: LogFields) -> None:
+    def _log(self, claim: QueueClaim, outcome: str, started_at: float, fields: LogFields) -> None:
         if outcome in ROUTINE_OUTCOMES and not log.is_enabled_for(logging.DEBUG):
             return
         (log.debug if outcome in ROUTINE_OUTCOMES else log.info)(
@@ -127,7 +127,7 @@ class Outcomes:
         )
 
 
-def record_failure(tx: Tx, claim: Claim, error: Exception) -> None:
+def record_failure(tx: Tx, claim: QueueClaim, error: Exception) -> None:
     """Record an event and set Ready to False, leaving the rest of the status unchanged. Damaged rows are skipped.
 
     The first error does not change a Ready condition for the current generation. A custom resource's Stalled condition
@@ -154,7 +154,7 @@ def _cause(error: Exception) -> str:
     return f"{error.what} exceeds the limit of {error.limit} bytes" if isinstance(error, TooLarge) else str(error)
 
 
-def _add_event(tx: Tx, claim: Claim, event: Event) -> Resource[Any, Any] | None:
+def _add_event(tx: Tx, claim: QueueClaim, event: Event) -> Resource[Any, Any] | None:
     """Record the event and return the resource, or return None if the resource is deleted or damaged."""
     try:
         resource = resources.find(tx, claim.ref)

@@ -30,7 +30,7 @@ def decide_paused(tx: Tx, resource: Resource[Any, Any]) -> Decision | None:
     status = resource.status.model_copy(
         update={"conditions": (condition("Ready", False, REASON, _describe_pause(resource, by, reason)), *others)}
     )
-    return Decision(status, wake=() if was_paused(resource) else pauses.paused_with(tx, resource))
+    return Decision(status, enqueue=() if was_paused(resource) else pauses.paused_with(tx, resource))
 
 
 def describe_pause(tx: Tx, resource: Resource[Any, Any]) -> str:

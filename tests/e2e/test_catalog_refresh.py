@@ -238,7 +238,7 @@ def test_the_memory_that_an_instance_reports_replaces_the_estimate_until_the_ima
     (node,) = server.launched()
     assert memory() == 7577
     facts = NodeFacts(node.name, "boot", Inventory(2000, 2, 7800), server.clock.time, connected=True)
-    server.store.write(lambda tx: (nodes.put_facts(tx, facts), resources.wake(tx, node.uid)))
+    server.store.write(lambda tx: (nodes.put_facts(tx, facts), resources.enqueue_by_uid(tx, node.uid)))
     until(lambda: memory() == 7800)
     server.run_job("large", requiredMemoryMiB=7800, requiredCapacity=2)
     assert [node.spec.instance_type for node in server.launched(2)] == ["m6i.large"] * 2

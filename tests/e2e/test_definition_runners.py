@@ -203,7 +203,7 @@ def test_a_definition_that_forks_replies_once_and_leaks_no_children(house: House
     house.run()
     assert house.ready(ref) == "True/Fine"
     runner = house.pid(ref)
-    house.host.passes.stop()
+    house.host.reconciler.stop()
     children = [int(pid) for pid in (tmp_path / "children").read_text().split()]
     assert len(children) == 5
     assert gone(runner)
@@ -320,7 +320,7 @@ def test_stuck_reconciles_do_not_starve_other_kinds(house: House, tmp_path: Path
     markers.mkdir()
     for number in range(6):
         house.create("deaf", f"d{number}", {"folder": str(markers)})
-    house.host.passes.start()
+    house.host.reconciler.start()
     until(lambda: len(list(markers.iterdir())) >= 3)
     good = house.create("good", "g")
     until(lambda: house.ready(good) == "True/Fine")
@@ -363,9 +363,9 @@ def test_a_runner_notices_that_its_server_is_gone(house: House, tmp_path: Path) 
 def test_shutdown_releases_the_claim_without_counting_an_error(house: House, tmp_path: Path) -> None:
     house.put("slow", "Path(resource.spec.folder, 'begun').touch(); time.sleep(3600)")
     ref = house.create("slow", "s", {"folder": str(tmp_path)})
-    house.host.passes.start()
+    house.host.reconciler.start()
     until((tmp_path / "begun").exists)
-    house.host.passes.stop(timeout=120)
+    house.host.reconciler.stop(timeout=120)
     assert (house.errors(ref), house.events(ref)) == (0, [])
     with house.store.read() as tx:
         (row,) = queue.list_all(tx)
@@ -379,9 +379,9 @@ def test_shutdown_while_loading_a_file_records_no_error(house: House, tmp_path: 
     marker = tmp_path / "begun"
     house.put("slow", head=f"Path({str(marker)!r}).touch(); time.sleep(3600)")
     ref = house.create("slow", "s")
-    house.host.passes.start()
+    house.host.reconciler.start()
     until(marker.exists)
-    house.host.passes.stop(timeout=120)
+    house.host.reconciler.stop(timeout=120)
     assert (house.errors(ref), house.events(ref), house.ready(ref)) == (0, [], "")
 
 

@@ -377,7 +377,7 @@ def test_stopping_the_server_while_a_workflow_is_loading_does_not_end_the_attemp
         thread.start()
         until(begun.exists)
         house.host.engine.stop()
-        house.host.passes.stop()
+        house.host.reconciler.stop()
         thread.join()
         assert (run(house, run_id).state, run(house, run_id).attempt) == ("running", 1)
 

@@ -134,4 +134,4 @@ def test_a_node_is_lost_only_after_the_timeout_and_never_during_a_mass_outage(
             assert now - max(last_heartbeat, started) < 15
         node = replace(node, status=status)
         again = NodeController().decide(node, view, Facts(now=now))
-        assert (again.status, blocks_of(again), again.events, again.wake) == (status, (), (), ())
+        assert (again.status, blocks_of(again), again.events, again.enqueue) == (status, (), (), ())

@@ -95,7 +95,7 @@ class Model:
     def enqueue(self, tx: Tx, ref: Ref, at: float) -> None:
         queue.enqueue(tx, ref, at)
         entry = self.entries.get(ref, Entry(at))
-        earliest = max(at, entry.failed_at + queue.FAILING_SECONDS) if entry.errors else at
+        earliest = max(at, entry.failed_at + queue.MIN_RETRY_SECONDS) if entry.errors else at
         if earliest < entry.ready_at:
             del self.entries[ref]
         self.entries[ref] = replace(entry, ready_at=min(entry.ready_at, earliest))
@@ -111,11 +111,11 @@ class Model:
                 self.enqueue(tx, ref, tx.now)
             self.finish(tx, claim, step.outcome, errors, woken=claim.ref in step.enqueues)
 
-    def finish(self, tx: Tx, claim: queue.Claim, outcome: str, errors: int, *, woken: bool) -> None:
+    def finish(self, tx: Tx, claim: queue.QueueClaim, outcome: str, errors: int, *, woken: bool) -> None:
         del self.entries[claim.ref]
         if outcome == "fail":
             queue.fail(tx, claim, DELAY_SECONDS)
-            delay = queue.FAILING_SECONDS if woken else DELAY_SECONDS
+            delay = queue.MIN_RETRY_SECONDS if woken else DELAY_SECONDS
             self.entries[claim.ref] = Entry(tx.now + delay, errors + 1, tx.now)
         elif outcome == "requeue":
             queue.requeue(tx, claim, DELAY_SECONDS)

@@ -24,7 +24,7 @@ from rmctl.store import changes, queue, resources
 from rmctl.store.db import tables
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import BeingDeleted, ClaimLost, Conflict
-from rmctl.store.queue import LEASE_SECONDS, Claim, Lease
+from rmctl.store.queue import LEASE_SECONDS, Lease, QueueClaim
 from rmctl.store.store import Store
 from tests.support import postgres
 from tests.support.builders import a_pool
@@ -75,7 +75,7 @@ class Known:
 class Held:
     """A claim, possibly expired, and the resource as its reconcile read it."""
 
-    claim: Claim
+    claim: QueueClaim
     resource: Any
 
 
@@ -95,7 +95,7 @@ class QueueAndResources(RuleBasedStateMachine):
         CLOCK.time = 1_000.0
         self.known: dict[Ref, Known] = {}
         self.woken: dict[Ref, float] = {}
-        self.owner: dict[Ref, Claim] = {}
+        self.owner: dict[Ref, QueueClaim] = {}
         self.failed: dict[Ref, float] = {}
         self.ended: dict[Ref, float] = {}
 
@@ -188,7 +188,7 @@ class QueueAndResources(RuleBasedStateMachine):
             self.ended[held.claim.ref] = CLOCK.time
             self._update_model(held.claim.ref, held, how)
 
-    def _record_claims(self, claims: list[Claim]) -> None:
+    def _record_claims(self, claims: list[QueueClaim]) -> None:
         for claim in claims:
             assert claim.ref not in self.owner, "two claims on one key"
             self.woken.pop(claim.ref, None)
@@ -267,7 +267,7 @@ class QueueAndResources(RuleBasedStateMachine):
             assert ref in rows, f"{ref} was enqueued but is not in the queue"
             row = rows[ref]
             due = max(at, self.ended.get(ref, at))
-            limit = max(due, self.failed[ref] + queue.FAILING_SECONDS) if row.errors else due
+            limit = max(due, self.failed[ref] + queue.MIN_RETRY_SECONDS) if row.errors else due
             if row.expires_at is None:
                 assert row.available_at <= limit, (
                     f"{ref} was enqueued at {at} but is not ready until {row.available_at}"

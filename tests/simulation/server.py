@@ -15,7 +15,7 @@ from rmctl.controllers.manager import Manager
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.membership import Membership
-from rmctl.controllers.runtime.passes import GATHER_SECONDS
+from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS
 from rmctl.resources.records.effect import Answer
 from rmctl.store.cluster.servers import Server
 from rmctl.store.errors import StoreError
@@ -92,7 +92,7 @@ class SimServer:
             {controller.kind: controller for controller in CONTROLLERS},
             [AgentDriver(self.connections, texts=self._text), *machines, *rented, *messages],
             effect_workers=self.world.profile.effect_workers,
-            together=2,
+            max_per_tx=2,
             gather_seconds=GATHER_SECONDS * (self.world.seed % 2),
             scheduling=self.world.machines.scheduling,
             membership=self.membership,

@@ -15,7 +15,7 @@ from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.controllers.runtime.passes import Passes
+from rmctl.controllers.runtime.reconcile_loop import ReconcileLoop
 from rmctl.controllers.runtime.retry import CAP_SECONDS
 from rmctl.resources import conditions
 from rmctl.resources.conditions import condition
@@ -78,7 +78,7 @@ class Bench:
         fleet = Fleet(self.store)
         fleet.hydrate()
         started = self.scheduler.now
-        Passes(
+        ReconcileLoop(
             self.store,
             FleetDomain(fleet, self.environment),
             self.environment,

@@ -112,7 +112,7 @@ class CascadeStage:
         )
         self._manager.take_over()
         self._manager.fleet.hydrate()
-        self.store.add_commit_hook(self._manager.passes)
+        self.store.add_commit_hook(self._manager.reconciler)
         self._facts = UnbatchedFacts(self.store, machine_token=join_token)
         self.audit = MachineAudit(self.store, self.clock, [self.driver])
         self._booting = BootWatch(self.store, RetryingWriter(self.store, self.clock), [self.driver])

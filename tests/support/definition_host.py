@@ -85,10 +85,10 @@ class House:
     def run(self, *, most: int = 1) -> int:
         """Reconcile ready keys up to the given limit, and return how many were reconciled."""
         for number in range(most):
-            claims = self.store.write(lambda tx: self.host.passes.take(tx, 1))
+            claims = self.store.write(lambda tx: self.host.reconciler.claim_keys(tx, 1))
             if not claims:
                 return number
-            self.host.passes.run(claims[0])
+            self.host.reconciler.run(claims[0])
         return most
 
     def wake(self, ref: Ref) -> None:
@@ -139,7 +139,7 @@ def a_house(
     finally:
         for workflow_engine in house.host.engines.values():
             workflow_engine.stop()
-        house.host.passes.stop()
+        house.host.reconciler.stop()
         house.store.close()
 
 

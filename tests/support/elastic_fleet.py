@@ -172,7 +172,7 @@ class ElasticFleet:
         self.manager = Manager(self.store, self.clock, controllers, drivers, scheduling=SCHEDULING)
         self.manager.take_over()
         self.manager.fleet.hydrate()
-        self.store.add_commit_hook(self.manager.passes)
+        self.store.add_commit_hook(self.manager.reconciler)
         self.facts = UnbatchedFacts(self.store, machine_token=join_token)
 
     def apply(self, name: str, document: Document) -> None:
@@ -261,14 +261,14 @@ class ElasticFleet:
 
     def _settle(self) -> None:
         for _ in range(200):
-            reconciles, attempts = self.manager.passes.ran, 0
+            reconciles, attempts = self.manager.reconciler.reconcile_count, 0
             for provider, workers in zip(("agents", "aws"), self.manager.effects, strict=True):
                 for claim in self.store.write(
                     partial(effects.claim, provider=provider, limit=9, token=self.clock.token)
                 ):
                     try_effect(workers, claim)
                     attempts += 1
-            if not attempts and reconciles == self.manager.passes.ran:
+            if not attempts and reconciles == self.manager.reconciler.reconcile_count:
                 return
         raise AssertionError("the controllers did not converge")
 

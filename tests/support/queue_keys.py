@@ -6,12 +6,12 @@ from typing import Any
 
 from rmctl.controllers.runtime.commit import commit
 from rmctl.controllers.runtime.decision import Decision
-from rmctl.controllers.runtime.passes import Passes
+from rmctl.controllers.runtime.reconcile_loop import ReconcileLoop
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource
 from rmctl.store import queue
 from rmctl.store.db.transaction import Tx
-from rmctl.store.queue import Claim, Lease
+from rmctl.store.queue import Lease, QueueClaim
 from rmctl.store.store import Store
 
 
@@ -19,17 +19,17 @@ def backoff(errors: int) -> float:
     return 2.0**errors
 
 
-def take_due(tx: Tx, limit: int = 100) -> list[Claim]:
+def take_due(tx: Tx, limit: int = 100) -> list[QueueClaim]:
     """Claim the next ready keys of built-in kinds for this transaction."""
     return list(queue.claim(tx, queue.MAIN, limit, backoff))
 
 
-def lease_due(tx: Tx, limit: int = 100, lane: int = queue.MAIN) -> list[Claim]:
+def lease_due(tx: Tx, limit: int = 100, lane: int = queue.MAIN) -> list[QueueClaim]:
     """Claim the next ready keys with a lease, so that a later transaction can complete them."""
     return list(queue.claim(tx, lane, limit, backoff, lease=Lease(lambda: f"token-{tx.new_uuid()}")))
 
 
-def claim_key(tx: Tx, ref: Ref) -> Claim:
+def claim_key(tx: Tx, ref: Ref) -> QueueClaim:
     """Enqueue a key of a built-in kind, and claim it for this transaction."""
     queue.enqueue(tx, ref)
     return next(claim for claim in queue.claim(tx, queue.MAIN, 100, backoff) if claim.ref == ref)
@@ -39,6 +39,6 @@ def commit_decision(tx: Tx, resource: Resource[Any, Any], decision: Decision) ->
     commit(tx, claim_key(tx, resource.ref), resource, decision)
 
 
-def reconcile_next(store: Store, passes: Passes) -> bool:
+def reconcile_next(store: Store, passes: ReconcileLoop) -> bool:
     """Reconcile the next ready key in its own transaction. Returns False if no key is ready."""
     return store.write(lambda tx: passes._run_batch(tx, queue.MAIN, limit=1) > 0)

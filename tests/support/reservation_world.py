@@ -12,7 +12,7 @@ from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.reservation.controller import ReservationController
 from rmctl.controllers.placement_settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.controllers.runtime.passes import Passes
+from rmctl.controllers.runtime.reconcile_loop import ReconcileLoop
 from rmctl.resources import conditions
 from rmctl.resources.devices import Booking, Device
 from rmctl.resources.kinds.pool import Pool
@@ -61,7 +61,7 @@ class ReservationWorld:
         self.fleet.hydrate()
         self._jobs = Stops()
         controllers = {"reservation": ReservationController(), "pool": self._jobs}
-        self._passes = Passes(
+        self._passes = ReconcileLoop(
             self.store, FleetDomain(self.fleet, self.clock), self.clock, controllers, started_at=START
         )
         self.settle()

@@ -11,7 +11,7 @@ from rmctl.api.http.problems import bad_request, conflict
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.roles import action_paths
 from rmctl.controllers.rollout import promoted
-from rmctl.controllers.template_rollouts import templates_to_wake
+from rmctl.controllers.template_rollouts import templates_to_enqueue
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node_service import NodeService
@@ -45,7 +45,7 @@ def promote(tx: Tx, ref: Ref, by: str) -> Document:
         conditions = tuple(c for c in owner.status.conditions if (c.type, c.reason) != ("Stalled", "RolloutFailed"))
         status = owner.status.model_copy(update={"rollout": promoted(rollout), "conditions": conditions})
         resources.replace_status(tx, owner, status)
-        for affected in (ref, *templates_to_wake(owner, status)):
+        for affected in (ref, *templates_to_enqueue(owner, status)):
             queue.enqueue(tx, affected)
         audit.record(tx, ref, owner.uid, f"promoted generation {owner.generation}", by=by)
     outcome = "promoted" if is_pending else "unchanged"

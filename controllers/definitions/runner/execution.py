@@ -12,7 +12,7 @@ from typing import Any
 from rmctl.controllers.definitions.ipc.errors import bounded, describe_with_location
 from rmctl.controllers.definitions.runner import stored
 from rmctl.controllers.definitions.sdk.context import Cancellation, Cancelled, Clock, Context
-from rmctl.controllers.definitions.sdk.effects import Ask, CancelTask, EndPass
+from rmctl.controllers.definitions.sdk.effects import Ask, CancelTask, EndReconcile
 from rmctl.controllers.definitions.sdk.models import Definition, Metadata, Resource, serialize_status
 from rmctl.controllers.definitions.sdk.results import KEEP, Result, condition_false
 from rmctl.resources.canonical_json import Document, canonical, size
@@ -74,7 +74,7 @@ def reconcile(
         else:
             result = definition.reconcile(ctx, resource)
         return {**_result(definition, result, ctx.events), **triggers}
-    except EndPass as end:
+    except EndReconcile as end:
         unready = [condition_false("Ready", end.unready, bounded(str(end)))] if end.unready else []
         return {
             "after": end.after,

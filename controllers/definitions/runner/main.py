@@ -20,7 +20,7 @@ from rmctl.controllers.definitions.ipc.errors import locate
 from rmctl.controllers.definitions.ipc.processes import LOCATION_PREFIX
 from rmctl.controllers.definitions.runner.execution import reconcile, resolve, schema
 from rmctl.controllers.definitions.sdk.context import Cancellation, Cancelled
-from rmctl.controllers.definitions.sdk.effects import CancelTask, EndPass
+from rmctl.controllers.definitions.sdk.effects import CancelTask, EndReconcile
 from rmctl.controllers.definitions.sdk.models import Definition
 from rmctl.controllers.definitions.sdk.workflows import Workflow, execute
 from rmctl.controllers.runtime.environment import Threads
@@ -82,7 +82,7 @@ class Runner:
         """Send a request to the server. Concurrent tasks are serialized, and cannot send after the reconcile ends."""
         with self._request_lock:
             if request_number != self._request_number:
-                raise EndPass(0.0, "the reconcile has already finished")
+                raise EndReconcile(0.0, "the reconcile has already finished")
             self._send({"ask": message})
             return self._inbox.get()
 

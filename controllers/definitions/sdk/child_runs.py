@@ -6,7 +6,7 @@ from collections.abc import Generator, Iterable
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from rmctl.controllers.definitions.sdk.effects import EffectMismatch, EndPass, PendingAwaits, Step, require_strings
+from rmctl.controllers.definitions.sdk.effects import EffectMismatch, EndReconcile, PendingAwaits, Step, require_strings
 from rmctl.resources.canonical_json import Document
 
 
@@ -68,7 +68,7 @@ def _ensure(message: Document) -> Generator[Step, Any, Run]:
         case "mismatch":
             raise EffectMismatch(response["reason"])
         case "over":
-            raise EndPass(response["after"], response["reason"])
+            raise EndReconcile(response["after"], response["reason"])
         case "missing":
             raise NoWorkflow(response["reason"])
         case _:

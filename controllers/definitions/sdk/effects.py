@@ -25,7 +25,7 @@ class Finished(Generic[T]):
     value: T
 
 
-class EndPass(BaseException):
+class EndReconcile(BaseException):
     """Ends the current reconcile, and requeues the resource after `after` seconds.
 
     If `unready` is not empty, `Ready` is set to False with that reason in the meantime.
@@ -123,7 +123,7 @@ def _steps(
                     applied = Unknown(describe(error))
                 response = yield {"effect": "answered", "key": key, **_to_json(applied)}
             case "over":
-                raise EndPass(response["after"], response["reason"], response["unready"])
+                raise EndReconcile(response["after"], response["reason"], response["unready"])
             case "mismatch":
                 raise EffectMismatch(response["reason"])
             case _:

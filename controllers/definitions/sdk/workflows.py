@@ -12,7 +12,7 @@ from pydantic import BaseModel
 
 from rmctl.controllers.definitions.ipc.errors import bounded, describe, describe_with_location
 from rmctl.controllers.definitions.sdk.context import Cancellation, Cancelled, Clock
-from rmctl.controllers.definitions.sdk.effects import Ask, CancelTask, EndPass, PendingAwaits, Step
+from rmctl.controllers.definitions.sdk.effects import Ask, CancelTask, EndReconcile, PendingAwaits, Step
 from rmctl.resources.canonical_json import MAX_DEPTH, Document, depth, size
 from rmctl.resources.names import KIND
 from rmctl.resources.validation import Invalid, parse
@@ -63,7 +63,7 @@ class WorkflowContext:
         self.cancellation = cancellation
         self.pending = PendingAwaits(ask, is_async=is_async)
         self._names: set[str] = set()
-        self.waits: EndPass | None = None
+        self.waits: EndReconcile | None = None
         """Set when the run must wait for an operator, so that it suspends even if its code catches the exception."""
 
     def step(self, name: str, call: Callable[[], Any], *, manual: bool = False) -> Any:
@@ -120,7 +120,7 @@ class WorkflowContext:
             case "failed":
                 raise StepFailed(f"{name}: {response['error']}")
             case _:
-                self.waits = EndPass(0.0, f"waiting for {name}")
+                self.waits = EndReconcile(0.0, f"waiting for {name}")
                 raise self.waits
 
 

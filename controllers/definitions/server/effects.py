@@ -20,7 +20,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.effects import EffectClaim, claim_one, shortened
 from rmctl.store.environment import Environment
 from rmctl.store.errors import EffectMismatch
-from rmctl.store.queue import Claim
+from rmctl.store.queue import QueueClaim
 from rmctl.store.store import Store
 
 PROVIDER = "definition"
@@ -45,7 +45,7 @@ class EffectBroker:
         self,
         store: Store,
         environment: Environment,
-        claim: Claim,
+        claim: QueueClaim,
         resource: Resource[Any, Any],
         lease: float,
         has_workflow: Callable[[str, str], bool],

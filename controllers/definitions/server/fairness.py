@@ -12,7 +12,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.store import queue
 from rmctl.store.db.transaction import Tx
-from rmctl.store.queue import Backoff, Claim, Lease, Skip
+from rmctl.store.queue import Backoff, Lease, QueueClaim, Skip
 
 MAX_IMMEDIATE_REQUEUES = 200
 """After this many consecutive immediate requeues, a key's reconciles are delayed."""
@@ -34,13 +34,13 @@ class RunnerQuota:
         self._max_late = max(workers // 2, 1)
         self._backoff = backoff
         self._clock = clock
-        self._running: dict[Claim, float] = {}
+        self._running: dict[QueueClaim, float] = {}
         """The start time of each reconcile."""
         self._late: dict[Ref, None] = {}
         self._immediate_requeues: dict[Ref, int] = {}
 
     @contextmanager
-    def track(self, claim: Claim) -> Iterator[None]:
+    def track(self, claim: QueueClaim) -> Iterator[None]:
         self._running[claim] = self._clock()
         try:
             yield
@@ -59,13 +59,13 @@ class RunnerQuota:
     def clear_missed_deadline(self, ref: Ref) -> None:
         self._late.pop(ref, None)
 
-    def claim(self, tx: Tx, limit: int, waiting: Iterable[Claim], lease: Lease) -> list[Claim]:
+    def claim(self, tx: Tx, limit: int, waiting: Iterable[QueueClaim], lease: Lease) -> list[QueueClaim]:
         """Claim up to `limit` keys. `waiting` are earlier claims whose reconciles have not started yet."""
         active = self._active(waiting)
         busiest = max(_count_kinds(active).values(), default=0)
         if not self._late and not self.long_running() and busiest + limit <= self._max_per_kind:
             return list(queue.claim(tx, queue.DEFINED, limit, self._backoff, lease=lease))
-        claims: list[Claim] = []
+        claims: list[QueueClaim] = []
         while len(claims) < limit:
             claim = next(queue.claim(tx, queue.DEFINED, 1, self._backoff, lease=lease, skip=self._skip(active)), None)
             if claim is None:
@@ -74,7 +74,7 @@ class RunnerQuota:
             active.append(claim.ref)
         return claims
 
-    def next_due(self, tx: Tx, waiting: Iterable[Claim]) -> float | None:
+    def next_due(self, tx: Tx, waiting: Iterable[QueueClaim]) -> float | None:
         return queue.next_due(tx, queue.DEFINED, self._skip(self._active(waiting)))
 
     def slow_down(self, ref: Ref, decision: Decision) -> Decision:
@@ -93,7 +93,7 @@ class RunnerQuota:
         warning = (Event("ReconcileSpinning", message, "Warning"),) if excess == 1 else ()
         return replace(decision, requeue_after=self._backoff(excess), events=(*decision.events, *warning))
 
-    def _active(self, waiting: Iterable[Claim]) -> list[Ref]:
+    def _active(self, waiting: Iterable[QueueClaim]) -> list[Ref]:
         return [claim.ref for claim in (*self._running.copy(), *waiting)]
 
     def _skip(self, active: list[Ref]) -> Skip:

@@ -9,7 +9,7 @@ from rmctl.controllers.definitions.files.watching import FileWatch
 from rmctl.controllers.definitions.ipc.processes import RunnerLimits, reap
 from rmctl.controllers.definitions.runner_pool import DevSessionRejected, RunnerPool
 from rmctl.controllers.definitions.server.definitions import Definitions, SchemaCache
-from rmctl.controllers.definitions.server.passes import DefinitionPasses
+from rmctl.controllers.definitions.server.reconciler import DefinitionReconciler
 from rmctl.controllers.definitions.workflows.dbos_engine import DbosEngine
 from rmctl.controllers.definitions.workflows.scheduler import WORKERS, RunScheduler
 from rmctl.controllers.definitions.workflows.store_engine import StoreEngine, WorkflowEngine
@@ -61,10 +61,10 @@ class DefinitionHost:
             for candidate in engines
         }
         self.engine = self.engines[engine]
-        self.passes = DefinitionPasses(
+        self.reconciler = DefinitionReconciler(
             store, environment, self.definitions, self._pool, workers=workers, has_workflow=self.engine.has
         )
-        self._watch = FileWatch(store, environment, folders, self.passes.watched)
+        self._watch = FileWatch(store, environment, folders, self.reconciler.watched)
 
     def start(self) -> None:
         """Start all components. Does nothing if already running."""
@@ -80,7 +80,7 @@ class DefinitionHost:
         self.definitions.refresh()
         registry.SEEKERS.append(self.definitions.refresh)
         registry.PLACES.append(self._folders.editable_directories)
-        self.passes.start()
+        self.reconciler.start()
         for scheduler in self.engines.values():
             scheduler.start()
         self._watch.start()
@@ -109,4 +109,4 @@ class DefinitionHost:
         self._watch.stop()
         for scheduler in self.engines.values():
             scheduler.stop()
-        self.passes.stop()
+        self.reconciler.stop()

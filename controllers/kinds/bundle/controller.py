@@ -18,7 +18,7 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.rollout_jobs import rollout_events
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks
-from rmctl.controllers.template_rollouts import templates_to_wake
+from rmctl.controllers.template_rollouts import templates_to_enqueue
 from rmctl.resources import conditions, deletion
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
@@ -44,7 +44,7 @@ class BundleController:
         now = whole_milliseconds(facts.now)
         decision = _deleting(resource, view) if resource.deleting else _reconcile(resource, view, self._cache, now)
         assert isinstance(decision.status, BundleStatus)
-        return changed(decision, wake=templates_to_wake(resource, decision.status, view.used_templates))
+        return changed(decision, enqueue=templates_to_enqueue(resource, decision.status, view.used_templates))
 
 
 def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: float) -> Decision:

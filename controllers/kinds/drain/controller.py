@@ -57,7 +57,7 @@ class DrainController:
             status,
             children=() if phase in DRAIN_ENDS else migrations,
             events=report.events(resource, status),
-            wake=_refs_to_enqueue(resource, view, status),
+            enqueue=_refs_to_enqueue(resource, view, status),
             requeue_after=None if is_finished else POLL_INTERVAL_SECONDS,
         )
 

@@ -106,9 +106,9 @@ def may_enter(builder: DecisionBuilder, move: Move, phase: MovePhase) -> bool:
     )
 
 
-def wake_after_step(builder: DecisionBuilder) -> DecisionBuilder:
+def enqueue_after_step(builder: DecisionBuilder) -> DecisionBuilder:
     """Enqueue the co-located jobs after each step, since they wait for this job to be ready, leave or abort."""
     before, move = builder.job.status.move, builder.status.move
     if before is None or move is None or (before.phase, before.ready) == (move.phase, move.ready):
         return builder
-    return builder.adding(wake=tuple(peer.ref for peer in colocated_jobs(builder) if peer.move is not None))
+    return builder.adding(enqueue=tuple(peer.ref for peer in colocated_jobs(builder) if peer.move is not None))

@@ -297,7 +297,7 @@ def decide_between_runs(builder: DecisionBuilder) -> DecisionBuilder | None:
     if clock.run is not None:
         return None
     upcoming = _next_time(builder.job.spec, clock, builder.now)
-    return builder.with_status(phase="scheduled").report(_between_runs(clock, upcoming), next_pass=upcoming)
+    return builder.with_status(phase="scheduled").report(_between_runs(clock, upcoming), next_reconcile=upcoming)
 
 
 def report(builder: DecisionBuilder) -> DecisionBuilder:

@@ -113,7 +113,7 @@ class DecisionBuilder(Builder[JobStatus]):
         placed_on: str | None = None,
         unschedulable: tuple[str, str] | None = None,
         stalled: tuple[str, str] | None = None,
-        next_pass: float | None = None,
+        next_reconcile: float | None = None,
         needs_capacity: bool = False,
         finalizers: tuple[str, ...] | None = None,
         cite: Event | None = None,
@@ -135,7 +135,7 @@ class DecisionBuilder(Builder[JobStatus]):
         )
         count_drops_at = restarted_at[0] + HOUR + 1 if restarted_at else None
         reported = changed(self, status=status, finalizers=finalizers, needs_capacity=needs_capacity, cite=cite)
-        return reported.requeue_at(next_pass, count_drops_at)
+        return reported.requeue_at(next_reconcile, count_drops_at)
 
     def decision(self) -> Decision:
         """Build the decision. Requeue after a cancellation: settling an unattempted effect does not enqueue the job."""

@@ -120,7 +120,7 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     job, status = builder.job, builder.status
     waiting = tuple(other.ref for other in _same_entry(builder) if other.status.pending_stops)
     if waiting and is_serving(job) and not is_listed_as_ready(changed(job, status=status)):
-        builder = builder.adding(wake=waiting)
+        builder = builder.adding(enqueue=waiting)
     if not status.pending_stops:
         return builder
     clause = _explain(status.pending_stops[0])

@@ -117,4 +117,4 @@ def _recover(builder: DecisionBuilder, end: InstanceEnd) -> DecisionBuilder:
 
 def _apply_recovery(builder: DecisionBuilder, result: Recovery) -> DecisionBuilder:
     refusing_node = () if result.refused_by is None else (Ref("node", result.refused_by),)
-    return changed(builder, status=result.status).adding(events=result.events, wake=refusing_node)
+    return changed(builder, status=result.status).adding(events=result.events, enqueue=refusing_node)

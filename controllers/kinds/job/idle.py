@@ -62,7 +62,7 @@ def _bundle_broken(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _scheduled(builder: DecisionBuilder, start: float, lead_seconds: float) -> DecisionBuilder:
     ready = condition("Ready", False, "Scheduled", f"is scheduled to start at {rfc3339(start)}")
-    return builder.with_status(phase="scheduled").report(ready, next_pass=start - lead_seconds)
+    return builder.with_status(phase="scheduled").report(ready, next_reconcile=start - lead_seconds)
 
 
 def _back_off(builder: DecisionBuilder, start: float) -> DecisionBuilder:
@@ -81,5 +81,5 @@ def _back_off(builder: DecisionBuilder, start: float) -> DecisionBuilder:
     waiting, ready = waiting.blocked_by(reason, cause), condition("Ready", False, reason, f"{state}: {cause}")
     placed_on = None if node is None else f"{node}, capacity held for the next start"
     return waiting.with_status(phase="backoff", node=node, waiting_since=None).report(
-        ready, placed_on=placed_on, next_pass=start
+        ready, placed_on=placed_on, next_reconcile=start
     )

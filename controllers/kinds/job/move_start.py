@@ -64,7 +64,7 @@ def reject_other_migrations(builder: DecisionBuilder) -> DecisionBuilder:
     if not added or move.is_replacement:
         return builder
     refs = tuple(Ref("migration", name, builder.job.project) for name in added)
-    return move_steps.with_fields(builder, refused=(*move.refused, *added)).adding(wake=refs)
+    return move_steps.with_fields(builder, refused=(*move.refused, *added)).adding(enqueue=refs)
 
 
 def find_target(builder: DecisionBuilder) -> DecisionBuilder:

@@ -80,7 +80,7 @@ def _enqueue_migration(builder: DecisionBuilder) -> DecisionBuilder:
     return (
         builder
         if move.is_replacement
-        else builder.adding(wake=(Ref("migration", move.migration, builder.job.project),))
+        else builder.adding(enqueue=(Ref("migration", move.migration, builder.job.project),))
     )
 
 

@@ -45,7 +45,7 @@ RETRY_SECONDS = 5.0
 
 def advance(builder: DecisionBuilder) -> DecisionBuilder:
     """Begin, continue or close the job's move."""
-    return colocation.wake_after_step(_advance(builder))
+    return colocation.enqueue_after_step(_advance(builder))
 
 
 def _advance(builder: DecisionBuilder) -> DecisionBuilder:

@@ -88,7 +88,7 @@ def settle(builder: DecisionBuilder) -> DecisionBuilder:
     waiting = [job for job in builder.view.sibling_jobs if job.status.deferred is not None]
     if not waiting or _availability(builder.job) == _availability(changed(builder.job, status=builder.status)):
         return builder
-    return builder.adding(wake=_queue_heads(waiting))
+    return builder.adding(enqueue=_queue_heads(waiting))
 
 
 def _is_needed(builder: DecisionBuilder, permit: Permit) -> bool:

@@ -110,7 +110,7 @@ def reconcile_unplaced(builder: DecisionBuilder) -> DecisionBuilder:
         return _wait_for_data(builder)
     placed = _schedule(builder, pool)
     if placed.reserved and (primaries := _primaries_to_retry(builder)):
-        return _wait_for_primary(builder.with_status(planned_at=builder.now).adding(wake=primaries))
+        return _wait_for_primary(builder.with_status(planned_at=builder.now).adding(enqueue=primaries))
     return placed
 
 
@@ -149,19 +149,19 @@ def _wait_for_bundle(builder: DecisionBuilder, breaking: Job) -> DecisionBuilder
     """Wait until the bundle sets `placingStopped`, or the essential job recovers."""
     message = f"will not be scheduled: the failure of {display_name(breaking)} broke {builder.job.belongs_to}"
     ready = condition("Ready", False, "Broken", message)
-    return _pending(builder).report(ready, next_pass=builder.now + BROKEN_CHECK_SECONDS)
+    return _pending(builder).report(ready, next_reconcile=builder.now + BROKEN_CHECK_SECONDS)
 
 
 def _wait_for_pool(builder: DecisionBuilder) -> DecisionBuilder:
     problem = missing_pool(builder.job.spec.pool, "bundle")
     return _pending(builder).report(
-        _no_fit(problem), unschedulable=("NoPool", problem), next_pass=builder.now + RETRY_SECONDS
+        _no_fit(problem), unschedulable=("NoPool", problem), next_reconcile=builder.now + RETRY_SECONDS
     )
 
 
 def _wait_for_agents(builder: DecisionBuilder) -> DecisionBuilder:
     ready = condition("Ready", False, "Starting", "is waiting for agents to connect after a server start")
-    return _pending(builder).report(ready, next_pass=builder.now + AGENT_POLL_SECONDS)
+    return _pending(builder).report(ready, next_reconcile=builder.now + AGENT_POLL_SECONDS)
 
 
 def _left_reservation(builder: DecisionBuilder) -> bool:
@@ -171,7 +171,7 @@ def _left_reservation(builder: DecisionBuilder) -> bool:
 def _let_waiting_jobs_go_first(builder: DecisionBuilder) -> DecisionBuilder:
     message = "is waiting for a node: it left its reservation, and jobs that were already waiting go first"
     ready = condition("Ready", False, "Starting", message)
-    return _pending(builder).report(ready, next_pass=builder.now + AFTER_RESERVATION_SECONDS)
+    return _pending(builder).report(ready, next_reconcile=builder.now + AFTER_RESERVATION_SECONDS)
 
 
 def _primary_goes_first(builder: DecisionBuilder) -> bool:
@@ -203,14 +203,14 @@ def _primaries_to_avoid(builder: DecisionBuilder) -> list[Sibling]:
 
 def _wait_for_primary(builder: DecisionBuilder) -> DecisionBuilder:
     ready = condition("Ready", False, "Starting", "is waiting for the primary replica to be scheduled")
-    return _pending(builder).report(ready, next_pass=builder.now + AFTER_PRIMARY_SECONDS)
+    return _pending(builder).report(ready, next_reconcile=builder.now + AFTER_PRIMARY_SECONDS)
 
 
 def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     """Schedule the job, treating the capacity that this decision releases as free."""
     if builder.facts.conflicts:
         problem = after_lost_races(builder.facts.conflicts, list(builder.facts.excluded.values())[-1])
-        return _pending(builder).report(_no_fit(problem), unschedulable=("NoFit", problem), next_pass=builder.now)
+        return _pending(builder).report(_no_fit(problem), unschedulable=("NoFit", problem), next_reconcile=builder.now)
     builder = launches.charge(_without_lost_data(builder))
     view, status = builder.view, builder.status
     unlimited = view.provisioner(pool)
@@ -375,7 +375,7 @@ def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[s
         **NO_EXCLUSION,
     )
     claim = Reserve(claim_for(builder, placement, str(instance)), request.labels)
-    placed = placed.adding(claims=(claim,), events=(event,), wake=_jobs_to_enqueue(builder))
+    placed = placed.adding(claims=(claim,), events=(event,), enqueue=_jobs_to_enqueue(builder))
     return running.issue_start(placed, placement.node, [device.id for device in placement.devices], status, cite=event)
 
 
@@ -393,7 +393,7 @@ def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure
     event = None
     if not recorded:
         event = Event("PlacementFailed", NO_NODE_CAN_START if stuck else PLACEMENT_FAILURES[code], "Warning", payload)
-        waiting = waiting.adding(events=(event,), wake=_jobs_to_enqueue(builder, only_untried=True))
+        waiting = waiting.adding(events=(event,), enqueue=_jobs_to_enqueue(builder, only_untried=True))
     refusals = known_refusals(builder.status, builder.now)
     start_problem = messages.missing_program(builder.job, refusals) if stuck else ""
     cause = messages.cause_of(refusals)
@@ -407,7 +407,7 @@ def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure
         condition("Ready", False, cause, f"cannot start: {start_problem}") if stuck else _no_fit(problem),
         unschedulable=(reason, problem),
         stalled=(cause, start_problem) if stuck else None,
-        next_pass=builder.now + RESTART_BACKOFF_SECONDS[0] if avoided_once else _next_plan_at(builder),
+        next_reconcile=builder.now + RESTART_BACKOFF_SECONDS[0] if avoided_once else _next_plan_at(builder),
         needs_capacity=True,
         cite=event,
     )

@@ -110,4 +110,4 @@ def _record(builder: DecisionBuilder, requests: Iterable[Document]) -> DecisionB
     removed = (place for entry, places in before.items() for place in places if place not in lists.get(entry, ()))
     keys = (job_key(place.job) for place in removed)
     refs = (Ref("job", key.wire, builder.job.project) for key in keys if key is not None)
-    return builder.with_status(ready_lists=lists).adding(wake=tuple(ref for ref in refs if ref != builder.job.ref))
+    return builder.with_status(ready_lists=lists).adding(enqueue=tuple(ref for ref in refs if ref != builder.job.ref))

@@ -79,7 +79,7 @@ def _start(builder: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
     if not spec.active or spec.placing_stopped or is_draining_node(builder, node):
         cause = "is no longer needed" if not is_draining_node(builder, node) else f"{node} is draining"
         released = builder.with_status(attempt=builder.status.next_attempt).adding(claims=(Release(claim.id),))
-        return released.report(_starting(f"{cause}: releasing its capacity on {node}"), next_pass=builder.now)
+        return released.report(_starting(f"{cause}: releasing its capacity on {node}"), next_reconcile=builder.now)
     older = blocking_instances(builder)
     if older:
         return wait_for_stop(builder, older)
@@ -96,7 +96,7 @@ def issue_start(
     start = cron.start_time(builder.job.spec, builder.status)
     if start is not None and start > builder.now:
         ready = condition("Ready", False, "Scheduled", f"is assigned to {node} and will start at {rfc3339(start)}")
-        return builder.with_status(phase="scheduled").report(ready, placed_on=node, next_pass=start, cite=cite)
+        return builder.with_status(phase="scheduled").report(ready, placed_on=node, next_reconcile=start, cite=cite)
     builder = builder.with_status(phase="starting")
     if are_planned(devices):
         return launches.wait_for_devices(builder, node, cite=cite)
@@ -122,7 +122,7 @@ def _wait_for_start(builder: DecisionBuilder, claim: Allocation, start: EffectRe
     return builder.with_status(phase="starting").report(
         ready or _starting(f"is starting on {claim.node}{delay}"),
         placed_on=claim.node,
-        next_pass=next_start_check(start, builder.now),
+        next_reconcile=next_start_check(start, builder.now),
     )
 
 
@@ -142,7 +142,7 @@ def _wait_for_outcome(builder: DecisionBuilder, claim: Allocation, start: Effect
         condition("Ready", False, "EffectUnknown", message),
         placed_on=claim.node,
         stalled=("EffectUnknown", f"{message}. Check {claim.node}, then {remedy}") if stuck else None,
-        next_pass=None if stuck else stalls_at,
+        next_reconcile=None if stuck else stalls_at,
     )
 
 
@@ -175,7 +175,7 @@ def _report_instance(builder: DecisionBuilder, claim: Allocation, row: Instance)
         and builder.job.status.ready_at != whole_milliseconds(row.ready_at)
     ):
         event = Event("JobUpdated", _became_ready(row))
-        builder = builder.adding(events=(event,), wake=colocation.jobs_to_follow(builder, claim.node))
+        builder = builder.adding(events=(event,), enqueue=colocation.jobs_to_follow(builder, claim.node))
     if is_running and node.silent:
         builder = builder.blocked_by("NodeSilent", describe_silence(builder, claim.instance, claim.node))
     silent = silent_condition(builder, claim.instance, claim.node, "is running on" if is_running else "is starting on")

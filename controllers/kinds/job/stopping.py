@@ -135,7 +135,7 @@ def wait_for_stop(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> Dec
     else:
         restart_note = " and will then restart" if builder.job.spec.active else ""
         ready = condition("Ready", False, "Stopping", f"is stopping on {node}{restart_note}")
-    return builder.report(ready, placed_on=node, next_pass=_next_check(builder, live))
+    return builder.report(ready, placed_on=node, next_reconcile=_next_check(builder, live))
 
 
 def delete(builder: DecisionBuilder) -> DecisionBuilder:
@@ -155,14 +155,14 @@ def delete(builder: DecisionBuilder) -> DecisionBuilder:
         builder = builder.blocked_by("Deleting", progress)
     ready = condition("Ready", False, "Deleting", deletion.progress(progress))
     return builder.with_status(phase="stopping", node=node, next_start_at=None).report(
-        ready, placed_on=holders[0].node if holders else None, next_pass=_next_check(builder, live)
+        ready, placed_on=holders[0].node if holders else None, next_reconcile=_next_check(builder, live)
     )
 
 
 def _deleted(builder: DecisionBuilder) -> DecisionBuilder:
     finalizers, volume_node = builder.job.finalizers, builder.job.volume_node
     if volume_node is not None:  # its volumes may have kept an idle cloud instance from being terminated
-        builder = builder.adding(wake=(Ref("node", volume_node),))
+        builder = builder.adding(enqueue=(Ref("node", volume_node),))
     builder = builder.without_instance().with_status(phase="stopping", next_start_at=None)
     if INSTANCE_FINALIZER in finalizers:
         builder = builder.adding(events=(Event("JobDeleted", "all instances have ended; capacity released"),))

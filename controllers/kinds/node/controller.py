@@ -293,7 +293,7 @@ def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:
         refs.append(view.interruption.ref)
     if retained_volumes.is_retained(builder.conditions) != retained_volumes.is_retained(node.status.conditions):
         refs.append(pool)
-    return builder.adding(wake=refs)
+    return builder.adding(enqueue=refs)
 
 
 STEPS: tuple[Step, ...] = (

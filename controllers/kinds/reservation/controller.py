@@ -181,7 +181,7 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
         case Pending(reason=reason):
             victims = () if preemption_plan is None else preemption_plan.victims
             waiting = _wait(resource, view, now, "NoFit", requests.unschedulable_message(reason, policy), victims)
-            return replace(waiting, claims=outcome.claims, wake=(*outcome.wake, *waiting.wake))
+            return replace(waiting, claims=outcome.claims, enqueue=(*outcome.wake, *waiting.enqueue))
         case Placed(allocations=allocations):
             return _book(view, outcome, _report_booking(resource, view, allocations, now))
 
@@ -196,7 +196,7 @@ def _book(view: ReservationView, placed: Placed, booking: Decision, victims: Seq
     message = f"booked on {nodes}" + (f"; preempting {format_names(victims)}" if victims else "")
     event = Event("PlacementDecision", message, payload={"outcome": "placed", "nodes": nodes})
     claims: tuple[Claiming, ...] = (*_release(view.allocations), *placed.claims)
-    return replace(booking, claims=claims, events=(event,), wake=(*placed.wake, *booking.wake))
+    return replace(booking, claims=claims, events=(event,), enqueue=(*placed.wake, *booking.enqueue))
 
 
 def _take_over(resource: Reservation, view: ReservationView, preemption_plan: PreemptionPlan, now: float) -> Decision:
@@ -283,7 +283,7 @@ def _report_booking(
     reported = resource.status.phase == "active" and resource.status.booked_generation == resource.generation
     return Decision(
         status,
-        wake=tuple(view.jobs) if started and not reported else (),
+        enqueue=tuple(view.jobs) if started and not reported else (),
         finalizers=tuple(dict.fromkeys((*resource.finalizers, RESERVATION_FINALIZER))),
         requeue_after=None if next_change is None else max(next_change - now, 0.0),
     )
@@ -345,7 +345,7 @@ def _wait(
     return Decision(
         status,
         events=(event,) if newly_waiting else (),
-        wake=tuple(victim.ref for victim in victims if not victim.agreed),
+        enqueue=tuple(victim.ref for victim in victims if not victim.agreed),
         finalizers=tuple(dict.fromkeys(finalizers)),
         requeue_after=max(min(due) - now, 0.0),
     )
@@ -390,7 +390,7 @@ def _notify_related(resource: Reservation, view: ReservationView, decision: Deci
     events = (
         (Event("Preempted", f"preempted by {preempted_by}", "Warning"),) if preempted_by and not is_recorded else ()
     )
-    return replace(decision, wake=(*decision.wake, *wake), events=(*events, *decision.events))
+    return replace(decision, enqueue=(*decision.enqueue, *wake), events=(*events, *decision.events))
 
 
 def _nodes(allocations: Sequence[Allocation]) -> str:

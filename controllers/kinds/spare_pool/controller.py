@@ -123,7 +123,7 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
             *_drains(excess, f"{counted(len(excess), 'surplus spare')} in pool {spec.pool}"),
         ),
         events=report.events(resource, len(retained), len(_failed_launches(resource, view)), excess),
-        wake=(Ref("pool", spec.pool),) if changed else (),
+        enqueue=(Ref("pool", spec.pool),) if changed else (),
         requeue_after=max(min(checks), 0.0),
     )
 
@@ -138,7 +138,7 @@ def _terminate_all(resource: SparePool, view: SparePoolView) -> Decision:
         finalizers=(SPARES_FINALIZER,) if awaited else (),
         guards=tuple(RequireUnconsumed(spare.node.name) for spare in to_terminate if spare.is_managed),
         changes=(*_untagged(unused), *_drains(to_terminate, f"{resource.ref} is being deleted")),
-        wake=() if awaited else (Ref("pool", resource.spec.pool),),
+        enqueue=() if awaited else (Ref("pool", resource.spec.pool),),
         requeue_after=view.check_seconds if awaited else None,
     )
 

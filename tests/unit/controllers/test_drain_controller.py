@@ -208,7 +208,7 @@ def test_a_reservation_blocks_termination_and_is_reported() -> None:
     )
     done = decide(a_drain(), a_view(reservations=(night,)))
     assert isinstance(done.status, DrainStatus)
-    assert (done.status.phase, night.ref in done.wake) == ("done", True)
+    assert (done.status.phase, night.ref in done.enqueue) == ("done", True)
     assert done.status.reason.endswith("until `rmctl uncordon a`; still reserved by reservation/night")
 
 
@@ -334,7 +334,7 @@ def test_a_run_outlasts_a_drain_but_not_a_forced_one() -> None:
     evicted = decide(a_drain(**FORCED), view, 600.0)
     reason = "was still there when the time was up; it is not restarted, since onRuntimeFailure is drop"
     assert (phase_of(evicted), told(evicted)) == ("terminating", [("b/primary/dump", "terminated", reason)])
-    assert DUMP.ref in evicted.wake
+    assert DUMP.ref in evicted.enqueue
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ def test_job_with_a_missing_executable_moves_and_enqueues_its_group() -> None:
     assert env.job.status.node == "node-b"
     status = env.job.status
     env.answer(f"start/{status.run_generation}/{status.attempt}", "applied").told("running").told("ready")
-    assert Ref("job", "ch.primary.log", "default") in env.run().wake
+    assert Ref("job", "ch.primary.log", "default") in env.run().enqueue
 
 
 def test_next_node_must_fit_the_whole_group() -> None:

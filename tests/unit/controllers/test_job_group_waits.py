@@ -11,4 +11,4 @@ def test_failed_placement_enqueues_only_members_that_have_not_tried_yet() -> Non
     env.sibling("ch.primary.web2", waits=True, coLocateWith=["web"])
     decision = env.run()
     assert decision.status.phase == "pending"
-    assert [ref.name for ref in decision.wake if ref.kind == "job"] == ["ch.primary.log"]
+    assert [ref.name for ref in decision.enqueue if ref.kind == "job"] == ["ch.primary.log"]

@@ -351,7 +351,7 @@ def test_first_placement_enqueues_the_backup_and_the_rest_of_the_group() -> None
     env.sibling("ch.primary.log", waits=True, coLocateWith=["web"])
     env.sibling("ch.backup.web", role="backup", index=1, waits=True, untried=True)
     env.sibling("ch.primary.other", waits=True)
-    assert env.run().wake == (Ref("job", "ch.primary.log", "default"), Ref("job", "ch.backup.web", "default"))
+    assert env.run().enqueue == (Ref("job", "ch.primary.log", "default"), Ref("job", "ch.backup.web", "default"))
 
 
 @pytest.mark.req("F82", "F83")

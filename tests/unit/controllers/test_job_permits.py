@@ -125,8 +125,8 @@ def test_releasing_a_permit_enqueues_one_of_each_set_of_equivalent_waiters():
     busy = Deferral(cause="update", reason="Busy", message="")
     env.peer(PEER, deferred=busy).peer("ch.primary.web-3", deferred=busy).peer("ch.backup.web", deferred=busy)
     env.told("exited", OLD, code=0).run()
-    assert env.run().wake == ()
-    enqueued = env.answer("start/2/1", "applied").told("ready").run().wake
+    assert env.run().enqueue == ()
+    enqueued = env.answer("start/2/1", "applied").told("ready").run().enqueue
     assert [ref.name for ref in enqueued] == [PEER, "ch.backup.web"]
 
 

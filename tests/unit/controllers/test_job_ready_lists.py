@@ -75,9 +75,9 @@ def test_a_changed_list_is_written_once_without_a_permit_and_the_job_stays_ready
 
 def test_an_address_is_in_use_until_the_signal_and_then_its_job_is_enqueued() -> None:
     proxy = relist(a_proxy(), WEB_2)
-    assert (in_use(proxy), proxy.decide().wake) == ([81, 82], ())
+    assert (in_use(proxy), proxy.decide().enqueue) == ([81, 82], ())
     decision = proxy.answer(*open_writes(proxy), "applied").run()
-    assert (in_use(proxy), decision.wake) == ([82], (Ref("job", "ch.primary.web", "default"),))
+    assert (in_use(proxy), decision.enqueue) == ([82], (Ref("job", "ch.primary.web", "default"),))
     assert in_use(relist(proxy, WEB, WEB_2)) == [81, 82]
 
 
@@ -242,7 +242,7 @@ def test_the_last_job_to_stop_enqueues_those_that_were_waiting() -> None:
     delete(waiting)
     last.sibling_jobs = [waiting.job]
     last.job = replace(last.job, deletion_timestamp=last.now)
-    assert last.run().wake == (waiting.job.ref,)
+    assert last.run().enqueue == (waiting.job.ref,)
 
 
 def test_an_eviction_does_not_wait_and_ends_a_wait() -> None:
@@ -280,7 +280,7 @@ def test_a_primary_restarts_for_new_addresses_after_its_backup() -> None:
     primary.sibling_jobs = [backup.spec(peers=new).job]
     primary.spec(peers=new).run()
     backup.sibling_jobs = [primary.job]
-    assert backup.run().wake == (primary.job.ref,)
+    assert backup.run().enqueue == (primary.job.ref,)
     assert (stops(primary), stops(backup)) == ([], ["stop/1/1"])
     backup.told("exited", "b.1.1", code=0).run()
     primary.sibling_jobs = [begun(backup).job]

@@ -276,7 +276,7 @@ def test_rejected_start_enqueues_the_node() -> None:
     env = stage()
     env.run()
     env.answer("start/1/1", "rejected", code=REFUSAL, error="no room")
-    assert Ref("node", "node-a") in env.run().wake
+    assert Ref("node", "node-a") in env.run().enqueue
 
 
 @pytest.mark.req("F134")

@@ -109,7 +109,7 @@ def test_failing_terminate_call_is_reported_to_the_pool(code, attempts, reason) 
     machine = status_of(decision).machine
     assert machine is not None
     assert machine.trouble == (None if reason is None else Trouble(reason=reason, message="its answer"))
-    assert (Ref("pool", "local") in decision.wake) is (reason is not None)
+    assert (Ref("pool", "local") in decision.enqueue) is (reason is not None)
     over = decide(a_machine(status_of(decision)), facts=facts())
     assert status_of(over).machine == MachineStatus(ordered_at=NOW)
 

@@ -101,19 +101,19 @@ def test_node_goes_silent_then_lost_then_recovers() -> None:
     assert env.said() == ("Unknown", "Silent", "is silent; counts as lost after 1m without a heartbeat")
     assert env.said("Schedulable") == ("False", "Unreachable", "is unreachable: its agent sends no heartbeats")
     assert blocks_of(decision) == (Block("node-a", "unreachable"),)
-    assert (decision.wake, [e.type for e in decision.events]) == ((Ref("pool", "local"), JOB), ["NodeStopping"])
+    assert (decision.enqueue, [e.type for e in decision.events]) == ((Ref("pool", "local"), JOB), ["NodeStopping"])
     assert (blocks_of(env.at(59)), env.node.status.phase) == ((), "silent")
     decision = env.at(60)
     assert (env.node.status.phase, env.node.status.lost_at, decision.requeue_after) == ("lost", NOW + 60, None)
     remedy = "Restart the agent, or run `rmctl node lost node-a` if the node will not return"
     assert env.said() == ("False", "Lost", f"is lost: its agent sends no heartbeats. {remedy}")
-    assert (decision.wake, [e.type for e in decision.events]) == ((Ref("pool", "local"), JOB), ["NodeStopped"])
+    assert (decision.enqueue, [e.type for e in decision.events]) == ((Ref("pool", "local"), JOB), ["NodeStopped"])
     env.facts = facts(NOW + 70)
     decision = env.at(71)
     status = env.node.status
     assert (status.phase, status.silent_since, status.lost_at) == ("running", None, None)
     assert blocks_of(decision) == (Unblock("node-a", "unreachable"),)
-    assert decision.wake == (Ref("pool", "local"), JOB)
+    assert decision.enqueue == (Ref("pool", "local"), JOB)
 
 
 def test_healthy_node_is_requeued_early_only_when_it_is_about_to_go_silent() -> None:
@@ -206,7 +206,7 @@ def test_server_restart_does_not_change_the_phase_of_an_unresponsive_node(after:
     env.started = NOW + after + 1
     env.facts = facts(env.started, connected=False)
     decision = env.at(after + 2)
-    assert (env.node.status.phase, decision.events, decision.wake) == (phase, (), ())
+    assert (env.node.status.phase, decision.events, decision.enqueue) == (phase, (), ())
 
 
 def test_the_brake_keeps_silent_nodes_from_being_lost() -> None:

@@ -61,7 +61,7 @@ def test_three_rejections_within_five_seconds_mark_the_node_unhealthy() -> None:
     decision = env.at(6)
     assert blocks_of(decision) == (Block("node-a", "unhealthy"),)
     assert types(decision) == ["NodeUnhealthy"]
-    assert decision.wake == (Ref("pool", "local"),)
+    assert decision.enqueue == (Ref("pool", "local"),)
     until = "The node takes no new jobs until one runs here, or until 1970-01-12T13:56:46Z"
     assert env.said("Unhealthy") == ("True", "Rejections", f"refused 3 starts within 5s: {NO_ROOM}. {until}")
     assert env.said("Schedulable") == ("False", "Unhealthy", "is unhealthy, and takes no new jobs for now")

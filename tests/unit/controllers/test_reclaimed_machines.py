@@ -58,8 +58,8 @@ def test_node_reports_a_pending_reclaim_and_a_lapsed_notice(notice: Interruption
 def test_interruption_is_enqueued_when_its_node_is_lost() -> None:
     env = NodeStage(interruption=a_notice())
     env.run()
-    assert env.at(1).wake == ()
-    assert Ref("interruption", "node-a") in env.at(60).wake
+    assert env.at(1).enqueue == ()
+    assert Ref("interruption", "node-a") in env.at(60).enqueue
 
 
 def test_reclaimed_instances_are_lost_despite_the_brake() -> None:

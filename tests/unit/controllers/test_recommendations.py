@@ -43,7 +43,7 @@ class Cloud:
             interruptions.record(tx, node, {"kind": "rebalance"})
 
         self.store.write(write)
-        assert POOL in self.reconcile(Ref("interruption", node), InterruptionController()).wake
+        assert POOL in self.reconcile(Ref("interruption", node), InterruptionController()).enqueue
         self.reconcile(POOL, PoolController())
 
     def reconcile(self, ref: Ref, controller: Any) -> Decision:

@@ -274,7 +274,7 @@ def test_victims_are_enqueued_and_keep_their_bookings_until_they_acknowledge() -
     env.occupied = Occupied(tuple(others))
     decision = env.run()
     assert (env.status.victims, env.status.starts_at) == (("cheap-b",), NOW)
-    assert decision.wake == (Ref("reservation", "cheap-b", "default"),)
+    assert decision.enqueue == (Ref("reservation", "cheap-b", "default"),)
     sentence = "no node fits: 1 node has 6 gpu free, 8 needed; 1 node has 7 gpu free, 8 needed"
     assert env.said() == ("False", "NoFit", f"waits for a place: {sentence}; preempts reservation cheap-b")
     assert set(env.allocations) == set()
@@ -287,11 +287,11 @@ WEB = Ref("job", "ch.primary.web", "default")
 def test_holders_jobs_are_enqueued_on_activation_and_rebooking() -> None:
     env = stage(start=rfc3339(NOW + 100), durationSeconds=50, holder="ch")
     env.holder_jobs = (WEB,)
-    assert env.run().wake == ()
+    assert env.run().enqueue == ()
     env.now = NOW + 100
-    assert [env.run().wake, env.run().wake] == [(WEB,), ()]
+    assert [env.run().enqueue, env.run().enqueue] == [(WEB,), ()]
     env.reservation = changed_to(env.reservation, durationSeconds=80)
-    assert env.run().wake == (WEB,)
+    assert env.run().enqueue == (WEB,)
     assert [claim.holder for claim in env.allocations.values()] == ["default/ch"]
 
 

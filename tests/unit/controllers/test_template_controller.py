@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rmctl.controllers.kinds.template import TemplateController
 from rmctl.controllers.runtime.decision import Facts
-from rmctl.controllers.template_rollouts import templates_to_wake
+from rmctl.controllers.template_rollouts import templates_to_enqueue
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec, BundleStatus, Rollout
 from rmctl.resources.kinds.rollout import GroupProgress, Halt
@@ -20,7 +20,7 @@ def a_template(status: TemplateStatus | None = None, generation: int = 1) -> Tem
 
 def test_unused_template_is_ready() -> None:
     decision = TemplateController().decide(a_template(), (), Facts(now=0))
-    assert decision.wake == ()
+    assert decision.enqueue == ()
     assert decision.status == TemplateStatus(
         observed_generation=1,
         images=("i:1", "i:2"),
@@ -41,6 +41,6 @@ def test_template_waits_for_its_users_and_is_enqueued_by_the_awaited_one_or_a_ha
     assert isinstance(status, TemplateStatus)
     assert status.conditions == (condition("Ready", False, "RollingOut", "is being rolled out to bundle/a and 1 more"),)
     template, done = a_template(status, 2), users[2].status
-    assert [templates_to_wake(user, done, [template]) for user in users] == [(), (template.ref,), ()]
+    assert [templates_to_enqueue(user, done, [template]) for user in users] == [(), (template.ref,), ()]
     halted = rolling.model_copy(update={"halt": Halt(reason="Failed", job="a.primary.web", message="exit 1")})
-    assert templates_to_wake(users[0], a_user("a", 2, halted).status, [template]) == (template.ref,)
+    assert templates_to_enqueue(users[0], a_user("a", 2, halted).status, [template]) == (template.ref,)

@@ -351,7 +351,7 @@ def test_deeply_nested_input_is_rejected() -> None:
 @pytest.mark.req("CW5")
 def test_unknown_workflow_fails_the_reconcile_and_records_no_run() -> None:
     with a_site() as trial:
-        trial._passes._has_workflow = lambda _name, _project: False
+        trial._reconciler._has_workflow = lambda _name, _project: False
         trial.apply("s", {"branch": "x"})
         trial.run()
         assert 'NoWorkflow: no workflow build in project "default"' in trial.events("s")[0]

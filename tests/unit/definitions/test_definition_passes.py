@@ -25,9 +25,9 @@ from rmctl import (
     resource_manager,
 )
 from rmctl.controllers.definitions.files.loading import InvalidDefinition
-from rmctl.controllers.definitions.sdk.effects import EndPass
+from rmctl.controllers.definitions.sdk.effects import EndReconcile
 from rmctl.controllers.definitions.server.definitions import DefinitionFile
-from rmctl.controllers.definitions.server.passes import DefinitionPasses
+from rmctl.controllers.definitions.server.reconciler import DefinitionReconciler
 from rmctl.resources.names import Ref
 from rmctl.testing import Invalid, ThreadRunners, Trial
 
@@ -128,9 +128,9 @@ def test_context_cannot_be_used_after_its_reconcile_ends() -> None:
     def reconcile(ctx: Any, _resource: Any) -> Result:
         contexts.append(ctx)
         if len(contexts) > 1:
-            with pytest.raises(EndPass):
+            with pytest.raises(EndReconcile):
                 ensured(contexts[0])
-            with pytest.raises(EndPass):
+            with pytest.raises(EndReconcile):
                 contexts[0].workflows.ensure(key="w", workflow="build", input={})
         return ctx.settled({"seen": len(contexts)})
 
@@ -671,8 +671,8 @@ class SavedMeanwhile(ThreadRunners):
 def test_file_saved_during_a_reconcile_is_not_reported_as_unusable() -> None:
     with gadget(returning(Result(conditions=(condition_true("Ready", "Fine"),)))) as trial:
         runners = SavedMeanwhile(trial.definition, trial.clock)
-        passes = DefinitionPasses(trial._store, trial.clock, runners, runners)
-        (claim,) = trial._store.write(lambda tx: passes.take(tx, 1))
+        passes = DefinitionReconciler(trial._store, trial.clock, runners, runners)
+        (claim,) = trial._store.write(lambda tx: passes.claim_keys(tx, 1))
         passes.run(claim)
         stored = trial.get("g")
         assert stored is not None

@@ -136,7 +136,7 @@ def test_relative_watch_path_is_resolved_in_the_runners_working_directory(
     with a_clock(watch=lambda resource: [resource.spec.path]) as trial:
         trial.apply("c", {"path": "used"})
         trial.run()
-        assert trial._passes.watched == {Ref("clock", "c", "default"): {tmp_path / "used": None}}
+        assert trial._reconciler.watched == {Ref("clock", "c", "default"): {tmp_path / "used": None}}
 
 
 @pytest.mark.req("T53")
@@ -150,9 +150,9 @@ def test_watched_files_are_checked_before_the_reconcile_runs(tmp_path: Path) -> 
     with a_clock(watch=lambda resource: [resource.spec.path]) as trial:
         trial.apply("c", {"path": str(file)})
         trial.run()
-        assert trial._passes.watched == {Ref("clock", "c", "default"): {file: None}}
+        assert trial._reconciler.watched == {Ref("clock", "c", "default"): {file: None}}
     definition = resource_manager("clock", spec=ClockSpec, watch=lambda resource: [resource.spec.path])(reconcile)
     with Trial(definition) as trial:
         trial.apply("c", {"path": str(file)})
         trial.run()
-        assert trial._passes.watched == {Ref("clock", "c", "default"): {file: None}}
+        assert trial._reconciler.watched == {Ref("clock", "c", "default"): {file: None}}

@@ -13,7 +13,7 @@ from rmctl.controllers.definitions.server.fairness import LONG_SECONDS, MAX_IMME
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.names import Ref
 from rmctl.store import queue
-from rmctl.store.queue import Claim
+from rmctl.store.queue import QueueClaim
 from rmctl.store.store import Store
 from rmctl.testing import Clock, Trial
 
@@ -27,7 +27,7 @@ class Line:
         self.clock = Clock()
         self.store = Store.in_memory(self.clock, WATCHES)
         self.turns = RunnerQuota(WORKERS, lambda _: 1.0, self.clock.monotonic)
-        self.ready: list[Claim] = []
+        self.ready: list[QueueClaim] = []
 
     def due(self, kind: str, count: int) -> None:
         for number in range(count):

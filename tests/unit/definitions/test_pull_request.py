@@ -177,7 +177,7 @@ def test_spec_change_does_not_start_a_concurrent_repair(
 
 
 def test_missing_repair_workflow_is_reported(trial: Trial, forge: Remembered) -> None:
-    trial._passes._has_workflow = lambda _name, _project: False
+    trial._reconciler._has_workflow = lambda _name, _project: False
     forge.made = Checks(failed=("test",))
     trial.apply(KEY, SPEC)
     trial.run()

@@ -161,7 +161,7 @@ def test_repair_waits_for_a_running_review(trial: Trial, forge: Remembered) -> N
 
 
 def test_missing_review_workflow_is_reported(trial: Trial) -> None:
-    trial._passes._has_workflow = lambda _name, _project: False
+    trial._reconciler._has_workflow = lambda _name, _project: False
     trial.apply(KEY, REVIEWED)
     trial.run()
     assert told(trial)[0] == "False/NoWorkflow"

@@ -19,7 +19,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, events, queue, resources
 from rmctl.store.errors import ClaimLost
-from rmctl.store.queue import Claim
+from rmctl.store.queue import QueueClaim
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_job_entry, a_pool
 from tests.support.fake_environment import Clocked
@@ -35,7 +35,7 @@ def store(tmp_path: Path) -> Iterator[Store]:
     opened.close()
 
 
-def claimed(store: Store) -> Claim:
+def claimed(store: Store) -> QueueClaim:
     (claim,) = store.write(lambda tx: lease_due(tx, limit=1))
     return claim
 

@@ -14,7 +14,7 @@ from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.effects import EffectWorkers
-from rmctl.controllers.runtime.passes import Passes
+from rmctl.controllers.runtime.reconcile_loop import ReconcileLoop
 from rmctl.resources.names import Ref
 from rmctl.store import effects, queue, resources
 from rmctl.store.store import Store
@@ -41,7 +41,9 @@ class Cycle:
         self.store.write(lambda tx: [queue.remove(tx, key) for key in KEYS])
         fleet = Fleet(self.store)
         fleet.hydrate()
-        self._passes = Passes(self.store, FleetDomain(fleet, clock), clock, {"pool": OneEffect()}, started_at=1000.0)
+        self._passes = ReconcileLoop(
+            self.store, FleetDomain(fleet, clock), clock, {"pool": OneEffect()}, started_at=1000.0
+        )
         self._workers = EffectWorkers(
             self.store, FleetDomain(fleet, clock), clock, InstantDriver(), workers=16, started_at=1000.0
         )

@@ -16,7 +16,7 @@ from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime import outcomes
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.controllers.runtime.effects import EffectWorkers
-from rmctl.controllers.runtime.passes import Passes
+from rmctl.controllers.runtime.reconcile_loop import ReconcileLoop
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import PoolStatus
 from rmctl.resources.names import Ref
@@ -69,7 +69,9 @@ def house(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     store = Store.open(tmp_path, clock, WATCHES)
     fleet = Fleet(store)
     fleet.hydrate()
-    passes = Passes(store, FleetDomain(fleet, clock), clock, {"pool": FailsForOne()}, together=1, started_at=1000.0)
+    passes = ReconcileLoop(
+        store, FleetDomain(fleet, clock), clock, {"pool": FailsForOne()}, max_per_tx=1, started_at=1000.0
+    )
     yield SimpleNamespace(clock=clock, store=store, fleet=fleet, passes=passes)
     store.close()
 
@@ -114,7 +116,7 @@ def test_reconciling_resumes_after_a_failed_transaction(house: Any, monkeypatch:
         return claim(*arguments)
 
     monkeypatch.setattr(queue, "claim", once_broken)
-    monkeypatch.setattr("rmctl.controllers.runtime.passes.WRITE_ERROR_BACKOFF_SECONDS", 0.01)
+    monkeypatch.setattr("rmctl.controllers.runtime.reconcile_loop.WRITE_ERROR_BACKOFF_SECONDS", 0.01)
     house.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     house.store.write(lambda tx: resources.create(tx, GOOD, a_pool()))
     house.passes.start()

@@ -34,10 +34,10 @@ def calls_of_pass(server: SingleThreadedServer, ref: Ref, phase: str) -> int:
         assert resources.get(tx, ref).status.phase == phase
 
     def reconcile() -> None:
-        before = server.passes.ran
+        before = server.passes.reconcile_count
         server.clock.time += 0.02
         server.store.write(lambda tx: queue.enqueue(tx, ref))
-        assert server.passes.ran > before
+        assert server.passes.reconcile_count > before
 
     return calls(reconcile)
 

@@ -66,11 +66,11 @@ def test_only_the_silent_node_is_enqueued_and_only_once(room: Room) -> None:
     room.clock.go(10)
     room.store.write(lambda tx: nodes.heartbeat(tx, "node-b"))
     room.clock.go(4.5)
-    assert (room.hearing.wake_silent_nodes(), room.due()) == ((), [])
+    assert (room.hearing.enqueue_silent_nodes(), room.due()) == ((), [])
     room.clock.go(1)
-    assert (room.hearing.wake_silent_nodes(), room.due()) == (("node-a",), ["node-a"])
+    assert (room.hearing.enqueue_silent_nodes(), room.due()) == (("node-a",), ["node-a"])
     room.clock.go(1)
-    assert room.hearing.wake_silent_nodes() == ()
+    assert room.hearing.enqueue_silent_nodes() == ()
 
 
 def test_nothing_is_written_while_all_nodes_are_responding(room: Room) -> None:
@@ -78,7 +78,7 @@ def test_nothing_is_written_while_all_nodes_are_responding(room: Room) -> None:
     room.clock.go(14)
     with room.store.read() as tx:
         before = queue.list_all(tx)
-    room.hearing.wake_silent_nodes()
+    room.hearing.enqueue_silent_nodes()
     with room.store.read() as tx:
         assert queue.list_all(tx) == before == ()
 
@@ -88,9 +88,9 @@ def test_each_node_uses_the_timeout_it_was_sent(room: Room) -> None:
     room.hear("node-a", told=0.0)
     room.hear("node-b", told=40.0)
     room.clock.go(39.5)
-    assert room.hearing.wake_silent_nodes() == ()
+    assert room.hearing.enqueue_silent_nodes() == ()
     room.clock.go(1)
-    assert room.hearing.wake_silent_nodes() == ("node-b",)
+    assert room.hearing.enqueue_silent_nodes() == ("node-b",)
 
 
 def test_a_disconnected_node_also_times_out(room: Room) -> None:
@@ -98,37 +98,37 @@ def test_a_disconnected_node_also_times_out(room: Room) -> None:
     room.hear("node-a")
     room.store.write(nodes.restart_clocks)
     room.clock.go(15)
-    assert room.hearing.wake_silent_nodes() == ("node-a",)
+    assert room.hearing.enqueue_silent_nodes() == ("node-a",)
 
 
 def test_a_node_without_a_resource_is_not_enqueued(room: Room) -> None:
     room.hear("gone")
     room.clock.go(15)
-    assert (room.hearing.wake_silent_nodes(), room.due()) == (("gone",), [])
+    assert (room.hearing.enqueue_silent_nodes(), room.due()) == (("gone",), [])
 
 
 def test_a_forward_clock_jump_restarts_every_timeout(room: Room) -> None:
     room.hear("node-a")
     room.clock.go(1)
-    room.hearing.wake_silent_nodes()
+    room.hearing.enqueue_silent_nodes()
     room.clock.time += 3600.0
-    assert room.hearing.wake_silent_nodes() == ()
+    assert room.hearing.enqueue_silent_nodes() == ()
     room.clock.go(14)
-    assert room.hearing.wake_silent_nodes() == ()
+    assert room.hearing.enqueue_silent_nodes() == ()
     room.clock.go(1)
-    assert room.hearing.wake_silent_nodes() == ("node-a",)
+    assert room.hearing.enqueue_silent_nodes() == ("node-a",)
 
 
 def test_a_backward_clock_jump_does_not_hide_a_silent_node(room: Room) -> None:
     room.clock.go(3600)
-    room.hearing.wake_silent_nodes()
+    room.hearing.enqueue_silent_nodes()
     room.clock.time -= 3600.0
-    room.hearing.wake_silent_nodes()
+    room.hearing.enqueue_silent_nodes()
     room.hear("node-a")
     room.clock.go(14)
-    assert room.hearing.wake_silent_nodes() == ()
+    assert room.hearing.enqueue_silent_nodes() == ()
     room.clock.go(1)
-    assert room.hearing.wake_silent_nodes() == ("node-a",)
+    assert room.hearing.enqueue_silent_nodes() == ("node-a",)
 
 
 @settings(max_examples=25, deadline=None)
@@ -143,7 +143,7 @@ def test_every_silent_node_is_detected_by_the_next_check(tmp_path_factory, steps
         clock.go(seconds)
         if step == "look":
             silent = {name for name, at in last_heartbeat.items() if at + 15.0 <= clock.now()}
-            assert set(harness.hearing.wake_silent_nodes()) == silent - reported
+            assert set(harness.hearing.enqueue_silent_nodes()) == silent - reported
             reported |= silent
         else:
             harness.hear(step)
@@ -154,10 +154,10 @@ def test_every_silent_node_is_detected_by_the_next_check(tmp_path_factory, steps
 
 def test_a_clock_jump_is_recorded_as_a_pool_event(room: Room) -> None:
     room.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
-    room.hearing.wake_silent_nodes()
+    room.hearing.enqueue_silent_nodes()
     room.clock.time -= 3600
     for _ in range(2):
-        room.hearing.wake_silent_nodes()
+        room.hearing.enqueue_silent_nodes()
     with room.store.read() as tx:
         jumps = [event for event in events.list_for(tx, POOL) if event.type == "ClockChanged"]
     assert [(event.message, event.count) for event in jumps] == [("the clock of the server was set back by 1h", 1)]

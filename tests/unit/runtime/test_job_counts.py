@@ -16,7 +16,7 @@ from benchmarks.floor import measure_floor, recorded
 from benchmarks.one_thread import SingleThreadedServer
 from rmctl.api.agents.instances import ANSWER_SECONDS
 from rmctl.api.agents.messages import Hello, JobFolder
-from rmctl.controllers.runtime.passes import GATHER_SECONDS
+from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import LogTail
 from rmctl.store import changes, nodes, queue, resources
@@ -37,14 +37,18 @@ def test_a_job_costs_four_reconciles_and_few_statements(way: SingleThreadedServe
     statements: list[str] = []
     with way.store.read() as tx:
         revisions = changes.head(tx)
-    reconciles, commits = way.passes.ran, way.store.writer.commits
+    reconciles, commits = way.passes.reconcile_count, way.store.writer.commits
     way.store.writer._connection.driver.set_trace_callback(statements.append)
     way.run(JOBS)
     way.store.writer._connection.driver.set_trace_callback(None)
     with way.store.read() as tx:
         revisions = changes.head(tx) - revisions
     assert way.phases() == {"running": 2 * JOBS}
-    assert (way.store.writer.commits - commits, (way.passes.ran - reconciles) / JOBS, revisions / JOBS) == (3, 4, 13)
+    assert (way.store.writer.commits - commits, (way.passes.reconcile_count - reconciles) / JOBS, revisions / JOBS) == (
+        3,
+        4,
+        13,
+    )
     assert len(statements) / JOBS < 26
     assert not any(statement.startswith("SAVEPOINT") for statement in statements)
 
@@ -67,13 +71,13 @@ def test_hot_paths_use_only_prepared_statements(way: SingleThreadedServer) -> No
 def test_the_reconcile_loop_waits_for_a_batch_only_when_the_queue_is_empty(
     tmp_path: Path, keys: int, passes: int
 ) -> None:
-    with closing(SingleThreadedServer(tmp_path, nodes=0, together=10)) as server:
+    with closing(SingleThreadedServer(tmp_path, nodes=0, max_reconciles_per_tx=10)) as server:
         server.clock.time += 1
-        before = server.passes.ran
+        before = server.passes.reconcile_count
         server.store.write(lambda tx: [queue.enqueue(tx, Ref("pool", f"p{number}")) for number in range(keys)])
         server.clock.time += GATHER_SECONDS / 2
         server.store.write(lambda tx: queue.enqueue(tx, Ref("pool", "late")))
-        assert server.passes.ran - before == passes
+        assert server.passes.reconcile_count - before == passes
 
 
 def test_the_benchmark_baseline_runs_every_per_job_statement() -> None:
@@ -84,9 +88,9 @@ def test_the_benchmark_baseline_runs_every_per_job_statement() -> None:
 def test_a_report_waits_briefly_for_the_start_response(way: SingleThreadedServer, answered: bool) -> None:
     way.create(1)
     way.clock.time += GATHER_SECONDS
-    reconciles = way.passes.ran
+    reconciles = way.passes.reconcile_count
     way.report()
-    assert way.passes.ran == reconciles
+    assert way.passes.reconcile_count == reconciles
     if answered:
         way.store_answers()
     else:
@@ -101,10 +105,10 @@ def test_a_reconnecting_node_costs_no_per_job_statements(way: SingleThreadedServ
         inventory, instances = nodes.facts(tx, "node-0").inventory, nodes.list_instances(tx)
     retained = tuple(JobFolder("default", instance.job, instance.uid) for instance in instances)
     hello = Hello("node-0", "boot", inventory, instances=instances, kept=retained, credential=credential_of("node-0"))
-    reconciles = way.passes.ran
+    reconciles = way.passes.reconcile_count
     with recorded(way.store) as statements:
         welcome = way.facts.hello(hello)
-    assert (welcome.superseded, len(welcome.existing_jobs), way.passes.ran) == ((), JOBS, reconciles)
+    assert (welcome.superseded, len(welcome.existing_jobs), way.passes.reconcile_count) == ((), JOBS, reconciles)
     assert len(statements) <= 10
 
 

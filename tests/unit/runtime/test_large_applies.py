@@ -12,7 +12,7 @@ from rmctl.api.http.problems import translate
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
-from rmctl.controllers.runtime.passes import BULK_EVERY, CLAIM_BATCH_SIZE, GATHER_SECONDS, Passes
+from rmctl.controllers.runtime.reconcile_loop import BULK_EVERY, CLAIM_BATCH_SIZE, GATHER_SECONDS, ReconcileLoop
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
 from rmctl.store.errors import NotFound
@@ -24,7 +24,7 @@ TOGETHER = 2 * CLAIM_BATCH_SIZE
 
 @pytest.fixture
 def server(tmp_path):
-    with closing(SingleThreadedServer(tmp_path, nodes=1, together=TOGETHER)) as server:
+    with closing(SingleThreadedServer(tmp_path, nodes=1, max_reconciles_per_tx=TOGETHER)) as server:
         server.create(BUNDLES)
         yield server
 
@@ -82,7 +82,7 @@ def test_a_large_apply_resumes_after_a_server_restart(server, tmp_path):
     with closing(Store.open(tmp_path, clock, WATCHES)) as store:
         fleet = Fleet(store)
         fleet.hydrate()
-        Passes(
+        ReconcileLoop(
             store,
             FleetDomain(fleet, clock),
             clock,

@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.runtime.decision import Decision
-from rmctl.controllers.runtime.passes import Passes
+from rmctl.controllers.runtime.reconcile_loop import ReconcileLoop
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import PoolStatus
 from rmctl.resources.names import Ref
@@ -55,7 +55,7 @@ def test_losing_the_connection_at_any_call_logs_no_error_and_repeats_nothing(tmp
     with closing(postgres.open_store(postgres.emptied(), tmp_path, clock)) as store, store.publishing:
         fleet = Fleet(store)
         fleet.hydrate()
-        passes = Passes(store, FleetDomain(fleet, clock), clock, {"pool": Controller()}, started_at=clock.now())
+        passes = ReconcileLoop(store, FleetDomain(fleet, clock), clock, {"pool": Controller()}, started_at=clock.now())
 
         def reconcile(tx) -> None:
             tx.buffer.deferring &= deferring

@@ -20,7 +20,7 @@ from rmctl.controllers.runtime.commit import commit
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.effects import EffectWorkers
 from rmctl.controllers.runtime.outcomes import Outcomes, Stopped
-from rmctl.controllers.runtime.passes import Passes
+from rmctl.controllers.runtime.reconcile_loop import ReconcileLoop
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import Pool, PoolStatus
@@ -94,7 +94,7 @@ def world(tmp_path: Path):
     fleet = Fleet(store)
     fleet.hydrate()
     controller = Scripted()
-    passes = Passes(store, FleetDomain(fleet, clock), clock, {"pool": controller}, started_at=1000.0)
+    passes = ReconcileLoop(store, FleetDomain(fleet, clock), clock, {"pool": controller}, started_at=1000.0)
     driver = Driver(store)
     workers = EffectWorkers(store, FleetDomain(fleet, clock), clock, driver, started_at=1000.0)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
@@ -248,7 +248,7 @@ def test_an_omitted_status_is_unchanged_and_none_resets_it(world) -> None:
 
 @pytest.mark.req("T21")
 def test_an_enqueue_during_a_reconcile_is_not_lost(world) -> None:
-    world.controller.decision = lambda _r, _f: Decision(READY, wake=(POOL,))
+    world.controller.decision = lambda _r, _f: Decision(READY, enqueue=(POOL,))
     run(world)
     assert row(world).available_at == 1000.0
 
@@ -358,15 +358,15 @@ def test_requeue_after_is_honored(world) -> None:
 def test_keys_enqueued_by_a_reconcile_run_in_the_same_commit(world) -> None:
     """This includes the reconciled key itself. The per-transaction limit still applies."""
     others = [Ref("pool", name) for name in "abc"]
-    world.controller.decision = lambda pool, _f: Decision(READY, wake=others if pool.ref == POOL else ())
+    world.controller.decision = lambda pool, _f: Decision(READY, enqueue=others if pool.ref == POOL else ())
     world.store.write(lambda tx: [resources.create(tx, ref, a_pool()) for ref in others])
     world.store.write(lambda tx: [queue.remove(tx, ref) for ref in (POOL, *others)])
-    passes = Passes(
+    passes = ReconcileLoop(
         world.store,
         FleetDomain(world.fleet, Standing()),
         Standing(),
         {"pool": world.controller},
-        together=3,
+        max_per_tx=3,
         started_at=1000.0,
     )
     world.store.add_commit_hook(passes)

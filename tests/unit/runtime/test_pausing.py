@@ -13,7 +13,7 @@ from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.effects import EffectWorkers
-from rmctl.controllers.runtime.passes import Passes
+from rmctl.controllers.runtime.reconcile_loop import ReconcileLoop
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.names import Ref
@@ -59,7 +59,7 @@ class House:
         fleet = Fleet(self.store)
         fleet.hydrate()
         self.controllers = {kind: Content(kind) for kind in ("pool", "node", "bundle", "job")}
-        self.passes = Passes(
+        self.passes = ReconcileLoop(
             self.store, FleetDomain(fleet, self.clock), self.clock, self.controllers, started_at=1000.0
         )
         self.store.write(self._fill)

@@ -204,7 +204,7 @@ def test_a_backward_clock_jump_does_not_delay_work(kept: Kept) -> None:
 def test_a_claim_expires_even_if_the_crashed_server_clock_was_ahead(kept: Kept) -> None:
     """The next server, whose clock is correct, does not wait for the old server's delays or leases."""
 
-    def take(tx) -> list[queue.Claim]:
+    def take(tx) -> list[queue.QueueClaim]:
         return list(queue.claim(tx, queue.MAIN, 9, lambda _errors: 1.0, lease=queue.Lease(kept.clock.token)))
 
     kept.store.write(take)

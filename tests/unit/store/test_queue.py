@@ -12,7 +12,7 @@ from rmctl.store import queue
 from rmctl.store.db.tables import queue as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import ClaimLost
-from rmctl.store.queue import Claim, Lease
+from rmctl.store.queue import Lease, QueueClaim
 from rmctl.store.store import Store
 from tests.support.fake_environment import Clocked
 from tests.support.queue_keys import backoff
@@ -24,7 +24,7 @@ def enqueue(store: Store, ref: Ref = KEY, at: float | None = None) -> None:
     store.write(lambda tx: queue.enqueue(tx, ref, at))
 
 
-def claim(store: Store, clock: Clocked, *, lease: float = 120.0, limit: int = 1) -> list[Claim]:
+def claim(store: Store, clock: Clocked, *, lease: float = 120.0, limit: int = 1) -> list[QueueClaim]:
     return store.write(lambda tx: list(queue.claim(tx, queue.DEFINED, limit, backoff, lease=Lease(clock.token, lease))))
 
 
@@ -92,7 +92,7 @@ def test_the_lease_generation_increases_with_each_claim(store: Store, clock: Clo
     assert generations == [1, 2, 3]
 
 
-WRITES: dict[str, Callable[[Tx, Claim], object]] = {
+WRITES: dict[str, Callable[[Tx, QueueClaim], object]] = {
     "hold": queue.check_claim,
     "renew": queue.renew,
     "settle": queue.settle,
@@ -106,7 +106,9 @@ with_each_write = pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
 
 @pytest.mark.req("T19", "T20", "CQ4", "CQ6")
 @with_each_write
-def test_an_expired_claim_writes_nothing(store: Store, clock: Clocked, write: Callable[[Tx, Claim], object]) -> None:
+def test_an_expired_claim_writes_nothing(
+    store: Store, clock: Clocked, write: Callable[[Tx, QueueClaim], object]
+) -> None:
     enqueue(store)
     (held,) = claim(store, clock)
     clock.time = held.expires_at
@@ -117,7 +119,9 @@ def test_an_expired_claim_writes_nothing(store: Store, clock: Clocked, write: Ca
 
 
 @with_each_write
-def test_a_superseded_claim_cannot_write(store: Store, clock: Clocked, write: Callable[[Tx, Claim], object]) -> None:
+def test_a_superseded_claim_cannot_write(
+    store: Store, clock: Clocked, write: Callable[[Tx, QueueClaim], object]
+) -> None:
     """The later claim has not expired, so only its token and its lease generation differ."""
     enqueue(store)
     (first,) = claim(store, clock)
@@ -147,8 +151,8 @@ def test_renewing_extends_the_lease_from_now(store: Store, clock: Clocked) -> No
         pytest.param(queue.release, 0.0, 0.0, 0, id="release"),
         pytest.param(lambda tx, held: queue.requeue(tx, held, 60.0), 60.0, 0.0, 0, id="requeue"),
         pytest.param(lambda tx, held: queue.rerun(tx, held, 60.0), 0.0, 0.0, 0, id="rerun"),
-        pytest.param(lambda tx, held: queue.fail(tx, held, 60.0), 60.0, queue.FAILING_SECONDS, 1, id="fail"),
-        pytest.param(lambda tx, held: queue.fail(tx, held, 0.8), *[queue.FAILING_SECONDS] * 2, 1, id="fail-early"),
+        pytest.param(lambda tx, held: queue.fail(tx, held, 60.0), 60.0, queue.MIN_RETRY_SECONDS, 1, id="fail"),
+        pytest.param(lambda tx, held: queue.fail(tx, held, 0.8), *[queue.MIN_RETRY_SECONDS] * 2, 1, id="fail-early"),
     ],
 )
 @pytest.mark.parametrize("woken", [False, True])
@@ -156,7 +160,7 @@ def test_renewing_extends_the_lease_from_now(store: Store, clock: Clocked) -> No
 def test_an_enqueue_during_a_reconcile_is_never_lost(
     store: Store,
     clock: Clocked,
-    finish: Callable[[Tx, Claim], object],
+    finish: Callable[[Tx, QueueClaim], object],
     delay: float | None,
     delay_if_woken: float,
     errors: int,
@@ -262,12 +266,12 @@ def test_a_key_enqueued_before_its_lease_expired_skips_the_backoff(store: Store,
     enqueue(store)
     clock.time = held.expires_at
     claim(store, clock)
-    assert (row(store).errors, row(store).available_at) == (1, clock.time + queue.FAILING_SECONDS)
+    assert (row(store).errors, row(store).available_at) == (1, clock.time + queue.MIN_RETRY_SECONDS)
 
 
 @pytest.mark.req("T21")
 def test_a_claim_stays_valid_if_finishing_it_is_rolled_back(store: Store) -> None:
-    def fail_and_raise(tx: Tx, held: Claim) -> None:
+    def fail_and_raise(tx: Tx, held: QueueClaim) -> None:
         queue.fail(tx, held, 5.0)
         raise RuntimeError
 

@@ -18,7 +18,7 @@ from benchmarks.one_thread import SteppedEnvironment
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import WATCHES
-from rmctl.controllers.runtime.passes import Passes
+from rmctl.controllers.runtime.reconcile_loop import ReconcileLoop
 from rmctl.resources.kinds.pool import PoolStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, Inventory, NodeFacts
@@ -282,7 +282,7 @@ def test_a_lost_connection_does_not_count_as_a_failed_reconcile(tmp_path, losses
     ):
         fleet = Fleet(store)
         fleet.hydrate()
-        Passes(store, FleetDomain(fleet, clock), clock, {"pool": Losing()}, started_at=clock.time).start()
+        ReconcileLoop(store, FleetDomain(fleet, clock), clock, {"pool": Losing()}, started_at=clock.time).start()
         store.write(lambda tx: resources.create(tx, POOL, a_pool()))
         clock.time += 10
         store.write(lambda _tx: None)

@@ -39,7 +39,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import Failed, InsufficientCapacity, RunAgain
 from rmctl.store.notifications import KeyDue
-from rmctl.store.queue import Claim
+from rmctl.store.queue import QueueClaim
 from rmctl.store.store import Store, notifications_of
 
 log = structlog.get_logger("rmctl.pass")
@@ -57,7 +57,7 @@ POLL_SECONDS = 5.0
 WRITE_ERROR_BACKOFF_SECONDS = 1.0
 
 
-class Passes:
+class ReconcileLoop:
     """Reconciles the keys of built-in kinds one at a time, running as a `CommitHook` in the writer."""
 
     def __init__(
@@ -67,7 +67,7 @@ class Passes:
         environment: Environment,
         controllers: Mapping[str, Controller[Any, Any]],
         *,
-        together: int = MAX_RECONCILES_PER_TX,
+        max_per_tx: int = MAX_RECONCILES_PER_TX,
         gather_seconds: float = 0.0,
         started_at: float,
     ) -> None:
@@ -76,7 +76,7 @@ class Passes:
         self._domain = domain
         self._environment = environment
         self._controllers = controllers
-        self._max_per_tx = together
+        self._max_per_tx = max_per_tx
         self._gather_seconds = gather_seconds
         self.epoch = ClockEpoch(environment, started_at)
         self._writer = RetryingWriter(store, environment)
@@ -91,7 +91,7 @@ class Passes:
         self._signal = environment.signal()
         self._stopping = False
         self._task: Task | None = None
-        self.ran = 0
+        self.reconcile_count = 0
         self._in_bulk = False
         self._bulk_turn = BULK_EVERY
         """The reconcile count at which the bulk lane next takes priority."""
@@ -143,23 +143,23 @@ class Passes:
 
     def _run_next_batch(self, tx: Tx, limit: int, deadline: float) -> int:
         """Run a batch from the next lane. The bulk lane normally goes last, so that work in progress finishes first."""
-        for lane in (queue.MAIN, queue.BULK) if self.ran < self._bulk_turn else (queue.BULK, queue.MAIN):
+        for lane in (queue.MAIN, queue.BULK) if self.reconcile_count < self._bulk_turn else (queue.BULK, queue.MAIN):
             if lane == queue.BULK:
-                self._bulk_turn = self.ran + BULK_EVERY
+                self._bulk_turn = self.reconcile_count + BULK_EVERY
             if count := self._run_batch(tx, lane, limit, deadline):
                 return count
         return 0
 
     def _run_batch(self, tx: Tx, lane: int, limit: int, deadline: float = math.inf) -> int:
         """Reconcile a lane's ready keys until the monotonic `deadline`, and return how many were reconciled."""
-        before, tx.now = self.ran, self._environment.now()
+        before, tx.now = self.reconcile_count, self._environment.now()
         for claim in queue.claim(tx, lane, limit, self._outcomes.backoff):
-            self.ran += 1
+            self.reconcile_count += 1
             self._outcomes.run(claim, partial(self._reconcile, tx, claim), tx)
             tx.now = self._environment.now()
             if self._environment.monotonic() > deadline:
                 break
-        return self.ran - before
+        return self.reconcile_count - before
 
     def committed(self, next_due: float | None) -> None:
         """Let the dispatcher schedule the next transaction."""
@@ -187,7 +187,7 @@ class Passes:
         timer = min(self._trigger.due_at, self._poll_at)
         return max(min(due, timer - now), self._paused_until - now)
 
-    def _reconcile(self, tx: Tx, claim: Claim, fields: LogFields) -> str:
+    def _reconcile(self, tx: Tx, claim: QueueClaim, fields: LogFields) -> str:
         """Reconcile one key and return the outcome. If every attempt lacks capacity, a final decision reports that."""
         controller = self._controllers.get(claim.ref.kind)
         excluded: dict[str, str] = {}
@@ -213,7 +213,7 @@ class Passes:
 
     def _decide(
         self,
-        claim: Claim,
+        claim: QueueClaim,
         controller: Controller[Any, Any] | None,
         excluded: Mapping[str, str],
         conflicts: int,
@@ -235,7 +235,7 @@ class Passes:
         clock_set_at = None if self.epoch.change is None else self.epoch.change.at
         facts = Facts(tx.now, seed, dict(excluded), conflicts, self._domain.seen(), clock_set_at)
         decision = controller.decide(resource, view, facts)
-        return resource, replace(decision, wake=(*decision.wake, *released)) if released else decision
+        return resource, replace(decision, enqueue=(*decision.enqueue, *released)) if released else decision
 
 
 def _describe_wait(resource: Resource[Any, Any], decision: Decision) -> LogFields:

@@ -37,7 +37,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from rmctl.store.errors import ClaimLost
 from rmctl.store.notifications import KeyDue
-from rmctl.store.queue import Claim, Lease
+from rmctl.store.queue import Lease, QueueClaim
 from rmctl.store.store import Store, notifications_of
 
 log = structlog.get_logger("rmctl.pass")
@@ -89,7 +89,7 @@ class DefinitionSource(Protocol):
     def find(self, ref: Ref) -> DefinitionFile: ...
 
 
-class DefinitionPasses:
+class DefinitionReconciler:
     """Reconciles the resources of custom kinds.
 
     Up to `workers` runners work concurrently, plus as many again for long reconciles (see `RunnerQuota`). A reconcile
@@ -116,11 +116,11 @@ class DefinitionPasses:
         self._stopping = False
         self.watched: dict[Ref, dict[Path, tuple[int, int, int] | None]] = {}
         """The files that each resource watches, with their stamps from before its last reconcile."""
-        self._workers: WorkerPool[Claim] = WorkerPool(
+        self._workers: WorkerPool[QueueClaim] = WorkerPool(
             store,
             environment,
             "definition",
-            ClaimSource(self.take, lambda tx: self._quota.next_due(tx, self._workers.ready), _next_due),
+            ClaimSource(self.claim_keys, lambda tx: self._quota.next_due(tx, self._workers.ready), _next_due),
             self._work,
             workers=2 * workers,
             max_claims=workers,
@@ -138,7 +138,7 @@ class DefinitionPasses:
         self._pool.close()
         self._store.write_all([partial(queue.release, claim=claim) for claim in self._workers.stop(timeout)])
 
-    def take(self, tx: Tx, limit: int) -> Sequence[Claim]:
+    def claim_keys(self, tx: Tx, limit: int) -> Sequence[QueueClaim]:
         """Claim ready keys. Claims nothing after `stop`, so that released keys are not claimed again."""
         if self._stopping:
             return ()
@@ -149,11 +149,11 @@ class DefinitionPasses:
             with self._quota.track(claims[0]):
                 self.run(claims[0])
 
-    def run(self, claim: Claim) -> None:
+    def run(self, claim: QueueClaim) -> None:
         """Reconcile a claimed key. A failure is recorded, not raised."""
         self._outcomes.run(claim, partial(self._reconcile, claim))
 
-    def _reconcile(self, claim: Claim, fields: LogFields) -> str:
+    def _reconcile(self, claim: QueueClaim, fields: LogFields) -> str:
         with self._store.read() as tx:
             resource = resources.find(tx, claim.ref)
             paused = None if resource is None else pausing.decide_paused(tx, resource)
@@ -175,7 +175,7 @@ class DefinitionPasses:
         return "requeued"
 
     def _decide(
-        self, claim: Claim, resource: Resource[Any, Any], unfinished: Unfinished, fields: LogFields
+        self, claim: QueueClaim, resource: Resource[Any, Any], unfinished: Unfinished, fields: LogFields
     ) -> Decision | Failure:
         try:
             source, runner = self._take_runner(resource.ref)
@@ -211,7 +211,7 @@ class DefinitionPasses:
                 source = latest
 
     def _run_definition(
-        self, runner: Runner, claim: Claim, broker: EffectBroker, message: Document
+        self, runner: Runner, claim: QueueClaim, broker: EffectBroker, message: Document
     ) -> Answer | Failure:
         """Run the definition and return its validated result. Retires the runner on a protocol error or timeout."""
         try:
@@ -234,7 +234,7 @@ class DefinitionPasses:
             with suppress(ClaimLost):
                 broker.release_unanswered()
 
-    def _serve_requests(self, runner: Runner, claim: Claim, broker: EffectBroker, message: Document) -> Document:
+    def _serve_requests(self, runner: Runner, claim: QueueClaim, broker: EffectBroker, message: Document) -> Document:
         """Serve the runner's requests, renewing the claim as needed, until it sends its result.
 
         Raises ConnectionClosed, or ExpectedFailure if the deadline is exceeded.
@@ -313,7 +313,7 @@ def reconcile_message(resource: Resource[Any, Any], unfinished: Unfinished) -> D
     return {"do": "reconcile", "resource": document, "open": unfinished.effects, "runs": unfinished.runs}
 
 
-def commit_and_cancel_runs(tx: Tx, claim: Claim, resource: Resource[Any, Any], decision: Decision) -> None:
+def commit_and_cancel_runs(tx: Tx, claim: QueueClaim, resource: Resource[Any, Any], decision: Decision) -> None:
     """Like `commit`, but also cancel a deleted resource's runs, except cleanup runs started after the deletion."""
     if resource.deletion_timestamp is not None:
         for run in workflow_runs.list_of(tx, resource.uid):
