@@ -45,7 +45,7 @@ from rmctl.agent.tasks import supervised
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import instance_to_wire
 from rmctl.resources.names import label_problem
-from rmctl.resources.quantities import plain
+from rmctl.resources.quantities import format_milli
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.version import VERSION
 
@@ -283,7 +283,7 @@ class Agent:
         self._announced = True
         fields = [
             self._settings.node,
-            f"{plain(self._inventory.capacity_milli)} vcpu",
+            f"{format_milli(self._inventory.capacity_milli)} vcpu",
             self._settings.zone,
             self._settings.address,
             *self._settings.capabilities,

@@ -15,7 +15,7 @@ from rmctl.cli.errors import CliError, UsageError
 from rmctl.cli.flags import LONG, SHORT
 from rmctl.cli.output.terminal import out, safe
 from rmctl.cli.views.wire import namespace
-from rmctl.resources.names import shown
+from rmctl.resources.names import display_ref
 
 BASH = """\
 _rmctl() {
@@ -149,7 +149,7 @@ def _names(session: Session, kind: KindName, *, bare: bool) -> Iterator[str]:
     from rmctl.cli.client.fetching import fetch_all
 
     for item in fetch_all(session, kind).items:
-        name = shown(kind.name, str(item["metadata"]["name"]))
+        name = display_ref(kind.name, str(item["metadata"]["name"]))
         yield name.partition("/")[2] if bare else name
 
 

@@ -15,7 +15,7 @@ from rmctl.cli.client.contexts import contexts_file
 from rmctl.cli.client.session import Session
 from rmctl.cli.views.wire import parse_timestamp
 from rmctl.resources.durations import format_duration
-from rmctl.resources.quantities import size_of
+from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.version import is_older
 
@@ -49,7 +49,7 @@ def database(facts: dict[str, Any]) -> Iterator[Finding]:
         return
     limit, size = int(facts.get("logLimitBytes") or 64 * MIB), int(facts.get("logBytes") or 0)
     state = "ok" if size <= limit else "warn"
-    yield Finding(state, "log", f"{size_of(size)} (limit {size_of(limit)})")
+    yield Finding(state, "log", f"{format_bytes(size)} (limit {format_bytes(limit)})")
     behind = int(facts.get("logFrames") or 0) - int(facts.get("logFramesDone") or 0)
     pinned = f"a long-running read is pinning {behind} pages in the log" if behind else "no long-running reads"
     yield Finding("warn" if behind > MAX_PINNED_FRAMES else "ok", "readers", pinned)
@@ -65,7 +65,7 @@ def database(facts: dict[str, Any]) -> Iterator[Finding]:
 
 
 def _postgres(facts: dict[str, Any]) -> Iterator[Finding]:
-    size = size_of(int(facts["databaseBytes"]))
+    size = format_bytes(int(facts["databaseBytes"]))
     yield Finding("ok", "store", f"{facts['store']}, {size}, PostgreSQL {facts['postgresql']}")
     lost = [server["name"] for server in facts["servers"] if server["state"] == "lost"]
     running = f"{len(facts['servers']) - len(lost)} running"
@@ -95,7 +95,7 @@ def _backup(facts: dict[str, Any]) -> Finding:
 
 
 def _disk(free: int, size: int) -> Finding:
-    message = f"{size_of(free)} free; the database uses {size_of(size)}"
+    message = f"{format_bytes(free)} free; the database uses {format_bytes(size)}"
     return Finding(
         "FAIL" if free < MIN_DISK_BYTES else "warn" if free < max(LOW_DISK_BYTES, 2 * size) else "ok", "disk", message
     )

@@ -13,7 +13,7 @@ from rmctl.cli.errors import ServerRefused
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.views.wire import Document, metadata, namespace, spec, title
 from rmctl.resources.canonical_json import without
-from rmctl.resources.defaults import DEFAULT_REQUIREMENTS, over_template, pool_of, service_entry
+from rmctl.resources.defaults import DEFAULT_REQUIREMENTS, merge_with_template, pool_of, service_entry
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_entry import JobEntry, PartialRequirements
 from rmctl.resources.kinds.node_service import PROJECT
@@ -142,7 +142,7 @@ def _fill_unset(rows: list[Row], replacement: Row) -> list[Row]:
 
 def _merged_entry(entry: Document, template: Document) -> Document:
     """Merge an entry with its template and with all the defaults that its jobs receive."""
-    merged = over_template(entry, without(template, "images"))
+    merged = merge_with_template(entry, without(template, "images"))
     defaulted = JobEntry.model_validate(merged).model_dump(mode="json", by_alias=True)
     defaults = PartialRequirements.defaults() | ({"essential": False} if defaulted["count"] > 1 else {})
     return {
@@ -154,7 +154,7 @@ def _merged_entry(entry: Document, template: Document) -> Document:
 def _inherited(root: str, entry: Document, template: Document) -> set[str]:
     """Return the paths of the values that an entry inherits from its template."""
     own = {path for path, _ in leaves(entry, root)}
-    return {path for path, _ in leaves(over_template(entry, template), root)} - own
+    return {path for path, _ in leaves(merge_with_template(entry, template), root)} - own
 
 
 def _entry_source(root: str, explicit: Document, inherited: set[str], template: str) -> Callable[[str], str]:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from rmctl.cli.errors import CliError
 from rmctl.cli.output.formats import emit_json
 from rmctl.cli.output.terminal import print_info
-from rmctl.resources.names import wire_of
+from rmctl.resources.names import to_wire_name
 
 MAX_LINES = 20
 
@@ -30,7 +30,7 @@ def restore_keys(error: CliError, keys: Iterable[str]) -> None:
     """Replace key digests in an error message with the keys. The server knows custom resources only by digest."""
     for key in keys:
         if key and key.isprintable():
-            error.message = error.message.replace(wire_of(key), key)
+            error.message = error.message.replace(to_wire_name(key), key)
 
 
 def wants_json(args: Sequence[str]) -> bool:

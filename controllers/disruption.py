@@ -21,7 +21,7 @@ from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import DisruptionCause, Job
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.kinds.node_service import NodeService
-from rmctl.resources.names import people
+from rmctl.resources.names import job_display_name
 
 PERMIT_TIMEOUT_SECONDS = 600.0
 """The default for owners that do not set `update.readyTimeoutSeconds`."""
@@ -141,7 +141,7 @@ def move_request(
 
     def strategy(member: Job) -> Strategy:
         move = member.status.move
-        return (chosen(member) or member.spec.migration_strategy) if move is None or move.over else move.strategy
+        return (chosen(member) or member.spec.migration_strategy) if move is None or move.is_finished else move.strategy
 
     return Request("move", urgency, overlap="stopThenStart" not in map(strategy, (job, *co_located(job, siblings))))
 
@@ -186,7 +186,7 @@ def co_located(job: Job, siblings: Sequence[Job]) -> list[Job]:
 
 def urgency_of_drain(drain: Drain, now: float) -> Urgency:
     """Return the drain's current urgency. An interruption counts as a forced drain."""
-    if not drain.runs or not (drain.spec.force or drain.status.force):
+    if not drain.is_active or not (drain.spec.force or drain.status.force):
         return Urgency.NORMAL
     immediate_at = drain_escalates_at(drain)
     return Urgency.IMMEDIATE if immediate_at is not None and now >= immediate_at else Urgency.FORCED
@@ -213,7 +213,7 @@ ACTIVITY: dict[DisruptionCause, str] = {
 
 def explain(wait: Wait, cause: DisruptionCause) -> str:
     """Describe what the job is waiting for and how to proceed. The caller prefixes this with "is waiting: "."""
-    name, permit = people(wait.job.name), wait.job.status.disruption
+    name, permit = job_display_name(wait.job.name), wait.job.status.disruption
     match wait.reason:
         case "RunningToCompletion":
             return f"{name} is running to completion; run `rmctl stop {name} --now` to end it"

@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 
 from rmctl.controllers.members import member_document, probe_problem
 from rmctl.resources.canonical_json import Document, digest_of, fingerprint, without
-from rmctl.resources.defaults import over_template, with_defaults
+from rmctl.resources.defaults import merge_with_template, with_defaults
 from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_entry import GivenWork, JobEntry, host_port, member_name
-from rmctl.resources.kinds.job_files import JobFile, each_field, filled_texts, nesting_problem, stored
+from rmctl.resources.kinds.job_files import JobFile, each_field, filled_texts, nesting_problem, to_job_file
 from rmctl.resources.kinds.job_references import READY, JobReference, job_references
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.labels import SCHEDULE_LABEL, USES_OTHERS, uses_label
@@ -178,7 +178,7 @@ def needs_new_instance(current: JobSpec, desired: JobSpec, run: str = "") -> boo
 def _merged(entry: JobEntry, template: TemplateSpec | None) -> Document:
     """Merge an entry over its template, adding default requirements, the image list and the file digests."""
     inherited = {} if template is None else _explicit_fields(template, _template(entry))
-    document = with_defaults(over_template(without(_explicit_fields(entry), *ENTRY_ONLY_FIELDS), inherited))
+    document = with_defaults(merge_with_template(without(_explicit_fields(entry), *ENTRY_ONLY_FIELDS), inherited))
     images = [*inherited.get("images", ()), *filter(None, [document.get("image")])]
     return {**document, **({"images": list(dict.fromkeys(images))} if images else {})}
 
@@ -186,7 +186,7 @@ def _merged(entry: JobEntry, template: TemplateSpec | None) -> Document:
 def _explicit_fields(work: GivenWork, template: str | None = None) -> Document:
     """Return the fields that an entry or template sets explicitly, with files converted to their stored form."""
     document = work.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True, exclude={"files"})
-    files = {path: _file_document(stored(source, template)) for path, source in work.files.items()}
+    files = {path: _file_document(to_job_file(source, template)) for path, source in work.files.items()}
     return {**document, **({"files": files} if files else {})}
 
 

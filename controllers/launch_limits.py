@@ -13,7 +13,7 @@ from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds.job import Job, JobStatus, Refusal
 from rmctl.resources.kinds.node import InstanceDescription
 from rmctl.resources.kinds.pool import Pool, Tier
-from rmctl.resources.names import people
+from rmctl.resources.names import job_display_name
 
 NOT_ON_DISK = {"subnets", "tags", "labels", "capacity_reservation"}
 """The launch settings that do not affect what an instance can run."""
@@ -30,7 +30,7 @@ def closed_tiers(job: Job, status: JobStatus, pool: Pool, supply: Supply, now: f
     return {
         tier.name: (
             f"{refusal.node}, a new instance with the same image, rejected the job ({refusal.reason}); "
-            f"fix the job or the tier's `machine`, or retry with `rmctl restart {people(job.name)}`"
+            f"fix the job or the tier's `machine`, or retry with `rmctl restart {job_display_name(job.name)}`"
         )
         for tier in (elastic if refusals else ())
         if (refusal := refusals.get(_image_of(tier, supply))) is not None
@@ -46,7 +46,7 @@ def hourly_limit(job: Job, status: JobStatus, pool: Pool, now: float) -> str:
     instances = counted(len(used), "instance")
     return (
         f"the job has used up {instances} within an hour, and pool {pool.name} has machinesPerJobPerHour {limit}; "
-        f"run `rmctl restart {people(job.name)}` to reset the count"
+        f"run `rmctl restart {job_display_name(job.name)}` to reset the count"
     )
 
 

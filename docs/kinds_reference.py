@@ -10,7 +10,7 @@ from pathlib import Path
 from rmctl.api.http.openapi.schemas import schemas
 from rmctl.cli.client.schemas import SchemaSet, built_in_schemas
 from rmctl.cli.commands.explain import field_rows, unwrap_schema
-from rmctl.resources.kind import Shape
+from rmctl.resources.kind import KindSchema
 from rmctl.resources.registry import BUILT_IN, KINDS
 
 FOLDER = Path(__file__).resolve().parent / "kinds"
@@ -48,7 +48,7 @@ def models_of(kind: str) -> SchemaSet:
         return built_in_schemas()
     loaded = runpy.run_path(str(SHIPPED / f"{kind}.resource_manager.py"))
     parts = {part: loaded[kind.title().replace("-", "") + part.title()] for part in ("spec", "status")}
-    return SchemaSet(schemas(Shape(kind, "", {part: model.model_json_schema() for part, model in parts.items()})))
+    return SchemaSet(schemas(KindSchema(kind, "", {part: model.model_json_schema() for part, model in parts.items()})))
 
 
 def table(kind: str, part: str) -> str:

@@ -19,7 +19,7 @@ from rmctl.placement.plugins.interface import PluginRun
 from rmctl.placement.plugins.sandbox import PluginFailed, Unanswered
 from rmctl.placement.request import Request
 from rmctl.placement.wording import no_nvlink_set, rejected_by, short_of
-from rmctl.resources.quantities import plain
+from rmctl.resources.quantities import format_milli
 
 NO_DEVICES = DeviceVerdict()
 
@@ -103,7 +103,7 @@ def _validate_picks(board: NodeDevices, want: DeviceRequest, picks: dict[int, tu
 
 
 def _no_devices(ask: Ask) -> str:
-    return short_of(f"0 {ask.kind}", str(ask.count) if ask.units == WHOLE else plain(ask.units))
+    return short_of(f"0 {ask.kind}", str(ask.count) if ask.units == WHOLE else format_milli(ask.units))
 
 
 def granted_devices(

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 
 from rmctl.placement.amounts import RESOURCES, Amounts
-from rmctl.resources.quantities import plain
+from rmctl.resources.quantities import format_milli
 
 MAX_LISTED_REASONS = 5
 PLURAL_VERBS = {"has": "have", "is": "are", "lacks": "lack"}
@@ -44,7 +44,7 @@ def shortage(free: Amounts, requested: Amounts) -> str | None:
     """Describe the first insufficient resource, or return None if the request fits."""
     for resource, have, want in zip(RESOURCES, free, requested, strict=True):
         if want and have < want:
-            return short_of(amount(resource, max(have, 0)), plain(want) if resource == "vcpu" else str(want))
+            return short_of(amount(resource, max(have, 0)), format_milli(want) if resource == "vcpu" else str(want))
     return None
 
 
@@ -63,7 +63,7 @@ def amount(resource: str, number: int) -> str:
     """Format an amount with its unit: `2.5 vcpu`, `1 core`, `64 MiB of memory`."""
     match resource:
         case "vcpu":
-            return f"{plain(number)} vcpu"
+            return f"{format_milli(number)} vcpu"
         case "cores":
             return "1 core" if number == 1 else f"{number} cores"
         case _:

@@ -23,7 +23,7 @@ def pool_of(kind: str, spec: Mapping[str, Any]) -> str:
     return pool if isinstance(pool, str) else DEFAULT_POOL if has_default else ""
 
 
-def over_template(entry: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
+def merge_with_template(entry: Mapping[str, Any], template: Mapping[str, Any]) -> dict[str, Any]:
     """Merge a job entry over its template, without applying defaults.
 
     Each field in the entry replaces the template's field entirely, with two exceptions: `env` and `files` are merged by

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-WORDS = "is being deleted"
+DELETING_PREFIX = "is being deleted"
 CAUSES = frozenset(
     {"Deleting", "ReconcileFailed", "NoDefinition", "DefinitionUnusable", "EffectUnknown", "EffectDeferred"}
 )
@@ -13,12 +13,12 @@ CAUSES = frozenset(
 
 def progress(detail: str = "") -> str:
     """Return the Ready message for a resource that is being deleted."""
-    return f"{WORDS}: {detail}" if detail else WORDS
+    return f"{DELETING_PREFIX}: {detail}" if detail else DELETING_PREFIX
 
 
 def clause(since: str, message: str, finalizers: Sequence[str]) -> str:
     """Describe a deletion: when it started, the controller's Ready message, and the remaining finalizers."""
-    detail = message.removeprefix(WORDS).lstrip(": ")
+    detail = message.removeprefix(DELETING_PREFIX).lstrip(": ")
     pending = f"waiting for {', '.join(finalizers)}" if finalizers else ""
     details = "; ".join(filter(None, (detail, pending)))
-    return f"{WORDS} since {since}" + (f": {details}" if details else "")
+    return f"{DELETING_PREFIX} since {since}" + (f": {details}" if details else "")

@@ -8,7 +8,7 @@ from functools import lru_cache
 
 MAX_TIMESTAMP = 253402214400.0
 """9999-12-31T00:00:00Z. Later times cannot be written as RFC 3339 in every time zone."""
-OUTSIDE = "must be between 1970-01-01T00:00:00Z and 9999-12-31T00:00:00Z"
+OUT_OF_RANGE = "must be between 1970-01-01T00:00:00Z and 9999-12-31T00:00:00Z"
 
 
 @lru_cache(1024)
@@ -55,7 +55,7 @@ def instant(value: object) -> float:
     if isinstance(value, bool) or not isinstance(value, int | float):
         return timestamp(value)
     if not 0 <= value <= MAX_TIMESTAMP:
-        raise ValueError(OUTSIDE)
+        raise ValueError(OUT_OF_RANGE)
     return float(value)
 
 
@@ -77,7 +77,7 @@ def _parsed(text: str) -> float:
     try:
         seconds = parsed.timestamp()
     except (OverflowError, ValueError):
-        raise ValueError(OUTSIDE) from None
+        raise ValueError(OUT_OF_RANGE) from None
     if not 0 <= seconds <= MAX_TIMESTAMP:
-        raise ValueError(OUTSIDE)
+        raise ValueError(OUT_OF_RANGE)
     return seconds

@@ -97,7 +97,7 @@ class Kind:
 
 
 @dataclass(frozen=True)
-class Shape:
+class KindSchema:
     """The JSON Schemas for a custom kind's spec and status. Equal digests imply equal schemas."""
 
     kind: str

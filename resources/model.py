@@ -93,7 +93,7 @@ def updated(value: F, /, **fields: Any) -> F:
     return value.model_copy(update=fields)
 
 
-def spelled(value: object) -> str:
+def describe_type(value: object) -> str:
     """Describe a value for an error message: its JSON type, or the value itself if it is a number."""
     match value:
         case None:
@@ -114,7 +114,7 @@ def spelled(value: object) -> str:
 
 def quoted(value: object) -> str:
     """Format a value for an error message: strings are quoted, numbers shown as is, and others named by type."""
-    return f'"{printable(value)}"' if isinstance(value, str) else spelled(value)
+    return f'"{printable(value)}"' if isinstance(value, str) else describe_type(value)
 
 
 def printable(text: str, limit: int = 80) -> str:
@@ -142,6 +142,6 @@ class BrokenRule(NamedTuple):
     """A failed cross-field rule. `field` is relative to the spec, as in `tiers[1].name`. Only `code` is stable."""
 
     field: str
-    words: str
+    message: str
     code: str = ""
     missing: bool = False

@@ -72,7 +72,7 @@ class JobKey(NamedTuple):
         return f"{self.bundle}.{self.role}.{self.job}"
 
     @property
-    def people(self) -> str:
+    def display_name(self) -> str:
         return f"{self.bundle}/{self.role}/{self.job}"
 
 
@@ -107,7 +107,7 @@ def key_problem(key: str) -> str | None:
     return "control characters are not allowed" if any(ord(c) < 32 or 127 <= ord(c) < 160 for c in key) else None
 
 
-def wire_of(key: str) -> str:
+def to_wire_name(key: str) -> str:
     """Return a key's name in URLs: the key itself if it is a valid name, otherwise `x-` plus a digest prefix."""
     if len(key) <= MAX_SUBDOMAIN and SUBDOMAIN.fullmatch(key):
         return key
@@ -116,16 +116,16 @@ def wire_of(key: str) -> str:
     return f"x-{hashlib.sha256(key.encode()).hexdigest()[:16]}"
 
 
-def people(job: str) -> str:
+def job_display_name(job: str) -> str:
     """Convert a job's wire name to its display form, such as `ch-1/primary/encode`."""
     key = job_key(job)
-    return job if key is None else key.people
+    return job if key is None else key.display_name
 
 
-def shown(kind: str, name: str) -> str:
+def display_ref(kind: str, name: str) -> str:
     """Return `kind/name` in display form, which can be pasted into another command."""
     key = job_key(name) if kind == "job" else None
-    return f"{kind}/{key.people if key else name}"
+    return f"{kind}/{key.display_name if key else name}"
 
 
 class Ref(NamedTuple):
@@ -136,7 +136,7 @@ class Ref(NamedTuple):
     project: str = ""
 
     def __str__(self) -> str:
-        return shown(self.kind, self.name)
+        return display_ref(self.kind, self.name)
 
 
 def job_ref(name: str, project: str = "default") -> Ref:

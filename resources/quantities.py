@@ -25,7 +25,7 @@ def scaled_down(total_milli: int, ratio: float) -> int:
     return int((Decimal(total_milli) * Decimal(repr(ratio))).to_integral_value(ROUND_FLOOR))
 
 
-def plain(amount_milli: int) -> str:
+def format_milli(amount_milli: int) -> str:
     """Format thousandths as a decimal: 1500 as `1.5`, and 2000 as `2`."""
     whole, rest = divmod(abs(amount_milli), 1000)
     sign = "-" if amount_milli < 0 else ""
@@ -37,7 +37,7 @@ def format_number(value: object) -> str:
     return f"{round(value, 3):g}" if isinstance(value, int | float) and not isinstance(value, bool) else "0"
 
 
-def size_of(count: int) -> str:
+def format_bytes(count: int) -> str:
     """Format a byte count, such as `312.0 KiB` or `38.4 MiB`."""
     amount = count / KIB
     for unit in SIZE_UNITS[:-1]:

@@ -57,9 +57,9 @@ BY_PLURAL = {kind.plural: kind for kind in KINDS}
 DEFINED_ORDER = 90
 SHORT = {"pull-request": ("pr",)}
 """Short names for the kinds that rmctl ships as definition files."""
-SEEKERS: list[Callable[[], None]] = []
+DEFINITION_SCANNERS: list[Callable[[], None]] = []
 """Callbacks that scan for new definition files. Registered only in a server."""
-PLACES: list[Callable[[], Iterable[Path]]] = []
+DEFINITION_DIRECTORY_LISTERS: list[Callable[[], Iterable[Path]]] = []
 """Callbacks that list the definition directories."""
 SHADOWED: set[str] = set()
 """The built-in kinds that are shadowed by a definition file. Populated only in a server."""
@@ -115,7 +115,7 @@ def kind_of_plural(plural: str) -> Kind | None:
 
 def search_definitions() -> None:
     """Scan for new definition files."""
-    for scan in SEEKERS:
+    for scan in DEFINITION_SCANNERS:
         scan()
 
 

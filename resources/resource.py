@@ -41,7 +41,7 @@ class Status(Frozen):
     """The resource's conditions. Every kind reports `Ready`."""
 
 
-class Kept(Enum):
+class Unchanged(Enum):
     """A sentinel that leaves the stored status unchanged."""
 
     STATUS = "kept"

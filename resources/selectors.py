@@ -31,9 +31,9 @@ Dialect = Literal["labels", "devices"]
 WORD = re.compile(r"[^\s,()=!<>\"]+")
 """A key or an unquoted value."""
 QUOTED = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
-WHOLE = re.compile(r"-?[0-9]{1,18}", re.ASCII)
+INTEGER = re.compile(r"-?[0-9]{1,18}", re.ASCII)
 FIELD_TERM = re.compile(r"\s*+([^=!\s]++)\s*+(!=|==?)\s*+(\S*+)\s*+")
-ANOTHER = re.compile(r",\s*-?[0-9]+\s*(,|$)", re.ASCII)
+EXTRA_NUMBER = re.compile(r",\s*-?[0-9]+\s*(,|$)", re.ASCII)
 
 
 class SelectorError(ValueError):
@@ -68,9 +68,9 @@ class Expression:
             case "DoesNotExist":
                 return value is None
             case "In":
-                return value is not None and spelling(value) in self.values
+                return value is not None and to_comparable_string(value) in self.values
             case "NotIn":
-                return value is None or spelling(value) not in self.values
+                return value is None or to_comparable_string(value) not in self.values
         actual = number(value)
         if actual is None:
             return False
@@ -108,7 +108,7 @@ class Selector:
 ANYTHING = Selector()
 
 
-def spelling(value: Scalar) -> str:
+def to_comparable_string(value: Scalar) -> str:
     """Stringify a value for In and NotIn: strings as is, whole floats as integers, and anything else as JSON."""
     if isinstance(value, str):
         return value
@@ -154,7 +154,7 @@ def valid_expression(key: str, operator: Operator, values: Iterable[Any]) -> Exp
         case "In" | "NotIn":
             if not operands:
                 raise ValueError("expected at least one value")
-            return Expression(key, operator, tuple(map(spelling, operands)))
+            return Expression(key, operator, tuple(map(to_comparable_string, operands)))
     if len(operands) != 1 or number(operands[0]) is None:
         raise ValueError(f"{operator} takes exactly one number")
     bound = _as_number(operands[0])
@@ -163,7 +163,7 @@ def valid_expression(key: str, operator: Operator, values: Iterable[Any]) -> Exp
     return Expression(key, operator, (bound,))
 
 
-def formatted(selector: Selector) -> str:
+def format_selector(selector: Selector) -> str:
     """Format a selector as shorthand that parses back to an equal selector."""
     return ", ".join(map(_shorthand, selector.expressions))
 
@@ -211,7 +211,7 @@ def _shorthand(expression: Expression) -> str:
 
 def _quoted(value: str | float) -> str:
     if not isinstance(value, str):
-        return spelling(value)
+        return to_comparable_string(value)
     if WORD.fullmatch(value):
         return value
     return '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"'
@@ -373,7 +373,7 @@ def _read_number(reader: _TokenReader, sign: str) -> str:
     start = reader.column
     word = reader.word()
     rest = reader.text[reader.at :].lstrip()
-    if ANOTHER.match(rest) or (not reader.devices and not WHOLE.fullmatch(word)):
+    if EXTRA_NUMBER.match(rest) or (not reader.devices and not INTEGER.fullmatch(word)):
         raise SelectorError(start, f"{sign} takes exactly one number")
     return word
 

@@ -12,9 +12,9 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.documents.text import step
+from rmctl.resources.documents.text import join_path
 from rmctl.resources.errors import InvalidField
-from rmctl.resources.model import quoted, spelled
+from rmctl.resources.model import describe_type, quoted
 from rmctl.resources.names import LABEL_RULE
 from rmctl.resources.resource import Spec
 
@@ -68,9 +68,9 @@ def parse(model: type[M], document: object, *, path: str = "spec", by_name: bool
     Unless `by_name` is False, fields may also use their Python names: `job_name` for `jobName`.
     """
     if not isinstance(document, dict):
-        raise Invalid([FieldError(path, f"expected an object, got {spelled(document)}")])
+        raise Invalid([FieldError(path, f"expected an object, got {describe_type(document)}")])
     broken = model.broken_rules(document) if issubclass(model, Spec) else ()
-    rules = [FieldError(f"{path}.{rule.field}", rule.words, code=rule.code, missing=rule.missing) for rule in broken]
+    rules = [FieldError(f"{path}.{rule.field}", rule.message, code=rule.code, missing=rule.missing) for rule in broken]
     try:
         parsed = model.model_validate(document, by_name=by_name)
     except ValidationError as error:
@@ -124,7 +124,7 @@ UNITS = {
     "Seconds": "of seconds, such as 30",
 }
 """Unit hints for numeric fields, keyed by field name suffix."""
-PLAIN = ("a number", "an integer", "true or false")
+SAFE_TO_ECHO = ("a number", "an integer", "true or false")
 """Types whose fields never hold secrets, so an invalid value is safe to echo in a message."""
 _COMPOSE_FIELDS = {
     "entrypoint": "container.entrypoint",
@@ -202,7 +202,7 @@ def _fields(error: ErrorDetails, document: Any) -> list[int | str]:
 
 def _joined(path: str, fields: Iterable[int | str]) -> str:
     for field in fields:
-        path = step(path, field)
+        path = join_path(path, field)
     return path
 
 
@@ -221,10 +221,10 @@ def _type_error(path: str, expected: str, value: object) -> FieldError:
 
 def _described(path: str, expected: str, value: object) -> str:
     """Describe a value by its type, and include the value itself unless it may hold a secret."""
-    is_safe = expected in PLAIN or (expected == "a list" and not path.endswith((".command", ".exec")))
+    is_safe = expected in SAFE_TO_ECHO or (expected == "a list" and not path.endswith((".command", ".exec")))
     if isinstance(value, bool) and is_safe:
         return f"boolean {str(value).lower()}"
-    return f"string {quoted(value)}" if isinstance(value, str) and is_safe else spelled(value)
+    return f"string {quoted(value)}" if isinstance(value, str) and is_safe else describe_type(value)
 
 
 def _limit_message(kind: str, context: Mapping[str, Any], value: object) -> str:
@@ -234,7 +234,7 @@ def _limit_message(kind: str, context: Mapping[str, Any], value: object) -> str:
         case str() | list() | tuple() | dict():
             return f"{message}, got {len(value)}" if value else message
         case _:
-            return f"{message}, got {spelled(value)}"
+            return f"{message}, got {describe_type(value)}"
 
 
 def _limit_code(path: str, kind: str) -> str:
@@ -301,7 +301,7 @@ def _choice_error(path: str, value: object, expected: str) -> FieldError:
     choices = [word.strip().strip("'") for word in expected.replace(" or ", ", ").split(",")]
     listed = ", ".join(choices)
     if not isinstance(value, str):
-        return FieldError(path, f"expected one of {listed}, got {spelled(value)}")
+        return FieldError(path, f"expected one of {listed}, got {describe_type(value)}")
     matches = difflib.get_close_matches(value, choices, n=1, cutoff=0.5)
     guess = f" (did you mean {matches[0]}?)" if matches else ""
     return FieldError(path, f'"{value}" is not one of {listed}{guess}')

@@ -14,7 +14,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import (
     CANCELLED,
     INVALID_SPEC,
-    LACKING,
+    NODE_SPECIFIC_ERRORS,
     STOPPED_FIRST,
     Absent,
     Answer,
@@ -85,7 +85,7 @@ _refused_starts = prepared(
         table.c.kind == "StartJob",
         table.c.code != CANCELLED,
         table.c.code != INVALID_SPEC,
-        *(table.c.code != code for code in LACKING),
+        *(table.c.code != code for code in NODE_SPECIFIC_ERRORS),
         table.c.code != STOPPED_FIRST,
         table.c.completed_at > bindparam("since"),
     )
@@ -161,7 +161,7 @@ def record(tx: Tx, owner: Resource[Any, Any], effect: Effect) -> EffectRecord:
     )
     if EFFECTS.insert(tx, _insert, row_of(new), new):
         tx.notify(EffectDue(effect.provider, tx.now))
-        events.add_new(tx, owner.ref, owner.uid, Event("EffectPending", new.words))
+        events.add_new(tx, owner.ref, owner.uid, Event("EffectPending", new.description))
         return new
     existing = find(tx, owner.uid, effect.key)
     assert existing is not None
@@ -207,7 +207,7 @@ def refused_starts(tx: Tx, target: str, since: float) -> tuple[EffectRecord, ...
 
 def owners_of_lacking_starts(tx: Tx, target: str, since: float) -> tuple[str, ...]:
     """Return the UIDs of jobs that a node has rejected after `since` because it lacks something that they need."""
-    refused = (table.c.target == target, table.c.state == "rejected", table.c.code.in_(LACKING))
+    refused = (table.c.target == target, table.c.state == "rejected", table.c.code.in_(NODE_SPECIFIC_ERRORS))
     owners = select(table.c.uid).where(*refused, table.c.completed_at > since).distinct().order_by(table.c.uid)
     return tuple(tx.execute(owners).scalars())
 

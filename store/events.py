@@ -12,7 +12,7 @@ from sqlalchemy import ColumnElement, Row, and_, bindparam, case, delete, func, 
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.names import Ref, shown
+from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.event import AUDIT, Event, Severity
 from rmctl.store import changes
 from rmctl.store.db.cached_table import CachedTable
@@ -183,7 +183,7 @@ def _append(
     at = rfc3339(tx.now)
     first_at = at if first == tx.now else rfc3339(first)
     about, kind, name, message, event_type = map(
-        encode_basestring, (shown(ref.kind, ref.name), ref.kind, ref.name, event.message, event.type)
+        encode_basestring, (display_ref(ref.kind, ref.name), ref.kind, ref.name, event.message, event.type)
     )
     text = (
         f'{{"count":{count},"firstAt":"{first_at}","for":{about},"kind":{kind},"lastAt":"{at}","message":{message},'

@@ -12,7 +12,7 @@ from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.registry import BUILT_IN
-from rmctl.resources.resource import Kept, Spec, Status
+from rmctl.resources.resource import Spec, Status, Unchanged
 from rmctl.resources.values import changed
 from rmctl.store import changes, events, queue, referrers
 from rmctl.store.db.statements import prepared
@@ -199,7 +199,7 @@ def adopt(tx: Tx, stored: AnyResource, old: AnyResource | None) -> None:
 
 
 def replace_status(
-    tx: Tx, resource: AnyResource, status: Status | Kept | None, *, finalizers: tuple[str, ...] | None = None
+    tx: Tx, resource: AnyResource, status: Status | Unchanged | None, *, finalizers: tuple[str, ...] | None = None
 ) -> AnyResource:
     """Compare and swap the status. An identical status is not written. Raises Conflict.
 
@@ -231,10 +231,10 @@ def replace_status(
     return stored
 
 
-def status_to_store(resource: AnyResource, status: Status | Kept | None) -> Status:
+def status_to_store(resource: AnyResource, status: Status | Unchanged | None) -> Status:
     """Return the status to store for a reconcile's result. None clears every field except the conditions."""
     match status:
-        case Kept.STATUS:
+        case Unchanged.STATUS:
             return resource.status  # type: ignore[no-any-return]
         case None:
             return registry.stored_kind(resource.ref.kind).status(conditions=resource.status.conditions)

@@ -11,7 +11,7 @@ from rmctl.agent.errors import InvalidSettings
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import MOST_DEVICES, device_to_wire
 from rmctl.resources.devices import CLASS, CLASS_RULE, ID, ID_RULE, MOST_NUMA, Device
-from rmctl.resources.selectors import spelling
+from rmctl.resources.selectors import to_comparable_string
 
 FIELDS = frozenset({"id", "class", "attributes", "healthy", "bookable", "numa", "parent", "links"})
 MOST_BYTES = 1024 * 1024
@@ -133,7 +133,7 @@ def _attributes(attributes: Any, where: str) -> dict[str, str]:
             raise InvalidFile(
                 f"{where}.{name!a}: name and value must total at most {MOST_CHARACTERS} printable characters"
             )
-    return {name: spelling(value) for name, value in attributes.items() if value is not None}
+    return {name: to_comparable_string(value) for name, value in attributes.items() if value is not None}
 
 
 def _links(links: Any, device_id: str, where: str) -> dict[str, str]:

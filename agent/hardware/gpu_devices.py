@@ -7,7 +7,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from rmctl.resources.devices import Device, gpu_model
-from rmctl.resources.selectors import spelling
+from rmctl.resources.selectors import to_comparable_string
 
 GPU = "gpu"
 GIB = 1 << 30
@@ -104,4 +104,4 @@ def _gib(memory: int | None) -> int | None:
 
 
 def _to_text(attributes: Mapping[str, str | int | bool | None]) -> dict[str, str]:
-    return {name: spelling(value) for name, value in attributes.items() if value is not None}
+    return {name: to_comparable_string(value) for name, value in attributes.items() if value is not None}

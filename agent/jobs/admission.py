@@ -10,7 +10,7 @@ from pathlib import Path
 
 from rmctl.agent.errors import NO_CAPACITY, PORT_TAKEN, JobRejected
 from rmctl.agent.start_request import StartRequest
-from rmctl.resources.quantities import plain
+from rmctl.resources.quantities import format_milli
 from rmctl.resources.records.effect import NO_RUNTIME, NOT_SHARED
 from rmctl.resources.records.images import split_mode
 
@@ -45,7 +45,7 @@ def admit(
         ("MiB", request.memory_mib * 1000, node.memory_mib * 1000, sum(o.memory_mib for o in alive) * 1000),
     ):
         if requested > total - used:
-            raise JobRejected(NO_CAPACITY, f"{plain(total - used)} of {plain(requested)} {unit} free")
+            raise JobRejected(NO_CAPACITY, f"{format_milli(total - used)} of {format_milli(requested)} {unit} free")
     claimed = {port: other.job for other in alive for port in other.ports}
     for port in request.ports:
         if port in claimed:

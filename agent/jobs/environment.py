@@ -87,7 +87,7 @@ def build(
         for name, text in variables.items():
             _check_variable(field, name, text)
     provided = {
-        "RM_JOB": request.key.people,
+        "RM_JOB": request.key.display_name,
         "RM_INSTANCE": request.instance,
         "RM_ATTEMPT": str(request.attempt),
         "RM_RUNTIME_ROLE": request.key.role,

@@ -255,7 +255,7 @@ def _is_wanted(tx: Tx, instance: Instance) -> bool:
     if not isinstance(status, JobStatus):
         return False
     move = status.move
-    moving = () if move is None or move.over else (move.source, move.target)
+    moving = () if move is None or move.is_finished else (move.source, move.target)
     return status.instance_id in (None, instance.id) or instance.id in moving
 
 

@@ -31,7 +31,7 @@ from rmctl.controllers.providers.agent_commands import (
 )
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import instant, rfc3339
-from rmctl.resources.kinds.job_entry import Container, Probe, host_port, inner_port
+from rmctl.resources.kinds.job_entry import Container, Probe, container_port, host_port
 from rmctl.resources.labels import pair_problem
 from rmctl.resources.names import capability_problem, label_problem
 from rmctl.resources.records.agent_report import Instance, Inventory, LogTail
@@ -312,7 +312,7 @@ def _file(file: File) -> wire.File:
 def _container(command: StartJob) -> wire.Container:
     spec = command.spec
     container = spec.container or Container()
-    ports = {host_port(port): inner_port(port) for port in spec.requirements.required_host_ports}
+    ports = {host_port(port): container_port(port) for port in spec.requirements.required_host_ports}
     return wire.Container(
         network=container.network or "",
         user=container.user or "",

@@ -12,8 +12,8 @@ from rmctl.resources import model, registry
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
 from rmctl.resources.labels import SYSTEM, label_key_problem, pair_problem
-from rmctl.resources.model import spelled
-from rmctl.resources.names import KIND, Ref, job_key, key_problem, label_problem, wire_of
+from rmctl.resources.model import describe_type
+from rmctl.resources.names import KIND, Ref, job_key, key_problem, label_problem, to_wire_name
 from rmctl.resources.registry import BUILT_IN, all_kinds, kind_of_document
 from rmctl.resources.resource import KEY_ANNOTATION
 from rmctl.resources.validation import FieldError, Invalid
@@ -59,14 +59,14 @@ def read(
 ) -> Submission:
     """Parse a document. `kind`, `project` and `name` come from the request path. Raises Invalid."""
     if not isinstance(document, dict):
-        raise Invalid([FieldError("", f"expected an object, got {spelled(document)}")])
+        raise Invalid([FieldError("", f"expected an object, got {describe_type(document)}")])
     errors = [_unknown_field_error(key, key, TOP_FIELDS) for key in document if key not in TOP_FIELDS]
     resolved_kind = _kind(document, kind, errors)
     metadata = document.get("metadata")
     if metadata is None:
         metadata = {}
     if not isinstance(metadata, dict):
-        errors.append(FieldError("metadata", f"expected an object, got {spelled(metadata)}"))
+        errors.append(FieldError("metadata", f"expected an object, got {describe_type(metadata)}"))
         metadata = {}
     errors += [
         _unknown_field_error(f"metadata.{key}", key, METADATA_FIELDS)
@@ -82,12 +82,12 @@ def read(
     version = resource_version(metadata.get("resourceVersion"), errors)
     uid = metadata.get("uid")
     if uid is not None and not isinstance(uid, str):
-        errors.append(FieldError("metadata.uid", f"expected a string, got {spelled(uid)}"))
+        errors.append(FieldError("metadata.uid", f"expected a string, got {describe_type(uid)}"))
     spec = document.get("spec")
     if spec is None:
         spec = {}
     if not isinstance(spec, dict):
-        errors.append(FieldError("spec", f"expected an object, got {spelled(spec)}"))
+        errors.append(FieldError("spec", f"expected an object, got {describe_type(spec)}"))
     if errors or resolved_kind is None:
         raise Invalid(errors)
     spec = _with_canonical_names(spec, resolved_kind.spec.renamed_fields)
@@ -144,7 +144,9 @@ def _custom_kind_hint(kind_name: object) -> str:
     """Return a hint about where this custom kind could be defined, or "" if the value is not a valid kind name."""
     if not isinstance(kind_name, str) or not KIND.fullmatch(kind_name):
         return ""
-    directories = [str(directory) for list_directories in registry.PLACES for directory in list_directories()]
+    directories = [
+        str(directory) for list_directories in registry.DEFINITION_DIRECTORY_LISTERS for directory in list_directories()
+    ]
     if not directories:
         return "custom kinds can only be resolved by the server"
     more = f" or {len(directories) - MAX_HINT_DIRECTORIES} more" if len(directories) > MAX_HINT_DIRECTORIES else ""
@@ -161,7 +163,7 @@ def _name(metadata: Mapping[str, Any], kind: Kind | None, expected: str | None, 
             errors.append(FieldError("metadata.name", "required", missing=True, code="emptyPoolName" if empty else ""))
         return expected or ""
     if not isinstance(name, str):
-        errors.append(FieldError("metadata.name", f"expected a string, got {spelled(name)}"))
+        errors.append(FieldError("metadata.name", f"expected a string, got {describe_type(name)}"))
         return ""
     if kind is not None and kind.name == "job":
         key = job_key(name)
@@ -182,11 +184,11 @@ def _custom_name(metadata: Mapping[str, Any], expected: str | None, errors: list
         value = metadata.get(part)
         if value in (None, ""):
             continue
-        problem = key_problem(value) if isinstance(value, str) else f"expected a string, got {spelled(value)}"
+        problem = key_problem(value) if isinstance(value, str) else f"expected a string, got {describe_type(value)}"
         if problem:
             errors.append(FieldError(f"metadata.{part}", problem))
             return ""
-        wire, name = wire_of(value), metadata.get("name")
+        wire, name = to_wire_name(value), metadata.get("name")
         if part == "key" and name not in (None, "", value, wire):
             errors.append(FieldError("metadata.name", f'must be omitted, or be "{wire}" to match metadata.key'))
         elif expected is not None and wire != expected:
@@ -212,7 +214,7 @@ def _project(metadata: Mapping[str, Any], kind: Kind | None, expected: str | Non
         value = metadata.get(key)
         if value in (None, ""):
             continue
-        problem = label_problem(value) if isinstance(value, str) else f"expected a string, got {spelled(value)}"
+        problem = label_problem(value) if isinstance(value, str) else f"expected a string, got {describe_type(value)}"
         if problem:
             errors.append(FieldError(f"metadata.{key}", problem))
         elif value != (project or expected or value):
@@ -226,11 +228,12 @@ def _string_map(metadata: Mapping[str, Any], name: str, errors: list[FieldError]
     if mapping is None:
         return {}
     if not isinstance(mapping, dict):
-        errors.append(FieldError(f"metadata.{name}", f"expected an object, got {spelled(mapping)}"))
+        errors.append(FieldError(f"metadata.{name}", f"expected an object, got {describe_type(mapping)}"))
         return {}
     invalid_keys = [key for key, value in mapping.items() if not isinstance(value, str) and value is not None]
     errors += [
-        FieldError(f"metadata.{name}.{key}", f"expected a string, got {spelled(mapping[key])}") for key in invalid_keys
+        FieldError(f"metadata.{name}.{key}", f"expected a string, got {describe_type(mapping[key])}")
+        for key in invalid_keys
     ]
     return {key: value for key, value in mapping.items() if isinstance(value, str)}
 

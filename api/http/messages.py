@@ -20,7 +20,7 @@ from rmctl.api.http.problems import Problem, bad_request, display_name, translat
 from rmctl.api.http.queries import unsupported_media
 from rmctl.api.http.services import Caller
 from rmctl.controllers.runtime.outcomes import Stopped
-from rmctl.resources.model import spelled
+from rmctl.resources.model import describe_type
 from rmctl.store.errors import Corrupt, Full, StoreError, TooLarge
 
 MAX_BODY_BYTES = 5 * 1024 * 1024
@@ -93,7 +93,7 @@ async def parse_with(read: Callable[[bytes], T], data: bytes) -> T:
 def check_fields(content: Any, known: Sequence[str]) -> None:
     """Raise a 400 problem unless the parsed body is an object that contains only known fields."""
     if not isinstance(content, dict):
-        raise bad_request(f"expected an object, got {spelled(content)}")
+        raise bad_request(f"expected an object, got {describe_type(content)}")
     unknown = next((key for key in content if key not in known), None)
     if unknown is not None:
         raise bad_request(f"unknown field {printable(unknown)}; valid fields: {', '.join(known)}")

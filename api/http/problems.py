@@ -99,7 +99,7 @@ class TimedOut(Problem):
 def display_name(ref: Ref) -> str:
     """Format a reference as `bundle "ch-1"`. Jobs use their display name."""
     key = job_key(ref.name) if ref.kind == "job" else None
-    return f'{ref.kind} "{key.people if key else ref.name}"'
+    return f'{ref.kind} "{key.display_name if key else ref.name}"'
 
 
 def not_found(ref: Ref) -> Problem:

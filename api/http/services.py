@@ -15,7 +15,7 @@ from rmctl.controllers.planning.replay import Replay
 from rmctl.controllers.providers.agent_commands import ExecJob, ReadOutput
 from rmctl.placement import FleetView
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kind import Shape
+from rmctl.resources.kind import KindSchema
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.job import Job
@@ -145,9 +145,9 @@ class Services:
 
     Raises Undefined or DevSessionRejected.
     """
-    shape: Callable[[Ref], Shape] | None = None
+    shape: Callable[[Ref], KindSchema] | None = None
     """Returns a custom kind's schema in a project, from its definition file. Raises Undefined."""
-    shapes: Callable[[], Sequence[Shape]] = tuple
+    shapes: Callable[[], Sequence[KindSchema]] = tuple
     """Returns the schemas of the custom kinds that have the same definition file in all projects."""
     execute: Executor | None = None
     """Runs a command in a job's environment, or reads its output. None if this server has no node connections."""

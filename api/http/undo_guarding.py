@@ -10,7 +10,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.merge import same
-from rmctl.resources.model import spelled
+from rmctl.resources.model import describe_type
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import generations, undo_guards
@@ -34,9 +34,9 @@ def read_undo_timeout(field: object) -> float | None:
             if 0 < seconds <= MAX_TIMEOUT_SECONDS:
                 return float(seconds)
             allowed = f"must be greater than 0 and at most {MAX_TIMEOUT_SECONDS}"
-            raise bad_request(f"undoOnFailure.timeoutSeconds: {allowed}, got {spelled(seconds)}")
+            raise bad_request(f"undoOnFailure.timeoutSeconds: {allowed}, got {describe_type(seconds)}")
         case _:
-            raise bad_request(f'undoOnFailure: expected {{"timeoutSeconds": NUMBER}}, got {spelled(field)}')
+            raise bad_request(f'undoOnFailure: expected {{"timeoutSeconds": NUMBER}}, got {describe_type(field)}')
 
 
 def guard_rollout(tx: Tx, caller: Caller, resource: AnyResource) -> None:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from rmctl.cli import messages
 from rmctl.cli.client.kinds import BUNDLE, JOB, KINDS, NODE, KindName, find_kind
 from rmctl.cli.errors import UnknownKind, UsageError
-from rmctl.resources.names import ROLES, JobKey, job_key, key_problem, label_problem, shown, wire_of
+from rmctl.resources.names import ROLES, JobKey, display_ref, job_key, key_problem, label_problem, to_wire_name
 
 ALL_PROJECTS = "*"
 """A `Target.project` value that selects every project. It is not a valid project name."""
@@ -30,7 +30,7 @@ class Target(NamedTuple):
     key: str = ""
 
     def __str__(self) -> str:
-        return shown(self.kind.name, self.key or self.name) if self.name else self.kind.plural
+        return display_ref(self.kind.name, self.key or self.name) if self.name else self.kind.plural
 
 
 def target_named(kind: KindName, name: str, project: str = "") -> Target:
@@ -113,7 +113,7 @@ def wire_name(kind: KindName, name: str) -> str:
             raise UsageError(messages.BAD_NAME.format(kind=kind.name, name=name, problem=messages.JOB_NAME))
         return key.wire
     if all(kind.name != known.name for known in KINDS) and key_problem(name) is None:
-        return wire_of(name)
+        return to_wire_name(name)
     problem = None
     if "." not in name or not re.fullmatch(SUBDOMAIN, name, re.ASCII) or ".." in name:
         problem = label_problem(name)

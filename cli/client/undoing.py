@@ -13,7 +13,7 @@ from rmctl.cli.errors import CliError, Stalled, Unreachable
 from rmctl.cli.output.terminal import print_info, safe, warn
 from rmctl.cli.views.changes import interrupted_lines
 from rmctl.cli.views.wire import Document
-from rmctl.resources.names import shown
+from rmctl.resources.names import display_ref
 
 POLL_SECONDS = 0.2
 Item = dict[str, Any]
@@ -92,4 +92,4 @@ def _outcome(item: Item) -> str:
 
 
 def item_name(item: Item) -> str:
-    return shown(str(item.get("kind")), str(item.get("key") or item.get("name")))
+    return display_ref(str(item.get("kind")), str(item.get("key") or item.get("name")))

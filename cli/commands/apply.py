@@ -36,7 +36,7 @@ from rmctl.cli.views.changes import change_lines, conflict_lines, interrupted_li
 from rmctl.cli.views.editable import as_yaml, editable
 from rmctl.cli.views.previews import launch_lines, preview_lines
 from rmctl.cli.views.wire import Document, title
-from rmctl.resources.names import shown
+from rmctl.resources.names import display_ref
 
 MANAGER = "rmctl"
 NOT_FOUND = 404
@@ -135,7 +135,11 @@ def _admission(response: Document) -> Document:
 
 
 def _unschedulable_name(entry: Document) -> str:
-    return shown("job", str(entry["job"])) if "job" in entry else shown(str(entry.get("kind")), str(entry.get("name")))
+    return (
+        display_ref("job", str(entry["job"]))
+        if "job" in entry
+        else display_ref(str(entry.get("kind")), str(entry.get("name")))
+    )
 
 
 def _check_offline(manifests: Sequence[Manifest]) -> list[Item]:
@@ -410,7 +414,7 @@ def _placement_cells(placement: Item) -> tuple[str, str, str]:
 
 def _job_name(placement: Item) -> str:
     name = str(placement.get("job", ""))
-    return name if name.startswith("job/") else shown("job", name)
+    return name if name.startswith("job/") else display_ref("job", name)
 
 
 def _placement_details(placement: Item) -> Iterator[str]:

@@ -22,7 +22,7 @@ from rmctl.cli.output.terminal import out, out_lines, safe
 from rmctl.cli.views.summary import Summary, first_line
 from rmctl.cli.views.wire import Document, ReferenceClock, conditions, metadata, status, title
 from rmctl.resources.durations import format_duration
-from rmctl.resources.records.event import CHRONICLE
+from rmctl.resources.records.event import LIFECYCLE_EVENTS
 from rmctl.resources.records.messages import shortened
 
 MAX_EVENTS = 20
@@ -156,7 +156,9 @@ def _print_resource(session: Session, target: Target, summary: Summary, report: 
         _print_sections(session, [section for section in details if section["id"] == "children"])
         if meta.get("finalizers"):
             out(safe(f"Finalizers  {', '.join(meta['finalizers'])}"))
-    recent = [event for event in fetch_events(session, target, 2 * MAX_EVENTS) if event.get("type") not in CHRONICLE]
+    recent = [
+        event for event in fetch_events(session, target, 2 * MAX_EVENTS) if event.get("type") not in LIFECYCLE_EVENTS
+    ]
     _section("Events (newest first)", _abbreviate(event_lines(recent[:MAX_EVENTS], clock)))
     if effective:
         from rmctl.cli.effective import effective_lines

@@ -183,7 +183,7 @@ def _strategies(values: Sequence[str]) -> dict[str, Any]:
         key = JobKey(*parse_job_reference(job, None))
         if not key.job:
             raise UsageError(f'--strategy "{text}": expected BUNDLE/ROLE/JOB or BUNDLE/JOB before the equals sign')
-        fields["strategies"] = {**fields.get("strategies", {}), key.people: strategy}
+        fields["strategies"] = {**fields.get("strategies", {}), key.display_name: strategy}
     return fields
 
 

@@ -25,7 +25,7 @@ from rmctl.cli.output.terminal import on_terminal, print_info, safe_lines, warn
 from rmctl.cli.views.wire import Document, spec
 from rmctl.resources.instants import timestamp
 from rmctl.resources.names import ROLES, JobKey
-from rmctl.resources.quantities import size_of
+from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.exits import signal_name
 
 Write = Callable[[str], None]
@@ -130,7 +130,7 @@ def _with_job_prefix(key: JobKey, write: Write) -> Write:
 
     def write_lines(text: str) -> None:
         if text:
-            write("".join(f"[{key.people}] {line}\n" for line in text.removesuffix("\n").split("\n")))
+            write("".join(f"[{key.display_name}] {line}\n" for line in text.removesuffix("\n").split("\n")))
 
     return write_lines
 
@@ -157,7 +157,7 @@ def _print_job(
         output_lines = output_lines[len(output_lines) - tail :] if tail < len(output_lines) else output_lines
     write("".join(output_lines))
     if not text:
-        print_info(f"job/{key.people} has no output")
+        print_info(f"job/{key.display_name} has no output")
     elif previous or (truncated and tail is None):
         more = _omitted_output_hint(text, headers) if truncated else ""
         print_info(
@@ -180,7 +180,7 @@ def _since(text: str) -> dict[str, str]:
 def _omitted_output_hint(text: str, headers: Mapping[str, str]) -> str:
     """Describe how much earlier output was omitted, and how to print it."""
     size = int(headers.get("rmctl-log-bytes", "0")) - len(text.encode("utf-8", "surrogateescape"))
-    amount = f"{size_of(size)} more" if size > 0 else "earlier output"
+    amount = f"{format_bytes(size)} more" if size > 0 else "earlier output"
     return f"; {amount} available with --since 1h or --all"
 
 
@@ -237,7 +237,7 @@ def _print_stream(session: Session, path: str, query: dict[str, str], key: JobKe
         warn(f"{missing.replace(',', ', ')} did not return any output{fallback_note}")
     elif empty:
         print_info(
-            f"job/{key.people} has no output{' in that period' if query.keys() & {'sinceTime', 'sinceSeconds'} else ''}"
+            f"job/{key.display_name} has no output{' in that period' if query.keys() & {'sinceTime', 'sinceSeconds'} else ''}"
         )
     if "rmctl-log-untimed" in headers:
         warn("--since was ignored: the server stores only the tail of this output, without timestamps")
@@ -249,7 +249,7 @@ def _print_stream(session: Session, path: str, query: dict[str, str], key: JobKe
 
 
 def _gap_warning(count: int) -> str:
-    amount = size_of(count) if count else "some"
+    amount = format_bytes(count) if count else "some"
     return (
         f"{amount} of output is missing here because the node discarded it; raise the job's log.keepMiB to retain more"
     )

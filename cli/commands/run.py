@@ -25,7 +25,7 @@ from rmctl.cli.output.terminal import on_terminal, out, print_info, safe_lines, 
 from rmctl.cli.views.wire import Document, blocker, metadata, ready, spec, status
 from rmctl.resources.durations import format_duration
 from rmctl.resources.names import ROLES, JobKey
-from rmctl.resources.quantities import size_of
+from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.exits import legacy_cause, signal_name
 
 JOB_NAME = "run"
@@ -209,7 +209,7 @@ def _check_output(output: OutputPrinter, code: int) -> int:
     """Return the command's exit code. Raises CliError if the command succeeded but some output was lost."""
     if not (output.lost or output.truncated):
         return code
-    amount = size_of(output.lost) if output.lost else "some"
+    amount = format_bytes(output.lost) if output.lost else "some"
     problem = f"{amount} of the command's output was lost: the node discarded it before it was read"
     if output.truncated:
         part = "beginning" if output.tail_only else "end"

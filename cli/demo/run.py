@@ -30,8 +30,8 @@ from rmctl.cli.output.terminal import colorize, out, print_info, safe
 from rmctl.cli.views.wire import condition, ready, status, subject, time_of_day, title
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import instant
-from rmctl.resources.names import wire_of
-from rmctl.resources.records.event import CHRONICLE
+from rmctl.resources.names import to_wire_name
+from rmctl.resources.records.event import LIFECYCLE_EVENTS
 
 POOL_EXAMPLE = EXAMPLES / "01-pool.yaml"
 PULL_REQUEST_EXAMPLE = EXAMPLES / "09-pull-request"
@@ -158,7 +158,7 @@ def _reaches_state(session: Session, manifest: Manifest) -> bool:
 def _wait(session: Session, manifest: Manifest, expected: Expectation) -> dict[str, Any]:
     """Return the resource once it is in the expected state, or as it is at the timeout. Raises Unreachable."""
     deadline = time.monotonic() + LIMIT_SECONDS
-    path = paths.item(Target(session.kind(manifest.kind), wire_of(manifest.name)), session.project)
+    path = paths.item(Target(session.kind(manifest.kind), to_wire_name(manifest.name)), session.project)
     with open_progress(lines=False) as progress:
         while True:
             try:
@@ -269,7 +269,7 @@ def print_events(session: Session) -> None:
     last: dict[str, tuple[str, str]] = {}
     for event in stream_events(session, None, after=newest_revision(session), report=False):
         name, content = subject(event), (str(event.get("type")), str(event.get("message")))
-        if content[0] in CHRONICLE or last.get(name) == content:
+        if content[0] in LIFECYCLE_EVENTS or last.get(name) == content:
             continue
         last[name] = content
         cells = (name.ljust(EVENT_WIDTHS[0]), content[0].ljust(EVENT_WIDTHS[1]), content[1])

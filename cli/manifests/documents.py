@@ -14,8 +14,8 @@ from rmctl.cli.manifests.files import STDIN, Source, sources
 from rmctl.cli.output.terminal import safe
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.json import read_json
-from rmctl.resources.documents.text import Lines, Malformed, Parsed, step
-from rmctl.resources.names import shown
+from rmctl.resources.documents.text import Lines, Malformed, Parsed, join_path
+from rmctl.resources.names import display_ref
 
 API_VERSION = "rmctl/v1"
 MAX_SPEC_BYTES = 1024 * 1024
@@ -117,17 +117,17 @@ def _resources(source: Source, lines: Lines, parsed: Parsed, value: Any, base: s
     if value.get("kind") == "List":
         items = value.get("items")
         if not isinstance(items, list):
-            raise _field_error(source, lines, parsed, step(base, "items"), messages.ITEMS)
+            raise _field_error(source, lines, parsed, join_path(base, "items"), messages.ITEMS)
         for index, item in enumerate(items):
-            yield from _resources(source, lines, parsed, item, step(step(base, "items"), index))
+            yield from _resources(source, lines, parsed, item, join_path(join_path(base, "items"), index))
         return
     flat = "kind" not in value and "bundleId" in value
     if "services" in value and not value.keys() & {"kind", "bundleId"}:
-        raise _field_error(source, lines, parsed, step(base, "services"), messages.COMPOSE_FILE)
+        raise _field_error(source, lines, parsed, join_path(base, "services"), messages.COMPOSE_FILE)
     document = _convert_flat_bundle(source, lines, parsed, value, base) if flat else value
     size = len(json.dumps(document.get("spec"), separators=(",", ":"), ensure_ascii=False).encode())
     if size > MAX_SPEC_BYTES:
-        raise _field_error(source, lines, parsed, step(base, "spec"), messages.SPEC_TOO_LARGE.format(size=size))
+        raise _field_error(source, lines, parsed, join_path(base, "spec"), messages.SPEC_TOO_LARGE.format(size=size))
     manifest = Manifest(document, source.name, lines, parsed, base, flat)
     try:
         inline_files(document, source.name)
@@ -139,9 +139,9 @@ def _resources(source: Source, lines: Lines, parsed: Parsed, value: Any, base: s
 def _convert_flat_bundle(source: Source, lines: Lines, parsed: Parsed, value: Document, base: str) -> Document:
     """Convert a flat bundle, which has `bundleId` and no `kind`, `metadata` or `spec`."""
     if value.get("state", "live") != "live":
-        raise _field_error(source, lines, parsed, step(base, "state"), messages.FLAT_STATE)
+        raise _field_error(source, lines, parsed, join_path(base, "state"), messages.FLAT_STATE)
     if "replicaCount" in value:
-        raise _field_error(source, lines, parsed, step(base, "replicaCount"), messages.FLAT_REPLICA_COUNT)
+        raise _field_error(source, lines, parsed, join_path(base, "replicaCount"), messages.FLAT_REPLICA_COUNT)
     spec = {key: item for key, item in value.items() if key not in FLAT_ONLY and key != "apiVersion"}
     return {
         "apiVersion": value.get("apiVersion", API_VERSION),
@@ -156,7 +156,7 @@ def _check_duplicates(manifests: Sequence[Manifest]) -> None:
     for manifest in manifests:
         first = seen.setdefault((manifest.kind.lower(), manifest.project, manifest.name), manifest)
         if manifest.name and first is not manifest:
-            resource = shown(manifest.kind.lower(), manifest.name)
+            resource = display_ref(manifest.kind.lower(), manifest.name)
             text = messages.DUPLICATE_RESOURCE.format(shown=resource, first=first.where("metadata.name"))
             raise BadManifest([Problem(manifest.where("metadata.name"), text)])
 

@@ -9,7 +9,7 @@ from typing import Any
 from rmctl.cli.errors import BadManifest
 from rmctl.cli.manifests.files import STDIN, read_file
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.documents.text import step
+from rmctl.resources.documents.text import join_path
 
 KIB = 1024
 MAX_FILE_BYTES = 256 * KIB
@@ -30,7 +30,7 @@ def inline_files(document: Document, source: str) -> None:
     for path, files in _all_files(document.get("spec")):
         for name, entry in files.items():
             if isinstance(entry, dict) and "from" in entry:
-                field = step(path, name)
+                field = join_path(path, name)
                 if "text" in entry:
                     raise BadFile(field, "has both text and from; remove one of them")
                 text = _read(folder, entry["from"], f"{field}.from")

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from rmctl.cli.output.terminal import out, safe, safe_json, use_utf8
-from rmctl.resources.names import shown
+from rmctl.resources.names import display_ref
 
 Document = dict[str, Any]
 FORMATS = ("json", "yaml", "name", "jsonpath")
@@ -23,7 +23,7 @@ def as_list(documents: Sequence[Document], *, revision: str = "") -> Document:
 def label(document: Document) -> str:
     """Return the `kind/name` of a wire document."""
     metadata = document.get("metadata", {})
-    return safe(shown(str(document.get("kind", "")), str(metadata.get("key") or metadata.get("name", ""))))
+    return safe(display_ref(str(document.get("kind", "")), str(metadata.get("key") or metadata.get("name", ""))))
 
 
 def emit(document: Document, output_format: str) -> None:

@@ -16,7 +16,7 @@ from rmctl.controllers.definitions.files.loading import SUFFIX
 from rmctl.controllers.definitions.runner.dev_session import serve
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.names import shown
+from rmctl.resources.names import display_ref
 
 PATH = "/apis/rmctl/v1/definitions/workbench"
 BACKLOG = 64
@@ -64,7 +64,7 @@ def _print_result(message: Document, result: Document) -> None:
     if message.get("do") != "reconcile":
         return
     metadata = message["resource"]["metadata"]
-    name = shown(metadata["kind"], metadata["key"])
+    name = display_ref(metadata["kind"], metadata["key"])
     if result.get("trace"):
         for line in str(result["trace"]).splitlines():
             print_info(line)

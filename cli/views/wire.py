@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from rmctl.resources import deletion
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import instant, utc_time
-from rmctl.resources.names import shown
+from rmctl.resources.names import display_ref
 from rmctl.resources.records.messages import on_one_line
 
 Document = dict[str, Any]
@@ -69,12 +69,12 @@ def project_and_name(document: Document) -> tuple[str, str]:
 
 def title(document: Document) -> str:
     """Return `kind/name` in the form that commands accept."""
-    return shown(str(document.get("kind", "")), str(metadata(document).get("key") or name(document)))
+    return display_ref(str(document.get("kind", "")), str(metadata(document).get("key") or name(document)))
 
 
 def subject(record: Document) -> str:
     """Return the `kind/name` of the resource that owns an event, effect or run."""
-    return shown(str(record.get("kind", "")), str(record.get("resourceKey") or record.get("name", "")))
+    return display_ref(str(record.get("kind", "")), str(record.get("resourceKey") or record.get("name", "")))
 
 
 def parse_timestamp(text: object) -> float | None:

@@ -29,7 +29,7 @@ def request(tx: Tx, node: str, document: Document) -> DrainResult:
     """
     ref = Ref("drain", node)
     existing = resources.find(tx, ref)
-    if isinstance(existing, Drain) and existing.runs:
+    if isinstance(existing, Drain) and existing.is_active:
         stored = _tighten(tx, existing, document)
         return DrainResult(stored, "unchanged" if stored is existing else "tightened")
     if existing is not None:

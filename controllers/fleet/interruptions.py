@@ -34,10 +34,10 @@ def record(tx: Tx, node: str, document: Document) -> InterruptionResult:
         is_same = _is_same(existing.spec, notice)
         if is_same and notice.source == "agent":
             return InterruptionResult(existing, "unchanged")
-        if existing.in_force and (is_same or _is_weaker(notice, existing.spec)):
+        if existing.is_active and (is_same or _is_weaker(notice, existing.spec)):
             events.add(tx, existing.ref, existing.uid, notice.event())  # no reconcile will see this notice
             return InterruptionResult(existing, "unchanged")
-        if existing.in_force:
+        if existing.is_active:
             stored = resources.replace(tx, existing, document={**existing.document, **document})
             assert isinstance(stored, Interruption)
             return InterruptionResult(stored, "changed")
@@ -60,7 +60,7 @@ def _is_weaker(notice: InterruptionSpec, existing: InterruptionSpec) -> bool:
 
 def sync_block(tx: Tx, interruption: Interruption) -> None:
     """Block the node in the transaction that stores the notice, without waiting for the first reconcile."""
-    change = ledger.block if interruption.in_force else ledger.unblock
+    change = ledger.block if interruption.is_active else ledger.unblock
     change(tx, interruption.name, DRAINING, str(interruption.ref))
 
 

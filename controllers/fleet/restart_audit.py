@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 
-from rmctl.resources.names import Ref, shown
+from rmctl.resources.names import Ref, display_ref
 from rmctl.store import effects, nodes, pauses, resource_rows, resources
 from rmctl.store.capacity.capacity_audit import Finding
 from rmctl.store.db import meta
@@ -66,4 +66,4 @@ def _removals(tx: Tx, unconnected: Collection[str]) -> Iterator[Finding]:
 
 
 def _name(job: Ref) -> str:
-    return shown("job", job.name) + ("" if job.project == "default" else f" in project {job.project}")
+    return display_ref("job", job.name) + ("" if job.project == "default" else f" in project {job.project}")

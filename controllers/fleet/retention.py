@@ -58,7 +58,7 @@ def _drains_and_interruptions(tx: Tx, before: float) -> Iterator[Ref]:
     """A drain is retained for as long as it keeps its node unschedulable."""
     for drain in resources.list_all(tx, "drain"):
         cordoned = any(row.reason == DRAINING for row in ledger.block_rows(tx, drain.spec.node))
-        is_running = isinstance(drain, Drain) and drain.runs
+        is_running = isinstance(drain, Drain) and drain.is_active
         if not (cordoned or is_running) and _ended_at(drain) < before:
             yield drain.ref
     for notice in resources.list_all(tx, "interruption"):

@@ -21,10 +21,10 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.defaults import pool_of
 from rmctl.resources.instants import instant
 from rmctl.resources.kinds.drain import DrainStatus
-from rmctl.resources.names import Ref, shown
+from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records import progress
 from rmctl.resources.records.messages import on_one_line
-from rmctl.resources.records.problem import WANTED, Problem
+from rmctl.resources.records.problem import POSITIVE_CONDITIONS, Problem
 from rmctl.store import changes, listing
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
@@ -255,7 +255,7 @@ def entry_of(row: Any) -> StatusEntry:
     ready, held = conditions.get("Ready"), conditions.get("RemediationHeld", {})
     outdated = (status.get("observedGeneration") or 0) < row.generation
     if row.deletion_timestamp is not None:
-        state = ("False", "Deleting", deletion.WORDS, row.deletion_timestamp)
+        state = ("False", "Deleting", deletion.DELETING_PREFIX, row.deletion_timestamp)
     elif ready is None or outdated:
         state = ("Unknown", "-", "has not been reconciled since its last change", 0.0 if ready else row.created_at)
     else:
@@ -269,7 +269,7 @@ def entry_of(row: Any) -> StatusEntry:
         kind,
         intern(row.project),
         row.name,
-        shown(kind, listing.key_of(row)).partition("/")[2],
+        display_ref(kind, listing.key_of(row)).partition("/")[2],
         row.owner or None,
         *state,
         cause=_cause(*state[1:3], conditions, status.get("blocker") if kind == "job" else None),
@@ -324,7 +324,7 @@ def _alertable(row: Any, conditions: Mapping[str, Document], labels: Mapping[str
             row.owner,
         )
         for type_, condition in conditions.items()
-        if (condition["status"] != "True") == (type_ in WANTED)
+        if (condition["status"] != "True") == (type_ in POSITIVE_CONDITIONS)
     )
 
 
@@ -334,7 +334,7 @@ def _transition_time(condition: Document) -> float:
 
 def _is_moving(row: Any, status: Document) -> bool:
     if row.kind == "drain":
-        return not parse_status(DrainStatus, row.status).over
+        return not parse_status(DrainStatus, row.status).is_finished
     return row.kind == "migration" and status.get("outcome") is None
 
 

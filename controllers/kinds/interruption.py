@@ -30,7 +30,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.model import updated
-from rmctl.resources.names import Ref, people
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.event import Event
@@ -108,7 +108,7 @@ class InterruptionController:
 
     def decide(self, resource: Interruption, view: InterruptionView, facts: Facts) -> Decision:
         now = whole_milliseconds(facts.now)
-        if not resource.in_force:
+        if not resource.is_active:
             return _end(resource, view, resource.status, resource.status.outcome or "withdrawn")
         rule: Rule = "drain" if resource.spec.kind == "spot-interruption" else view.rule
         is_new = resource.status.observed_generation != resource.generation
@@ -175,12 +175,12 @@ def _track_jobs(resource: Interruption, view: InterruptionView, status: Interrup
         before = previous_reclaims.get(ref, reclaims)
         is_here = ref in view.jobs_on_node or (job.uid in view.live_job_uids and not gone)
         if reclaims > before and not is_here:
-            lost.add(people(ref.name))
+            lost.add(job_display_name(ref.name))
         elif job.status.node not in (None, resource.name) and not is_here:
-            moved.add(people(ref.name))
+            moved.add(job_display_name(ref.name))
         elif is_here or job.status.phase not in ("dormant", "scheduled", "completed", "dropped"):
             remaining.append(HostedJob(name=ref.name, project=ref.project, reclaims=before))
-    remaining_names = {people(hosted.name) for hosted in remaining}
+    remaining_names = {job_display_name(hosted.name) for hosted in remaining}
     return updated(
         status,
         jobs=tuple(remaining),
@@ -216,7 +216,7 @@ def _continue(
 
 def _end(resource: Interruption, view: InterruptionView, status: InterruptionStatus, outcome: Outcome) -> Decision:
     """Undo the interruption's changes to its node, exactly once, leaving later changes intact."""
-    ends_now = resource.in_force or resource.status.outcome is None
+    ends_now = resource.is_active or resource.status.outcome is None
     blocks = _block(resource, view, cordoned=False)
     drains: tuple[CancelDrain, ...] = ()
     is_same_drain = status.drain is not None and view.drain is not None and status.drain.uid == view.drain.uid
@@ -235,7 +235,7 @@ def _end(resource: Interruption, view: InterruptionView, status: InterruptionSta
 
 def _owns_drain(view: InterruptionView, status: InterruptionStatus) -> bool:
     """Return True if this interruption starts a drain now, or started one for an earlier notice."""
-    if view.drain is None or not view.drain.runs:
+    if view.drain is None or not view.drain.is_active:
         return True
     return status.made_drain and (status.drain is None or status.drain.uid == view.drain.uid)
 

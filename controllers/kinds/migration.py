@@ -53,15 +53,15 @@ class MigrationController:
         return MigrationView(job if isinstance(job, Job) else None)
 
     def decide(self, resource: Migration, view: MigrationView, facts: Facts) -> Decision:
-        if resource.status.over:
+        if resource.status.is_finished:
             return Decision(finalizers=())
         status = _mirror_status(resource, view.job, facts.now)
         return Decision(
             status.model_copy(update={"conditions": tuple(_conditions(resource, status))}),
-            finalizers=() if status.over else None,
+            finalizers=() if status.is_finished else None,
             events=tuple(_events(resource, status)),
             enqueue=(
-                *((_job_of(resource),) if status.over or status.phase == "pending" else ()),
+                *((_job_of(resource),) if status.is_finished or status.phase == "pending" else ()),
                 *((Ref("drain", status.source_node),) if status.source_node and status != resource.status else ()),
             ),
         )
@@ -102,7 +102,7 @@ def _ended(previous: MigrationStatus, phase: MovePhase, reason: str, now: float)
 
 
 def _of_move(previous: MigrationStatus, job: Job, move: Move) -> MigrationStatus:
-    ends = (*(step.started_at for step in move.steps[1:]), move.steps[-1].started_at if move.over else None)
+    ends = (*(step.started_at for step in move.steps[1:]), move.steps[-1].started_at if move.is_finished else None)
     return previous.model_copy(
         update={
             "phase": move.phase,
@@ -115,7 +115,7 @@ def _of_move(previous: MigrationStatus, job: Job, move: Move) -> MigrationStatus
                 PhaseTimes(name=step.name, started_at=step.started_at, ended_at=end, deadline=step.deadline)
                 for step, end in zip(move.steps, ends, strict=True)
             ),
-            "outcome": move.phase if move.over else None,
+            "outcome": move.phase if move.is_finished else None,
             "reason": move.reason,
         }
     )
@@ -124,9 +124,11 @@ def _of_move(previous: MigrationStatus, job: Job, move: Move) -> MigrationStatus
 def _conditions(migration: Migration, status: MigrationStatus) -> Iterator[Condition]:
     phase = status.phase
     description = PHASE_MESSAGES[phase].format(source=status.source_node, target=status.target_node)
-    message = f"{description}: {status.reason}" if status.over and status.reason else status.reason or description
+    message = (
+        f"{description}: {status.reason}" if status.is_finished and status.reason else status.reason or description
+    )
     yield condition("Ready", phase == "done", phase[0].upper() + phase[1:], message)
-    if status.over:
+    if status.is_finished:
         yield condition("Abortable", False, "Finished", "the move has finished")
     elif status.strategy is not None and is_committed(status.strategy, phase):
         why = f"the old instance on {status.source_node} was told to stop, so the move must run to completion"
@@ -151,7 +153,7 @@ def _events(migration: Migration, status: MigrationStatus) -> Iterator[Event]:
         yield Event("MigrationPhase", f"{migration.spec.job} {description}", payload={"phase": times.name})
     if status.phase == "done":
         yield Event("MigrationCompleted", f"{migration.spec.job} is running on {status.target_node}")
-    elif status.over:
+    elif status.is_finished:
         yield Event(
             "MigrationAborted", f"{migration.spec.job}: {status.reason or PHASE_MESSAGES[status.phase]}", "Warning"
         )

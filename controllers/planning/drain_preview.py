@@ -22,7 +22,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
-from rmctl.resources.names import Ref, people
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.store.db.transaction import Tx
 
 CANNOT_RESTART: Mapping[ObstacleReason | None, str] = {
@@ -117,7 +117,7 @@ def _volume_warnings(terms: DrainContext, owners: Sequence[Ref], reader: FleetRe
     if node is not None and node.spec.provider != "agent" and terms.spec.when_empty == "terminate":
         for job in reader.jobs_with_volumes_on(node.name):
             if job.ref not in owners:
-                lost = f"terminating {node.name} deletes the volumes of {people(job.name)}"
+                lost = f"terminating {node.name} deletes the volumes of {job_display_name(job.name)}"
                 yield f"{lost}; use --keep-node to keep the instance"
 
 

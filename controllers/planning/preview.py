@@ -40,7 +40,7 @@ from rmctl.resources.kinds.job_entry import Schedule
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.images import short_reference
-from rmctl.resources.records.local_times import listed, near
+from rmctl.resources.records.local_times import format_local_time, format_local_times
 from rmctl.store.db.transaction import Tx
 
 SHOWN_TIMES = 3
@@ -174,7 +174,7 @@ def _placed(
 ) -> Preview:
     view = planned.view
     ref = Ref("job", desired.key.wire, bundle.project)
-    name = desired.key.people
+    name = desired.key.display_name
     pool = reader.by_name(Pool, desired.spec.pool)
     if pool is None:
         return Preview(name, None, None, missing_pool(desired.spec.pool, "bundle"))
@@ -272,7 +272,7 @@ def _provisioner(pool: Pool, job: Job | None, planned: PlannedFleet, reader: Fle
 
 def _unchanged(job: Job, desired: ExpectedJob, change: BundleChange, view: FleetView, current: str) -> Preview:
     """Return the preview for a job that stays on its `current` node."""
-    name, node = desired.key.people, view.node(current)
+    name, node = desired.key.display_name, view.node(current)
     tier = node.tier if node else None
     if change.restarts_in_place(job):
         return Preview(name, current, tier, "the addresses that it uses would change", "restarts")
@@ -336,9 +336,9 @@ def _scheduled(
         times.append(after)
     is_running = job is not None and job.status.schedule is not None and job.status.schedule.run is not None
     if job is not None and is_running and needs_new_instance(job.spec, spec):
-        when = f"changes at the next run ({near(times[0], now, schedule.time_zone)})"
+        when = f"changes at the next run ({format_local_time(times[0], now, schedule.time_zone)})"
     else:
-        when = f"runs at {listed(times, schedule.time_zone)}"
+        when = f"runs at {format_local_times(times, schedule.time_zone)}"
     base = Preview(
         name, None, None, f"{when}; would not fit now: {describe_plan(result)}", tree=tree, times=tuple(times)
     )

@@ -18,7 +18,7 @@ from rmctl.placement import Placed, claim_for, plan
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.node_service import PROJECT, NodeService, job_name_on
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.names import Ref, people
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.store.db.transaction import Tx
 
 
@@ -35,7 +35,7 @@ def _previews(reader: FleetReader, service: NodeService, planned: PlannedFleet) 
         job, pool = view.jobs.get(name), reader.by_name(Pool, node.spec.pool)
         claims = [] if job is None else reader.allocations(uid=job.uid)
         if job is not None and claims and job.labels.get(VERSION_LABEL) == version_of(desired):
-            yield Preview(people(name), node.name, node.spec.tier, f"is running on {node.name}", "runs")
+            yield Preview(job_display_name(name), node.name, node.spec.tier, f"is running on {node.name}", "runs")
             continue
         for claim in claims:
             planned.view.drop_claim(claim.id)
@@ -49,8 +49,8 @@ def _previews(reader: FleetReader, service: NodeService, planned: PlannedFleet) 
             planned.view.put_claim(
                 claim_for(request, placed.node, f"preview/{name}", placed.devices)._replace(service=True)
             )
-            yield Preview(people(name), placed.node, placed.tier, "", "restarts" if claims else "placed")
+            yield Preview(job_display_name(name), placed.node, placed.tier, "", "restarts" if claims else "placed")
         else:
             reason = next((rejection.text for rejection in result.rejections), "is not accepting jobs")
             warnings = (keeps_running(node.name),) if job is not None and is_serving(job) else ()
-            yield Preview(people(name), None, None, f"{node.name} {reason}", warnings=warnings)
+            yield Preview(job_display_name(name), None, None, f"{node.name} {reason}", warnings=warnings)

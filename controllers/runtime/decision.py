@@ -10,7 +10,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.event import Event
-from rmctl.resources.resource import Kept, Resource, Status
+from rmctl.resources.resource import Resource, Status, Unchanged
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
@@ -90,7 +90,7 @@ class Decision:
     An omitted status is left unchanged, and a status of None clears everything except the conditions.
     """
 
-    status: Status | Kept | None = Kept.STATUS
+    status: Status | Unchanged | None = Unchanged.STATUS
     finalizers: tuple[str, ...] | None = None
     children: tuple[Apply | Delete, ...] = ()
     texts: Mapping[str, str] = field(default_factory=dict)

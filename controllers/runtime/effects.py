@@ -254,7 +254,7 @@ class EffectWorkers:
                 return observation, isinstance(observation, Applied)
         if unwanted:
             return Rejected(effects.UNWANTED, code="cancelled"), False
-        if not effect.whole:
+        if not effect.is_intact:
             return Rejected("not applied: the stored record does not match its fingerprint", code="DAMAGED"), False
         if self._membership is not None and not self._membership.covers(effect.started_at or 0.0):
             raise ObserveFailed("this server's lease expired after it claimed the effect")
@@ -306,7 +306,7 @@ class EffectWorkers:
             events.add(tx, stored.owner, stored.uid, event)
         elif stored.state == "applied":
             events.add_new(
-                tx, stored.owner, stored.uid, Event("EffectApplied", f"{stored.words}: {stored.external_ref}")
+                tx, stored.owner, stored.uid, Event("EffectApplied", f"{stored.description}: {stored.external_ref}")
             )
         if resources.enqueue_by_uid(tx, stored.uid) and stored.final:
             owner = resources.by_uid(tx, stored.uid)
@@ -325,7 +325,7 @@ class ObserveFailed(Exception):
 
 def _event(effect: EffectRecord, *, recovered: bool) -> Event | None:
     """Return the event for an effect that failed or had already been applied, or None otherwise."""
-    description = effect.words
+    description = effect.description
     match effect.state:
         case "applied" if recovered:
             return Event("EffectRecovered", f"{description}: already applied as {effect.external_ref}")

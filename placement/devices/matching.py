@@ -23,8 +23,8 @@ from rmctl.placement.devices.selection import (
 from rmctl.placement.devices.topology import NV, UNKNOWN, WHOLE, Topology
 from rmctl.placement.errors import InvalidRequest
 from rmctl.placement.wording import no_nvlink_set, short_of
-from rmctl.resources.quantities import plain
-from rmctl.resources.selectors import ANYTHING, Selector, formatted
+from rmctl.resources.quantities import format_milli
+from rmctl.resources.selectors import ANYTHING, Selector, format_selector
 
 TopologyRule = Literal["any", "nvlink-all"]
 MOST_ASKS = 8
@@ -166,7 +166,7 @@ def _shortage(layout: Topology, free: tuple[int, ...], ask: Ask, mask: int, labe
     else:
         matching = _largest_free(layout, free, replace(ask, units=0), labels)
         total = _largest_free(layout, free, replace(unfiltered, units=0), labels)
-        amounts = plain(matching), plain(ask.units), plain(total)
+        amounts = format_milli(matching), format_milli(ask.units), format_milli(total)
     free_text, needed = f"{amounts[0]} {ask.kind}", amounts[1]
     if total == matching:
         return short_of(free_text, needed)
@@ -179,7 +179,7 @@ def _largest_free(layout: Topology, free: tuple[int, ...], ask: Ask, labels: Map
 
 
 def selector_text(selector: Selector) -> str:
-    text = formatted(selector)
+    text = format_selector(selector)
     return text if len(text) <= MAX_SELECTOR_CHARS else f"{text[: MAX_SELECTOR_CHARS - 1]}…"
 
 

@@ -32,7 +32,7 @@ from rmctl.placement.result import Answer, Placed, Unschedulable
 from rmctl.placement.search.search import place
 from rmctl.placement.wording import amount
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.quantities import plain
+from rmctl.resources.quantities import format_milli
 from rmctl.resources.selectors import ANYTHING, Selector
 
 MOST_SUGGESTIONS = 5
@@ -303,7 +303,7 @@ def _label_text(key: str, value: str) -> str:
 
 def join_command(node: NodeView) -> str | None:
     """Return the command that joins the node, or None if the node needs a label that no option can set."""
-    args = ["rmctl node join", node.name, "--capacity", plain(node.capacity.capacity_milli)]
+    args = ["rmctl node join", node.name, "--capacity", format_milli(node.capacity.capacity_milli)]
     for key, (value, _) in node.labels.items():
         if key == BUILTIN_DRIVER:
             continue

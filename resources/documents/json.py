@@ -7,15 +7,15 @@ import re
 from typing import Any
 
 from rmctl.resources.canonical_json import MAX_DEPTH, depth
-from rmctl.resources.documents.text import Malformed, Parsed, Position, only
+from rmctl.resources.documents.text import Malformed, Parsed, Position, single_document
 
-BLANK = re.compile(r"[ \t\n\r]*")
+WHITESPACE = re.compile(r"[ \t\n\r]*")
 NUMBER = re.compile(r"(-?(?:0|[1-9][0-9]*))(\.[0-9]+)?([eE][-+]?[0-9]+)?", re.ASCII)
 CHUNK = re.compile(r'[^"\\\x00-\x1f]*')
 WORD = re.compile(r"-?[A-Za-z0-9_.+-]+")
 HEX = re.compile(r"[0-9a-fA-F]{4}")
 ESCAPES = {'"': '"', "\\": "\\", "/": "/", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t"}
-WORDS = {"true": True, "false": False, "null": None}
+LITERALS = {"true": True, "false": False, "null": None}
 CONSTANTS = ("NaN", "Infinity", "-Infinity")
 SEPARATOR = re.compile(r"---(?:[ \t]+#[^\n]*|[ \t\r]*)(?:\n|\Z)")
 SURROGATE = re.compile(r"[\ud800-\udfff]|\\u[dD][89a-fA-F]")
@@ -23,7 +23,7 @@ MIN_INTEGER, MAX_INTEGER = -(2**63), 2**63 - 1
 MAX_INTEGER_DIGITS = 19
 MIN_EXPONENT_FORM = 1e21
 """Go, and therefore kubectl, encodes whole numbers below this value as integers."""
-REMEDIES = {
+HINTS = {
     "`": "; remove the Markdown code fences (```)",
     "/": "; JSON has no comments",
     "#": "; JSON has no comments",
@@ -60,9 +60,9 @@ def json_value(text: str) -> Any:
     try:
         value = _decoder.decode(text)
     except (ValueError, RecursionError, Malformed):
-        return only(read_json(text, positions=False))
+        return single_document(read_json(text, positions=False))
     if SURROGATE.search(text) or depth(value) > MAX_DEPTH:
-        return only(read_json(text, positions=False))
+        return single_document(read_json(text, positions=False))
     return value
 
 
@@ -72,7 +72,7 @@ class _Scanner:
         self.positions = positions
 
     def blanks(self, offset: int) -> int:
-        match = BLANK.match(self.text, offset)
+        match = WHITESPACE.match(self.text, offset)
         return match.end() if match else offset
 
     def document(self, offset: int) -> int:
@@ -190,8 +190,8 @@ class _Scanner:
         word = WORD.match(self.text, offset)
         if word is None:
             raise self.unexpected(offset, "a value", position)
-        if word[0] in WORDS:
-            return WORDS[word[0]], word.end()
+        if word[0] in LITERALS:
+            return LITERALS[word[0]], word.end()
         if word[0] in CONSTANTS:
             raise position.error(f"{word[0]} is not valid JSON", offset)
         number = NUMBER.fullmatch(word[0])
@@ -206,7 +206,7 @@ class _Scanner:
             return Malformed(END_OF_JSON, offset)
         char = self.text[offset]
         after_comma = char in "}]" and self.text[:offset].rstrip().endswith(",")
-        hint = "; remove the comma before it" if after_comma else REMEDIES.get(char, "")
+        hint = "; remove the comma before it" if after_comma else HINTS.get(char, "")
         return position.error(f'expected {expected}, found "{char}"{hint}', offset)
 
 

@@ -61,7 +61,7 @@ class Position:
     @property
     def path(self) -> str:
         """The field path, which is empty for the document root."""
-        return "" if self.parent is None else step(self.parent.path, self.part)
+        return "" if self.parent is None else join_path(self.parent.path, self.part)
 
     def find(self, path: str) -> Position:
         """Return the position of a field, or of its nearest existing ancestor."""
@@ -95,7 +95,7 @@ def decode(data: bytes) -> str:
         raise NotUtf8(f"invalid UTF-8 at byte {error.start}") from None
 
 
-def only(documents: Sequence[Parsed]) -> Any:
+def single_document(documents: Sequence[Parsed]) -> Any:
     """Return the value of the only document. Raises Malformed unless there is exactly one."""
     if not documents:
         raise Malformed("expected a document, found none", 0)
@@ -104,7 +104,7 @@ def only(documents: Sequence[Parsed]) -> Any:
     return documents[0].value
 
 
-def step(path: str, part: str | int) -> str:
+def join_path(path: str, part: str | int) -> str:
     """Append a key or index to a field path: `spec.jobs` and 1 give `spec.jobs[1]`."""
     if isinstance(part, int):
         return f"{path}[{part}]"

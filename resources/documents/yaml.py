@@ -29,7 +29,7 @@ from ruamel.yaml.resolver import VersionedResolver
 
 from rmctl.resources.canonical_json import MAX_DEPTH
 from rmctl.resources.documents.json import NOT_UNICODE, checked_float, checked_integer, json_value, read_json
-from rmctl.resources.documents.text import Malformed, Parsed, Position, only
+from rmctl.resources.documents.text import Malformed, Parsed, Position, single_document
 
 NULL = re.compile(r"null|Null|NULL|~|")
 BOOL = re.compile(r"true|True|TRUE|false|False|FALSE")
@@ -73,7 +73,7 @@ def yaml_value(text: str) -> Any:
     if _may_be_json(text):
         with suppress(Malformed):
             return json_value(text)
-    return only(_parse(text))
+    return single_document(_parse(text))
 
 
 def _may_be_json(text: str) -> bool:
@@ -159,7 +159,7 @@ class _Builder:
         elif isinstance(event, MappingStartEvent | SequenceStartEvent):
             if len(self.stack) >= MAX_DEPTH:
                 raise Malformed(f"nested more than {MAX_DEPTH} levels deep", offset)
-            self.refuse_tag(event, offset)
+            self.reject_tag(event, offset)
             opened: dict[str, Any] | list[Any] = {} if isinstance(event, MappingStartEvent) else []
             self.stack.append(_OpenCollection(opened, self.add(opened, offset)))
         elif isinstance(event, MappingEndEvent | SequenceEndEvent):
@@ -174,12 +174,12 @@ class _Builder:
             return Position(offset, top.position, len(top.value))
         return top.key or top.position
 
-    def refuse_tag(self, event: Any, offset: int, allowed: Sequence[str] = ("!",)) -> None:
+    def reject_tag(self, event: Any, offset: int, allowed: Sequence[str] = ("!",)) -> None:
         if event.tag and str(event.tag) not in allowed:
             raise self.next_position(offset).error(f"tags are not allowed ({event.tag})", offset)
 
     def scalar(self, event: ScalarEvent, offset: int) -> None:
-        self.refuse_tag(event, offset, STRING_TAGS)
+        self.reject_tag(event, offset, STRING_TAGS)
         quoted = event.style in ("'", '"', "|", ">") or bool(event.tag)
         position = self.next_position(offset)
         value = event.value if quoted else _resolve_plain_scalar(event.value, offset, position)

@@ -14,7 +14,7 @@ from rmctl.resources.model import Bool, BrokenRule, Frozen, Instant, Int, Number
 from rmctl.resources.resource import Resource, Spec, Status
 from rmctl.resources.selectors import SelectorError, parse
 
-AFTER: dict[str, float] = {
+DEFAULT_DELAYS: dict[str, float] = {
     "Available": 30,
     "Lost": 30,
     "RepeatedExit": 30,
@@ -78,7 +78,7 @@ class Destination(Frozen):
     """The payload format that the webhook expects."""
 
     @model_validator(mode="after")
-    def _one(self) -> Destination:
+    def _exactly_one_target(self) -> Destination:
         if (self.mail is None) == (self.url is None):
             raise ValueError("expected either mail or url")
         if self.mail is not None and self.format != "json":
@@ -98,7 +98,9 @@ class AlertSpec(Spec):
 
     to: Annotated[tuple[Destination, ...], Field(min_length=1, max_length=8)]
     """Where notifications are sent."""
-    after: dict[Text, Annotated[Number, Field(ge=0, le=31_536_000)]] = Field(default_factory=lambda: dict(AFTER))
+    after: dict[Text, Annotated[Number, Field(ge=0, le=31_536_000)]] = Field(
+        default_factory=lambda: dict(DEFAULT_DELAYS)
+    )
     """How many seconds a problem must persist before it is reported, per condition or reason. If set, it replaces all
     of the default rules."""
     selector: Annotated[Text, AfterValidator(valid_selector)] = ""

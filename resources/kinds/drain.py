@@ -145,7 +145,7 @@ class DrainStatus(Status):
     """When the `terminating` phase began."""
 
     @property
-    def over(self) -> bool:
+    def is_finished(self) -> bool:
         return self.phase in DRAIN_ENDS or self.cancelled
 
     @property
@@ -158,14 +158,14 @@ class Drain(Resource[DrainSpec, DrainStatus]):
     """A drain resource."""
 
     @property
-    def runs(self) -> bool:
+    def is_active(self) -> bool:
         """Whether the drain still has work to do. A finished drain becomes active again when its spec changes."""
         if self.deleting or self.spec.cancel is not None:
             return False
-        return not self.status.over or self.generation > self.status.observed_generation
+        return not self.status.is_finished or self.generation > self.status.observed_generation
 
-    def ends_jobs(self, now: float) -> bool:
+    def should_stop_jobs(self, now: float) -> bool:
         """Return True if a forced drain has timed out, so its remaining jobs must be stopped and rescheduled."""
         status = self.status
         timed_out = status.ends_at is not None and now >= status.ends_at
-        return self.runs and status.phase == "terminating" and status.force and timed_out
+        return self.is_active and status.phase == "terminating" and status.force and timed_out

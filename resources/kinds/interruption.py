@@ -110,7 +110,7 @@ class Interruption(Resource[InterruptionSpec, InterruptionStatus]):
     """An interruption resource."""
 
     @property
-    def in_force(self) -> bool:
+    def is_active(self) -> bool:
         """Whether the instance may still be reclaimed. While it may, the node accepts no jobs and losses do not count.
 
         A finished interruption becomes active again when its spec changes.

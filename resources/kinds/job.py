@@ -365,7 +365,7 @@ class Move(Frozen):
         return self.steps[-1].name
 
     @property
-    def over(self) -> bool:
+    def is_finished(self) -> bool:
         return self.phase in MOVE_ENDS
 
 
@@ -610,7 +610,7 @@ class Job(Resource[JobSpec, JobStatus]):
         A job is bound to that node only after becoming ready, but an earlier instance may also have written data.
         """
         status = self.status
-        if self.spec.container is None or not self.spec.container.keeps_data:
+        if self.spec.container is None or not self.spec.container.has_named_volumes:
             return None
         return status.data_node or status.node or (None if status.last_exit is None else status.last_exit.node)
 

@@ -30,7 +30,7 @@ MAX_MEMORY_MIB = 1024**3
 MOST_LATE_SECONDS = 31 * 86_400
 WHOLE_GPU = "norsk.io/nvidia-gpu"
 """The capability that requests a whole GPU."""
-PAGE = re.compile(
+PROBE_URL = re.compile(
     r"/.*|http://(localhost|127(\.[0-9]{1,3}){3}|\$\{node\.address\})(:([0-9]{1,5}|\$\{[^}]+\}))?(/.*)?", re.ASCII
 )
 """The URLs that an HTTP probe may request, which are restricted to the job's own node."""
@@ -96,7 +96,7 @@ def member_name(entry: str, member: int) -> str:
     return entry if member == 1 else f"{entry}-{member}"
 
 
-def inner_port(port: str) -> int:
+def container_port(port: str) -> int:
     """Return the port that the job listens on: 80 for `8101:80/tcp`, and 8101 for `8101/tcp`."""
     return int(port.partition("/")[0].rpartition(":")[2])
 
@@ -223,7 +223,7 @@ class Probe(Frozen):
     def _exactly_one(self) -> Probe:
         if sum(handler is not None for handler in (self.exec, self.tcp, self.http)) != 1:
             raise ValueError("expected exactly one of exec, tcp and http")
-        if self.http is not None and not PAGE.fullmatch(self.http):
+        if self.http is not None and not PROBE_URL.fullmatch(self.http):
             raise InvalidField(
                 "http", "scheme or host not allowed: use a path, or http:// with localhost or ${node.address}"
             )
@@ -251,7 +251,7 @@ class Container(Frozen):
     node that holds the volume, or a host directory that the agent shares with `--share`."""
 
     @property
-    def keeps_data(self) -> bool:
+    def has_named_volumes(self) -> bool:
         """Whether the container has a named volume, which persists on its node."""
         return bool(self.named_volumes)
 

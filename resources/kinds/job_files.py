@@ -10,7 +10,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from rmctl.resources.canonical_json import digest_of
 from rmctl.resources.errors import InvalidField
-from rmctl.resources.model import Bool, Count, Frozen, Text, spelled
+from rmctl.resources.model import Bool, Count, Frozen, Text, describe_type
 from rmctl.resources.records.images import JOB_FOLDER
 from rmctl.resources.substitution import EACH_ADDRESS, EACH_PORT, with_values
 
@@ -123,7 +123,7 @@ def _source(value: object) -> object:
     if isinstance(value, dict | FileSource):
         return value
     hint = "; put it in quotes" if isinstance(value, int | float) else ""
-    raise ValueError(f"{EXPECTED}; got {spelled(value)}{hint}")
+    raise ValueError(f"{EXPECTED}; got {describe_type(value)}{hint}")
 
 
 def path_problem(path: str) -> str | None:
@@ -158,13 +158,13 @@ def nesting_problem(paths: Collection[str]) -> str | None:
     if len(paths) > MOST_FILES:
         return f"must have at most {MOST_FILES} files, got {len(paths)}"
     for path in sorted(paths):
-        folder = next((parent for parent in _folders(path) if parent in paths), None)
+        folder = next((parent for parent in _parents(path) if parent in paths), None)
         if folder is not None:
             return f'"{folder}" cannot be both a file and a parent directory of "{path}"'
     return None
 
 
-def _folders(path: str) -> Iterator[str]:
+def _parents(path: str) -> Iterator[str]:
     while path := posixpath.dirname(path).rstrip("/"):
         yield path
 
@@ -191,7 +191,7 @@ def size_problem(size: int, limit: int) -> str | None:
     )
 
 
-def stored(source: FileSource, template: str | None = None) -> JobFile:
+def to_job_file(source: FileSource, template: str | None = None) -> JobFile:
     """Convert a manifest's file to the form stored on a job."""
     if source.text is None:
         return JobFile(secret=source.secret, key=source.key, template=template)

@@ -106,11 +106,11 @@ def reference_values(peers: Peers) -> dict[str, str]:
     return values
 
 
-def shown_peers(peers: Peers) -> dict[str, str]:
+def format_peers(peers: Peers) -> dict[str, str]:
     """Format resolved references as `{"db": "10.0.0.5:5432"}`, omitting ready lists, which never cause a restart."""
     return {key: ",".join(map(str, places)) for key, places in peers.items() if places and not is_ready_list(key)}
 
 
 def changed_peers(current: Peers, before: Mapping[str, str]) -> list[str]:
     """Return the keys whose value has changed. `before` is an earlier result of `format_peers`."""
-    return [key for key, value in shown_peers(current).items() if before.get(key, value) != value]
+    return [key for key, value in format_peers(current).items() if before.get(key, value) != value]

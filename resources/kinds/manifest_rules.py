@@ -69,7 +69,7 @@ def _findings(value: Spec | Work | Tier | None) -> Iterator[Finding]:
             )
             spare = {} if value.spare is None else value.spare.model_dump(by_alias=True)
             for rule in broken_tag_rules(spare):
-                yield Finding(f"spare.{rule.field}", spare[rule.field], rule.words, rule.code)
+                yield Finding(f"spare.{rule.field}", spare[rule.field], rule.message, rule.code)
         case ReservationSpec():
             yield from _text_findings(
                 (("holder", value.holder), ("tenant", value.tenant), ("idempotencyKey", value.idempotency_key))

@@ -22,7 +22,7 @@ def _job(name: str) -> str:
     key = job_key(name)
     if key is None:
         raise ValueError("expected BUNDLE/ROLE/JOB, such as web/primary/app")
-    return key.people
+    return key.display_name
 
 
 JobName = Annotated[Text, AfterValidator(_job)]
@@ -101,7 +101,7 @@ class MigrationStatus(Status):
     """Whether the job was evicted instead of moved, which is what `force` does to a run-to-completion job."""
 
     @property
-    def over(self) -> bool:
+    def is_finished(self) -> bool:
         return self.phase in MOVE_ENDS
 
 

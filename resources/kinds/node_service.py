@@ -23,7 +23,7 @@ PROJECT = "default"
 SERVICES_FINALIZER = "rmctl/services"
 """Delays a node's deletion until its node services have stopped."""
 NEVER_DROPPED = '"drop" is not allowed: a node service is always restarted'
-OTHERS = "not supported: a node service runs a single job on each node"
+SINGLE_JOB_PER_NODE = "not supported: a node service runs a single job on each node"
 
 
 class ServiceJob(Work):
@@ -68,7 +68,7 @@ class NodeServiceSpec(Spec):
         "count": "a node service runs exactly one job per node; remove the field",
         "jobname": "a node service's jobs are named after their nodes; remove the field",
         "node": 'use spec.nodes to select nodes by label, as in nodes: "disk=ssd"',
-        **dict.fromkeys(("colocatewith", "separatefrom", "exclusive", "singleuse"), OTHERS),
+        **dict.fromkeys(("colocatewith", "separatefrom", "exclusive", "singleuse"), SINGLE_JOB_PER_NODE),
     }
     pools: Literal["all"] | None = None
     """`all` selects the nodes of every pool. Cannot be combined with `pool`."""

@@ -389,7 +389,7 @@ class PoolSpec(Spec):
 
     @classmethod
     def broken_rules(cls, document: Mapping[str, Any]) -> Iterable[BrokenRule]:
-        return broken(document)
+        return broken_pool_rules(document)
 
     @property
     def fixed_tier(self) -> Tier | None:
@@ -509,7 +509,7 @@ class Pool(Resource[PoolSpec, PoolStatus]):
     """A pool resource."""
 
 
-def broken(document: Mapping[str, Any]) -> Iterator[BrokenRule]:
+def broken_pool_rules(document: Mapping[str, Any]) -> Iterator[BrokenRule]:
     listed = document.get("tiers")
     tiers = [tier if isinstance(tier, dict) else {} for tier in listed] if isinstance(listed, list | tuple) else []
     names: set[str] = set()

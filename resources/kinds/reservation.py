@@ -8,7 +8,7 @@ from pydantic import Field, model_validator
 
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.errors import InvalidField
-from rmctl.resources.instants import MAX_TIMESTAMP, OUTSIDE
+from rmctl.resources.instants import MAX_TIMESTAMP, OUT_OF_RANGE
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Text, Timestamp
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource, Spec, Status
@@ -83,7 +83,7 @@ class ReservationSpec(Spec):
         if self.start is not None and self.end is not None and self.end <= self.start:
             raise InvalidField("end", "must be after start")
         if self.start is not None and self.start + (self.duration_seconds or 0) > MAX_TIMESTAMP:
-            raise InvalidField("durationSeconds", f"the end time {OUTSIDE}")
+            raise InvalidField("durationSeconds", f"the end time {OUT_OF_RANGE}")
         if self.preemptible and self.preempts:
             raise InvalidField("preempts", "a preemptible reservation cannot preempt others")
         return self
@@ -154,7 +154,7 @@ class Reservation(Resource[ReservationSpec, ReservationStatus]):
     """A reservation resource."""
 
     @property
-    def begun(self) -> float | None:
+    def active_since(self) -> float | None:
         """When the reservation became active, unless it has ended. Preserved while it waits to be rebooked."""
         return self.status.start if self.status.phase in ("active", "pending") else None
 
@@ -169,6 +169,6 @@ class Reservation(Resource[ReservationSpec, ReservationStatus]):
 
     def window(self, now: float) -> tuple[float, float | None]:
         """Return the start and end if booked now. A reservation that has already started keeps its start time."""
-        spec, begun = self.spec, self.begun
+        spec, begun = self.spec, self.active_since
         start = spec.start if spec.start is not None else begun if begun is not None else now
         return start, spec.end if spec.duration_seconds is None else start + spec.duration_seconds

@@ -9,11 +9,11 @@ from pydantic import AfterValidator, Field
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.model import Frozen, Text
-from rmctl.resources.names import KIND, KIND_RULE, Ref, job_key, wire_of
+from rmctl.resources.names import KIND, KIND_RULE, Ref, job_key, to_wire_name
 
-HOLE = re.compile(r"\$\{([A-Za-z0-9_\-]+(?:\.[A-Za-z0-9_\-]+)*)\}")
+PLACEHOLDER = re.compile(r"\$\{([A-Za-z0-9_\-]+(?:\.[A-Za-z0-9_\-]+)*)\}")
 INDEX = re.compile("[0-9]{1,6}")
-HALF = re.compile("[\ud800-\udfff]")
+SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 def _kind(name: str) -> str:
@@ -35,10 +35,10 @@ class Wakes(Frozen):
 def ref_of(kind: str, key: str, project: str) -> Ref:
     """Return a reference to the resource. Pass an empty project for cluster-wide kinds."""
     job = job_key(key) if kind == "job" else None
-    return Ref(kind, job.wire if job else wire_of(key), project)
+    return Ref(kind, job.wire if job else to_wire_name(key), project)
 
 
-def filled(template: str, document: Document) -> str | None:
+def fill_placeholders(template: str, document: Document) -> str | None:
     """Substitute each `${field.field}` from the document. Returns None unless every field is a string or an integer.
 
     A numeric segment is a zero-based list index: `${pull_requests.0.number}`. A string that contains an unpaired
@@ -52,12 +52,12 @@ def filled(template: str, document: Document) -> str | None:
         for segment in placeholder[1].split("."):
             field_value = _inner_value(field_value, segment)
         is_scalar = isinstance(field_value, str | int) and not isinstance(field_value, bool)
-        if not is_scalar or HALF.search(str(field_value)):
+        if not is_scalar or SURROGATE.search(str(field_value)):
             missing = True
             return ""
         return str(field_value)
 
-    text = HOLE.sub(value, template)
+    text = PLACEHOLDER.sub(value, template)
     return None if missing else text
 
 

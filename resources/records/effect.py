@@ -26,7 +26,7 @@ NO_RUNTIME = "JOB_REJECTED_NO_RUNTIME"
 """The node has no container engine."""
 UNSUPPORTED = "UNSUPPORTED"
 """The driver or agent does not support the effect."""
-LACKING = (NO_PROGRAM, NO_IMAGE, NOT_SHARED)
+NODE_SPECIFIC_ERRORS = (NO_PROGRAM, NO_IMAGE, NOT_SHARED)
 """Start errors caused by something that is missing on this node but may exist on others."""
 EFFECTS_FINALIZER = "rmctl/effects"
 """Delays the owner's deletion while any of its effects is pending or indeterminate."""
@@ -85,12 +85,12 @@ class EffectRecord:
         return f"{self.uid}:{self.key}"
 
     @property
-    def whole(self) -> bool:
+    def is_intact(self) -> bool:
         """Whether the record still matches its fingerprint."""
         return self.fingerprint == Effect(self.kind, self.key, self.provider, self.request, self.target).fingerprint
 
     @property
-    def words(self) -> str:
+    def description(self) -> str:
         """A short human-readable description."""
         return f"{self.kind} {self.key} on {self.target}" if self.target else f"{self.kind} {self.key}"
 

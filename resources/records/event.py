@@ -21,5 +21,12 @@ class Event:
 
 AUDIT = "AuditAppended"
 """The type of audit events, which are retained even after the resource is deleted."""
-CHRONICLE = ("ResourceCreated", "SpecChanged", "DeletionRequested", "ResourceDeleted", "EffectPending", "EffectApplied")
+LIFECYCLE_EVENTS = (
+    "ResourceCreated",
+    "SpecChanged",
+    "DeletionRequested",
+    "ResourceDeleted",
+    "EffectPending",
+    "EffectApplied",
+)
 """Event types that the store records for every resource. They only repeat what the resource and its effects show."""

@@ -41,7 +41,7 @@ LEGACY_REASONS: tuple[tuple[tuple[str, ...], ExitCause], ...] = (
     ((NODE_SHUTDOWN,), "nodeShutdown"),  # an older shim echoes the reason from a newer agent's stop request
 )
 """Prefixes of the reasons that 0.1.0 recorded. Do not update them when a current message is reworded."""
-NAMES = (
+SIGNAL_NAMES = (
     "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT "
     "CHLD CONT STOP TSTP TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS"
 ).split()
@@ -60,7 +60,7 @@ def signal_name(number: object) -> str:
     """Return `SIGKILL` for 9, or `signal 99` for an unnamed signal."""
     text = str(number)
     signum = int(text) if text.isascii() and text.isdigit() else 0
-    return f"SIG{NAMES[signum - 1]}" if 1 <= signum <= len(NAMES) else f"signal {number}"
+    return f"SIG{SIGNAL_NAMES[signum - 1]}" if 1 <= signum <= len(SIGNAL_NAMES) else f"signal {number}"
 
 
 def exit_status(code: int | None, signal: int | None, *, unknown: str = "exit status unknown") -> str:

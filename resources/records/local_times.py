@@ -11,7 +11,7 @@ DAYS = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
 MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 
 
-def near(at: float, now: float, zone: str) -> str:
+def format_local_time(at: float, now: float, zone: str) -> str:
     """Format a time relative to today: `14:15`, `tomorrow 03:00`, `Mon 28 Dec 03:00` or `Thu 29 Feb 2028 00:00`.
 
     The zone name is appended unless it is UTC.
@@ -26,7 +26,7 @@ def near(at: float, now: float, zone: str) -> str:
     return f"{_day(local)} {_month(local)}{year} {local:%H:%M}{suffix}"
 
 
-def listed(times: Sequence[float], zone: str) -> str:
+def format_local_times(times: Sequence[float], zone: str) -> str:
     """Format several times compactly, grouped by time of day if they all share one, and otherwise by day.
 
     Examples: `03:00 on Thu 24, Fri 25, Sat 26 Dec (UTC)`, or `20:45 on Thu 24 Dec, 06:00, 06:15 on Fri 25 Dec (UTC)`.

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from rmctl.resources.names import Ref
 
-WANTED = frozenset({"Ready", "Available", "Schedulable", "Booked", "Abortable", "HeadValid"})
+POSITIVE_CONDITIONS = frozenset({"Ready", "Available", "Schedulable", "Booked", "Abortable", "HeadValid"})
 """Conditions that indicate a problem when they are not True. All others indicate a problem when they are True."""
 
 

@@ -15,7 +15,7 @@ FINISHED: Mapping[str, frozenset[str]] = {
 A partial drain is not finished, because its node stays cordoned until an operator intervenes. Neither is an
 interruption whose jobs have moved, because the instance still exists.
 """
-GOES_ON: Mapping[str, frozenset[str]] = {
+IN_PROGRESS: Mapping[str, frozenset[str]] = {
     "reservation": frozenset({"NotYet"}),
     "migration": frozenset(
         {"Pending", "Placing", "Preparing", "StartingTarget", "AwaitingTarget", "Cutover", "StoppingSource"}
@@ -34,4 +34,4 @@ def is_finished(kind: str, reason: str) -> bool:
 
 def is_problem(kind: str, status: str, reason: str) -> bool:
     """Return True if this Ready condition indicates a current or past problem."""
-    return status != "True" and reason not in GOES_ON.get(kind, NONE)
+    return status != "True" and reason not in IN_PROGRESS.get(kind, NONE)

@@ -10,7 +10,7 @@ from sqlalchemy import delete, select, update
 from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.names import shown
+from rmctl.resources.names import display_ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.store import nodes, resources
 from rmctl.store.capacity import device_bookings, ledger, windows
@@ -152,7 +152,7 @@ def _check_instances(tx: Tx, strays: Iterable[Instance]) -> Iterator[Finding]:
     for instance in (*nodes.list_instances(tx), *strays):
         if not instance.alive or (instance.uid, instance.id) in claimed:
             continue
-        name = shown("job", instance.job) if instance.job else "a process"
+        name = display_ref("job", instance.job) if instance.job else "a process"
         process = f"{name} is running as {instance.id}" + (f", pid {instance.pid}" if instance.pid else "")
         if instance.uid in jobs:
             yield Finding("unclaimed", instance.node, f"{process}, but has no allocation")

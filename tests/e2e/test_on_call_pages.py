@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.resources.conditions import condition
-from rmctl.resources.names import Ref, wire_of
+from rmctl.resources.names import Ref, to_wire_name
 from rmctl.resources.records.agent_report import LogTail
 from rmctl.store import events, nodes, resources
 from rmctl.store.db.transaction import Tx
@@ -255,7 +255,7 @@ def test_pages_stay_within_their_budget(scene):
 
 
 def test_a_name_with_a_hash_sign_can_be_pasted_into_the_url(scene, page):
-    ref, key = Ref("note", wire_of("acme/site#12"), "default"), {"rmctl/key": "acme/site#12"}
+    ref, key = Ref("note", to_wire_name("acme/site#12"), "default"), {"rmctl/key": "acme/site#12"}
     scene.served.store.write(lambda tx: resources.create(tx, ref, {"text": "hello"}, annotations=key))
     page.visit(f"{scene.home}/note/acme/site#12")
 

@@ -23,7 +23,7 @@ from rmctl.api.proto.translate import MAX_HANDOVER_BYTES
 from rmctl.resources import selectors
 from rmctl.resources.canonical_json import MAX_DEPTH, canonical, depth
 from rmctl.resources.documents.json import json_value, read_json
-from rmctl.resources.documents.text import Malformed, only
+from rmctl.resources.documents.text import Malformed, single_document
 from rmctl.resources.substitution import reference_names, with_values
 
 REFUSED = object()
@@ -43,7 +43,7 @@ class Target(NamedTuple):
 def check_json(data: bytes) -> None:
     """The scanner and its fast path accept exactly what `json` accepts within our limits, with the same value."""
     text = data.decode(errors="replace")
-    scanned = _parsed(lambda: only(read_json(text)), text)
+    scanned = _parsed(lambda: single_document(read_json(text)), text)
     assert repr(_parsed(lambda: json_value(text), text)) == repr(scanned)
     if not re.search("^---", text, re.MULTILINE):
         assert repr(scanned) == repr(_strict_json(text))
@@ -130,7 +130,7 @@ def check_selector(data: bytes) -> None:
             selector.matches({expression.key: "1.5" for expression in selector.expressions})
             stored = json.loads(canonical(selector.to_document()))
             if parse is selectors.parse_devices:
-                assert parse(selectors.formatted(selector)) == selectors.from_document(stored) == selector
+                assert parse(selectors.format_selector(selector)) == selectors.from_document(stored) == selector
         assert 1 <= column <= len(text) + 1
     with suppress(selectors.SelectorError):
         assert {field.key for field in selectors.parse_fields(text, ("a", "b.c")).expressions} <= {"a", "b.c"}

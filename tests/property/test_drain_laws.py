@@ -141,7 +141,7 @@ class DrainedMachine(RuleBasedStateMachine):
         if not back:
             return
         drain = self.drain()
-        draining = drain is not None and drain.runs
+        draining = drain is not None and drain.is_active
         try:
             with bypass_writer(STORE) as tx:
                 existing = ledger.find(tx, self.claim_of(job).id)
@@ -155,7 +155,9 @@ class DrainedMachine(RuleBasedStateMachine):
     def move(self, phase: MovePhase, number: int) -> None:
         """Force an active migration into an arbitrary phase."""
         with bypass_writer(STORE) as tx:
-            active = [migration for migration in resources.list_all(tx, "migration") if not migration.status.over]
+            active = [
+                migration for migration in resources.list_all(tx, "migration") if not migration.status.is_finished
+            ]
             if not active:
                 return
             move = active[number % len(active)]
@@ -227,7 +229,7 @@ class DrainedMachine(RuleBasedStateMachine):
             CLOCK.time += 400.0
             self.run_pass(DRAIN, [])
         drain = self.drain()
-        assert drain is None or drain.status.over, "the drain never finished"
+        assert drain is None or drain.status.is_finished, "the drain never finished"
 
 
 DrainedMachine.TestCase.settings = settings(max_examples=share(150), stateful_step_count=15, deadline=None)

@@ -196,7 +196,7 @@ class DisruptionLaws:
             if command.kind == "StopJob":
                 self._unprotected.discard(instance)
         elif instance in self._unprotected and self._is_reported_ready(tx, uid, instance):
-            self._world.fail(f"{command.owner} issues {command.words} for a ready instance without a permit")
+            self._world.fail(f"{command.owner} issues {command.description} for a ready instance without a permit")
 
     def _is_reported_ready(self, tx: Tx, uid: str, instance: str) -> bool:
         row = next((row for row in nodes.list_instances(tx, uid=uid) if row.id == instance), None)
@@ -219,7 +219,7 @@ class DisruptionLaws:
     def _check_left_to_finish(self, tx: Tx, command: EffectRecord, instance: str) -> None:
         """Only an override stops a running run-to-completion job."""
         if instance in self._finishing and instance not in self._overridden and self._has_claim(instance):
-            self._world.fail(f"{command.owner} is running to completion, but issues {command.words}")
+            self._world.fail(f"{command.owner} is running to completion, but issues {command.description}")
 
     def forking(self, command: StartJob) -> None:
         """A run-to-completion job with `drop` starts at most once per run."""

@@ -46,12 +46,12 @@ class DrainLaws:
             case Drain():
                 self._check_times(resource)
                 self._drains[resource.name] = resource
-                if resource.runs:
+                if resource.is_active:
                     self._blocked_by[resource.name].add("drain")
                 elif resource.spec.cancel is not None:
                     self._blocked_by[resource.name].discard("drain")
             case Interruption():
-                if resource.in_force:
+                if resource.is_active:
                     self._blocked_by[resource.name].add("interruption")
                 else:
                     self._blocked_by[resource.name].discard("interruption")
@@ -74,7 +74,7 @@ class DrainLaws:
         """By its timeout, a drain has finished or is terminating its node. Call this only between faults."""
         for drain in self._drains.values():
             late = self._world.scheduler.now - (drain.status.ends_at or math.inf)
-            if drain.runs and drain.status.phase in ("migrating", "waiting") and late > TIMEOUT_MARGIN_SECONDS:
+            if drain.is_active and drain.status.phase in ("migrating", "waiting") and late > TIMEOUT_MARGIN_SECONDS:
                 self._world.fail(f"{drain.ref} is still {drain.status.phase} {late:.0f} s after its timeout")
 
     def was_drained(self, node: str | None) -> bool:
@@ -83,7 +83,7 @@ class DrainLaws:
     def forced_share_elapsed(self, node: str | None) -> float:
         """Return the elapsed fraction of the node's forced drain timeout, or -1 if no forced drain is running."""
         drain = self._drains.get(node or "")
-        if drain is None or not drain.runs or not (drain.spec.force or drain.status.force):
+        if drain is None or not drain.is_active or not (drain.spec.force or drain.status.force):
             return -1.0
         started, ends_at = drain.status.started, drain.status.ends_at
         if started is None or ends_at is None:
@@ -97,7 +97,7 @@ class DrainLaws:
     def _check_times(self, drain: Drain) -> None:
         """A drain's start time never changes, and its deadline is never extended."""
         before, status = self._drains.get(drain.name), drain.status
-        if before is None or before.uid != drain.uid or before.status.over or before.status.started is None:
+        if before is None or before.uid != drain.uid or before.status.is_finished or before.status.started is None:
             return
         started, ends_at = before.status.started, before.status.ends_at or 0.0
         if status.started is None or abs(status.started - started) > ROUNDING_SECONDS:
@@ -117,7 +117,7 @@ class DrainLaws:
         drain = self._drains.get(node.name)
         on_node = (claim for claim in self._world.watcher.allocations.values() if claim.node == node.name)
         claims = [claim.id for claim in on_node if not claim.service]
-        if claims and not (drain is not None and drain.ends_jobs(self._world.scheduler.now)):
+        if claims and not (drain is not None and drain.should_stop_jobs(self._world.scheduler.now)):
             self._world.fail(f"{node.ref} is terminated while holding {claims}: {node.status.terminate.reason}")
 
     def reserved(self, allocation: Allocation) -> None:

@@ -14,7 +14,7 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
-from rmctl.resources.resource import Kept, Resource
+from rmctl.resources.resource import Resource, Unchanged
 from rmctl.store import effects, events, nodes, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -223,7 +223,7 @@ def _undetected_silence(tx: Tx, server: SimServer) -> Iterator[str]:
 def _would_change(tx: Tx, resource: Some, decision: Decision) -> bool:
     new = [e for e in decision.effects if effects.find(tx, resource.uid, e.key) is None]
     changes = new or decision.claims or decision.children or blocks_of(decision)
-    if isinstance(decision.status, Kept):
+    if isinstance(decision.status, Unchanged):
         return bool(changes)
     ready = None if decision.status is None else conditions.find(decision.status.conditions, "Ready")
     return bool(changes) or (ready is not None and ready.reason != _reason(resource))

@@ -51,7 +51,7 @@ class ListLaws:
             elif instance not in self._ever_ready:
                 self._world.counts["stops of an instance in a fallback list"] += 1
             elif self._ready_addresses(user) and not self._world.watcher.drains.evicts(command.target):
-                self._world.fail(f"{job.ref} issues {command.words}, but {user.ref} still lists it: {listed}")
+                self._world.fail(f"{job.ref} issues {command.description}, but {user.ref} still lists it: {listed}")
 
     def leftovers(self) -> Iterator[str]:
         """Ready lists match readiness."""

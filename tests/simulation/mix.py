@@ -198,7 +198,7 @@ class Mix:
         node_name = self.pick(*jobs).status.node or ""
         document = {"timeoutMs": FINAL_DRAIN_SECONDS * 1000, "whenEmpty": "keep"}
         world.client.write(lambda tx: drains.request(tx, node_name, document))
-        while (drain := world.watcher.drains.latest(node_name)).runs:
+        while (drain := world.watcher.drains.latest(node_name)).is_active:
             world.scheduler.sleep(1.0)
         world.counts["final drains"] += 1
         if drain.status.phase != "done":

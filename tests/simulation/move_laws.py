@@ -61,7 +61,7 @@ class MoveLaws:
             if (
                 grouped
                 and sibling.status.node == move.source_node
-                and (sibling.status.move is None or sibling.status.move.over)
+                and (sibling.status.move is None or sibling.status.move.is_finished)
             ):
                 self._world.fail(f"{job.ref} leaves {move.source_node} without {sibling.ref}")
 

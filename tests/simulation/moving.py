@@ -14,7 +14,7 @@ from rmctl.controllers.fleet import drains, interruptions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER
-from rmctl.resources.names import Ref, people
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
@@ -53,7 +53,7 @@ class Movers:
             if not jobs:
                 return
             job = jobs[int(draw * len(jobs))]
-            ref, spec = Ref("migration", name, PROJECT), {"job": people(job.name), **document}
+            ref, spec = Ref("migration", name, PROJECT), {"job": job_display_name(job.name), **document}
             labels, finalizers = {JOB_UID_LABEL: job.uid}, (MIGRATION_FINALIZER,)
             if checked:
                 try:

@@ -21,7 +21,7 @@ from rmctl.resources import conditions
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import Pool, PoolStatus
 from rmctl.resources.names import Ref
-from rmctl.resources.records.event import CHRONICLE
+from rmctl.resources.records.event import LIFECYCLE_EVENTS
 from rmctl.store import events, queue, resources
 from rmctl.store.store import Store
 from tests.simulation.environment import Simulated
@@ -160,7 +160,7 @@ def test_a_failing_reconcile_backs_off_and_reports_its_error() -> None:
     bench.run(story)
     with bench.store.read() as tx:
         pools = {name: resources.get(tx, Ref("pool", name)) for name in ("huge", "faulty", "well")}
-        pool_events = {name: events.list_for(tx, Ref("pool", name), without=CHRONICLE) for name in pools}
+        pool_events = {name: events.list_for(tx, Ref("pool", name), without=LIFECYCLE_EVENTS) for name in pools}
     for name, expected in (
         ("huge", "TooLarge: status is over its limit of 1048576 bytes"),
         ("faulty", "RuntimeError: this controller has a fault"),

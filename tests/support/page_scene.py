@@ -18,10 +18,10 @@ from rmctl.controllers.planning.drain_preview import preview_drain
 from rmctl.controllers.planning.preview import explain
 from rmctl.resources.conditions import condition, merge
 from rmctl.resources.devices import Booking, Device
-from rmctl.resources.kind import Shape
+from rmctl.resources.kind import KindSchema
 from rmctl.resources.kinds.drain import DrainCounts, DrainedJob
 from rmctl.resources.kinds.migration import PhaseTimes
-from rmctl.resources.names import Ref, wire_of
+from rmctl.resources.names import Ref, to_wire_name
 from rmctl.resources.records.agent_report import Instance, LogTail
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
@@ -73,7 +73,7 @@ def a_scene(jobs: int = 10_000, count: int = 300) -> Iterator[Scene]:
     with serving(
         explain=lambda tx, job: explain(tx, job, fleet, 0.0),
         foresee_drain=lambda tx, names, spec: preview_drain(tx, names, spec, fleet),
-        shape=lambda ref: Shape(ref.kind, "", {"spec": {"properties": {"text": {"column": "Text"}}}}),
+        shape=lambda ref: KindSchema(ref.kind, "", {"spec": {"properties": {"text": {"column": "Text"}}}}),
     ) as served:
         write = served.store.write
         fill(write, jobs, count)
@@ -101,7 +101,7 @@ def _pages(run: str) -> dict[str, str]:
         "bundle": f"/bundle/{LONG}?project=blue",
         "node": "/node/encode-0018",
         "pool": "/pool/encode",
-        "note": f"/note/{wire_of(HOSTILE)}",
+        "note": f"/note/{to_wire_name(HOSTILE)}",
         "run": f"/runs/{run}",
         "restart": f"/bundle/{LONG}/restart?project=blue",
         "drain": "/node/encode-0018/drain",
@@ -204,7 +204,7 @@ def _migrations(tx: Tx) -> None:
 def _run(tx: Tx) -> str:
     """Create a workflow run that has a failed step and is waiting for approval."""
     note = resources.create(
-        tx, Ref("note", wire_of(HOSTILE), "default"), {"text": HOSTILE}, annotations={"rmctl/key": HOSTILE}
+        tx, Ref("note", to_wire_name(HOSTILE), "default"), {"text": HOSTILE}, annotations={"rmctl/key": HOSTILE}
     )
     ready = merge((), [condition("Ready", True, "Written", HOSTILE)], generation=1, now=tx.now)
     resources.replace_status(tx, note, note.status.model_copy(update={"conditions": ready, "observed_generation": 1}))

@@ -6,7 +6,7 @@ from dataclasses import replace
 from fractions import Fraction
 from itertools import combinations
 
-from rmctl.resources.selectors import ANYTHING, formatted
+from rmctl.resources.selectors import ANYTHING, format_selector
 from tests.support.placement_windows import ALL, most, there
 
 SCALE = 1 << 20
@@ -111,9 +111,7 @@ def assignment(world, request, node, tier, scope=ALL):
 
 def short(usable, every, wanted, ask):
     if every > usable:
-        return (
-            f"has {usable:g} {ask.kind} free where {formatted(ask.selector)}, {wanted:g} needed ({every:g} free in all)"
-        )
+        return f"has {usable:g} {ask.kind} free where {format_selector(ask.selector)}, {wanted:g} needed ({every:g} free in all)"
     return f"has {usable:g} {ask.kind} free, {wanted:g} needed"
 
 

@@ -19,7 +19,7 @@ from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
-from rmctl.resources.records.event import CHRONICLE
+from rmctl.resources.records.event import LIFECYCLE_EVENTS
 from rmctl.store import events, queue, resources
 from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.db.transaction import Tx
@@ -184,7 +184,9 @@ class ReservationWorld:
         """The reservation's events as `TYPE MESSAGE`, oldest first, excluding generic lifecycle events."""
         reservation = self.find(name)
         with self.store.read() as tx:
-            listed = events.list_for(tx, uid=reservation.uid if reservation else "", limit=100, without=CHRONICLE)
+            listed = events.list_for(
+                tx, uid=reservation.uid if reservation else "", limit=100, without=LIFECYCLE_EVENTS
+            )
         return [f"{event.type} {event.message}" for event in reversed(listed)]
 
     def close(self) -> None:

@@ -21,7 +21,7 @@ from rmctl.controllers.messages import counted
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_age, format_duration
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.records.event import CHRONICLE
+from rmctl.resources.records.event import LIFECYCLE_EVENTS
 from rmctl.resources.records.messages import on_one_line, shortened
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, events, resources
@@ -114,7 +114,7 @@ def _recent_events(tx: Tx, uid: str) -> Section:
             event.type,
             shortened(event.message) + (f" (×{event.count})" if event.count > 1 else ""),
         )
-        for event in events.list_for(tx, uid=uid, limit=MAX_EVENTS, without=CHRONICLE)
+        for event in events.list_for(tx, uid=uid, limit=MAX_EVENTS, without=LIFECYCLE_EVENTS)
     )
     return Section("events", "Events (newest first)", rows)
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kind import Shape
+from rmctl.resources.kind import KindSchema
 from rmctl.resources.kinds.custom import DefinedStatus
 from rmctl.resources.merge import without_nulls
 from rmctl.resources.metadata import Metadata, OwnerReference
@@ -106,7 +106,7 @@ def metadata() -> Document:
     return converted
 
 
-def schemas(shape: Shape) -> Document:
+def schemas(shape: KindSchema) -> Document:
     """Return the schemas of a custom kind and its models, by name. They may reference only each other."""
     by_name: Document = {}
     for part in ("spec", "status"):
@@ -120,7 +120,7 @@ def schemas(shape: Shape) -> Document:
 
 def unknown_schemas(kind: str, description: str) -> Document:
     """Return permissive schemas for a custom kind with unknown fields, leaving spec validation to the server."""
-    return schemas(Shape(kind, "", {}, description))
+    return schemas(KindSchema(kind, "", {}, description))
 
 
 def _part_schemas(name: str, schema: Document) -> Document:

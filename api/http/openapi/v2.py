@@ -7,20 +7,20 @@ import json
 
 from rmctl.api.http.openapi import v3
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kind import Kind, Shape
+from rmctl.resources.kind import Kind, KindSchema
 from rmctl.resources.registry import all_kinds
 
 MEDIA = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf"
 KIND = "x-kubernetes-group-version-kind"
 
 
-def document(shapes: tuple[Shape, ...] = ()) -> bytes:
+def document(shapes: tuple[KindSchema, ...] = ()) -> bytes:
     """Return the document served at `/openapi/v2`."""
     return _document(all_kinds(), shapes)
 
 
 @functools.lru_cache(4)
-def _document(_kinds: tuple[Kind, ...], shapes: tuple[Shape, ...]) -> bytes:
+def _document(_kinds: tuple[Kind, ...], shapes: tuple[KindSchema, ...]) -> bytes:
     from rmctl.api.proto import openapi_v2_pb2  # noqa: PLC0415 (only old clients need it)
 
     openapi = v3.document(shapes)

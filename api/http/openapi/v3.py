@@ -19,13 +19,13 @@ from rmctl.api.http.openapi.schemas import (
 )
 from rmctl.api.http.resources.patches import MEDIA
 from rmctl.resources.canonical_json import Document, canonical, without
-from rmctl.resources.kind import Kind, Shape
+from rmctl.resources.kind import Kind, KindSchema
 from rmctl.resources.registry import BUILT_IN, all_kinds
 
 CUSTOM_KIND = "A custom kind; rmctl explain {kind} -p PROJECT shows its fields."
 
 
-def index(core: Document, shapes: tuple[Shape, ...] = ()) -> Document:
+def index(core: Document, shapes: tuple[KindSchema, ...] = ()) -> Document:
     """`/openapi/v3`: the index of documents, each with its content hash."""
     documents = {"api/v1": core, "apis/rmctl/v1": document(shapes)}
     return {
@@ -40,13 +40,13 @@ def _hash(content: Document) -> str:
     return hashlib.sha256(canonical(content).encode()).hexdigest().upper()
 
 
-def document(shapes: tuple[Shape, ...] = ()) -> Document:
+def document(shapes: tuple[KindSchema, ...] = ()) -> Document:
     """`/openapi/v3/apis/rmctl/v1`. Custom kinds that are not in `shapes` accept any spec."""
     return _document(all_kinds(), shapes)
 
 
 @functools.lru_cache(4)
-def _document(kinds: tuple[Kind, ...], shapes: tuple[Shape, ...]) -> Document:
+def _document(kinds: tuple[Kind, ...], shapes: tuple[KindSchema, ...]) -> Document:
     components: Document = {META: metadata()}
     paths: Document = {}
     custom = {shape.kind: schemas(shape) for shape in shapes}

@@ -14,7 +14,7 @@ from rmctl.api.http.problems import bad_request, invalid
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.labels import SYSTEM
-from rmctl.resources.model import spelled
+from rmctl.resources.model import describe_type
 from rmctl.resources.names import Ref, label_problem
 from rmctl.resources.selectors import KEY, VALUE
 from rmctl.resources.validation import FieldError
@@ -79,7 +79,7 @@ class JoinTokenRoutes(RouteGroup):
 def read_request(body: Any) -> JoinRequest:
     """Parse the request body. Raises a single problem that lists every validation error."""
     if not isinstance(body, dict):
-        raise bad_request(f"expected an object, got {spelled(body)}")
+        raise bad_request(f"expected an object, got {describe_type(body)}")
     node, pool, labels = body.get("node"), body.get("pool"), body.get("labels") or {}
     ttl = body.get("ttlSeconds", node_credentials.JOIN_SECONDS)
     errors = [FieldError(key, f"unknown field {printable(key)}", unknown=True) for key in body if key not in FIELDS]
@@ -96,7 +96,7 @@ def read_request(body: Any) -> JoinRequest:
         if problem:
             errors.append(FieldError(name, problem, missing=not value))
     if not isinstance(labels, dict):
-        errors.append(FieldError("labels", f"expected an object, got {spelled(labels)}"))
+        errors.append(FieldError("labels", f"expected an object, got {describe_type(labels)}"))
         labels = {}
     for key, value in labels.items():
         if not KEY.fullmatch(key) or not isinstance(value, str) or not VALUE.fullmatch(value):

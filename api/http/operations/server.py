@@ -22,7 +22,7 @@ from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kind import Shape
+from rmctl.resources.kind import KindSchema
 from rmctl.store import changes, pauses, queue
 from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
@@ -60,7 +60,7 @@ class ServerRoutes(RouteGroup):
             Route(f"{ROOT}/server/stop", self.stop, methods=["POST"]),
         ]
 
-    def _openapi_route(self, build: Callable[[tuple[Shape, ...]], Response]) -> Any:
+    def _openapi_route(self, build: Callable[[tuple[KindSchema, ...]], Response]) -> Any:
         """Build an endpoint that runs in a thread, because it queries custom kinds' definition files for schemas."""
 
         async def endpoint(_request: Request) -> Response:
@@ -155,7 +155,7 @@ async def find_write_problem(store: Store, threads: Threads) -> str:
     return f"this server has not renewed its lease for {servers.LEASE_SECONDS:g} s" if expired else ""
 
 
-OPENAPI: dict[str, Callable[[tuple[Shape, ...]], Response]] = {
+OPENAPI: dict[str, Callable[[tuple[KindSchema, ...]], Response]] = {
     "/openapi/v2": lambda shapes: Response(openapi_v2.document(shapes), media_type=openapi_v2.MEDIA),
     "/openapi/v3": lambda shapes: messages.json_response(openapi.index(core_kinds.document(), shapes)),
     "/openapi/v3/apis/rmctl/v1": lambda shapes: messages.json_response(openapi.document(shapes)),

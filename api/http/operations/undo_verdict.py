@@ -14,7 +14,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node_service import PROJECT, NodeService
 from rmctl.resources.kinds.rollout import SuspensionReason
 from rmctl.resources.kinds.template import Template
-from rmctl.resources.names import Ref, shown
+from rmctl.resources.names import Ref, display_ref
 from rmctl.store import referrers, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
@@ -121,7 +121,7 @@ def _superseded(state: Observed) -> str | None:
     if not member.changed:
         return None
     if live is None:
-        return f"{shown(member.ref.kind, member.ref.name)} has been deleted"
+        return f"{display_ref(member.ref.kind, member.ref.name)} has been deleted"
     if live.generation != member.generation:
         return f"{_name(live)} has been changed again and is now at generation {live.generation}"
     return None
@@ -155,4 +155,4 @@ def _ready_detail(resource: AnyResource) -> str:
 
 
 def _name(resource: AnyResource) -> str:
-    return shown(resource.ref.kind, resource.key)
+    return display_ref(resource.ref.kind, resource.key)

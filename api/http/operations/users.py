@@ -16,7 +16,7 @@ from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.roles import ROLES
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.model import spelled
+from rmctl.resources.model import describe_type
 from rmctl.resources.names import label_problem
 from rmctl.resources.validation import FieldError
 from rmctl.store.auth import api_tokens
@@ -130,7 +130,7 @@ def _grant_document(grant: Grant) -> Document:
 def read_request(body: Any) -> TokenRequest:
     """Parse the request body. Raises a single problem that lists every validation error."""
     if not isinstance(body, dict):
-        raise bad_request(f"expected an object, got {spelled(body)}")
+        raise bad_request(f"expected an object, got {describe_type(body)}")
     name, role, ttl = body.get("name"), body.get("role"), body.get("ttlSeconds")
     errors = [FieldError(key, f"unknown field {printable(key)}", unknown=True) for key in body if key not in FIELDS]
     problem = label_problem(name) if isinstance(name, str) and name else "expected a string" if name else "required"

@@ -28,7 +28,7 @@ from rmctl.api.http.resources.endpoints import RouteGroup
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kinds.triggers import filled, ref_of
+from rmctl.resources.kinds.triggers import fill_placeholders, ref_of
 from rmctl.resources.kinds.webhook import Webhook
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
@@ -195,7 +195,7 @@ def _payload(media: str, body: bytes) -> Document:
 
 def _target_resources(webhook: Resource[Any, Any], document: Document) -> list[Ref]:
     """Return the resources to enqueue for this delivery. Their names may come from the payload."""
-    keys = [(target.kind, filled(target.key, document)) for target in webhook.spec.wakes]
+    keys = [(target.kind, fill_placeholders(target.key, document)) for target in webhook.spec.wakes]
     return [ref_of(resolve(kind), key, webhook.project) for kind, key in keys if key]
 
 

@@ -19,7 +19,7 @@ from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.names import Ref, people
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.messages import scoped
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
@@ -93,7 +93,7 @@ def read_target(tx: Tx, ref: Ref) -> Target:
     """Load an action's target and its jobs. Raises NotFound."""
     resource = resources.get(tx, ref)
     owned = [child for child in resources.children(tx, resource.uid) if isinstance(child, Job)]
-    stopped = frozenset(people(job.name) for job in owned if not job.spec.active)
+    stopped = frozenset(job_display_name(job.name) for job in owned if not job.spec.active)
     if ref.kind == "node":
         jobs = {
             allocation.owner.name
@@ -102,4 +102,4 @@ def read_target(tx: Tx, ref: Ref) -> Target:
         }
     else:
         jobs = {job.name for job in owned}
-    return Target(show(tx, resource), tuple(sorted(map(people, jobs))), tx.now, stopped)
+    return Target(show(tx, resource), tuple(sorted(map(job_display_name, jobs))), tx.now, stopped)

@@ -20,7 +20,7 @@ from rmctl.api.http.services import Caller
 from rmctl.api.http.summary import condition, counted, runs_stopped
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.names import people, shown
+from rmctl.resources.names import display_ref, job_display_name
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.registry import stored_kind
 from rmctl.store.pauses import PAUSED
@@ -92,7 +92,7 @@ class Target(NamedTuple):
     def title(self) -> str:
         if self.kind == "server":
             return "the server"
-        return shown(self.kind, str(self.document["metadata"].get("key") or self.name))
+        return display_ref(self.kind, str(self.document["metadata"].get("key") or self.name))
 
     @property
     def path(self) -> str:
@@ -162,7 +162,7 @@ async def _stop(request: Request, target: Target, form: Form) -> str:
     await patch(request, target, {"spec": {"active": False, **restart}})
     keeps_running = not restart and target.field("status", "phase") == "running"
     result = "will keep running until it exits, and will not be restarted" if keeps_running else "is stopped"
-    return f"{target.title} {result}. To undo: `rmctl start {people(target.name)}`."
+    return f"{target.title} {result}. To undo: `rmctl start {job_display_name(target.name)}`."
 
 
 async def _confirm_stop_now(request: Request, target: Target) -> Confirmation:
@@ -181,7 +181,7 @@ async def _confirm_start(request: Request, target: Target) -> Confirmation:
 
 async def _start(request: Request, target: Target, _form: Form) -> str:
     await patch(request, target, {"spec": {"active": True}})
-    return f"{target.title} is starting. To undo: `rmctl stop {people(target.name)}`."
+    return f"{target.title} is starting. To undo: `rmctl stop {job_display_name(target.name)}`."
 
 
 async def _confirm_cordon(request: Request, target: Target) -> Confirmation:
@@ -313,11 +313,13 @@ async def _confirm_migrate(request: Request, target: Target) -> Confirmation:
 
 async def _migrate(request: Request, target: Target, form: Form) -> str:
     await _create_migration(request, target, form, {})
-    return f"{target.title} is being moved. To undo: `rmctl migration abort {people(target.name)} --reason WHY`."
+    return (
+        f"{target.title} is being moved. To undo: `rmctl migration abort {job_display_name(target.name)} --reason WHY`."
+    )
 
 
 async def _create_migration(request: Request, target: Target, form: Form, query: Mapping[str, str]) -> tuple[str, ...]:
-    requested = {"job": people(target.name), "targetNodeId": form.get("node"), "reason": form.get("reason")}
+    requested = {"job": job_display_name(target.name), "targetNodeId": form.get("node"), "reason": form.get("reason")}
     spec = {name: value for name, value in requested.items() if value}
     body = {"apiVersion": "rmctl/v1", "kind": "migration", "metadata": {"name": secrets.token_hex(4)}, "spec": spec}
     path = f"{ROOT}/namespaces/{quote(target.project)}/migrations"

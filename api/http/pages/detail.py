@@ -28,8 +28,8 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.documents.differences import differences
 from rmctl.resources.durations import format_age, format_duration
-from rmctl.resources.names import Ref, shown
-from rmctl.resources.records.event import CHRONICLE
+from rmctl.resources.names import Ref, display_ref
+from rmctl.resources.records.event import LIFECYCLE_EVENTS
 from rmctl.resources.records.messages import scoped, shortened
 from rmctl.resources.registry import stored_kind
 from rmctl.store import effects, events, resources
@@ -172,7 +172,7 @@ def detail(
         rooms=node_capacities(tx, [resource]),
         restarts=None if restarts is None else restart_chart(restarts.at, tx.now, restarts.ceiling or 0),
         effects=_effects(tx, resource.uid),
-        events=events_of(tx, events.list_for(tx, uid=resource.uid, limit=MAX_EVENTS, without=CHRONICLE)),
+        events=events_of(tx, events.list_for(tx, uid=resource.uid, limit=MAX_EVENTS, without=LIFECYCLE_EVENTS)),
         document=document,
         funnel=funnel(explanation),
         devices=list_devices(tx, resource.name) if "devices" in presenter.charts else (),
@@ -204,7 +204,7 @@ def _list_pool(lines: StatusSnapshot, pool: str) -> tuple[Sequence[Row], Sequenc
 def _owner(tx: Tx, resource: AnyResource) -> tuple[str, str]:
     """Return the owner's display name and URL, or two empty strings if there is no owner."""
     owner = resources.by_uid(tx, resource.owner) if resource.owner is not None else None
-    return ("", "") if owner is None else (shown(owner.ref.kind, owner.key), page_url(*owner.ref))
+    return ("", "") if owner is None else (display_ref(owner.ref.kind, owner.key), page_url(*owner.ref))
 
 
 def _facts(resource: AnyResource, report: Report, columns: Sequence[Fact]) -> tuple[Fact, ...]:

@@ -7,7 +7,7 @@ from urllib.parse import unquote
 
 from rmctl.api.http.pages.actions import ACTIONS
 from rmctl.api.http.pages.render import HOME
-from rmctl.resources.names import job_key, wire_of
+from rmctl.resources.names import job_key, to_wire_name
 from rmctl.resources.registry import BUILT_IN, find_kind
 
 RESOURCE_PATH = re.compile(rf"{HOME}/(?!(?:runs|server|static)/)([^/]+)/(.*[^/])")
@@ -32,7 +32,7 @@ def canonical_page_path(path: str) -> str:
 def _canonical_custom_path(path: str) -> str:
     """Convert `KEY` or `KEY/ACTION`. If the key itself ends in `/ACTION`, that slash must be written as %2F."""
     key, _, action = path.rpartition("/")
-    return f"{wire_of(unquote(key))}/{action}" if key and action in ACTIONS else wire_of(unquote(path))
+    return f"{to_wire_name(unquote(key))}/{action}" if key and action in ACTIONS else to_wire_name(unquote(path))
 
 
 def _canonical_job_path(path: str) -> str:

@@ -19,7 +19,7 @@ from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.summary import presenter_of
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.names import Ref, people
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.wire import to_wire
 from rmctl.store import nodes, resources
 from rmctl.store.db.transaction import Tx
@@ -101,7 +101,7 @@ async def read(request: Request, ref: Ref, job: JobAttempts, now: float) -> Log:
     page, project = f"{HOME}/job/{quote(ref.name)}", {"project": ref.project} if ref.project != "default" else {}
     presenter = presenter_of(job.document, now)
     return Log(
-        people(ref.name),
+        job_display_name(ref.name),
         f"{page}{_query(project)}",
         presenter.sentence(),
         presenter.ready.reason,

@@ -39,7 +39,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kind import Kind
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.model import spelled
+from rmctl.resources.model import describe_type
 from rmctl.resources.names import Ref, label_problem
 from rmctl.resources.registry import BUILT_IN, BY_NAME, kind_named, kind_of_plural
 from rmctl.store import nodes, workflow_steps
@@ -336,10 +336,10 @@ def _json_value(value: Any) -> Any:
 def _read_token_request(body: Any) -> tuple[float, bool]:
     """Return the token's TTL, and whether its session can run actions. Raises a 400 problem if the body is invalid."""
     if not isinstance(body, dict) or set(body) - {"ttlSeconds", "act"}:
-        raise bad_request(f"expected an object with no fields other than ttlSeconds and act, got {spelled(body)}")
+        raise bad_request(f"expected an object with no fields other than ttlSeconds and act, got {describe_type(body)}")
     ttl, may_act = body.get("ttlSeconds", TOKEN_SECONDS), body.get("act", False)
     if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 0 < ttl <= MAX_TOKEN_SECONDS:
         raise bad_request(f"ttlSeconds: expected a number greater than 0 and at most {MAX_TOKEN_SECONDS:g}")
     if not isinstance(may_act, bool):
-        raise bad_request(f"act: expected true or false, got {spelled(may_act)}")
+        raise bad_request(f"act: expected true or false, got {describe_type(may_act)}")
     return float(ttl), may_act

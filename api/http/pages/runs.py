@@ -8,7 +8,7 @@ from rmctl.api.http.pages.parts.charts import WIDTH, Segment
 from rmctl.api.http.pages.render import HOME, page_url
 from rmctl.api.http.summary import counted
 from rmctl.resources.durations import format_duration
-from rmctl.resources.names import shown
+from rmctl.resources.names import display_ref
 from rmctl.resources.records.messages import shortened
 from rmctl.resources.records.workflow_run import ACTIVE, RunRecord, StepRecord
 from rmctl.store import resources, workflow_runs, workflow_steps
@@ -82,7 +82,7 @@ def _run(tx: Tx, run: RunRecord) -> Run:
     return Run(
         run.workflow,
         run.key,
-        shown(run.owner.kind, key),
+        display_ref(run.owner.kind, key),
         page_url(run.owner.kind, run.owner.name, run.owner.project),
         run.state,
         LOOKS.get(run.state, "idle"),

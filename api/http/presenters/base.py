@@ -15,7 +15,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.custom import Defined
 from rmctl.resources.kinds.job_entry import PartialRequirements
-from rmctl.resources.names import Ref, shown
+from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.quantities import format_requirements
 from rmctl.resources.records.messages import on_one_line, shortened
 from rmctl.resources.resource import Resource
@@ -123,7 +123,7 @@ class Presenter(Generic[R]):
 
     @property
     def title(self) -> str:
-        return shown(self.resource.ref.kind, self.resource.key)
+        return display_ref(self.resource.ref.kind, self.resource.key)
 
     @property
     def generation(self) -> str:
@@ -144,7 +144,7 @@ class Presenter(Generic[R]):
             return Summary(status, reason, where, self.detail())
         holder = "".join(f", blocked by {name}" for name in self.resource.finalizers[:1])
         age = format_duration(self.now - int(deleted_at))
-        return Summary(status, reason, where, f"{message or deletion.WORDS}; for {age}{holder}")
+        return Summary(status, reason, where, f"{message or deletion.DELETING_PREFIX}; for {age}{holder}")
 
     def sentence(self) -> str:
         """Return the summary sentence that opens `describe`, `why` and the web page."""

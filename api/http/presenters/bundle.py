@@ -32,7 +32,7 @@ class BundlePresenter(Presenter[Bundle]):
         spec = self.resource.spec
         role = "primary" if spec.resilience_policy is None else "backup"
         first = JobKey(self.resource.name, role, min(name for entry in spec.jobs for name in entry.members))
-        return f"start it with `rmctl start {first.people}`{expiry}"
+        return f"start it with `rmctl start {first.display_name}`{expiry}"
 
     def has_subject(self) -> bool:
         status, stalled = self.resource.status, self.true_condition("Stalled")

@@ -77,4 +77,4 @@ class DrainPresenter(Presenter[Drain]):
         if status.phase in ("waiting", "partial", "failed") and not status.cancelled:
             first = f"rmctl drain {name} --force --reason TEXT" if status.force_helps else "rmctl secret set NAME KEY"
             return (first, f"rmctl uncordon {name}")
-        return (f"rmctl uncordon {name}",) if status.over else (f"rmctl get {self.title} -w",)
+        return (f"rmctl uncordon {name}",) if status.is_finished else (f"rmctl get {self.title} -w",)

@@ -8,7 +8,7 @@ from typing import Any
 
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.effect import EffectRecord
-from rmctl.resources.records.event import CHRONICLE
+from rmctl.resources.records.event import LIFECYCLE_EVENTS
 from rmctl.store import effects, events
 from rmctl.store.db.transaction import Tx
 from rmctl.store.events import EventRecord
@@ -82,7 +82,7 @@ def _request(tx: Tx, job: Job, *, before: float) -> list[tuple[float, str]]:
 
 
 def _decision(tx: Tx, job: Job) -> EventRecord | None:
-    recent = events.list_for(tx, uid=job.uid, limit=EVENT_SCAN_LIMIT, without=CHRONICLE)
+    recent = events.list_for(tx, uid=job.uid, limit=EVENT_SCAN_LIMIT, without=LIFECYCLE_EVENTS)
     return next((event for event in recent if event.type == "PlacementDecision"), None)
 
 

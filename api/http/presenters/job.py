@@ -16,12 +16,12 @@ from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.kinds.job_references import Place
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.labels import uses_label
-from rmctl.resources.names import Ref, job_ref, people
-from rmctl.resources.quantities import KIB, format_requirements, size_of
+from rmctl.resources.names import Ref, job_display_name, job_ref
+from rmctl.resources.quantities import KIB, format_bytes, format_requirements
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import exit_status
 from rmctl.resources.records.images import SHORT_DIGEST
-from rmctl.resources.records.local_times import near
+from rmctl.resources.records.local_times import format_local_time
 from rmctl.store import nodes, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -122,14 +122,14 @@ class JobPresenter(Presenter[Job]):
 
     @property
     def _no_restart(self) -> str:
-        return f"will not restart until you run `rmctl start {people(self.resource.name)}`"
+        return f"will not restart until you run `rmctl start {job_display_name(self.resource.name)}`"
 
     def _cron_detail(self, cron: Clock) -> str:
         """Describe a cron job in its own time zone, as in `next run 14:15; last run took 41s`. May be empty."""
         schedule, pid, reason = self.resource.spec.schedule, self.resource.status.pid, self.ready.reason
 
         def local(at: float) -> str:
-            return near(at, self.now, schedule.time_zone if schedule else "UTC")
+            return format_local_time(at, self.now, schedule.time_zone if schedule else "UTC")
 
         next_run = "" if cron.next_run_time is None else f"next run {local(cron.next_run_time)}"
         if reason in RUN_PROBLEMS and (last := cron.problem) is not None:
@@ -254,7 +254,7 @@ def _file_row(path: str, file: JobFile, project: str) -> tuple[str, ...]:
     if file.secret:
         return (path, "-", f"secret {file.secret}, key {file.key}")
     source = Link(Ref("template", file.template, project)) if file.template else "its bundle"
-    size = size_of(file.bytes) if file.bytes >= KIB else f"{file.bytes} bytes"
+    size = format_bytes(file.bytes) if file.bytes >= KIB else f"{file.bytes} bytes"
     return (path, size, f"{source}, with substitutions" if file.fill else source)
 
 
@@ -278,7 +278,10 @@ def _address(endpoint: Place) -> str:
 
 def _address_users(tx: Tx, job: Job) -> list[Ref]:
     """Return the jobs that use this job's address, in any bundle."""
-    name, labels = people(job.name), (("rmctl/bundle", job.spec.bundle), (uses_label(job.spec.bundle), "true"))
+    name, labels = (
+        job_display_name(job.name),
+        (("rmctl/bundle", job.spec.bundle), (uses_label(job.spec.bundle), "true")),
+    )
     users = {
         other.ref
         for label in labels
@@ -354,7 +357,7 @@ def last_output(tx: Tx, job: Job, attempt: int | None = None) -> Section:
 
 def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
     """Suggest commands. An unresponsive node comes first: nothing else helps until it recovers or is marked lost."""
-    name = people(job.name)
+    name = job_display_name(job.name)
     node = resources.find(tx, Ref("node", job.status.node)) if job.status.node else None
     ready = conditions.find(job.status.conditions, "Ready")
     if (

@@ -31,7 +31,7 @@ def mark_lost_command(node: str) -> str:
 def awaited_node(tx: Tx, job: Job) -> Node | None:
     """Return the still-launching node that the job is waiting for: its own, or the target of a move or update."""
     move = job.status.move
-    name = (move.target_node if move is not None and not move.over else None) or job.status.node
+    name = (move.target_node if move is not None and not move.is_finished else None) or job.status.node
     node = resources.by_name(tx, Node, name) if name else None
     return node if node and is_awaited(tx, node) else None
 

@@ -78,7 +78,7 @@ class MigrationPresenter(Presenter[Migration]):
         status = self.resource.status
         yield Section("job", "Job", (JobPresenter(job, tx.now).status_row(),))
         yield from moves.sections(tx, self.resource)
-        if not status.over:
+        if not status.is_finished:
             yield from launch_sections(tx, job)
         instances = nodes.list_instances(tx, uid=job.uid) if status.outcome in ("aborted", "lost") else ()
         if failed := next((new for new in instances if new.key == status.target_key and not new.alive), None):

@@ -15,7 +15,7 @@ from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.job import MOVE_ENDS, Job, MovePhase
 from rmctl.resources.kinds.migration import Migration, MigrationStatus, PhaseTimes, Strategy
 from rmctl.resources.names import job_ref
-from rmctl.resources.records.event import AUDIT, CHRONICLE
+from rmctl.resources.records.event import AUDIT, LIFECYCLE_EVENTS
 from rmctl.store import events, resources
 from rmctl.store.db.transaction import Tx
 
@@ -44,7 +44,7 @@ def next_steps(migration: Migration) -> tuple[str, ...]:
     job, status = migration.spec.job, migration.status
     if status.outcome == "done":
         return (f"rmctl describe job/{job}",)
-    if status.over:
+    if status.is_finished:
         return (f"rmctl why job/{job}", f"rmctl migrate {job}")
     watch = f"rmctl get {migration.ref} -w"
     if status.phases and is_committed(_strategy(status), status.phases[-1].name):
@@ -64,7 +64,7 @@ def evacuations(tx: Tx, node: str) -> Iterator[DrainPresenter | InterruptionPres
     interruption, drain = resources.by_name(tx, Interruption, node), resources.by_name(tx, Drain, node)
     if interruption and interruption.status.outcome is None:
         yield InterruptionPresenter(interruption, tx.now)
-    if drain and not drain.status.over:
+    if drain and not drain.status.is_finished:
         yield DrainPresenter(drain, tx.now)
 
 
@@ -87,7 +87,7 @@ def find_migration(tx: Tx, job: Job) -> Migration | None:
 def lacks_target(job: Job) -> bool:
     """Return True if the job's move or update is still waiting for a target node."""
     move, deferred = job.status.move, job.status.deferred
-    if move is not None and not move.over:
+    if move is not None and not move.is_finished:
         return move.phase == "placing" or (move.phase == "preparing" and move.target_node is None)
     return deferred is not None and deferred.reason == "NoFit"
 
@@ -98,12 +98,12 @@ def _strategy(status: MigrationStatus) -> Strategy:
 
 def _running_drain(tx: Tx, node: str | None) -> Drain | None:
     drain = resources.by_name(tx, Drain, node) if node else None
-    return drain if drain and drain.runs else None
+    return drain if drain and drain.is_active else None
 
 
 def _creator(tx: Tx, migration: Migration) -> str:
     """Return the user who created the migration, or an empty string if a drain created it."""
-    recent = events.list_for(tx, uid=migration.uid, limit=20, without=CHRONICLE)
+    recent = events.list_for(tx, uid=migration.uid, limit=20, without=LIFECYCLE_EVENTS)
     return next((str(event.payload.get("by") or "") for event in reversed(recent) if event.type == AUDIT), "")
 
 

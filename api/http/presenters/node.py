@@ -15,7 +15,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.names import Ref, people
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.quantities import format_number
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.effect import EffectRecord
@@ -178,7 +178,7 @@ def _volume_notice(tx: Tx, node: Node) -> tuple[str, ...]:
     return (
         "it will be kept, because it may hold the only copy of these volumes:",
         *(
-            f"  {', '.join(dict.fromkeys(job.spec.container.named_volumes))} of job/{people(job.name)}"
+            f"  {', '.join(dict.fromkeys(job.spec.container.named_volumes))} of job/{job_display_name(job.name)}"
             + ("" if job.project == "default" else f" in project {job.project}")
             for job in jobs
             if job.spec.container is not None

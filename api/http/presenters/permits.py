@@ -8,7 +8,7 @@ from rmctl.api.http.presenters.report import Link, Section
 from rmctl.controllers.disruption import Budget, Request, Wait, may_disrupt
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.names import people, shown
+from rmctl.resources.names import display_ref, job_display_name
 from rmctl.store import resources
 from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
@@ -37,14 +37,14 @@ def relevant_to(tx: Tx, job: Job) -> Section:
 
 def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
     """Suggest commands for a deferred job. Empty if the job's default suggestions apply."""
-    deferred, name = job.status.deferred, people(job.name)
+    deferred, name = job.status.deferred, job_display_name(job.name)
     if deferred is None:
         return ()
     match deferred.reason:
         case "Busy" | "LastReady":
             budget = Budget.of(None if job.owner is None else resources.by_uid(tx, job.owner))
             verdict = may_disrupt(job, _siblings(tx, job), Request(deferred.cause), budget)
-            return (f"rmctl why {shown('job', verdict.job.name)}",) if isinstance(verdict, Wait) else ()
+            return (f"rmctl why {display_ref('job', verdict.job.name)}",) if isinstance(verdict, Wait) else ()
         case "RunningToCompletion":
             return (f"rmctl logs {name} -f", f"rmctl stop {name} --now   # ends the run")
         case "NoSecret":

@@ -14,7 +14,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.kinds.spare_pool import SparePool
-from rmctl.resources.names import ROLES, Ref, job_key, shown
+from rmctl.resources.names import ROLES, Ref, display_ref, job_key
 from rmctl.store import changes
 from rmctl.store.db.transaction import Tx
 
@@ -117,13 +117,13 @@ def _unplaceable_document(owner: Ref, preview: Preview) -> Document:
     document = _ref_document(owner)
     key = job_key(preview.job)
     if key is not None:
-        document |= {"job": key.people, "replicaIndex": ROLES.index(key.role), "jobName": key.job}
+        document |= {"job": key.display_name, "replicaIndex": ROLES.index(key.role), "jobName": key.job}
     return {**document, "reason": preview.sentence}
 
 
 def _warnings(preview: Preview) -> Iterator[str]:
     """Yield the reasons a job would wait or be disrupted. These are only warnings: the bundle can still be applied."""
-    name = preview.job if preview.job.startswith("job/") else shown("job", preview.job)
+    name = preview.job if preview.job.startswith("job/") else display_ref("job", preview.job)
     if preview.answer == "unschedulable":
         yield f"{name} would be unschedulable: {preview.sentence}"
     for warning in preview.warnings:

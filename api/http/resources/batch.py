@@ -26,7 +26,7 @@ from rmctl.api.http.undo_guarding import guard_batch, read_undo_timeout
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Undefined, Unresolved
 from rmctl.resources.kinds.schedule import Schedule
-from rmctl.resources.model import spelled
+from rmctl.resources.model import describe_type
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import Invalid
 from rmctl.resources.values import changed
@@ -131,7 +131,7 @@ def prefix_warning(ref: Ref, warning: str) -> str:
 def read_batch(body: Any, options: WriteOptions) -> tuple[WriteOptions, Sequence[object], str | None]:
     """Return (options, documents, default project). Raises a 400 problem."""
     if not isinstance(body, dict):
-        raise bad_request(f"expected an object with documents, got {spelled(body)}")
+        raise bad_request(f"expected an object with documents, got {describe_type(body)}")
     unknown = next((key for key in body if key not in KEYS), None)
     if unknown is not None:
         raise bad_request(f"unknown field {envelope.printable(unknown)}; valid fields: {', '.join(KEYS)}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from rmctl.api.http.problems import Problem, being_deleted
 from rmctl.api.http.services import Caller
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.names import Ref, shown
+from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.messages import abridged, ask_administrator, scoped
 from rmctl.store import referrers, resources
 from rmctl.store.db.transaction import Tx
@@ -25,7 +25,7 @@ def still_deleting(tx: Tx, resource: AnyResource, caller: Caller | None) -> Prob
             command = f"rmctl node lost {node.name}   # if it will not come back"
             is_limited = caller is not None and caller.is_limited
             return being_deleted(ref, since, cause, hint=ask_administrator(command) if is_limited else command)
-    return being_deleted(ref, since, hint=f"rmctl wait {shown(ref.kind, resource.key)} --for=delete")
+    return being_deleted(ref, since, hint=f"rmctl wait {display_ref(ref.kind, resource.key)} --for=delete")
 
 
 def warn_of_template_users(tx: Tx, deleted: AnyResource, caller: Caller) -> tuple[str, ...]:

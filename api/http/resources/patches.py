@@ -18,7 +18,7 @@ from rmctl.api.http.resources.writes import Patch
 from rmctl.resources import canonical_json, merge
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
-from rmctl.resources.model import MERGE_KEY, spelled
+from rmctl.resources.model import MERGE_KEY, describe_type
 from rmctl.resources.validation import Invalid
 from rmctl.resources.wire import to_wire
 from rmctl.store.db.transaction import Tx
@@ -59,7 +59,7 @@ def read_change(media: str, body: Any, keys: MergeKeys = MappingProxyType({})) -
     if media == JSON:
         return _json_patch(body)
     if not isinstance(body, dict):
-        raise bad_request(f"a merge patch must be an object, got {spelled(body)}")
+        raise bad_request(f"a merge patch must be an object, got {describe_type(body)}")
     return _strategic_patch(body, keys) if media == STRATEGIC else lambda old: merge.apply_merge_patch(old, body)
 
 

@@ -15,7 +15,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_entry import Work
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.names import JobKey, Ref, people, shown
+from rmctl.resources.names import JobKey, Ref, display_ref, job_display_name
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.resource import Spec
 from rmctl.resources.validation import Invalid
@@ -73,7 +73,9 @@ class References:
 
     def fenced_jobs(self, pool: str) -> Iterable[str]:
         jobs = (job for job in resources.list_all(self._tx, "job") if isinstance(job, Job))
-        return [people(job.name) for job in jobs if job.spec.pool == pool and job.spec.on_disconnect == "stop"]
+        return [
+            job_display_name(job.name) for job in jobs if job.spec.pool == pool and job.spec.on_disconnect == "stop"
+        ]
 
     def _spec(self, ref: Ref) -> Document | None:
         if ref in self._batch:
@@ -152,13 +154,15 @@ def _jobs_on_deselected_nodes(tx: Tx, service: AnyResource) -> Iterator[Affected
         node = resources.by_name(tx, Node, job.spec.node or "")
         pool = resources.by_name(tx, Pool, job.spec.pool)
         if node and not selects(service.spec, node, pool):
-            yield AffectedJob(people(job.name), node.name, _volumes(job))
+            yield AffectedJob(job_display_name(job.name), node.name, _volumes(job))
 
 
 def stopped_jobs(tx: Tx, written: AnyResource) -> tuple[str, ...]:
     """Return the display names of the jobs (a bundle's, or the job itself) that were stopped with `rmctl stop`."""
     jobs = resources.children(tx, written.uid) if written.ref.kind == "bundle" else (written,)
-    return tuple(people(job.name) for job in jobs if isinstance(job, Job) and job.document.get("active") is False)
+    return tuple(
+        job_display_name(job.name) for job in jobs if isinstance(job, Job) and job.document.get("active") is False
+    )
 
 
 def _interrupted_by_bundle(tx: Tx, bundle: AnyResource, lookups: Lookups) -> Interrupted:
@@ -181,7 +185,7 @@ def _interrupted_by_bundle(tx: Tx, bundle: AnyResource, lookups: Lookups) -> Int
 
     def affected(keys: Iterable[JobKey]) -> tuple[AffectedJob, ...]:
         return tuple(
-            AffectedJob(key.people, jobs[key].status.node or "", () if key in retained else _volumes(jobs[key]))
+            AffectedJob(key.display_name, jobs[key].status.node or "", () if key in retained else _volumes(jobs[key]))
             for key in keys
         )
 
@@ -191,11 +195,13 @@ def _interrupted_by_bundle(tx: Tx, bundle: AnyResource, lookups: Lookups) -> Int
 
 def warn_of_lost_volumes(tx: Tx, deleted: AnyResource) -> tuple[str, ...]:
     """Return a warning if deleting the resource also deletes its jobs' volumes."""
-    volumes = _listed_volumes(AffectedJob(people(job.name), "", _volumes(job)) for job in _jobs(tx, deleted.uid))
+    volumes = _listed_volumes(
+        AffectedJob(job_display_name(job.name), "", _volumes(job)) for job in _jobs(tx, deleted.uid)
+    )
     if not volumes:
         return ()
     stop = f"; to keep them, use `rmctl stop {deleted.name} --now` instead" if deleted.ref.kind == "bundle" else ""
-    return (f"{shown(*deleted.ref[:2])}: its volumes will also be deleted: {volumes}{stop}",)
+    return (f"{display_ref(*deleted.ref[:2])}: its volumes will also be deleted: {volumes}{stop}",)
 
 
 def warn_of_empty_volumes(tx: Tx, restored: AnyResource, lookups: Lookups) -> tuple[str, ...]:
@@ -204,7 +210,7 @@ def warn_of_empty_volumes(tx: Tx, restored: AnyResource, lookups: Lookups) -> tu
         return ()
     retained = {job.name for job in _jobs(tx, restored.uid) if not job.deleting}
     recreated = [job for job in expected_jobs(restored.ref, restored.spec, lookups) if job.key.wire not in retained]
-    volumes = _listed_volumes(AffectedJob(job.key.people, "", _named_volumes(job.spec)) for job in recreated)
+    volumes = _listed_volumes(AffectedJob(job.key.display_name, "", _named_volumes(job.spec)) for job in recreated)
     return (f"will start with empty volumes: {volumes}",) if volumes else ()
 
 

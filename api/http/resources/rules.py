@@ -17,7 +17,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.defaults import pool_of
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.labels import SYSTEM
-from rmctl.resources.names import Ref, job_key, people
+from rmctl.resources.names import Ref, job_display_name, job_key
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.registry import BY_NAME, KINDS
 from rmctl.resources.validation import FieldError, Invalid, parse
@@ -117,7 +117,7 @@ def running_job_problem(job: Job, verb: Literal["restart", "move"]) -> Problem |
     """Return a conflict if a restart or move would interrupt a run-to-completion job."""
     if not is_running_to_completion(job):
         return None
-    name = people(job.name)
+    name = job_display_name(job.name)
     message = f"is running to completion, and a {verb} would interrupt it; wait, or run `rmctl stop {name} --now`"
     hint = f"rmctl logs {name} -f" if verb == "restart" else f"rmctl migrate {name} --force --reason TEXT evicts it"
     return conflict(job.ref, message, hint=hint)
@@ -129,7 +129,7 @@ def check_deletion(tx: Tx, live: AnyResource, *, now: bool = False) -> None:
     Jobs do not block the deletion of a cloud node, because they are moved before it is terminated, unless `now` is set.
     """
     if isinstance(live, Job):
-        name, owner = people(live.name), live.belongs_to
+        name, owner = job_display_name(live.name), live.belongs_to
         raise forbidden(live.ref, f"belongs to {owner}", hint=f"rmctl stop {name}, or rmctl delete {owner}")
     users = _users(tx, live)
     is_cloud_node = live.ref.kind == "node" and live.spec.provider != "agent"

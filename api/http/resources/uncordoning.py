@@ -18,7 +18,7 @@ from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.names import Ref, job_ref, people
+from rmctl.resources.names import Ref, job_display_name, job_ref
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.registry import BY_NAME
 from rmctl.store import resources
@@ -47,7 +47,7 @@ def uncordon(tx: Tx, name: str, options: WriteOptions, by: str, *, abort_moves: 
         raise conflict(node.ref, f"{requested} and cannot be cancelled; run `rmctl why {node.ref}` for progress")
     drain = resources.by_name(tx, Drain, name)
     is_cordoned = any(row.reason in (DRAINING, "cordoned") for row in ledger.block_rows(tx, name))
-    if not is_cordoned and (drain is None or not drain.runs):
+    if not is_cordoned and (drain is None or not drain.is_active):
         return {"node": name, "outcome": "unchanged", "jobs": []}
     outcomes = () if drain is None else tuple(_outcomes(tx, drain, abort_moves=abort_moves))
     for outcome in outcomes:
@@ -58,7 +58,7 @@ def uncordon(tx: Tx, name: str, options: WriteOptions, by: str, *, abort_moves: 
     drains.reopen(tx, name, f"{by} uncordoned the node")
     audit.record(tx, node.ref, node.uid, "uncordoned the node", by=by)
     jobs = [
-        {"job": people(outcome.job.name), "project": outcome.job.project, "message": outcome.message}
+        {"job": job_display_name(outcome.job.name), "project": outcome.job.project, "message": outcome.message}
         for outcome in outcomes
     ]
     return {"node": name, "outcome": "uncordoned", "jobs": jobs}
@@ -80,15 +80,19 @@ def _outcomes(tx: Tx, drain: Drain, *, abort_moves: bool) -> Iterator[Outcome]:
     for ref in sorted(on_node | drain_jobs.keys()):
         job = resources.find(tx, ref)
         if not isinstance(job, Job):
-            if drain.runs:
+            if drain.is_active:
                 yield Outcome(ref, "was deleted")
             continue
         labelled = resources.labelled(tx, "migration", JOB_UID_LABEL, job.uid, job.project)
         move = next(
-            (migration for migration in labelled if isinstance(migration, Migration) and not migration.status.over),
+            (
+                migration
+                for migration in labelled
+                if isinstance(migration, Migration) and not migration.status.is_finished
+            ),
             None,
         )
-        if move is None and not drain.runs:
+        if move is None and not drain.is_active:
             continue
         if move is not None:
             yield _migration_outcome(drain, ref, move, abort_moves=abort_moves)

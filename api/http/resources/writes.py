@@ -43,7 +43,7 @@ from rmctl.resources.kinds.custom import status_of
 from rmctl.resources.kinds.manifest_rules import new_value_errors
 from rmctl.resources.kinds.spare_pool import SpareChange
 from rmctl.resources.labels import SYSTEM
-from rmctl.resources.names import Ref, shown
+from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.messages import shortened
 from rmctl.resources.registry import BUILT_IN, BY_NAME
 from rmctl.resources.resource import Spec, Status
@@ -415,7 +415,7 @@ def _spare_changes(live: AnyResource, written: AnyResource) -> tuple[SpareChange
 def _warn_of_pause(tx: Tx, written: AnyResource) -> list[str]:
     """Warn if the resource is paused, since the write will not be reconciled."""
     pause = describe_pause(tx, written)
-    return [f"{shown(*written.ref[:2])} {pause}"] if pause else []
+    return [f"{display_ref(*written.ref[:2])} {pause}"] if pause else []
 
 
 def _warn_of_undone(tx: Tx, undone: Iterable[generations.Generation], written: AnyResource) -> list[str]:

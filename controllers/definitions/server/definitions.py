@@ -14,7 +14,7 @@ from rmctl.controllers.definitions.ipc.channel import ConnectionClosed
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.resources import registry
 from rmctl.resources.canonical_json import Document, fingerprint
-from rmctl.resources.kind import Shape, Undefined, Unresolved
+from rmctl.resources.kind import KindSchema, Undefined, Unresolved
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import FieldError, Invalid
 
@@ -133,13 +133,13 @@ class SchemaCache:
         self._folders = folders
         self._definitions = definitions
         self._lock = threading.Lock()
-        self._cache: OrderedDict[tuple[str, str], Shape] = OrderedDict()
+        self._cache: OrderedDict[tuple[str, str], KindSchema] = OrderedDict()
 
-    def find_shape(self, ref: Ref) -> Shape:
+    def find_shape(self, ref: Ref) -> KindSchema:
         """Return a kind's schemas in a project. Raises Undefined."""
         return self._load(ref, self._definitions.find(ref))
 
-    def list_shared(self) -> tuple[Shape, ...]:
+    def list_shared(self) -> tuple[KindSchema, ...]:
         """Return the schemas of kinds that are defined identically in all projects, skipping any that fail to load."""
         self._definitions.refresh()
         sources = [(Ref(kind, ""), file) for kind, file in self._find_shared().items()]
@@ -147,13 +147,13 @@ class SchemaCache:
             shapes = executor.map(lambda entry: self._load_if_usable(*entry), sources)
         return tuple(shape for shape in shapes if shape is not None)
 
-    def _load_if_usable(self, ref: Ref, file: DefinitionFile) -> Shape | None:
+    def _load_if_usable(self, ref: Ref, file: DefinitionFile) -> KindSchema | None:
         try:
             return self._load(ref, file)
         except Undefined:
             return None
 
-    def _load(self, ref: Ref, file: DefinitionFile) -> Shape:
+    def _load(self, ref: Ref, file: DefinitionFile) -> KindSchema:
         with self._lock:
             cached = self._cache.get((ref.kind, file.digest))
         if cached is not None:
@@ -161,7 +161,7 @@ class SchemaCache:
         response = self._definitions.ask(ref, file, {"do": "schema"})
         if not isinstance(response.get("schemas"), dict):
             raise Undefined(ref, f"{file.path}: {response.get('failed', 'returned an invalid schema')}")
-        shape = Shape(ref.kind, file.digest, response["schemas"], str(response.get("description", "")))
+        shape = KindSchema(ref.kind, file.digest, response["schemas"], str(response.get("description", "")))
         with self._lock:
             self._cache[ref.kind, file.digest] = shape
             while len(self._cache) > MAX_CACHED_SCHEMAS:

@@ -9,7 +9,7 @@ from typing import Any
 from rmctl.controllers.runtime.outcomes import ExpectedFailure
 from rmctl.controllers.runtime.retry import exponential_delay
 from rmctl.resources.canonical_json import MAX_DEPTH, Document, canonical, depth
-from rmctl.resources.model import spelled
+from rmctl.resources.model import describe_type
 from rmctl.resources.names import TYPE
 from rmctl.resources.records.effect import Absent, Applied, Deferred, Effect, EffectRecord, Rejected, Unknown
 from rmctl.resources.records.event import Event
@@ -151,7 +151,7 @@ class EffectBroker:
         if step == "unobserved":
             record = effects.answer(tx, claim, Unknown(f"observe failed: {request.get('error')}"))
             self._open.pop(record.key, None)
-            summary = f"{record.words}: {shortened(str(request.get('error')))}"
+            summary = f"{record.description}: {shortened(str(request.get('error')))}"
             events.add(tx, record.owner, record.uid, Event("EffectObserveFailed", summary, "Warning"))
             return {"next": "done", "state": record.state}
         result = _parse_result(request, observed=step == "observed")
@@ -173,7 +173,7 @@ def _find_problem(key: str, kind: str, request: Any) -> str | None:
     if not TYPE.fullmatch(kind):
         return f"kind: must match {TYPE.pattern}"
     if not isinstance(request, dict):
-        return f"request: expected an object, got {spelled(request)}"
+        return f"request: expected an object, got {describe_type(request)}"
     if len(canonical(request).encode()) > 1024 * 1024:
         return "request: must be at most 1 MiB"
     if depth(request) > MAX_DEPTH:
@@ -220,7 +220,9 @@ def _final_result(record: EffectRecord) -> Document:
 def _defer(record: EffectRecord, now: float) -> Document:
     """End the reconcile until the effect is due. The resource is not ready in the meantime."""
     unready = "EffectUnknown" if record.state == "indeterminate" else "EffectDeferred"
-    return _end_reconcile(max(_due_time(record) - now, 0.0), f"{record.words}: {record.error or 'deferred'}", unready)
+    return _end_reconcile(
+        max(_due_time(record) - now, 0.0), f"{record.description}: {record.error or 'deferred'}", unready
+    )
 
 
 def _end_reconcile(after: float, reason: str, unready: str = "") -> Document:
@@ -232,10 +234,10 @@ def _describe_event(record: EffectRecord, *, recovered: bool) -> Event | None:
         case "applied":
             type_ = "EffectRecovered" if recovered else "EffectApplied"
             reference = f" as {record.external_ref}" if record.external_ref else ""
-            return Event(type_, f"{record.words}: {'found' if recovered else 'done'}{reference}")
+            return Event(type_, f"{record.description}: {'found' if recovered else 'done'}{reference}")
         case "rejected":
-            return Event("EffectRejected", f"{record.words}: {record.error}", "Warning")
+            return Event("EffectRejected", f"{record.description}: {record.error}", "Warning")
         case "indeterminate":
-            return Event("EffectIndeterminate", f"{record.words}: {record.error}", "Warning")
+            return Event("EffectIndeterminate", f"{record.description}: {record.error}", "Warning")
         case _:
             return None

@@ -78,8 +78,8 @@ class DefinitionHost:
         for kind in stored:
             registry.define(kind, self.definitions.propose)
         self.definitions.refresh()
-        registry.SEEKERS.append(self.definitions.refresh)
-        registry.PLACES.append(self._folders.editable_directories)
+        registry.DEFINITION_SCANNERS.append(self.definitions.refresh)
+        registry.DEFINITION_DIRECTORY_LISTERS.append(self._folders.editable_directories)
         self.reconciler.start()
         for scheduler in self.engines.values():
             scheduler.start()
@@ -103,8 +103,8 @@ class DefinitionHost:
         if not self._running:
             return
         self._running = False
-        registry.SEEKERS.remove(self.definitions.refresh)
-        registry.PLACES.remove(self._folders.editable_directories)
+        registry.DEFINITION_SCANNERS.remove(self.definitions.refresh)
+        registry.DEFINITION_DIRECTORY_LISTERS.remove(self._folders.editable_directories)
         registry.SHADOWED.clear()
         self._watch.stop()
         for scheduler in self.engines.values():

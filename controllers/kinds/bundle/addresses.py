@@ -19,7 +19,7 @@ from rmctl.controllers.peers import is_listed_as_ready
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_references import READY, JobReference, Place, first_port, job_references, reference_of
-from rmctl.resources.names import ROLES, JobKey, job_key, people
+from rmctl.resources.names import ROLES, JobKey, job_display_name, job_key
 from rmctl.resources.substitution import NODE_ADDRESS
 
 SCHEDULED_PHASES = ("scheduled", "starting", "running", "stopping")
@@ -64,7 +64,7 @@ def with_addresses(
         document, endpoints = documents[name], _resolve_references(expected_job.key, needed, old, neighbours)
         missing = next((key for key, resolved in endpoints.items() if not resolved), None)
         if missing is not None and job is not None and is_serving(job):
-            waiting = waiting or f"{people(name)} is waiting for the address of {reference_of(missing).name}"
+            waiting = waiting or f"{job_display_name(name)} is waiting for the address of {reference_of(missing).name}"
             document, endpoints = (
                 current_document(job),
                 _resolve_references(expected_job.key, current_references, old, neighbours),
@@ -138,7 +138,9 @@ def _all_endpoints(own: JobKey, reference: JobReference, before: Sequence[Place]
             return ()
         if any(places):
             known = {place.job: place for place in before}
-            either = (place or known.get(people(job.name)) for place, job in zip(places, members, strict=True))
+            either = (
+                place or known.get(job_display_name(job.name)) for place, job in zip(places, members, strict=True)
+            )
             return [place for place in either if place is not None]
     return ()
 
@@ -174,7 +176,7 @@ def _endpoint_of(
 
     `ports` defaults to the ports in the job's spec.
     """
-    name, port = people(job.name), first_port(job.spec.requirements.host_ports if ports is None else ports)
+    name, port = job_display_name(job.name), first_port(job.spec.requirements.host_ports if ports is None else ports)
     if job.name == own.wire:
         return Place(job=name, address=OWN_ADDRESS, port=port)
     node = job.status.node

@@ -9,7 +9,7 @@ from rmctl.controllers.kinds.bundle.view import is_ready
 from rmctl.resources.kinds.bundle import Bundle, MemberCounts
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_entry import JobEntry
-from rmctl.resources.names import people
+from rmctl.resources.names import job_display_name
 
 
 def counted_entries(bundle: Bundle) -> tuple[JobEntry, ...]:
@@ -58,4 +58,7 @@ def on_one_node(bundle: Bundle, jobs: Sequence[Job]) -> Iterator[tuple[str, Job]
             nodes = {job.status.node for job in placed}
             if len(placed) > 1 and len(nodes) == 1:
                 last = placed[-1]
-                yield f"SameNode: {people(placed[0].name)} to {last.spec.job_name} are all on {last.status.node}", last
+                yield (
+                    f"SameNode: {job_display_name(placed[0].name)} to {last.spec.job_name} are all on {last.status.node}",
+                    last,
+                )

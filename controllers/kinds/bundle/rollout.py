@@ -80,7 +80,7 @@ def _desired_spec(expected_job: ExpectedJob, document: Document) -> JobSpec:
 
 
 def _member(bundle: Bundle, expected_job: ExpectedJob, desired: JobSpec, job: Job | None, neighbours: Peers) -> Member:
-    label, group = expected_job.key.people, desired.entry
+    label, group = expected_job.key.display_name, desired.entry
     if job is None or job.deleting:
         return Member(
             expected_job.key.wire, label, group, "missing", backup=desired.role == "backup", exempt=is_exempt(desired)

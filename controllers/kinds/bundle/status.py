@@ -81,7 +81,7 @@ def _is_current(bundle: Bundle, job: Job) -> bool:
 
 
 def job_display_name(job: Job) -> str:
-    return JobKey(job.spec.bundle, job.spec.role, job.spec.job_name).people
+    return JobKey(job.spec.bundle, job.spec.role, job.spec.job_name).display_name
 
 
 def ready_condition(

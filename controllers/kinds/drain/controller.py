@@ -96,7 +96,7 @@ def _cancelled(drain: Drain, view: DrainView) -> Decision:
 def _with_limits(drain: Drain, now: float) -> DrainStatus:
     """Apply the start time and deadline. A drain keeps its start time, and its deadline is never extended."""
     spec, status = drain.spec, drain.status
-    if status.over and drain.generation > status.observed_generation:
+    if status.is_finished and drain.generation > status.observed_generation:
         status = DrainStatus(started=now, conditions=status.conditions)
     started = drain.created_at if status.started is None else status.started
     force = spec.force or status.force

@@ -15,7 +15,7 @@ from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain, DrainedJob, DrainJob
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_entry import SecretKey
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER, Migration
-from rmctl.resources.names import Ref, people
+from rmctl.resources.names import Ref, job_display_name
 
 RETRY_SECONDS = 30.0
 """Delay before a drain retries a failed move."""
@@ -50,7 +50,7 @@ class ObservedJob:
     @property
     def active_migration(self) -> Migration | None:
         """The job's active migration, regardless of who requested it."""
-        return next((migration for migration in self.migrations if not migration.status.over), None)
+        return next((migration for migration in self.migrations if not migration.status.is_finished), None)
 
     def arrives_at(self, node: str) -> bool:
         move = self.active_migration
@@ -97,7 +97,7 @@ def is_irreversible(move: Migration) -> bool:
 
 def name_of(observed: ObservedJob) -> str:
     """Return the job's display name, BUNDLE/ROLE/JOB."""
-    return people(observed.ref.name)
+    return job_display_name(observed.ref.name)
 
 
 def entry(observed: ObservedJob, status: DrainJobState, reason: str, migration: str | None = None) -> DrainedJob:
@@ -146,7 +146,7 @@ def migration_for(drain: Drain, observed: ObservedJob) -> Apply:
     """Build a migration. Its name is derived from the drain, job and attempt number, so creating it is idempotent."""
     assert observed.job is not None
     job, spec = observed.job, drain.spec
-    name = people(job.name)
+    name = job_display_name(job.name)
     names = {migration.name for migration in observed.migrations}
     candidates = (
         hashlib.sha256(f"{drain.uid} {job.uid} {n}".encode()).hexdigest()[:8] for n in range(1, len(names) + 2)

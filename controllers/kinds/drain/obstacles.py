@@ -19,7 +19,7 @@ from rmctl.resources.kinds.job import DeferralReason, Job
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool, Window
-from rmctl.resources.names import Ref, people
+from rmctl.resources.names import Ref, job_display_name
 
 IN_PROGRESS: frozenset[DeferralReason] = frozenset({"Busy", "Pulling", "Reloading", "Replacing", "Moving"})
 """Deferrals that resolve without operator action."""
@@ -60,7 +60,7 @@ class DrainContext:
         return None if self.forced or self.pool is None else _next_opening(self.pool.spec.disruption.windows, self.now)
 
     def strategy_for(self, job: Job) -> Strategy | None:
-        return self.spec.strategies.get(people(job.name), self.spec.strategy)
+        return self.spec.strategies.get(job_display_name(job.name), self.spec.strategy)
 
 
 def find_obstacles(jobs: Sequence[ObservedJob], terms: DrainContext) -> dict[Ref, Obstacle]:
@@ -74,7 +74,9 @@ def find_obstacles(jobs: Sequence[ObservedJob], terms: DrainContext) -> dict[Ref
         observed.ref: obstacle for observed, job in waiting if (obstacle := _obstacle(observed, job, terms)) is not None
     }
     shared = {
-        observed.ref: Obstacle("CoLocated", f"must share a node with {people(sibling.name)}, which cannot move now")
+        observed.ref: Obstacle(
+            "CoLocated", f"must share a node with {job_display_name(sibling.name)}, which cannot move now"
+        )
         for observed, job in waiting
         for sibling in disruption.co_located(job, observed.siblings)
         if sibling.ref in own and job.spec.active
@@ -141,11 +143,11 @@ def _pinned(job: Job, node: str) -> Obstacle | None:
     if job.spec.node == node:
         return Obstacle("Pinned", f"is pinned to {node} by its `node` field")
     container = job.spec.container
-    if job.status.data_node != node or container is None or not container.keeps_data:
+    if job.status.data_node != node or container is None or not container.has_named_volumes:
         return None
     volumes = list(dict.fromkeys(container.named_volumes))
     volume_list = f"volume {volumes[0]}" if len(volumes) == 1 else f"volumes {', '.join(volumes)}"
-    remedy = f"run `rmctl stop {people(job.name)} --now` to stop it and keep the data"
+    remedy = f"run `rmctl stop {job_display_name(job.name)} --now` to stop it and keep the data"
     return Obstacle("Pinned", f"is pinned to {node} by its {volume_list}; {remedy}")
 
 

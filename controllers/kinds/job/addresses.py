@@ -10,7 +10,7 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running, StartSent, StartUnknown
 from rmctl.controllers.peers import after_backup, restarting_peers
 from rmctl.resources.conditions import condition
-from rmctl.resources.kinds.job_references import Place, changed_peers, reference_of, shown_peers
+from rmctl.resources.kinds.job_references import Place, changed_peers, format_peers, reference_of
 from rmctl.resources.records.event import Event
 
 
@@ -20,7 +20,7 @@ def restart_on_address_change(builder: DecisionBuilder) -> DecisionBuilder:
     If there is no instance, the next one receives the new addresses.
     """
     spec, status = builder.job.spec, builder.status
-    current = shown_peers(spec.peers)
+    current = format_peers(spec.peers)
     if current == status.peers or builder.outdated:
         return builder
     is_running = isinstance(builder.wanted_state, Running | StartSent | StartUnknown)

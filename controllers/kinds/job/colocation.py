@@ -20,7 +20,7 @@ from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.view import Sibling
 from rmctl.placement import PoolPolicy, plan
 from rmctl.resources.kinds.job import Move, MovePhase
-from rmctl.resources.names import Ref, people
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
@@ -43,7 +43,9 @@ def colocated_jobs(builder: DecisionBuilder) -> list[Sibling]:
 def plan_departure(builder: DecisionBuilder, policy: PoolPolicy) -> Departure:
     """Plan to leave only if another node fits the whole group and is not known to lack any of its programs."""
     view, others = builder.view, colocated_jobs(builder)
-    reasons = {node: f"cannot run the program of {people(mate.ref.name)}" for mate in others for node in mate.lacking}
+    reasons = {
+        node: f"cannot run the program of {job_display_name(mate.ref.name)}" for mate in others for node in mate.lacking
+    }
     nodes_to_leave = reasons.keys() | {refusal.node for refusal in builder.status.recent_refusals(builder.now)}
     if not others or not nodes_to_leave:
         return Departure()
@@ -67,7 +69,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     node, own = state.row.node, {refusal.node for refusal in builder.status.recent_refusals(builder.now)}
     for mate in colocated_jobs(builder):
         if node in mate.lacking and mate.serves and mate.node is not None and mate.node not in own:
-            reason = f"is leaving {node}, which cannot run {people(mate.ref.name)}, to join it on {mate.node}"
+            reason = f"is leaving {node}, which cannot run {job_display_name(mate.ref.name)}, to join it on {mate.node}"
             builder, granted = permits.acquire(builder, Request("restart", Urgency.IMMEDIATE))
             if granted:
                 builder = builder.with_status(attempt=builder.status.next_attempt)
@@ -85,7 +87,7 @@ def colocation_blocker(builder: DecisionBuilder, node: str) -> str:
     staying = [peer for peer in colocated_jobs(builder) if peer.node == node and not peer.is_moving]
     if not staying:
         return ""
-    return f"must share a node with {people(staying[0].ref.name)}, which is not moving; drain the node to move both"
+    return f"must share a node with {job_display_name(staying[0].ref.name)}, which is not moving; drain the node to move both"
 
 
 def have_left(builder: DecisionBuilder, move: Move) -> bool:

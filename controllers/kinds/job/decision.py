@@ -63,7 +63,7 @@ class DecisionBuilder(Builder[JobStatus]):
     @property
     def active_move(self) -> Move | None:
         move = self.status.move
-        return None if move is None or move.over else move
+        return None if move is None or move.is_finished else move
 
     @property
     def move_target(self) -> str | None:

@@ -17,7 +17,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job, PendingStop
 from rmctl.resources.kinds.job_references import Place, first_port, reference_of
-from rmctl.resources.names import people
+from rmctl.resources.names import job_display_name
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
@@ -64,9 +64,9 @@ def _wait(
     lists, now = list(_lists_with_alternative(builder)), builder.now
     if not lists:
         return builder, None
-    own = (people(builder.job.name), builder.view.node(row.node).address, first_port(row.ports))
+    own = (job_display_name(builder.job.name), builder.view.node(row.node).address, first_port(row.ports))
     users = (user for user, places in lists if any((place.job, place.address, place.port) == own for place in places))
-    waiting_for = tuple(sorted({people(user.name) for user in users}))
+    waiting_for = tuple(sorted({job_display_name(user.name) for user in users}))
     since = now if stop is None else min(stop.since, now)  # the clock may have been set back
     if not waiting_for:
         signalled_at = now if stop is None or stop.signalled_at is None else min(stop.signalled_at, now)

@@ -29,7 +29,7 @@ def after_end(builder: DecisionBuilder, claim: Allocation, state: InstanceState)
     if isinstance(state, Exited):
         builder = builder.with_status(ever_ran=True)
     container = builder.job.spec.container
-    if (end.exit.cause, end.exit.code) == ("exited", 0) and container is not None and container.keeps_data:
+    if (end.exit.cause, end.exit.code) == ("exited", 0) and container is not None and container.has_named_volumes:
         builder = builder.with_status(data_node=claim.node)  # a short run may never have been ready
     return _recover(builder.without_instance(), end)
 

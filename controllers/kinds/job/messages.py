@@ -95,7 +95,7 @@ def last_exit(last: LastExit) -> str:
 def display_name(job: Job) -> str:
     """Return the job's display name, such as `ch-1/primary/encode`."""
     key = job_key(job.name)
-    return job.name if key is None else key.people
+    return job.name if key is None else key.display_name
 
 
 def files_refused(job: Job, error: str | None) -> str:

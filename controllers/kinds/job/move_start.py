@@ -16,7 +16,7 @@ from rmctl.placement.explain.explanation import launch_blocked_clause
 from rmctl.placement.explain.trace import MAX_RANKED_IN_SUMMARY, describe_plan, summary
 from rmctl.resources.kinds.drain import DRAIN_LABEL
 from rmctl.resources.kinds.job import Move
-from rmctl.resources.kinds.job_references import shown_peers
+from rmctl.resources.kinds.job_references import format_peers
 from rmctl.resources.kinds.migration import Migration, Strategy
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
@@ -51,7 +51,7 @@ def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionB
         source_node=claim.node,
         fingerprint=run_fingerprint(builder.job.spec),
     )
-    peers = shown_peers(builder.job.spec.peers) | status.peers  # a later change of a new reference must be noticed
+    peers = format_peers(builder.job.spec.peers) | status.peers  # a later change of a new reference must be noticed
     preparing = _claim_target(builder.with_status(move=move, moves_made=move.number, peers=peers))
     return None if isinstance(preparing, str) else preparing
 
@@ -59,7 +59,7 @@ def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionB
 def reject_other_migrations(builder: DecisionBuilder) -> DecisionBuilder:
     """Reject other migrations, since a job makes one move at a time. They read the rejection from its status."""
     move = move_steps.current_move(builder)
-    others = tuple(m.name for m in builder.view.migrations if m.name != move.migration and not m.status.over)
+    others = tuple(m.name for m in builder.view.migrations if m.name != move.migration and not m.status.is_finished)
     added = tuple(name for name in others if name not in move.refused)
     if not added or move.is_replacement:
         return builder

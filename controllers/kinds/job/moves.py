@@ -50,11 +50,11 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _advance(builder: DecisionBuilder) -> DecisionBuilder:
     move = builder.status.move
-    if move is not None and move.over and _is_settled(builder, move):
+    if move is not None and move.is_finished and _is_settled(builder, move):
         builder = _close(builder)
         move = None
     if move is None:
-        migration = next((candidate for candidate in builder.view.migrations if not candidate.status.over), None)
+        migration = next((candidate for candidate in builder.view.migrations if not candidate.status.is_finished), None)
         if migration is None:
             return builder
         builder = move_start.begin_migration(builder, migration)
@@ -111,7 +111,7 @@ def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
 def report(builder: DecisionBuilder) -> DecisionBuilder:
     """Add the move to the conditions, and reconcile again when its phase times out."""
     move = builder.status.move
-    if move is None or move.over:  # an update's move has no migration to enqueue the job for cleanup
+    if move is None or move.is_finished:  # an update's move has no migration to enqueue the job for cleanup
         unclosed = move is not None and move.is_replacement
         return builder.requeue_at(builder.now + RETRY_SECONDS) if unclosed else builder
     destination = f" to {move.target_node}" if move.target_node else ""
@@ -278,7 +278,7 @@ def _target_state(builder: DecisionBuilder, move: Move) -> TargetState:
     refused = begin is not None and begin.state == "rejected" and begin.code != CANCELLED
     if isinstance(state, ENDED) or refused:
         return "over"
-    if isinstance(state, NotStarted) and move.over:
+    if isinstance(state, NotStarted) and move.is_finished:
         return "over"
     if not isinstance(state, Running):
         failed = builder.view.node(move.target_node or "").failed_machine
@@ -392,7 +392,7 @@ def _target_key(builder: DecisionBuilder, move: Move) -> str:
 def _is_settled(builder: DecisionBuilder, move: Move) -> bool:
     """Return True if every migration has recorded its outcome, and nothing remains to stop or resume."""
     names = {move.migration, *move.refused}
-    if any(migration.name in names and not migration.status.over for migration in builder.view.migrations):
+    if any(migration.name in names and not migration.status.is_finished for migration in builder.view.migrations):
         return False
     if move.phase == "done":
         target = _target_state(builder, move)

@@ -9,7 +9,7 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running, may_have_started
 from rmctl.resources.kinds.job import DisruptionCause, Job, Permit
 from rmctl.resources.model import updated
-from rmctl.resources.names import Ref, people
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
@@ -58,7 +58,9 @@ def take(builder: DecisionBuilder, cause: DisruptionCause, verdict: Proceed) -> 
     builder = builder.with_status(disruption=permit)
     if not verdict.leaves_none_ready or builder.job.spec.node_service:
         return builder
-    warning = f"{people(builder.job.name)} is {disruption.ACTIVITY[cause]}, and no other job in its entry is ready"
+    warning = (
+        f"{job_display_name(builder.job.name)} is {disruption.ACTIVITY[cause]}, and no other job in its entry is ready"
+    )
     return builder.adding(events=(Event("LastReadyDisrupted", warning, "Warning"),))
 
 
@@ -93,7 +95,7 @@ def settle(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _is_needed(builder: DecisionBuilder, permit: Permit) -> bool:
     status, move = builder.status, builder.status.move
-    moving = move is not None and not move.over and move_rules.has_had_turn(move.phase)
+    moving = move is not None and not move.is_finished and move_rules.has_had_turn(move.phase)
     if moving and builder.wanted == permit.instance:
         return True  # until the old instance is stopped, the timeouts of the move's phases apply instead
     node = status.node if builder.wanted_claim is None else builder.wanted_claim.node

@@ -18,9 +18,9 @@ from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import (
     CANCELLED,
     INVALID_SPEC,
-    LACKING,
     NO_IMAGE,
     NO_RUNTIME,
+    NODE_SPECIFIC_ERRORS,
     NOT_SHARED,
     EffectRecord,
 )
@@ -167,7 +167,7 @@ def with_refusal(status: JobStatus, start: EffectRecord, now: float, machine_ima
 
     A missing container engine already shows in the node's labels, so it is recorded only to rule out a machine image.
     """
-    if start.code not in LACKING and not (start.code == NO_RUNTIME and machine_image):
+    if start.code not in NODE_SPECIFIC_ERRORS and not (start.code == NO_RUNTIME and machine_image):
         return status
     others = [refusal for refusal in known_refusals(status, now) if refusal.node != start.target]
     latest = Refusal(

@@ -166,7 +166,7 @@ def _report_instance(builder: DecisionBuilder, claim: Allocation, row: Instance)
         image_digest=row.image_digest or builder.status.image_digest,
         ever_ran=builder.status.ever_ran or is_running,
     )
-    keeps_data = builder.job.spec.container is not None and builder.job.spec.container.keeps_data
+    keeps_data = builder.job.spec.container is not None and builder.job.spec.container.has_named_volumes
     if keeps_data and row.state == "ready" and not builder.outdated:
         builder = builder.with_status(data_node=claim.node)
     if (

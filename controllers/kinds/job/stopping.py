@@ -167,7 +167,7 @@ def _deleted(builder: DecisionBuilder) -> DecisionBuilder:
     if INSTANCE_FINALIZER in finalizers:
         builder = builder.adding(events=(Event("JobDeleted", "all instances have ended; capacity released"),))
     remaining = tuple(name for name in finalizers if name != INSTANCE_FINALIZER)
-    return builder.report(condition("Ready", False, "Deleting", deletion.WORDS), finalizers=remaining)
+    return builder.report(condition("Ready", False, "Deleting", deletion.DELETING_PREFIX), finalizers=remaining)
 
 
 def silent_condition(builder: DecisionBuilder, instance: str, node: str, verb: str) -> Condition | None:

@@ -89,7 +89,7 @@ def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuil
     """
     spec, move = builder.job.spec, builder.status.move
     strategy: Strategy = "overlap" if spec.migration_strategy == "overlap" else "stopThenStart"
-    if move is None or move.over:
+    if move is None or move.is_finished:
         if spec.co_locate_with or spec.node_service or request.urgency >= Urgency.IMMEDIATE:
             return None
         if strategy != "overlap" and not _needs_launch(builder):
@@ -227,7 +227,7 @@ def _begin_run(builder: DecisionBuilder, node: str | None) -> DecisionBuilder:
     if job.spec.runs_to_completion and claim is not None and isinstance(state, ENDED):
         builder = cron.after_end(exits.after_end(builder, claim, state))  # or the finished run would be repeated
     status = builder.status
-    keeps_data = job.spec.container is not None and job.spec.container.keeps_data
+    keeps_data = job.spec.container is not None and job.spec.container.has_named_volumes
     new_run = updated(
         with_new_run(job, status),
         run_generation=job.generation,

@@ -237,7 +237,9 @@ def _observe_instances(job: Job, reader: FleetReader) -> JobView:
     draining = [name for name in names if _is_draining(name, reader)]
     interruptions = _interruptions(draining, reader)
     drains = {name: drain for name in draining if (drain := reader.by_name(Drain, name)) is not None}
-    ending = {name: drain.status.ends_at or reader.now for name, drain in drains.items() if drain.ends_jobs(reader.now)}
+    ending = {
+        name: drain.status.ends_at or reader.now for name, drain in drains.items() if drain.should_stop_jobs(reader.now)
+    }
     terminating = {name: node.terminating_since for name, node in nodes.items() if node.terminating_since is not None}
     return JobView(
         pool=reader.by_name(Pool, job.spec.pool),
@@ -297,9 +299,11 @@ def _vacated_nodes(job: Job, view: JobView) -> set[str]:
 def _has_pending_move(job: Job, reader: FleetReader) -> bool:
     """Return True if the job has a migration that it has not finished."""
     move = job.status.move
-    ended = () if move is None or not move.over else (move.migration, *move.refused)
+    ended = () if move is None or not move.is_finished else (move.migration, *move.refused)
     unfinished = (
-        migration for migration in reader.migrations(job) if not migration.status.over and migration.name not in ended
+        migration
+        for migration in reader.migrations(job)
+        if not migration.status.is_finished and migration.name not in ended
     )
     return job.status.migration is not None or any(unfinished)
 
@@ -314,15 +318,15 @@ def _abandoned(migrations: Iterable[Migration], node: str | None, reader: FleetR
     """Yield the migrations that were created by a drain of this node that has since ended."""
     for migration in migrations:
         uid = migration.labels.get(DRAIN_LABEL)
-        if uid is not None and node is not None and not migration.status.over:
+        if uid is not None and node is not None and not migration.status.is_finished:
             drain = reader.by_name(Drain, node)
-            if drain is None or drain.uid != uid or not drain.runs:
+            if drain is None or drain.uid != uid or not drain.is_active:
                 yield migration.name
 
 
 def _interruptions(names: Iterable[str], reader: FleetReader) -> dict[str, Interruption]:
     notices = {name: reader.by_name(Interruption, name) for name in names}
-    return {name: notice for name, notice in notices.items() if notice is not None and notice.in_force}
+    return {name: notice for name, notice in notices.items() if notice is not None and notice.is_active}
 
 
 def _find_node(name: str, reader: FleetReader) -> NodeState | None:
@@ -385,6 +389,6 @@ def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
         node=status.node,
         is_moving=moves,
         data_node=status.data_node,
-        move=None if status.move is None or status.move.over else status.move,
+        move=None if status.move is None or status.move.is_finished else status.move,
         lacking=frozenset(refusal.node for refusal in refusals) - {status.node},
     )

@@ -36,7 +36,7 @@ from rmctl.resources.kinds.node import NicStatus, Node, NodeStatus, SpareStatus
 from rmctl.resources.kinds.node_service import SERVICES_FINALIZER
 from rmctl.resources.kinds.pool import Health
 from rmctl.resources.kinds.spare_pool import warmth
-from rmctl.resources.names import Ref, people
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
@@ -349,7 +349,7 @@ def _phase_events(node: Node, liveness: Liveness) -> tuple[Event, ...]:
 
 def _job_names(allocations: Sequence[Allocation]) -> tuple[str, ...]:
     """Return the job names. Names may repeat across projects; a job with two allocations is listed once."""
-    return tuple(sorted(people(job.name) for job in {a.owner for a in allocations if a.owner.kind == "job"}))
+    return tuple(sorted(job_display_name(job.name) for job in {a.owner for a in allocations if a.owner.kind == "job"}))
 
 
 def _undersized_backoffs(
@@ -373,7 +373,7 @@ def _device_events(node: Node, report: Condition | None) -> Iterator[Event]:
 
 
 def _drain_ends_jobs(builder: DecisionBuilder) -> bool:
-    return builder.view.drain is not None and builder.view.drain.ends_jobs(builder.now)
+    return builder.view.drain is not None and builder.view.drain.should_stop_jobs(builder.now)
 
 
 def _finalizers(node: Node, claims: Sequence[Allocation]) -> tuple[str, ...] | None:
@@ -421,4 +421,4 @@ def _services_of(node: Node, status: NodeStatus, view: NodeView) -> tuple[Ref, .
 def _drain_of(node: Node, drain: Drain | None, status: NodeStatus) -> tuple[Ref, ...]:
     """Return the drain if a job has left the node or its termination was requested."""
     progressed = (status.jobs, status.terminate) != (node.status.jobs, node.status.terminate)
-    return (drain.ref,) if drain is not None and drain.runs and progressed else ()
+    return (drain.ref,) if drain is not None and drain.is_active and progressed else ()

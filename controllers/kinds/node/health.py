@@ -13,7 +13,7 @@ from rmctl.resources.instants import rfc3339, whole_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node, Rejection, Unhealthy
 from rmctl.resources.kinds.pool import Health
-from rmctl.resources.names import people
+from rmctl.resources.names import job_display_name
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.values import changed
@@ -123,7 +123,7 @@ def _check_immediate_failures(report: HealthReport, rules: Health, now: float) -
     )
     if streak is None or report.last_ready > streak.at:
         return None
-    jobs = ", ".join(people(name) for name in streak.jobs)
+    jobs = ", ".join(job_display_name(name) for name in streak.jobs)
     message = f"{len(streak.jobs)} jobs failed immediately on this node but are running on other nodes: {jobs}"
     return Unhealthy(since=whole_milliseconds(now), reason="BlackHole", message=message)
 
@@ -190,7 +190,9 @@ def _rejection(record: EffectRecord) -> Rejection:
     error = record.error or "no reason given"
     reason = f"{record.code}: {error}" if record.code else error
     return Rejection(
-        at=whole_milliseconds(record.completed_at or record.created_at), job=people(record.owner.name), reason=reason
+        at=whole_milliseconds(record.completed_at or record.created_at),
+        job=job_display_name(record.owner.name),
+        reason=reason,
     )
 
 

@@ -171,7 +171,7 @@ def _silent_after(facts: NodeFacts, timeouts: Disconnect) -> float:
 
 def interrupted_condition(node: Node, notice: Interruption | None) -> Condition | None:
     """Return the Interrupted condition, or None if the node has never been interrupted."""
-    if notice is not None and notice.in_force:
+    if notice is not None and notice.is_active:
         when = "soon" if notice.spec.deadline is None else f"at {rfc3339(notice.spec.deadline)}"
         verb = "will be" if notice.spec.kind == "spot-interruption" else "may be"
         return condition(INTERRUPTED, True, INTERRUPTIONS[notice.spec.kind], f"{verb} reclaimed by its provider {when}")

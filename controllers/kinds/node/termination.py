@@ -42,9 +42,9 @@ def is_released(node: Node, drain: Drain | None, blocks: Sequence[NoSchedule]) -
 
 def after_drain(node: Node, drain: Drain | None, allocations: Sequence[Allocation], now: float) -> Terminate | None:
     """Request termination once a drain is ready for it. Self-registered machines are never terminated."""
-    if node.spec.provider == "agent" or drain is None or not drain.runs or drain.spec.when_empty == "keep":
+    if node.spec.provider == "agent" or drain is None or not drain.is_active or drain.spec.when_empty == "keep":
         return None
-    if drain.status.phase != "terminating" or (allocations and not drain.ends_jobs(now)):
+    if drain.status.phase != "terminating" or (allocations and not drain.should_stop_jobs(now)):
         return None
     return Terminate(issued_at=now, reason=f"drained: {drain.spec.reason}" if drain.spec.reason else "drained")
 
@@ -68,7 +68,7 @@ def is_held_by(drain: Drain | None, blocks: Sequence[NoSchedule]) -> bool:
     """Return True if a drain is in progress, or is keeping the instance until the node is uncordoned."""
     if drain is None:
         return False
-    return drain.runs or (drain.spec.when_empty == "keep" and any(row.by == str(drain.ref) for row in blocks))
+    return drain.is_active or (drain.spec.when_empty == "keep" and any(row.by == str(drain.ref) for row in blocks))
 
 
 def idle_since(node: Node, now: float, *, unused: bool) -> float | None:
@@ -83,7 +83,7 @@ def idle_until(node: Node, pool: PoolSpec | None, since: float | None) -> float 
 
 def drains(node: Node, drain: Drain | None, claims: Sequence[Allocation], *, idle: bool) -> tuple[RequestDrain, ...]:
     """Return the drain that precedes terminating an idle instance, or a deleted node that still has jobs."""
-    is_draining = drain is not None and drain.runs
+    is_draining = drain is not None and drain.is_active
     if is_managed(node) and node.deleting and claims and not is_draining and node.status.terminate is None:
         return (RequestDrain(node.name, {"force": True, "reason": "the node is being deleted"}),)
     return (RequestDrain(node.name, {"reason": "no jobs"}),) if idle else ()

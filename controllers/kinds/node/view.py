@@ -18,7 +18,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.node_service import PROJECT, NodeService, job_name_on
 from rmctl.resources.kinds.pool import Health, Pool, PoolSpec
-from rmctl.resources.names import people
+from rmctl.resources.names import job_display_name
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EFFECTS_FINALIZER, EffectRecord
@@ -120,7 +120,7 @@ def _has_effects(node: Node) -> bool:
 def _single_use_jobs(allocations: Sequence[Allocation], reader: FleetReader) -> tuple[str, ...]:
     """Return the node's `singleUse` jobs. Only exclusive allocations are considered."""
     jobs = (reader.find(claim.owner) for claim in allocations if claim.exclusive)
-    return tuple(sorted(people(job.name) for job in jobs if isinstance(job, Job) and job.spec.single_use))
+    return tuple(sorted(job_display_name(job.name) for job in jobs if isinstance(job, Job) and job.spec.single_use))
 
 
 def _find_interruption(node: Node, reader: FleetReader) -> Interruption | None:

@@ -330,7 +330,7 @@ def _wait(
         ),
         phase=_phase_while_booked(resource, now) if view.allocations else "pending",
         allocations=tuple(map(requests.held_amounts, view.allocations)),
-        start=resource.begun,
+        start=resource.active_since,
         end=resource.status.end if view.allocations else None,
         victims=names,
         preempted_by=_preemptors(resource, view),

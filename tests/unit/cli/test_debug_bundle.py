@@ -10,7 +10,7 @@ from rmctl import Spec, Status
 from rmctl.api.http.openapi.schemas import schemas
 from rmctl.cli.client.schemas import SchemaSet
 from rmctl.cli.debug_bundle import Redactor
-from rmctl.resources.kind import Shape
+from rmctl.resources.kind import KindSchema
 
 
 class Login(Spec):
@@ -33,7 +33,7 @@ class GadgetStatus(Status):
 
 def a_concealer() -> Redactor:
     parts = {part: model.model_json_schema() for part, model in (("spec", GadgetSpec), ("status", GadgetStatus))}
-    return Redactor("gadget", SchemaSet(schemas(Shape("gadget", "d", parts))))
+    return Redactor("gadget", SchemaSet(schemas(KindSchema("gadget", "d", parts))))
 
 
 CONDITIONS = [{"type": "Ready", "status": "True", "reason": "Fine", "message": "runs"}]

@@ -11,7 +11,7 @@ import pytest
 
 from rmctl.cli.errors import BadManifest
 from rmctl.cli.manifests.documents import load
-from rmctl.resources.names import wire_of
+from rmctl.resources.names import to_wire_name
 from tests.support.cli_objects import a_bundle, a_job, all_kinds
 from tests.support.cli_runs import Ran, Rmctl
 from tests.support.fake_api import Answer, FakeApi, status
@@ -87,9 +87,9 @@ def test_empty_files_are_skipped_unless_all_files_are_empty(tmp_path: Path) -> N
 
 def test_errors_name_a_custom_resource_by_its_key(api: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
     api.on("GET /apis/rmctl/v1", all_kinds({"name": "notes", "singularName": "note"}))
-    rejection = status(422, "Invalid", f'note "{wire_of(KEY)}": no definition')
+    rejection = status(422, "Invalid", f'note "{to_wire_name(KEY)}": no definition')
     api.on("POST batch", rejection)
-    api.on(f"GET namespaces/default/notes/{wire_of(KEY)}", rejection)
+    api.on(f"GET namespaces/default/notes/{to_wire_name(KEY)}", rejection)
     (tmp_path / "note.yaml").write_text(f"kind: note\nmetadata: {{name: '{KEY}'}}\n")
     errors = {
         rmctl("get", "note", KEY).err,

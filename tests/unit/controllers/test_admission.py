@@ -180,7 +180,7 @@ def test_a_template_with_the_jobs_name_supplies_missing_fields():
     known = Known(templates={("default", "encode"): {**template, "images": ["x"]}})
     bundle = spec_of("bundle", {"pool": "local", "jobs": [{"jobName": "encode"}]})
     check(Ref("bundle", "x", "default"), bundle, known)
-    assert [job.key.people for job in expected_jobs(Ref("bundle", "x", "default"), bundle, known)] == [
+    assert [job.key.display_name for job in expected_jobs(Ref("bundle", "x", "default"), bundle, known)] == [
         "x/primary/encode"
     ]
 

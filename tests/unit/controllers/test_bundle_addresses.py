@@ -10,7 +10,7 @@ import pytest
 from rmctl.controllers.expansion import expand, run_fingerprint
 from rmctl.controllers.kinds.bundle.view import Peers
 from rmctl.controllers.peers import restarts_for_peers
-from rmctl.resources.kinds.job_references import shown_peers
+from rmctl.resources.kinds.job_references import format_peers
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import Invalid
 from tests.support.builders import a_job_entry
@@ -33,14 +33,14 @@ def known(stage: BundleStage, **others: BundleStage) -> BundleStage:
 
 
 def peers(stage: BundleStage, name: str = "ch.primary.web") -> dict[str, str]:
-    return shown_peers(stage.jobs[name].spec.peers)
+    return format_peers(stage.jobs[name].spec.peers)
 
 
 def placed(stage: BundleStage, **nodes: str) -> BundleStage:
     """Mark these primary jobs as running on the given nodes, with the peer addresses from their specs."""
     for name, node in nodes.items():
         full = f"ch.primary.{name.replace('_', '-')}"
-        stage.job(full, node=node, ready_at=1.0, peers=shown_peers(stage.jobs[full].spec.peers))
+        stage.job(full, node=node, ready_at=1.0, peers=format_peers(stage.jobs[full].spec.peers))
     return stage
 
 

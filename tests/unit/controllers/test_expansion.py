@@ -176,7 +176,10 @@ def test_a_change_restarts_jobs_whose_process_changes_and_stops_removed_jobs() -
     after = spec(a_job_entry("a", command=["other"]), a_job_entry("b", stopGraceSeconds=3), a_job_entry("c"))
     existing = {job.key: job.spec for job in expand("ch", before, {})}
     restarts, ends = interruptions(existing, expand("ch", after, {}))
-    assert ([key.people for key in restarts], [key.people for key in ends]) == (["ch/primary/a"], ["ch/primary/old"])
+    assert ([key.display_name for key in restarts], [key.display_name for key in ends]) == (
+        ["ch/primary/a"],
+        ["ch/primary/old"],
+    )
 
 
 def test_a_change_ends_a_stopped_job_that_it_would_restart() -> None:

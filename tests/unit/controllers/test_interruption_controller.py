@@ -262,9 +262,9 @@ def test_changing_a_lapsed_interruption_reactivates_it():
     env = lapsing()
     env.heard = NOW + 419
     env.run(420)
-    assert not env.interruption.in_force
+    assert not env.interruption.is_active
     env.interruption = replace(env.interruption, generation=2, spec=InterruptionSpec(node="node-a"))
-    assert env.interruption.in_force
+    assert env.interruption.is_active
     decision = env.run(1)
     assert (len(drains_of(decision)), len(labels_of(decision)), len(decision.events)) == (1, 1, 1)
 

@@ -22,7 +22,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.names import Ref
-from rmctl.resources.records.local_times import listed
+from rmctl.resources.records.local_times import format_local_times
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.store import Store
@@ -226,7 +226,7 @@ def test_cron_job_plan_lists_its_next_runs_and_uses_no_capacity(store: Store) ->
     ]
     assert (placements[0].times, placements[0].sentence) == (
         tuple(times),
-        f"runs at {listed(times, 'UTC')}; would fit on a now",
+        f"runs at {format_local_times(times, 'UTC')}; would fit on a now",
     )
     assert "has no place now: no node fits" in placements[1].sentence
 

@@ -11,7 +11,7 @@ import pytest
 from rmctl.controllers.kinds.schedule import ScheduleController
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.resources.kinds.schedule import Schedule, ScheduleSpec, ScheduleStatus
-from rmctl.resources.kinds.triggers import Wakes, filled, ref_of
+from rmctl.resources.kinds.triggers import Wakes, fill_placeholders, ref_of
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import Invalid, parse
 
@@ -111,4 +111,4 @@ def test_invalid_schedule_is_rejected(spec: dict[str, Any], told: str) -> None:
 def test_key_template_accepts_only_strings_and_numbers(
     template: str, document: dict[str, Any], expected: str | None
 ) -> None:
-    assert filled(template, document) == expected
+    assert fill_placeholders(template, document) == expected

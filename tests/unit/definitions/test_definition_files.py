@@ -63,9 +63,9 @@ def folders(tmp_path: Path) -> Iterator[SearchPath]:
     """Directories that are rescanned whenever an unknown kind is looked up, as in a running server."""
     search_path = SearchPath(tmp_path)
     seeker = Definitions(search_path, RunnerPool(RunnerLimits(), None, lambda: 0.0)).refresh
-    registry.SEEKERS.append(seeker)
+    registry.DEFINITION_SCANNERS.append(seeker)
     yield search_path
-    registry.SEEKERS.remove(seeker)
+    registry.DEFINITION_SCANNERS.remove(seeker)
 
 
 @pytest.mark.req("T47", "CC6")

@@ -13,11 +13,11 @@ from rmctl.resources.selectors import (
     Expression,
     Selector,
     SelectorError,
-    formatted,
+    format_selector,
     from_document,
     number,
     parse_devices,
-    spelling,
+    to_comparable_string,
     valid_expression,
 )
 
@@ -206,7 +206,7 @@ def test_a_syntax_error_reports_its_column(text, column):
 def test_expressions_are_formatted_canonically():
     expressions = [one("k", "In", "a"), one("k", "NotIn", "a"), one("k", "In", "b", "a"), one("k", "NotIn", "c", "b")]
     expressions += [one("k", "Exists"), one("k", "DoesNotExist"), one("k", "Gte", "80.0"), one("k", "In", 'a "b"', "")]
-    assert [formatted(Selector((expression,))) for expression in expressions] == [
+    assert [format_selector(Selector((expression,))) for expression in expressions] == [
         "k = a",
         "k != a",
         "k in (b, a)",
@@ -234,7 +234,7 @@ selectors = st.lists(sets | there | bounds, max_size=5).map(lambda expressions: 
 @pytest.mark.req("P82", "PA12")
 @given(selectors)
 def test_the_shorthand_round_trips(selector):
-    assert parse_devices(formatted(selector)) == selector
+    assert parse_devices(format_selector(selector)) == selector
 
 
 @given(selectors)
@@ -244,4 +244,4 @@ def test_the_document_form_round_trips(selector):
 
 @given(scalars)
 def test_a_value_matches_a_set_that_contains_it(value):
-    assert Expression("k", "In", (spelling(value),)).holds(value)
+    assert Expression("k", "In", (to_comparable_string(value),)).holds(value)

@@ -6,7 +6,7 @@ from datetime import datetime
 
 import pytest
 
-from rmctl.resources.records.local_times import listed, near
+from rmctl.resources.records.local_times import format_local_time, format_local_times
 
 
 def at(text: str) -> float:
@@ -26,11 +26,14 @@ def at(text: str) -> float:
     ],
 )
 def test_a_time_uses_the_shortest_unambiguous_format(time: str, zone: str, expected: str) -> None:
-    assert near(at(time), at("2026-12-24T14:00:00Z"), zone) == expected
+    assert format_local_time(at(time), at("2026-12-24T14:00:00Z"), zone) == expected
 
 
 def test_listed_times_are_grouped_by_hour_or_by_day() -> None:
     nights = [at(f"2026-12-{day}T03:00:00Z") for day in (30, 31)] + [at("2027-01-01T03:00:00Z")]
-    assert listed(nights, "UTC") == "03:00 on Wed 30, Thu 31 Dec, Fri 1 Jan (UTC)"
+    assert format_local_times(nights, "UTC") == "03:00 on Wed 30, Thu 31 Dec, Fri 1 Jan (UTC)"
     quarters = [at(f"2026-12-{time}:00Z") for time in ("24T19:45", "25T05:00", "25T05:15")]
-    assert listed(quarters, "Europe/Madrid") == "20:45 on Thu 24 Dec, 06:00, 06:15 on Fri 25 Dec (Europe/Madrid)"
+    assert (
+        format_local_times(quarters, "Europe/Madrid")
+        == "20:45 on Thu 24 Dec, 06:00, 06:15 on Fri 25 Dec (Europe/Madrid)"
+    )

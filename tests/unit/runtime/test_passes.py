@@ -27,7 +27,7 @@ from rmctl.resources.kinds.pool import Pool, PoolStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EFFECTS_FINALIZER, Absent, Applied, Deferred, Effect, Rejected, Unknown
-from rmctl.resources.records.event import CHRONICLE, Event
+from rmctl.resources.records.event import LIFECYCLE_EVENTS, Event
 from rmctl.store import effects, events, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.errors import ClaimLost, Conflict
@@ -139,7 +139,7 @@ def effect(world):
 
 def told(world) -> list[str]:
     with world.store.read() as tx:
-        return [event.type for event in events.list_for(tx, POOL, without=CHRONICLE)]
+        return [event.type for event in events.list_for(tx, POOL, without=LIFECYCLE_EVENTS)]
 
 
 @pytest.mark.req("CM2")
@@ -345,7 +345,9 @@ def test_a_failing_reconcile_backs_off_and_records_one_event(world) -> None:
         assert row(world).errors == expected
         world.clock.time = row(world).available_at
     with world.store.read() as tx:
-        assert [(e.type, e.count) for e in events.list_for(tx, POOL, without=CHRONICLE)] == [("ReconcileFailed", 3)]
+        assert [(e.type, e.count) for e in events.list_for(tx, POOL, without=LIFECYCLE_EVENTS)] == [
+            ("ReconcileFailed", 3)
+        ]
 
 
 @pytest.mark.req("CM4")

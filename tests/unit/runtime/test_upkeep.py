@@ -16,7 +16,7 @@ from rmctl.controllers.runtime.housekeeping import DAY_SECONDS, Housekeeping, Re
 from rmctl.resources.labels import SCHEDULE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Applied, Deferred, Effect
-from rmctl.resources.records.event import CHRONICLE, Event
+from rmctl.resources.records.event import LIFECYCLE_EVENTS, Event
 from rmctl.store import changes, effects, events, queue, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.maintenance import retention
@@ -67,7 +67,7 @@ def effect_keys(kept: Kept) -> list[str]:
 
 def messages(kept: Kept) -> list[str]:
     with kept.store.read() as tx:
-        return sorted(record.message for record in events.list_for(tx, limit=100, without=CHRONICLE))
+        return sorted(record.message for record in events.list_for(tx, limit=100, without=LIFECYCLE_EVENTS))
 
 
 def test_old_finished_effects_are_deleted_except_the_newest_of_a_live_owner(kept: Kept) -> None:

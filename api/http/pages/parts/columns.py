@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from rmctl.resources.canonical_json import canonical
-from rmctl.resources.kind import Kind, Shape, Undefined
+from rmctl.resources.kind import Kind, KindSchema, Undefined
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BUILT_IN
 from rmctl.resources.resource import Resource
@@ -30,7 +30,7 @@ class CustomColumn(NamedTuple):
         return "" if value is None else value if isinstance(value, str) else canonical(value)
 
 
-def find_columns(shape: Callable[[Ref], Shape] | None, kind: Kind, project: str) -> tuple[CustomColumn, ...]:
+def find_columns(shape: Callable[[Ref], KindSchema] | None, kind: Kind, project: str) -> tuple[CustomColumn, ...]:
     """Read the columns from the kind's definition file. The first call can take several seconds."""
     if shape is None or kind.name in BUILT_IN:
         return ()

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from rmctl.api.http.pages.render import page_url
 from rmctl.controllers.fleet.status_index import StatusEntry
 from rmctl.resources.devices import WHOLE
-from rmctl.resources.names import shown
+from rmctl.resources.names import display_ref
 from rmctl.store.capacity import device_bookings, device_counts, ledger
 from rmctl.store.capacity.device_counts import DeviceGroup, model_of
 from rmctl.store.db.transaction import Tx
@@ -70,7 +70,7 @@ def list_devices(tx: Tx, node: str) -> tuple[NodeDevice, ...]:
         )
         for booking in allocation.devices:
             href = page_url(owner.kind, owner.name, owner.project)
-            user = DeviceUser(shown(owner.kind, owner.name), booking.units * 100 / WHOLE, future_start, href)
+            user = DeviceUser(display_ref(owner.kind, owner.name), booking.units * 100 / WHOLE, future_start, href)
             users.setdefault(booking.device, []).append(user)
     devices = []
     for device in device_bookings.devices_of(tx, node):

@@ -18,7 +18,7 @@ from rmctl.api.http.resources.records import event_document
 from rmctl.controllers.fleet.status_index import StatusEntry, entry_of
 from rmctl.resources.durations import format_age
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.names import shown
+from rmctl.resources.names import display_ref
 from rmctl.resources.records import progress
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.messages import shortened
@@ -152,7 +152,7 @@ def _node_capacity(node: Node, allocations: Sequence[Allocation]) -> NodeCapacit
 
 def _job_allocation(allocation: Allocation) -> JobAllocation:
     owner = allocation.owner
-    name = shown(owner.kind, owner.name).partition("/")[2]
+    name = display_ref(owner.kind, owner.name).partition("/")[2]
     return JobAllocation(name, f"{allocation.capacity_milli / 1000:g}", page_url(*owner))
 
 

@@ -304,7 +304,7 @@ async def clean_up(ctx: Context, resource: PullRequest) -> Result:
     seconds = (resource.metadata.deletion_timestamp or 0.0) + CANCEL_SECONDS - ctx.clock.now()
     if status.worktree is not None and status.has_begun and seconds > 0:
         return ctx.requeue_after(seconds)
-    deleting = condition_false("Ready", "Deleting", deletion.WORDS)
+    deleting = condition_false("Ready", "Deleting", deletion.DELETING_PREFIX)
     return await settle_without_worktree(ctx, resource, status.model_copy(update={"run": None}), deleting)
 
 

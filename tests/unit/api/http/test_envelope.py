@@ -168,12 +168,12 @@ def test_unknown_fields_kinds_and_versions_are_reported_together():
     ],
 )
 def test_an_unknown_kind_hints_at_where_a_custom_kind_is_defined(kind, places, hint):
-    registry.PLACES.append(lambda: map(Path, places))
+    registry.DEFINITION_DIRECTORY_LISTERS.append(lambda: map(Path, places))
     try:
         with pytest.raises(Invalid) as raised:
             read(a_document() | {"kind": kind})
     finally:
-        registry.PLACES.pop()
+        registry.DEFINITION_DIRECTORY_LISTERS.pop()
     assert [error.hint for error in raised.value.errors] == [hint]
 
 

@@ -12,7 +12,7 @@ from rmctl.api.http.pages.lists import list_page, parse_params
 from rmctl.api.http.pages.parts.columns import MOST_COLUMNS, find_columns
 from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.controllers.registry import WATCHES
-from rmctl.resources.kind import Shape, Undefined
+from rmctl.resources.kind import KindSchema, Undefined
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME, define
 from rmctl.store import resources
@@ -30,9 +30,9 @@ class DeploymentStatus(Status):
     steps: tuple[int, ...] = Field((), json_schema_extra={"column": "Steps"})
 
 
-def shape(ref: Ref) -> Shape:
+def shape(ref: Ref) -> KindSchema:
     parts = {"spec": DeploymentSpec.model_json_schema(), "status": DeploymentStatus.model_json_schema()}
-    return Shape(ref.kind, "digest", parts)
+    return KindSchema(ref.kind, "digest", parts)
 
 
 def test_annotated_fields_become_list_columns(tmp_path):
@@ -48,10 +48,10 @@ def test_annotated_fields_become_list_columns(tmp_path):
 
 
 def test_at_most_five_columns_and_none_without_a_definition():
-    def many(ref: Ref) -> Shape:
-        return Shape(ref.kind, "", {"spec": {"properties": {f"f{n}": {"column": f"F{n}"} for n in range(9)}}})
+    def many(ref: Ref) -> KindSchema:
+        return KindSchema(ref.kind, "", {"spec": {"properties": {f"f{n}": {"column": f"F{n}"} for n in range(9)}}})
 
-    def undefined(ref: Ref) -> Shape:
+    def undefined(ref: Ref) -> KindSchema:
         raise Undefined(ref, "no file")
 
     assert len(find_columns(many, define("deployment"), "default")) == MOST_COLUMNS

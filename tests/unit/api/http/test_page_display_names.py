@@ -9,10 +9,10 @@ import httpx
 import pytest
 
 from rmctl.api.http.pages.display_names import canonical_page_path
-from rmctl.resources.names import wire_of
+from rmctl.resources.names import to_wire_name
 from tests.support.page_scene import HOSTILE, HOSTILE_JOB, LONG, Scene, a_scene
 
-SITE_12 = wire_of("acme/site#12")
+SITE_12 = to_wire_name("acme/site#12")
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +30,7 @@ def scene() -> Iterator[Scene]:
         ("/ui/job/hello/primary/restart", "/ui/job/hello.primary.restart"),
         ("/ui/pull-request/acme/site%2312", f"/ui/pull-request/{SITE_12}"),
         ("/ui/pull-request/acme%2Fsite%2312/pause", f"/ui/pull-request/{SITE_12}/pause"),
-        ("/ui/note/acme%2Fpause", f"/ui/note/{wire_of('acme/pause')}"),
+        ("/ui/note/acme%2Fpause", f"/ui/note/{to_wire_name('acme/pause')}"),
     ],
 )
 def test_a_display_name_is_replaced_by_the_stored_name(path, canonical):
