@@ -186,7 +186,7 @@ class Agent:
         fleet.waits[name] = fleet.scheduler.monotonic - job.submitted_at
         began = fleet.scheduler.now
         self._report(start, state="ready", started_at=began, ready_at=began)
-        fleet.connections.settle(self._node, start.effect, Applied(start.instance))
+        fleet.connections.resolve(self._node, start.effect, Applied(start.instance))
         fleet.scheduler.sleep(job.seconds)
         del self._running[name]
         self._report(start, state="exited", started_at=began, cause="exited", code=0, ran_seconds=job.seconds)

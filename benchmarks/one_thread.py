@@ -116,7 +116,7 @@ class SingleThreadedServer:
         self.create(jobs)
         started = self.report()
         assert started == jobs, f"{started} of {jobs} jobs were started"
-        self.store_answers()
+        self.store_responses()
 
     def create(self, jobs: int) -> None:
         self.clock.time += GATHER_SECONDS
@@ -131,14 +131,14 @@ class SingleThreadedServer:
             assert isinstance(command, StartJob)
             self._reports += 1
             reports.append(Report(node, self._reports, _ready(command, node, self.clock.time)))
-            self._connections.settle(node, command.effect, Applied(command.instance))
+            self._connections.resolve(node, command.effect, Applied(command.instance))
         self._commands.clear()
         self.facts.report_all(reports)
         return len(reports)
 
-    def store_answers(self) -> None:
+    def store_responses(self) -> None:
         self.clock.time += GATHER_SECONDS
-        self._workers._store_all(self._workers._take_answered())
+        self._workers._store_all(self._workers._drain_results())
 
     def phases(self) -> Counter[str]:
         with self.store.read() as tx:

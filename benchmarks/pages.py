@@ -31,7 +31,7 @@ CONFIRMATION_PAGES = ("restart", "drain")
 """Confirmation pages, which are neither compressed nor refreshed."""
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     """`sent` is the size on the wire in bytes, including headers."""
 
     milliseconds: float
@@ -51,7 +51,7 @@ class Reader:
         cookie = response.headers["set-cookie"].partition(";")[0]
         self._headers = {"Cookie": cookie, "Accept": "text/html", "Accept-Encoding": "gzip"}
 
-    def get(self, path: str, tag: str = "") -> Answer:
+    def get(self, path: str, tag: str = "") -> Response:
         began = time.perf_counter()
         self._connection.request("GET", f"/ui{path}", headers={**self._headers, "If-None-Match": tag})
         response = self._connection.getresponse()
@@ -60,7 +60,7 @@ class Reader:
         assert response.status in (200, 304), (path, response.status)
         head = f"HTTP/1.1 {response.status} {response.reason}\n{response.headers}".replace("\n", "\r\n")
         plain = gzip.decompress(body) if response.headers["content-encoding"] else body
-        return Answer(elapsed_ms, len(head) + len(body), len(plain), response.headers["etag"] or "")
+        return Response(elapsed_ms, len(head) + len(body), len(plain), response.headers["etag"] or "")
 
     def close(self) -> None:
         self._connection.close()

@@ -14,7 +14,7 @@ from statistics import median
 from benchmarks.results import Result, percentile
 from rmctl.cli.client.address import Address
 from rmctl.cli.client.http import MERGE_PATCH, Client
-from rmctl.cli.errors import ServerRefused
+from rmctl.cli.errors import ApiStatusError
 from rmctl.resources.canonical_json import Document
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.fleet import Fleet, a_fleet
@@ -66,7 +66,7 @@ class Starter:
     def _exists(self, name: str) -> bool:
         try:
             self._client.get(f"{BUNDLES}/{name}")
-        except ServerRefused:
+        except ApiStatusError:
             return False
         return True
 

@@ -9,7 +9,7 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.kinds import BUNDLE, POOL, TEMPLATE
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.errors import ServerRefused
+from rmctl.cli.errors import ApiStatusError
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.views.wire import Document, metadata, namespace, spec, title
 from rmctl.resources.canonical_json import without
@@ -181,7 +181,7 @@ def _find(session: Session, target: Target, project: str) -> Document:
     """Fetch a resource, or return an empty dict if it does not exist."""
     try:
         return session.client.get(paths.item(target, project or session.project))
-    except ServerRefused as error:
+    except ApiStatusError as error:
         if error.code != NOT_FOUND:
             raise
         return {}

@@ -138,7 +138,7 @@ class Cause(NamedTuple):
         return self.message if bare else f"{self.field}: {self.message}"
 
 
-class ServerRefused(CliError):
+class ApiStatusError(CliError):
     """The server returned an error. `EXIT_CODES` maps the HTTP status to an exit code; a corrupt resource exits 5."""
 
     def __init__(self, code: int, reason: str, message: str, causes: Sequence[Cause] = (), *, hint: str = "") -> None:

@@ -13,7 +13,7 @@ from typer.main import get_command
 
 from rmctl.cli.client.session import Session
 from rmctl.cli.command_table import GLOBAL_FLAGS, VERBS
-from rmctl.cli.errors import ServerRefused, Stalled, TimedOut, UsageError
+from rmctl.cli.errors import ApiStatusError, Stalled, TimedOut, UsageError
 
 SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 UNWRAPPED = "\b\n"
@@ -42,7 +42,7 @@ def call(name: str, args: list[str], session: Session) -> int:
         raise _usage(error, name) from None
     except typer.Abort:
         raise KeyboardInterrupt from None
-    except (ServerRefused, Stalled, TimedOut) as error:
+    except (ApiStatusError, Stalled, TimedOut) as error:
         error.hint = session.scope_commands(error.hint) if error.hint else ""
         raise
     finally:

@@ -17,8 +17,8 @@ from rmctl.resources.records.effect import (
     NODE_SPECIFIC_ERRORS,
     STOPPED_FIRST,
     Absent,
-    Answer,
     Applied,
+    ApplyResult,
     Deferred,
     Effect,
     EffectRecord,
@@ -269,12 +269,12 @@ def claim_one(tx: Tx, record: EffectRecord, *, token: Callable[[], str], lease: 
     return EffectClaim(record_of(row), raw, row.lease_generation)
 
 
-def answer(tx: Tx, claim: EffectClaim, answer: Answer | Observation) -> EffectRecord:
+def record_result(tx: Tx, claim: EffectClaim, result: ApplyResult | Observation) -> EffectRecord:
     """Store a driver's result, and release the claim. Raises ClaimLost.
 
     The statement's WHERE clause guarantees that a final state never changes.
     """
-    match answer:
+    match result:
         case Applied(ref=ref):
             values: dict[str, Any] = {
                 "state": "applied",

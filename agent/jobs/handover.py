@@ -22,9 +22,9 @@ import structlog
 from anyio import to_thread
 
 from rmctl.agent.errors import (
-    INVALID_ANSWER,
+    INVALID_RESPONSE,
     MOVE_OVER,
-    NO_ANSWER,
+    NO_RESPONSE,
     NOT_CONNECTED,
     NOT_READY,
     NOT_RUNNING,
@@ -49,7 +49,7 @@ MAX_LINE_BYTES = 8 * MAX_HANDOVER_BYTES
 MAX_HELLO_BYTES = 1024 * 1024
 MAX_INVALID_LINES = 20
 """A job that sends more invalid lines than this is disconnected, to keep it from flooding the log."""
-ANSWERS = {"start": "started", "takeOver": "ready", "pause": "paused", "apply": "applied"}
+RESPONSE_TYPES = {"start": "started", "takeOver": "ready", "pause": "paused", "apply": "applied"}
 """Maps each of the agent's message types to the response expected from the job."""
 
 log = structlog.get_logger()
@@ -103,7 +103,7 @@ class InvalidLine(Exception):
     """A line from the job violates the protocol. The message describes the violation."""
 
 
-def read_answer(line: bytes | None, expected: str) -> str:
+def parse_response(line: bytes | None, expected: str) -> str:
     """Parse a response of the expected type and return its string. None is an oversized line. Raises InvalidLine."""
     if line is None:
         raise InvalidLine(f"the line is longer than {MAX_LINE_BYTES} bytes")
@@ -314,10 +314,10 @@ class Handover:
             )
         if self._fault:
             return Rejected(
-                INVALID_ANSWER, f"the job sent an invalid response to `pause` and was resumed: {self._fault}"
+                INVALID_RESPONSE, f"the job sent an invalid response to `pause` and was resumed: {self._fault}"
             )
         return Rejected(
-            NO_ANSWER,
+            NO_RESPONSE,
             f"the job did not pause its output within {self._response_timeout_seconds:g} s and was resumed: "
             f"make it respond to `pause` faster, or {advice}",
         )
@@ -342,8 +342,8 @@ class Handover:
     def _send_desired_state(self) -> None:
         """Send the job its desired state, unless it has already confirmed that state or a response is outstanding."""
         connection, line = self._connection, self.progress.instruction(takes_over=self._takes_over)
-        if connection is not None and connection.asked is None and connection.answered != line:
-            connection.asked = line
+        if connection is not None and connection.pending is None and connection.confirmed != line:
+            connection.pending = line
             connection.send(line)
 
     async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -371,11 +371,11 @@ class Handover:
 
     async def _receive(self, connection: JobConnection, line: bytes | None) -> None:
         async with self._lock:
-            pending = connection.asked
+            pending = connection.pending
             is_current = pending is not None and pending == self.progress.instruction(takes_over=self._takes_over)
-            response_type = ANSWERS[pending["type"]] if pending is not None else ""
+            response_type = RESPONSE_TYPES[pending["type"]] if pending is not None else ""
             try:
-                text = read_answer(line, response_type)
+                text = parse_response(line, response_type)
             except InvalidLine as fault:
                 log.warning("a job sent an invalid line", instance=self._folder.path.name, fault=str(fault))
                 connection.reject(str(fault))
@@ -386,7 +386,7 @@ class Handover:
                 if is_current:  # otherwise the response is stale
                     await self._record(response_type, text)
             if pending is not None:
-                connection.asked, connection.answered = None, pending
+                connection.pending, connection.confirmed = None, pending
                 self._send_desired_state()
 
     async def _record(self, response_type: str, text: str) -> None:
@@ -405,8 +405,8 @@ class JobConnection:
     """A job's connection. Tracks the outstanding message and the last message that the job responded to."""
 
     def __init__(self, writer: asyncio.StreamWriter) -> None:
-        self.asked: Document | None = None
-        self.answered: Document | None = None
+        self.pending: Document | None = None
+        self.confirmed: Document | None = None
         self._writer = writer
         self._faults = 0
 

@@ -157,7 +157,7 @@ class Session:
             raise StreamLost("timed out: the server did not respond to the Hello")
         timeout = MAX_MISSED_HEARTBEATS * self._welcome.heartbeat_seconds
         while True:
-            remaining = self._heartbeats.answered + timeout - boottime()
+            remaining = self._heartbeats.last_ack_at + timeout - boottime()
             if remaining <= 0:
                 raise StreamLost("timed out: the server did not acknowledge the heartbeats")
             await anyio.sleep(remaining)
@@ -277,7 +277,7 @@ class Heartbeats:
 
     def __init__(self, now: float) -> None:
         self._sent = {0: now}
-        self.answered = now
+        self.last_ack_at = now
         """When the last acknowledgement arrived."""
 
     def send(self, seq: int, now: float) -> None:
@@ -292,5 +292,5 @@ class Heartbeats:
         if sent is None:
             return None
         self._sent = {number: at for number, at in self._sent.items() if number > seq}
-        self.answered = now
+        self.last_ack_at = now
         return sent

@@ -10,7 +10,7 @@ from rmctl.store import effects, nodes, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 
-ANSWER_SECONDS = 0.5
+START_RESULT_WAIT_SECONDS = 0.5
 """How long a report delays its job's reconcile, so that one reconcile also sees the start result that follows it."""
 RANK = {state: rank for rank, state in enumerate(("prepared", "starting", "running", "ready", "stopping", "exited"))}
 
@@ -53,7 +53,7 @@ def put_instance(tx: Tx, instance: Instance) -> None:
     """Store the instance and enqueue its job. An exit also enqueues the node, since it may indicate a node failure."""
     nodes.put_instance(tx, instance)
     job_exists = enqueue_job(
-        tx, instance.uid, ANSWER_SECONDS if instance.alive and _awaits_start_result(tx, instance) else 0.0
+        tx, instance.uid, START_RESULT_WAIT_SECONDS if instance.alive and _awaits_start_result(tx, instance) else 0.0
     )
     if instance.alive:
         return

@@ -35,7 +35,7 @@ from rmctl.resources.kinds.job_entry import Container, Probe, container_port, ho
 from rmctl.resources.labels import pair_problem
 from rmctl.resources.names import capability_problem, label_problem
 from rmctl.resources.records.agent_report import Instance, Inventory, LogTail
-from rmctl.resources.records.effect import NO_PROGRAM, Answer, Applied, Deferred, Rejected
+from rmctl.resources.records.effect import NO_PROGRAM, Applied, ApplyResult, Deferred, Rejected
 from rmctl.store.maintenance.epochs import Epoch
 
 MAX_TAIL_BYTES = 64 * 1024
@@ -174,7 +174,7 @@ def parse_notice(message: wire.Notice) -> Document | None:
     return document
 
 
-def parse_result(message: wire.Result, ref: str) -> Answer:
+def parse_result(message: wire.Result, ref: str) -> ApplyResult:
     """Parse an effect's result. Its external reference is the paused job's position if there is one, or else `ref`."""
     match message.outcome:
         case wire.Result.APPLIED if message.HasField("executed"):

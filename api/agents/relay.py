@@ -20,7 +20,7 @@ from rmctl.api.listeners import listener
 from rmctl.controllers.providers.agent_commands import Command, ExecJob, ReadOutput
 from rmctl.controllers.providers.agents import Connections
 from rmctl.resources.canonical_json import without
-from rmctl.resources.records.effect import Answer, Applied, Unknown
+from rmctl.resources.records.effect import Applied, ApplyResult, Unknown
 from rmctl.store.cluster import servers, streams
 from rmctl.store.errors import Failed
 from rmctl.store.store import Store
@@ -43,24 +43,24 @@ class RelayRequest(BaseModel):
     seconds: float
 
 
-class Reply(BaseModel):
+class RelayResponse(BaseModel):
     model_config = RelayRequest.model_config
 
-    answer: Answer
+    answer: ApplyResult
     output: dict[str, bytes] = {}
     """The binary fields of the result's detail."""
 
 
-def encode_answer(result: Answer) -> bytes:
+def encode_result(result: ApplyResult) -> bytes:
     output = {}
     if isinstance(result, Applied):
         output = {key: value for key, value in result.detail.items() if isinstance(value, bytes)}
         result = Applied(result.ref, without(result.detail, *output))
-    return Reply(answer=result, output=output).model_dump_json().encode()
+    return RelayResponse(answer=result, output=output).model_dump_json().encode()
 
 
-def decode_answer(data: bytes) -> Answer:
-    reply = Reply.model_validate_json(data)
+def decode_result(data: bytes) -> ApplyResult:
+    reply = RelayResponse.model_validate_json(data)
     result = reply.answer
     return Applied(result.ref, result.detail | reply.output) if isinstance(result, Applied) else result
 
@@ -79,7 +79,7 @@ class Relay:
         """Return the gRPC handler to register on the agent listeners."""
         return grpc.method_handlers_generic_handler(SERVICE, {"Send": grpc.unary_unary_rpc_method_handler(self._serve)})
 
-    def send(self, node: str, command: Command, seconds: float) -> Answer:
+    def send(self, node: str, command: Command, seconds: float) -> ApplyResult:
         """Like `Connections.send`, but the node may be connected to any server."""
         other = None
         with suppress(Failed), self._store.read() as tx:  # without the database only local nodes are reachable
@@ -100,7 +100,7 @@ class Relay:
             return Unknown(
                 f"{node} is connected to server {other.name}, and the call to {other.address} failed: {reason}"
             )
-        return decode_answer(reply)
+        return decode_result(reply)
 
     def _dial(self, address: str) -> grpc.Channel:
         if address.startswith("unix:"):
@@ -119,4 +119,4 @@ class Relay:
             )
         relayed = RelayRequest.model_validate_json(request)
         send = partial(self._connections.send, relayed.node, relayed.command, seconds=relayed.seconds)
-        return encode_answer(await to_thread.run_sync(send, limiter=self._limiter))
+        return encode_result(await to_thread.run_sync(send, limiter=self._limiter))

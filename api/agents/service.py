@@ -44,7 +44,7 @@ from rmctl.api.proto.translate import images_from_wire
 from rmctl.controllers.providers.agent_commands import Command, ForgetJob
 from rmctl.controllers.providers.agents import Connections
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.effect import Answer
+from rmctl.resources.records.effect import ApplyResult
 from rmctl.store.errors import StoreError, StreamMoved
 from rmctl.store.notifications import EffectsResumed, StreamOwned
 from rmctl.store.store import Store
@@ -340,8 +340,8 @@ class AgentService:
                 if notice is not None:
                     await self._write(self._facts.notice, node, notice)
 
-    def _settle(self, node: str, effect: str, result: Answer) -> None:
-        if not self._connections.settle(node, effect, result):
+    def _settle(self, node: str, effect: str, result: ApplyResult) -> None:
+        if not self._connections.resolve(node, effect, result):
             self._late_results.add(node)
 
     async def _retry_after_late_results(self, nodes: list[str]) -> None:

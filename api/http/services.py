@@ -25,7 +25,7 @@ from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.effect import Answer
+from rmctl.resources.records.effect import ApplyResult
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.capacity.capacity_audit import Finding
@@ -71,7 +71,7 @@ class Caller:
 
 Explainer = Callable[[Tx, Job], Explanation | None]
 """Explains why a job is pending, given the current fleet. Returns None if there is nothing to explain."""
-Executor = Callable[[str, ExecJob | ReadOutput, float], Answer]
+Executor = Callable[[str, ExecJob | ReadOutput, float], ApplyResult]
 """Takes (node, command, timeout in seconds), and blocks until the node responds or the timeout expires."""
 Scratch = Callable[[Tx, Sequence[Bundle], FleetView], PlannedFleet]
 """Prepares a copy of the fleet on which one request's previews allocate capacity in sequence.

@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 
 from rmctl.cli import messages
 from rmctl.cli.client.address import Address
-from rmctl.cli.errors import Cause, ServerRefused, Unreachable, UsageError
+from rmctl.cli.errors import ApiStatusError, Cause, Unreachable, UsageError
 from rmctl.cli.output.terminal import safe, warn
 from rmctl.resources.names import STORED_NAMES_HEADER
 from rmctl.resources.version import VERSION
@@ -101,11 +101,11 @@ class Client:
         data = self._read_body(response)
         document = self._parse_object(data)
         if response.status >= 400:
-            raise refusal(response.status, document)
+            raise error_from_status(response.status, document)
         if (
             KEEPALIVE_MARK_HEADER in response.headers and document.get("status") == "Failure"
         ):  # failed after the headers
-            raise refusal(int(document["code"]), document)
+            raise error_from_status(int(document["code"]), document)
         return document
 
     def text(self, path: str, query: Mapping[str, str] | None = None) -> str:
@@ -117,7 +117,7 @@ class Client:
         response = self._request_on_shared("GET", _target(path, query), None, "application/json")
         data = self._read_body(response)
         if response.status >= 400:
-            raise refusal(response.status, self._parse_object(data))
+            raise error_from_status(response.status, self._parse_object(data))
         headers = {name.lower(): text for name, text in response.headers.items()}
         return data.decode("utf-8", "backslashreplace"), headers
 
@@ -125,7 +125,7 @@ class Client:
         """Send a POST request, write the response body to `file`, and return the headers, keyed by lowercase name."""
         response = self._request_on_shared("POST", path, {}, "application/json", PATIENCE_SECONDS)
         if response.status >= 400:
-            raise refusal(response.status, self._parse_object(self._read_body(response)))
+            raise error_from_status(response.status, self._parse_object(self._read_body(response)))
         while chunk := self._read_body(response, CHUNK_BYTES):
             file.write(chunk)
         return {name.lower(): text for name, text in response.headers.items()}
@@ -155,7 +155,7 @@ class Client:
         try:
             response = self._request_on_new(connection, "GET", _target(path, query), None, "application/json")
             if response.status >= 400:
-                raise refusal(response.status, self._parse_object(self._read_body(response)))
+                raise error_from_status(response.status, self._parse_object(self._read_body(response)))
             if headers is not None:
                 headers.update({name.lower(): text for name, text in response.headers.items()})
             with response:
@@ -364,7 +364,7 @@ def _major_version(version: str) -> str:
     return version.partition(".")[0]
 
 
-def refusal(code: int, status: dict[str, Any]) -> ServerRefused:
+def error_from_status(code: int, status: dict[str, Any]) -> ApiStatusError:
     """Convert a Status object to an exception."""
     details = status.get("details") or {}
     causes = [
@@ -372,7 +372,7 @@ def refusal(code: int, status: dict[str, Any]) -> ServerRefused:
         for c in details.get("causes") or ()
     ]
     message = str(status.get("message") or f"the server returned HTTP {code}")
-    return ServerRefused(code, str(status.get("reason") or ""), message, causes, hint=str(details.get("hint") or ""))
+    return ApiStatusError(code, str(status.get("reason") or ""), message, causes, hint=str(details.get("hint") or ""))
 
 
 def _starting_server_pid(path: str) -> int | None:

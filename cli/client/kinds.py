@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from rmctl.cli.errors import ServerRefused, UnknownKind
+from rmctl.cli.errors import ApiStatusError, UnknownKind
 from rmctl.resources.names import BUILT_IN_KINDS, BUILT_IN_PREFIX, CUSTOM_PREFIX, RESERVED_KINDS, built_in_kind
 from rmctl.resources.names import KindName as KindName  # noqa: PLC0414 - re-exported
 
@@ -33,7 +33,7 @@ def resolve_kind(word: str, client: Client) -> KindName:
         return built_in
     try:
         served = discover_kinds(client)
-    except ServerRefused:
+    except ApiStatusError:
         if built_in is None:
             raise
         return built_in

@@ -11,7 +11,7 @@ from rmctl.cli.client.kinds import BUNDLE, JOB
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.watching import Deadline, Topic, WatchChange, watch_all
-from rmctl.cli.errors import CliError, ServerRefused, Stalled, TimedOut, UsageError
+from rmctl.cli.errors import ApiStatusError, CliError, Stalled, TimedOut, UsageError
 from rmctl.cli.output.progress import LineProgress, Progress, open_progress
 from rmctl.cli.output.terminal import print_info, warn
 from rmctl.cli.views.wire import (
@@ -159,7 +159,7 @@ class WaitTracker:
         outcome = "was deleted" if key in self.latest else f"not found{scope}"
         may_appear = target.kind.name == JOB.name and key not in self.latest
         hint = f"rmctl wait {target} --for=create" if may_appear else ""
-        raise ServerRefused(
+        raise ApiStatusError(
             404, "NotFound", f'{target.kind.name} "{str(target).partition("/")[2]}": {outcome}', hint=hint
         )
 

@@ -15,7 +15,7 @@ from rmctl.cli.client.fetching import table_client
 from rmctl.cli.client.http import Client
 from rmctl.cli.client.kinds import KindName
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import ServerRefused, Unreachable
+from rmctl.cli.errors import ApiStatusError, Unreachable
 from rmctl.cli.output.terminal import print_info
 from rmctl.cli.views.summary import Summary, read_table
 from rmctl.cli.views.wire import Document
@@ -100,7 +100,7 @@ def _enqueue(session: Session, topic: Topic, deadline: Deadline, queue: SimpleQu
         for change in watch(session, topic, deadline):
             queue.put(change)
             deadline.left()
-    except (Unreachable, ServerRefused, TimeoutError) as error:
+    except (Unreachable, ApiStatusError, TimeoutError) as error:
         if not topic.optional:
             queue.put(error)
     finally:
@@ -130,7 +130,7 @@ def watch(session: Session, topic: Topic, deadline: Deadline) -> Generator[Watch
                 deadline.left()
                 outage.report(error)
                 time.sleep(RETRY_SECONDS)
-            except ServerRefused as error:
+            except ApiStatusError as error:
                 if error.code != EXPIRED:
                     raise
 
@@ -172,7 +172,7 @@ def _stream(
             document = event.get("object") or {}
             if event.get("type") == "ERROR":
                 code, reason = int(document.get("code") or 500), str(document.get("reason") or "")
-                raise ServerRefused(code, reason, str(document.get("message") or ""))
+                raise ApiStatusError(code, reason, str(document.get("message") or ""))
             version = (document.get("metadata") or {}).get("resourceVersion")
             query["resourceVersion"] = str(version or query["resourceVersion"])
             if event.get("type") != "BOOKMARK":

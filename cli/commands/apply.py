@@ -20,8 +20,8 @@ from rmctl.cli.errors import (
     FOUND_DIFFERENCES,
     UNSCHEDULABLE,
     USAGE,
+    ApiStatusError,
     BadManifest,
-    ServerRefused,
     Stalled,
     TimedOut,
     UsageError,
@@ -165,7 +165,7 @@ def _post(session: Session, path: str, body: dict[str, Any], manifests: Sequence
         payload["project"] = session.project
     try:
         return session.client.send("POST", path, payload)
-    except ServerRefused as error:
+    except ApiStatusError as error:
         restore_keys(error, (str(manifest.metadata.get("key") or manifest.name) for manifest in manifests))
         if error.exit_code != USAGE or not error.causes:
             raise
@@ -230,7 +230,7 @@ def _fetch_live(session: Session, item: Item) -> Document | None:
     """Fetch the live resource, or return None if the document would create it."""
     try:
         return fetch(session, _target(session, item))
-    except ServerRefused as error:
+    except ApiStatusError as error:
         if error.code != NOT_FOUND:
             raise
         return None

@@ -10,7 +10,7 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
 from rmctl.cli.diagnosis import Finding, agents, connections, database, machine, server_clock, stopped_server
-from rmctl.cli.errors import ENVIRONMENT, FAILED, ServerRefused, Unreachable, UsageError
+from rmctl.cli.errors import ENVIRONMENT, FAILED, ApiStatusError, Unreachable, UsageError
 from rmctl.cli.output.formats import emit, emit_json
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out, out_lines, print_info, safe, safe_lines
@@ -75,7 +75,7 @@ def doctor(
         unreachable = ""
     except Unreachable as error:
         facts, unreachable = None, error.message
-    except ServerRefused as error:
+    except ApiStatusError as error:
         if error.reason != "ServiceUnavailable":
             raise
         facts, unavailable = None, error.message

@@ -12,7 +12,7 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.address import Address, parse_address
 from rmctl.cli.client.contexts import contexts_file, read_token, write_private
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import BadEnvironment, ServerRefused, UsageError
+from rmctl.cli.errors import ApiStatusError, BadEnvironment, UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import as_list, emit, emit_json
 from rmctl.cli.output.tables import table_lines
@@ -319,7 +319,7 @@ def reachable_address(listener: str, server: Address) -> str:
 def _authority(session: Session) -> str:
     try:
         return str(session.client.get(paths.AUTHORITY)["pem"])
-    except ServerRefused as error:
+    except ApiStatusError as error:
         if error.code != 404:
             raise
         return ""

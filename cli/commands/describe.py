@@ -15,7 +15,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, named_targets
 from rmctl.cli.commands.events import event_lines, fetch_events
 from rmctl.cli.commands.records import effect_cells, run_cells
-from rmctl.cli.errors import ServerRefused
+from rmctl.cli.errors import ApiStatusError
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import grid, table_lines
 from rmctl.cli.output.terminal import out, out_lines, safe
@@ -99,7 +99,7 @@ def _find_report(session: Session, target: Target) -> Document:
     """Return the `why` report, or an empty dict if the caller may not read it or the resource was just deleted."""
     try:
         return _get_report(session, target) if _may_ask_why(session, target) else {}
-    except ServerRefused as error:
+    except ApiStatusError as error:
         if error.code == 404:
             return {}
         raise

@@ -14,7 +14,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, bundle_or_targets, named_targets
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, READY, await_goal, await_ready, parse_goal, paused_rollouts
 from rmctl.cli.commands.audit import finding_cells
-from rmctl.cli.errors import ServerRefused, UsageError
+from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import as_list, emit, emit_all, label
 from rmctl.cli.output.tables import table_lines
@@ -84,7 +84,7 @@ def _describe_remaining_process(session: Session, job: Document) -> str:
     try:
         move = fetch(session, Target(MIGRATION, str(migration))) if migration else {}
         is_draining = condition(fetch(session, Target(NODE, str(node))), "Schedulable").get("reason") == "Draining"
-    except ServerRefused:  # deleted in the meantime
+    except ApiStatusError:  # deleted in the meantime
         move, is_draining = {}, False
     if condition(move, "Abortable").get("reason") == "PastPointOfNoReturn":
         return (

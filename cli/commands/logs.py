@@ -18,7 +18,7 @@ from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.kinds import BUNDLE, JOB
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs, parse_job_reference
-from rmctl.cli.errors import CliError, ServerRefused, TimedOut, UsageError
+from rmctl.cli.errors import ApiStatusError, CliError, TimedOut, UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit_json
 from rmctl.cli.output.terminal import on_terminal, print_info, safe_lines, warn
@@ -204,7 +204,7 @@ def _find_job(session: Session, word: str, role: str | None) -> JobKey:
     if len(names) == 1:
         return key._replace(job=names[0])
     if not names:
-        raise ServerRefused(404, "NotFound", f'bundle "{key.bundle}": no {key.role} jobs found')
+        raise ApiStatusError(404, "NotFound", f'bundle "{key.bundle}": no {key.role} jobs found')
     raise UsageError(
         f"{key.bundle} has {len(names)} jobs; choose one of {', '.join(f'{key.bundle}/{key.role}/{n}' for n in names)}"
     )
@@ -214,7 +214,7 @@ def _check_bundle(session: Session, name: str, jobs: list[Document]) -> None:
     """Raise ServerRefused if the bundle does not exist, with a hint if a job has that name."""
     try:
         fetch(session, Target(BUNDLE, name))
-    except ServerRefused as error:
+    except ApiStatusError as error:
         namesake = next((job for job in jobs if job.get("jobName") == name), None)
         if namesake is not None:
             error.hint = f"rmctl logs {namesake['bundle']}/{name}"

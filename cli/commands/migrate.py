@@ -17,7 +17,7 @@ from rmctl.cli.client.patching import MANAGER, patch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs, nodes
 from rmctl.cli.client.watching import Deadline, Topic, watch
-from rmctl.cli.errors import INTERRUPTED, ServerRefused, Stalled, UnschedulableError, UsageError
+from rmctl.cli.errors import INTERRUPTED, ApiStatusError, Stalled, UnschedulableError, UsageError
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out, print_info, safe
 from rmctl.cli.typer_app import command_group
@@ -104,7 +104,7 @@ def _create(session: Session, spec: dict[str, Any]) -> Target:
         session.client.send(
             "POST", paths.collection(MIGRATION, session.project), document, query={"fieldManager": MANAGER}
         )
-    except ServerRefused as error:
+    except ApiStatusError as error:
         error.causes = tuple(cause._replace(field=FLAGS.get(cause.field, cause.field)) for cause in error.causes)
         raise
     return target
@@ -152,7 +152,7 @@ def _watch_migration(session: Session, target: Target) -> Iterator[Document]:
     with closing(watch(session, topic, Deadline(None))) as changes:
         for change in changes:
             if change.type == "DELETED" or (change.type == "SYNCED" and not seen):
-                raise ServerRefused(404, "NotFound", f'migration "{target.name}": was deleted')
+                raise ApiStatusError(404, "NotFound", f'migration "{target.name}": was deleted')
             if change.type != "SYNCED":
                 seen = True
                 yield change.document
@@ -230,7 +230,7 @@ def _resolve_migration(session: Session, word: str) -> Target:
     (job,) = jobs([word])
     name = status(fetch(session, job)).get("migration")
     if not name:
-        raise ServerRefused(CONFLICT, "Conflict", f"{job} is not being moved", hint="rmctl get migrations")
+        raise ApiStatusError(CONFLICT, "Conflict", f"{job} is not being moved", hint="rmctl get migrations")
     return Target(MIGRATION, str(name))
 
 
@@ -239,4 +239,4 @@ def _raise_unless_abortable(migration: Document) -> None:
     abortable = condition(migration, "Abortable")
     if abortable and not is_condition_true(migration, "Abortable"):
         message = f"{title(migration)} cannot be aborted: {abortable.get('message', '')}"
-        raise ServerRefused(CONFLICT, "Conflict", message, hint=f"rmctl why {title(migration)}")
+        raise ApiStatusError(CONFLICT, "Conflict", message, hint=f"rmctl why {title(migration)}")

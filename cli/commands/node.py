@@ -15,7 +15,7 @@ from rmctl.cli.client.kinds import NODE
 from rmctl.cli.client.patching import patch_all, patch_resource, print_changed
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, nodes, wire_name
-from rmctl.cli.errors import ServerRefused
+from rmctl.cli.errors import ApiStatusError
 from rmctl.cli.output.formats import emit_json
 from rmctl.cli.output.terminal import out, print_info, safe, warn
 from rmctl.cli.typer_app import command_group
@@ -104,7 +104,7 @@ def lost(
     node = fetch(session, target)
     state = ready(node)
     if state.status == "True":
-        raise ServerRefused(
+        raise ApiStatusError(
             CONFLICT,
             "Conflict",
             f"{target} is still responding ({state.reason})",

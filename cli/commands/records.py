@@ -13,7 +13,7 @@ from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.projects import all_projects_with_name_error
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import named_targets
-from rmctl.cli.errors import ServerRefused, UsageError
+from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.output.formats import as_list, emit, emit_json
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out, out_lines, print_info, safe
@@ -189,7 +189,7 @@ def _effect_id(session: Session, text: str) -> str:
         return text
     if not ids:
         message = f'no unresolved effect has the key "{safe(text)}"'
-        raise ServerRefused(404, "NotFound", message, hint="rmctl get effects -o json")
+        raise ApiStatusError(404, "NotFound", message, hint="rmctl get effects -o json")
     raise UsageError(f'{len(ids)} unresolved effects have the key "{safe(text)}"; specify one of {", ".join(ids)}')
 
 

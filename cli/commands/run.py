@@ -18,7 +18,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, target_named
 from rmctl.cli.client.waiting import BLOCKING_REASONS, stalled_condition
 from rmctl.cli.client.watching import RETRY_SECONDS, Deadline, Outage, Topic, watch
-from rmctl.cli.errors import CliError, ServerRefused, Stalled, TimedOut, Unreachable, UsageError
+from rmctl.cli.errors import ApiStatusError, CliError, Stalled, TimedOut, Unreachable, UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.progress import LineProgress
 from rmctl.cli.output.terminal import on_terminal, out, print_info, safe_lines, warn
@@ -173,7 +173,7 @@ def _await_start(session: Session, job: Target, timeout_seconds: float | None) -
             if change.type == "SYNCED":
                 continue
             if change.type == "DELETED":
-                raise ServerRefused(404, "NotFound", f"{job} was deleted")
+                raise ApiStatusError(404, "NotFound", f"{job} was deleted")
             state, cause = ready(change.document), blocker(change.document)
             if status(change.document).get("phase") in STARTED:
                 return

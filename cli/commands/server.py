@@ -13,7 +13,7 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.address import data_folder
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.watching import Deadline
-from rmctl.cli.errors import CliError, ServerRefused, TimedOut, Unreachable, UsageError
+from rmctl.cli.errors import ApiStatusError, CliError, TimedOut, Unreachable, UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import as_list, emit
 from rmctl.cli.output.tables import table_lines
@@ -97,7 +97,7 @@ def list_servers(session: Session, names: list[str], output_format: str, *, head
         if not names or member["name"] in names
     ]
     if missing := sorted(set(names) - {member["name"] for member in members}):
-        raise ServerRefused(404, "NotFound", f'server "{safe(missing[0])}": not found', hint="rmctl get servers")
+        raise ApiStatusError(404, "NotFound", f'server "{safe(missing[0])}": not found', hint="rmctl get servers")
     if output_format == "name":
         out_lines([safe(member["name"]) for member in members])
     elif output_format not in ("", "wide"):

@@ -53,7 +53,7 @@ from rmctl.controllers.runtime.environment import Threads, tune_interpreter
 from rmctl.controllers.runtime.housekeeping import Retention
 from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS
 from rmctl.resources.names import Ref
-from rmctl.resources.records.effect import Answer
+from rmctl.resources.records.effect import ApplyResult
 from rmctl.resources.version import VERSION
 from rmctl.store import pauses, resources
 from rmctl.store.auth.secrets import SecretFiles, any_sealed
@@ -277,7 +277,7 @@ class Server:
         ports = self._agents.ports[1:]
         return [entry._replace(port=port) for entry, port in zip(self._agent_listeners, ports, strict=True)]
 
-    def _execute(self, node: str, command: Command, seconds: float) -> Answer:
+    def _execute(self, node: str, command: Command, seconds: float) -> ApplyResult:
         return (self._relay or self._connections).send(node, command, seconds=seconds)
 
     def _services(self, token: str, http: list[socket]) -> Services:

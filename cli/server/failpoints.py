@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.runtime.driver import EffectDriver, Safety
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.records.effect import Answer, EffectRecord, Observation
+from rmctl.resources.records.effect import ApplyResult, EffectRecord, Observation
 from rmctl.store.notifications import EffectDue, EffectFinished, Reserved, ResourceWritten
 
 BY_NOTIFICATION = {Reserved: "after-placement", EffectDue: "after-intent", EffectFinished: "after-receipt"}
@@ -72,7 +72,7 @@ class FailpointDriver:
     def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:
         return self._driver.observe(effect, reader)
 
-    def apply(self, effect: EffectRecord) -> Answer:
+    def apply(self, effect: EffectRecord) -> ApplyResult:
         self._point.reach("before-apply")
         result = self._driver.apply(effect)
         self._point.reach("after-apply")

@@ -16,15 +16,15 @@ from rmctl.controllers.plugins.process import PluginProcess
 from rmctl.controllers.plugins.protocol import (
     Admit,
     AskAboutNode,
-    NodeAnswer,
+    NodeResponse,
     Pick,
     Plan,
     Query,
     Rule,
-    admission,
     pack_query,
-    parse_answer,
-    picks,
+    parse_admission,
+    parse_node_response,
+    parse_picks,
     rules_of,
 )
 from rmctl.controllers.runtime.outcomes import Stopped
@@ -48,7 +48,7 @@ MAX_FAILED_POOLS = 3
 class PluginLimits:
     """Limits for the plugin process. `memory_bytes` caps its address space; 0 means unlimited."""
 
-    answer_seconds: float = 1.0
+    response_seconds: float = 1.0
     """The combined timeout for all rules on one node."""
     plan_seconds: float = 30.0
     """The combined timeout for all rules in one plan."""
@@ -63,28 +63,28 @@ class PluginLimits:
 DEFAULTS = PluginLimits()
 
 
-class Silence(NamedTuple):
+class NoResponse(NamedTuple):
     """A call that got no response. `rule` is the rule at fault; None means unknown, which affects all rules."""
 
     rule: Rule | None
     text: str
 
 
-class Known(NamedTuple):
+class NodeResult(NamedTuple):
     """The cached response for one node in one plan, and the rules that were suspended at the time."""
 
     request: Request
     node: NodeView
     suspended: Mapping[Rule, str]
-    answer: NodeAnswer | Silence
+    response: NodeResponse | NoResponse
 
     def rejection(self, rule: Rule) -> PluginFailed | None:
         """Return the rule's rejection or failure for this node, or None if it accepts the node."""
         if rule in self.suspended:
             return Unanswered(self.suspended[rule])
-        if isinstance(self.answer, Silence):
-            return Unanswered(self.answer.text) if self.answer.rule in (None, rule) else None
-        return PluginFailed(self.answer.why) if self.answer.refused == rule[1] else None
+        if isinstance(self.response, NoResponse):
+            return Unanswered(self.response.text) if self.response.rule in (None, rule) else None
+        return PluginFailed(self.response.reason) if self.response.refused == rule[1] else None
 
 
 class PluginHost:
@@ -112,7 +112,7 @@ class PluginHost:
         """The plan that was last sent to the child."""
         self._spent = 0.0
         """Seconds spent on the current plan."""
-        self._cached: Known | None = None
+        self._cached: NodeResult | None = None
 
     def load(self) -> tuple[Plugin, ...]:
         """Load the plugins and return proxies for them. Starts no process if there are none. Raises Invalid."""
@@ -168,22 +168,22 @@ class PluginHost:
     def _score(self, rule: Rule, request: Request, node: NodeView) -> float:
         result = self._evaluate_node(request, node)
         rejection = result.rejection(rule)
-        if rejection is None and (isinstance(result.answer, Silence) or rule[1] not in result.answer.scores):
+        if rejection is None and (isinstance(result.response, NoResponse) or rule[1] not in result.response.scores):
             rejection = PluginFailed("was not called")
         if rejection is not None:
             raise rejection
-        assert isinstance(result.answer, NodeAnswer)
-        return result.answer.scores[rule[1]] / SCALE
+        assert isinstance(result.response, NodeResponse)
+        return result.response.scores[rule[1]] / SCALE
 
     def _pick(
         self, rule: Rule, request: Request, node: NodeView, eligible: tuple[str, ...], count: int
     ) -> list[str] | None:
-        return self._call_rule(rule, request, Pick(rule[1], node, eligible, count), picks)
+        return self._call_rule(rule, request, Pick(rule[1], node, eligible, count), parse_picks)
 
     def _admit(self, rule: Rule, request: Request) -> str | None:
-        return self._call_rule(rule, request, Admit(rule[1]), admission)
+        return self._call_rule(rule, request, Admit(rule[1]), parse_admission)
 
-    def _evaluate_node(self, request: Request, node: NodeView) -> Known:
+    def _evaluate_node(self, request: Request, node: NodeView) -> NodeResult:
         with self._lock:
             cached = self._cached
             if cached is None or cached.request is not request or cached.node is not node:
@@ -191,8 +191,12 @@ class PluginHost:
                 active_rules = [
                     rule for rule in self._rules if rule[0] in ("filter", "scorer") and rule not in suspended
                 ]
-                response = self._call(request, suspended, AskAboutNode(node), parse_answer) if active_rules else NOTHING
-                cached = self._cached = Known(request, node, suspended, response)
+                response = (
+                    self._call(request, suspended, AskAboutNode(node), parse_node_response)
+                    if active_rules
+                    else EMPTY_RESPONSE
+                )
+                cached = self._cached = NodeResult(request, node, suspended, response)
             return cached
 
     def _call_rule(self, rule: Rule, request: Request, query: Query, parse: Callable[[Document], T]) -> T:
@@ -200,9 +204,9 @@ class PluginHost:
         with self._lock:
             suspended = self._suspended_rules(request.pool)
             response = (
-                Silence(rule, suspended[rule]) if rule in suspended else self._call(request, suspended, query, parse)
+                NoResponse(rule, suspended[rule]) if rule in suspended else self._call(request, suspended, query, parse)
             )
-        if isinstance(response, Silence):
+        if isinstance(response, NoResponse):
             raise Unanswered(response.text)
         return response
 
@@ -213,9 +217,9 @@ class PluginHost:
 
     def _call(
         self, request: Request, suspended: Mapping[Rule, str], query: Query, parse: Callable[[Document], T]
-    ) -> T | Silence:
+    ) -> T | NoResponse:
         child = self._ready()
-        if isinstance(child, Silence):
+        if isinstance(child, NoResponse):
             return child
         plan = Plan(request, frozenset(suspended))
         is_same_plan = (
@@ -224,9 +228,9 @@ class PluginHost:
         self._plan, self._spent = plan, self._spent if is_same_plan else 0.0
         limits, began = self._limits, self._monotonic()
         try:
-            response = child.call(pack_query((None if is_same_plan else plan, query)), limits.answer_seconds)
+            response = child.call(pack_query((None if is_same_plan else plan, query)), limits.response_seconds)
             if response is None:
-                return self._suspend(child, f"did not respond within {format_duration(limits.answer_seconds)}")
+                return self._suspend(child, f"did not respond within {format_duration(limits.response_seconds)}")
             result = parse(response)
         except MalformedMessage as error:
             return self._suspend(child, f"returned {error}")
@@ -239,14 +243,14 @@ class PluginHost:
             )
         return result
 
-    def _ready(self) -> PluginProcess | Silence:
+    def _ready(self) -> PluginProcess | NoResponse:
         """Return the loaded child, starting it if necessary. Only one plan waits for a restart, and only briefly."""
         if self._closed:
             raise Stopped
         try:
             child = self._child or self._start()
         except OSError as error:
-            return Silence(None, f"could not be started: {error.strerror}")
+            return NoResponse(None, f"could not be started: {error.strerror}")
         if self._closed:  # closed concurrently, before `close` could see and kill this child
             raise Stopped
         if child.loaded:
@@ -258,14 +262,14 @@ class PluginHost:
             return self._suspend(child, "crashed with {}")
         if handshake is None:
             if self._monotonic() < self._started_at + self._limits.load_seconds:
-                return Silence(None, "is still reloading")
+                return NoResponse(None, "is still reloading")
             return self._suspend(child, f"did not reload within {format_duration(self._limits.load_seconds)}")
         if handshake.get("plugins") != self._listing:
             return self._suspend(child, "has changed; restart the server to load it")
         child.loaded = True
         return child
 
-    def _suspend(self, child: PluginProcess, problem: str) -> Silence:
+    def _suspend(self, child: PluginProcess, problem: str) -> NoResponse:
         """Kill the child and suspend the running rule in this pool, or in all pools if it has failed in several."""
         rule_number = child.running_rule if child.loaded else 0
         rule = self._rules[rule_number - 1] if 0 < rule_number <= len(self._rules) else None
@@ -279,7 +283,7 @@ class PluginHost:
             pools = {scope for suspended_rule, scope in self._suspended if suspended_rule == failed_rule} | {pool}
             self._suspended[failed_rule, pool if len(pools) < MAX_FAILED_POOLS else ALL_POOLS] = (text, until)
         log.warning("plugin failed to respond", rule=" ".join(rule or ("any",)), pool=pool, reason=text)
-        return Silence(rule, text)
+        return NoResponse(rule, text)
 
     def _start(self) -> PluginProcess:
         child = self._child = PluginProcess(self._files, self._limits.memory_bytes)
@@ -291,5 +295,5 @@ class PluginHost:
         return "" if child is None else child.end()
 
 
-NOTHING = NodeAnswer(None)
+EMPTY_RESPONSE = NodeResponse(None)
 """The result when all rules are suspended."""

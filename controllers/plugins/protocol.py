@@ -24,26 +24,26 @@ Rule = tuple[str, str]
 """A rule's kind (filter, scorer, picker or admit) and name. For admit, the name is the plugin id."""
 
 
-class NodeAnswer(NamedTuple):
+class NodeResponse(NamedTuple):
     """The result for one node: either the rejecting rule and its reason, or each scorer's score from 0 to SCALE."""
 
     refused: str | None
-    why: str = ""
+    reason: str = ""
     scores: Mapping[str, int] = {}
 
 
-def parse_answer(response: Document) -> NodeAnswer:
+def parse_node_response(response: Document) -> NodeResponse:
     """Parse the response for a node. Raises MalformedMessage if it is invalid."""
     match response:
         case {"refused": str(name), "why": str(reason)}:
-            return NodeAnswer(name, sanitize_message(reason))
+            return NodeResponse(name, sanitize_message(reason))
         case {"scores": dict(scores)} if all(type(score) is int and 0 <= score <= SCALE for score in scores.values()):
-            return NodeAnswer(None, scores=scores)
+            return NodeResponse(None, scores=scores)
         case _:
             raise MalformedMessage("an invalid response for a node")
 
 
-def picks(response: Document) -> list[str] | None:
+def parse_picks(response: Document) -> list[str] | None:
     """Parse a picker's response. None means that it picked nothing valid. Raises MalformedMessage."""
     match response:
         case {"picks": list(ids)} if all(isinstance(device_id, str) for device_id in ids):
@@ -54,7 +54,7 @@ def picks(response: Document) -> list[str] | None:
             raise MalformedMessage("invalid picks")
 
 
-def admission(response: Document) -> str | None:
+def parse_admission(response: Document) -> str | None:
     """Return the rejection reason, or None if the request is admitted. Raises MalformedMessage."""
     match response:
         case {"said": None}:

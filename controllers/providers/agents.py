@@ -32,8 +32,8 @@ from rmctl.resources.records.effect import (
     INVALID_SPEC,
     UNSUPPORTED,
     Absent,
-    Answer,
     Applied,
+    ApplyResult,
     Deferred,
     EffectRecord,
     Observation,
@@ -77,14 +77,14 @@ Secrets = Callable[[str, str, str], str | None]
 """Returns the value for (project, secret, key)."""
 
 
-Answered = Callable[[Answer], None]
+ResponseCallback = Callable[[ApplyResult], None]
 
 
 class Promise(Protocol):
     """A pending response. `result` raises TimeoutError if it does not arrive in time."""
 
-    def set_result(self, response: Answer, /) -> None: ...
-    def result(self, timeout: float | None = None, /) -> Answer: ...
+    def set_result(self, response: ApplyResult, /) -> None: ...
+    def result(self, timeout: float | None = None, /) -> ApplyResult: ...
 
 
 class Stream(Protocol):
@@ -101,7 +101,7 @@ class Connections:
         self._promise = promise
         self._lock = threading.Lock()
         self._streams: dict[str, Stream] = {}
-        self._callbacks: dict[tuple[str, str], Answered] = {}
+        self._callbacks: dict[tuple[str, str], ResponseCallback] = {}
         self._unanswered: dict[str, set[str]] = {}
         self._reconnecting: set[str] = set()
 
@@ -130,12 +130,12 @@ class Connections:
         with self._lock:
             return node in self._streams
 
-    def unanswered(self, node: str, effect: str) -> bool:
+    def is_in_flight(self, node: str, effect: str) -> bool:
         """Return True if the command was sent on the current stream and is still awaiting a response."""
         with self._lock:
             return effect in self._unanswered.get(node, ())
 
-    def send(self, node: str, command: Command, *, seconds: float = ANSWER_SECONDS) -> Answer:
+    def send(self, node: str, command: Command, *, seconds: float = ANSWER_SECONDS) -> ApplyResult:
         """Send a command and wait until the node responds, the stream closes, or the timeout expires."""
         promise = self._promise()
         failure = self.post(node, command, promise.set_result)
@@ -146,7 +146,7 @@ class Connections:
         except TimeoutError:
             return self.give_up(node, command.effect, seconds) or promise.result(0.0)
 
-    def post(self, node: str, command: Command, on_response: Answered) -> Answer | None:
+    def post(self, node: str, command: Command, on_response: ResponseCallback) -> ApplyResult | None:
         """Send a command without blocking. Returns a result immediately if the command could not be sent.
 
         Otherwise, the callback is called exactly once: when the node responds, or when the stream closes.
@@ -165,7 +165,7 @@ class Connections:
             stream.deliver(command)
         return None
 
-    def give_up(self, node: str, effect: str, seconds: float) -> Answer | None:
+    def give_up(self, node: str, effect: str, seconds: float) -> ApplyResult | None:
         """Time out a command after it has waited for `seconds`. Returns None if its response has already arrived."""
         with self._lock:
             callback = self._callbacks.pop((node, effect), None)
@@ -178,7 +178,7 @@ class Connections:
         if stream is not None:
             stream.deliver(command)
 
-    def settle(self, node: str, effect: str, response: Answer) -> bool:
+    def resolve(self, node: str, effect: str, response: ApplyResult) -> bool:
         """Deliver a node's response. Returns False if the command is no longer waiting for one."""
         with self._lock:
             self._unanswered.get(node, set()).discard(effect)
@@ -205,12 +205,12 @@ class Connections:
         if stream is not None:
             stream.close(reason)
 
-    def _pop_callbacks(self, node: str) -> list[Answered]:
+    def _pop_callbacks(self, node: str) -> list[ResponseCallback]:
         self._unanswered.pop(node, None)
         return [self._callbacks.pop(key) for key in list(self._callbacks) if key[0] == node]
 
 
-def _fail(callbacks: list[Answered]) -> None:
+def _fail(callbacks: list[ResponseCallback]) -> None:
     for callback in callbacks:
         callback(DISCONNECTED)
 
@@ -263,7 +263,7 @@ class AgentDriver:
             if node is None:
                 return Rejected(f"{effect.target} was deleted", CANCELLED)
             return Absent() if _is_abandoned(effect, node, reader) else Unknown(f"{effect.target} is not responding")
-        if self._connections.unanswered(effect.target, effect.id):
+        if self._connections.is_in_flight(effect.target, effect.id):
             return Unknown(f"{effect.target} has not responded yet")
         if effect.kind == STOP and instance is None:
             return Applied(effect.request["instance"])
@@ -274,14 +274,14 @@ class AgentDriver:
             return Unknown(f"{effect.target} is still starting the instance")
         return Absent()
 
-    def apply(self, effect: EffectRecord) -> Answer:
+    def apply(self, effect: EffectRecord) -> ApplyResult:
         """Send one command and wait for the response. The node executes it only once, even if it is resent."""
         command = self._command(effect)
         if isinstance(command, Deferred | Rejected):
             return command
         return _with_reference(effect, self._connections.send(effect.target, command, seconds=self.answer_seconds))
 
-    def post(self, effect: EffectRecord, on_response: Answered) -> Answer | None:
+    def post(self, effect: EffectRecord, on_response: ResponseCallback) -> ApplyResult | None:
         """Like `apply`, but without blocking. See `PostingDriver`."""
         command = self._command(effect)
         if isinstance(command, Deferred | Rejected):
@@ -290,7 +290,7 @@ class AgentDriver:
             effect.target, command, lambda response: on_response(_with_reference(effect, response))
         )
 
-    def give_up(self, effect: EffectRecord) -> Answer | None:
+    def give_up(self, effect: EffectRecord) -> ApplyResult | None:
         return self._connections.give_up(effect.target, effect.id, self.answer_seconds)
 
     def _command(self, effect: EffectRecord) -> Command | Deferred | Rejected:
@@ -370,7 +370,7 @@ class AgentDriver:
         return Deferred(missing_secret(field, secret, key), SECRET_SECONDS)
 
 
-def _with_reference(effect: EffectRecord, response: Answer) -> Answer:
+def _with_reference(effect: EffectRecord, response: ApplyResult) -> ApplyResult:
     """Set an Applied response's reference to the instance or image that the effect targets."""
     if effect.kind == PAUSE or not isinstance(response, Applied):
         return response

@@ -31,7 +31,7 @@ from rmctl.controllers.runtime.retry import exponential_delay
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.alert import mail_recipients
-from rmctl.resources.records.effect import Absent, Answer, Applied, Deferred, EffectRecord, Observation, Rejected
+from rmctl.resources.records.effect import Absent, Applied, ApplyResult, Deferred, EffectRecord, Observation, Rejected
 from rmctl.store.environment import Environment
 
 log = structlog.get_logger("rmctl.effect")
@@ -124,15 +124,15 @@ class MessageDriver:
     def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:  # noqa: ARG002  not observable
         return Absent()
 
-    def apply(self, effect: EffectRecord) -> Answer:
-        results: SimpleQueue[Answer] = SimpleQueue()
+    def apply(self, effect: EffectRecord) -> ApplyResult:
+        results: SimpleQueue[ApplyResult] = SimpleQueue()
         self.post(effect, results.put)
         try:
             return results.get(timeout=self.answer_seconds)
         except Empty:
             return self.give_up(effect) or results.get()
 
-    def post(self, effect: EffectRecord, on_response: Callable[[Answer], None]) -> None:
+    def post(self, effect: EffectRecord, on_response: Callable[[ApplyResult], None]) -> None:
         attempt = self._attempts[effect.id] = Attempt()
 
         def run() -> None:
@@ -142,13 +142,13 @@ class MessageDriver:
 
         self._environment.spawn(f"{PROVIDER}-{effect.key}", run)
 
-    def give_up(self, effect: EffectRecord) -> Answer | None:
+    def give_up(self, effect: EffectRecord) -> ApplyResult | None:
         attempt = self._attempts.get(effect.id)
         if attempt is None or not attempt.end():
             return None
         return self._failed(effect, f"no complete response within {format_duration(self.answer_seconds)}")
 
-    def _deliver(self, effect: EffectRecord, attempt: Attempt) -> Answer:
+    def _deliver(self, effect: EffectRecord, attempt: Attempt) -> ApplyResult:
         to = effect.request["to"]
         try:
             if "mail" in to:
@@ -162,7 +162,7 @@ class MessageDriver:
             return self._failed(effect, f"internal error: {type(error).__name__}")
         return Applied(effect.id)
 
-    def _failed(self, effect: EffectRecord, reason: str) -> Answer:
+    def _failed(self, effect: EffectRecord, reason: str) -> ApplyResult:
         if self._environment.now() >= effect.created_at + GIVE_UP_SECONDS:
             return Rejected(f"{reason}; gave up after an hour", "UNDELIVERED")
         return Deferred(reason, exponential_delay(effect.attempts, FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS))

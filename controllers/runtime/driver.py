@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Literal, Protocol, runtime_checkable
 
-from rmctl.resources.records.effect import Answer, EffectRecord, Observation
+from rmctl.resources.records.effect import ApplyResult, EffectRecord, Observation
 
 Safety = Literal["token", "condition", "observation"]
 """The reason why retrying an effect is safe. `token`: the provider deduplicates by `effect.id`. `condition`: the
@@ -27,7 +27,7 @@ class EffectDriver(Protocol):
         """Check whether the effect has been applied, without changing anything. The domain supplies `reader`."""
         ...
 
-    def apply(self, effect: EffectRecord) -> Answer:
+    def apply(self, effect: EffectRecord) -> ApplyResult:
         """Apply the effect, at most once per `effect.id`. May block until the provider's timeout."""
         ...
 
@@ -39,10 +39,10 @@ class PostingDriver(EffectDriver, Protocol):
     answer_seconds: float
     """The timeout for a response."""
 
-    def post(self, effect: EffectRecord, on_response: Callable[[Answer], None]) -> Answer | None:
+    def post(self, effect: EffectRecord, on_response: Callable[[ApplyResult], None]) -> ApplyResult | None:
         """Like `apply`, but non-blocking. Returns a result if nothing was sent; otherwise calls back exactly once."""
         ...
 
-    def give_up(self, effect: EffectRecord) -> Answer | None:
+    def give_up(self, effect: EffectRecord) -> ApplyResult | None:
         """Stop waiting and return a timeout result, or None if the response has already arrived."""
         ...

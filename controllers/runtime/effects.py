@@ -15,7 +15,7 @@ from rmctl.controllers.runtime.controller import Domain
 from rmctl.controllers.runtime.driver import EffectDriver, PostingDriver
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.workers import ClaimSource, WorkerPool
-from rmctl.resources.records.effect import Absent, Answer, Applied, EffectRecord, Observation, Rejected, Unknown
+from rmctl.resources.records.effect import Absent, Applied, ApplyResult, EffectRecord, Observation, Rejected, Unknown
 from rmctl.resources.records.event import Event
 from rmctl.store import effects, events, pauses, resource_rows, resources
 from rmctl.store.db.transaction import Tx
@@ -34,7 +34,7 @@ MAX_RESPONSE_SECONDS = 60.0
 
 
 @dataclass(frozen=True)
-class Answered:
+class AttemptResult:
     """The outcome of one attempt, and the write that stores it."""
 
     claim: EffectClaim
@@ -95,7 +95,7 @@ class EffectWorkers:
             max_claims=workers,
             extra_claims=lambda: 0 if self._posting is None else MAX_POSTED - len(self._posted),
         )
-        self._results: deque[Answered] = deque()
+        self._results: deque[AttemptResult] = deque()
         self._result_signal = environment.signal()
         self._stopping = False
         self._stop_at = math.inf
@@ -154,7 +154,7 @@ class EffectWorkers:
             self._result_signal.clear()
             stopping = self._stopping
             self._time_out_overdue()
-            while results := self._take_answered():
+            while results := self._drain_results():
                 self._store_all(results)
             if stopping and (not self._posted or self._environment.monotonic() >= self._stop_at):
                 return
@@ -180,7 +180,7 @@ class EffectWorkers:
                 if response is not None:
                     self._on_response(response, posted, timed_out=True)
 
-    def _on_response(self, response: Answer, posted: Posted, *, timed_out: bool = False) -> None:
+    def _on_response(self, response: ApplyResult, posted: Posted, *, timed_out: bool = False) -> None:
         """Handle a response. The driver may call this from any thread."""
         if self._posted.pop(posted.claim.record.id, None) is not None:
             if not (timed_out or isinstance(response, Unknown)):
@@ -188,10 +188,10 @@ class EffectWorkers:
             self._results.append(self._result_of(posted.claim, response, posted.began))
             self._result_signal.set()
 
-    def _take_answered(self) -> list[Answered]:
+    def _drain_results(self) -> list[AttemptResult]:
         return [self._results.popleft() for _ in range(len(self._results))]
 
-    def _store_all(self, results: list[Answered]) -> None:
+    def _store_all(self, results: list[AttemptResult]) -> None:
         failed: Failed | None = None
         debugging = log.is_enabled_for(logging.DEBUG)
         requests = self._store.write_all([attempt.receipt for attempt in results])
@@ -220,26 +220,28 @@ class EffectWorkers:
         if failed is not None:
             self._workers.writer.back_off(failed)
 
-    def _try(self, claim: EffectClaim, deleting: Collection[str] | None) -> Answered | None:
+    def _try(self, claim: EffectClaim, deleting: Collection[str] | None) -> AttemptResult | None:
         """Make one attempt. `deleting` holds the uids of owners being deleted, or is None if they could not be read."""
         began = self._environment.monotonic()
         try:
             response, recovered = self._attempt(claim, deleting, began)
         except ObserveFailed as error:
             receipt = partial(self._unobserved, claim=claim, error=str(error))
-            return Answered(claim, receipt, "unobserved", self._seconds_since(began))
+            return AttemptResult(claim, receipt, "unobserved", self._seconds_since(began))
         return None if response is None else self._result_of(claim, response, began, recovered=recovered)
 
-    def _result_of(self, claim: EffectClaim, response: Answer, began: float, *, recovered: bool = False) -> Answered:
+    def _result_of(
+        self, claim: EffectClaim, response: ApplyResult, began: float, *, recovered: bool = False
+    ) -> AttemptResult:
         receipt = partial(self._receipt, claim=claim, response=response, recovered=recovered)
-        return Answered(claim, receipt, type(response).__name__.lower(), self._seconds_since(began))
+        return AttemptResult(claim, receipt, type(response).__name__.lower(), self._seconds_since(began))
 
     def _seconds_since(self, began: float) -> float:
         return round(self._environment.monotonic() - began, 6)
 
     def _attempt(
         self, claim: EffectClaim, deleting: Collection[str] | None, began: float
-    ) -> tuple[Answer | None, bool]:
+    ) -> tuple[ApplyResult | None, bool]:
         """Return the result, and True if an earlier attempt had succeeded. A retried effect is observed first.
 
         The result is None if it will arrive asynchronously.
@@ -264,7 +266,7 @@ class EffectWorkers:
             log.exception("effect driver raised an exception", effect=effect.id)
             return Unknown(f"{type(error).__name__}: {error}"), False
 
-    def _post(self, claim: EffectClaim, began: float) -> Answer | None:
+    def _post(self, claim: EffectClaim, began: float) -> ApplyResult | None:
         assert self._posting is not None
         effect, posted = claim.record, Posted(claim, began)
         self._posted[effect.id] = posted
@@ -299,8 +301,8 @@ class EffectWorkers:
             log.exception("cannot read effect owners")
             return None
 
-    def _receipt(self, tx: Tx, *, claim: EffectClaim, response: Answer, recovered: bool) -> None:
-        stored = effects.answer(tx, claim, response)
+    def _receipt(self, tx: Tx, *, claim: EffectClaim, response: ApplyResult, recovered: bool) -> None:
+        stored = effects.record_result(tx, claim, response)
         event = _event(stored, recovered=recovered)
         if event is not None:
             events.add(tx, stored.owner, stored.uid, event)

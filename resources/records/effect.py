@@ -133,6 +133,6 @@ class Absent:
     """A lookup confirmed that the effect's result does not exist."""
 
 
-Answer = Applied | Rejected | Deferred | Unknown
+ApplyResult = Applied | Rejected | Deferred | Unknown
 Observation = Applied | Rejected | Absent | Unknown
 """The result of observing an effect. `Rejected` means that it was not applied and never can be."""

@@ -108,5 +108,5 @@ class Agent:
         self._clock.sleep(LATENCY_SECONDS)
         response = self._outside.carry_out(self.name, command, self._clock.now)
         self._clock.sleep(LATENCY_SECONDS)
-        if not self._connections.settle(self.name, command.effect, response):
+        if not self._connections.resolve(self.name, command.effect, response):
             hurry(facts, self.name)

@@ -10,7 +10,7 @@ from typing import Any
 
 from rmctl.controllers.providers.agent_commands import Command, StartJob, StopJob
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.effect import Answer, Applied, Rejected
+from rmctl.resources.records.effect import Applied, ApplyResult, Rejected
 
 TABLES = """
 CREATE TABLE IF NOT EXISTS journal (effect TEXT PRIMARY KEY, node TEXT, fingerprint TEXT, ref TEXT);
@@ -33,7 +33,7 @@ class Outside:
     def close(self) -> None:
         self._file.close()
 
-    def carry_out(self, node: str, command: Command, now: float) -> Answer:
+    def carry_out(self, node: str, command: Command, now: float) -> ApplyResult:
         """Execute a command at most once per effect, and reject a different command with the same effect ID."""
         known = self._fetch_one("SELECT fingerprint, ref FROM journal WHERE effect = ?", command.effect)
         if known is not None:

@@ -14,7 +14,7 @@ import pytest
 
 from rmctl.cli.client.address import parse_address
 from rmctl.cli.client.http import Client
-from rmctl.cli.errors import ServerRefused
+from rmctl.cli.errors import ApiStatusError
 from tests.support.fleet import SLEEPER, Fleet, Process, a_fleet
 from tests.support.waiting import until
 
@@ -118,7 +118,7 @@ def test_a_watch_from_before_the_restore_must_relist(site: Site, tmp_path: Path)
     site.start()
     client = Client(parse_address(f"unix:{site.fleet.folder}/rmctl.sock"))
     path = "/apis/rmctl/v1/namespaces/default/bundles"
-    with pytest.raises(ServerRefused) as refused:
+    with pytest.raises(ApiStatusError) as refused:
         next(client.stream(path, {"watch": "1", "resourceVersion": seen}))
     assert (refused.value.code, refused.value.message) == (410, "the resource version is too old; list again")
 

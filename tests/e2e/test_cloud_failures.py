@@ -261,7 +261,7 @@ def test_a_termination_that_an_earlier_release_left_rejected_is_resumed(stage: C
         node = resources.get(tx, ref)
         effects.record(tx, node, terminate_effect(stage.kind, 1, node.name, node.status.provider_id))
         (claim,) = effects.claim(tx, stage.kind, limit=1, token=stage.clock.token)
-        effects.answer(tx, claim, Rejected("Conflict: try again later", "INVALID"))
+        effects.record_result(tx, claim, Rejected("Conflict: try again later", "INVALID"))
         terminate = Terminate(issued_at=tx.now, reason="drained: no jobs")
         resources.replace_status(tx, node, node.status.model_copy(update={"terminate": terminate}))
 

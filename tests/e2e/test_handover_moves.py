@@ -21,7 +21,7 @@ from rmctl.agent.jobs.folders import InstanceDirectory
 from rmctl.agent.jobs.handover import socket_path
 from rmctl.controllers.providers.agent_commands import Handover, StartJob, StopJob
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.effect import Answer, Applied, Rejected, Unknown
+from rmctl.resources.records.effect import Applied, ApplyResult, Rejected, Unknown
 from tests.architecture.tree import ROOT
 from tests.support.agent_world import AgentProcess, World, a_world
 from tests.support.sampling import WHOLE
@@ -69,7 +69,7 @@ class Moves:
         self.attempt = 1
         self.agents: dict[str, AgentProcess] = {}
 
-    async def send(self, job: StartJob, node: str, message: str, payload: str = "", move: int = 0) -> Answer:
+    async def send(self, job: StartJob, node: str, message: str, payload: str = "", move: int = 0) -> ApplyResult:
         number = move or self.number
         effect = f"{job.job_uid}:{message}/{number}"
         return await self.world.send(Handover(effect, "f", job.instance, message, number, payload), node)  # type: ignore[arg-type]
@@ -128,7 +128,7 @@ class Moves:
         self, job: StartJob, node: str, message: str, payload: str, field: str, value: int | str
     ) -> None:
         """Kill the agent after it has recorded a command but before the job responds."""
-        responses: list[Answer] = []
+        responses: list[ApplyResult] = []
         with frozen(self.pid(job, node)):
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self.note, responses, job, node, message, payload)
@@ -136,7 +136,7 @@ class Moves:
                 await self.restart(node)
         assert responses == [Unknown("the stream ended before the answer came")]
 
-    async def note(self, answers: list[Answer], job: StartJob, node: str, message: str, payload: str = "") -> None:
+    async def note(self, answers: list[ApplyResult], job: StartJob, node: str, message: str, payload: str = "") -> None:
         answers.append(await self.send(job, node, message, payload))
 
     async def recorded(self, job: StartJob, node: str, field: str, value: int | str) -> None:
@@ -164,7 +164,7 @@ class Moves:
     async def abort_during_pause(self) -> None:
         """Abort a move while the pause request to the source is in flight."""
         target, node, payload = await self.start_target()
-        responses: list[Answer] = []
+        responses: list[ApplyResult] = []
         with frozen(self.pid(self.source, self.node)):
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self.note, responses, self.source, self.node, "pause", payload)
@@ -273,7 +273,7 @@ async def test_a_stop_does_not_wait_for_a_pending_pause(world: World):
     moves.number = 1
     with frozen(moves.pid(moves.source, moves.node)):
         async with anyio.create_task_group() as tasks:
-            responses: list[Answer] = []
+            responses: list[ApplyResult] = []
             tasks.start_soon(moves.note, responses, moves.source, moves.node, "pause")
             await moves.recorded(moves.source, moves.node, "paused_by", 1)
             await moves.stop(moves.source, moves.node)

@@ -13,7 +13,7 @@ from rmctl.controllers.providers.agent_commands import ExecJob
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.effect import Answer, Applied, Deferred, Effect, Rejected, Unknown
+from rmctl.resources.records.effect import Applied, ApplyResult, Deferred, Effect, Rejected, Unknown
 from rmctl.store import effects, nodes, queue, resources
 from rmctl.store.auth.secrets import SecretFiles
 from tests.support.builders import a_bundle
@@ -40,7 +40,7 @@ def unsure(served: Served) -> str:
         bundle = resources.get(tx, BUNDLE)
         effects.record(tx, bundle, START)
         (claim,) = effects.claim(tx, "agents", limit=1, token=lambda: "t" * 40)
-        return effects.answer(tx, claim, Unknown("the stream ended")).id
+        return effects.record_result(tx, claim, Unknown("the stream ended")).id
 
     return served.store.write(write)
 
@@ -186,7 +186,7 @@ def test_secrets_can_be_written_and_listed_but_never_read(tmp_path: Path) -> Non
         assert not list((tmp_path / "secrets").rglob("api*"))
 
 
-ANSWERS: list[tuple[Answer, int]] = [
+ANSWERS: list[tuple[ApplyResult, int]] = [
     (Applied("x", {"code": 3, "signal": 0, "output": b"o", "error": b"e", "truncated": False, "timedOut": False}), 200),
     (Rejected("no such instance runs here"), 409),
     (Deferred("node-a is not connected", 5.0), 503),
@@ -195,10 +195,10 @@ ANSWERS: list[tuple[Answer, int]] = [
 
 
 @pytest.mark.parametrize(("answer", "code"), ANSWERS)
-def test_each_exec_outcome_maps_to_a_status_code(answer: Answer, code: int) -> None:
+def test_each_exec_outcome_maps_to_a_status_code(answer: ApplyResult, code: int) -> None:
     commands: list[tuple[str, ExecJob, float]] = []
 
-    def run(node: str, command: ExecJob, seconds: float) -> Answer:
+    def run(node: str, command: ExecJob, seconds: float) -> ApplyResult:
         commands.append((node, command, seconds))
         return answer
 

@@ -11,7 +11,7 @@ import pytest
 
 from rmctl.controllers.providers.agent_commands import PullImage
 from rmctl.resources.names import Ref
-from rmctl.resources.records.effect import Answer, Applied, Deferred
+from rmctl.resources.records.effect import Applied, ApplyResult, Deferred
 from rmctl.store import nodes, resources
 from rmctl.store.db.transaction import Tx
 from tests.support.agent_world import World, a_world
@@ -33,7 +33,7 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
         yield world
 
 
-async def pull(world: World, image: str) -> Answer:
+async def pull(world: World, image: str) -> ApplyResult:
     """Resends the pull command on every heartbeat until the pull finishes."""
     while True:
         response = await world.send(PullImage("e1", "f1", image))

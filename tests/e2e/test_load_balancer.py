@@ -14,7 +14,7 @@ import pytest
 
 from rmctl.cli.client.address import Address
 from rmctl.cli.client.http import Client, ClientCredentials
-from rmctl.cli.errors import ServerRefused, Unreachable
+from rmctl.cli.errors import ApiStatusError, Unreachable
 from tests.support import postgres
 from tests.support.fleet import SLEEPER
 from tests.support.proxies import haproxy
@@ -123,7 +123,7 @@ def test_a_command_that_fails_after_the_first_keepalive_is_still_an_error(balanc
     agent = balanced.servers.first.agents["box"].popen
     agent.send_signal(signal.SIGSTOP)
     try:
-        with balanced.client() as client, pytest.raises(ServerRefused, match="true may have run") as raised:
+        with balanced.client() as client, pytest.raises(ApiStatusError, match="true may have run") as raised:
             client.send("POST", f"{JOB}/exec", {"command": ["true"], "timeoutSeconds": 0.1})
     finally:
         agent.send_signal(signal.SIGCONT)

@@ -25,7 +25,7 @@ from rmctl.controllers.providers.messages import MailServer, MessageDriver
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref
-from rmctl.resources.records.effect import Answer, Applied, Deferred, EffectRecord
+from rmctl.resources.records.effect import Applied, ApplyResult, Deferred, EffectRecord
 from rmctl.store import resources
 from rmctl.store.store import Store
 from tests.support import web_hook
@@ -53,7 +53,9 @@ def a_message(to: dict[str, Any], text: str = "no copy runs", problems: int = 1)
     return watch.record(effect, "pending")
 
 
-def deliver(message: EffectRecord, url: str = "", mail: MailServer | None = None, seconds: float = SECONDS) -> Answer:
+def deliver(
+    message: EffectRecord, url: str = "", mail: MailServer | None = None, seconds: float = SECONDS
+) -> ApplyResult:
     return MessageDriver(Clocked(message.created_at), lambda *_: url, mail, seconds).apply(message)
 
 
@@ -191,7 +193,7 @@ def test_a_server_that_trickles_is_disconnected_at_the_deadline(to: dict[str, An
     with a_trickle(start) as (port, events):
         message, mail = a_message(to), MailServer("127.0.0.1", port, "rmctl@example.org")
         driver = MessageDriver(Clocked(message.created_at), lambda *_: f"{scheme}://127.0.0.1:{port}/", mail)
-        results: list[Answer] = []
+        results: list[ApplyResult] = []
         driver.post(message, results.append)
         assert events.get(timeout=SECONDS) == "connected"
         assert driver.give_up(message) == Deferred("no complete response within 30s", 5)

@@ -146,9 +146,9 @@ def check_handover(data: bytes) -> None:
     expected = [line if len(line) <= handover.MAX_LINE_BYTES else None for line in stream.split(b"\n")[:-1]]
     assert _handover_lines(_chunks(stream, sizes, scale=1 + len(stream) // 2048)) == expected
     for line in expected[:8]:
-        for answer in ("", *handover.ANSWERS.values()):
+        for answer in ("", *handover.RESPONSE_TYPES.values()):
             try:
-                text = handover.read_answer(line, answer)
+                text = handover.parse_response(line, answer)
             except handover.InvalidLine as fault:
                 text = str(fault)
             else:

@@ -26,8 +26,8 @@ from rmctl.resources.records.effect import (
     NO_IMAGE,
     STOPPED_FIRST,
     UNSUPPORTED,
-    Answer,
     Applied,
+    ApplyResult,
     Deferred,
     Rejected,
 )
@@ -70,7 +70,7 @@ class SimAgent:
         """When the server welcomed the agent, on the monotonic clock; None while it is disconnected."""
         self.slow_until = 0.0
         self._ended = False
-        self._journal: dict[str, tuple[str, Answer | None]] = {}
+        self._journal: dict[str, tuple[str, ApplyResult | None]] = {}
         self._stopped: set[str] = set()
         self._reports: dict[int, Instance] = {}
         self._last = 0
@@ -215,7 +215,7 @@ class SimAgent:
                     self._renew(beats, message.seq, welcome)
                 else:
                     self._take(session, message)
-            if down.closed or scheduler.monotonic >= beats.answered + MISSED_HEARTBEATS * HEARTBEAT_SECONDS:
+            if down.closed or scheduler.monotonic >= beats.last_ack_at + MISSED_HEARTBEATS * HEARTBEAT_SECONDS:
                 return True
             if scheduler.monotonic >= next_heartbeat:
                 seq, next_heartbeat = seq + 1, scheduler.monotonic + HEARTBEAT_SECONDS
@@ -324,7 +324,7 @@ class SimAgent:
             self.start()
         self.world.disturb()
 
-    def _output_step(self, step: Handover) -> Answer:
+    def _output_step(self, step: Handover) -> ApplyResult:
         process = self.machine.processes.get(step.instance)
         if process is None or not process.running:
             is_resume = step.message == "resume"
@@ -342,7 +342,7 @@ class SimAgent:
         self.slow_until = max(self.slow_until, self.world.scheduler.monotonic + seconds)
         self.world.scheduler.sleep(seconds)
 
-    def _execute_once(self, session: Session, command: Command, *, slow: bool) -> Answer:
+    def _execute_once(self, session: Session, command: Command, *, slow: bool) -> ApplyResult:
         entry = self._journal.get(command.effect)
         if entry is not None and entry[0] != command.fingerprint:
             return Rejected("this effect was ordered before with another content", FINGERPRINT_MISMATCH)
@@ -370,7 +370,7 @@ class SimAgent:
             self._journal[command.effect] = (command.fingerprint, result)
         return result
 
-    def _write(self, command: WriteFiles) -> Answer:
+    def _write(self, command: WriteFiles) -> ApplyResult:
         process = self.machine.processes.get(command.instance)
         if process is None or not process.running:
             return Rejected("this instance does not run here", NOT_RUNNING)
@@ -380,7 +380,7 @@ class SimAgent:
         self.machine.read_config(process)
         return Applied(command.instance)
 
-    def _handle_stop(self, command: Command) -> Answer:
+    def _handle_stop(self, command: Command) -> ApplyResult:
         assert isinstance(command, StopJob)
         seconds = self.environment.random().choice(self.world.profile.stops)
         self._stop(command.instance, seconds if command.grace_seconds is None else command.grace_seconds)
@@ -391,7 +391,7 @@ class SimAgent:
         if process is not None:
             self.machine.wind_down(process, seconds, "stopped")
 
-    def _start(self, command: StartJob, *, slow: bool) -> Answer:
+    def _start(self, command: StartJob, *, slow: bool) -> ApplyResult:
         existing = self.machine.processes.get(command.instance)
         if existing is not None:
             return Applied(command.instance)
@@ -422,7 +422,7 @@ class SimAgent:
             return Deferred("cut off from the server", RETRY_SECONDS)
         return self._fork(process)
 
-    def _start_prepared(self, command: StartPrepared, *, slow: bool) -> Answer:
+    def _start_prepared(self, command: StartPrepared, *, slow: bool) -> ApplyResult:
         process = self.machine.processes.get(command.instance)
         if process is None or (process.facts.pid is None and not process.alive):
             return Rejected("this instance is not prepared on this node", NOT_PREPARED)
@@ -439,7 +439,7 @@ class SimAgent:
     def _is_cut_off(self, process: Process) -> bool:
         return process.fenced and self.machine.fence_at <= self.world.scheduler.monotonic
 
-    def _fork(self, process: Process) -> Answer:
+    def _fork(self, process: Process) -> ApplyResult:
         self.world.forking(self, process.command)
         self.machine.fork(process, self.world.next_pid())
         return Applied(process.facts.id)

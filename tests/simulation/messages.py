@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.message_requests import PROVIDER, SEND
 from rmctl.controllers.runtime.driver import Safety
-from rmctl.resources.records.effect import Absent, Answer, Applied, Deferred, EffectRecord, Observation, Unknown
+from rmctl.resources.records.effect import Absent, Applied, ApplyResult, Deferred, EffectRecord, Observation, Unknown
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -28,7 +28,7 @@ class Mailbox:
     def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:
         return Absent()
 
-    def apply(self, effect: EffectRecord) -> Answer:
+    def apply(self, effect: EffectRecord) -> ApplyResult:
         if not self._world.healing and self._world.random.random() < 0.2:
             return Deferred("connection refused", 5.0)
         if effect.id in self._world.answered:

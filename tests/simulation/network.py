@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from rmctl.controllers.providers.agent_commands import Command
-from rmctl.resources.records.effect import Answer
+from rmctl.resources.records.effect import ApplyResult
 from tests.simulation.scheduler import Scheduler
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ class Result:
     """An agent's response to a command."""
 
     effect: str
-    answer: Answer
+    answer: ApplyResult
 
 
 class Direction:

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from rmctl.agent.errors import MOVE_OVER, NO_ANSWER, NOT_READY, NOT_RUNNING
+from rmctl.agent.errors import MOVE_OVER, NO_RESPONSE, NOT_READY, NOT_RUNNING
 from rmctl.agent.jobs.handover import ANSWER_SECONDS, RETRY_SECONDS
-from rmctl.resources.records.effect import Answer, Applied, Deferred, Rejected
+from rmctl.resources.records.effect import Applied, ApplyResult, Deferred, Rejected
 
 if TYPE_CHECKING:
     from tests.simulation.machine import Machine, Process
@@ -54,7 +54,7 @@ class Output:
 
     # Server commands
 
-    def pause(self, move: int) -> Answer:
+    def pause(self, move: int) -> ApplyResult:
         if not self._took_over:
             return Rejected("it has not taken over yet", NOT_READY)
         if move <= self.over or move < self.paused_by:
@@ -70,9 +70,9 @@ class Output:
         if self._position is not None:
             return Applied(self._position)
         self.resume(move)
-        return Rejected("it has not answered", NO_ANSWER)
+        return Rejected("it has not answered", NO_RESPONSE)
 
-    def apply(self, position: str) -> Answer:
+    def apply(self, position: str) -> ApplyResult:
         if not self._offers:
             return Rejected("it is not ready to take over", NOT_READY)
         if self._start_at is None:
@@ -85,7 +85,7 @@ class Output:
             return Rejected("it has exited", NOT_RUNNING)
         return Deferred("it has not confirmed yet", RETRY_SECONDS)
 
-    def resume(self, move: int) -> Answer:
+    def resume(self, move: int) -> ApplyResult:
         self.over = max(self.over, move)
         if 0 < self.paused_by <= move:
             self.paused_by, self._position = 0, None

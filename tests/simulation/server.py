@@ -16,7 +16,7 @@ from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS
-from rmctl.resources.records.effect import Answer
+from rmctl.resources.records.effect import ApplyResult
 from rmctl.store.cluster.servers import Server
 from rmctl.store.errors import StoreError
 from rmctl.store.specs import texts
@@ -42,13 +42,13 @@ class Promised:
 
     def __init__(self, signal: SimSignal) -> None:
         self._signal = signal
-        self._answers: list[Answer] = []
+        self._answers: list[ApplyResult] = []
 
-    def set_result(self, answer: Answer, /) -> None:
+    def set_result(self, answer: ApplyResult, /) -> None:
         self._answers.append(answer)
         self._signal.set()
 
-    def result(self, timeout: float | None = None, /) -> Answer:
+    def result(self, timeout: float | None = None, /) -> ApplyResult:
         if not self._signal.wait(timeout):
             raise TimeoutError
         return self._answers[0]
@@ -204,7 +204,7 @@ class SimServer:
             case wire.Notice() if (notice := parse_notice(message)) is not None:
                 self.facts.notice(name, notice)
             case Result(effect=effect, answer=answer):
-                if not self.connections.settle(name, effect, answer):
+                if not self.connections.resolve(name, effect, answer):
                     hurry(self.facts, name)
 
 

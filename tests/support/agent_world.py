@@ -31,7 +31,7 @@ from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, LogTail
 from rmctl.resources.records.allocation import Allocation
-from rmctl.resources.records.effect import Answer
+from rmctl.resources.records.effect import ApplyResult
 from rmctl.store import nodes, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.capacity import ledger
@@ -256,10 +256,10 @@ class World:
 
         self.store.write(write)
 
-    async def send(self, command: Command, node: str = "node-a", seconds: float = 60.0) -> Answer:
+    async def send(self, command: Command, node: str = "node-a", seconds: float = 60.0) -> ApplyResult:
         return await to_thread.run_sync(lambda: self.connections.send(node, command, seconds=seconds))
 
-    async def stop(self, job: StartJob, node: str = "node-a", grace: float | None = None) -> Answer:
+    async def stop(self, job: StartJob, node: str = "node-a", grace: float | None = None) -> ApplyResult:
         return await self.send(StopJob(f"{job.job_uid}:stop/1/1", "f2", job.instance, grace), node)
 
     async def state(self, job: StartJob, *states: str) -> Instance:

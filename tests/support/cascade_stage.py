@@ -201,9 +201,9 @@ class CascadeStage:
         commands = [(agent, agent.commands.pop(0)) for agent in self.agents.values() for _ in list(agent.commands)]
         for agent, command in commands:
             assert isinstance(command, StartJob | StopJob)
-            self._connections.settle(agent.node, command.effect, Applied(command.instance))
+            self._connections.resolve(agent.node, command.effect, Applied(command.instance))
             workers = self._manager.effects[1]
-            workers._store_all(workers._take_answered())
+            workers._store_all(workers._drain_results())
             if (instance := agent.carry_out(command, self.clock.time)) is not None:
                 agent.reports += 1
                 self._facts.report(agent.node, agent.reports, instance)

@@ -20,7 +20,7 @@ import pytest
 
 from rmctl.agent.containers.engine import Engine, EngineUnreachable
 from rmctl.controllers.providers.agent_commands import StartJob
-from rmctl.resources.records.effect import Answer, Deferred
+from rmctl.resources.records.effect import ApplyResult, Deferred
 from tests.support.agent_world import World, a_world
 
 CONTAINER_PROGRAMS = ("podman", "docker-registry", "busybox", "cni", "root")
@@ -236,7 +236,7 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
         yield world
 
 
-async def start(world: World, job: StartJob) -> Answer:
+async def start(world: World, job: StartJob) -> ApplyResult:
     """Resend the start command after each heartbeat until the image has been pulled."""
     while True:
         response = await world.send(job)

@@ -34,7 +34,7 @@ from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, job_key
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory
-from rmctl.resources.records.effect import Answer, Applied, EffectRecord, Rejected
+from rmctl.resources.records.effect import Applied, ApplyResult, EffectRecord, Rejected
 from rmctl.store import effects, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.store import Store
@@ -92,7 +92,7 @@ class Agent:
     def close(self, reason: str) -> None:
         return
 
-    def obey(self, command: Command) -> Answer:
+    def obey(self, command: Command) -> ApplyResult:
         match command:
             case StartJob():
                 self.starts.append(command)
@@ -126,17 +126,17 @@ class InlineAgentDriver:
     def __init__(self, driver: AgentDriver) -> None:
         self.provider, self.creates, self.safe = driver.provider, driver.creates, driver.safe
         self.observe = driver.observe
-        self.apply: Callable[[EffectRecord], Answer] = driver.apply
+        self.apply: Callable[[EffectRecord], ApplyResult] = driver.apply
 
 
 class InlinePromise:
     def __init__(self, work: Callable[[], None]) -> None:
         self._work = work
 
-    def set_result(self, result: Answer, /) -> None:
+    def set_result(self, result: ApplyResult, /) -> None:
         self._answer = result
 
-    def result(self, timeout: float | None = None, /) -> Answer:
+    def result(self, timeout: float | None = None, /) -> ApplyResult:
         self._work()
         return self._answer
 
@@ -257,7 +257,7 @@ class ElasticFleet:
     def _execute_commands(self) -> None:
         while self.commands:
             agent, command = self.commands.pop(0)
-            self._connections.settle(agent.name, command.effect, agent.obey(command))
+            self._connections.resolve(agent.name, command.effect, agent.obey(command))
 
     def _settle(self) -> None:
         for _ in range(200):

@@ -23,7 +23,7 @@ WARNING = re.compile(r'299 - "((?:[^"\\]|\\.)*)"')
 NO_QUERY: Mapping[str, str] = {}
 
 
-class Answer(NamedTuple):
+class ApiResponse(NamedTuple):
     """An API response. `body` is None if the content is not JSON."""
 
     headers: Mapping[str, str]
@@ -40,7 +40,7 @@ async def call(
     *,
     query: Mapping[str, str] = NO_QUERY,
     media: bytes = JSON,
-) -> Answer:
+) -> ApiResponse:
     """Call an API route as the caller of `request`. Raises a problem if the route returns an error."""
     content = b"" if body is None else json.dumps(body).encode()
     unread = [content]
@@ -71,7 +71,7 @@ async def call(
         raise _problem(started[0]["status"], document)
     warning_headers = (value.decode("latin-1") for name, value in started[0]["headers"] if name.lower() == b"warning")
     warnings = [re.sub(r"\\(.)", r"\1", text) for value in warning_headers for text in WARNING.findall(value)]
-    return Answer(headers, data, document, tuple(warnings))
+    return ApiResponse(headers, data, document, tuple(warnings))
 
 
 def _problem(status: int, body: Any) -> Problem:
@@ -79,7 +79,7 @@ def _problem(status: int, body: Any) -> Problem:
     return Problem(status, str(fields.get("reason") or "Failed"), str(fields.get("message") or "the request failed"))
 
 
-class Forwarded(Response):
+class ForwardedResponse(Response):
     """Streams an API route's response as the response to a page request."""
 
     def __init__(self, request: Request, path: str, query: Mapping[str, str], headers: Mapping[str, str]) -> None:

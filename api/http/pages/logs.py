@@ -12,7 +12,7 @@ from starlette.responses import Response
 from starlette.types import Message, Receive, Scope, Send
 
 from rmctl.api.http import queries
-from rmctl.api.http.pages.calls import Answer, Forwarded, call
+from rmctl.api.http.pages.calls import ApiResponse, ForwardedResponse, call
 from rmctl.api.http.pages.parts.output import OutputCleaner, highlight
 from rmctl.api.http.pages.render import HEADERS, HOME
 from rmctl.api.http.problems import Problem
@@ -95,7 +95,7 @@ async def read(request: Request, ref: Ref, job: JobAttempts, now: float) -> Log:
     except Problem as problem:
         if problem.code != 404 or all(candidate.number != attempt for candidate in job.attempts):
             raise
-        response, notice = Answer({}, b"", None), f"No output is available for attempt {attempt}."
+        response, notice = ApiResponse({}, b"", None), f"No output is available for attempt {attempt}."
     only = queries.flag(query, "only")
     highlighted = highlight(OutputCleaner().clean(response.content, last=True), search_text, only=only)
     page, project = f"{HOME}/job/{quote(ref.name)}", {"project": ref.project} if ref.project != "default" else {}
@@ -156,10 +156,10 @@ def text(request: Request, ref: Ref) -> Response:
         )
     name = f"{ref.name}.{query['attempt']}.log" if query.get("attempt", "").isdigit() else f"{ref.name}.log"
     headers = {**HEADERS, "Content-Disposition": f'attachment; filename="{quote(name)}"'}
-    return Forwarded(request, _path(ref), _attempt_query(query), headers)
+    return ForwardedResponse(request, _path(ref), _attempt_query(query), headers)
 
 
-class FollowedLogResponse(Forwarded):
+class FollowedLogResponse(ForwardedResponse):
     """Streams a log, starting with its tail so that no lines are lost between the page load and the stream."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:

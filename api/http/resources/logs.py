@@ -18,7 +18,7 @@ from rmctl.api.http import keepalive, queries
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
-from rmctl.api.http.resources.node_output import NodeOutput, OutputReader, Source, Unanswered, gap
+from rmctl.api.http.resources.node_output import NodeOutput, OutputReader, OutputUnavailable, Source, gap
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads, changed_within
 from rmctl.controllers.providers.agent_commands import ReadOutput
@@ -138,7 +138,7 @@ class LogRoutes:
             try:
                 async for data in reader.to_end():
                     yield data
-            except Unanswered:
+            except OutputUnavailable:
                 if options.follow and source is sources[-1]:
                     break  # resumes from here once the node responds
                 yield f"[rmctl: {source.node} is not responding; its output is incomplete]\n".encode()
@@ -162,7 +162,7 @@ class LogRoutes:
                     self._threads, lambda tx: _has_ended(tx, job_info.uid)
                 )
                 written = False
-                with suppress(Unanswered):
+                with suppress(OutputUnavailable):
                     if reader is not None:
                         async for data in reader.to_end():
                             written = True

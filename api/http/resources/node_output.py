@@ -28,7 +28,7 @@ class Source:
     bytes: int
 
 
-class Unanswered(Exception):
+class OutputUnavailable(Exception):
     """A node failed to return the requested output."""
 
 
@@ -49,10 +49,10 @@ class NodeOutput:
 
     async def find(self, job: ReadOutput, nodes: Sequence[str]) -> tuple[list[Source], list[str]]:
         """Return the instances with output on these nodes, oldest first, and the nodes that did not respond."""
-        responses = await asyncio.gather(*(self.ask(node, job) for node in nodes), return_exceptions=True)
+        responses = await asyncio.gather(*(self.read(node, job) for node in nodes), return_exceptions=True)
         sources, missing = [], []
         for node, response in zip(nodes, responses, strict=True):
-            if isinstance(response, Unanswered):
+            if isinstance(response, OutputUnavailable):
                 missing.append(node)
             elif isinstance(response, BaseException):
                 raise response
@@ -60,15 +60,15 @@ class NodeOutput:
                 sources += [Source(node, *fields) for fields in response["instances"]]
         return sorted(sources, key=lambda source: source.began), missing
 
-    async def ask(self, node: str, command: ReadOutput) -> Document:
+    async def read(self, node: str, command: ReadOutput) -> Document:
         """Send one ReadOutput command and return the result. Raises OutputUnavailable."""
         run = self._services.execute
         if run is None:
-            raise Unanswered(node)
+            raise OutputUnavailable(node)
         command = replace(command, effect=f"output:{self._services.token()}")
         response = await asyncio.get_running_loop().run_in_executor(self._executor, run, node, command, ANSWER_SECONDS)
         if not isinstance(response, Applied) or "atEnd" not in response.detail:
-            raise Unanswered(node)
+            raise OutputUnavailable(node)
         return dict(response.detail)
 
 
@@ -88,7 +88,7 @@ class OutputReader:
     async def to_end(self) -> AsyncGenerator[bytes, None]:
         """Yield chunks up to the current end of the output. The next call resumes there. Raises OutputUnavailable."""
         while True:
-            response = await self._output.ask(self.source.node, self._command)
+            response = await self._output.read(self.source.node, self._command)
             self._command = replace(self._command, position=response["position"])
             if response["removed"]:
                 yield gap(response["removed"], self._gap_mark, line_open=self._line_open)

@@ -13,7 +13,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, named_targets, target_named
 from rmctl.cli.client.targets import targets as parse_targets
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, DeletedGoal, await_goal
-from rmctl.cli.errors import ServerRefused, UsageError
+from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.manifests.documents import load
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
@@ -124,7 +124,7 @@ def _select_by_label(session: Session, what: list[str], selector: str) -> list[T
 
 def _request_deletion(
     session: Session, targets: list[Target], uid: str, *, dry_run: bool
-) -> tuple[list[Target], list[ServerRefused], list[tuple[Target, ServerRefused]]]:
+) -> tuple[list[Target], list[ApiStatusError], list[tuple[Target, ApiStatusError]]]:
     """Send the delete requests. Return (accepted targets, not-found errors, in-use targets with their errors).
 
     Any other error is raised.
@@ -138,7 +138,7 @@ def _request_deletion(
     for target in targets:
         try:
             session.client.send("DELETE", paths.item(target, target.project or session.project), body)
-        except ServerRefused as error:
+        except ApiStatusError as error:
             if error.code == CONFLICT:
                 in_use.append((target, error))
             elif error.code == NOT_FOUND:

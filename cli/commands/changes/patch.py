@@ -20,7 +20,7 @@ from rmctl.cli.client.patching import MANAGER, UNCHANGED, patch_resource, print_
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, named_targets, targets
 from rmctl.cli.client.targets import single_target as one_of
-from rmctl.cli.errors import BadEnvironment, BadManifest, CliError, Problem, ServerRefused, UsageError
+from rmctl.cli.errors import ApiStatusError, BadEnvironment, BadManifest, CliError, Problem, UsageError
 from rmctl.cli.manifests.files import Source, sources
 from rmctl.cli.output.terminal import out, print_info, safe
 from rmctl.cli.views.editable import as_yaml, editable, merge_patch
@@ -111,7 +111,7 @@ def _edit_until_stored(session: Session, target: Target, live: Document, path: P
             if last_error is not None and not sys.stdin.isatty():
                 raise
             problems, last_error = [*error.lines(), *([f"hint: {error.hint}"] if error.hint else [])], error
-            if isinstance(error, ServerRefused) and error.code == CONFLICT:
+            if isinstance(error, ApiStatusError) and error.code == CONFLICT:
                 live = fetch(session, target)
                 problems.append(
                     "the resource has been modified; save again to apply your changes to the latest version"
@@ -314,4 +314,4 @@ def _check_overwrites(
         differs = value is not None and key in current and current[key] != value
         if differs and not overwrite:
             text = f'{target}: {field[:-1]} {key} is already "{current[key]}"'
-            raise ServerRefused(CONFLICT, "Conflict", text, hint="use --overwrite to replace it")
+            raise ApiStatusError(CONFLICT, "Conflict", text, hint="use --overwrite to replace it")

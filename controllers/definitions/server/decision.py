@@ -38,7 +38,7 @@ class ReportedEvent(Frozen):
     severity: Annotated[Text, Field(pattern="^(Normal|Warning)$")] = "Normal"
 
 
-class Answer(Frozen):
+class ReconcileResponse(Frozen):
     """A runner's final message for a reconcile. If `status` is absent, the stored status is unchanged."""
 
     after: Annotated[Number, Field(ge=0)] | None = None
@@ -53,10 +53,10 @@ class Answer(Frozen):
     files: Annotated[dict[str, tuple[int, int, int] | None], Field(max_length=MAX_FILES)] = Field(default_factory=dict)
 
 
-def read_answer(message: Document) -> Answer:
+def parse_response(message: Document) -> ReconcileResponse:
     """Parse and validate a runner's response. Raises ProtocolError."""
     try:
-        response = Answer.model_validate(message)
+        response = ReconcileResponse.model_validate(message)
     except ValidationError as error:
         first = error.errors()[0]
         raise ProtocolError(f"invalid result field {'.'.join(map(str, first['loc']))}: {first['msg']}") from None
@@ -66,7 +66,7 @@ def read_answer(message: Document) -> Answer:
 
 def decision_of(
     resource: Resource[Any, Any],
-    response: Answer,
+    response: ReconcileResponse,
     *,
     again: bool,
     run: RunRecord | None,
@@ -114,7 +114,7 @@ def _summarize(run: RunRecord | None) -> WorkflowRun | None:
     return WorkflowRun(request_id=run.key, run_id=run.run_id, state=run.state, attempt=run.attempt)
 
 
-def _next_poll(response: Answer, now: float, random: RandomSource) -> float | None:
+def _next_poll(response: ReconcileResponse, now: float, random: RandomSource) -> float | None:
     """Return the seconds until a settled resource's next periodic reconcile, based on `every` and `cron`."""
     times = [] if response.every is None else [response.every * random.uniform(*JITTER)]
     if response.at is not None:
@@ -151,7 +151,7 @@ def _outdated(old: Condition) -> Condition:
     return condition(old.type, None, "NotReported", f"was {old.status} for generation {old.observed_generation}")
 
 
-def _validate(response: Answer) -> None:
+def _validate(response: ReconcileResponse) -> None:
     for name in (*(entry.type for entry in response.conditions), *(response.finalizers or ())):
         if not TYPE.fullmatch(name):
             raise ProtocolError(f'"{name[:80]}": types and finalizers must match {TYPE.pattern}')

@@ -84,7 +84,7 @@ class Definitions:
         A failure is ignored if the file changed in the meantime.
         """
         try:
-            response = self.ask(ref, file, {"do": "resolve", "specs": [spec]})
+            response = self.query(ref, file, {"do": "resolve", "specs": [spec]})
         except Undefined:
             if self.find(ref) != file:
                 return
@@ -97,7 +97,7 @@ class Definitions:
             while len(self._cache) > MAX_CACHED_PROPOSALS:
                 self._cache.popitem(last=False)
 
-    def ask(self, ref: Ref, file: DefinitionFile, request: Document) -> Document:
+    def query(self, ref: Ref, file: DefinitionFile, request: Document) -> Document:
         """Send a request to a runner that has loaded the file, and return its response. Raises Undefined."""
         try:
             runner = self._pool.acquire(file.path, file.digest, ref.project)
@@ -158,7 +158,7 @@ class SchemaCache:
             cached = self._cache.get((ref.kind, file.digest))
         if cached is not None:
             return cached
-        response = self._definitions.ask(ref, file, {"do": "schema"})
+        response = self._definitions.query(ref, file, {"do": "schema"})
         if not isinstance(response.get("schemas"), dict):
             raise Undefined(ref, f"{file.path}: {response.get('failed', 'returned an invalid schema')}")
         shape = KindSchema(ref.kind, file.digest, response["schemas"], str(response.get("description", "")))

@@ -64,9 +64,9 @@ class EffectBroker:
         self.applied_effect = False
         """Whether this reconcile applied an effect, in which case the resource is requeued."""
 
-    def answer(self, ask: Document) -> Document:
+    def handle(self, message: Document) -> Document:
         """Handle one request from the runner. Raises ClaimLost or ProtocolError."""
-        match ask:
+        match message:
             case {"effect": "reserve", "key": str() as key, "kind": str() as kind, "request": request}:
                 self.requested_keys.add(key)
                 problem = _find_problem(key, kind, request)
@@ -74,7 +74,7 @@ class EffectBroker:
                     return {"next": "mismatch", "reason": problem}
                 return self._store.write(lambda tx: self._reserve(tx, Effect(kind, key, PROVIDER, request)))
             case {"effect": ("observed" | "unobserved" | "answered") as step, "key": str() as key} if key in self._open:
-                return self._store.write(lambda tx: self._record_result(tx, step, self._open[key], ask))
+                return self._store.write(lambda tx: self._record_result(tx, step, self._open[key], message))
             case {"workflow": "ensure", "key": str() as key, "name": str() as name, "input": run_input}:
                 problem = _find_problem(key, name, run_input)
                 if problem:
@@ -90,7 +90,7 @@ class EffectBroker:
             case _:
                 raise ProtocolError("the definition process sent an invalid request")
 
-    def release_unanswered(self) -> None:
+    def release_unresolved(self) -> None:
         """Release the claims on effects that have no result. The next reconcile to request one observes it first."""
         for claim in self._open.values():
             self._store.write(partial(effects.release, claim=claim, delay=0.0))
@@ -149,7 +149,7 @@ class EffectBroker:
     def _record_result(self, tx: Tx, step: str, claim: EffectClaim, request: Document) -> Document:
         queue.check_claim(tx, self._claim)
         if step == "unobserved":
-            record = effects.answer(tx, claim, Unknown(f"observe failed: {request.get('error')}"))
+            record = effects.record_result(tx, claim, Unknown(f"observe failed: {request.get('error')}"))
             self._open.pop(record.key, None)
             summary = f"{record.description}: {shortened(str(request.get('error')))}"
             events.add(tx, record.owner, record.uid, Event("EffectObserveFailed", summary, "Warning"))
@@ -157,7 +157,7 @@ class EffectBroker:
         result = _parse_result(request, observed=step == "observed")
         if isinstance(result, Absent):
             return {"next": "apply"}
-        stored = effects.answer(tx, claim, result)
+        stored = effects.record_result(tx, claim, result)
         self._open.pop(stored.key, None)
         event = _describe_event(stored, recovered=step == "observed")
         if event is not None:

@@ -13,10 +13,10 @@ import structlog
 from rmctl.controllers.definitions.files.loading import InvalidDefinition
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MalformedMessage, SendTimeout
 from rmctl.controllers.definitions.server.decision import (
-    Answer,
+    ReconcileResponse,
     decision_of,
     explain_blocked_deletion,
-    read_answer,
+    parse_response,
     stalled,
 )
 from rmctl.controllers.definitions.server.definitions import DefinitionFile
@@ -188,7 +188,7 @@ class DefinitionReconciler:
         lease = runner.deadline + self._lease
         broker = EffectBroker(self._store, self._environment, claim, resource, lease, self._has_workflow)
         response = self._run_definition(runner, claim, broker, reconcile_message(resource, unfinished))
-        if not isinstance(response, Answer):
+        if not isinstance(response, ReconcileResponse):
             return response
         fields["reason"] = response.reason
         self._watch_files(resource.ref, response)
@@ -212,12 +212,12 @@ class DefinitionReconciler:
 
     def _run_definition(
         self, runner: Runner, claim: QueueClaim, broker: EffectBroker, message: Document
-    ) -> Answer | Failure:
+    ) -> ReconcileResponse | Failure:
         """Run the definition and return its validated result. Retires the runner on a protocol error or timeout."""
         try:
             reply = self._serve_requests(runner, claim, broker, message)
             self._quota.clear_missed_deadline(claim.ref)
-            result = self._failure(runner, reply) if "failed" in reply else read_answer(reply)
+            result = self._failure(runner, reply) if "failed" in reply else parse_response(reply)
         except ConnectionClosed as error:
             self._pool.retire(runner, now=True)
             return Stopped() if self._stopping else ExpectedFailure(_describe_disconnect(runner, error))
@@ -232,7 +232,7 @@ class DefinitionReconciler:
             return result
         finally:
             with suppress(ClaimLost):
-                broker.release_unanswered()
+                broker.release_unresolved()
 
     def _serve_requests(self, runner: Runner, claim: QueueClaim, broker: EffectBroker, message: Document) -> Document:
         """Serve the runner's requests, renewing the claim as needed, until it sends its result.
@@ -255,7 +255,7 @@ class DefinitionReconciler:
                 self._store.write(partial(queue.renew, claim=claim, lease=self._lease))
                 renewed_at = clock()
             elif isinstance(reply.get("ask"), dict):
-                runner.channel.send(broker.answer(reply["ask"]))
+                runner.channel.send(broker.handle(reply["ask"]))
             else:
                 return reply
 
@@ -264,7 +264,7 @@ class DefinitionReconciler:
             log.warning("definition raised an exception", runner=runner.pid, trace=str(reply["trace"]))
         return Stopped() if self._stopping else ExpectedFailure(str(reply["failed"]))
 
-    def _watch_files(self, ref: Ref, response: Answer) -> None:
+    def _watch_files(self, ref: Ref, response: ReconcileResponse) -> None:
         self.watched.pop(ref, None)
         if response.files:
             self.watched[ref] = {Path(path): stamp for path, stamp in response.files.items()}

@@ -16,7 +16,7 @@ import structlog
 from rmctl.controllers.definitions.files.loading import InvalidDefinition
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MalformedMessage, SendTimeout
 from rmctl.controllers.definitions.ipc.processes import RunnerLimits, RunnerProcess, reap
-from rmctl.controllers.definitions.workflows.store_engine import RunProcessDied, answer
+from rmctl.controllers.definitions.workflows.store_engine import RunProcessDied, handle_step_request
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.workflow_run import RunRecord
@@ -238,7 +238,7 @@ class DbosEngine:
 
 def _record(tx: Tx, *, run: RunRecord, message: Document) -> Document | None:
     if "ask" in message:
-        return answer(tx, run=run, ask=message["ask"])
+        return handle_step_request(tx, run=run, message=message["ask"])
     update = message["note"]
     workflow_steps.record_state(tx, run, str(update["name"]), update["state"], update["error"])
     return None

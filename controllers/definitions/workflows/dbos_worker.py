@@ -138,7 +138,7 @@ class Worker:
                 self._begin(Execution(message, self._send, self._environment.monotonic))
             case {"do": "answer", "run": str() as run_id, "answer": response}:
                 if run_id in self._runs:
-                    self._runs[run_id].receive_answer(response)
+                    self._runs[run_id].receive_response(response)
             case {"do": "cancel", "run": str() as run_id}:
                 if run_id in self._runs:
                     self._runs[run_id].interrupt()
@@ -271,7 +271,7 @@ class Execution:
     def report(self, outcome: Document) -> None:
         self._send({"run": self.id, "over": outcome})
 
-    def receive_answer(self, response: Document) -> None:
+    def receive_response(self, response: Document) -> None:
         """Deliver the server's response to the last request."""
         self._responses.put(response)
 

@@ -91,12 +91,12 @@ class StoreEngine:
             self.interrupt(run_id)
 
     def _handle_request(self, run: RunRecord, ask: Document) -> Document:
-        return self._writer.write(partial(answer, run=run, ask=ask))
+        return self._writer.write(partial(handle_step_request, run=run, message=ask))
 
 
-def answer(tx: Tx, *, run: RunRecord, ask: Document) -> Document:
+def handle_step_request(tx: Tx, *, run: RunRecord, message: Document) -> Document:
     """Handle a runner's step request. Raises Superseded, or MalformedMessage if the request is invalid."""
-    match ask:
+    match message:
         case {"step": "begin", "name": str() as name, "manual": bool() as manual}:
             return _next_action(workflow_steps.begin(tx, run, name, manual=manual))
         case {"step": "checkpoint", "name": str() as name}:
@@ -104,7 +104,7 @@ def answer(tx: Tx, *, run: RunRecord, ask: Document) -> Document:
         case {"step": "end", "name": str() as name, "error": str() as error}:
             workflow_steps.end(tx, run, name, error=error)
         case {"step": "end", "name": str() as name}:
-            workflow_steps.end(tx, run, name, result=ask.get("result"))
+            workflow_steps.end(tx, run, name, result=message.get("result"))
         case _:
             raise MalformedMessage("an invalid request")
     return {"next": "ok"}

@@ -25,8 +25,8 @@ from rmctl.controllers.runtime.retry import exponential_delay
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.effect import (
     Absent,
-    Answer,
     Applied,
+    ApplyResult,
     Deferred,
     EffectRecord,
     Observation,
@@ -160,7 +160,7 @@ class MachineDriver:
             self._forget(effect)
         return Absent()
 
-    def apply(self, effect: EffectRecord) -> Answer:
+    def apply(self, effect: EffectRecord) -> ApplyResult:
         """Make one call. A rejected launch is final only if no earlier call can still succeed."""
         calls = self._history_of(effect)
         if calls.rejection is not None:
@@ -182,7 +182,7 @@ class MachineDriver:
             self._forget(effect)
         return result
 
-    def _launch(self, effect: EffectRecord, calls: CallHistory) -> Answer:
+    def _launch(self, effect: EffectRecord, calls: CallHistory) -> ApplyResult:
         try:
             request = parse(MachineRequest, effect.request, path="request")
         except Invalid as invalid:
@@ -223,7 +223,7 @@ class MachineDriver:
         calls.unsettled = {}
         return _ended(machine)
 
-    def _terminate(self, effect: EffectRecord, calls: CallHistory) -> Answer:
+    def _terminate(self, effect: EffectRecord, calls: CallHistory) -> ApplyResult:
         provider_id = effect.request.get("providerId") or ""
         region, _ = self._split(provider_id)
         deferred = self._throttled(region)

@@ -354,7 +354,7 @@ def test_an_image_report_enqueues_the_node_and_retries_pending_pulls(store: Stor
     pull = Effect("PullImage", "pull/1/b:1", "agents", {"image": "b:1"}, "node-a")
     store.write(lambda tx: effects.record(tx, resources.get(tx, NODE), pull))
     [claim] = store.write(lambda tx: effects.claim(tx, "agents", limit=9, token=lambda: "t"))
-    store.write(lambda tx: effects.answer(tx, claim, Deferred("pulling b:1", 10.0)))
+    store.write(lambda tx: effects.record_result(tx, claim, Deferred("pulling b:1", 10.0)))
     wakes.since()
     facts.images("node-a", ("a:1", "b:1"))
     with store.read() as tx:

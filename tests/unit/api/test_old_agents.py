@@ -68,7 +68,9 @@ def test_a_rejected_start_is_retried_immediately_after_an_agent_upgrade(
         start = effects.record(
             tx, job, Effect(key="start/1/1", kind="StartJob", provider="agents", target="old", request={})
         )
-        effects.answer(tx, effects.claim_one(tx, start, token=clock.token, lease=5), Rejected("too old", NO_PROGRAM))
+        effects.record_result(
+            tx, effects.claim_one(tx, start, token=clock.token, lease=5), Rejected("too old", NO_PROGRAM)
+        )
         tx.write(tables.queue.delete())
 
         assert isinstance(accept_hello(tx, again, epochs.get(tx), ""), Welcomed)

@@ -100,7 +100,7 @@ def instance(state: Any) -> Instance:
 
 def connected(result: Any = None) -> tuple[Connections, Stream]:
     connections = Connections()
-    stream = Stream(lambda command: connections.settle("node-a", command.effect, result) if result else None)
+    stream = Stream(lambda command: connections.resolve("node-a", command.effect, result) if result else None)
     connections.register("node-a", stream)
     return connections, stream
 
@@ -232,7 +232,7 @@ def test_unregistering_a_replaced_stream_keeps_the_node_connected():
 def test_a_late_response_is_discarded():
     connections, _ = connected()
     AgentDriver(connections, seconds=0.0).apply(START)
-    assert connections.settle("node-a", START.id, Applied("x")) is False
+    assert connections.resolve("node-a", START.id, Applied("x")) is False
 
 
 @pytest.mark.parametrize(

@@ -171,7 +171,7 @@ def test_rejections_count_except_for_job_errors_and_cancellations(tmp_path) -> N
 
         store.write(record_start)
         (claim,) = store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=lambda: "t"))
-        store.write(lambda tx, claim=claim, answer=answer: effects.answer(tx, claim, answer))
+        store.write(lambda tx, claim=claim, answer=answer: effects.record_result(tx, claim, answer))
     with store.read() as tx:
         counted = effects.refused_starts(tx, "node-a", 0)
         assert [record.owner.name for record in counted] == ["b0.primary.web", "b1.primary.web", "b6.primary.web"]

@@ -21,7 +21,7 @@ import structlog
 from rmctl.controllers.definitions.ipc.channel import MalformedMessage
 from rmctl.controllers.plugins.host import PluginHost, PluginLimits
 from rmctl.controllers.plugins.loading import load, sources
-from rmctl.controllers.plugins.protocol import admission, parse_answer, picks
+from rmctl.controllers.plugins.protocol import parse_admission, parse_node_response, parse_picks
 from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.placement import WEIGHTED, Placed, PoolPolicy, plan
 from rmctl.placement.plugins.interface import Plugin
@@ -31,8 +31,8 @@ from tests.support.definition_host import gone
 from tests.support.placement_cards import a_gpu_node, gpus
 from tests.support.placement_worlds import LOCAL, a_claim, a_fleet, a_node, a_request
 
-PATIENT = PluginLimits(answer_seconds=60, load_seconds=60, reload_seconds=60)
-HASTY = replace(PATIENT, answer_seconds=1)
+PATIENT = PluginLimits(response_seconds=60, load_seconds=60, reload_seconds=60)
+HASTY = replace(PATIENT, response_seconds=1)
 """A short timeout, for rules that hang."""
 FLEET = a_fleet(a_node("a"), a_node("b"))
 HEAD = """
@@ -311,7 +311,7 @@ def test_closing_the_host_interrupts_a_running_rule(house, tmp_path):
     fifo = tmp_path / "door"
     os.mkfifo(fifo)
     harness = house(
-        a_filter(f"Path({str(fifo)!r}).write_text('in'); sum(range(10**12))"), replace(PATIENT, answer_seconds=1e6)
+        a_filter(f"Path({str(fifo)!r}).write_text('in'); sum(range(10**12))"), replace(PATIENT, response_seconds=1e6)
     )
     child, raised = harness.pid, []
 
@@ -354,17 +354,17 @@ plan(a_request(), FLEET, under(host.load()))
 @pytest.mark.parametrize(
     ("read", "said"),
     [
-        (parse_answer, {}),
-        (parse_answer, {"refused": 5, "why": "x"}),
-        (parse_answer, {"refused": "f", "why": None}),
-        (parse_answer, {"scores": {"s": 1 << 21}}),
-        (parse_answer, {"scores": {"s": True}}),
-        (parse_answer, {"scores": {"s": -1}}),
-        (parse_answer, {"scores": [1]}),
-        (picks, {"picks": [["a"]]}),
-        (picks, {"picks": "ab"}),
-        (admission, {"said": True}),
-        (admission, {}),
+        (parse_node_response, {}),
+        (parse_node_response, {"refused": 5, "why": "x"}),
+        (parse_node_response, {"refused": "f", "why": None}),
+        (parse_node_response, {"scores": {"s": 1 << 21}}),
+        (parse_node_response, {"scores": {"s": True}}),
+        (parse_node_response, {"scores": {"s": -1}}),
+        (parse_node_response, {"scores": [1]}),
+        (parse_picks, {"picks": [["a"]]}),
+        (parse_picks, {"picks": "ab"}),
+        (parse_admission, {"said": True}),
+        (parse_admission, {}),
     ],
 )
 def test_malformed_response_is_rejected(read, said):
@@ -373,4 +373,4 @@ def test_malformed_response_is_rejected(read, said):
 
 
 def test_host_also_truncates_the_reason():
-    assert parse_answer({"refused": "f", "why": "x\n" * 1000}).why == ("x\\n" * 100)[:299] + "…"
+    assert parse_node_response({"refused": "f", "why": "x\n" * 1000}).reason == ("x\\n" * 100)[:299] + "…"

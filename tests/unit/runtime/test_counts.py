@@ -54,7 +54,7 @@ class Cycle:
         """Enqueues and reconciles all keys, applies their effects, then stores the results and reconciles again."""
         self.store.write(lambda tx: [queue.enqueue(tx, key) for key in KEYS])
         self._workers._work()
-        self._workers._store_all(self._workers._take_answered())
+        self._workers._store_all(self._workers._drain_results())
 
 
 @pytest.fixture

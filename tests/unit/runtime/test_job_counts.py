@@ -14,7 +14,7 @@ from sqlalchemy import event
 
 from benchmarks.floor import measure_floor, recorded
 from benchmarks.one_thread import SingleThreadedServer
-from rmctl.api.agents.instances import ANSWER_SECONDS
+from rmctl.api.agents.instances import START_RESULT_WAIT_SECONDS
 from rmctl.api.agents.messages import Hello, JobFolder
 from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS
 from rmctl.resources.names import Ref
@@ -92,9 +92,9 @@ def test_a_report_waits_briefly_for_the_start_response(way: SingleThreadedServer
     way.report()
     assert way.passes.reconcile_count == reconciles
     if answered:
-        way.store_answers()
+        way.store_responses()
     else:
-        way.wait(ANSWER_SECONDS)
+        way.wait(START_RESULT_WAIT_SECONDS)
     assert way.phases() == {"running": JOBS + 1}
 
 

@@ -36,7 +36,7 @@ def jobs(store):
 
 def test_the_first_jobs_run_before_further_bundles_begin(server):
     server.report()
-    server.store_answers()
+    server.store_responses()
     assert jobs(server.store) == {f"b{number}": "running" for number in range(CLAIM_BATCH_SIZE)}
 
 

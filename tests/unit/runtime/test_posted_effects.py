@@ -13,7 +13,7 @@ from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.effects import MAX_RESPONSE_SECONDS, EffectWorkers
 from rmctl.resources.names import Ref
-from rmctl.resources.records.effect import Absent, Answer, Applied, Effect, EffectRecord, Unknown
+from rmctl.resources.records.effect import Absent, Applied, ApplyResult, Effect, EffectRecord, Unknown
 from rmctl.store import effects, resources
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
@@ -36,19 +36,19 @@ class Postal:
     answer_seconds = 20.0
 
     def __init__(self) -> None:
-        self.posted: dict[str, Callable[[Answer], None]] = {}
+        self.posted: dict[str, Callable[[ApplyResult], None]] = {}
 
     def observe(self, effect: EffectRecord, reader: Any) -> Absent:
         return Absent()
 
-    def apply(self, effect: EffectRecord) -> Answer:
+    def apply(self, effect: EffectRecord) -> ApplyResult:
         raise AssertionError("unexpected blocking call to apply")
 
-    def post(self, effect: EffectRecord, answered: Callable[[Answer], None]) -> Answer | None:
+    def post(self, effect: EffectRecord, answered: Callable[[ApplyResult], None]) -> ApplyResult | None:
         self.posted[effect.key] = answered
         return None
 
-    def give_up(self, effect: EffectRecord) -> Answer:
+    def give_up(self, effect: EffectRecord) -> ApplyResult:
         return Unknown("late")
 
 
@@ -77,7 +77,7 @@ class Post:
     def states(self) -> dict[str, int]:
         """Stores all pending results, and returns the number of commands in each state."""
         self.workers._give_up_late()
-        self.workers._store_all(self.workers._take_answered())
+        self.workers._store_all(self.workers._drain_results())
         with self.store.read() as tx:
             states = [record.state for record in effects.list_of(tx, resources.get(tx, Ref("pool", "local")).uid)]
         return {state: states.count(state) for state in sorted(set(states))}

@@ -44,7 +44,7 @@ class Kept(NamedTuple):
         self.store.write(write)
         take = partial(effects.claim, provider="agents", limit=9, token=self.clock.token)
         for claim in self.store.write(take):
-            self.store.write(partial(effects.answer, claim=claim, answer=Applied("i")))
+            self.store.write(partial(effects.record_result, claim=claim, result=Applied("i")))
 
     def told(self, ref: Ref, type_: str, message: str) -> None:
         self.store.write(lambda tx: events.add(tx, ref, resources.get(tx, ref).uid, Event(type_, message)))
@@ -194,7 +194,7 @@ def test_a_backward_clock_jump_does_not_delay_work(kept: Kept) -> None:
     start = Effect("StartJob", "start/1/1", "agents", {})
     kept.store.write(lambda tx: effects.record(tx, resources.get(tx, POOL), start))
     for effect_claim in kept.store.write(take_effect):
-        kept.store.write(partial(effects.answer, claim=effect_claim, answer=Deferred("throttled", 5.0)))
+        kept.store.write(partial(effects.record_result, claim=effect_claim, result=Deferred("throttled", 5.0)))
     kept.clock.time -= 900.0
     kept.upkeep.run_due()
     assert [claim.ref for claim in kept.store.write(take_due)] == [POOL, OTHER]

@@ -50,7 +50,7 @@ def _instance(tx: Tx, number: int = 1) -> Instance:
 
 def _answer(tx: Tx) -> None:
     (claim,) = effects.claim(tx, "agents", limit=5, token=lambda: "t")
-    effects.answer(tx, claim, Applied("i"))
+    effects.record_result(tx, claim, Applied("i"))
 
 
 STEPS: tuple[Callable[[Tx], object], ...] = (

@@ -93,7 +93,7 @@ def test_each_claim_counts_an_attempt_and_excludes_others(store: Store, owner: R
     (second,) = claim(store, clock)
     assert second.record.attempts == 2
     with pytest.raises(ClaimLost):
-        store.write(lambda tx: effects.answer(tx, first, Applied("x")))
+        store.write(lambda tx: effects.record_result(tx, first, Applied("x")))
 
 
 @pytest.mark.req("T35")
@@ -109,7 +109,7 @@ def test_each_claim_counts_an_attempt_and_excludes_others(store: Store, owner: R
 def test_each_provider_response_maps_to_a_state(store, owner, clock, answer, state, ref, error) -> None:
     record(store, owner)
     (held,) = claim(store, clock)
-    stored = store.write(lambda tx: effects.answer(tx, held, answer))
+    stored = store.write(lambda tx: effects.record_result(tx, held, answer))
     assert (stored.state, stored.external_ref, stored.error) == (state, ref, error)
 
 
@@ -117,7 +117,7 @@ def test_each_provider_response_maps_to_a_state(store, owner, clock, answer, sta
 def test_a_deferred_effect_waits_for_its_delay(store: Store, owner: Resource, clock: Clocked) -> None:
     record(store, owner)
     (held,) = claim(store, clock)
-    store.write(lambda tx: effects.answer(tx, held, Deferred("throttled", 7.0)))
+    store.write(lambda tx: effects.record_result(tx, held, Deferred("throttled", 7.0)))
     clock.time += 6.9
     assert claim(store, clock) == []
     clock.time += 0.2
@@ -129,10 +129,10 @@ def test_a_deferred_effect_waits_for_its_delay(store: Store, owner: Resource, cl
 def test_final_states_never_change(store, owner, clock, final) -> None:
     record(store, owner)
     (held,) = claim(store, clock)
-    stored = store.write(lambda tx: effects.answer(tx, held, final))
+    stored = store.write(lambda tx: effects.record_result(tx, held, final))
     for other in (Applied("i-2"), Rejected("late"), Unknown("late"), Deferred("late", 1.0)):
         with pytest.raises(ClaimLost):
-            store.write(lambda tx, other=other: effects.answer(tx, held, other))
+            store.write(lambda tx, other=other: effects.record_result(tx, held, other))
     clock.time += 10_000
     assert (found(store, owner), claim(store, clock)) == (stored, [])
 
@@ -143,11 +143,11 @@ def test_a_final_state_does_not_change_even_under_a_valid_claim(store, owner, cl
     """The UPDATE statement checks the state as well as the claim."""
     record(store, owner)
     (held,) = claim(store, clock)
-    stored = store.write(lambda tx: effects.answer(tx, held, final))
+    stored = store.write(lambda tx: effects.record_result(tx, held, final))
     claimed = {"token_hash": hashed(held.token), "expires_at": clock.time + 100.0}
     store.write(lambda tx: tx.write(update(table).values(**claimed)))
     with pytest.raises(ClaimLost):
-        store.write(lambda tx: effects.answer(tx, held, Applied("other")))
+        store.write(lambda tx: effects.record_result(tx, held, Applied("other")))
     with pytest.raises(ClaimLost):
         store.write(lambda tx: effects.release(tx, held, 1.0))
     store.write(lambda tx: effects.withdraw(tx, owner.uid, "start/1/1"))
@@ -158,7 +158,7 @@ def test_a_final_state_does_not_change_even_under_a_valid_claim(store, owner, cl
 def test_a_long_error_message_is_truncated(store: Store, owner: Resource, clock: Clocked) -> None:
     record(store, owner)
     (held,) = claim(store, clock)
-    stored = store.write(lambda tx: effects.answer(tx, held, Rejected("x" * 9000)))
+    stored = store.write(lambda tx: effects.record_result(tx, held, Rejected("x" * 9000)))
     assert (len(stored.error), stored.error[-1]) == (8193, "…")
 
 
@@ -181,8 +181,8 @@ def test_an_effect_withdrawn_during_an_attempt_skips_the_retry_delay(
     record(store, owner)
     (first,) = claim(store, clock)
     store.write(lambda tx: effects.withdraw(tx, owner.uid, START.key))
-    store.write(lambda tx: effects.answer(tx, first, result))
+    store.write(lambda tx: effects.record_result(tx, first, result))
     (second,) = claim(store, clock)
     assert second.record.cancelled
-    store.write(lambda tx: effects.answer(tx, second, result))
+    store.write(lambda tx: effects.record_result(tx, second, result))
     assert claim(store, clock) == []

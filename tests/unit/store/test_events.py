@@ -130,5 +130,5 @@ def test_an_effect_has_one_event_however_often_it_is_requested(store: Store, clo
     for _ in range(3):
         store.write(lambda tx: effects.record(tx, owner, START))
     (claim,) = store.write(lambda tx: effects.claim(tx, "agents", limit=5, token=clock.token))
-    store.write(lambda tx: effects.answer(tx, claim, Deferred("throttled", 1.0)))
+    store.write(lambda tx: effects.record_result(tx, claim, Deferred("throttled", 1.0)))
     assert history_of(store, owner.uid)[1:] == [("EffectPending", "StartJob start/1/1 on node-a")]

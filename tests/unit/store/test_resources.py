@@ -67,7 +67,7 @@ def test_a_recreated_resource_has_a_new_uid_and_inherits_no_effects(store: Store
     first = create(store)
     store.write(lambda tx: effects.record(tx, first, Effect("StartJob", "start/1/1", "agents", {})))
     claim = store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=lambda: "t"))[0]
-    store.write(lambda tx: effects.answer(tx, claim, Rejected("no")))
+    store.write(lambda tx: effects.record_result(tx, claim, Rejected("no")))
     assert store.write(lambda tx: resources.request_deletion(tx, first)) is None
     second = create(store)
     assert second.uid != first.uid

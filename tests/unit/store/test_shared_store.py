@@ -185,7 +185,7 @@ def test_only_the_server_connected_to_a_node_claims_its_commands(a, b, clock) ->
     (old,) = claim(a, clock)
     hello(b, 2)
     with pytest.raises(ClaimLost):
-        a.write(lambda tx: effects.answer(tx, old, Applied("late")))
+        a.write(lambda tx: effects.record_result(tx, old, Applied("late")))
     assert [claimed.record.attempts for claimed in claim(b, clock)] == [2]
 
 

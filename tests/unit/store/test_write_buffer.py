@@ -70,7 +70,9 @@ def claim(name, milli):
 
 def claim_and_answer(tx, answers):
     claims = effects.claim(tx, "agents", limit=2, token=lambda: "token")
-    return claims, [effects.answer(tx, claimed, answer) for claimed, answer in zip(claims, answers, strict=False)]
+    return claims, [
+        effects.record_result(tx, claimed, answer) for claimed, answer in zip(claims, answers, strict=False)
+    ]
 
 
 def step(tx, draw, seen):
