@@ -12,7 +12,7 @@ from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.db.tables import metadata
-from rmctl.store.db.transfer import OF_RUNNING_SERVERS
+from rmctl.store.db.transfer import SERVER_STATE_TABLES
 from tests.simulation.agent import SimAgent
 from tests.simulation.profiles import PROFILES, Rates
 from tests.simulation.world import World
@@ -34,7 +34,7 @@ def _count_writes(world: World) -> Counter[str]:
     counts, driver = Counter[str](), world.disk.beside.driver
     driver.create_function("tally", 2, lambda name, amount: counts.update({name: amount}))
     triggers = [("INSERT ON commits", "'notification bytes', length(NEW.notes)")]
-    for table in (table for table in metadata.sorted_tables if table not in OF_RUNNING_SERVERS):
+    for table in (table for table in metadata.sorted_tables if table not in SERVER_STATE_TABLES):
         triggers += [(f"{verb} ON {table.name}", "'rows', 1") for verb in ("INSERT", "UPDATE", "DELETE")]
     for number, (when, amount) in enumerate(triggers):
         driver.execute(f"CREATE TRIGGER tally{number} AFTER {when} BEGIN SELECT tally({amount}); END")

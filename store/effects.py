@@ -43,9 +43,9 @@ LEASE_SECONDS = 120.0
 OPEN = or_(table.c.state == "pending", table.c.state == "indeterminate")
 UNWANTED = "no longer wanted"
 MAX_ERROR_LENGTH = 8192
-UNSURE_SECONDS = 5.0
+INDETERMINATE_RETRY_SECONDS = 5.0
 """How long an indeterminate effect waits before it is observed again."""
-UNREADABLE_SECONDS = 60.0
+UNREADABLE_RETRY_SECONDS = 60.0
 """How long an effect with an unreadable row waits before it is retried."""
 AGENTS = "agents"
 """The provider whose effects are commands to agents."""
@@ -200,7 +200,7 @@ def any_open(tx: Tx, uid: str) -> bool:
     return bool(tx.execute(_any_open, {"u": uid}).scalar_one())
 
 
-def refused_starts(tx: Tx, target: str, since: float) -> tuple[EffectRecord, ...]:
+def rejected_starts(tx: Tx, target: str, since: float) -> tuple[EffectRecord, ...]:
     """Return the job starts that a node has rejected after `since` because of a node problem, oldest first."""
     return tuple(map(record_of, tx.execute(_refused_starts, {"t": target, "since": since})))
 
@@ -229,7 +229,9 @@ def claim(
         try:
             effect = record_of(row)
         except ValueError:
-            tx.write(_update_open, {"b_uid": row.uid, "b_key": row.key, "available_at": tx.now + UNREADABLE_SECONDS})
+            tx.write(
+                _update_open, {"b_uid": row.uid, "b_key": row.key, "available_at": tx.now + UNREADABLE_RETRY_SECONDS}
+            )
             continue
         raw = token()
         values = {
@@ -284,16 +286,20 @@ def record_result(tx: Tx, claim: EffectClaim, result: ApplyResult | Observation)
                 "code": None,
             }
         case Rejected(error=error, code=code):
-            values = {"state": "rejected", "error": shortened(error), "code": code, "completed_at": tx.now}
+            values = {"state": "rejected", "error": truncate_error(error), "code": code, "completed_at": tx.now}
         case Deferred(reason=reason, retry_after=after, code=code):
             values = {
                 "state": "pending",
-                "error": shortened(reason),
+                "error": truncate_error(reason),
                 "code": code or None,
                 "available_at": tx.now + after,
             }
         case Unknown(reason=reason, code=code):
-            values = {"state": "indeterminate", "error": shortened(reason), "available_at": tx.now + UNSURE_SECONDS}
+            values = {
+                "state": "indeterminate",
+                "error": truncate_error(reason),
+                "available_at": tx.now + INDETERMINATE_RETRY_SECONDS,
+            }
             values |= {"code": code} if code else {}
         case Absent():
             values = {"state": "pending", "available_at": tx.now}
@@ -403,7 +409,12 @@ def resolve(tx: Tx, uid: str, key: str, *, adopted: str | None, reason: str) -> 
     An effect that was never applied is retried from scratch. Returns None if the effect does not exist, or is final or
     claimed.
     """
-    values: dict[str, Any] = {"attempts": 0, "state": "pending", "available_at": tx.now, "error": shortened(reason)}
+    values: dict[str, Any] = {
+        "attempts": 0,
+        "state": "pending",
+        "available_at": tx.now,
+        "error": truncate_error(reason),
+    }
     if adopted is not None:
         values = {"state": "applied", "external_ref": adopted, "completed_at": tx.now, "error": None}
     unclaimed = or_(table.c.token_hash.is_(None), table.c.expires_at <= tx.now)
@@ -419,7 +430,7 @@ def resolve(tx: Tx, uid: str, key: str, *, adopted: str | None, reason: str) -> 
 def abandon_all(tx: Tx, uid: str, reason: str) -> tuple[EffectRecord, ...]:
     """Reject all of a resource's open effects, and return their previous records. Some may have been applied."""
     abandoned = list_open(tx, uid)
-    values = {"state": "rejected", "code": "abandoned", "error": shortened(reason), "completed_at": tx.now}
+    values = {"state": "rejected", "code": "abandoned", "error": truncate_error(reason), "completed_at": tx.now}
     tx.write(update(table).where(table.c.uid == uid, OPEN).values(token_hash=None, expires_at=None, **values))
     return abandoned
 
@@ -473,6 +484,6 @@ def record_of(row: Any) -> EffectRecord:
 EFFECTS = CachedTable(table.c.uid, record_of, order_by=["created_at", "key"])
 
 
-def shortened(text: str) -> str:
+def truncate_error(text: str) -> str:
     """Truncate the text to MAX_ERROR characters, adding an ellipsis if it was cut."""
     return text if len(text) <= MAX_ERROR_LENGTH else text[:MAX_ERROR_LENGTH] + "…"

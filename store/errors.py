@@ -36,7 +36,7 @@ class Conflict(StoreError):
         )
         self.ref = ref
         self.expected = expected
-        self.found = actual
+        self.actual = actual
 
 
 class SlotTaken(Conflict):
@@ -124,7 +124,7 @@ class Newer(Refused):
             f"the database has schema {schema}, but this release only supports up to {known}: "
             f"use a newer rmctl{instead}"
         )
-        self.found = schema
+        self.schema = schema
         self.known = known
 
 
@@ -157,7 +157,7 @@ class TransactionLost(StoreError):
     """The database aborted the whole transaction, so none of it was stored."""
 
 
-class RunAgain(TransactionLost):
+class RetryTransaction(TransactionLost):
     """A failure cannot be rolled back in isolation, so the writer reruns the transaction without deferring writes."""
 
 

@@ -174,7 +174,7 @@ def list_instances(tx: Tx, *, uid: str | None = None, node: str | None = None) -
     return matches if node is None else tuple(i for i in matches if i.node == node)
 
 
-def ended_at_once(tx: Tx, node: str, since: float, within: float) -> tuple[Instance, ...]:
+def list_early_exits(tx: Tx, node: str, since: float, within: float) -> tuple[Instance, ...]:
     """Return a node's instances that exited on their own after `since`, ran under `within` s, and were never ready."""
     rows = tx.execute(_early_exits, {"n": node, "within": within, "since": since})
     return tuple(map(_read_instance, rows))

@@ -24,7 +24,7 @@ from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import changes, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt, TooLarge
-from rmctl.store.specs.texts import document_in_log, shortened
+from rmctl.store.specs.texts import document_in_log, spec_for_log
 
 MAX_DOCUMENT_BYTES = 1024 * 1024
 AnyResource = Resource[Any, Any]
@@ -119,7 +119,7 @@ def change_of(tx: Tx, resource: AnyResource) -> str:
     texts: Texts = resource.texts
     return (
         f'{{"apiVersion":"{API_VERSION}","kind":"{resource.ref.kind}","metadata":{json_text(metadata_of(resource))},'
-        f'"spec":{shortened(tx, texts.spec)},"status":{texts.status_text}}}'
+        f'"spec":{spec_for_log(tx, texts.spec)},"status":{texts.status_text}}}'
     )
 
 
@@ -224,7 +224,7 @@ def find_status(tx: Tx, kind: str, uid: str) -> Status | None:
     return None if row is None else registry.stored_kind(kind).status.model_validate_json(verified(row).status)
 
 
-def find_living(tx: Tx, uids: Sequence[str]) -> set[str]:
+def find_live_uids(tx: Tx, uids: Sequence[str]) -> set[str]:
     """Return the subset of `uids` whose resources exist and are not being deleted. Raises Corrupt."""
     live: set[str] = set()
     for first in range(0, len(uids), len(_UIDS)):

@@ -221,7 +221,7 @@ def replace_status(
         check(tx, resource)
         return resource
     stored = _write(tx, resource, changed(resource, status=stamped, finalizers=new_finalizers, texts=texts))
-    generations.note_status(tx, resource, stored)
+    generations.record_readiness(tx, resource, stored)
     tx.watches.written(tx, "status", stored, resource)
     if resource.owner is not None:
         owner = RESOURCES.peek(tx, resource.owner)

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import structlog
 from sqlalchemy import Engine
 
-from rmctl.store.db.engine import DATABASE, READ, open_engine, refuse_network_file_system
+from rmctl.store.db.engine import DATABASE, READ, check_local_file_system, open_engine
 from rmctl.store.db.lock import FolderLock, lock_folder
 from rmctl.store.db.schema import Schema, check_revision, prepare
 from rmctl.store.db.transaction import PinnedConnection, Tx, WatchTable
@@ -96,18 +96,18 @@ class Store:
         For tests: `migrations` overrides the migrations, and `migrated` is called before each is committed.
         """
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        refuse_network_file_system(folder)
+        check_local_file_system(folder)
         lock = lock_folder(folder)
         schema = Schema(migrations, migrated)
         try:
             schema.check(folder / DATABASE, lock.store)
             lock.record_revision(check_revision(folder / DATABASE, lock.revision))
             engine = open_engine(folder / DATABASE, synchronous=synchronous)
-            keep = lambda revision: upgrade_backup.keep(engine, folder, revision, schema, environment.now())  # noqa: E731
-            lock.name_store(schema.prepare(engine, environment, keep=keep))
+            keep = lambda revision: upgrade_backup.create(engine, folder, revision, schema, environment.now())  # noqa: E731
+            lock.record_store_id(schema.prepare(engine, environment, keep=keep))
         except Newer as error:
             lock.release()
-            raise Newer(error.found, error.known, upgrade_backup.newest(folder, schema)) from None
+            raise Newer(error.schema, error.known, upgrade_backup.newest(folder, schema)) from None
         except BaseException:
             lock.release()
             raise
@@ -190,7 +190,7 @@ class Store:
             free = self._idle.readers = []
         return free
 
-    def heard_since(self, started_at: float) -> float:
+    def listening_since(self, started_at: float) -> float:
         """Return the Unix time since which the server has been able to record heartbeats.
 
         Time before the server started, or before the last failed write, does not count against a node.

@@ -19,7 +19,7 @@ from rmctl.store.db.tables import resources as resources_table
 from rmctl.store.db.tables import servers, workflow_steps
 from rmctl.store.db.tables import workflow_runs as table
 from rmctl.store.db.transaction import Tx
-from rmctl.store.effects import shortened
+from rmctl.store.effects import truncate_error
 from rmctl.store.errors import EffectMismatch
 from rmctl.store.notifications import RunCancelled, RunDue
 
@@ -160,7 +160,7 @@ def list_all(
     tx: Tx,
     *,
     project: str = "",
-    begins: str = "",
+    id_prefix: str = "",
     limit: int = DEFAULT_LIST_LIMIT,
     projects: Collection[str] | None = None,
 ) -> tuple[tuple[RunRecord, ...], int]:
@@ -168,7 +168,7 @@ def list_all(
 
     `begins` filters by run ID prefix, and `projects` by project.
     """
-    matching = table.c.run_id.startswith(begins, autoescape=True)
+    matching = table.c.run_id.startswith(id_prefix, autoescape=True)
     if project:
         matching &= table.c.owner_project == project
     if projects is not None:
@@ -204,7 +204,7 @@ def complete(tx: Tx, completion: Completion) -> str | None:
         message = f"{completion.key}: run {completion.run_id} reported {completion.state}: {reason}"
         events.add(tx, run.owner, completion.uid, Event("WorkflowCompletionIgnored", message, "Warning"))
         return reason
-    error = None if completion.error is None else shortened(completion.error)
+    error = None if completion.error is None else truncate_error(completion.error)
     result = None if completion.result is None else canonical(completion.result)
     change(tx, run, state=completion.state, result=result, error=error, completed_at=tx.now, waits_for=None)
     return None
@@ -274,8 +274,8 @@ def has_moved(tx: Tx, run: RunRecord) -> bool:
 def record_obstacle(tx: Tx, run_id: str, why: str) -> None:
     """Record why a due run cannot continue, and enqueue its owner."""
     run = by_id(tx, run_id)
-    if run is not None and run.state in ("pending", "running") and run.error != shortened(why):
-        tx.write(update(table).where(table.c.run_id == run_id).values(error=shortened(why)))
+    if run is not None and run.state in ("pending", "running") and run.error != truncate_error(why):
+        tx.write(update(table).where(table.c.run_id == run_id).values(error=truncate_error(why)))
         owner = resources.by_uid(tx, run.uid)
         if owner is not None:
             queue.enqueue(tx, owner.ref)

@@ -13,7 +13,7 @@ from rmctl.store import workflow_runs
 from rmctl.store.db.tables import workflow_runs as runs
 from rmctl.store.db.tables import workflow_steps as table
 from rmctl.store.db.transaction import Tx
-from rmctl.store.effects import shortened
+from rmctl.store.effects import truncate_error
 
 Next = Literal["run", "waits"]
 CHECKPOINT = 2
@@ -63,7 +63,7 @@ def checkpoint(tx: Tx, run: RunRecord, name: str) -> StepRecord | Next:
 def end(tx: Tx, run: RunRecord, name: str, *, result: Any = None, error: str | None = None) -> None:
     """Record the result or the error of a step. Raises Superseded if another process has taken over the run."""
     _fence(tx, run)
-    outcome = {"error": shortened(error), "state": "failed"} if error is not None else {"state": "done"}
+    outcome = {"error": truncate_error(error), "state": "failed"} if error is not None else {"state": "done"}
     values = {"ended_at": tx.now, "result": None if result is None else canonical(result), **outcome}
     tx.write(_update(run.run_id, name).where(table.c.state == "started", table.c.epoch == run.epoch).values(**values))
 
@@ -73,7 +73,11 @@ def record_state(
 ) -> None:
     """Record the state of a step for an engine that stores the results itself. Raises Superseded."""
     _fence(tx, run)
-    values: dict[str, Any] = {"state": state, "epoch": run.epoch, "error": None if error is None else shortened(error)}
+    values: dict[str, Any] = {
+        "state": state,
+        "epoch": run.epoch,
+        "error": None if error is None else truncate_error(error),
+    }
     values["ended_at"] = None if state == "started" else tx.now
     if find(tx, run.run_id, name) is not None:
         tx.write(_update(run.run_id, name).where(table.c.state == "started", table.c.manual == 0).values(**values))

@@ -190,13 +190,13 @@ class AgentFacts:
 
 
 def _retry_effects(tx: Tx, node: str) -> None:
-    streams.check_here(tx, node)
+    streams.check_local(tx, node)
     effects.make_due(tx, node)
 
 
 def _store_reports(tx: Tx, reports: Sequence[Report]) -> list[StopJob | None]:
     """Store one node's reports, ignoring sequence numbers that are already stored."""
-    streams.check_here(tx, reports[0].node)
+    streams.check_local(tx, reports[0].node)
     facts = nodes.facts(tx, reports[0].node)
     if facts is None:
         return [None] * len(reports)
@@ -219,7 +219,7 @@ def _store_report(tx: Tx, node: str, instance: Instance) -> StopJob | None:
 
 def _store_images(tx: Tx, node: str, references: tuple[str, ...]) -> None:
     facts = nodes.facts(tx, node)
-    if facts is None or not streams.is_here(tx, node):
+    if facts is None or not streams.is_local(tx, node):
         return
     nodes.put_facts(tx, replace(facts, inventory=replace(facts.inventory, images=references)))
     pulled = [reference for reference in references if reference not in facts.inventory.images]
@@ -252,7 +252,7 @@ def _store_heartbeats(tx: Tx, node_names: Sequence[str], unresponsive: frozenset
 
 
 def _store_disconnect(tx: Tx, node: str) -> None:
-    if not streams.is_here(tx, node):
+    if not streams.is_local(tx, node):
         return
     streams.release(tx, node)
     nodes.set_connected(tx, node, connected=False)

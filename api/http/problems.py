@@ -163,7 +163,7 @@ def translate(error: Exception, ref: Ref | None = None) -> Problem | None:
         case SourceChanged():
             return conflict(error.ref, str(error))
         case store_errors.Conflict():
-            return stale(error.ref, error.expected, error.found)
+            return stale(error.ref, error.expected, error.actual)
         case store_errors.NotFound(waiting=Ref() as bundle):
             message = f"{not_found(error.ref).message}; {bundle} is queued in a large apply"
             return Problem(404, "NotFound", message, ref=error.ref, hint=f"rmctl reconcile {bundle}")

@@ -72,13 +72,13 @@ def _check_store(url: str | None) -> None:
 def _dump_postgres(url: str, temp_path: Path) -> dict[str, str | int]:
     """Like `_download`, but read directly from the database."""
     from rmctl.store.cluster.postgres.engine import open_engine
-    from rmctl.store.cluster.postgres.store import refusing
+    from rmctl.store.cluster.postgres.store import database_errors_as_refused
     from rmctl.store.errors import StoreError
     from rmctl.store.maintenance import backups
 
     temp_path.unlink(missing_ok=True)
     try:
-        with refusing(url):
+        with database_errors_as_refused(url):
             snapshot = backups.make(open_engine(url), temp_path)
     except StoreError as error:
         raise BadEnvironment(str(error)) from None

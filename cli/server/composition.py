@@ -311,7 +311,7 @@ class Server:
             authority=self._authority,
             tokens={token: Caller("listener")} if token else {},
             explain=lambda tx, job: explain(
-                tx, job, self._manager.fleet, self._store.heard_since(self._manager.started_at)
+                tx, job, self._manager.fleet, self._store.listening_since(self._manager.started_at)
             ),
             copy_fleet=self._manager.fleet.copy_view,
             scratch=lambda tx, bundles, view: fleet_after(tx, bundles, self._manager.fleet, view),

@@ -78,11 +78,11 @@ class FleetReader(Reader):
 
     def refusals(self, node: str, since: float) -> Sequence[EffectRecord]:
         """Return the starts that the node rejected after a Unix time, oldest first, excluding invalid specs."""
-        return effects.refused_starts(self._tx, node, since)
+        return effects.rejected_starts(self._tx, node, since)
 
     def early_exits(self, node: str, since: float, within: float) -> Sequence[Instance]:
         """Return instances that exited on their own after `since`, within `within` seconds of starting, never ready."""
-        return nodes.ended_at_once(self._tx, node, since, within)
+        return nodes.list_early_exits(self._tx, node, since, within)
 
     def blocks(self, node: str) -> Sequence[NoSchedule]:
         """Return the reasons why the node is unschedulable."""
@@ -124,7 +124,7 @@ class FleetReader(Reader):
 
     def move_slots(self, job: Job) -> Sequence[MoveSlot]:
         """Return the slots of jobs in the same pool or bundle that are moving or waiting to move."""
-        return move_slots.around(self._tx, job.spec.pool, job.project, job.spec.bundle)
+        return move_slots.list_related(self._tx, job.spec.pool, job.project, job.spec.bundle)
 
     def preempting(self, pool: str) -> Sequence[Reservation]:
         """Return the pool's reservations that are preempting others, oldest first."""

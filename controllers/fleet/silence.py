@@ -48,7 +48,7 @@ class SilenceDetector:
 
         Each check resumes where the previous one ended, so setting the clock back does not leave a gap.
         """
-        started = self._store.heard_since(self._epoch.since())
+        started = self._store.listening_since(self._epoch.since())
         self._report_clock_change()
         with self._store.read() as tx:
             now = tx.now

@@ -293,7 +293,7 @@ class EffectWorkers:
             return frozenset()
         try:
             with self._store.read() as tx:
-                return frozenset(creating - resource_rows.find_living(tx, sorted(creating)))
+                return frozenset(creating - resource_rows.find_live_uids(tx, sorted(creating)))
         except Failed as error:
             log.warning("cannot read effect owners", error=str(error))
             return None

@@ -104,7 +104,7 @@ class Housekeeping:
             self._writer.write(partial(removal.delete_orphan, uid=uid))
         while self._writer.write(partial(generations.drop_deleted, limit=DELETE_BATCH_SIZE)) == DELETE_BATCH_SIZE:
             pass
-        self._writer.write(retention.note_sweep)
+        self._writer.write(retention.record_sweep)
         deleted = {"effects": len(effects), "events": len(events), "credentials": credentials}
         log.debug("swept", orphans=len(orphans), runs=runs, **deleted)
 
@@ -114,6 +114,6 @@ class Housekeeping:
 
     def _run_if_leader(self) -> None:
         with self._store.read() as tx:
-            leads = servers.leads(tx)
+            leads = servers.is_leader(tx)
         if leads:
             self.run_due()

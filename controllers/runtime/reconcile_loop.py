@@ -37,7 +37,7 @@ from rmctl.resources.resource import Resource
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment, Task
-from rmctl.store.errors import Failed, InsufficientCapacity, RunAgain
+from rmctl.store.errors import Failed, InsufficientCapacity, RetryTransaction
 from rmctl.store.notifications import KeyDue
 from rmctl.store.queue import QueueClaim
 from rmctl.store.store import Store, notifications_of
@@ -134,7 +134,7 @@ class ReconcileLoop:
             self._trigger.run(tx, busy=self._in_bulk)
             self._trigger.start_timer()
             return earliest((queue.next_due(tx), bulk))
-        except RunAgain:
+        except RetryTransaction:
             raise
         except BaseException as error:
             self._paused_until = started_at + WRITE_ERROR_BACKOFF_SECONDS
@@ -228,7 +228,7 @@ class ReconcileLoop:
         paused = pausing.decide_paused(tx, resource)
         if paused is not None:
             return resource, paused
-        reader = self._domain.reader(tx, self._store.heard_since(self.epoch.since()))
+        reader = self._domain.reader(tx, self._store.listening_since(self.epoch.since()))
         view = controller.observe(resource, reader)
         released = pausing.released(tx, resource)
         seed = self._environment.random().getrandbits(32)

@@ -16,7 +16,7 @@ from rmctl.store.db.transaction import Tx
 
 PRIVATE_FILE = 0o600
 PRIVATE_FOLDER = 0o700
-DIGEST_LETTERS = 12
+DIGEST_LENGTH = 12
 INDEX_PREFIX = "secret/"
 SEALING_KEY = "sealing-key"
 """The `meta` entry that holds the encryption key's ID, if the database contains encrypted values."""
@@ -55,7 +55,7 @@ class SecretFiles:
                 self._path(project, name).unlink(missing_ok=True)
 
     def digest(self, value: str) -> str:
-        return self.derive(value)[:DIGEST_LETTERS]
+        return self.derive(value)[:DIGEST_LENGTH]
 
     def derive(self, text: str) -> str:
         """Deterministically derive a 256-bit secret from `text`."""

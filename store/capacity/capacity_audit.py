@@ -50,7 +50,7 @@ def audit(tx: Tx, strays: Iterable[Instance] = ()) -> tuple[Finding, ...]:
         *_check_totals(tx),
         *_check_overcommitment(tx),
         *_check_instances(tx, strays),
-        *_idle(tx),
+        *_check_idle(tx),
         *_check_disconnected(tx),
     ]
     return tuple(sorted(dict.fromkeys(findings), key=lambda finding: (finding.kind, finding.node, finding.message)))
@@ -160,7 +160,7 @@ def _check_instances(tx: Tx, strays: Iterable[Instance]) -> Iterator[Finding]:
             yield Finding("unowned", instance.node, f"{process}, but its job does not exist (uid {instance.uid})")
 
 
-def _idle(tx: Tx) -> Iterator[Finding]:
+def _check_idle(tx: Tx) -> Iterator[Finding]:
     """Report allocations whose job is not running. Reservations and jobs waiting for their next start are exempt."""
     alive = {(i.uid, i.id) for i in nodes.list_instances(tx) if i.alive}
     busy = set(tx.execute(select(effects.c.uid).where(OPEN).distinct()).scalars().all())

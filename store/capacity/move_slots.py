@@ -41,7 +41,7 @@ _remove = prepared(delete(table).where(table.c.uid == bindparam("uid")))
 _by_uid = prepared(select(table).where(table.c.uid == bindparam("uid")))
 
 
-def around(tx: Tx, pool: str, project: str, bundle: str) -> tuple[MoveSlot, ...]:
+def list_related(tx: Tx, pool: str, project: str, bundle: str) -> tuple[MoveSlot, ...]:
     """Return the slots that belong to the pool or to the bundle, oldest request first."""
     values = {"pool": pool, "project": project, "bundle": bundle}
     return tuple(map(_slot_of, tx.execute(_related, values)))
@@ -66,7 +66,7 @@ def free(tx: Tx, uid: str) -> None:
     if slot is None:
         return
     tx.write(_remove, {"uid": uid})
-    for other in around(tx, slot.pool, slot.project, slot.bundle):
+    for other in list_related(tx, slot.pool, slot.project, slot.bundle):
         if not other.taken:
             queue.enqueue(tx, other.job)
 

@@ -52,7 +52,7 @@ class Health:
             self.writes_suspended = self._reads_suspended = False
             self._set_problem("")
 
-    def refusal(self) -> Failed | None:
+    def write_error(self) -> Failed | None:
         """Return the error to fail a write with if writes are suspended, otherwise None."""
         with self._lock:
             return Failed(self.problem) if self.writes_suspended else None

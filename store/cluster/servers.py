@@ -54,7 +54,7 @@ def list_live(tx: Tx) -> tuple[Server, ...]:
     return tuple(server for server in list_all(tx) if server.lost_at is None)
 
 
-def leads(tx: Tx) -> bool:
+def is_leader(tx: Tx) -> bool:
     """Return True if this server is the leader, which runs singleton periodic work. The oldest live server leads."""
     return not tx.server or [server.id for server in list_live(tx)[:1]] == [tx.server]
 

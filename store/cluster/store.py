@@ -17,7 +17,7 @@ from rmctl.store.errors import OutOfStep, StoreError
 from rmctl.store.store import Store
 
 POLL_SECONDS = 1.0
-GATHER_SECONDS = 0.01
+MIN_FOLLOW_INTERVAL_SECONDS = 0.01
 """The minimum interval between reads of other servers' commits."""
 
 
@@ -77,7 +77,7 @@ class SharedStore(Store):
         self._commit_signal.set()
 
     def _follow(self) -> None:
-        while not self._closing.wait(GATHER_SECONDS):
+        while not self._closing.wait(MIN_FOLLOW_INTERVAL_SECONDS):
             self._commit_signal.wait(POLL_SECONDS)
             self._commit_signal.clear()
             try:

@@ -37,13 +37,13 @@ def find_server(tx: Tx, node: str) -> str | None:
     return server
 
 
-def is_here(tx: Tx, node: str) -> bool:
+def is_local(tx: Tx, node: str) -> bool:
     return not tx.server or find_server(tx, node) == tx.server
 
 
-def check_here(tx: Tx, node: str) -> None:
+def check_local(tx: Tx, node: str) -> None:
     """Raise StreamMoved unless this server owns the node's stream."""
-    if not is_here(tx, node):
+    if not is_local(tx, node):
         raise StreamMoved(node)
 
 

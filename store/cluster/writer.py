@@ -77,17 +77,17 @@ class SharedWriter(Writer):
     def write_all(self, functions: Sequence[Callable[[Tx], Any]]) -> list[Request]:
         if self._health.writes_suspended and not self._stopping:
             requests = [Request(fn) for fn in functions]
-            if self._refuse(requests):
+            if self._reject_if_suspended(requests):
                 return requests
         return super().write_all(functions)
 
     def _commit(self, requests: list[Request]) -> None:
-        if not self._refuse(requests):
+        if not self._reject_if_suspended(requests):
             super()._commit(requests)
 
-    def _refuse(self, requests: Sequence[Request]) -> bool:
+    def _reject_if_suspended(self, requests: Sequence[Request]) -> bool:
         """If writes are suspended, fail the requests and return True."""
-        error = self._health.refusal()
+        error = self._health.write_error()
         if error is None:
             return False
         self.failed_at = self._environment.monotonic()
@@ -145,7 +145,7 @@ class SharedWriter(Writer):
             self._health.record_failure(lost.__cause__)
 
     def _begin(self) -> None:
-        if error := self._health.refusal():
+        if error := self._health.write_error():
             raise TransactionLost from error
         if self._followed or self._environment.monotonic() - self._begun_at > BEHIND_SECONDS:
             self._connection.begin(writing=False)
@@ -219,7 +219,7 @@ class SharedWriter(Writer):
         """While writes are suspended, fail the requests that are queued behind the current transaction."""
         with self._lock:
             batch = self._open
-            if batch.done is not None and self._refuse(batch.requests):
+            if batch.done is not None and self._reject_if_suspended(batch.requests):
                 self._open = Batch()
                 batch.done.set()
 

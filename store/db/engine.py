@@ -14,12 +14,12 @@ from sqlalchemy.pool import NullPool, StaticPool
 from rmctl.store.errors import Refused
 
 READ = {"rm_read": True}
-SHARED = {"check_same_thread": False, "cached_statements": 512}
+CONNECT_ARGS = {"check_same_thread": False, "cached_statements": 512}
 WAL_LIMIT = 64 * 1024 * 1024
 GROUP_AND_OTHERS = 0o077
-FIXED = ((3, 51, 3), (3, 50, 7), (3, 44, 6))
+WAL_RESET_FIXED_IN = ((3, 51, 3), (3, 50, 7), (3, 44, 6))
 """The first release in each SQLite series that fixes the WAL-reset race."""
-NETWORK = (
+NETWORK_FILE_SYSTEMS = (
     *("nfs", "cifs", "smb", "9p", "fuse", "virtiofs", "ceph", "gluster", "lustre", "afs", "ncp"),
     *("gpfs", "beegfs", "wekafs", "orangefs", "pvfs2", "ocfs2", "gfs2"),
     *("vboxsf", "prl_fs", "drvfs"),
@@ -39,15 +39,15 @@ def open_engine(path: Path | None, *, synchronous: str = "FULL", module: Any = s
     The driver's own transaction handling is disabled, because it loses acknowledged writes when two processes write.
     """
     if path is None:
-        engine = create_engine("sqlite://", module=module, poolclass=StaticPool, connect_args=SHARED)
+        engine = create_engine("sqlite://", module=module, poolclass=StaticPool, connect_args=CONNECT_ARGS)
     else:
-        engine = create_engine(database_url(path), module=module, poolclass=NullPool, connect_args=SHARED)
+        engine = create_engine(database_url(path), module=module, poolclass=NullPool, connect_args=CONNECT_ARGS)
 
     @event.listens_for(engine, "connect")
     def _configure(connection: sqlite3.Connection, _record: Any) -> None:
         connection.isolation_level = None
         if path is not None:
-            keep_private(path)
+            restrict_permissions(path)
         settings = [
             "PRAGMA busy_timeout=10000",
             "PRAGMA foreign_keys=ON",
@@ -79,7 +79,7 @@ def database_url(path: Path) -> URL:
     return URL.create("sqlite", database=str(path))
 
 
-def keep_private(path: Path) -> None:
+def restrict_permissions(path: Path) -> None:
     """Restrict the database files to their owner. SQLite creates new WAL and SHM files with the database's mode."""
     for file in (path, *(path.with_name(path.name + suffix) for suffix in ("-wal", "-shm"))):
         try:
@@ -92,8 +92,8 @@ def keep_private(path: Path) -> None:
 
 def library_warning(version: tuple[int, ...] = sqlite3.sqlite_version_info) -> str | None:
     """Return a warning if the SQLite library has the WAL-reset race, otherwise None."""
-    newest = FIXED[0]
-    if version >= newest or any(version[:2] == fixed[:2] and version >= fixed for fixed in FIXED):
+    newest = WAL_RESET_FIXED_IN[0]
+    if version >= newest or any(version[:2] == fixed[:2] and version >= fixed for fixed in WAL_RESET_FIXED_IN):
         return None
     text = ".".join(map(str, version))
     return f"SQLite {text} has the WAL-reset bug (fixed in 3.51.3): this server must be the only writer of its database"
@@ -119,10 +119,10 @@ def file_system(folder: Path, mounts: str = MOUNTS) -> str:
 def network_file_system(folder: Path, mounts: str = MOUNTS) -> str | None:
     """Return the directory's file system type if SQLite's WAL does not work on it, otherwise None."""
     kind = file_system(folder, mounts)
-    return kind if kind.startswith(NETWORK) and kind != "fuseblk" else None
+    return kind if kind.startswith(NETWORK_FILE_SYSTEMS) and kind != "fuseblk" else None
 
 
-def refuse_network_file_system(folder: Path) -> None:
+def check_local_file_system(folder: Path) -> None:
     """Raise Refused if the data directory is on a network file system."""
     kind = network_file_system(folder)
     if kind:
@@ -136,7 +136,7 @@ def open_workflow_file(path: Path) -> Engine:
     @event.listens_for(engine, "connect")
     def _configure(connection: sqlite3.Connection, _record: object) -> None:
         connection.isolation_level = "IMMEDIATE"
-        keep_private(path)
+        restrict_permissions(path)
         for statement in (
             "PRAGMA busy_timeout=30000",
             "PRAGMA foreign_keys=ON",

@@ -12,7 +12,7 @@ from typing import Any
 
 from rmctl.store.errors import Owned
 
-LENGTH = 128
+LOCK_FILE_BYTES = 128
 """The fixed size of the lock file, so that a power loss cannot leave its contents half written."""
 
 
@@ -31,7 +31,7 @@ class FolderLock:
     revision: int = 0
     _holder: str = "{}"
 
-    def name_store(self, store: str) -> None:
+    def record_store_id(self, store: str) -> None:
         """Record the store's ID, so that the next startup can detect a missing database."""
         self.store = store
         self._holder = json.dumps({"pid": os.getpid(), "store": store})
@@ -49,7 +49,7 @@ class FolderLock:
     def _write(self) -> None:
         """Rewrite the file. This runs on every commit, so it avoids the JSON encoder."""
         text = f'{self._holder[:-1]}, "revision": {self.revision}}}'
-        os.pwrite(self.descriptor, text.ljust(LENGTH).encode(), 0)
+        os.pwrite(self.descriptor, text.ljust(LOCK_FILE_BYTES).encode(), 0)
 
     def release(self) -> None:
         os.close(self.descriptor)
@@ -73,7 +73,7 @@ def lock_folder(folder: Path) -> FolderLock:
     lock = FolderLock(
         path, descriptor, folder_descriptor, str(contents.get("store", "")), int(contents.get("revision", 0))
     )
-    lock.name_store(lock.store)
+    lock.record_store_id(lock.store)
     return lock
 
 

@@ -15,7 +15,7 @@ from rmctl.store.db.tables import meta
 from rmctl.store.environment import Environment
 from rmctl.store.errors import Newer, Refused
 
-LOG_FLAG = 18
+WAL_FLAG_OFFSET = 18
 """Offset of the database header byte that is 2 in WAL mode."""
 
 
@@ -106,7 +106,7 @@ def check_revision(path: Path, recorded: int) -> int:
     if not path.exists() or path.stat().st_size == 0:
         return 0
     with path.open("rb") as file:
-        uses_wal = file.read(LOG_FLAG + 1)[LOG_FLAG:] == b"\x02"
+        uses_wal = file.read(WAL_FLAG_OFFSET + 1)[WAL_FLAG_OFFSET:] == b"\x02"
     with closing(_open_read_only(path)) as connection:
         has_changes = connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'changes'").fetchone()
         newest = connection.execute("SELECT max(revision) FROM changes").fetchone()[0] or 0 if has_changes else 0

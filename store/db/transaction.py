@@ -24,9 +24,9 @@ T = TypeVar("T")
 Follow = Callable[[Sequence[object]], None]
 Parameters = dict[str, Any] | Sequence[Mapping[str, Any]] | None
 DISK_FULL = "53100"
-UNAVAILABLE = ("08", "25006", "25P03", "40", "53", "55P03", "57", "58")
+RETRYABLE_SQLSTATES = ("08", "25006", "25P03", "40", "53", "55P03", "57", "58")
 """PostgreSQL SQLSTATE codes and classes for which retrying the transaction may succeed."""
-WITHOUT_CONNECTION = "OperationalError"
+CLIENT_ERROR_CLASS = "OperationalError"
 """The base class of psycopg's client-side errors, which have no SQLSTATE."""
 Write = Literal["spec", "metadata", "status", "removal"]
 """A creation counts as `spec`. `metadata` changes only labels, annotations, finalizers or the deletion timestamp."""
@@ -250,7 +250,7 @@ class Tx:
         except BaseException as error:  # every exception, even SystemExit, goes to the function's caller
             self.buffer.check()
             if isinstance(error, self._pinned.errors) and not self.buffer.has_savepoint:
-                raise self.buffer.give_up() from error  # PostgreSQL rejects all statements after a failed one
+                raise self.buffer.abort() from error  # PostgreSQL rejects all statements after a failed one
             translated = translate_error(error)
             if not self._pinned.in_transaction:
                 raise TransactionLost from translated
@@ -292,9 +292,9 @@ def translate_error(error: BaseException) -> BaseException:
     elif state == DISK_FULL:
         translated = Full()
     elif (
-        state.startswith(UNAVAILABLE)
+        state.startswith(RETRYABLE_SQLSTATES)
         if state
-        else WITHOUT_CONNECTION in (base.__name__ for base in type(cause).__mro__)
+        else CLIENT_ERROR_CLASS in (base.__name__ for base in type(cause).__mro__)
     ):
         translated = Failed(f"the database is not available: {describe_error(error)}")
     else:

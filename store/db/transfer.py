@@ -7,7 +7,7 @@ from sqlalchemy import Connection, Table, delete, insert, select, tuple_
 from rmctl.store.db.tables import commits, metadata, servers, streams
 
 COPY_BATCH_SIZE = 500
-OF_RUNNING_SERVERS = (commits, servers, streams)
+SERVER_STATE_TABLES = (commits, servers, streams)
 
 
 def replace_rows(source: Connection, target: Connection) -> None:
@@ -15,7 +15,7 @@ def replace_rows(source: Connection, target: Connection) -> None:
     for table in reversed(metadata.sorted_tables):
         target.execute(delete(table))
     for table in metadata.sorted_tables:
-        if table not in OF_RUNNING_SERVERS:
+        if table not in SERVER_STATE_TABLES:
             _copy(source, target, table)
 
 

@@ -24,7 +24,7 @@ from sqlalchemy import Dialect
 from rmctl.store.db.scopes import Scope
 from rmctl.store.db.statements import ANY_KEY, Statement, Values
 from rmctl.store.db.tables import events, generations, labels, queue, resources
-from rmctl.store.errors import RunAgain
+from rmctl.store.errors import RetryTransaction
 
 Row = tuple[Statement, Values, Scope]
 Run = tuple[Statement, list[Values]]
@@ -54,7 +54,7 @@ class WriteBuffer:
         """Per query and table: the number of scopes indexed so far, and their values for the query's key."""
         self._parts: list[int] = []
         """The start index in `_rows` of each open subtransaction that has no savepoint, innermost last."""
-        self._failure: RunAgain | None = None
+        self._failure: RetryTransaction | None = None
 
     def reset(self) -> None:
         """Clear all state at the end of a transaction."""
@@ -83,7 +83,7 @@ class WriteBuffer:
         try:
             self._write([row for row in self._rows if row[0].table == queue.name])
         except Exception as error:
-            raise self.give_up() from error
+            raise self.abort() from error
         self._rows = [row for row in self._rows if row[0].table != queue.name]
         self._keys = {(query, table): keys for (query, table), keys in self._keys.items() if table != queue.name}
         del self._scopes[queue.name]
@@ -111,12 +111,12 @@ class WriteBuffer:
                 start = end
             self._write(self._rows[start:])
         except Exception as error:
-            raise self.give_up() from error
+            raise self.abort() from error
         self._clear_rows()
 
-    def give_up(self) -> RunAgain:
+    def abort(self) -> RetryTransaction:
         """Mark the transaction as failed, so that it cannot commit even if a function catches the returned error."""
-        self._failure = RunAgain()
+        self._failure = RetryTransaction()
         return self._failure
 
     def check(self) -> None:

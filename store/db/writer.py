@@ -26,7 +26,7 @@ from typing import Any, Protocol, TypeVar, cast
 from rmctl.store.db.cache import Cache
 from rmctl.store.db.transaction import PinnedConnection, Tx, WatchTable, translate_error
 from rmctl.store.environment import Environment, Signal
-from rmctl.store.errors import Failed, RunAgain, StoreError, TransactionLost, WriteInsideWrite
+from rmctl.store.errors import Failed, RetryTransaction, StoreError, TransactionLost, WriteInsideWrite
 
 T = TypeVar("T")
 MAX_BATCH = 256
@@ -174,7 +174,7 @@ class Writer:
         """Commit the caller's own batch. Requests that arrived in the meantime are left to the writer task."""
         self._switch.wait()
         try:
-            self._answer(batch)
+            self._process(batch)
         finally:
             with self._lock:
                 self._writing = False
@@ -182,7 +182,7 @@ class Writer:
             if hand_over:
                 self._work.set()
 
-    def _answer(self, batch: Batch) -> None:
+    def _process(self, batch: Batch) -> None:
         self._environment.enter_transaction()
         try:
             for start in range(0, len(batch.requests), MAX_BATCH):
@@ -223,7 +223,7 @@ class Writer:
         """Run one transaction, then notify listeners. Raises TransactionLost, with nothing stored, if it is aborted."""
         try:
             self._run_and_commit(requests, hooks=hooks, deferring=True)
-        except RunAgain:
+        except RetryTransaction:
             self._run_and_commit(requests, hooks=hooks, deferring=False)
 
     def _run_and_commit(self, requests: list[Request], *, hooks: bool, deferring: bool) -> None:
@@ -290,7 +290,7 @@ class Writer:
             request, part = Request(hook.run), self._transaction()
             try:
                 self._run_one(request, part, savepoint=not buffer.deferring)
-            except RunAgain:
+            except RetryTransaction:
                 raise
             except TransactionLost as lost:
                 raise LostByHook from lost.__cause__
@@ -299,7 +299,7 @@ class Writer:
                 notifications += request.notifications
                 ran.append((hook, request))
             elif buffer.deferring:
-                raise buffer.give_up() from request.error
+                raise buffer.abort() from request.error
             elif self._followed:
                 self._reload_followers()
         return ran
@@ -336,7 +336,7 @@ class Writer:
         try:
             yield
         except TransactionLost as lost:
-            if isinstance(lost, RunAgain):  # the cache may have been stale
+            if isinstance(lost, RetryTransaction):  # the cache may have been stale
                 self._cache.clear()
             self._roll_back()
             raise
@@ -389,7 +389,7 @@ class Writer:
             self._work.clear()
             while (batch := self._next()) is not None:
                 try:
-                    self._answer(batch)
+                    self._process(batch)
                     self._linger(batch.callers)
                 except BaseException:
                     self._work.set()

@@ -29,12 +29,12 @@ from rmctl.store.resource_rows import verified
 
 NAME = "backup"
 FOLDER = "backups"
-GET_WHOLE = "start a server on that directory, then run rmctl backup"
-PART_BYTES = 1024 * 1024
+INCOMPLETE_COPY_HINT = "start a server on that directory, then run rmctl backup"
+CHUNK_BYTES = 1024 * 1024
 
 
 @dataclass(frozen=True)
-class Verified:
+class VerifiedBackup:
     """A summary of a verified backup, including its row counts by table and the revision of its last write."""
 
     schema: str
@@ -45,13 +45,13 @@ class Verified:
     from_postgres: bool = False
 
 
-def make(engine: Engine, path: Path, schema: Schema | None = None) -> Verified:
+def make(engine: Engine, path: Path, schema: Schema | None = None) -> VerifiedBackup:
     """Write a backup and verify it. Raises Full, OSError, or Refused if the backup is damaged."""
     copy(engine, path)
     return verify(path, schema)
 
 
-def open_backup(engine: Engine, path: Path) -> tuple[Verified, BinaryIO]:
+def open_backup(engine: Engine, path: Path) -> tuple[VerifiedBackup, BinaryIO]:
     """Write a backup and return it open for reading. The file is already unlinked, so it needs no cleanup."""
     try:
         verified = make(engine, path)
@@ -60,7 +60,7 @@ def open_backup(engine: Engine, path: Path) -> tuple[Verified, BinaryIO]:
         path.unlink(missing_ok=True)
 
 
-def verify(path: Path, schema: Schema | None = None) -> Verified:
+def verify(path: Path, schema: Schema | None = None) -> VerifiedBackup:
     """Verify a backup by reading every row of every table and checking every resource's checksum.
 
     A backup from an older release has that release's tables. Raises Refused with a description of the problem.
@@ -69,7 +69,7 @@ def verify(path: Path, schema: Schema | None = None) -> Verified:
         raise Refused(f"{path}: no such file")
     log_file = path.with_name(f"{path.name}-wal")
     if log_file.exists() and log_file.stat().st_size:
-        raise Refused(f"{path}: the latest writes are still in {log_file.name}: {GET_WHOLE}")
+        raise Refused(f"{path}: the latest writes are still in {log_file.name}: {INCOMPLETE_COPY_HINT}")
     engine = create_engine(
         "sqlite://",
         creator=lambda: sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro&immutable=1", uri=True),
@@ -94,15 +94,15 @@ def verify(path: Path, schema: Schema | None = None) -> Verified:
         raise Refused(f"{path}: cannot be read: {getattr(error, 'orig', error)}") from error
     finally:
         engine.dispose()
-    return Verified(version, revision, rows, path.stat().st_size, digest(path), from_postgres=sealed)
+    return VerifiedBackup(version, revision, rows, path.stat().st_size, digest(path), from_postgres=sealed)
 
 
-def keep_record(tx: Tx, verified: Verified, where: str) -> None:
+def record_backup(tx: Tx, verified: VerifiedBackup, where: str) -> None:
     """Record a backup as the most recent one."""
     meta.put(tx, NAME, record_of(verified, where, tx.now))
 
 
-def record_of(verified: Verified, where: str, now: float) -> Document:
+def record_of(verified: VerifiedBackup, where: str, now: float) -> Document:
     """Build the record that `last` returns. `at` is when the backup was verified."""
     return {
         "at": now,
@@ -179,7 +179,7 @@ def digest(path: Path) -> str:
     """Return a backup's SHA-256. Never call this on a live database: closing the file would release SQLite's locks."""
     hasher = hashlib.sha256()
     with path.open("rb") as file:
-        while chunk := file.read(PART_BYTES):
+        while chunk := file.read(CHUNK_BYTES):
             hasher.update(chunk)
     return hasher.hexdigest()
 

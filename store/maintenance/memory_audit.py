@@ -23,7 +23,7 @@ from rmctl.store.resource_rows import RESOURCES, AnyResource
 
 AUDIT_BATCH_SIZE = 100
 """Entries compared per transaction, so that other writes are not held up."""
-DIFFERS = "differs between the server's cache and the database; restart the server"
+MISMATCH_MESSAGE = "differs between the server's cache and the database; restart the server"
 Key = Ref | tuple[str, Any]
 """A resource, or the name and key of a list."""
 
@@ -37,7 +37,7 @@ def verify(writer: Writer) -> tuple[Finding, ...]:
 
 def compare(tx: Tx, cache: Cache, keys: Iterable[Key]) -> list[Finding]:
     """Compare the given keys, skipping any that have been evicted. `tx` must bypass the cache, as a snapshot does."""
-    return [Finding("memory", _describe(key), DIFFERS) for key in keys if _differs(tx, cache, key)]
+    return [Finding("memory", _describe(key), MISMATCH_MESSAGE) for key in keys if _differs(tx, cache, key)]
 
 
 def _compare_in_write(tx: Tx, keys: Iterable[Key]) -> list[Finding]:

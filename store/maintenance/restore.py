@@ -15,11 +15,11 @@ from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.registry import KINDS
 from rmctl.store import pauses
-from rmctl.store.db.engine import DATABASE, refuse_network_file_system
+from rmctl.store.db.engine import DATABASE, check_local_file_system
 from rmctl.store.db.lock import lock_folder
 from rmctl.store.errors import Refused
 from rmctl.store.maintenance import backups, epochs
-from rmctl.store.maintenance.backups import Verified
+from rmctl.store.maintenance.backups import VerifiedBackup
 from rmctl.store.resource_rows import checksum
 
 SUFFIXES = ("", "-wal", "-shm")
@@ -37,7 +37,7 @@ GENERATION_GAP = 1000
 class Restored:
     """`aside` is where the replaced database was moved, or None if there was none."""
 
-    verified: Verified
+    verified: VerifiedBackup
     aside: Path | None
 
 
@@ -45,7 +45,7 @@ def restore(file: Path, folder: Path, *, by: str, now: float, replace: bool = Fa
     """Restore a backup. Raises Refused if it is damaged, or if the directory is in use or already has a database."""
     verified = backups.verify(file)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    refuse_network_file_system(folder)
+    check_local_file_system(folder)
     lock = lock_folder(folder)
     try:
         database = folder / DATABASE

@@ -72,7 +72,7 @@ def swept_at(tx: Tx) -> float | None:
     return None if sweep is None else float(sweep["at"])
 
 
-def note_sweep(tx: Tx) -> None:
+def record_sweep(tx: Tx) -> None:
     meta.put(tx, NAME, {"at": tx.now})
 
 

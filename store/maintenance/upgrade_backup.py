@@ -19,7 +19,7 @@ RETAINED_BACKUPS = 2
 """Backups retained per schema revision. Each retry of an interrupted migration creates another."""
 
 
-def keep(engine: Engine, folder: Path, revision: str, schema: Schema, now: float) -> Path:
+def create(engine: Engine, folder: Path, revision: str, schema: Schema, now: float) -> Path:
     """Back up the database before migrating it, and log the path. Raises Refused if that fails."""
     path = folder / backups.FOLDER / f"schema-{revision}-{int(now)}.db"
     staged = path.with_name(path.name + ".new")

@@ -161,7 +161,7 @@ def problem(resource: AnyResource) -> str:
     return ""
 
 
-def note_status(tx: Tx, old: AnyResource, new: AnyResource) -> None:
+def record_readiness(tx: Tx, old: AnyResource, new: AnyResource) -> None:
     """When a generation stops being ready, record when it had become ready, since the condition no longer shows it."""
     if old.ref.kind not in WITHOUT_HISTORY and ready_since(old) is not None and ready_since(new) is None:
         close(tx, old)

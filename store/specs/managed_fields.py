@@ -14,7 +14,7 @@ from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import applied as table
 from rmctl.store.db.transaction import Tx
 
-WHOLE = "\x01"
+LAST_APPLIED_PREFIX = "\x01"
 """Prefixes the manager's name in the row that holds its full last apply. Manager names cannot contain it."""
 
 _find = prepared(
@@ -65,12 +65,12 @@ def managers(tx: Tx, uid: str) -> dict[str, Document]:
 
 
 def parse_managers(rows: Mapping[str, str]) -> dict[str, Document]:
-    return {manager: json.loads(text) for manager, text in rows.items() if not manager.startswith(WHOLE)}
+    return {manager: json.loads(text) for manager, text in rows.items() if not manager.startswith(LAST_APPLIED_PREFIX)}
 
 
 def parse_last_applied(rows: Mapping[str, str], manager: str) -> Document:
     """Return a manager's full last applied document, regardless of later changes. Empty if it has never applied."""
-    document: Document = json.loads(rows.get(WHOLE + manager, "{}"))
+    document: Document = json.loads(rows.get(LAST_APPLIED_PREFIX + manager, "{}"))
     return document
 
 

@@ -20,7 +20,7 @@ from rmctl.store.db.transaction import Tx
 
 REFERENCE = '{"$text":"%s"}'
 """The placeholder for a large spec in the change log."""
-IN_LOG = '"spec":{"$text":"'
+REFERENCE_MARKER = '"spec":{"$text":"'
 DIGEST_FIELD = re.compile(r'"digest": ?"([^"]*)"')
 MAX_INLINE_SPEC_LENGTH = 8192
 """The maximum length, in characters, of a spec that is stored inline."""
@@ -44,7 +44,7 @@ def find(tx: Tx, digest: str) -> str | None:
     return text
 
 
-def shortened(tx: Tx, spec: str) -> str:
+def spec_for_log(tx: Tx, spec: str) -> str:
     """Return a spec's JSON for the change log. A large spec is stored once, and replaced by a reference to it."""
     if len(spec) <= MAX_INLINE_SPEC_LENGTH:
         return spec
@@ -56,7 +56,7 @@ def shortened(tx: Tx, spec: str) -> str:
 def document_in_log(tx: Tx, text: str) -> Document:
     """Parse a change log document, resolving any reference to a large spec."""
     document: Document = json.loads(text)
-    digest = _digest_of_spec(document) if IN_LOG in text else None
+    digest = _digest_of_spec(document) if REFERENCE_MARKER in text else None
     spec = None if digest is None else find(tx, digest)
     return document if spec is None else {**document, "spec": json.loads(spec)}
 
@@ -79,7 +79,7 @@ def unused(tx: Tx) -> Sequence[str]:
     requests = select(effects.c.request).where(is_open, effects.c.request.contains('"digest"'))
     for text in (*tx.execute(specs).scalars(), *tx.execute(requests).scalars()):
         old.difference_update(DIGEST_FIELD.findall(text))
-    revisions = select(changes.c.document).where(changes.c.document.contains(IN_LOG))
+    revisions = select(changes.c.document).where(changes.c.document.contains(REFERENCE_MARKER))
     for text in tx.execute(revisions).scalars():
         old.discard(_digest_of_spec(json.loads(text)) or "")
     return sorted(old)

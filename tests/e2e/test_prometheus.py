@@ -61,9 +61,9 @@ class Scrapes(NamedTuple):
 
 @pytest.fixture(scope="module")
 def scrapes() -> Scrapes:
-    backup = backups.Verified("0001", 1, {}, 1, "00")
+    backup = backups.VerifiedBackup("0001", 1, {}, 1, "00")
     return Scrapes(
-        scrape(lambda tx: backups.keep_record(tx, backup, "elsewhere")), scrape(break_all, make_late, ready=False)
+        scrape(lambda tx: backups.record_backup(tx, backup, "elsewhere")), scrape(break_all, make_late, ready=False)
     )
 
 

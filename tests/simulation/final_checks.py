@@ -208,7 +208,7 @@ class FinalChecks:
 def _undetected_silence(tx: Tx, server: SimServer) -> Iterator[str]:
     """Report nodes that have been silent for a while but are still marked as running."""
     assert server.manager is not None
-    now, since = server.environment.now(), server.store.heard_since(server.manager.reconciler.epoch.since())
+    now, since = server.environment.now(), server.store.listening_since(server.manager.reconciler.epoch.since())
     for facts in nodes.all_facts(tx):
         node = resources.find(tx, Ref("node", facts.node))
         pool = None if node is None else resources.find(tx, Ref("pool", node.spec.pool))

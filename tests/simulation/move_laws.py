@@ -100,7 +100,7 @@ class MoveLaws:
 
     def slot_problems(self, tx: Tx) -> Iterator[str]:
         """A job has a slot if and only if its migration is past `preparing`."""
-        slots = {slot.uid: slot for slot in move_slots.around(tx, "local", "default", "")}
+        slots = {slot.uid: slot for slot in move_slots.list_related(tx, "local", "default", "")}
         for job in self._world.watcher.jobs.values():
             move, slot = job.status.move, slots.pop(job.uid, None)
             migrates = move is not None and not move.is_replacement

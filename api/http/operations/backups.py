@@ -20,7 +20,7 @@ from rmctl.api.http.threads import Threads
 from rmctl.resources.instants import rfc3339
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import backups
-from rmctl.store.maintenance.backups import Verified
+from rmctl.store.maintenance.backups import VerifiedBackup
 
 CHUNK_BYTES = 1024 * 1024
 SHA256 = re.compile(r"[0-9a-f]{64}")
@@ -35,7 +35,7 @@ class BackupRoutes(RouteGroup):
     def __init__(self, services: Services, threads: Threads) -> None:
         super().__init__(services, threads)
         self._lock = asyncio.Lock()
-        self._unconfirmed: dict[str, Verified] = {}
+        self._unconfirmed: dict[str, VerifiedBackup] = {}
 
     def routes(self) -> list[Route]:
         return [
@@ -83,7 +83,7 @@ class BackupRoutes(RouteGroup):
         by = messages.caller(request).name
 
         def write(tx: Tx) -> None:
-            backups.keep_record(tx, verified, file_name)
+            backups.record_backup(tx, verified, file_name)
             audit.record_server_action(
                 tx, f"stored a backup in {file_name}", by=by, sha256=sha256, revision=verified.revision
             )
@@ -91,7 +91,7 @@ class BackupRoutes(RouteGroup):
         await self._threads.write(write)
         return messages.json_response({"kind": "Status", "apiVersion": "v1", "status": "Success"})
 
-    def _remember(self, verified: Verified) -> None:
+    def _remember(self, verified: VerifiedBackup) -> None:
         self._unconfirmed[verified.sha256] = verified
         for old in list(self._unconfirmed)[:-MAX_UNCONFIRMED]:
             del self._unconfirmed[old]

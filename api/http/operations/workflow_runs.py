@@ -44,7 +44,9 @@ class WorkflowRunRoutes(RouteGroup):
             if uid:
                 runs, remaining = workflow_runs.list_of(tx, uid), 0
             else:
-                runs, remaining = workflow_runs.list_all(tx, project=project, begins=prefix, projects=caller.projects)
+                runs, remaining = workflow_runs.list_all(
+                    tx, project=project, id_prefix=prefix, projects=caller.projects
+                )
             visible = [run for run in runs if caller.can_access(run.owner.project)]
             items = [run_document(tx, run) for run in visible if project in ("", run.owner.project)]
             if remaining:

@@ -177,7 +177,7 @@ def _merge(
     desired["labels"] = {key: value for key, value in desired["labels"].items() if not key.startswith(SYSTEM)}
 
     def changed_rows(owners: field_ownership.Owners) -> dict[str, str]:
-        documents = {**owners, managed_fields.WHOLE + manager: desired}
+        documents = {**owners, managed_fields.LAST_APPLIED_PREFIX + manager: desired}
         texts = {name: canonical_json.canonical(document) for name, document in documents.items()}
         return {name: text for name, text in texts.items() if rows.get(name) != text}
 

@@ -17,7 +17,7 @@ from rmctl.resources.records.workflow_run import ACTIVE, RunRecord, RunRequest
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, events, pauses, queue, workflow_runs
 from rmctl.store.db.transaction import Tx
-from rmctl.store.effects import EffectClaim, claim_one, shortened
+from rmctl.store.effects import EffectClaim, claim_one, truncate_error
 from rmctl.store.environment import Environment
 from rmctl.store.errors import EffectMismatch
 from rmctl.store.queue import QueueClaim
@@ -151,7 +151,7 @@ class EffectBroker:
         if step == "unobserved":
             record = effects.record_result(tx, claim, Unknown(f"observe failed: {request.get('error')}"))
             self._open.pop(record.key, None)
-            summary = f"{record.description}: {shortened(str(request.get('error')))}"
+            summary = f"{record.description}: {truncate_error(str(request.get('error')))}"
             events.add(tx, record.owner, record.uid, Event("EffectObserveFailed", summary, "Warning"))
             return {"next": "done", "state": record.state}
         result = _parse_result(request, observed=step == "observed")

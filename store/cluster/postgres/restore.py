@@ -11,7 +11,7 @@ from sqlalchemy import Connection, select
 from rmctl.resources.records.workflow_run import ACTIVE
 from rmctl.store.cluster.postgres import schema
 from rmctl.store.cluster.postgres.engine import describe, open_engine
-from rmctl.store.cluster.postgres.store import refusing
+from rmctl.store.cluster.postgres.store import database_errors_as_refused
 from rmctl.store.db import engine as sqlite
 from rmctl.store.db.lock import lock_folder
 from rmctl.store.db.schema import Schema, find_store_id
@@ -28,7 +28,7 @@ def restore(file: Path, url: str, folder: Path, *, by: str, now: float, replace:
     The database's previous contents are saved in the data directory, and any SQLite database there is moved aside.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with ExitStack() as stack, refusing(url):
+    with ExitStack() as stack, database_errors_as_refused(url):
         lock = lock_folder(folder)
         stack.callback(lock.release)
         scratch = Path(stack.enter_context(TemporaryDirectory(dir=folder, prefix="restoring-")))
@@ -39,7 +39,7 @@ def restore(file: Path, url: str, folder: Path, *, by: str, now: float, replace:
         saved_copy = None
         with open_engine(url).begin() as target:
             schema.prepare(target, Schema())
-            schema.refuse_running_servers(target, "restore")
+            schema.check_no_running_servers(target, "restore")
             if find_store_id(target) is not None:
                 if not replace:
                     raise Refused(f"{describe(url)} already holds a database")
@@ -47,7 +47,7 @@ def restore(file: Path, url: str, folder: Path, *, by: str, now: float, replace:
                 backups.copy_rows(target, saved_copy)
             replace_rows(source, target)
             target.exec_driver_sql("ANALYZE")
-        lock.name_store(find_store_id(source) or "")
+        lock.record_store_id(find_store_id(source) or "")
         moved = files.move_aside(folder, now) if (folder / sqlite.DATABASE).exists() else None
     return files.Restored(verified, saved_copy or moved)
 

@@ -21,11 +21,11 @@ def prepare(connection: Connection, schema: Schema) -> None:
     elif revision not in schema.known:
         raise Newer(revision, schema.head)
     elif revision != schema.head:
-        refuse_running_servers(connection, f"migrate schema {revision} to {schema.head}")
+        check_no_running_servers(connection, f"migrate schema {revision} to {schema.head}")
         schema.migrate(connection)
 
 
-def refuse_running_servers(connection: Connection, purpose: str) -> None:
+def check_no_running_servers(connection: Connection, purpose: str) -> None:
     recent = servers.c.renewed_at > extract("epoch", func.clock_timestamp()) - LEASE_SECONDS
     names = connection.execute(select(servers.c.name).where(recent).order_by(servers.c.name)).scalars().all()
     if names:

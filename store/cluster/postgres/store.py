@@ -89,7 +89,7 @@ class PostgresStore(SharedStore):
     ) -> PostgresStore:
         """Open the store, initializing it if the database is empty, and synchronize `clock`. Raises Refused."""
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with ExitStack() as undo, refusing(url):
+        with ExitStack() as undo, database_errors_as_refused(url):
             lock = lock_folder(folder)
             undo.callback(lock.release)
             if (folder / DATABASE).exists():
@@ -108,7 +108,7 @@ class PostgresStore(SharedStore):
                         f"{describe(url)} does not hold store {lock.store}, which this server used before: "
                         f"check --store, restore a backup, or remove {lock.path} to use it anyway"
                     )
-            lock.name_store(store_id)
+            lock.record_store_id(store_id)
             store = cls(url, engine, environment, watches, hosts=hosts, clock=clock, lock=lock, limits=limits)
             undo.pop_all()
             undo.callback(store.close)
@@ -229,7 +229,7 @@ class PostgresStore(SharedStore):
 
 
 @contextmanager
-def refusing(url: str) -> Iterator[None]:
+def database_errors_as_refused(url: str) -> Iterator[None]:
     """Convert database errors to Refused."""
     try:
         yield

@@ -173,10 +173,10 @@ def test_rejections_count_except_for_job_errors_and_cancellations(tmp_path) -> N
         (claim,) = store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=lambda: "t"))
         store.write(lambda tx, claim=claim, answer=answer: effects.record_result(tx, claim, answer))
     with store.read() as tx:
-        counted = effects.refused_starts(tx, "node-a", 0)
+        counted = effects.rejected_starts(tx, "node-a", 0)
         assert [record.owner.name for record in counted] == ["b0.primary.web", "b1.primary.web", "b6.primary.web"]
-        assert effects.refused_starts(tx, "node-b", 0) == ()
-        assert effects.refused_starts(tx, "node-a", tx.now) == ()
+        assert effects.rejected_starts(tx, "node-b", 0) == ()
+        assert effects.rejected_starts(tx, "node-a", tx.now) == ()
     store.close()
 
 

@@ -211,8 +211,8 @@ def test_list_keeps_unfinished_runs_within_its_limit_and_filters_by_id_prefix() 
         with trial._store.read() as tx:
             runs, omitted = workflow_runs.list_all(tx, limit=2)
             assert ([run.run_id for run in runs], omitted) == (["over-2", waits.run_id], 2)
-            assert workflow_runs.list_all(tx, begins=waits.run_id[:8]) == ((waits,), 0)
-            assert workflow_runs.list_all(tx, begins="_") == ((), 0)
+            assert workflow_runs.list_all(tx, id_prefix=waits.run_id[:8]) == ((waits,), 0)
+            assert workflow_runs.list_all(tx, id_prefix="_") == ((), 0)
             assert workflow_runs.list_all(tx, project="other") == ((), 0)
 
 

@@ -117,5 +117,5 @@ def test_silence_does_not_count_while_heartbeats_cannot_be_stored(tmp_path: Path
         store.write(partial(_put, name="big", size=1_000_000))
     limit(store, None)
     clock.time = 1310.0
-    assert (store.heard_since(1000.0), store.heard_since(1305.0)) == (1300.0, 1305.0)
+    assert (store.listening_since(1000.0), store.listening_since(1305.0)) == (1300.0, 1305.0)
     store.close()

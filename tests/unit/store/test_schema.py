@@ -336,7 +336,7 @@ def test_a_corrupt_backup_is_rejected(store: Store, tmp_path: Path) -> None:
 
 def test_two_backups_are_retained_per_schema(store: Store, tmp_path: Path) -> None:
     for now in (100.0, 200.0, 300.0):
-        upgrade_backup.keep(store.engine, tmp_path, "0005", Schema(), now)
+        upgrade_backup.create(store.engine, tmp_path, "0005", Schema(), now)
     assert [path.name for path in copies(tmp_path)] == [f"schema-0005-{at}.db" for at in (200, 300)]
 
 

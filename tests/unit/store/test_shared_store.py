@@ -196,7 +196,7 @@ def test_a_hello_that_may_be_outdated_wins_only_once_the_node_is_silent(a, b, cl
         hello(b, uptime, boot)
     clock.time += streams.SILENT_SECONDS
     hello(b, uptime, boot)
-    assert [store.write(lambda tx: streams.is_here(tx, "box")) for store in (a, b)] == [False, True]
+    assert [store.write(lambda tx: streams.is_local(tx, "box")) for store in (a, b)] == [False, True]
 
 
 def test_a_server_that_resumes_after_its_lease_expired_is_fenced(a, b, clock) -> None:
@@ -233,7 +233,7 @@ def test_a_database_outage_does_not_mark_servers_as_lost(a, b, clock) -> None:
     first.renew()
     assert len(a.write(servers.list_live)) == 2
     outlive(first, clock)
-    assert [(server.name, a.write(servers.leads)) for server in a.write(servers.list_live)] == [("a", True)]
+    assert [(server.name, a.write(servers.is_leader)) for server in a.write(servers.list_live)] == [("a", True)]
 
 
 def test_commits_are_retained_temporarily_for_a_lost_server(a, b, clock) -> None:
