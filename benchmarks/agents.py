@@ -26,7 +26,7 @@ from rmctl.agent.server.connection import OPTIONS
 from rmctl.agent.server.session import until_heartbeat
 from rmctl.api.agents import service
 from rmctl.api.proto import agent_pb2 as wire
-from tests.support.fake_agents import HEARTBEAT_SECONDS, Fakes, prepare_folder
+from tests.support.fake_agents import HEARTBEAT_SECONDS, FakeAgents, prepare_folder
 
 AGENTS = int(os.environ.get("RM_BENCH_AGENTS", "1000"))
 SETTLE_SECONDS = 8.0
@@ -96,7 +96,7 @@ def measure() -> list[Result]:
 
 
 async def _run(folder: Path, names: list[str]) -> list[Result]:
-    fakes = Fakes(f"unix:{folder}/agents.sock", names)
+    fakes = FakeAgents(f"unix:{folder}/agents.sock", names)
     server = await asyncio.to_thread(start_server, folder)
     await asyncio.sleep(SETTLE_SECONDS)
     baseline = server.memory
@@ -151,12 +151,12 @@ async def _run(folder: Path, names: list[str]) -> list[Result]:
     ]
 
 
-async def _compare_with_echo(folder: Path, fakes: Fakes) -> tuple[float, float, float]:
+async def _compare_with_echo(folder: Path, fakes: FakeAgents) -> tuple[float, float, float]:
     """Return (ratio, heartbeats per second, echoed messages per second), from alternating runs."""
     echo = await asyncio.to_thread(start_echo_server, folder)
     rates = []
     for _ in range(ROUNDS):
-        async with fakes.in_a_hurry():
+        async with fakes.flooding_heartbeats():
             before = fakes.acknowledged
             await asyncio.sleep(BURST_SECONDS)
             stored = (fakes.acknowledged - before) / BURST_SECONDS

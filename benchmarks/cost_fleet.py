@@ -31,7 +31,7 @@ from rmctl.resources.records.effect import Applied
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
-from tests.simulation.cloud import CloudWorld, Made, Odds, Order, SimulatedCloud
+from tests.simulation.cloud import CloudWorld, LaunchCall, Odds, SimInstance, SimulatedCloud
 from tests.simulation.environment import Simulated
 from tests.simulation.scheduler import Scheduler
 from tests.support.agent_facts import UnbatchedFacts
@@ -93,11 +93,11 @@ class Fleet:
 
     @property
     def finished(self) -> bool:
-        return self.completed == len(self.jobs) and len(self.rentals) == len(self.cloud.made)
+        return self.completed == len(self.jobs) and len(self.rentals) == len(self.cloud.instances)
 
     def unfinished(self) -> Iterator[str]:
         """Describe what the run is still waiting for."""
-        yield f"{self.completed} of {len(self.jobs)} jobs completed, {len(self.cloud.standing)} instances running"
+        yield f"{self.completed} of {len(self.jobs)} jobs completed, {len(self.cloud.live_instances)} instances running"
         with self.store.read() as tx:
             for job in resources.list_all(tx, "job"):
                 if job.status.phase != "completed":
@@ -126,19 +126,19 @@ class Fleet:
         ).start()
         audit.MachineAudit(self.store, self._environment, [driver]).start()
 
-    def _launched(self, _order: Order) -> str:
-        instance_id = f"i-{len(self.cloud.made) + 1:017x}"
+    def _launched(self, _order: LaunchCall) -> str:
+        instance_id = f"i-{len(self.cloud.instances) + 1:017x}"
         self.scheduler.spawn("boot", partial(self._boot, instance_id))
         return instance_id
 
     def _boot(self, instance_id: str) -> None:
         self.scheduler.sleep(BOOT_SECONDS)
-        instance = self.cloud.made[instance_id]
+        instance = self.cloud.instances[instance_id]
         self._agents[instance_id] = Agent(self, instance)
         self._agents[instance_id].connect()
 
     def _terminated(self, instance_id: str) -> None:
-        instance = self.cloud.made[instance_id]
+        instance = self.cloud.instances[instance_id]
         if not instance.ended:
             self.rentals.append(
                 Rental(self.types[instance.request.instance_type], instance.launched_at, self.scheduler.now)
@@ -149,7 +149,7 @@ class Fleet:
 class Agent:
     """The agent of one instance, and its stream. It starts jobs immediately, and fails the run if they do not fit."""
 
-    def __init__(self, fleet: Fleet, instance: Made) -> None:
+    def __init__(self, fleet: Fleet, instance: SimInstance) -> None:
         self._fleet = fleet
         self._node = instance.request.node
         self._token = _join_token(instance.tags[EFFECT_TAG])

@@ -31,7 +31,7 @@ def measure(nodes: int = 300) -> Iterator[Result]:
 
 
 def _count_writes(world: World) -> Counter[str]:
-    counts, driver = Counter[str](), world.disk.beside.driver
+    counts, driver = Counter[str](), world.disk.check_connection.driver
     driver.create_function("tally", 2, lambda name, amount: counts.update({name: amount}))
     triggers = [("INSERT ON commits", "'notification bytes', length(NEW.notes)")]
     for table in (table for table in metadata.sorted_tables if table not in SERVER_STATE_TABLES):

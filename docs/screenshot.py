@@ -17,7 +17,7 @@ def main() -> None:
         (url,) = re.findall(r"http://\S+/ui\?token=\S+", demo.banner)
         page.show(WIDTH, HEIGHT, dark=False)
         page.visit(url)
-        page.picture(TARGET, whole=False)
+        page.screenshot(TARGET, whole=False)
     print(f"wrote {TARGET.name}, {TARGET.stat().st_size // 1024} KiB")
 
 

@@ -23,7 +23,7 @@ ROOT = Path(__file__).resolve().parents[1]
 LIST = Path(__file__).with_name("defects.toml")
 BUDGET = 200
 """The number of seeds within which a defect must be caught."""
-AT_ONCE = 2
+CONCURRENCY = 2
 
 
 @dataclass(frozen=True)
@@ -67,7 +67,7 @@ def edited(source: str, edit: Edit) -> str:
     return source.replace(edit.before, edit.after)
 
 
-class Rewriting(importlib.machinery.SourceFileLoader):
+class RewritingLoader(importlib.machinery.SourceFileLoader):
     """Compiles the edited source, bypassing the bytecode cache."""
 
     def __init__(self, name: str, path: str, edits: Sequence[Edit]) -> None:
@@ -94,7 +94,7 @@ class Finder(importlib.abc.MetaPathFinder):
         if edits is None:
             return None
         file = str(ROOT / edits[0].file)
-        return importlib.util.spec_from_file_location(fullname, file, loader=Rewriting(fullname, file, edits))
+        return importlib.util.spec_from_file_location(fullname, file, loader=RewritingLoader(fullname, file, edits))
 
 
 def play(defect: Defect, budget: int) -> int:
@@ -126,7 +126,7 @@ def verdict(defect: Defect, budget: int = BUDGET) -> tuple[bool, str]:
 def main(names: list[str]) -> int:
     started = time.perf_counter()
     defects = [defect for defect in listed() if not names or defect.name in names]
-    with ThreadPoolExecutor(AT_ONCE) as pool:
+    with ThreadPoolExecutor(CONCURRENCY) as pool:
         caught_count = 0
         for defect, (caught, output) in zip(defects, pool.map(verdict, defects), strict=True):
             caught_count += caught

@@ -21,10 +21,10 @@ from tests.support.postgres import Postgres, end_connections, query
 from tests.support.servers import Servers, Watch, some_servers
 from tests.support.waiting import until
 
-JOBS_A_NODE = 10
+JOBS_PER_NODE = 10
 HUNG_SECONDS = 60
 NODE_OF_NEW_JOB = "SELECT status::json->>'node' FROM resources WHERE kind = 'job' AND starts_with(name, 'meanwhile.')"
-ENDED_STALLED = "ended the connection of a stalled server"
+STALLED_SERVER_MESSAGE = "ended the connection of a stalled server"
 FAULTS = ("kill -9", "ended connections", "hung server", "database crash")
 
 
@@ -49,15 +49,15 @@ def lose_two_servers(servers: Servers, random: Random) -> str:
         runs = seconds_until(lambda: bundle in servers.running_bundles())
     print(f"a killed, b hung: agents back in {back.result():.1f} s, new job running after {runs:.1f} s", flush=True)
     ((node,),) = query(servers.url, NODE_OF_NEW_JOB)
-    held_lock = ENDED_STALLED in (servers.fleets["c"].folder / "server.log").read_text()
+    held_lock = STALLED_SERVER_MESSAGE in (servers.fleets["c"].folder / "server.log").read_text()
     print(f"b held the write lock: {held_lock}; the new job's node was on server {before[node]}", flush=True)
     time.sleep(max(start + HUNG_SECONDS - time.monotonic(), 0))
-    servers.wake("b")
+    servers.resume("b")
     servers.start("a")
     return bundle
 
 
-def strike(fault: str, servers: Servers, database: Postgres, random: Random) -> None:
+def inject_fault(fault: str, servers: Servers, database: Postgres, random: Random) -> None:
     name = random.choice([name for name in servers.nodes().values() if name] or list(servers.running))
     match fault:
         case "kill -9":
@@ -68,7 +68,7 @@ def strike(fault: str, servers: Servers, database: Postgres, random: Random) -> 
         case "hung server":
             servers.hang(name)
             time.sleep(random.choice((2, 8, 20, HUNG_SECONDS)))
-            servers.wake(name)
+            servers.resume(name)
         case "database crash":
             database.crash()
             time.sleep(random.choice((0, 3, 15)))
@@ -88,7 +88,7 @@ def main(seconds: int = 600, agents: int = 30, seed: int = 1) -> int:
         watches = [Watch(servers, name) for name in servers.fleets]
         for number in range(agents):
             servers.add_agent(f"node-{number}")
-        bundles = {apply(servers, f"first-{number}", random) for number in range(JOBS_A_NODE * agents)}
+        bundles = {apply(servers, f"first-{number}", random) for number in range(JOBS_PER_NODE * agents)}
         until(lambda: servers.running_bundles() == bundles)
         bundles.add(lose_two_servers(servers, random))
         with ThreadPoolExecutor() as pool:
@@ -96,7 +96,7 @@ def main(seconds: int = 600, agents: int = 30, seed: int = 1) -> int:
             end = time.monotonic() + seconds
             try:
                 for fault in itertools.takewhile(lambda _: time.monotonic() < end, itertools.cycle(FAULTS)):
-                    strike(fault, servers, database, random)
+                    inject_fault(fault, servers, database, random)
                     faults[fault] += 1
                     time.sleep(random.uniform(0, 8))
             finally:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 LIST = Path(__file__).with_name("mutants.toml")
-LEFT_BEHIND = shutil.ignore_patterns(".git", ".venv*", ".demo", ".docs", "*_cache", "__pycache__")
+IGNORED_FILES = shutil.ignore_patterns(".git", ".venv*", ".demo", ".docs", "*_cache", "__pycache__")
 PASSED, FAILED = 0, 1
 
 
@@ -41,7 +41,7 @@ def edited(source: str, mutant: Mutant) -> str:
     return source.replace(mutant.before, mutant.after)
 
 
-def tested(tree: Path, suite: Iterable[str]) -> int:
+def run_tests(tree: Path, suite: Iterable[str]) -> int:
     """Runs these tests against the copied tree, and returns pytest's exit code."""
     command = [sys.executable, "-B", "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", *suite]
     environment = {**os.environ, "RMCTL_WHOLE": "1"}
@@ -53,7 +53,7 @@ def verdict(tree: Path, mutant: Mutant) -> str:
     source = path.read_text(encoding="utf-8")
     try:
         path.write_text(edited(source, mutant), encoding="utf-8")
-        code = tested(tree, mutant.suite)
+        code = run_tests(tree, mutant.suite)
     finally:
         path.write_text(source, encoding="utf-8")
     return {PASSED: "survived", FAILED: "caught"}.get(code, f"pytest exited with {code}")
@@ -63,9 +63,9 @@ def main(names: list[str]) -> int:
     mutants = [mutant for mutant in listed() if not names or mutant.name in names]
     with tempfile.TemporaryDirectory(prefix="rmctl-mutants-") as folder:
         tree = Path(folder) / "tree"
-        shutil.copytree(ROOT, tree, symlinks=True, ignore=LEFT_BEHIND)
+        shutil.copytree(ROOT, tree, symlinks=True, ignore=IGNORED_FILES)
         suites = sorted({path for mutant in mutants for path in mutant.suite})
-        if mutants and tested(tree, suites) != PASSED:
+        if mutants and run_tests(tree, suites) != PASSED:
             print("mutants: the tests fail without any mutation", file=sys.stderr)
             return 1
         caught = 0

@@ -93,7 +93,7 @@ class Completing(Worker):
         tail = wire.LogTail(
             job_uid=start.job_uid, instance_id=start.instance_id, attempt=start.attempt, bytes=b"done\n"
         )
-        self.say(wire.Up(log_tail=tail))
+        self.send(wire.Up(log_tail=tail))
         self._end(start.instance_id, code=0)
         self._folders.clear()
 
@@ -136,7 +136,7 @@ async def soak_agent(fleet: Fleet, options: argparse.Namespace) -> list[str]:
             agent.kill()
             agent.wait()
             kills += 1
-            agent = (await asyncio.to_thread(fleet.again, NODE, *flags)).popen
+            agent = (await asyncio.to_thread(fleet.restart_agent, NODE, *flags)).popen
             meter.follow(agent.pid)
 
     killer = asyncio.create_task(kill_repeatedly())

@@ -6,10 +6,10 @@ import re
 from importlib import import_module
 
 from rmctl.store.db.statements import Statement
-from tests.architecture.tree import PACKAGES, modules, shown
+from tests.architecture.tree import PACKAGES, modules, relative_path
 
 DIRECT_ACCESS = re.compile(r"\b(tx|part|draft)\.cache\b|\bdb\.cache import|\bdb import .*\bcache\b")
-INSIDERS = {
+ALLOWED_MODULES = {
     "store/cluster/writer.py",  # a Writer, which owns a cache
     "store/draft.py",  # a Tx, which owns a cache
     "store/maintenance/memory_audit.py",  # compares the cache with the database
@@ -17,13 +17,15 @@ INSIDERS = {
 
 
 def test_only_store_db_touches_the_cache() -> None:
-    touching = {shown(path) for path in modules(*PACKAGES) if DIRECT_ACCESS.search(path.read_text(encoding="utf-8"))}
-    assert {path for path in touching if not path.startswith("store/db/")} == INSIDERS
+    touching = {
+        relative_path(path) for path in modules(*PACKAGES) if DIRECT_ACCESS.search(path.read_text(encoding="utf-8"))
+    }
+    assert {path for path in touching if not path.startswith("store/db/")} == ALLOWED_MODULES
 
 
 def test_only_cached_resources_prepares_writes_to_resources_and_labels() -> None:
     """Tx.write relies on that module to update the cache after these statements."""
-    names = (f"rmctl.{shown(path).removesuffix('.py').replace('/', '.')}" for path in modules("store"))
+    names = (f"rmctl.{relative_path(path).removesuffix('.py').replace('/', '.')}" for path in modules("store"))
     writers = {
         name
         for name in names

@@ -10,7 +10,7 @@ import pytest
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.resources.kind import Kind
 from rmctl.resources.registry import KINDS
-from tests.architecture.tree import CORE, ROOT, modules, project, shown
+from tests.architecture.tree import CORE, ROOT, modules, project, relative_path
 
 RUFF = project()["tool"]["ruff"]["lint"]
 ENVIRONMENT = {"controllers/runtime/environment.py"}
@@ -24,7 +24,7 @@ def test_every_controller_is_in_the_package_covered_by_the_import_contracts() ->
 def test_only_the_environment_reads_the_clock_in_the_core() -> None:
     """TID251 is disabled only for the outer layers, the tests and the environment module."""
     exempt = [pattern for pattern, rules in RUFF["per-file-ignores"].items() if "TID251" in rules]
-    core = [shown(path) for path in modules(*CORE)]
+    core = [relative_path(path) for path in modules(*CORE)]
     assert {path for path in core for pattern in exempt if fnmatch.fnmatch(path, pattern)} <= ENVIRONMENT
 
 

@@ -10,19 +10,19 @@ from functools import cache
 
 import pytest
 
-from tests.architecture.tree import PACKAGES, ROOT, modules, parsed, project, shown
+from tests.architecture.tree import PACKAGES, ROOT, modules, parsed, project, relative_path
 
 LOCKS = ("requirements.lock", "requirements-dev.lock")
 REQUIREMENT = re.compile(r"^([a-z0-9][a-z0-9.-]*)(?:\[[a-z0-9,-]+\])?==(\S+)(?: ; (.+?))? \\$")
-READ_BY_THE_STANDARD_LIBRARY = {"tzdata"}
+USED_BY_STDLIB = {"tzdata"}
 
 
-def plain(name: str) -> str:
+def normalize_name(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
 def names(requirements: list[str]) -> set[str]:
-    return {plain(re.split(r"[^A-Za-z0-9._-]", line)[0]) for line in requirements}
+    return {normalize_name(re.split(r"[^A-Za-z0-9._-]", line)[0]) for line in requirements}
 
 
 def locked(lock: str) -> dict[str, set[str]]:
@@ -41,9 +41,9 @@ def imported() -> dict[str, str]:
     for path in modules(*PACKAGES):
         for node in ast.walk(parsed(path)):
             if isinstance(node, ast.Import):
-                importers |= {alias.name.split(".")[0]: shown(path) for alias in node.names}
+                importers |= {alias.name.split(".")[0]: relative_path(path) for alias in node.names}
             elif isinstance(node, ast.ImportFrom) and node.module:
-                importers[node.module.split(".")[0]] = shown(path)
+                importers[node.module.split(".")[0]] = relative_path(path)
     known = set(PACKAGES) | set(sys.stdlib_module_names)
     return {name: importer for name, importer in importers.items() if name not in known}
 
@@ -56,7 +56,7 @@ def test_every_import_of_the_product_is_declared() -> None:
     undeclared = {
         name: importer
         for name, importer in imported().items()
-        if declared.isdisjoint({plain(owner) for owner in owners.get(name, [name])})
+        if declared.isdisjoint({normalize_name(owner) for owner in owners.get(name, [name])})
     }
     assert undeclared == {}
 
@@ -67,8 +67,8 @@ def test_every_declared_dependency_is_imported() -> None:
         *map(names, project()["project"]["optional-dependencies"].values())
     )
     owners = importlib.metadata.packages_distributions()
-    used = {plain(owner) for name in imported() for owner in owners.get(name, [name])}
-    assert declared - used - READ_BY_THE_STANDARD_LIBRARY == set()
+    used = {normalize_name(owner) for name in imported() for owner in owners.get(name, [name])}
+    assert declared - used - USED_BY_STDLIB == set()
 
 
 def test_the_core_lock_covers_core_build_and_demo_dependencies() -> None:

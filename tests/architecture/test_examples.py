@@ -14,12 +14,12 @@ from rmctl.cli.demo.workspace import PORTS
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.validation import parse
-from tests.architecture.tree import ROOT, shown
+from tests.architecture.tree import ROOT, relative_path
 
 DIRECTORY = ROOT / "examples"
 EXAMPLES = sorted([*DIRECTORY.glob("*.yaml"), DIRECTORY / "bundle.json"])
 CLOUD = sorted(DIRECTORY.glob("11-cloud/*.yaml"))
-AWAITED = sorted(set(DIRECTORY.rglob("*.yaml")) - set(CLOUD))
+WITH_EXPECTATION = sorted(set(DIRECTORY.rglob("*.yaml")) - set(CLOUD))
 DATA = ROOT / "tests" / "data"
 EXPECTATION = re.compile(r"[A-Z]\w*(=(True|False|Unknown))?(/[A-Z]\w*)?")
 
@@ -33,14 +33,14 @@ def bundles() -> dict[str, BundleSpec]:
     return {document["metadata"]["name"]: parse(BundleSpec, document["spec"]) for document in manifests}
 
 
-@pytest.mark.parametrize("path", [*EXAMPLES, *CLOUD, DATA / "seed-fleet.yaml"], ids=shown)
+@pytest.mark.parametrize("path", [*EXAMPLES, *CLOUD, DATA / "seed-fleet.yaml"], ids=relative_path)
 def test_every_document_is_valid(path: Path) -> None:
     for document in documents(path):
         assert document["apiVersion"] == "rmctl/v1"
         parse(BY_NAME[document["kind"]].spec, document["spec"])
 
 
-@pytest.mark.parametrize("path", AWAITED, ids=shown)
+@pytest.mark.parametrize("path", WITH_EXPECTATION, ids=relative_path)
 def test_every_example_has_an_expect_annotation(path: Path) -> None:
     for document in documents(path):
         assert EXPECTATION.fullmatch(document["metadata"]["annotations"]["rmctl/expect"])

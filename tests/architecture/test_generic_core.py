@@ -10,7 +10,7 @@ import pytest
 
 from rmctl.resources.registry import BUILT_IN
 from rmctl.store.db.tables import metadata
-from tests.architecture.tree import modules, parsed, shown
+from tests.architecture.tree import modules, parsed, relative_path
 
 COLUMNS = {column.name for table in metadata.sorted_tables for column in table.c}
 """Some kinds, such as `node`, are also column names. They count only where they are used as a kind."""
@@ -59,8 +59,12 @@ def literals(nodes: Iterable[ast.AST | None]) -> Iterator[object]:
 
 
 def test_the_store_and_the_runtime_do_not_refer_to_built_in_kinds() -> None:
-    paths = (path for path in modules("store", "controllers/runtime") if not shown(path).startswith("store/capacity/"))
-    assert {shown(path): kinds for path in paths if (kinds := named_kinds(parsed(path)))} == {}
+    paths = (
+        path
+        for path in modules("store", "controllers/runtime")
+        if not relative_path(path).startswith("store/capacity/")
+    )
+    assert {relative_path(path): kinds for path in paths if (kinds := named_kinds(parsed(path)))} == {}
 
 
 @pytest.mark.parametrize(

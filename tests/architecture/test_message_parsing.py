@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.architecture.tree import PACKAGES, modules, shown
+from tests.architecture.tree import PACKAGES, modules, relative_path
 
 TEXTS = ("message", "terminal", "detail", "excluded_reason")
 STRING_METHODS = {
@@ -70,7 +70,7 @@ def parsing_functions(source: str) -> Iterator[str]:
 
 
 def test_no_other_function_parses_a_message() -> None:
-    sources = ((shown(path), path.read_text(encoding="utf-8")) for path in modules(*PACKAGES))
+    sources = ((relative_path(path), path.read_text(encoding="utf-8")) for path in modules(*PACKAGES))
     parsers = {f"{path}: {name}" for path, text in sources if SUSPECT.search(text) for name in parsing_functions(text)}
     assert parsers == EXCEPTIONS.keys()
 

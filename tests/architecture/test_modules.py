@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.architecture.tree import PACKAGES, modules, shown
+from tests.architecture.tree import PACKAGES, modules, relative_path
 
-EVERY = modules(*PACKAGES, "migrations", "tests", "benchmarks")
+ALL_MODULES = modules(*PACKAGES, "migrations", "tests", "benchmarks")
 
 
 def docstring(path: Path) -> str:
@@ -21,7 +21,7 @@ def docstring(path: Path) -> str:
     return ast.literal_eval(first.string).strip() if first.type == tokenize.STRING else ""
 
 
-@pytest.mark.parametrize("path", EVERY, ids=shown)
+@pytest.mark.parametrize("path", ALL_MODULES, ids=relative_path)
 def test_a_module_opens_with_one_sentence(path: Path) -> None:
     opening = (docstring(path)).split("\n\n")[0].replace("\n", " ")
     assert opening.endswith((".", "?"))

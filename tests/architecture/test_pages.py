@@ -17,7 +17,7 @@ from rmctl.cli.manifests.file_inlining import inline_files
 from rmctl.cli.server.settings import Cadence, Definitions, Placement, ServerSettings, Workflows
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.validation import parse
-from tests.architecture.tree import PACKAGES, ROOT, modules, parsed, shown
+from tests.architecture.tree import PACKAGES, ROOT, modules, parsed, relative_path
 
 PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/*.md")])
 ALL_PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "examples" / "README.md"])
@@ -40,7 +40,7 @@ def manifests() -> list[Any]:
     return params
 
 
-@pytest.mark.parametrize("page", ALL_PAGES, ids=shown)
+@pytest.mark.parametrize("page", ALL_PAGES, ids=relative_path)
 def test_links_point_to_existing_files(page: Path) -> None:
     targets = [target for target in LINK.findall(page.read_text(encoding="utf-8")) if "://" not in target]
     assert [target for target in targets if not (page.parent / target).exists()] == []

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.resources.names import BUILT_IN_KINDS
-from tests.architecture.tree import ROOT, modules, parsed, shown
+from tests.architecture.tree import ROOT, modules, parsed, relative_path
 
 RENDERERS = [
     *modules("cli/views"),
@@ -44,7 +44,7 @@ def names_kind(node: ast.expr | None) -> bool:
     return isinstance(node, ast.Constant) and node.value in KINDS
 
 
-@pytest.mark.parametrize("path", RENDERERS, ids=shown)
+@pytest.mark.parametrize("path", RENDERERS, ids=relative_path)
 def test_a_renderer_has_no_table_or_branch_by_kind(path: Path) -> None:
     assert list(kind_dependencies(parsed(path))) == []
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.architecture.tree import ROOT, files, shown
+from tests.architecture.tree import ROOT, files, relative_path
 
 
 def text(name: str) -> str:
@@ -46,5 +46,5 @@ def test_no_file_contains_a_registry_host_or_a_local_path() -> None:
     for path in files():
         content = path.read_bytes().decode("utf-8", errors="replace")
         if hosts.search(content) or any(local_path in content for local_path in local_paths):
-            offenders.add(shown(path))
+            offenders.add(relative_path(path))
     assert offenders == set()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from rmctl.api.http.presenters.registry import PRESENTERS
 from rmctl.cli.command_table import VERBS
-from tests.architecture.tree import PACKAGES, ROOT, files, modules, shown
+from tests.architecture.tree import PACKAGES, ROOT, files, modules, relative_path
 
 PUBLIC = ("rmctl/", "controllers/definitions/sdk/", "controllers/definitions/shipped/")
 """Called by user programs, or loaded by the server in the same way as user files."""
@@ -38,7 +38,7 @@ def test_every_definition_is_used_by_the_source() -> None:
     for path in modules(*PACKAGES):
         code = LONG_STRING.sub(interpolations, path.read_text(encoding="utf-8"))
         used.update(references(code))
-        if not shown(path).startswith(PUBLIC):
+        if not relative_path(path).startswith(PUBLIC):
             defined.update(definitions(path, code))
     assert {name for name, reference in defined.items() if reference not in used} == LOADED_BY_NAME
 
@@ -50,7 +50,7 @@ def interpolations(string: re.Match[str]) -> str:
 
 def definitions(path: Path, code: str) -> Iterator[tuple[str, str]]:
     """Yield each definition that must be used outside its module, with the reference that would count as a use."""
-    file = shown(path)
+    file = relative_path(path)
     module = "rmctl." + file.removesuffix(".py").replace("/", ".")
     words = Counter(re.findall(r"(?<![\w.])\w+", code))
     code = REGISTERED.sub("", code)

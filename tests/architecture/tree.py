@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("resources", "placement", "store", "controllers", "api", "agent", "cli", "rmctl")
 CORE = ("resources", "placement", "store", "controllers")
 GENERATED = "_pb2"
-NOT_OURS = {".git", ".venv", ".demo", ".docs", ".hypothesis", "__pycache__", "build", "dist"}
+IGNORED_DIRECTORIES = {".git", ".venv", ".demo", ".docs", ".hypothesis", "__pycache__", "build", "dist"}
 
 
 def files(folder: Path = ROOT) -> Iterator[Path]:
@@ -22,7 +22,7 @@ def files(folder: Path = ROOT) -> Iterator[Path]:
         if path.is_symlink():
             continue
         if path.is_dir():
-            if path.name not in NOT_OURS and not path.name.endswith(("_cache", ".egg-info")):
+            if path.name not in IGNORED_DIRECTORIES and not path.name.endswith(("_cache", ".egg-info")):
                 yield from files(path)
         elif path.name != ".git" and path.suffix != ".pyc":
             yield path
@@ -34,7 +34,7 @@ def modules(*folders: str) -> list[Path]:
     return [path for path in paths if GENERATED not in path.name]
 
 
-def shown(path: Path) -> str:
+def relative_path(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 

@@ -46,7 +46,7 @@ def parameters(value: Any) -> str:
     )
 
 
-def still_fits(recorded: str, current: str) -> bool:
+def is_compatible(recorded: str, current: str) -> bool:
     """Return whether every call that is valid for the recorded signature is still valid."""
     names = [param.rstrip("?") for param in recorded.split()]
     retained = [param.rstrip("?") for param in current.split() if param.rstrip("?") in names]
@@ -60,7 +60,7 @@ def test_recorded_signatures_are_still_compatible(module: str) -> None:
     changed = {
         name: current.get(name, "is missing")
         for name, recorded in RECORDED[module].items()
-        if name not in current or not still_fits(recorded, current[name])
+        if name not in current or not is_compatible(recorded, current[name])
     }
     assert changed == {}
 
@@ -81,4 +81,4 @@ def test_every_exported_name_is_recorded() -> None:
     ],
 )
 def test_an_incompatible_signature_is_detected(recorded: str, present: str, fits: bool) -> None:
-    assert still_fits(recorded, present) is fits
+    assert is_compatible(recorded, present) is fits

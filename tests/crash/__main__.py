@@ -24,7 +24,7 @@ import anyio
 import structlog
 
 from tests.crash import agent_side, shim_side
-from tests.crash.trial import BY_NAME, Found, Place
+from tests.crash.trial import BY_NAME, TrialResult, Workspace
 
 MEMORY = Path("/dev/shm")
 
@@ -32,10 +32,12 @@ MEMORY = Path("/dev/shm")
 def server(stride: int, offset: int | None, *, lines: bool, jobs: int, names: Sequence[str]) -> int:
     offset = time.time_ns() // 1000 % stride if offset is None else offset
     with tempfile.TemporaryDirectory(prefix="rmctl-crash-", dir=MEMORY if MEMORY.is_dir() else None) as folder:
-        workspace = Place(Path(folder))
+        workspace = Workspace(Path(folder))
         baselines = workspace.prepare(names)
         for name, result in baselines.items():
-            summary = f"{result.lines} lines executed ({result.places} distinct), {len(result.spans)} on-disk states"
+            summary = (
+                f"{result.lines} lines executed ({result.distinct_lines} distinct), {len(result.spans)} on-disk states"
+            )
             print(f"{name}: {summary}", *result.problems, flush=True)
         if any(result.problems for result in baselines.values()):
             return 1
@@ -43,9 +45,9 @@ def server(stride: int, offset: int | None, *, lines: bool, jobs: int, names: Se
         return _report(workspace, points, f"server, stride {stride} offset {offset}", jobs)
 
 
-def kill_points(whole: dict[str, Found], random: Random, *, lines: bool) -> Iterator[tuple[str, int]]:
+def kill_points(baselines: dict[str, TrialResult], random: Random, *, lines: bool) -> Iterator[tuple[str, int]]:
     """Yield (story, line) in order: one random line per span, or every line."""
-    for name, result in whole.items():
+    for name, result in baselines.items():
         if lines:
             yield from ((name, line) for line in range(1, result.lines + 1))
         else:
@@ -53,7 +55,7 @@ def kill_points(whole: dict[str, Found], random: Random, *, lines: bool) -> Iter
                 yield name, random.randrange(first, end)
 
 
-def _report(workspace: Place, points: list[tuple[str, int]], label: str, jobs: int) -> int:
+def _report(workspace: Workspace, points: list[tuple[str, int]], label: str, jobs: int) -> int:
     started = time.perf_counter()
     results: Counter[str] = Counter()
     for (name, line), result in workspace.trials(points, jobs):

@@ -50,7 +50,7 @@ class StartLines:
         return self._line
 
 
-def counted(counter: Path) -> int:
+def read_count(counter: Path) -> int:
     (count,) = struct.unpack("q", counter.read_bytes())
     return int(count)
 

@@ -11,20 +11,20 @@ from pathlib import Path
 
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.records.effect import Applied
-from tests.crash.agent_lines import counted, startup_code
+from tests.crash.agent_lines import read_count, startup_code
 from tests.support.agent_world import World, a_world
 
 COMMAND = ["sh", "-c", "echo $$ >> starts; exec sleep 1000"]
 
 
-async def lines_of_a_start(world: World) -> int:
+async def count_start_lines(world: World) -> int:
     """Return the number of lines that the agent executes for one StartJob."""
     counter = world.folder / "lines"
     agent = await world.agent(first=startup_code(counter, 0))
     job = world.job(command=COMMAND)
     await world.send(job)
     await world.state(job, "ready")
-    count = counted(counter)
+    count = read_count(counter)
     await _stop(world, job)
     await agent.kill()
     return count
@@ -33,7 +33,7 @@ async def lines_of_a_start(world: World) -> int:
 async def trials(folder: Path, stride: int, offset: int) -> AsyncIterator[tuple[int, str]]:
     """Yield (line, problem) for every `stride`th line. The problem is empty if the trial passed."""
     async with a_world(folder) as world:
-        count = await lines_of_a_start(world)
+        count = await count_start_lines(world)
         for line in range(1 + offset, count + 1, stride):
             yield line, await trial(world, line)
 
@@ -45,7 +45,7 @@ async def trial(world: World, line: int) -> str:
     if isinstance(response, Applied):  # a different thread interleaving never reached the line
         await first.kill()
     elif await first.ended() != -signal.SIGKILL:
-        return f"the agent exited unexpectedly: {first.said}"
+        return f"the agent exited unexpectedly: {first.log_text}"
     second = await world.agent()
     response = await world.send(job)
     running = await world.state(job, "ready")

@@ -14,12 +14,12 @@ from rmctl.store import effects, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from tests.crash.cloud import DurableCloud
-from tests.crash.life import NODES, Life
+from tests.crash.life import NODES, ServerRun
 from tests.crash.stories import BUNDLE, GONE
 from tests.support.ledger_totals import sum_claims
 
 
-def settled(life: Life) -> bool:
+def settled(life: ServerRun) -> bool:
     """Return whether no key is ready, claimed or failing, no effect is pending, and every job is ready."""
     assert life.store is not None
     with life.store.read() as tx:
@@ -39,7 +39,7 @@ def settled(life: Life) -> bool:
     return not (busy or open_effects or unobserved or waiting or idle or any(r.deleting for r in stored))
 
 
-def violations(life: Life, applied: Sequence[str], before: str) -> Iterator[str]:
+def violations(life: ServerRun, applied: Sequence[str], before: str) -> Iterator[str]:
     """Yield each violated invariant. `applied` lists the story's specs, and `before` is the spec that preceded them."""
     assert life.store is not None
     with life.store.read() as tx:
@@ -52,7 +52,7 @@ def violations(life: Life, applied: Sequence[str], before: str) -> Iterator[str]
         (health,) = tx.connection.exec_driver_sql("PRAGMA integrity_check").one()
     if health != "ok":
         yield f"CORRUPT {health}"
-    running = life.outside.living()
+    running = life.outside.running_instances()
     for uid, instances in running.items():
         if uid not in jobs:
             yield f"LEAK {instances} have no owner"
@@ -83,12 +83,12 @@ def _machines(cloud: DurableCloud, nodes: Sequence[Node]) -> Iterator[str]:
         yield "MISMATCH a launch was retried with a different request"
 
 
-def acknowledged(life: Life) -> list[str]:
+def acknowledged(life: ServerRun) -> list[str]:
     path = life.folder / "acknowledged"
     return path.read_text(encoding="utf-8").splitlines() if path.exists() else []
 
 
-def _specs(life: Life, tx: Tx, applied: Sequence[str], before: str) -> Iterator[str]:
+def _specs(life: ServerRun, tx: Tx, applied: Sequence[str], before: str) -> Iterator[str]:
     """The stored spec must be the last acknowledged one, or the one that was being applied."""
     known = acknowledged(life)
     allowed = {known[-1] if known else before, *applied[len(known) : len(known) + 1]}

@@ -19,26 +19,26 @@ from rmctl.store.auth import node_credentials
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 from tests.crash.cloud import DurableCloud
-from tests.crash.lines import Lines
+from tests.crash.lines import LineCounter
 from tests.crash.node import Agent
-from tests.crash.outside import Outside
+from tests.crash.outside import ExternalState
 from tests.simulation.environment import Simulated
 from tests.simulation.scheduler import Scheduler, SimTask
-from tests.simulation.server import Promised
+from tests.simulation.server import SimFuture
 from tests.support.agent_facts import UnbatchedFacts
 from tests.support.builders import a_pool
 
 NODES = ("n1", "n2")
 BOOT_SECONDS = 1.0
-STEPS = 20_000
-DROPPED: list[Life] = []
+MAX_STEPS = 20_000
+DROPPED: list[ServerRun] = []
 """Never freed, because garbage collecting a greenlet resumes it."""
 
 
-class Traced(Simulated):
+class TracedEnvironment(Simulated):
     """An environment that counts the lines executed by all tasks."""
 
-    def __init__(self, scheduler: Scheduler, lines: Lines) -> None:
+    def __init__(self, scheduler: Scheduler, lines: LineCounter) -> None:
         super().__init__(scheduler, "server")
         self._lines = lines
 
@@ -46,23 +46,23 @@ class Traced(Simulated):
         return super().spawn(name, self._lines.watch(target))
 
 
-class Life:
+class ServerRun:
     """A server with its nodes. `run` starts it, runs a story as a task, and returns once everything has settled."""
 
-    def __init__(self, folder: Path, lines: Lines, *, seed: int, start: float, has_cloud: bool = False) -> None:
+    def __init__(self, folder: Path, lines: LineCounter, *, seed: int, start: float, has_cloud: bool = False) -> None:
         """If `has_cloud` is set, the server has a cloud provider."""
         self.scheduler = Scheduler(seed)
         self.scheduler.offset = start
-        self.environment = Traced(self.scheduler, lines)
+        self.environment = TracedEnvironment(self.scheduler, lines)
         self.folder = folder
         self._life = seed
-        self.outside = Outside(folder / "outside.db")
+        self.outside = ExternalState(folder / "outside.db")
         self.cloud = DurableCloud(folder / "cloud.db", self.scheduler) if has_cloud else None
         self.finished = False
-        self.ticked: Callable[[float], None] = lambda _now: None
+        self.on_tick: Callable[[float], None] = lambda _now: None
         self.store: Store | None = None
 
-    def run(self, story: Callable[[Life], None], settled: Callable[[Life], bool]) -> None:
+    def run(self, story: Callable[[ServerRun], None], settled: Callable[[ServerRun], bool]) -> None:
         """Raises Stuck if the server does not settle."""
 
         def live() -> None:
@@ -75,13 +75,13 @@ class Life:
 
         def done() -> bool:
             nonlocal checked
-            self.ticked(self.scheduler.now)
+            self.on_tick(self.scheduler.now)
             if not self.finished or self.scheduler.steps - checked < 50:
                 return False
             checked = self.scheduler.steps
             return settled(self)
 
-        self.scheduler.run(done, limit=STEPS)
+        self.scheduler.run(done, limit=MAX_STEPS)
 
     def write(self, fn: Callable[[Tx], object]) -> None:
         assert self.store is not None
@@ -115,7 +115,7 @@ class Life:
 
     def _boot(self) -> None:
         self.store = Store.open(self.folder / "data", self.environment, WATCHES, synchronous="OFF")
-        connections = Connections(lambda: Promised(self.environment.signal()))
+        connections = Connections(lambda: SimFuture(self.environment.signal()))
         facts = UnbatchedFacts(self.store, machine_token=join_token)
         drivers: list[EffectDriver] = [AgentDriver(connections)]
         if self.cloud is not None:

@@ -13,11 +13,11 @@ from typing import Any
 ROOT = Path(__file__).resolve().parents[2]
 CORE = tuple(str(ROOT / "rmctl" / part) for part in ("store/", "controllers/", "migrations/", "api/agents/reports.py"))
 
-HOST = "file_system"
+HOST_DEPENDENT_FUNCTION = "file_system"
 """Not counted: this function reads the host's mounts, which change while other tests are running containers."""
 
 
-class Lines:
+class LineCounter:
     """Counts the lines executed by functions wrapped with `watch`.
 
     The process is killed just before line `kill_at` (1-based). `spans` lists the lines that follow a file write. A kill
@@ -28,7 +28,7 @@ class Lines:
     def __init__(self, kill_at: int | None = None) -> None:
         self.kill_at = kill_at
         self.count = 0
-        self.places: set[tuple[str, int]] = set()
+        self.distinct_lines: set[tuple[str, int]] = set()
         self.spans: list[int] = []
         self._core: dict[CodeType, bool] = {}
         self._writes = ""
@@ -54,7 +54,7 @@ class Lines:
         code = frame.f_code
         core = self._core.get(code)
         if core is None:
-            core = self._core[code] = code.co_filename.startswith(CORE) and code.co_name != HOST
+            core = self._core[code] = code.co_filename.startswith(CORE) and code.co_name != HOST_DEPENDENT_FUNCTION
         return self._line if core else None
 
     def _line(self, frame: FrameType, event: str, _argument: Any) -> Any:
@@ -69,7 +69,7 @@ class Lines:
         return self._line
 
     def _record_line(self, frame: FrameType) -> None:
-        self.places.add((frame.f_code.co_filename, frame.f_lineno))
+        self.distinct_lines.add((frame.f_code.co_filename, frame.f_lineno))
         writes = os.pread(self._io_stats_fd, 512, 0).decode().split("syscw:")[1].split()[0]
         if writes != self._writes:
             self._writes = writes

@@ -1,6 +1,6 @@
 """A fake node agent that runs as a task in the server process.
 
-Its state is in `Outside`, which survives a kill.
+Its state is in `ExternalState`, which survives a kill.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from rmctl.controllers.providers.agents import Connections
 from rmctl.resources.records.agent_report import Driver, Inventory
 from rmctl.store import effects
 from rmctl.store.store import Store
-from tests.crash.outside import Outside
+from tests.crash.outside import ExternalState
 from tests.simulation.scheduler import Scheduler
 from tests.support.agent_facts import UnbatchedFacts, hurry
 
 HEARTBEAT_SECONDS = 5.0
 LATENCY_SECONDS = 0.05
-LEAST_SECONDS = 0.001
+MIN_WAIT_SECONDS = 0.001
 """A shorter wait could be lost to rounding, and the clock would never advance."""
 
 
@@ -31,7 +31,7 @@ class Agent:
         name: str,
         store: Store,
         connections: Connections,
-        outside: Outside,
+        outside: ExternalState,
         clock: Scheduler,
         *,
         capacity_milli: int = 4000,
@@ -72,7 +72,7 @@ class Agent:
                 facts.heartbeats((self.name,))
             else:
                 remaining = min(HEARTBEAT_SECONDS - since, HEARTBEAT_SECONDS if due is None else due)
-                self._changed.wait(max(remaining, LEAST_SECONDS))
+                self._changed.wait(max(remaining, MIN_WAIT_SECONDS))
 
     def _send_hello(self, facts: UnbatchedFacts, token: str) -> None:
         seq = self._outside.last_seq()
@@ -106,7 +106,7 @@ class Agent:
         if record is None or record.fingerprint != command.fingerprint:
             self._outside.unrecorded(command.effect)
         self._clock.sleep(LATENCY_SECONDS)
-        response = self._outside.carry_out(self.name, command, self._clock.now)
+        response = self._outside.execute(self.name, command, self._clock.now)
         self._clock.sleep(LATENCY_SECONDS)
         if not self._connections.resolve(self.name, command.effect, response):
             hurry(facts, self.name)

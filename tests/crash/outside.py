@@ -21,7 +21,7 @@ CREATE TABLE IF NOT EXISTS unrecorded (effect TEXT);
 """
 
 
-class Outside:
+class ExternalState:
     """Every change is durable when the call returns."""
 
     def __init__(self, path: Path) -> None:
@@ -33,7 +33,7 @@ class Outside:
     def close(self) -> None:
         self._file.close()
 
-    def carry_out(self, node: str, command: Command, now: float) -> ApplyResult:
+    def execute(self, node: str, command: Command, now: float) -> ApplyResult:
         """Execute a command at most once per effect, and reject a different command with the same effect ID."""
         known = self._fetch_one("SELECT fingerprint, ref FROM journal WHERE effect = ?", command.effect)
         if known is not None:
@@ -69,7 +69,7 @@ class Outside:
         rows = self._file.execute("SELECT told FROM processes WHERE node = ? ORDER BY id", (node,))
         return tuple(_read(text) for (text,) in rows.fetchall())
 
-    def living(self) -> dict[str, list[str]]:
+    def running_instances(self) -> dict[str, list[str]]:
         """Return the IDs of running instances, keyed by job UID."""
         running: dict[str, list[str]] = {}
         for (text,) in self._file.execute("SELECT told FROM processes ORDER BY id").fetchall():

@@ -20,12 +20,12 @@ COMMAND = ["sh", "-c", "echo $$ >> starts; exec sleep 1000"]
 async def trials(folder: Path, stride: int, offset: int) -> AsyncIterator[tuple[int, str]]:
     """Yield (line, problem) for every `stride`th line. The problem is empty if the trial passed."""
     async with a_world(folder) as world:
-        count = await lines_of_a_start(world)
+        count = await count_start_lines(world)
         for line in range(1 + offset, count + 1, stride):
             yield line, await trial(world, line)
 
 
-async def lines_of_a_start(world: World) -> int:
+async def count_start_lines(world: World) -> int:
     """Return the number of lines that a shim executes for one job start."""
     counter = _counter(world)
     agent = await world.agent(first=startup_code(str(counter), 0))

@@ -15,7 +15,7 @@ from rmctl.resources.names import Ref
 from rmctl.store import effects, nodes, resources
 from rmctl.store.db.transaction import Tx
 from tests.crash.cloud import FULL, OPEN, REGION, a_tier
-from tests.crash.life import Life
+from tests.crash.life import ServerRun
 from tests.support.builders import a_bundle, a_job_entry
 
 BUNDLE = Ref("bundle", "ch-1", "default")
@@ -29,7 +29,7 @@ class Story:
     """`after` names the preceding story. `applied` lists the specs that this story applies, in order."""
 
     name: str
-    tell: Callable[[Life], None]
+    run: Callable[[ServerRun], None]
     after: str | None = None
     applied: tuple[str, ...] = ()
     has_cloud: bool = False
@@ -40,7 +40,7 @@ def _document(version: int, **more: Any) -> Document:
     return a_bundle(a_job_entry("web", env={"VERSION": str(version)}), pool="default", **more)
 
 
-def _template(life: Life) -> None:
+def _template(life: ServerRun) -> None:
     """Create a template that has the job's name and supplies its defaults."""
 
     def write(tx: Tx) -> None:
@@ -50,7 +50,7 @@ def _template(life: Life) -> None:
     life.write(write)
 
 
-def _apply(life: Life, document: Document | None) -> None:
+def _apply(life: ServerRun, document: Document | None) -> None:
     """Make the same write as the API, then record the acknowledgement to the client."""
 
     def write(tx: Tx) -> None:
@@ -75,13 +75,13 @@ def _start_pending(tx: Tx) -> bool:
     return any(record.kind == "StartJob" and not record.final for record in effects.list_all(tx))
 
 
-def _delete_while_pending(life: Life) -> None:
+def _delete_while_pending(life: ServerRun) -> None:
     _apply(life, _document(1))
     life.until(_start_pending)
     _apply(life, None)
 
 
-def _fail(life: Life) -> None:
+def _fail(life: ServerRun) -> None:
     """Make the job's process fail, and wait for it to restart."""
     with _read(life) as tx:
         (running,) = [i for i in nodes.list_instances(tx) if i.alive]
@@ -89,7 +89,7 @@ def _fail(life: Life) -> None:
     life.until(lambda tx: any(i.alive and i.id != running.id for i in nodes.list_instances(tx)))
 
 
-def _read(life: Life):  # type: ignore[no-untyped-def]
+def _read(life: ServerRun):  # type: ignore[no-untyped-def]
     assert life.store is not None
     return life.store.read()
 
@@ -100,13 +100,13 @@ def _add_tier(tx: Tx, zones: Sequence[str]) -> None:
     resources.replace(tx, pool, document={**pool.document, "tiers": [*fixed, a_tier(*zones)]})
 
 
-def _scale_out(life: Life, zones: Sequence[str]) -> None:
+def _scale_out(life: ServerRun, zones: Sequence[str]) -> None:
     """Apply a job that requires launching a cloud instance."""
     life.write(partial(_add_tier, zones=zones))
     _apply(life, LARGE)
 
 
-def _refill(life: Life, zones: Sequence[str]) -> None:
+def _refill(life: ServerRun, zones: Sequence[str]) -> None:
     """Create a spare pool with one spare, and apply a job that consumes it."""
 
     def write(tx: Tx) -> None:
@@ -119,7 +119,7 @@ def _refill(life: Life, zones: Sequence[str]) -> None:
     _apply(life, LARGE)
 
 
-def _shrink_spare_pool(life: Life) -> None:
+def _shrink_spare_pool(life: ServerRun) -> None:
 
     def write(tx: Tx) -> None:
         spares = resources.get(tx, SPARES)
@@ -128,18 +128,18 @@ def _shrink_spare_pool(life: Life) -> None:
     life.write(write)
 
 
-def _delete_spare_pool(life: Life) -> None:
+def _delete_spare_pool(life: ServerRun) -> None:
     life.write(lambda tx: resources.request_deletion(tx, resources.get(tx, SPARES)))
 
 
 LARGE = a_bundle(a_job_entry("web", requirements={"requiredCapacity": 6}), pool="default")
-TWICE = _document(3, resiliencePolicy={"sameNode": "forbid"})
-FIRST, SECOND, THIRD = _spec_text(_document(1)), _spec_text(_document(2)), _spec_text(TWICE)
+WITH_BACKUP = _document(3, resiliencePolicy={"sameNode": "forbid"})
+FIRST, SECOND, THIRD = _spec_text(_document(1)), _spec_text(_document(2)), _spec_text(WITH_BACKUP)
 STORIES = (
     Story("start", _template),
     Story("create", partial(_apply, document=_document(1)), after="start", applied=(FIRST,)),
     Story("replace", partial(_apply, document=_document(2)), after="create", applied=(SECOND,)),
-    Story("second-copy", partial(_apply, document=TWICE), after="create", applied=(THIRD,)),
+    Story("second-copy", partial(_apply, document=WITH_BACKUP), after="create", applied=(THIRD,)),
     Story("fail", _fail, after="create"),
     Story("delete", partial(_apply, document=None), after="create", applied=(GONE,)),
     Story("delete-pending", _delete_while_pending, after="start", applied=(FIRST, GONE)),

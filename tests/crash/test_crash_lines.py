@@ -8,7 +8,7 @@ import pytest
 
 from tests.crash.agent_side import trials
 from tests.crash.running import run_crash_tests
-from tests.crash.shim_side import lines_of_a_start, trial
+from tests.crash.shim_side import count_start_lines, trial
 from tests.support.agent_world import a_world
 
 pytestmark = pytest.mark.slow
@@ -31,7 +31,7 @@ async def test_an_agent_killed_during_a_start_starts_the_job_exactly_once(tmp_pa
 async def test_a_job_starts_once_or_exits_if_its_shim_is_killed_during_the_start(tmp_path: Path) -> None:
     """Always includes the last lines, between the start of the job and the report to the agent."""
     async with a_world(tmp_path) as world:
-        count = await lines_of_a_start(world)
+        count = await count_start_lines(world)
         lines = [count // 2, *range(count - 24, count + 1, 8)]
         failures = {line: problem for line in lines if (problem := await trial(world, line))}
     assert failures == {}

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from tests.crash.invariants import settled, violations
-from tests.crash.life import Life
-from tests.crash.lines import Lines
+from tests.crash.life import ServerRun
+from tests.crash.lines import LineCounter
 from tests.crash.stories import GONE, STORIES, Story
 from tests.simulation.scheduler import Stuck
 
@@ -29,7 +29,7 @@ BY_NAME = {story.name: story for story in STORIES}
 
 
 @dataclass(frozen=True)
-class Found:
+class TrialResult:
     """The result of a run: the number of `lines` executed, and the violated invariants in `problems`.
 
     `spans` lists the lines at which a file changed. Between those lines, all files are byte-for-byte identical.
@@ -37,11 +37,11 @@ class Found:
 
     lines: int
     problems: tuple[str, ...]
-    places: int = 0
+    distinct_lines: int = 0
     spans: tuple[int, ...] = ()
 
 
-class Place:
+class Workspace:
     """A worker's directories: one with the initial state of each story, and one for trials."""
 
     def __init__(self, folder: Path, trial: str = "trial") -> None:
@@ -49,7 +49,7 @@ class Place:
         self._trial = folder / trial
         self._clock = mmap(-1, 8)
 
-    def prepare(self, names: Sequence[str]) -> dict[str, Found]:
+    def prepare(self, names: Sequence[str]) -> dict[str, TrialResult]:
         """Run the stories and their predecessors once, save their final states, and then count their lines.
 
         They run in this process, so that forked trials inherit all caches and execute the same lines.
@@ -58,17 +58,21 @@ class Place:
             if story.name not in _with_predecessors(names):
                 continue
             directory = self._reset(story)
-            life = Life(
-                directory, Lines(), seed=2 * STORIES.index(story), start=self._get_clock(), has_cloud=story.has_cloud
+            life = ServerRun(
+                directory,
+                LineCounter(),
+                seed=2 * STORIES.index(story),
+                start=self._get_clock(),
+                has_cloud=story.has_cloud,
             )
-            life.run(story.tell, settled)
+            life.run(story.run, settled)
             life.drop()
             (directory / "acknowledged").unlink(missing_ok=True)
             (directory / "clock").write_text(str(life.scheduler.now))
             shutil.copytree(directory, self.folder / story.name)
         return {name: self._measure(BY_NAME[name]) for name in names}
 
-    def trials(self, points: Sequence[tuple[str, int]], jobs: int) -> Iterator[tuple[tuple[str, int], Found]]:
+    def trials(self, points: Sequence[tuple[str, int]], jobs: int) -> Iterator[tuple[tuple[str, int], TrialResult]]:
         """Run trials in `jobs` processes, and yield their results."""
         workers = []
         for number in range(jobs):
@@ -83,11 +87,11 @@ class Place:
             with lines:
                 for line in lines:
                     name, at, problems = json.loads(line)
-                    yield (name, at), Found(at, tuple(problems))
+                    yield (name, at), TrialResult(at, tuple(problems))
             os.waitpid(child, 0)
 
     def _run_trials(self, points: Sequence[tuple[str, int]], number: int, write_fd: int) -> None:
-        workspace = Place(self.folder, f"trial-{number}")
+        workspace = Workspace(self.folder, f"trial-{number}")
         with os.fdopen(write_fd, "w") as result:
             for name, at in points:
                 outcome = workspace.trial(BY_NAME[name], at)
@@ -95,33 +99,38 @@ class Place:
                 result.flush()
         os._exit(0)
 
-    def trial(self, story: Story, kill_at: int) -> Found:
+    def trial(self, story: Story, kill_at: int) -> TrialResult:
         """Kill a server at a line, restart it, and check the invariants."""
         directory = self._reset(story)
-        lines = Lines(kill_at)
+        lines = LineCounter(kill_at)
         status = self._forked(lambda: self._run(story, directory, lines), directory / "first")
         killed = os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGKILL
         if not killed:
-            return Found(kill_at, (f"NOT_KILLED {_result(directory / 'first')}",))
+            return TrialResult(kill_at, (f"NOT_KILLED {_result(directory / 'first')}",))
         status = self._forked(lambda: self._restart(story, directory), directory / "second")
         result = _result(directory / "second")
-        return Found(kill_at, tuple(result if isinstance(result, list) else [f"DIED {status} {result}"]))
+        return TrialResult(kill_at, tuple(result if isinstance(result, list) else [f"DIED {status} {result}"]))
 
-    def _measure(self, story: Story) -> Found:
+    def _measure(self, story: Story) -> TrialResult:
         directory = self._reset(story)
-        lines = Lines()
+        lines = LineCounter()
 
         def measure() -> Any:
             lines.count_writes()
             problems = self._run(story, directory, lines)
-            return {"lines": lines.count, "places": len(lines.places), "spans": lines.spans, "problems": problems}
+            return {
+                "lines": lines.count,
+                "places": len(lines.distinct_lines),
+                "spans": lines.spans,
+                "problems": problems,
+            }
 
         status = self._forked(measure, directory / "first")
         result = _result(directory / "first")
         if not isinstance(result, dict):
             raise RuntimeError(f"{story.name} did not finish, status {status}: {result}")
         spans = self._split_spans(story, [*result["spans"], result["lines"] + 1])
-        return Found(result["lines"], tuple(result["problems"]), result["places"], tuple(spans))
+        return TrialResult(result["lines"], tuple(result["problems"]), result["places"], tuple(spans))
 
     def _split_spans(self, story: Story, bounds: Sequence[int]) -> list[int]:
         """Split spans where a directory was created or a file was truncated, since neither counts as a write.
@@ -138,7 +147,7 @@ class Place:
     def _files_at(self, story: Story, at: Collection[int]) -> dict[int, str]:
         """Return a digest of the files that a kill would leave at each of these lines."""
         directory = self._reset(story)
-        lines = Lines()
+        lines = LineCounter()
         digests: dict[int, str] = {}
 
         def collect() -> Any:
@@ -163,15 +172,17 @@ class Place:
             self._set_clock(float((directory / "clock").read_text()))
         return directory
 
-    def _run(self, story: Story, directory: Path, lines: Lines) -> list[str]:
-        life = Life(directory, lines, seed=2 * STORIES.index(story), start=self._get_clock(), has_cloud=story.has_cloud)
-        life.ticked = self._set_clock
-        life.run(story.tell, settled)
+    def _run(self, story: Story, directory: Path, lines: LineCounter) -> list[str]:
+        life = ServerRun(
+            directory, lines, seed=2 * STORIES.index(story), start=self._get_clock(), has_cloud=story.has_cloud
+        )
+        life.on_tick = self._set_clock
+        life.run(story.run, settled)
         return self._problems(life, story)
 
     def _restart(self, story: Story, directory: Path) -> list[str]:
         start, seed = self._get_clock() + PAUSE_SECONDS, 2 * STORIES.index(story) + 1
-        life = Life(directory, Lines(), seed=seed, start=start, has_cloud=story.has_cloud)
+        life = ServerRun(directory, LineCounter(), seed=seed, start=start, has_cloud=story.has_cloud)
         stuck = []
         try:
             life.run(lambda _life: None, settled)
@@ -179,7 +190,7 @@ class Place:
             stuck = [f"NO_CONVERGENCE within {error}"]
         return stuck + self._problems(life, story)
 
-    def _problems(self, life: Life, story: Story) -> list[str]:
+    def _problems(self, life: ServerRun, story: Story) -> list[str]:
         before = GONE if story.after in (None, "start") else BY_NAME[story.after].applied[-1]
         return list(violations(life, story.applied, before))
 

@@ -20,7 +20,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Applied, Rejected
 from rmctl.resources.version import VERSION
 from rmctl.store import nodes, resources
-from tests.support.agent_world import World, a_world, alive, attempt, gone, once_there
+from tests.support.agent_world import World, a_world, alive, attempt, file_probe, gone
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.anyio
@@ -68,21 +68,21 @@ async def test_the_hello_that_redeems_the_token_creates_the_node(world: World):
 async def test_an_agent_that_never_joined_asks_for_a_token(world: World):
     agent = await world.agent("node-a", token="", wait=False)
     assert await agent.ended() == 3
-    assert "RM_JOIN_TOKEN=$(rmctl node token node-a)" in agent.said
+    assert "RM_JOIN_TOKEN=$(rmctl node token node-a)" in agent.log_text
 
 
 async def test_the_ready_line_shows_the_node_inventory(world: World):
     agent = await world.agent("node-c", capabilities=["nvenc"], zone="zone-c", address="127.0.0.13")
-    await world.until(lambda _tx: "ready" in agent.said)
-    assert agent.said.splitlines()[0] == "rmctl agent ready   node-c  4 vcpu  zone-c  127.0.0.13  nvenc"
+    await world.until(lambda _tx: "ready" in agent.log_text)
+    assert agent.log_text.splitlines()[0] == "rmctl agent ready   node-c  4 vcpu  zone-c  127.0.0.13  nvenc"
 
 
 @pytest.mark.req("B94")
 async def test_an_agent_with_an_invalid_token_is_rejected_and_exits(world: World):
     agent = await world.agent("node-a", token="not-a-token-that-was-ever-issued", wait=False)
     assert await agent.ended() == 3
-    assert agent.said.splitlines()[-1].startswith("rmctl: error: UNAUTHENTICATED: ")
-    assert "not-a-token" not in agent.said
+    assert agent.log_text.splitlines()[-1].startswith("rmctl: error: UNAUTHENTICATED: ")
+    assert "not-a-token" not in agent.log_text
 
 
 async def test_an_agent_that_was_killed_adopts_its_jobs(world: World):
@@ -93,7 +93,7 @@ async def test_an_agent_that_was_killed_adopts_its_jobs(world: World):
     before = await world.state(job, "ready")
     await agent.kill()
     restarted = await world.agent()
-    await world.until(lambda _tx: "adopted" in restarted.said)
+    await world.until(lambda _tx: "adopted" in restarted.log_text)
     adopted = await world.state(job, "ready")
     assert (adopted.pid, alive(adopted.pid)) == (before.pid, True)
     (world.work(job) / "go").touch()
@@ -106,7 +106,7 @@ async def test_an_agent_that_lost_its_data_stops_old_instances_before_reporting_
     agent = await world.agent()
     await world.agent("node-b")
     script = "(setsid env -i sleep 1000 & echo $! > new; mv new stray); sleep 1000"
-    job = world.job(command=["sh", "-c", script], readiness=once_there("stray"))
+    job = world.job(command=["sh", "-c", script], readiness=file_probe("stray"))
     other = world.job("node-b", command=["sleep", "1000"])
     await world.send(job)
     await world.send(other, "node-b")
@@ -164,7 +164,7 @@ async def test_a_stop_terminates_the_job_and_all_its_descendants(world: World):
     """This includes a grandchild in its own session with an empty environment."""
     await world.agent()
     script = "(setsid env -i sleep 1000 & echo $! > new; mv new stray); sleep 1000"
-    job = world.job(command=["sh", "-c", script], readiness=once_there("stray"))
+    job = world.job(command=["sh", "-c", script], readiness=file_probe("stray"))
     await world.send(job)
     await world.state(job, "ready")
     stray = int((world.work(job) / "stray").read_text())
@@ -185,7 +185,7 @@ async def test_a_program_that_daemonizes_is_stopped_with_a_reason(world: World):
 async def test_a_job_that_ignores_sigterm_is_killed_after_the_grace_period(world: World):
     await world.agent()
     script = "trap '' TERM; touch deaf; while :; do sleep 0.1; done"
-    job = world.job(command=["sh", "-c", script], stopGraceSeconds=0.5, readiness=once_there("deaf"))
+    job = world.job(command=["sh", "-c", script], stopGraceSeconds=0.5, readiness=file_probe("deaf"))
     await world.send(job)
     await world.state(job, "ready")
     await world.stop(job)
@@ -203,7 +203,7 @@ async def test_children_are_terminated_when_the_main_process_exits(world: World)
 async def test_a_job_whose_shim_dies_is_killed_and_reported(world: World):
     await world.agent()
     script = "sleep 1000 & echo $! > new; mv new child; wait"
-    job = world.job(command=["sh", "-c", script], readiness=once_there("child"))
+    job = world.job(command=["sh", "-c", script], readiness=file_probe("child"))
     await world.send(job)
     running = await world.state(job, "ready")
     os.kill(world.shim(job), signal.SIGKILL)
@@ -215,7 +215,7 @@ async def test_a_job_whose_shim_dies_is_killed_and_reported(world: World):
 async def test_a_duplicate_command_is_executed_once(world: World):
     """This holds across an agent restart. A duplicate with different content is rejected."""
     agent = await world.agent()
-    job = world.job(command=["sh", "-c", "echo start >> starts; sleep 1000"], readiness=once_there("starts"))
+    job = world.job(command=["sh", "-c", "echo start >> starts; sleep 1000"], readiness=file_probe("starts"))
     first = await world.send(job)
     await world.state(job, "ready")
     assert await world.send(job) == first
@@ -367,7 +367,7 @@ async def test_a_restarted_server_receives_the_reports_that_it_missed(world: Wor
     job = world.job(command=["sh", "-c", "while [ ! -e go ]; do sleep 0.05; done; echo over; exit 6"])
     await world.send(job)
     running = await world.state(job, "ready")
-    await world.shut()
+    await world.stop_serving()
     (world.work(job) / "go").touch()
     await gone(running.pid)
     await world.open()
@@ -381,7 +381,7 @@ async def test_a_second_agent_cannot_use_the_same_data_directory(world: World):
     second = await world.agent(wait=False)
     assert await second.ended() == 5
     owner = f"another agent (pid {first.process.pid}) owns {first.data}"
-    assert second.said.splitlines()[-1] == f"rmctl: error: {owner}: stop it, or use another folder"
+    assert second.log_text.splitlines()[-1] == f"rmctl: error: {owner}: stop it, or use another folder"
 
 
 async def test_a_replaced_instance_is_stopped_when_its_node_reconnects(world: World):

@@ -10,7 +10,7 @@ import pytest
 
 from rmctl.resources.records.effect import Applied, Unknown
 from rmctl.store import nodes
-from tests.support.agent_world import World, a_world, alive, gone, once_there
+from tests.support.agent_world import World, a_world, alive, file_probe, gone
 
 pytestmark = pytest.mark.anyio
 
@@ -26,7 +26,7 @@ from rmctl.agent.jobs import launch
 spawn = launch._spawn
 launch._spawn = lambda *given: (spawn(*given), os.kill(os.getpid(), 9))
 """
-AFTER_THE_ORDER = """
+AFTER_THE_START_REQUEST = """
 import os
 from rmctl.agent.jobs import launch
 launch._read_answer = lambda *_: os.kill(os.getpid(), 9)
@@ -44,13 +44,13 @@ journal.Journal.add_report = lambda *_: os.kill(os.getpid(), 9)
 
 
 @pytest.mark.parametrize(
-    "crash", [BEFORE_THE_SHIM, AFTER_THE_SHIM, AFTER_THE_ORDER, BEFORE_THE_RESULT, BEFORE_THE_REPORT]
+    "crash", [BEFORE_THE_SHIM, AFTER_THE_SHIM, AFTER_THE_START_REQUEST, BEFORE_THE_RESULT, BEFORE_THE_REPORT]
 )
 async def test_an_agent_killed_in_the_middle_of_a_start_starts_the_job_once(tmp_path: Path, crash: str):
     """The outcome is unknown. On retry, the next agent adopts or starts the job, leaving exactly one process."""
     async with a_world(tmp_path) as world:
         first = await world.agent(first=crash)
-        job = world.job(command=COUNTED, readiness=once_there("starts"))
+        job = world.job(command=COUNTED, readiness=file_probe("starts"))
         assert isinstance(await world.send(job), Unknown)
         assert await first.ended() == -signal.SIGKILL
         await world.agent()
@@ -90,7 +90,7 @@ async def test_a_fenced_job_stops_when_the_server_is_unreachable(brief: World):
     job = brief.job(command=["sleep", "1000"], onDisconnect="stop")
     await brief.send(job)
     running = await brief.state(job, "running", "ready")
-    await brief.shut()
+    await brief.stop_serving()
     await gone(running.pid)
     await brief.open()
     assert (await brief.state(job, "exited")).reason == "cut off from the server"
@@ -117,7 +117,7 @@ launch._read_answer = lambda *given: (os.kill(os.getpid(), 15), heard(*given))[1
 """
     async with a_world(tmp_path) as world:
         first = await world.agent(first=startup_code)
-        job = world.job(command=COUNTED, readiness=once_there("starts"))
+        job = world.job(command=COUNTED, readiness=file_probe("starts"))
         await world.send(job)
         assert await first.ended() == 0
         await world.agent()

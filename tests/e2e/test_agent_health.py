@@ -31,7 +31,7 @@ TCP_IN_FILE = """
 import os, socket
 socket.create_connection((os.environ["RM_NODE_ADDRESS"], int(open("port").read()))).close()
 """
-SOON = {"periodSeconds": 0.1, "graceSeconds": 60, "failures": 2}
+FAST_PROBE = {"periodSeconds": 0.1, "graceSeconds": 60, "failures": 2}
 
 
 @pytest.fixture
@@ -43,7 +43,7 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
 async def test_a_successful_exec_probe_makes_a_job_ready(world: World):
     """The probe runs in the job's working directory, with the job's environment."""
     await world.agent()
-    probe = {"exec": ["sh", "-c", 'test -e "$SIGN" && [ "$RM_ATTEMPT" = 1 ]'], **SOON}
+    probe = {"exec": ["sh", "-c", 'test -e "$SIGN" && [ "$RM_ATTEMPT" = 1 ]'], **FAST_PROBE}
     job = world.job(command=["sleep", "1000"], env={"SIGN": "up"}, readiness=probe)
     await world.send(job)
     assert (await world.state(job, "running")).ready_at is None
@@ -57,7 +57,7 @@ async def test_readiness_follows_probe_failures_and_recovery(world: World):
     await world.agent(address="127.0.0.21")
     job = world.job(
         command=[sys.executable, "-c", SERVE, "0"],
-        readiness={"exec": [sys.executable, "-c", TCP_IN_FILE], **SOON},
+        readiness={"exec": [sys.executable, "-c", TCP_IN_FILE], **FAST_PROBE},
     )
     await world.send(job)
     running = await world.state(job, "ready")
@@ -80,7 +80,7 @@ async def test_a_tcp_or_http_probe_makes_a_job_ready(world: World, probe: dict[s
     job = world.job(
         command=[sys.executable, "-c", SERVE, str(port)],
         requirements={"requiredHostPorts": [f"{port}/tcp"]},
-        readiness={**check, **SOON},
+        readiness={**check, **FAST_PROBE},
     )
     await world.send(job)
     await world.state(job, "running", "ready")
@@ -105,7 +105,7 @@ async def test_a_job_that_never_becomes_ready_is_stopped_with_a_reason_after_the
 
 async def test_a_job_that_fails_its_liveness_probe_is_stopped(world: World):
     await world.agent()
-    probe = {"exec": ["test", "!", "-e", "stuck"], **SOON, "graceSeconds": 0.1}
+    probe = {"exec": ["test", "!", "-e", "stuck"], **FAST_PROBE, "graceSeconds": 0.1}
     job = world.job(command=["sleep", "1000"], liveness=probe)
     await world.send(job)
     await world.state(job, "ready")

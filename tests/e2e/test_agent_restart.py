@@ -21,7 +21,7 @@ CHECK = 'echo "$${#PW}" >> probed; test -n "$PW"'
 PROBE = {"exec": ["sh", "-c", CHECK], "periodSeconds": 0.1, "failures": 1}
 WITHOUT_ENVIRONMENT = ["env", "-i", "sleep", "1000"]
 """Like Redis and nginx, this command hides its initial environment from /proc."""
-PIPE_FOR_ORDERS = """
+LEGACY_PIPE = """
 import os
 from rmctl.agent.jobs import launch
 def pipe(data):
@@ -77,7 +77,7 @@ async def test_probes_and_exec_keep_their_environment_across_a_restart_without_a
     job = await start_with_secret(world, WITHOUT_ENVIRONMENT)
     before = await world.state(job, "ready")
     await agent.kill()
-    await world.shut()
+    await world.stop_serving()
     await world.agent(wait=False, first="import os; os.environ['TZ'] = 'second'")
     assert await next_probes(world, job) == {len(SECRET)}
     await world.open()
@@ -89,7 +89,7 @@ async def test_probes_and_exec_keep_their_environment_across_a_restart_without_a
 
 
 async def test_jobs_of_an_older_agent_survive_the_upgrade_even_if_their_secrets_are_gone(world: World):
-    agent = await world.agent(first=PIPE_FOR_ORDERS)
+    agent = await world.agent(first=LEGACY_PIPE)
     plain = await start_with_secret(world, ["sleep", "1000"])
     hidden = await start_with_secret(world, WITHOUT_ENVIRONMENT)
     await agent.kill()

@@ -16,7 +16,7 @@ from tests.support.mail_server import Inbox, a_mail_server
 from tests.support.waiting import until
 from tests.support.web_hook import a_hook
 
-SECONDS = 60.0
+DELIVERY_TIMEOUT_SECONDS = 60.0
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +51,7 @@ def test_a_problem_and_its_resolution_are_reported_by_mail_and_webhook(site: tup
         assert fleet.rmctl("secret", "set", "chat", "hook", stdin=url).code == 0
         receivers = [{"mail": "ops@example.org"}, {"url": {"secret": "chat", "key": "hook"}}]
         apply(fleet, "alert", "ops", {"to": receivers, "after": {"Available": 0}})
-        mail, (headers, body) = inbox.next(), calls.get(timeout=SECONDS)
+        mail, (headers, body) = inbox.next(), calls.get(timeout=DELIVERY_TIMEOUT_SECONDS)
     subject = "rmctl: bundle/site NoCopyRunning"
     assert (mail["To"], mail["From"], mail["Subject"]) == ("ops@example.org", "rmctl@example.org", subject)
     text = mail.get_content().replace("\r\n", "\n")

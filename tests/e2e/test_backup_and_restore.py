@@ -164,7 +164,7 @@ def text(cut: Callable[[bytes], bytes]) -> Callable[[Path], None]:
     return lambda file: file.write_bytes(cut(file.read_bytes())) and None
 
 
-ROTTEN = {
+CORRUPTIONS = {
     "is not an rmctl database": text(lambda data: b""),
     "file is not a database": text(lambda data: b"only text, no database at all" * 100),
     "damaged|malformed": text(lambda data: data[: len(data) // 2]),
@@ -181,7 +181,7 @@ def test_a_corrupt_backup_is_rejected_and_changes_nothing(site: Site, tmp_path: 
     assert site.rmctl("backup", str(intact)).code == 0
     site.stop()
     before = {path.name: path.stat().st_mtime_ns for path in site.fleet.folder.glob("state.db*")}
-    for number, (expected, damage) in enumerate(ROTTEN.items()):
+    for number, (expected, damage) in enumerate(CORRUPTIONS.items()):
         file = tmp_path / f"{number}.db"
         shutil.copy(intact, file)
         damage(file)
@@ -266,7 +266,7 @@ def test_resuming_before_a_node_has_connected_lists_its_jobs_and_counts_no_resta
         ("start", "job/stopped/primary/main"),
         ("remove", "jobs"),
     ]
-    site.fleet.again("mybox", "--capacity", "4")
+    site.fleet.restart_agent("mybox", "--capacity", "4")
     statuses = until(
         lambda: [job["status"] for job in json.loads(site.rmctl("get", "jobs", "-o", "json").out)["items"]],
         lambda statuses: all(status["phase"] == "running" and status.get("lastExit") for status in statuses),

@@ -14,9 +14,9 @@ import grpc
 import pytest
 
 from rmctl.cli.client.http import UnixConnection
-from tests.support.cli_runs import Ran
+from tests.support.cli_runs import CliResult
 from tests.support.fleet import Fleet, a_fleet
-from tests.support.store_digest import PASSING, tables
+from tests.support.store_digest import VOLATILE_TABLES, tables
 
 BATCH = "/apis/rmctl/v1/batch"
 ROOT = "/apis/rmctl/v1"
@@ -32,7 +32,7 @@ ELASTIC = {
     "scaleOut": "elastic",
     "candidateInstanceTypes": [{"instanceType": "m5.large", "totalCapacity": 2, "totalCores": 2}],
 }
-UNPRINTED = re.compile(r"[\x00-\x08\x0b-\x1f\x7f\x80-\x9f\u202a-\u202e\u2066-\u2069]")
+UNPRINTABLE = re.compile(r"[\x00-\x08\x0b-\x1f\x7f\x80-\x9f\u202a-\u202e\u2066-\u2069]")
 
 
 @pytest.fixture(scope="module")
@@ -46,35 +46,35 @@ def fleet() -> Iterator[Fleet]:
 @pytest.fixture
 def unchanged(fleet: Fleet) -> Iterator[None]:
     """Assert that the test leaves every table unchanged."""
-    before = tables(fleet.folder, but=PASSING)
+    before = tables(fleet.folder, exclude=VOLATILE_TABLES)
     yield
-    assert tables(fleet.folder, but=PASSING) == before
+    assert tables(fleet.folder, exclude=VOLATILE_TABLES) == before
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     code: int
     body: dict[str, Any]
 
 
-def wire(fleet: Fleet, method: str, path: str, data: bytes, media: str = "application/json") -> Answer:
+def wire(fleet: Fleet, method: str, path: str, data: bytes, media: str = "application/json") -> Response:
     """Send one request with exactly these bytes as its body."""
     connection: HTTPConnection = UnixConnection(f"{fleet.folder}/rmctl.sock")
     try:
         connection.request(method, path, data, {"Content-Type": media})
         response = connection.getresponse()
-        return Answer(response.status, json.loads(response.read()))
+        return Response(response.status, json.loads(response.read()))
     finally:
         connection.close()
 
 
-def refused(result: Ran, code: int, line: str) -> None:
+def assert_rejected(result: CliResult, code: int, line: str) -> None:
     """Assert a one-line error with no traceback, no raw control characters and nothing on stdout."""
     assert (result.code, result.out) == (code, ""), result.err
     first = result.err.splitlines()[0]
     assert first.startswith("rmctl: error: "), result.err
     assert line in first
     assert "Traceback" not in result.err
-    assert not UNPRINTED.search(result.err.replace("\n", "")), repr(result.err)
+    assert not UNPRINTABLE.search(result.err.replace("\n", "")), repr(result.err)
 
 
 def bundle(change: Callable[[dict[str, Any]], None] = lambda document: None) -> dict[str, Any]:
@@ -132,9 +132,9 @@ TEXTS = [
 def test_malformed_manifest_text_is_rejected(fleet: Fleet, tmp_path: Path, text: str, line: str) -> None:
     path = tmp_path / "bad.json"
     path.write_text(text, encoding="utf-8")
-    refused(fleet.rmctl("apply", "-f", str(path)), 2, line)
+    assert_rejected(fleet.rmctl("apply", "-f", str(path)), 2, line)
     from_stdin = fleet.rmctl("apply", "-f", "-", stdin=text)
-    refused(from_stdin, 2, line.partition(": ")[2] if text.startswith("[" * 100) else line)
+    assert_rejected(from_stdin, 2, line.partition(": ")[2] if text.startswith("[" * 100) else line)
 
 
 OVER_THE_WIRE = [
@@ -162,7 +162,7 @@ def test_a_malformed_request_body_is_rejected(fleet: Fleet, data: bytes, path: s
     response = wire(fleet, "POST", path, data)
     assert response.code in (400, 422), response
     assert (response.body["kind"], response.body["status"]) == ("Status", "Failure")
-    assert not UNPRINTED.search(json.dumps(response.body, ensure_ascii=False))
+    assert not UNPRINTABLE.search(json.dumps(response.body, ensure_ascii=False))
 
 
 @pytest.mark.req("B17", "B20")
@@ -174,7 +174,7 @@ def test_oversized_input_is_rejected_with_its_limit(fleet: Fleet, tmp_path: Path
     document["spec"]["x"] = "y" * padding
     path = tmp_path / "large.json"
     path.write_text(json.dumps(document), encoding="utf-8")
-    refused(fleet.rmctl("apply", "-f", str(path)), 2, "spec is 1048577 bytes, limit is 1048576 (1 MiB)")
+    assert_rejected(fleet.rmctl("apply", "-f", str(path)), 2, "spec is 1048577 bytes, limit is 1048576 (1 MiB)")
     response = wire(fleet, "POST", f"{ROOT}/namespaces/default/bundles", json.dumps(document).encode())
     assert (response.code, "spec is 1048577 bytes" in response.body["message"]) == (422, True)
     huge = wire(fleet, "POST", BATCH, b" " * (5 * 1024 * 1024 + 1))
@@ -221,7 +221,7 @@ def test_bad_encodings_and_unsafe_yaml_are_rejected(
 ) -> None:
     path = tmp_path / name
     path.write_bytes(data)
-    refused(fleet.rmctl("apply", "-f", str(path)), 2, line)
+    assert_rejected(fleet.rmctl("apply", "-f", str(path)), 2, line)
 
 
 # Invalid fields: reported with a line number by the CLI, and rejected over HTTP
@@ -351,7 +351,7 @@ def test_an_invalid_field_is_rejected(fleet: Fleet, tmp_path: Path, path: str, v
     file = tmp_path / "bad.json"
     file.write_text(text, encoding="utf-8")
     result = fleet.rmctl("apply", "-f", str(file))
-    refused(result, 2, line)
+    assert_rejected(result, 2, line)
     assert result.err.startswith(f"rmctl: error: {file}:1:")
     assert "hunter2" not in result.err
     batch = json.dumps({"documents": [document], "fieldManager": "test"}).encode()
@@ -370,8 +370,8 @@ def test_a_byte_order_mark_is_ignored(fleet: Fleet, tmp_path: Path) -> None:
     path = tmp_path / "bad.json"
     for mark in ("", "\ufeff"):
         path.write_text(mark + text, encoding="utf-8")
-        refused(fleet.rmctl("apply", "-f", str(path)), 2, 'spec.pool: no pool "nosuch"')
-        refused(fleet.rmctl("apply", "-f", "-", stdin=mark + text), 2, 'spec.pool: no pool "nosuch"')
+        assert_rejected(fleet.rmctl("apply", "-f", str(path)), 2, 'spec.pool: no pool "nosuch"')
+        assert_rejected(fleet.rmctl("apply", "-f", "-", stdin=mark + text), 2, 'spec.pool: no pool "nosuch"')
         response = wire(fleet, "POST", f"{ROOT}/namespaces/default/bundles", (mark + text).encode())
         assert (response.code, response.body["details"]["causes"][0]["field"]) == (422, "spec.pool")
 
@@ -391,7 +391,7 @@ def test_one_invalid_document_rejects_the_whole_batch(
 ) -> None:
     path = tmp_path / "many.json"
     path.write_text(json.dumps({"kind": "List", "items": documents}), encoding="utf-8")
-    refused(fleet.rmctl("apply", "-f", str(path)), 2, line)
+    assert_rejected(fleet.rmctl("apply", "-f", str(path)), 2, line)
     response = wire(fleet, "POST", BATCH, json.dumps({"documents": documents}).encode())
     assert (response.code, line in json.dumps(response.body)) == (422, True)
 
@@ -428,7 +428,7 @@ def test_an_invalid_pool_is_rejected(fleet: Fleet, tmp_path: Path, spec: dict[st
     document = {"apiVersion": "rmctl/v1", "kind": "pool", "metadata": {"name": "bad"}, "spec": spec}
     path = tmp_path / "pool.json"
     path.write_text(json.dumps(document), encoding="utf-8")
-    refused(fleet.rmctl("apply", "-f", str(path)), 2, line)
+    assert_rejected(fleet.rmctl("apply", "-f", str(path)), 2, line)
     assert wire(fleet, "POST", f"{ROOT}/pools", json.dumps(document).encode()).code == 422
 
 
@@ -437,13 +437,13 @@ def test_a_spare_node_for_an_unknown_template_is_rejected(fleet: Fleet) -> None:
     spec = {"pool": "default", "spare": {"reservedFor": ["nope"]}}
     document = {"apiVersion": "rmctl/v1", "kind": "node", "metadata": {"name": "bad"}, "spec": spec}
     result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(document))
-    refused(result, 2, 'spec.spare.reservedFor[0]: no template "nope"')
+    assert_rejected(result, 2, 'spec.spare.reservedFor[0]: no template "nope"')
 
 
 @pytest.mark.usefixtures("unchanged")
 @pytest.mark.parametrize(("option", "value"), [("--capacity", "0"), ("--address", "foo bar")])
 def test_a_node_with_a_bad_option_gets_no_token(fleet: Fleet, option: str, value: str) -> None:
-    refused(fleet.rmctl("node", "join", "mybox", option, value), 2, value)
+    assert_rejected(fleet.rmctl("node", "join", "mybox", option, value), 2, value)
 
 
 @pytest.mark.req("B69")
@@ -453,10 +453,10 @@ def test_contradictory_placement_rules_are_reported_with_their_cycle(fleet: Flee
     rules = ({"coLocateWith": ["b"]}, {"coLocateWith": ["c"]}, {"separateFrom": ["a"]})
     jobs = [{**JOB, "jobName": name, **rule} for name, rule in zip("abc", rules, strict=True)]
     result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(bundle(put("spec.jobs", jobs))))
-    refused(result, 2, 'spec.jobs[2].separateFrom: "a" shares a node with this job: c → b → a')
+    assert_rejected(result, 2, 'spec.jobs[2].separateFrom: "a" shares a node with this job: c → b → a')
     both = [{**JOB, "coLocateWith": ["b"], "separateFrom": ["b"]}, {**JOB, "jobName": "b"}]
     result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(bundle(put("spec.jobs", both))))
-    refused(result, 2, 'spec.jobs[0].coLocateWith: "b" is in separateFrom too')
+    assert_rejected(result, 2, 'spec.jobs[0].coLocateWith: "b" is in separateFrom too')
 
 
 @pytest.mark.req("B42", "B43", "B44", "B47", "B48", "B88", "B87", "B86", "B36", "B79", "B81")
@@ -492,7 +492,7 @@ def test_contradictory_placement_rules_are_reported_with_their_cycle(fleet: Flee
     ],
 )
 def test_an_invalid_command_line_is_rejected(fleet: Fleet, words: tuple[str, ...], code: int, line: str) -> None:
-    refused(fleet.rmctl(*words), code, line)
+    assert_rejected(fleet.rmctl(*words), code, line)
 
 
 @pytest.mark.req("B47", "B48")

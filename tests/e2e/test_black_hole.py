@@ -11,11 +11,11 @@ import pytest
 
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.fake_agents import prepare_folder
-from tests.support.fake_workers import REFUSAL, Manner, Workers
+from tests.support.fake_workers import REJECTION_CODE, Behavior, Workers
 from tests.support.fleet import Fleet, a_fleet
 
 NODES, BUNDLES, JOBS = 10, 10, 10
-SHARE = 0.33
+VCPU_PER_JOB = 0.33
 """Nodes have 4 vCPUs, so a hundred such jobs leave no healthy node with 3 vCPUs free."""
 
 
@@ -35,8 +35,8 @@ def condition(document: dict[str, Any], type_: str) -> dict[str, Any]:
     return next((c for c in document["status"]["conditions"] if c["type"] == type_), {})
 
 
-def run_them(fleet: Fleet) -> None:
-    items = [manifest(f"b{number}", JOBS, SHARE) for number in range(BUNDLES)]
+def run_bundles(fleet: Fleet) -> None:
+    items = [manifest(f"b{number}", JOBS, VCPU_PER_JOB) for number in range(BUNDLES)]
     result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps({"kind": "List", "items": items}))
     assert result.code == 0, result.err
     for number in range(BUNDLES):
@@ -47,18 +47,18 @@ def run_them(fleet: Fleet) -> None:
 @pytest.mark.req("S14")
 @pytest.mark.parametrize("manner", ["refuses", "ends"])
 @pytest.mark.anyio
-async def test_all_jobs_run_despite_a_black_hole_node(manner: Manner) -> None:
+async def test_all_jobs_run_despite_a_black_hole_node(manner: Behavior) -> None:
     """The bad node sorts first and stays the emptiest, so the placer would otherwise prefer it."""
     names = [f"node-{number}" for number in range(NODES)]
     bad = names[0]
     with a_fleet() as fleet:
         prepare_folder(fleet.folder, names)
         await asyncio.to_thread(fleet.server)
-        manners: dict[str, Manner] = {name: manner if name == bad else "obeys" for name in names}
+        manners: dict[str, Behavior] = {name: manner if name == bad else "obeys" for name in names}
         workers = Workers(f"unix:{fleet.folder}/agents.sock", manners)
         with anyio.fail_after(600):
             async with workers.running():
-                await asyncio.to_thread(run_them, fleet)
+                await asyncio.to_thread(run_bundles, fleet)
                 result = await asyncio.to_thread(
                     fleet.rmctl, "wait", f"node/{bad}", "--for=condition=Unhealthy", "--timeout=300s"
                 )
@@ -75,7 +75,7 @@ async def test_all_jobs_run_despite_a_black_hole_node(manner: Manner) -> None:
     unhealthy = condition(nodes[bad], "Unhealthy")
     if manner == "refuses":
         assert (unhealthy["reason"], len(nodes[bad]["status"]["rejections"])) == ("Rejections", 3)
-        assert REFUSAL in unhealthy["message"]
+        assert REJECTION_CODE in unhealthy["message"]
     else:
         assert unhealthy["reason"] == "BlackHole"
     running = [job["status"].get("node") for name, job in jobs.items() if not name.startswith("more")]

@@ -27,11 +27,11 @@ LIGHT, DARK = 1, 0
 TWO_REFRESHES = 5000
 
 
-class Seen(NamedTuple):
-    """`complaints` holds the browser's console messages."""
+class PageLoad(NamedTuple):
+    """`console_messages` holds the browser's console messages."""
 
     text: str
-    complaints: list[str]
+    console_messages: list[str]
 
 
 @pytest.fixture(scope="module")
@@ -48,14 +48,14 @@ def fleet() -> Iterator[Fleet]:
         yield instance
 
 
-def browse(address: str, *flags: str) -> Seen:
+def browse(address: str, *flags: str) -> PageLoad:
     """Load a page with a fresh browser profile."""
     with tempfile.TemporaryDirectory(prefix="rmctl-browser-") as profile:
         result = subprocess.run(
             [*BROWSER, f"--user-data-dir={profile}", *flags, address], capture_output=True, text=True, check=False
         )
     assert result.returncode == 0, result.stderr
-    return Seen(result.stdout, [line for line in result.stderr.splitlines() if "CONSOLE" in line])
+    return PageLoad(result.stdout, [line for line in result.stderr.splitlines() if "CONSOLE" in line])
 
 
 class Picture(NamedTuple):
@@ -92,7 +92,7 @@ def test_the_overview_renders_in_light_and_dark_themes(fleet, tmp_path, scheme, 
         f"--blink-settings=preferredColorScheme={scheme}",
     )
     with fleet.opened() as address:
-        assert browse(address, *flags).complaints == []
+        assert browse(address, *flags).console_messages == []
     screenshot = picture(shot)
     assert (screenshot.size, screenshot.corner, screenshot.inked > 0.01) == (SIZE, top, True)
 
@@ -100,7 +100,7 @@ def test_the_overview_renders_in_light_and_dark_themes(fleet, tmp_path, scheme, 
 def test_the_page_auto_refreshes_without_csp_violations(fleet):
     with fleet.opened() as address:
         page = browse(address, "--dump-dom", f"--virtual-time-budget={TWO_REFRESHES}")
-    assert page.complaints == []
+    assert page.console_messages == []
     assert ("All is well: 1 job runs on 1 node." in page.text, "not connected" in page.text) == (True, False)
     assert "live, " in page.text
 
@@ -115,7 +115,7 @@ def test_a_log_is_followed_through_the_proxy(fleet):
         page.click(".find button")
         assert re.fullmatch(r"[-\d]{10}T[:\d]{8}Z it runs\n", page.text(".log pre"))
         assert "timestamps=1" in page.evaluate("document.querySelector('.log').dataset.follow")
-        assert page.complaints == []
+        assert page.console_errors == []
 
 
 def test_actions_go_through_the_proxy(fleet):
@@ -129,7 +129,7 @@ def test_actions_go_through_the_proxy(fleet):
 def test_a_resource_page_opens_by_name(fleet):
     with fleet.opened("job/seen/primary/web") as address:
         page = browse(address, "--dump-dom")
-    assert page.complaints == []
+    assert page.console_messages == []
     assert "<h1>job/seen/primary/web</h1>" in page.text
     assert "job/seen/primary/web runs on node-w" in page.text
 
@@ -137,7 +137,7 @@ def test_a_resource_page_opens_by_name(fleet):
 def test_the_moves_page_auto_refreshes(fleet):
     with fleet.opened() as address:
         page = browse(address.replace("/ui?", "/ui/moves?"), "--dump-dom", f"--virtual-time-budget={TWO_REFRESHES}")
-    assert page.complaints == []
+    assert page.console_messages == []
     assert ("No job is moving." in page.text, "not connected" in page.text) == (True, False)
 
 
@@ -146,4 +146,4 @@ def test_a_csp_violation_appears_in_the_console(tmp_path):
     page = tmp_path / "page.html"
     policy = "<meta http-equiv=Content-Security-Policy content=\"default-src 'none'\">"
     page.write_text(f"<!doctype html>{policy}<script>1</script>")
-    assert browse(page.as_uri(), "--dump-dom").complaints
+    assert browse(page.as_uri(), "--dump-dom").console_messages

@@ -19,7 +19,7 @@ from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.elastic_fleet import BOOT_SECONDS, FIXED, SMALL, ZONES, ElasticFleet, a_tier, elastic_fleet
 
 POOL, BUNDLE, JOB = "pool/local", "bundle/b", "job/b/primary/web"
-WHOLE = {"requiredCapacity": 2}
+FULL_INSTANCE = {"requiredCapacity": 2}
 DATABASE = {"image": "db:1", "container": {"volumes": {"/data": "data"}}}
 ONE_PER_HOUR = {"machinesPerJobPerHour": 1}
 
@@ -61,7 +61,7 @@ def section(fleet: ElasticFleet, name: str, title: str) -> tuple[Any, ...]:
 
 
 def zones(fleet: ElasticFleet) -> list[str | None]:
-    return [machine.request.zone for machine in fleet.cloud.made.values()]
+    return [machine.request.zone for machine in fleet.cloud.instances.values()]
 
 
 @pytest.mark.parametrize("strategy", ["overlap", "stopThenStart"])
@@ -75,7 +75,7 @@ def test_a_move_tries_the_next_zone_as_soon_as_a_launch_is_rejected(fleet: Elast
     fleet.restart_server()
     wait_for_drain(fleet, node)
     (migration,) = fleet.list("migration")
-    assert (migration.status.outcome, fleet.get(JOB).status.tier, len(fleet.cloud.made)) == ("done", "od", 2)
+    assert (migration.status.outcome, fleet.get(JOB).status.tier, len(fleet.cloud.instances)) == ("done", "od", 2)
 
 
 def test_co_located_jobs_stay_together_after_a_rejected_launch(fleet: ElasticFleet) -> None:
@@ -92,7 +92,7 @@ def test_a_move_outlasts_an_instance_that_never_boots(fleet: ElasticFleet) -> No
     pool = a_pool(tiers=[a_tier(zones=ZONES, provisionTimeoutMs=20_000)], migration={"preparingMs": 15_000})
     node = start(fleet, pool | {"limits": ONE_PER_HOUR}, a_job_entry())
     drain(fleet, node)
-    fleet.cloud.standing[-1].boots = False
+    fleet.cloud.live_instances[-1].boots = False
     wait_for_drain(fleet, node, 20 + BOOT_SECONDS + 5)
     assert [migration.status.outcome for migration in fleet.list("migration")] == ["done"]
 
@@ -109,7 +109,7 @@ def test_gpu_jobs_move_to_a_new_instance_and_get_its_real_devices(fleet: Elastic
     assert [job.status.phase for job in fleet.list("job")] == ["running"] * 2
     wait_for_drain(fleet, node)
     (agent,) = (agent for name, agent in fleet.agents.items() if name != node)
-    assert ([command.devices for command in agent.starts], len(fleet.cloud.made)) == ([("GPU-7",)] * 2, 2)
+    assert ([command.devices for command in agent.starts], len(fleet.cloud.instances)) == ([("GPU-7",)] * 2, 2)
 
 
 def test_a_job_leaves_a_booting_instance_that_is_drained(fleet: ElasticFleet) -> None:
@@ -123,17 +123,17 @@ def test_a_job_leaves_a_booting_instance_that_is_drained(fleet: ElasticFleet) ->
 def test_a_drain_launches_all_of_its_instances_concurrently(fleet: ElasticFleet) -> None:
     fleet.apply(POOL, a_pool(tiers=[FIXED]))
     fleet.join("big", vcpu=8)
-    entry = a_job_entry(count=2, image="web:1", requirements=WHOLE)
+    entry = a_job_entry(count=2, image="web:1", requirements=FULL_INSTANCE)
     start(fleet, a_pool(tiers=[FIXED]), entry, resiliencePolicy={"sameNode": "allow"})
     fleet.apply(POOL, a_pool(tiers=[FIXED, a_tier()]))
     drain(fleet, "big")
-    assert len(fleet.cloud.made) == 4
+    assert len(fleet.cloud.instances) == 4
     wait_for_drain(fleet, "big")
-    assert len(fleet.cloud.made) == 4
+    assert len(fleet.cloud.instances) == 4
 
 
 def test_an_overlapping_update_launches_a_batch_concurrently_and_skips_a_full_zone(fleet: ElasticFleet) -> None:
-    entry = a_job_entry(count=3, migrationStrategy="overlap", requirements=WHOLE)
+    entry = a_job_entry(count=3, migrationStrategy="overlap", requirements=FULL_INSTANCE)
     start(fleet, a_pool(tiers=[a_tier(zones=ZONES[:2])]), entry, update={"maxUnavailable": 2})
     old = list(fleet.agents.values())
     fleet.cloud.full = {ZONES[0]}
@@ -191,7 +191,7 @@ def test_a_drain_dry_run_applies_the_same_limits_as_the_drain(fleet: ElasticFlee
 
 
 def test_a_dry_run_reports_that_a_tier_is_out_of_capacity(fleet: ElasticFleet) -> None:
-    node = start(fleet, a_pool(tiers=[a_tier()]), a_job_entry(requirements=WHOLE))
+    node = start(fleet, a_pool(tiers=[a_tier()]), a_job_entry(requirements=FULL_INSTANCE))
     fleet.cloud.full = {ZONES[0]}
     fleet.apply("bundle/other", a_bundle())
     (job,) = fleet.preview_drain(node)["jobs"]
@@ -221,7 +221,7 @@ def test_a_job_that_exhausts_its_launch_budget_waits_until_it_is_restarted(fleet
         "the job has used up 1 instance within an hour, and machinesPerJobPerHour of pool local is 1; "
         "`rmctl restart b/primary/web` resets the count"
     )
-    assert (fleet.condition(JOB, "Unschedulable"), len(fleet.cloud.made)) == (("ProvisionedTooOften", message), 1)
+    assert (fleet.condition(JOB, "Unschedulable"), len(fleet.cloud.instances)) == (("ProvisionedTooOften", message), 1)
     assert "a new m5.large" not in str(fleet.why(JOB))
     restart(fleet, JOB)
     fleet.wait(fleet.is_running, BOOT_SECONDS + 2)
@@ -232,7 +232,7 @@ def test_a_lost_instance_counts_only_until_it_is_known_to_have_ended(fleet: Elas
     fleet.disconnect(node)
     fleet.advance(70, step=5)
     assert fleet.condition(JOB, "Unschedulable")[0] == "ProvisionedTooOften"
-    fleet.cloud.end(fleet.cloud.standing[0].id, "RECLAIMED")
+    fleet.cloud.end(fleet.cloud.live_instances[0].id, "RECLAIMED")
     fleet.audit.settle()
     fleet.wait(fleet.is_running, BOOT_SECONDS + 2)
 
@@ -254,9 +254,13 @@ def test_an_image_that_cannot_start_the_job_is_launched_once(fleet: ElasticFleet
         assert replay(tx, int(fleet.get(JOB).status.decision), fleet.manager.fleet).equal
     fleet.restart_server()
     fleet.advance(800, step=10)
-    assert (len(fleet.cloud.made), fleet.cloud.standing, fleet.condition(JOB, "Stalled")) == (1, [], (cause, message))
+    assert (len(fleet.cloud.instances), fleet.cloud.live_instances, fleet.condition(JOB, "Stalled")) == (
+        1,
+        [],
+        (cause, message),
+    )
     fleet.advance(3600, step=3600)
-    assert len(fleet.cloud.made) == 1 + (code == NO_IMAGE)
+    assert len(fleet.cloud.instances) == 1 + (code == NO_IMAGE)
     fleet.refusal = lambda _agent, _start: None
     tiers[1]["machine"] |= {"setup": "install-the-thing"}
     fleet.apply(POOL, a_pool(tiers=tiers))
@@ -270,7 +274,7 @@ def test_a_transient_rejection_is_retried_on_the_same_new_instance(fleet: Elasti
     fleet.apply(POOL, a_pool(tiers=[a_tier()]))
     fleet.apply(BUNDLE, a_bundle())
     fleet.wait(fleet.is_running, BOOT_SECONDS + 15)
-    assert (len(fleet.cloud.made), fleet.get(JOB).status.machines_at) == (1, ())
+    assert (len(fleet.cloud.instances), fleet.get(JOB).status.machines_at) == (1, ())
 
 
 def test_a_drain_launches_an_image_without_the_program_once(fleet: ElasticFleet) -> None:
@@ -281,7 +285,7 @@ def test_a_drain_launches_an_image_without_the_program_once(fleet: ElasticFleet)
     drain(fleet, "own")
     fleet.advance(60, step=5)
     (job,) = fleet.get("drain/own").status.jobs
-    assert (job.obstacle, len(fleet.cloud.made), fleet.is_running()) == ("NoFit", 1, True)
+    assert (job.obstacle, len(fleet.cloud.instances), fleet.is_running()) == ("NoFit", 1, True)
     assert "a new instance with the same image, refused the job (no such thing)" in job.reason
 
 
@@ -302,7 +306,7 @@ def test_an_idle_instance_with_a_volume_is_retained_until_the_job_is_deleted(fle
     fleet.restart_server()
     fleet.advance(60, step=5)
     name = node.removeprefix("node/")
-    assert len(fleet.cloud.standing) == 1
+    assert len(fleet.cloud.live_instances) == 1
     message = f"volumes are keeping 1 idle instance past idleSeconds: {name}. See `rmctl why {node}`"
     assert fleet.condition(POOL, "Retained") == ("Volumes", message)
     assert section(fleet, node, "If no job comes") == (
@@ -313,7 +317,7 @@ def test_an_idle_instance_with_a_volume_is_retained_until_the_job_is_deleted(fle
     warning = f"terminating {name} deletes the volumes of b/primary/web; --keep-node keeps the instance"
     assert fleet.preview_drain(name)["warnings"] == [warning]
     fleet.delete(BUNDLE)
-    fleet.wait(lambda: not fleet.cloud.standing and fleet.condition(POOL, "Retained") is None, 5)
+    fleet.wait(lambda: not fleet.cloud.live_instances and fleet.condition(POOL, "Retained") is None, 5)
 
 
 def test_short_jobs_reuse_an_idle_former_spare(fleet: ElasticFleet) -> None:
@@ -330,7 +334,7 @@ def test_short_jobs_reuse_an_idle_former_spare(fleet: ElasticFleet) -> None:
             assert replay(tx, int(status.decision), fleet.manager.fleet).equal
         nodes.add(status.node)
         fleet.exit(f"job/{name}/primary/web", 0)
-    assert (len(nodes), len(fleet.cloud.made), fleet.condition("spare-pool/local")[0]) == (1, 2, "AtTarget")
+    assert (len(nodes), len(fleet.cloud.instances), fleet.condition("spare-pool/local")[0]) == (1, 2, "AtTarget")
 
 
 def test_why_suggests_a_drain_once_the_jobs_of_an_instance_fit_on_the_fixed_tier(fleet: ElasticFleet) -> None:
@@ -347,6 +351,6 @@ def test_a_reservation_reports_that_it_launches_nothing_and_uses_a_later_tier(fl
     fleet.apply(POOL, a_pool(tiers=[a_tier(), FIXED]))
     fleet.apply("reservation/r", {"pool": "local", "amounts": {"vcpuMilli": 1000}})
     message = "the pool has no nodes; no instance is launched for a reservation, but a spare-pool can provide nodes"
-    assert (fleet.condition("reservation/r", "Unschedulable"), fleet.cloud.made) == (("NoFit", message), {})
+    assert (fleet.condition("reservation/r", "Unschedulable"), fleet.cloud.instances) == (("NoFit", message), {})
     fleet.join("own")
     assert fleet.condition("reservation/r") == ("Active", "is active on own")

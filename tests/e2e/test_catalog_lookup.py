@@ -16,7 +16,7 @@ from rmctl.resources.tier_catalog import Offering, TierCatalog, query_of
 from tests.support.catalog_sites import AMI, DEBIAN, NEWER_AMI, ZONES, CatalogEc2, CatalogOci, denied
 from tests.support.cloud_sites import Reply, oci_error
 from tests.support.cloud_stage import Clouds, clouds_in
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 NOW = 1_800_000_000.0
 INSTALL = {"url": "https://example.com/rmctl.whl", "sha256": "0" * 64}
@@ -32,13 +32,13 @@ def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
 
 @pytest.fixture
 def ec2(clouds: Clouds) -> CatalogEc2:
-    site = clouds.doors["aws"].site = CatalogEc2(Clocked())
+    site = clouds.proxies["aws"].site = CatalogEc2(FakeClock())
     return site
 
 
 @pytest.fixture
 def oci(clouds: Clouds) -> CatalogOci:
-    site = clouds.doors["oci"].site = CatalogOci(Clocked())
+    site = clouds.proxies["oci"].site = CatalogOci(FakeClock())
     return site
 
 

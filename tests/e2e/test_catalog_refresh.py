@@ -31,7 +31,7 @@ from tests.support import postgres
 from tests.support.builders import POOL, a_bundle, a_job_entry
 from tests.support.catalog_sites import AMI, DEBIAN, NEWER_AMI, REGION, ZONES, CatalogEc2, denied
 from tests.support.cloud_stage import FLEET, Clouds, clouds_in
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.waiting import until
 
 STOCK = {"stockImage": "debian-12", "install": {"url": "https://example.com/rmctl.whl", "sha256": "0" * 64}}
@@ -45,7 +45,7 @@ JOB = Ref("job", "b.primary.web", "default")
 class Server:
     """Runs the controllers, which record launches but never send them. Tests call `refresh` or start the task."""
 
-    def __init__(self, store: Store, clock: Clocked, clouds: Clouds, stack: ExitStack) -> None:
+    def __init__(self, store: Store, clock: FakeClock, clouds: Clouds, stack: ExitStack) -> None:
         self.store, self.clock = store, clock
         stack.callback(store.close)
         scheduling = Scheduling(clouds=AWS, catalogs=AWS, regions={"aws": REGION}, agents="server:7444")
@@ -114,14 +114,14 @@ def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
 
 @pytest.fixture
 def ec2(clouds: Clouds) -> CatalogEc2:
-    site = clouds.doors["aws"].site = CatalogEc2(Clocked())
+    site = clouds.proxies["aws"].site = CatalogEc2(FakeClock())
     return site
 
 
 @pytest.fixture
 def server(tmp_path: Path, clouds: Clouds, ec2: CatalogEc2) -> Iterator[Server]:
     with ExitStack() as stack:
-        clock = Clocked()
+        clock = FakeClock()
         yield Server(Store.open(tmp_path, clock, WATCHES, synchronous="OFF"), clock, clouds, stack)
 
 
@@ -309,7 +309,7 @@ def test_two_servers_share_one_refresh_and_the_first_pinned_image(
             return NEWER_AMI
 
     with ExitStack() as stack:
-        url, clock = postgres.url_of(tmp_path), Clocked()
+        url, clock = postgres.url_of(tmp_path), FakeClock()
         first = Server(postgres.open_store(url, tmp_path / "first", clock), clock, clouds, stack)
         other_store = postgres.open_store(url, tmp_path / "second", clock)
         stack.callback(other_store.close)

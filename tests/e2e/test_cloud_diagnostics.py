@@ -10,7 +10,7 @@ import pytest
 
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, MAX_CONSOLE_CHARS, CallFailed, Cloud
 from tests.support.cloud_sites import EC2_BUSY, OCI_BUSY, OCI_NOT_AUTHORIZED, Reply, oci_error
-from tests.support.cloud_stage import Clouds, Stage, clouds_in, staged
+from tests.support.cloud_stage import Clouds, CloudStage, cloud_stage, clouds_in
 
 BOTH = pytest.mark.parametrize("stage", ["aws", "oci"], indirect=True)
 AWS = pytest.mark.parametrize("stage", ["aws"], indirect=True)
@@ -24,17 +24,17 @@ def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
 
 
 @pytest.fixture
-def stage(request: pytest.FixtureRequest, tmp_path: Path, clouds: Clouds) -> Iterator[Stage]:
-    with staged(request.param, tmp_path, clouds) as instance:
+def stage(request: pytest.FixtureRequest, tmp_path: Path, clouds: Clouds) -> Iterator[CloudStage]:
+    with cloud_stage(request.param, tmp_path, clouds) as instance:
         yield instance
 
 
 @pytest.fixture
-def cloud(stage: Stage, clouds: Clouds) -> Cloud:
+def cloud(stage: CloudStage, clouds: Clouds) -> Cloud:
     return clouds.client(stage.kind)
 
 
-def launch(stage: Stage, cloud: Cloud, token: str = "first", **fields: Any) -> str:  # noqa: S107
+def launch(stage: CloudStage, cloud: Cloud, token: str = "first", **fields: Any) -> str:  # noqa: S107
     machine = cloud.launch(token, stage.request(**fields), {EFFECT_TAG: token})
     assert machine.exists
     return machine.provider_id.partition("/")[2]
@@ -47,7 +47,7 @@ def failure(call: Any, *arguments: Any) -> tuple[str, str]:
 
 
 @BOTH
-def test_the_console_output_is_the_end_of_the_boot_log(stage: Stage, cloud: Cloud) -> None:
+def test_the_console_output_is_the_end_of_the_boot_log(stage: CloudStage, cloud: Cloud) -> None:
     machine = launch(stage, cloud)
     assert cloud.console_output(stage.region, machine) == ""
     stage.site.console = "kernel: booting\n" * 10_000 + "cloud-init: échec\n"
@@ -56,13 +56,13 @@ def test_the_console_output_is_the_end_of_the_boot_log(stage: Stage, cloud: Clou
 
 
 @AWS
-def test_an_instance_without_a_live_console_returns_its_buffered_output(stage: Stage, cloud: Cloud) -> None:
+def test_an_instance_without_a_live_console_returns_its_buffered_output(stage: CloudStage, cloud: Cloud) -> None:
     stage.site.nitro, stage.site.console = False, "booting\n"
     assert cloud.console_output(stage.region, launch(stage, cloud)) == "booting\n"
 
 
 @OCI
-def test_a_console_history_is_deleted_whether_or_not_the_capture_succeeds(stage: Stage, clouds: Clouds) -> None:
+def test_a_console_history_is_deleted_whether_or_not_the_capture_succeeds(stage: CloudStage, clouds: Clouds) -> None:
     cloud = clouds.client("oci", capture_seconds=0)
     machine = launch(stage, cloud)
     cloud.console_output(stage.region, machine)
@@ -77,7 +77,7 @@ def test_a_console_history_is_deleted_whether_or_not_the_capture_succeeds(stage:
 
 
 @BOTH
-def test_a_launch_that_fails_after_its_response_has_a_reason_and_a_message(stage: Stage, cloud: Cloud) -> None:
+def test_a_launch_that_fails_after_its_response_has_a_reason_and_a_message(stage: CloudStage, cloud: Cloud) -> None:
     expected = {
         "NO_CAPACITY": ("Server.InsufficientInstanceCapacity: ended", "InternalError: Out of host capacity."),
         "QUOTA": ("Client.VolumeLimitExceeded: ended", "LimitExceeded: The limit is reached."),
@@ -91,13 +91,13 @@ def test_a_launch_that_fails_after_its_response_has_a_reason_and_a_message(stage
 
 
 @OCI
-def test_the_reason_is_known_while_the_instance_is_still_terminating(stage: Stage, cloud: Cloud) -> None:
+def test_the_reason_is_known_while_the_instance_is_still_terminating(stage: CloudStage, cloud: Cloud) -> None:
     stage.site.ended_state, stage.site.late_failures["AD-1"] = "TERMINATING", "NO_CAPACITY"
     assert cloud.find(stage.region, launch(stage, cloud)).reason == "NO_CAPACITY"
 
 
 @OCI
-def test_throttled_work_requests_delay_the_reasons_but_not_the_list(stage: Stage, cloud: Cloud) -> None:
+def test_throttled_work_requests_delay_the_reasons_but_not_the_list(stage: CloudStage, cloud: Cloud) -> None:
     """By default, the SDK's circuit breaker opens after ten throttled responses and raises its own error."""
     stage.site.late_failures["AD-1"] = "NO_CAPACITY"
     for number in range(3):
@@ -113,16 +113,16 @@ def test_throttled_work_requests_delay_the_reasons_but_not_the_list(stage: Stage
 
 
 @BOTH
-def test_the_termination_of_a_busy_instance_can_be_retried(stage: Stage, cloud: Cloud) -> None:
+def test_the_termination_of_a_busy_instance_can_be_retried(stage: CloudStage, cloud: Cloud) -> None:
     machine = launch(stage, cloud)
     stage.site.termination_errors.append(OCI_BUSY if stage.kind == "oci" else EC2_BUSY)
     assert failure(cloud.terminate, stage.region, machine)[0] == "LATER"
     cloud.terminate(stage.region, machine)
-    assert stage.world.standing == []
+    assert stage.world.live_instances == []
 
 
 @OCI
-def test_an_instance_that_may_not_be_terminated_is_still_found(stage: Stage, cloud: Cloud) -> None:
+def test_an_instance_that_may_not_be_terminated_is_still_found(stage: CloudStage, cloud: Cloud) -> None:
     machine = launch(stage, cloud)
     stage.site.termination_errors.append(OCI_NOT_AUTHORIZED)
     assert failure(cloud.terminate, stage.region, machine)[0] == "NOT_FOUND"
@@ -130,13 +130,13 @@ def test_an_instance_that_may_not_be_terminated_is_still_found(stage: Stage, clo
 
 
 @OCI
-def test_an_undocumented_error_of_the_oci_sdk_is_a_failed_call(stage: Stage, cloud: Cloud) -> None:
-    stage.site.verbatim.append(Reply(200, b"7", {"Content-Type": "application/json"}))
+def test_an_undocumented_error_of_the_oci_sdk_is_a_failed_call(stage: CloudStage, cloud: Cloud) -> None:
+    stage.site.canned_replies.append(Reply(200, b"7", {"Content-Type": "application/json"}))
     assert failure(cloud.list_all, stage.region, {}) == ("UNKNOWN", "the oci SDK failed with TypeError")
 
 
 @AWS
-def test_an_undocumented_error_of_boto3_is_a_failed_call(stage: Stage, clouds: Clouds, tmp_path: Path) -> None:
+def test_an_undocumented_error_of_boto3_is_a_failed_call(stage: CloudStage, clouds: Clouds, tmp_path: Path) -> None:
     credentials = tmp_path / "credentials"
     credentials.write_text(f"[tests]\ncredential_process = {tmp_path / 'missing'}\n")
     cloud = clouds.client("aws", credentials=credentials)

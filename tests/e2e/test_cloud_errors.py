@@ -15,7 +15,7 @@ import pytest
 from rmctl.resources.kinds.pool import RootVolume
 from rmctl.store import effects, events
 from tests.support.cloud_sites import Ec2, Reply, ec2_error, served
-from tests.support.cloud_stage import SECRET_KEY, Clouds, Stage, clouds_in, join_token, private_key, staged
+from tests.support.cloud_stage import SECRET_KEY, Clouds, CloudStage, cloud_stage, clouds_in, join_token, private_key
 
 UNKNOWN, LATER = "indeterminate", "pending"
 EC2 = [
@@ -108,30 +108,30 @@ def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
 
 
 @pytest.fixture
-def aws(tmp_path: Path, clouds: Clouds) -> Iterator[Stage]:
-    with staged("aws", tmp_path, clouds) as stage:
+def aws(tmp_path: Path, clouds: Clouds) -> Iterator[CloudStage]:
+    with cloud_stage("aws", tmp_path, clouds) as stage:
         yield stage
 
 
 @pytest.fixture
-def oci(tmp_path: Path, clouds: Clouds) -> Iterator[Stage]:
-    with staged("oci", tmp_path, clouds) as stage:
+def oci(tmp_path: Path, clouds: Clouds) -> Iterator[CloudStage]:
+    with cloud_stage("oci", tmp_path, clouds) as stage:
         yield stage
 
 
 @pytest.fixture(params=["aws", "oci"])
-def either(request: pytest.FixtureRequest) -> Stage:
-    stage: Stage = request.getfixturevalue(request.param)
+def either(request: pytest.FixtureRequest) -> CloudStage:
+    stage: CloudStage = request.getfixturevalue(request.param)
     return stage
 
 
-def answered(stage: Stage, reply: Reply, number: int) -> str:
+def launch_outcome(stage: CloudStage, reply: Reply, number: int) -> str:
     """Launch with this reply. Return the error code if it is rejected, or the effect's state if it is still open."""
     assert stage.site is not None
-    stage.site.verbatim.append(reply)
+    stage.site.canned_replies.append(reply)
     stage.launch(number)
     stage.attempt()
-    run = stage.found(f"run/{number}")
+    run = stage.get_effect(f"run/{number}")
     stage.store.write(lambda tx: effects.abandon_all(tx, stage.node.uid, "the next case begins"))
     return (run.code if run.final else None) or run.state
 
@@ -140,66 +140,66 @@ def as_json(status: int, value: object) -> Reply:
     return Reply(status, json.dumps(value).encode(), {"Content-Type": "application/json"})
 
 
-def test_every_ec2_error_is_classified(aws: Stage) -> None:
+def test_every_ec2_error_is_classified(aws: CloudStage) -> None:
     """Each case gets a fresh server, because the driver backs off from a region that is throttling requests."""
     actual = []
     for number, (status, code, _) in enumerate(EC2, start=1):
         aws.restart()
-        actual.append((status, code, answered(aws, ec2_error(status, code, "message"), number)))
+        actual.append((status, code, launch_outcome(aws, ec2_error(status, code, "message"), number)))
     assert actual == EC2
 
 
-def test_every_oci_error_is_classified(oci: Stage) -> None:
+def test_every_oci_error_is_classified(oci: CloudStage) -> None:
     actual = []
     for number, (status, code, message, _) in enumerate(OCI, start=1):
         oci.restart()
         reply = as_json(status, {"code": code, "message": message})
-        actual.append((status, code, message, answered(oci, reply, number)))
+        actual.append((status, code, message, launch_outcome(oci, reply, number)))
     assert actual == OCI
 
 
-def test_a_proxy_response_is_classified_by_its_status(either: Stage) -> None:
+def test_a_proxy_response_is_classified_by_its_status(either: CloudStage) -> None:
     page = Reply(502, b"<html>Bad gateway</html>", {"Content-Type": "text/html"})
-    assert answered(either, page, 1) == UNKNOWN
+    assert launch_outcome(either, page, 1) == UNKNOWN
 
 
 PAGE = b"<!doctype html>\n<html lang=en><title>500 Internal Server Error</title><p>Sorry</html>"
 
 
 @pytest.mark.parametrize(("status", "page"), [(500, PAGE), (200, PAGE), (200, b'{"sorry": true}')])
-def test_a_non_api_response_produces_a_short_error(either: Stage, status: int, page: bytes) -> None:
+def test_a_non_api_response_produces_a_short_error(either: CloudStage, status: int, page: bytes) -> None:
     assert either.site is not None
-    either.site.verbatim.append(Reply(status, page, {"Content-Type": "text/html"}))
+    either.site.canned_replies.append(Reply(status, page, {"Content-Type": "text/html"}))
     either.launch()
     either.attempt()
     sentence = f"{either.kind} sent an answer that is not one of its API: check the region and endpoint"
-    assert (either.found().state, either.found().error) == (UNKNOWN, sentence)
+    assert (either.get_effect().state, either.get_effect().error) == (UNKNOWN, sentence)
 
 
-def test_retrying_a_timed_out_launch_creates_one_instance(either: Stage) -> None:
+def test_retrying_a_timed_out_launch_creates_one_instance(either: CloudStage) -> None:
     assert either.site is not None
     either.restart(read_seconds=0.2)
     either.site.silent.set()
     either.launch()
     either.attempt()
-    assert either.found().state == UNKNOWN
+    assert either.get_effect().state == UNKNOWN
     either.site.silent.clear()
     either.restart()
-    assert (either.finish().state, len(either.world.made)) == ("applied", 1)
+    assert (either.finish().state, len(either.world.instances)) == ("applied", 1)
 
 
-def test_an_unreachable_provider_is_retried_later(aws: Stage) -> None:
+def test_an_unreachable_provider_is_retried_later(aws: CloudStage) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
     aws.restart(endpoint=f"http://127.0.0.1:{port}")
     aws.launch()
     aws.attempt()
     error = f"http://127.0.0.1:{port}/ cannot be reached: check the region, and the server's network"
-    assert (aws.found().state, aws.found().error) == (LATER, error)
+    assert (aws.get_effect().state, aws.get_effect().error) == (LATER, error)
 
 
 def test_errors_contain_no_credentials_or_join_tokens(
-    either: Stage, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
+    either: CloudStage, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     """The provider echoes the entire request in its error."""
     token = join_token(f"{either.node.uid}:run/1")
@@ -207,7 +207,7 @@ def test_errors_contain_no_credentials_or_join_tokens(
     encoded = base64.b64encode(script.encode()).decode()
     quoted = f"bad request: {script} {encoded} {token}"
     reply = as_json(400, {"code": "InvalidParameter", "message": quoted})
-    answered(either, ec2_error(400, "InvalidParameterValue", quoted) if either.kind == "aws" else reply, 1)
+    launch_outcome(either, ec2_error(400, "InvalidParameterValue", quoted) if either.kind == "aws" else reply, 1)
     with either.store.read() as tx:
         stored = repr([effects.list_of(tx, either.node.uid), events.list_for(tx, uid=either.node.uid)])
     assert "bad request: [join token] [join token] [join token]" in stored
@@ -216,23 +216,23 @@ def test_errors_contain_no_credentials_or_join_tokens(
 
 
 def test_the_metadata_service_is_not_queried_for_credentials(
-    aws: Stage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    aws: CloudStage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """By default boto3 falls back to the instance metadata service, which this test replaces with a mock."""
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_PROFILE", "AWS_EC2_METADATA_DISABLED"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
     metadata = Ec2(aws.clock)
-    metadata.verbatim.append(Reply(404, b"", {}))
+    metadata.canned_replies.append(Reply(404, b"", {}))
     with served(metadata) as address:
         monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", address)
         aws.restart(profile=None, credentials=tmp_path / "none")
         aws.launch()
         aws.attempt()
-    assert (aws.found().code, len(metadata.verbatim)) == ("CREDENTIALS", 1)
+    assert (aws.get_effect().code, len(metadata.canned_replies)) == ("CREDENTIALS", 1)
 
 
-def test_a_launch_request_includes_all_its_options(aws: Stage) -> None:
+def test_a_launch_request_includes_all_its_options(aws: CloudStage) -> None:
     aws.launch(
         launch_mode="spot", root_volume=RootVolume(size_gib=40, type="gp3", iops=4000), instance_profile="worker"
     )
@@ -253,18 +253,18 @@ def test_a_launch_request_includes_all_its_options(aws: Stage) -> None:
     }
 
 
-def test_a_launch_without_a_region_is_rejected_before_it_is_sent(either: Stage) -> None:
+def test_a_launch_without_a_region_is_rejected_before_it_is_sent(either: CloudStage) -> None:
     assert either.site is not None
     either.launch(region="")
     either.attempt()
     error = f"neither tier cloud nor [{either.kind}] in the settings of the server names a region"
-    assert (either.found().code, either.found().error, either.site.requests) == ("INVALID", error, [])
+    assert (either.get_effect().code, either.get_effect().error, either.site.requests) == ("INVALID", error, [])
 
 
-def test_an_invalid_request_error_names_the_field(aws: Stage, oci: Stage) -> None:
+def test_an_invalid_request_error_names_the_field(aws: CloudStage, oci: CloudStage) -> None:
     aws.launch(image="ami-0000000000000000f")
     aws.attempt()
-    assert (aws.found().code, "ami-0000000000000000f" in (aws.found().error or "")) == ("INVALID", True)
+    assert (aws.get_effect().code, "ami-0000000000000000f" in (aws.get_effect().error or "")) == ("INVALID", True)
     oci.launch(zone=None)
     oci.attempt()
-    assert (oci.found().code, oci.found().error) == ("INVALID", "request.zone: required for OCI")
+    assert (oci.get_effect().code, oci.get_effect().error) == ("INVALID", "request.zone: required for OCI")

@@ -110,7 +110,7 @@ def test_a_running_job_shows_the_launch_that_it_is_waiting_for(fleet: ElasticFle
 
 def test_a_boot_timeout_is_not_reported_as_a_rejected_launch(fleet: ElasticFleet) -> None:
     submit(fleet, provisionTimeoutMs=20_000)
-    fleet.cloud.standing[0].boots = False
+    fleet.cloud.live_instances[0].boots = False
     fleet.advance(25, step=5)
     reasons = fleet.why(JOB)
     assert "did not connect within 20s" in sections(fleet, JOB)[BACKOFFS][0][-1]

@@ -97,8 +97,8 @@ def test_an_abandoned_launch_that_happened_after_all_is_terminated(stage: Cascad
     stage.boots = lambda machine: machine.tags[TIER_TAG] == "two"
     stage.world.faults["launch"].extend([Fault("UNKNOWN", "late", 40), Fault("UNKNOWN")])
     stage.apply(stage.tier("one", provisionTimeoutMs=10_000), stage.tier("two", zones=THIRD))
-    stage.run(50, lambda: len(stage.world.made) == 2 and len(stage.nodes()) == 1)
-    assert [(machine.tags[TIER_TAG], machine.ended) for machine in stage.world.made.values()] == [
+    stage.run(50, lambda: len(stage.world.instances) == 2 and len(stage.nodes()) == 1)
+    assert [(machine.tags[TIER_TAG], machine.ended) for machine in stage.world.instances.values()] == [
         ("two", False),
         ("one", True),
     ]
@@ -113,7 +113,7 @@ def test_a_provider_that_stays_down_gets_no_further_launch_until_it_is_back(stag
     assert len(stage.nodes()) == 1
     stage.site.errors.clear()
     stage.run(120, stage.is_running, step=20)
-    assert len(stage.world.made) == 1
+    assert len(stage.world.instances) == 1
 
 
 def test_the_launch_of_a_deleted_job_is_not_sent_again(stage: CascadeStage) -> None:
@@ -122,7 +122,7 @@ def test_the_launch_of_a_deleted_job_is_not_sent_again(stage: CascadeStage) -> N
     stage.settle()
     stage.store.write(partial(delete, BUNDLE))
     stage.run(10, lambda: not stage.nodes(), step=0.5)
-    assert (stage.world.calls["launch"], stage.world.made) == (1, {})
+    assert (stage.world.calls["launch"], stage.world.instances) == (1, {})
 
 
 def test_a_rejection_after_a_crash_during_the_call_does_not_block_the_job(stage: CascadeStage) -> None:
@@ -139,7 +139,7 @@ def test_a_rejection_after_a_crash_during_the_call_does_not_block_the_job(stage:
 def test_a_late_failure_backs_off_its_zone_and_is_quoted(stage: CascadeStage) -> None:
     stage.site.late_failures[stage.zones[0]] = "NO_CAPACITY"
     stage.apply(stage.tier("spot", zones=FIRST_TWO), stage.tier("od", zones=THIRD))
-    stage.run(10, lambda: len(stage.world.made) == 2)
+    stage.run(10, lambda: len(stage.world.instances) == 2)
     assert stage.launched() == [("spot", stage.zones[0]), ("spot", stage.zones[1])]
     assert NO_CAPACITY[stage.kind] in stage.text(JOB)
     assert NO_CAPACITY[stage.kind] in stage.text(POOL)
@@ -187,14 +187,14 @@ def test_the_backoff_alone_bounds_the_launches_of_an_image_that_never_boots(stag
     stage.apply(stage.tier("spot", zones=FIRST_TWO, types=3), limits={"machinesPerJobPerHour": 1000})
     stage.run(3300, step=300)
     assert [zone for _, zone in stage.launched()] == [*stage.zones[FIRST_TWO] * 2, stage.zones[0]]
-    assert len(stage.world.standing) == 1
+    assert len(stage.world.live_instances) == 1
 
 
 def test_why_shows_the_console_of_an_instance_that_never_joins_without_the_token(stage: CascadeStage) -> None:
     stage.boots = lambda _machine: False
     stage.apply(stage.tier("spot", **QUICK))
     stage.settle()
-    ((machine,), (node,)) = stage.world.standing, stage.nodes()
+    ((machine,), (node,)) = stage.world.live_instances, stage.nodes()
     token = join_token(machine.tags[EFFECT_TAG])
     stage.site.console = "early\n" * 50 + f"+ RM_JOIN_TOKEN={token}\r\n\x1b[0;31mUnit rmctl-agent not found\x1b[0m\r\n"
     stage.run(TIMEOUT + 25, lambda: not stage.nodes(), step=25)
@@ -236,7 +236,7 @@ def test_a_rejected_termination_is_reported_and_retried(stage: CascadeStage, ref
     assert (reason, finding.kind, finding.node) == ("TerminateFailed", "unterminated", node.name)
     assert all(instance in text and quote in text for text in (message, finding.message))
     stage.run(300, lambda: not stage.nodes() and stage.degraded() is None, step=50)
-    assert (stage.world.standing, stage.audit.compare()) == ([], ())
+    assert (stage.world.live_instances, stage.audit.compare()) == ([], ())
 
 
 @only_oci
@@ -249,7 +249,7 @@ def test_an_instance_that_the_server_may_no_longer_see_does_not_count_as_termina
     assert [finding.kind for finding in stage.audit.compare()] == ["unterminated", "unlisted"]
     stage.site.errors.clear()
     stage.run(300, lambda: not stage.nodes(), step=100)
-    assert stage.world.standing == []
+    assert stage.world.live_instances == []
 
 
 def test_a_termination_that_an_earlier_release_left_rejected_is_resumed(stage: CascadeStage) -> None:
@@ -268,7 +268,7 @@ def test_a_termination_that_an_earlier_release_left_rejected_is_resumed(stage: C
     stage.store.write(as_left_behind)
     assert [finding.kind for finding in stage.audit.settle()] == ["unterminated"]
     stage.settle()
-    assert (stage.world.standing, stage.nodes()) == ([], [])
+    assert (stage.world.live_instances, stage.nodes()) == ([], [])
 
 
 @pytest.mark.parametrize("on_disconnect", ["replace", "hold"])
@@ -290,9 +290,9 @@ def test_an_interrupted_instance_is_terminated_at_the_timeout_and_replaced_in_it
     notice = {"kind": kind} | ({"deadline": rfc3339(stage.clock.time + deadline)} if deadline else {})
     stage.store.write(lambda tx: interruptions.record(tx, node.name, notice))
     stage.run(timeout - 1, step=timeout - 1)
-    assert len(stage.world.made) == len(stage.world.standing) == 1
+    assert len(stage.world.instances) == len(stage.world.live_instances) == 1
     stage.run(5, lambda: stage.is_running() and stage.get(JOB).status.node != node.name, step=1)
-    assert [machine.ended for machine in stage.world.made.values()] == [True, False]
+    assert [machine.ended for machine in stage.world.instances.values()] == [True, False]
     status, restarts = stage.get(Ref("interruption", node.name)).status, stage.get(JOB).status.restarts
     assert (status.outcome, status.lost_jobs, restarts.last_hour) == ("nodeGone", ("b/primary/web",), 0)
     assert [reclaim.node for reclaim in stage.get(POOL).status.reclaims] == [node.name] * bool(deadline)
@@ -302,7 +302,7 @@ def test_an_interrupted_instance_is_terminated_at_the_timeout_and_replaced_in_it
 def test_the_audit_records_an_ended_instance_again_after_a_server_start(stage: CascadeStage) -> None:
     stage.apply(stage.tier("spot"), job=a_job_entry(onDisconnect="hold"))
     stage.run(10, stage.is_running)
-    ((machine,), (node,)) = stage.world.standing, stage.nodes()
+    ((machine,), (node,)) = stage.world.live_instances, stage.nodes()
     stage.world.end(machine.id, "RECLAIMED")
     stage.run(1, step=1)
     stage.audit.settle()

@@ -16,7 +16,7 @@ from rmctl.resources.kinds.tier_rules import STOCK_IMAGES
 from rmctl.resources.tier_catalog import CatalogQuery, TierCatalog
 from tests.support.catalog_sites import REGION, CatalogEc2
 from tests.support.cloud_sites import Reservation
-from tests.support.cloud_stage import clouds_in, staged
+from tests.support.cloud_stage import cloud_stage, clouds_in
 
 PAGE = Path(__file__).parents[2] / "docs" / "cloud-permissions.md"
 
@@ -29,13 +29,13 @@ def test_the_policy_allows_exactly_the_calls_that_the_server_makes(tmp_path: Pat
     IAMPolicyDocumentValidator(policy).validate()
     statements = [statement["Action"] for statement in json.loads(policy)["Statement"]]
     allowed = {action for actions in statements for action in ([actions] if isinstance(actions, str) else actions)}
-    with clouds_in(tmp_path) as clouds, staged("aws", tmp_path, clouds) as stage:
-        site = clouds.doors["aws"].site = CatalogEc2(stage.clock)
+    with clouds_in(tmp_path) as clouds, cloud_stage("aws", tmp_path, clouds) as stage:
+        site = clouds.proxies["aws"].site = CatalogEc2(stage.clock)
         cloud = clouds.client("aws")
         stage.launch(launch_mode="spot", root_volume=RootVolume(size_gib=40))
         instance = stage.finish().external_ref or ""
         cloud.console_output(REGION, instance.partition("/")[2])
-        stage.order(terminate_effect("aws", 1, "m1", instance))
+        stage.record_effect(terminate_effect("aws", 1, "m1", instance))
         stage.finish("terminate/1")
         stage.driver.list_fleets(REGION)
         site.reservations["cr-1"] = Reservation("m5.large", f"{REGION}a", expired=True)

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.cli_runs import Ran
+from tests.support.cli_runs import CliResult
 from tests.support.container_engine import CONTAINER_PROGRAMS, PASSWORD, USER, Site, an_engine
 from tests.support.fleet import Fleet, a_fleet
 
@@ -31,7 +31,7 @@ COUNTS_AND_SERVES = """\
 (i=0; while true; do i=$((i+1)); echo $i; busybox sleep 0.1; done) & exec busybox httpd -f -p PORT -h /rmctl"""
 
 
-class Shop:
+class ContainerFleet:
     """A server and two nodes, one with a container engine. The `site` bundle serves a page and prints numbers."""
 
     def __init__(self, fleet: Fleet, site: Site) -> None:
@@ -48,7 +48,7 @@ class Shop:
         text = BUNDLE.replace("IMAGE", image).replace("COMMAND", COUNTS_AND_SERVES)
         return text.replace("PORT", str(self.port))
 
-    def apply(self, manifest: str) -> Ran:
+    def apply(self, manifest: str) -> CliResult:
         return self.fleet.rmctl("apply", "-f", "-", "--wait", "--timeout", "90s", stdin=manifest)
 
     def status(self, field: str) -> str:
@@ -62,7 +62,7 @@ class Shop:
     def restart_agent(self) -> None:
         self.agent.popen.kill()
         self.agent.popen.wait()
-        self.agent = self.fleet.again("docked", *self.engine)
+        self.agent = self.fleet.restart_agent("docked", *self.engine)
 
 
 @pytest.fixture
@@ -73,12 +73,12 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 
 @pytest.fixture
-def shop(site: Site) -> Iterator[Shop]:
+def shop(site: Site) -> Iterator[ContainerFleet]:
     with a_fleet() as fleet:
-        yield Shop(fleet, site)
+        yield ContainerFleet(fleet, site)
 
 
-def test_an_image_runs_on_the_node_with_an_engine_and_outlives_the_agent(shop: Shop, site: Site) -> None:
+def test_an_image_runs_on_the_node_with_an_engine_and_outlives_the_agent(shop: ContainerFleet, site: Site) -> None:
     applied = shop.apply(shop.manifest(f"{site.registry}/shell:1"))
     assert applied.code == 0, applied.err
     pid, digest = int(shop.status("pid")), shop.status("imageDigest")
@@ -99,12 +99,12 @@ def test_an_image_runs_on_the_node_with_an_engine_and_outlives_the_agent(shop: S
     assert lines.index(f"remove {first}") < lines.index(f"start {second}"), "the two containers must not overlap"
 
 
-def test_output_is_complete_even_if_the_engine_log_overflows(shop: Shop, site: Site) -> None:
+def test_output_is_complete_even_if_the_engine_log_overflows(shop: ContainerFleet, site: Site) -> None:
     result = shop.fleet.rmctl("run", "--image", f"{site.registry}/shell:1", "--", "busybox", "seq", "500000")
     assert (result.code, result.out == "".join(f"{number}\n" for number in range(1, 500_001))) == (0, True), result.err
 
 
-def test_a_wrong_tag_interrupts_nothing_and_can_be_undone(shop: Shop, site: Site) -> None:
+def test_a_wrong_tag_interrupts_nothing_and_can_be_undone(shop: ContainerFleet, site: Site) -> None:
     manifest = shop.manifest(f"{site.registry}/shell:1")
     assert shop.apply(manifest).code == 0
     pid = shop.status("pid")
@@ -122,7 +122,7 @@ def test_a_wrong_tag_interrupts_nothing_and_can_be_undone(shop: Shop, site: Site
     assert shop.status("pid") != pid
 
 
-def test_a_private_image_runs_once_the_job_has_a_login(shop: Shop, site: Site) -> None:
+def test_a_private_image_runs_once_the_job_has_a_login(shop: ContainerFleet, site: Site) -> None:
     site.push_shell(f"{site.private}/shell:1")
     manifest = shop.manifest(f"{site.private}/shell:1")
     failed = shop.apply(manifest)
@@ -139,7 +139,7 @@ def test_a_private_image_runs_once_the_job_has_a_login(shop: Shop, site: Site) -
     assert locations <= {"secrets"}
 
 
-def test_a_server_that_is_killed_during_a_pull_starts_one_container(shop: Shop, site: Site) -> None:
+def test_a_server_that_is_killed_during_a_pull_starts_one_container(shop: ContainerFleet, site: Site) -> None:
     site.push_shell(f"{site.registry}/late:1")
     with site.paused_registry():
         assert shop.fleet.rmctl("apply", "-f", "-", stdin=shop.manifest(f"{site.registry}/late:1")).code == 0

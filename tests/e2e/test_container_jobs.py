@@ -26,7 +26,7 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
 world = container_engine.world
 PYTHON = str(Path(sys.executable).resolve())
-OF_PYTHON = {path: str(Path(path).resolve()) for path in ("/usr", "/lib", "/lib64", sys.base_prefix, str(ROOT))}
+PYTHON_VOLUMES = {path: str(Path(path).resolve()) for path in ("/usr", "/lib", "/lib64", sys.base_prefix, str(ROOT))}
 COUNTER = """
 import signal, sys, time
 from rmctl.handover import Handover
@@ -126,7 +126,7 @@ async def test_a_container_supports_handover_and_receives_signals(world: World, 
     job = world.job(
         image=f"{site.registry}/shell:1",
         command=[PYTHON, "-c", COUNTER],
-        container={"volumes": OF_PYTHON, "user": "1234"},
+        container={"volumes": PYTHON_VOLUMES, "user": "1234"},
         env={"PYTHONPATH": str(ROOT)},
     )
     assert isinstance(await start(world, job), Applied)

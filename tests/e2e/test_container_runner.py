@@ -45,33 +45,33 @@ def reason(folder: Path) -> str:
     return json.loads(path.read_text())["reason"] if path.exists() else ""
 
 
-def outlived(folder: Path, docker: FakeDocker, state: dict[str, Any]) -> int:
+def run_through_restart(folder: Path, docker: FakeDocker, state: dict[str, Any]) -> int:
     """Restart the engine under a running container, leaving it in `state`. Return the runner's exit code."""
     with ThreadPoolExecutor(1) as threads:
         with served(docker, folder / "s"):
             code = threads.submit(a_runner(folder).run)
             docker.followed.wait()
-            docker.dies_with = state
+            docker.exit_state = state
         with served(docker, folder / "s"):
             return code.result()
 
 
 def test_a_container_killed_by_an_engine_restart_has_not_failed(tmp_path: Path) -> None:
-    assert (outlived(tmp_path, FakeDocker(), KILLED), reason(tmp_path)) == (137, ENGINE_RESTARTED)
+    assert (run_through_restart(tmp_path, FakeDocker(), KILLED), reason(tmp_path)) == (137, ENGINE_RESTARTED)
 
 
 def test_a_container_that_exits_cleanly_when_docker_stops_has_not_completed(tmp_path: Path) -> None:
-    assert outlived(tmp_path, FakeDocker(), {"Running": False, "ExitCode": 0}) == 0
+    assert run_through_restart(tmp_path, FakeDocker(), {"Running": False, "ExitCode": 0}) == 0
     assert json.loads((tmp_path / "reason.json").read_text())["cause"] == "engineRestarted"
 
 
 def test_with_live_restore_an_exit_is_not_attributed_to_the_engine(tmp_path: Path) -> None:
-    assert (outlived(tmp_path, FakeDocker(live_restore=True), KILLED), reason(tmp_path)) == (137, "")
+    assert (run_through_restart(tmp_path, FakeDocker(live_restore=True), KILLED), reason(tmp_path)) == (137, "")
 
 
 def test_an_oom_kill_is_reported(tmp_path: Path) -> None:
     docker = FakeDocker()
-    docker.dies_with = {**KILLED, "OOMKilled": True}
+    docker.exit_state = {**KILLED, "OOMKilled": True}
     docker.ended.set()
     with served(docker, tmp_path / "s"):
         code = a_runner(tmp_path).run()
@@ -100,7 +100,7 @@ def test_volumes_but_not_bind_mounts_are_chowned_before_the_start(tmp_path: Path
     docker.user, docker.containers["i1"] = "1000", {"Status": "created"}
     docker.ended.set()
     with served(docker, tmp_path / "s"):
-        docker.dies_with = {"Running": False, "Status": "exited", "ExitCode": 0}
+        docker.exit_state = {"Running": False, "Status": "exited", "ExitCode": 0}
         a_runner(tmp_path, ("data",)).run()
     assert [call for call in docker.calls if call in ("PUT archive", "POST start")] == ["PUT archive", "POST start"]
 
@@ -127,13 +127,15 @@ async def test_a_signal_is_sent_to_the_container_and_not_to_its_runner(tmp_path:
     target = ProbeTarget(tmp_path, {}, "127.0.0.1", 0)
     facts = initial_facts(command, "node-a")
     socket = tmp_path / "sockets" / "job"
-    instance = JobInstance(command, InstanceDirectory(tmp_path), facts, target, unheard, socket=socket, engine=images)
+    instance = JobInstance(
+        command, InstanceDirectory(tmp_path), facts, target, discard_report, socket=socket, engine=images
+    )
     with served(docker, tmp_path / "s"):
         await instance.signal(1)
     assert docker.calls == ["GET _ping", "POST kill"]
 
 
-async def unheard(_: Instance) -> None:
+async def discard_report(_: Instance) -> None:
     """Discard the report."""
 
 

@@ -89,7 +89,7 @@ async def test_a_host_port_maps_to_a_different_container_port(world: World, site
     path = tmp_path / "apart.sock"
     image = f"{site.registry}/shell:1"
     site.podman("pull", "--quiet", "--tls-verify=false", image)  # the isolated engine cannot reach the registry
-    with running_engine(site, path, apart=True) as engine:
+    with running_engine(site, path, isolate_network=True) as engine:
         await world.agent(engine=f"unix:{path}")
         code = "echo inside >index.html; exec busybox httpd -f -p 80"
         requirements = {"requiredHostPorts": ["8101:80/tcp"]}
@@ -231,7 +231,7 @@ async def test_podman_gives_a_container_its_gpu_and_all_other_settings(world: Wo
         busybox cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null
         exec busybox httpd -f -p 80 -h /data"""
     volumes = {"/data": "data", "/mnt": f"{tmp_path}:ro"}
-    with running_engine(site, path, apart=True, devices=devices) as engine:
+    with running_engine(site, path, isolate_network=True, devices=devices) as engine:
         await world.agent(engine=f"unix:{path}", shares=[str(tmp_path)])
         job = world.job(
             image=f"{site.registry}/shell:1",

@@ -18,7 +18,7 @@ from rmctl.store.db.tables import metadata as schema
 from rmctl.store.store import Store
 from tests.architecture.tree import ROOT
 from tests.support.builders import POOL, a_bundle, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 PAGE = (ROOT / "docs" / "database.md").read_text(encoding="utf-8")
 QUERIES = [textwrap.dedent(block) for block in re.findall(r"(?:^    .*\n)+", PAGE, re.MULTILINE) if "SELECT" in block]
@@ -29,7 +29,7 @@ print(json.dumps([file.execute(query).fetchall() for query in sys.argv[2:]]))
 """
 
 
-def told() -> dict[str, list[str]]:
+def documented_columns() -> dict[str, list[str]]:
     """Return each table's columns in the order in which they are documented."""
     rows = re.findall(r"^\| `(\w+)` \|[^|]*\|([^|]*)\|$", PAGE.partition("\n## Retention")[0], re.MULTILINE)
     return {table: re.findall(r"`(\w+)`", re.sub(r"\([^)]*\)", "", columns)) for table, columns in rows}
@@ -38,12 +38,12 @@ def told() -> dict[str, list[str]]:
 @pytest.mark.req("T58")
 def test_every_table_and_column_is_documented() -> None:
     actual = {table.name: [column.name for column in table.columns] for table in schema.tables.values()}
-    assert told() == {**actual, "alembic_version": ["version_num"]}
+    assert documented_columns() == {**actual, "alembic_version": ["version_num"]}
 
 
 @pytest.mark.req("T58")
 def test_another_process_can_read_committed_data_while_the_store_is_open(tmp_path: Path) -> None:
-    store = Store.open(tmp_path, Clocked(), WATCHES)
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     store.write(lambda tx: ledger.set_capacity(tx, "node-a", "local", {"vcpu": (4000, 3000)}))
     store.write(lambda tx: resources.create(tx, Ref("bundle", "ch-1", "default"), a_bundle()))

@@ -13,28 +13,28 @@ import pytest
 from rmctl.controllers.definitions.ipc.processes import RunnerLimits, reap
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.store import queue, resources
-from tests.support.definition_host import HEAD, House, a_house, gone
+from tests.support.definition_host import HEAD, HostHarness, a_host_harness, has_exited
 from tests.support.waiting import until
 
 
 @pytest.fixture
-def house(tmp_path: Path) -> Iterator[House]:
-    with a_house(tmp_path) as opened:
+def house(tmp_path: Path) -> Iterator[HostHarness]:
+    with a_host_harness(tmp_path) as opened:
         yield opened
 
 
 @pytest.mark.req("T50")
-def test_a_runner_is_reused_until_the_file_changes(house: House) -> None:
+def test_a_runner_is_reused_until_the_file_changes(house: HostHarness) -> None:
     path = house.put("gadget")
     first_ref, second_ref = house.create("gadget", "one"), house.create("gadget", "two")
-    assert house.run(most=5) == 2
+    assert house.run(limit=5) == 2
     assert house.pid(first_ref) == house.pid(second_ref) != os.getpid()
     first = house.pid(first_ref)
     path.write_text(path.read_text() + "\n# changed\n")
-    house.wake(first_ref)
+    house.enqueue(first_ref)
     house.run()
     assert house.pid(first_ref) != first
-    assert gone(first)
+    assert has_exited(first)
 
 
 @pytest.mark.req("T49")
@@ -46,7 +46,7 @@ def test_a_runner_has_its_own_process_group_and_a_restricted_environment(
     body = """Path(resource.spec.folder, "seen").write_text(
         f"{os.getpgid(0) == os.getpid()} {os.environ.get('GREETING')} {sorted(os.environ)} {sys.flags.safe_path}"
     )"""
-    with a_house(tmp_path, limits=RunnerLimits(load_seconds=60, pass_on=("GREETING",))) as house:
+    with a_host_harness(tmp_path, limits=RunnerLimits(load_seconds=60, pass_on=("GREETING",))) as house:
         house.put("gadget", body)
         house.create("gadget", "g", {"folder": str(tmp_path)})
         house.run()
@@ -66,7 +66,7 @@ def test_the_runner_never_receives_the_claim_token(tmp_path: Path) -> None:
         frame = frame.f_back
     Path(resource.spec.folder, "seen").write_text("".join(found))
     """
-    with a_house(tmp_path) as house:
+    with a_host_harness(tmp_path) as house:
         tokens: list[str] = []
         issue = house.environment.token
         house.environment.token = lambda: tokens.append(issue()) or tokens[-1]  # type: ignore[func-returns-value,method-assign]
@@ -97,7 +97,7 @@ async def reconcile(ctx, resource):
     ],
     ids=["plain", "async"],
 )
-def test_a_reconcile_that_times_out_runs_its_cleanup(house: House, tmp_path: Path, head: str) -> None:
+def test_a_reconcile_that_times_out_runs_its_cleanup(house: HostHarness, tmp_path: Path, head: str) -> None:
     body = """
     try:
         time.sleep(3600)
@@ -117,7 +117,7 @@ def test_a_reconcile_that_times_out_runs_its_cleanup(house: House, tmp_path: Pat
 
 
 @pytest.mark.req("CM9", "T49")
-def test_a_reconcile_that_ignores_its_deadline_is_killed_with_its_children(house: House, tmp_path: Path) -> None:
+def test_a_reconcile_that_ignores_its_deadline_is_killed_with_its_children(house: HostHarness, tmp_path: Path) -> None:
     body = """
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     child = subprocess.Popen(["sleep", "3600"], preexec_fn=lambda: signal.signal(signal.SIGTERM, signal.SIG_IGN))
@@ -132,7 +132,7 @@ def test_a_reconcile_that_ignores_its_deadline_is_killed_with_its_children(house
     ref = house.create("deaf", "d", {"folder": str(tmp_path)})
     house.run()
     started = [int(pid) for pid in (tmp_path / "pids").read_text().split()]
-    until(lambda: all(map(gone, started)))
+    until(lambda: all(map(has_exited, started)))
     assert house.errors(ref) == 1
     assert not list((tmp_path / "data" / "runners").iterdir())
 
@@ -171,7 +171,7 @@ HOSTILE = {
 
 @pytest.mark.req("T49", "T23")
 @pytest.mark.parametrize("what", HOSTILE)
-def test_a_misbehaving_definition_affects_only_its_own_key(house: House, what: str) -> None:
+def test_a_misbehaving_definition_affects_only_its_own_key(house: HostHarness, what: str) -> None:
     body, message = HOSTILE[what]
     house.put("bad", body, deadline=2)
     house.put("good")
@@ -185,7 +185,7 @@ def test_a_misbehaving_definition_affects_only_its_own_key(house: House, what: s
 
 
 @pytest.mark.req("T49")
-def test_a_definition_that_forks_replies_once_and_leaks_no_children(house: House, tmp_path: Path) -> None:
+def test_a_definition_that_forks_replies_once_and_leaks_no_children(house: HostHarness, tmp_path: Path) -> None:
     body = """
     for _ in range(5):
         if os.fork() == 0:
@@ -206,13 +206,13 @@ def test_a_definition_that_forks_replies_once_and_leaks_no_children(house: House
     house.host.reconciler.stop()
     children = [int(pid) for pid in (tmp_path / "children").read_text().split()]
     assert len(children) == 5
-    assert gone(runner)
+    assert has_exited(runner)
     alive = [psutil.Process(pid) for pid in children if psutil.pid_exists(pid)]
     assert psutil.wait_procs(alive, timeout=60)[1] == []
 
 
 @pytest.mark.req("T49")
-def test_a_leaked_thread_cannot_create_effects_for_another_resource(house: House) -> None:
+def test_a_leaked_thread_cannot_create_effects_for_another_resource(house: HostHarness) -> None:
     """The thread uses its original context, both while the runner is idle and during another reconcile."""
     body = """
     def late():
@@ -228,15 +228,15 @@ def test_a_leaked_thread_cannot_create_effects_for_another_resource(house: House
     """
     house.put("thr", body)
     worker, bystander = house.create("thr", "worker"), house.create("thr", "well")
-    assert house.run(most=2) == 2
+    assert house.run(limit=2) == 2
     assert (house.ready(bystander), house.effects(bystander)) == ("True/Fine", [])
-    house.wake(bystander)
-    house.wake(worker)
-    house.run(most=2)
+    house.enqueue(bystander)
+    house.enqueue(worker)
+    house.run(limit=2)
     assert (house.ready(bystander), house.effects(bystander), house.errors(bystander)) == ("True/Fine", [], 0)
 
 
-def test_a_runner_that_sends_unsolicited_messages_is_not_reused(house: House) -> None:
+def test_a_runner_that_sends_unsolicited_messages_is_not_reused(house: HostHarness) -> None:
     spam = """
     if resource.key == "spam":
         for number in range(3, 64):
@@ -254,7 +254,7 @@ def test_a_runner_that_sends_unsolicited_messages_is_not_reused(house: House) ->
 
 
 @pytest.mark.req("T49")
-def test_definition_output_is_drained_and_only_its_tail_is_retained(house: House) -> None:
+def test_definition_output_is_drained_and_only_its_tail_is_retained(house: HostHarness) -> None:
     house.put(
         "loud", "[sys.stdout.write('x' * 1_000_000 + '\\n') for _ in range(200)]\n    os.write(1, b'last words\\n')"
     )
@@ -265,7 +265,7 @@ def test_definition_output_is_drained_and_only_its_tail_is_retained(house: House
         "loud",
         "[os.write(2, b'y' * 1_000_000) for _ in range(20)]\n    os.write(2, b'\\nlast words\\n')\n    os._exit(1)",
     )
-    house.wake(ref)
+    house.enqueue(ref)
     house.run()
     assert house.events(ref)[0] == "ReconcileFailed: the runner exited with 1: last words"
 
@@ -283,7 +283,7 @@ def test_definition_output_is_drained_and_only_its_tail_is_retained(house: House
 def test_a_file_that_cannot_be_loaded_stalls_its_own_resources(
     tmp_path: Path, text: str, told: str, seconds: float
 ) -> None:
-    with a_house(tmp_path, limits=RunnerLimits(load_seconds=seconds, grace_seconds=0.5)) as house:
+    with a_host_harness(tmp_path, limits=RunnerLimits(load_seconds=seconds, grace_seconds=0.5)) as house:
         house.put("bad")
         (house.files / "bad.resource_manager.py").write_text(text)
         bad = house.create("bad", "b")
@@ -294,7 +294,7 @@ def test_a_file_that_cannot_be_loaded_stalls_its_own_resources(
 
 
 @pytest.mark.req("T49")
-def test_a_load_failure_is_cached_until_the_file_changes(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_load_failure_is_cached_until_the_file_changes(house: HostHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     house.put("bad").write_text("def (")
     tried: list[str] = []
     started = RunnerPool._started
@@ -302,17 +302,17 @@ def test_a_load_failure_is_cached_until_the_file_changes(house: House, monkeypat
         RunnerPool, "_started", lambda pool, path, digest: tried.append(digest) or started(pool, path, digest)
     )
     refs = [house.create("bad", name) for name in "abc"]
-    assert house.run(most=3) == 3
+    assert house.run(limit=3) == 3
     assert [house.ready(ref) for ref in refs] == ["False/DefinitionUnusable"] * 3
     assert len(tried) == 1
     house.put("bad")
-    house.wake(refs[0])
+    house.enqueue(refs[0])
     house.run()
     assert house.ready(refs[0]) == "True/Fine"
 
 
 @pytest.mark.req("T49", "T27")
-def test_stuck_reconciles_do_not_starve_other_kinds(house: House, tmp_path: Path) -> None:
+def test_stuck_reconciles_do_not_starve_other_kinds(house: HostHarness, tmp_path: Path) -> None:
     """One kind has more stuck resources than there are workers, yet the other kind does not wait for a deadline."""
     house.put("deaf", "Path(resource.spec.folder, str(os.getpid())).touch(); time.sleep(3600)")
     house.put("good")
@@ -348,7 +348,7 @@ def test_an_orphaned_runner_is_killed_but_a_process_that_reused_its_pid_is_not(t
 
 
 @pytest.mark.req("T51")
-def test_a_runner_notices_that_its_server_is_gone(house: House, tmp_path: Path) -> None:
+def test_a_runner_notices_that_its_server_is_gone(house: HostHarness, tmp_path: Path) -> None:
     house.put("gadget")
     ref = house.create("gadget", "g")
     house.run()
@@ -360,7 +360,7 @@ def test_a_runner_notices_that_its_server_is_gone(house: House, tmp_path: Path) 
 
 
 @pytest.mark.req("T23")
-def test_shutdown_releases_the_claim_without_counting_an_error(house: House, tmp_path: Path) -> None:
+def test_shutdown_releases_the_claim_without_counting_an_error(house: HostHarness, tmp_path: Path) -> None:
     house.put("slow", "Path(resource.spec.folder, 'begun').touch(); time.sleep(3600)")
     ref = house.create("slow", "s", {"folder": str(tmp_path)})
     house.host.reconciler.start()
@@ -375,7 +375,7 @@ def test_shutdown_releases_the_claim_without_counting_an_error(house: House, tmp
 
 
 @pytest.mark.req("T23")
-def test_shutdown_while_loading_a_file_records_no_error(house: House, tmp_path: Path) -> None:
+def test_shutdown_while_loading_a_file_records_no_error(house: HostHarness, tmp_path: Path) -> None:
     marker = tmp_path / "begun"
     house.put("slow", head=f"Path({str(marker)!r}).touch(); time.sleep(3600)")
     ref = house.create("slow", "s")
@@ -404,10 +404,10 @@ def test_a_secret_leaked_by_a_definition_is_masked_and_never_stored(
     return ctx.settled({"size": 1}, conditions=[condition_true("Ready", "Fine", f"efficient {token}")])
     """
     limits = RunnerLimits(load_seconds=60, grace_seconds=0.5, pass_on=("THE_TOKEN", "SHORT"))
-    with a_house(tmp_path, limits=limits) as house:
+    with a_host_harness(tmp_path, limits=limits) as house:
         house.put("leaky", body)
         ref = house.create("leaky", "l")
-        house.run(most=5)
+        house.run(limit=5)
         message = house.get(ref).status.conditions[0].message
         assert message == "efficient ***"
         for generation in (2, 3):
@@ -423,7 +423,7 @@ def test_a_secret_leaked_by_a_definition_is_masked_and_never_stored(
 
 
 @pytest.mark.req("CM6")
-def test_starting_and_stopping_a_host_are_idempotent(house: House) -> None:
+def test_starting_and_stopping_a_host_are_idempotent(house: HostHarness) -> None:
     house.put("gadget")
     ref = house.create("gadget", "g")
     house.host.start()
@@ -431,13 +431,13 @@ def test_starting_and_stopping_a_host_are_idempotent(house: House) -> None:
     until(lambda: house.ready(ref) == "True/Fine")
     house.host.stop()
     house.host.stop()
-    assert gone(house.pid(ref))
+    assert has_exited(house.pid(ref))
     assert house.errors(ref) == 0
 
 
 @pytest.mark.req("T37")
 def test_an_effect_whose_runner_dies_before_its_receipt_is_observed_by_the_next_one(
-    house: House, tmp_path: Path
+    house: HostHarness, tmp_path: Path
 ) -> None:
     body = """
     done = Path(resource.spec.folder, "done")
@@ -454,7 +454,7 @@ def test_an_effect_whose_runner_dies_before_its_receipt_is_observed_by_the_next_
     house.run()
     assert house.effects(ref) == [("k", "pending", 1)]
     (tmp_path / "spared").touch()
-    house.wake(ref)
+    house.enqueue(ref)
     until(house.run)
     assert house.effects(ref) == [("k", "applied", 2)]
     assert (tmp_path / "done").read_text() == "x"

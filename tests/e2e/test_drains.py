@@ -36,7 +36,7 @@ def fleet() -> Iterator[Fleet]:
         yield instance
 
 
-def applied(fleet: Fleet, name: str, jobs: int, *, command: list[str] | None = None, policy: str = "") -> None:
+def apply_bundle(fleet: Fleet, name: str, jobs: int, *, command: list[str] | None = None, policy: str = "") -> None:
     text = JOBS.format(name=name, policy=policy)
     text += "".join(JOB.format(number=n, command=json.dumps(command or ["sleep", "1000"])) for n in range(jobs))
     result = fleet.rmctl("apply", "-f", "-", "--wait", stdin=text)
@@ -53,7 +53,7 @@ def nodes_of_jobs(fleet: Fleet) -> dict[str, str | None]:
     return {job["metadata"]["name"]: job["status"].get("node") for job in read(fleet, "jobs")["items"]}
 
 
-def awaited(fleet: Fleet, resource: str, path: str, value: str) -> None:
+def wait_for(fleet: Fleet, resource: str, path: str, value: str) -> None:
     result = fleet.rmctl("wait", resource, f"--for=jsonpath={path}={value}")
     assert result.code == 0, result.err
 
@@ -62,14 +62,14 @@ def awaited(fleet: Fleet, resource: str, path: str, value: str) -> None:
 def test_jobs_that_fit_nowhere_are_reported_and_stay_after_the_timeout(fleet: Fleet) -> None:
     """The drain survives a server restart, because all its state is in the database."""
     fleet.agent("a", "--capacity", "8")
-    applied(fleet, "ch", 8)
+    apply_bundle(fleet, "ch", 8)
     fleet.agent("b", "--capacity", "6")
     assert fleet.rmctl("get", "drain/a").code == 3
     assert fleet.rmctl("drain", "a", "--wait=false").out == "drain/a started\n"
     initial = read(fleet, "drain/a")["status"]
     assert initial.get("counts", {}).get("moved", 0) < 6, "the command must not wait for the moves"
-    awaited(fleet, "drain/a", "{.status.counts.moved}", "6")
-    awaited(fleet, "drain/a", "{.status.phase}", "waiting")
+    wait_for(fleet, "drain/a", "{.status.counts.moved}", "6")
+    wait_for(fleet, "drain/a", "{.status.phase}", "waiting")
     before = read(fleet, "drain/a")["status"]
     stuck = {entry["jobId"]: entry["reason"] for entry in before["jobs"] if entry["status"] == "stuck"}
     assert len(stuck) == 2
@@ -97,7 +97,7 @@ def test_jobs_that_fit_nowhere_are_reported_and_stay_after_the_timeout(fleet: Fl
 def test_concurrent_drains_never_stop_both_replicas_of_a_bundle(fleet: Fleet) -> None:
     fleet.agent("a", "--capacity", "1")
     fleet.agent("b", "--capacity", "1")
-    applied(fleet, "pair", 1, policy="  resiliencePolicy: {sameNode: forbid}")
+    apply_bundle(fleet, "pair", 1, policy="  resiliencePolicy: {sameNode: forbid}")
     fleet.agent("c", "--capacity", "1")
     fleet.agent("d", "--capacity", "1")
     result = fleet.rmctl("drain", "a", "b")
@@ -111,10 +111,10 @@ def test_concurrent_drains_never_stop_both_replicas_of_a_bundle(fleet: Fleet) ->
 def test_the_last_ready_replica_moves_only_when_forced(fleet: Fleet) -> None:
     fleet.agent("a", "--capacity", "1")
     fleet.agent("b", "--capacity", "1")
-    applied(fleet, "pair", 1, policy="  resiliencePolicy: {sameNode: forbid}")
+    apply_bundle(fleet, "pair", 1, policy="  resiliencePolicy: {sameNode: forbid}")
     fleet.agent("c", "--capacity", "1")
     assert fleet.rmctl("stop", "pair/backup/j0", "--now").code == 0
-    awaited(fleet, "job/pair/backup/j0", "{.status.phase}", "dormant")
+    wait_for(fleet, "job/pair/backup/j0", "{.status.phase}", "dormant")
     node = nodes_of_jobs(fleet)["pair.primary.j0"]
     assert node is not None
     reason = "stays: it is the last ready job, and pair/backup/j0 is not ready; --force does not wait"
@@ -145,11 +145,11 @@ def test_an_uncordon_lists_every_job_and_lets_an_in_flight_move_finish(fleet: Fl
     handler = f"echo $RM_JOB >> {stopped}; {hold}; exit 0"
     script = f"trap '{handler}' TERM; while :; do sleep 0.05; done"
     fleet.agent("a", "--capacity", "6")
-    applied(fleet, "ch", 6, command=["sh", "-c", script])
+    apply_bundle(fleet, "ch", 6, command=["sh", "-c", script])
     fleet.agent("b", "--capacity", "5")
     assert fleet.rmctl("drain", "a", "--wait=false").code == 0
     *moved, moving = until(lambda: stopped.read_text().split(), lambda jobs: len(jobs) == 4)
-    awaited(fleet, f"job/{moving}", "{.status.phase}", "stopping")
+    wait_for(fleet, f"job/{moving}", "{.status.phase}", "stopping")
     jobs = [f"ch/primary/j{number}" for number in range(5)]
     outcomes = dict.fromkeys(jobs, "stays on a: its move had not begun") | dict.fromkeys(moved, "has left: runs on b")
     outcomes[moving] = "moves on to b: its move has begun"
@@ -165,9 +165,9 @@ def test_an_uncordon_lists_every_job_and_lets_an_in_flight_move_finish(fleet: Fl
     assert preview.out.splitlines()[1:] == uncordoned.out.splitlines()[1:]
     assert fleet.rmctl("uncordon", "a").out == "node/a uncordoned\n"
     go.touch()
-    awaited(fleet, f"job/{moving}", "{.status.node}", "b")
+    wait_for(fleet, f"job/{moving}", "{.status.node}", "b")
     assert fleet.rmctl("wait", f"job/{moving}").code == 0
-    applied(fleet, "new", 2)
+    apply_bundle(fleet, "new", 2)
     nodes = nodes_of_jobs(fleet)
     expected = ["b" if job in (*moved, moving) else "a" for job in jobs]
     assert [nodes[f"ch.primary.j{number}"] for number in range(6)] == [*expected, "a"]
@@ -182,7 +182,7 @@ def test_an_uncordon_lists_every_job_and_lets_an_in_flight_move_finish(fleet: Fl
 def test_a_forced_drain_kills_a_job_that_does_not_stop_and_counts_no_restart(fleet: Fleet) -> None:
     stubborn = ["sh", "-c", 'trap "" TERM; while :; do sleep 0.1; done']
     fleet.agent("a", "--capacity", "1")
-    applied(fleet, "ch", 1, command=stubborn)
+    apply_bundle(fleet, "ch", 1, command=stubborn)
     assert fleet.rmctl("drain", "a", "--force").code == 2
     result = fleet.rmctl("drain", "a", "--timeout", "2s", "--force", "--reason", "new kernel")
     assert result.code == 0, result.err
@@ -207,20 +207,20 @@ def test_a_forced_drain_kills_a_job_that_does_not_stop_and_counts_no_restart(fle
 @pytest.mark.req("F276", "F278", "F338")
 def test_an_eviction_lists_the_affected_jobs_and_requires_confirmation(fleet: Fleet) -> None:
     fleet.agent("a", "--capacity", "1")
-    applied(fleet, "ch", 1)
+    apply_bundle(fleet, "ch", 1)
     fleet.agent("b", "--capacity", "1")
     unconfirmed = fleet.rmctl("evict", "a", "--reason", "on fire")
     assert (unconfirmed.code, unconfirmed.err.splitlines()[0]) == (2, "ends ch/primary/j0 on a")
     assert nodes_of_jobs(fleet) == {"ch.primary.j0": "a"}
     result = fleet.rmctl("evict", "a", "--reason", "on fire", "--yes")
     assert (result.code, result.out) == (0, "node/a drained\n"), result.err
-    awaited(fleet, "job/ch/primary/j0", "{.status.node}", "b")
+    wait_for(fleet, "job/ch/primary/j0", "{.status.node}", "b")
 
 
 @pytest.mark.req("FA47")
 def test_a_drain_terminates_a_stopped_but_running_job_without_rescheduling_it(fleet: Fleet) -> None:
     fleet.agent("a", "--capacity", "1")
-    applied(fleet, "ch", 1)
+    apply_bundle(fleet, "ch", 1)
     fleet.agent("b", "--capacity", "1")
     assert fleet.rmctl("stop", "ch/j0").code == 0
     preview = fleet.rmctl("drain", "a", "--dry-run")
@@ -243,10 +243,10 @@ def test_an_uncordon_can_also_abort_a_move_whose_old_instance_still_serves(fleet
     flag.unlink()
     fleet.agent("b", "--capacity", "1")
     assert fleet.rmctl("drain", "a", "--strategy", "overlap", "--wait=false").code == 0
-    awaited(fleet, "job/ch/primary/j0", "{.status.move.targetNode}", "b")
+    wait_for(fleet, "job/ch/primary/j0", "{.status.move.targetNode}", "b")
 
     uncordoned = fleet.rmctl("uncordon", "a", "--abort-moves")
     assert uncordoned.out.splitlines()[1:] == ["  ch/primary/j0  stays on a: its move to b is aborted"]
-    awaited(fleet, "node/b", "{.status.capacity.vcpu.reserved}", "0.0")
+    wait_for(fleet, "node/b", "{.status.capacity.vcpu.reserved}", "0.0")
     after = read(fleet, "job/ch/primary/j0")["status"]
     assert (after["node"], after["pid"]) == ("a", before["pid"])

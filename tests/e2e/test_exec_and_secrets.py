@@ -104,7 +104,7 @@ def test_a_command_dies_with_its_agent_and_the_client_reports_it(vault: Vault, t
         vault.agent.popen.wait()
         result = running.result()
     until(lambda: not any(alive(int(pid)) for pid in pids.read_text().split()))
-    vault.agent = vault.fleet.again("mybox", "--capacity", "4")
+    vault.agent = vault.fleet.restart_agent("mybox", "--capacity", "4")
     message = "(AgentDisconnected) the agent of mybox disconnected before sh finished; it may have run in part"
     assert result == (1, "", f"rmctl: error: {message}\nhint: rmctl why node/mybox\n")
 
@@ -161,7 +161,7 @@ def test_output_written_while_the_agent_is_down_is_masked(vault: Vault) -> None:
     with Path(f"/proc/{pid}/fd/1").open("w") as file:
         file.write(f"last words with {SENTINEL} inside\n")
     os.kill(pid, signal.SIGKILL)
-    vault.fleet.again("mybox")
+    vault.fleet.restart_agent("mybox")
     assert vault.rmctl("wait", JOB, "--for=jsonpath={.status.attempt}=2").code == 0
     assert vault.rmctl("wait", JOB).code == 0
     previous = vault.rmctl("logs", JOB, "--previous").out

@@ -20,7 +20,7 @@ from rmctl.cli.demo.fake_github import FakeGitHub, Pull
 from rmctl.controllers.providers.github import GitHub, NotAuthorised, RateLimited, connected
 from rmctl.resources.records.effect import Absent, Applied, Deferred, Rejected, Unknown
 from tests.architecture.tree import ROOT
-from tests.support.cli_runs import Ran
+from tests.support.cli_runs import CliResult
 from tests.support.fleet import Fleet
 from tests.support.git_site import Site
 
@@ -28,7 +28,7 @@ HEAD, OTHER = "a" * 40, "b" * 40
 SITE = "acme/site"
 
 
-class Serving:
+class ForgeServer:
     """A fake GitHub server on loopback."""
 
     def __init__(self) -> None:
@@ -54,13 +54,13 @@ class Serving:
 
 
 @pytest.fixture
-def serving() -> Iterator[Serving]:
-    server = Serving()
+def serving() -> Iterator[ForgeServer]:
+    server = ForgeServer()
     yield server
     server.end()
 
 
-def asked(serving: Serving, call: Any) -> Any:
+def call_client(serving: ForgeServer, call: Any) -> Any:
     """Run one client call and return its result."""
 
     async def run() -> Any:
@@ -75,109 +75,111 @@ def merge(github: GitHub) -> Any:
 
 
 @pytest.mark.req("T38")
-def test_a_merge_pins_the_head_and_detects_a_changed_head(serving: Serving) -> None:
+def test_a_merge_pins_the_head_and_detects_a_changed_head(serving: ForgeServer) -> None:
     serving.pull.head = OTHER
-    rejected = asked(serving, merge)
+    rejected = call_client(serving, merge)
     assert isinstance(rejected, Rejected)
     assert (rejected.code, serving.pull.merged) == ("HeadChanged", "")
     serving.pull.head = HEAD
-    assert asked(serving, merge) == Applied(serving.pull.merged)
-    assert asked(serving, lambda github: github.observe_merge(SITE, 12)) == Applied(serving.pull.merged)
-    again = asked(serving, merge)
+    assert call_client(serving, merge) == Applied(serving.pull.merged)
+    assert call_client(serving, lambda github: github.observe_merge(SITE, 12)) == Applied(serving.pull.merged)
+    again = call_client(serving, merge)
     assert isinstance(again, Rejected)
     assert again.code == "MergeRejected"
     assert [request["sha"] for request in serving.pull.merges] == [HEAD] * 3
 
 
-def test_a_merge_blocked_by_branch_protection_succeeds_once_the_rules_are_met(serving: Serving) -> None:
+def test_a_merge_blocked_by_branch_protection_succeeds_once_the_rules_are_met(serving: ForgeServer) -> None:
     serving.pull.protection = 'Required status check "ci/jenkins" is expected.'
-    assert asked(serving, merge) == Rejected(f"405: {serving.pull.protection}", "MergeRejected")
+    assert call_client(serving, merge) == Rejected(f"405: {serving.pull.protection}", "MergeRejected")
     serving.pull.protection = ""
-    assert asked(serving, merge) == Applied(serving.pull.merged)
+    assert call_client(serving, merge) == Applied(serving.pull.merged)
 
 
 @pytest.mark.req("T35")
 @pytest.mark.parametrize(
     ("fault", "type_"), [("500", Unknown), ("502", Unknown), ("401", Rejected), ("404", Rejected), ("429", Deferred)]
 )
-def test_each_error_status_maps_to_an_effect_outcome(serving: Serving, fault: str, type_: type) -> None:
+def test_each_error_status_maps_to_an_effect_outcome(serving: ForgeServer, fault: str, type_: type) -> None:
     serving.forge.faults["merge"] = [fault]
-    assert isinstance(asked(serving, merge), type_)
-    assert asked(serving, lambda github: github.observe_merge(SITE, 12)) == Absent()
+    assert isinstance(call_client(serving, merge), type_)
+    assert call_client(serving, lambda github: github.observe_merge(SITE, 12)) == Absent()
 
 
-def test_a_secondary_rate_limit_defers_by_its_retry_after(serving: Serving) -> None:
+def test_a_secondary_rate_limit_defers_by_its_retry_after(serving: ForgeServer) -> None:
     """GitHub's secondary rate limit returns 403 even though the primary limit is not exhausted."""
     serving.forge.faults["merge"] = ["limited"]
-    assert asked(serving, merge) == Deferred("the forge limits how often it is asked; again in 7 s", 7.0)
+    assert call_client(serving, merge) == Deferred("the forge limits how often it is asked; again in 7 s", 7.0)
 
 
-def test_a_legacy_abuse_limit_is_deferred_and_not_rejected(serving: Serving) -> None:
+def test_a_legacy_abuse_limit_is_deferred_and_not_rejected(serving: ForgeServer) -> None:
     serving.forge.faults["merge"] = ["abuse"]
-    assert asked(serving, merge) == Deferred("the forge limits how often it is asked; again in 60 s", 60.0)
+    assert call_client(serving, merge) == Deferred("the forge limits how often it is asked; again in 60 s", 60.0)
 
 
-def test_an_exhausted_rate_limit_defers_until_it_resets(serving: Serving) -> None:
+def test_an_exhausted_rate_limit_defers_until_it_resets(serving: ForgeServer) -> None:
     serving.forge.faults["merge"], serving.forge.remaining = ["429"], 0
-    deferred = asked(serving, merge)
+    deferred = call_client(serving, merge)
     assert isinstance(deferred, Deferred)
     assert 3000 < deferred.retry_after <= 3600
 
 
-def test_a_renamed_repository_is_followed(serving: Serving) -> None:
+def test_a_renamed_repository_is_followed(serving: ForgeServer) -> None:
     serving.forge.renamed["old/name"] = SITE
-    assert asked(serving, lambda github: github.pull_request("old/name", 12)).head_sha == HEAD
-    assert asked(serving, lambda github: github.approvals("old/name", 12, HEAD)) == 1
-    assert asked(serving, lambda github: github.merge("old/name", 12, HEAD, "squash")) == Applied(serving.pull.merged)
+    assert call_client(serving, lambda github: github.pull_request("old/name", 12)).head_sha == HEAD
+    assert call_client(serving, lambda github: github.approvals("old/name", 12, HEAD)) == 1
+    assert call_client(serving, lambda github: github.merge("old/name", 12, HEAD, "squash")) == Applied(
+        serving.pull.merged
+    )
 
 
-def test_a_lost_response_is_unknown_until_the_merge_is_observed(serving: Serving) -> None:
+def test_a_lost_response_is_unknown_until_the_merge_is_observed(serving: ForgeServer) -> None:
     serving.forge.faults["merge"] = ["lost"]
-    assert isinstance(asked(serving, merge), Unknown)
-    assert asked(serving, lambda github: github.observe_merge(SITE, 12)) == Applied(serving.pull.merged)
+    assert isinstance(call_client(serving, merge), Unknown)
+    assert call_client(serving, lambda github: github.observe_merge(SITE, 12)) == Applied(serving.pull.merged)
 
 
-def test_a_refused_connection_defers_the_merge(serving: Serving) -> None:
+def test_a_refused_connection_defers_the_merge(serving: ForgeServer) -> None:
     serving.end()
-    assert isinstance(asked(serving, merge), Deferred)
+    assert isinstance(call_client(serving, merge), Deferred)
 
 
-def test_an_unchanged_response_does_not_count_against_the_rate_limit(serving: Serving) -> None:
+def test_an_unchanged_response_does_not_count_against_the_rate_limit(serving: ForgeServer) -> None:
     def fetch(github: GitHub) -> Any:
         return github.pull_request(SITE, 12)
 
-    first = asked(serving, fetch)
+    first = call_client(serving, fetch)
     remaining = serving.forge.remaining
-    assert asked(serving, fetch) == first
+    assert call_client(serving, fetch) == first
     assert (serving.forge.remaining, serving.forge.calls[-1][:3]) == (remaining, "304")
     serving.forge.remaining = 0
     serving.pull.head = OTHER
     with pytest.raises(RateLimited) as limited:
-        asked(serving, fetch)
+        call_client(serving, fetch)
     assert 3000 < limited.value.after <= 3600
 
 
-def test_checks_and_approvals_count_for_this_head_only(serving: Serving) -> None:
+def test_checks_and_approvals_count_for_this_head_only(serving: ForgeServer) -> None:
     serving.pull.checks = {"a": "success", "b": "failure", "c": "", "d": "skipped"}
-    checks = asked(serving, lambda github: github.checks(SITE, HEAD))
+    checks = call_client(serving, lambda github: github.checks(SITE, HEAD))
     assert (checks.passed, checks.failed, checks.pending) == (("a", "d"), ("b",), ("c",))
-    required = asked(serving, lambda github: github.checks(SITE, HEAD, ["a", "missing"]))
+    required = call_client(serving, lambda github: github.checks(SITE, HEAD, ["a", "missing"]))
     assert (required.passed, required.failed, required.pending) == (("a",), (), ("missing",))
-    assert asked(serving, lambda github: github.approvals(SITE, 12, HEAD)) == 1
-    assert asked(serving, lambda github: github.approvals(SITE, 12, OTHER)) == 0
+    assert call_client(serving, lambda github: github.approvals(SITE, 12, HEAD)) == 1
+    assert call_client(serving, lambda github: github.approvals(SITE, 12, OTHER)) == 0
     with pytest.raises(NotAuthorised):
-        asked(serving, lambda github: github.pull_request("acme/none", 1))
+        call_client(serving, lambda github: github.pull_request("acme/none", 1))
 
 
 @pytest.mark.parametrize("conclusions", [["failure", "success"], ["success", "failure"], ["failure", ""]])
-def test_a_shared_check_name_fails_if_any_of_its_checks_fails(serving: Serving, conclusions: list[str]) -> None:
+def test_a_shared_check_name_fails_if_any_of_its_checks_fails(serving: ForgeServer, conclusions: list[str]) -> None:
     serving.pull.checks = {"test": conclusions, "other": ["success", ""], "lint": ["success", "skipped"]}
     for required in (None, ["test", "other", "lint"]):
-        checks = asked(serving, lambda github, names=required: github.checks(SITE, HEAD, names))
+        checks = call_client(serving, lambda github, names=required: github.checks(SITE, HEAD, names))
         assert (checks.passed, checks.failed, checks.pending) == (("lint",), ("test",), ("other",))
 
 
-def test_the_failed_jobs_of_a_workflow_run_are_run_again_together(serving: Serving) -> None:
+def test_the_failed_jobs_of_a_workflow_run_are_run_again_together(serving: ForgeServer) -> None:
     """This works with an ordinary token, but only after the workflow run has finished."""
     serving.pull.checks = {"build": "failure", "lint": "success", "test": "failure", "slow": ""}
     serving.pull.mends = ("build", "test")
@@ -186,16 +188,16 @@ def test_the_failed_jobs_of_a_workflow_run_are_run_again_together(serving: Servi
         for run in await github.failed_runs(SITE, HEAD):
             await github.rerun(SITE, run)
 
-    asked(serving, rerun)
+    call_client(serving, rerun)
     assert serving.pull.reruns == 0
     serving.pull.checks["slow"] = "success"
-    asked(serving, rerun)
+    call_client(serving, rerun)
     assert serving.pull.reruns == 1
-    assert asked(serving, lambda github: github.checks(SITE, HEAD)).pending == ("build", "test")
-    assert asked(serving, lambda github: github.checks(SITE, HEAD)).passed == ("build", "lint", "slow", "test")
+    assert call_client(serving, lambda github: github.checks(SITE, HEAD)).pending == ("build", "test")
+    assert call_client(serving, lambda github: github.checks(SITE, HEAD)).passed == ("build", "lint", "slow", "test")
 
 
-def test_rerunning_a_third_party_check_requires_an_app_token(serving: Serving) -> None:
+def test_rerunning_a_third_party_check_requires_an_app_token(serving: ForgeServer) -> None:
     serving.pull.checks, serving.pull.external = {"scan": "failure"}, ("scan",)
 
     async def rerun(token: str) -> None:
@@ -228,16 +230,16 @@ YES, NO, DISMISSED, COMMENT = "APPROVED", "CHANGES_REQUESTED", "DISMISSED", "COM
     ],
 )
 def test_only_the_latest_review_of_each_user_with_write_access_counts(
-    serving: Serving, reviews: list[tuple[str | None, str, str]], approvals: int
+    serving: ForgeServer, reviews: list[tuple[str | None, str, str]], approvals: int
 ) -> None:
     """Ada always approves. Eve has read-only access."""
     serving.pull.readers = ("eve",)
     serving.pull.reviews = [{"login": login, "state": state, "commit": commit} for login, state, commit in reviews]
-    assert asked(serving, lambda github: github.approvals(SITE, 12, HEAD)) == approvals
+    assert call_client(serving, lambda github: github.approvals(SITE, 12, HEAD)) == approvals
 
 
 @pytest.fixture
-def fleet(serving: Serving) -> Iterator[Fleet]:
+def fleet(serving: ForgeServer) -> Iterator[Fleet]:
     with tempfile.TemporaryDirectory(prefix="rm") as name:
         folder = Path(name)
         (folder / "server.toml").write_text(
@@ -257,7 +259,7 @@ def fleet(serving: Serving) -> Iterator[Fleet]:
 
 @pytest.mark.req("CA1", "T57")
 @pytest.mark.quick
-def test_a_pull_request_goes_from_red_checks_to_merged(serving: Serving, fleet: Fleet) -> None:
+def test_a_pull_request_goes_from_red_checks_to_merged(serving: ForgeServer, fleet: Fleet) -> None:
     """The merge response is lost in transit, and the credential is never stored."""
     serving.pull.checks, serving.pull.mends = {"build": "success", "test": "failure"}, ("test",)
     serving.forge.faults["merge"] = ["lost"]
@@ -296,7 +298,7 @@ def read(ctx, given):
 """
 
 
-def test_a_review_runs_in_a_worktree_and_only_an_approved_head_is_merged(serving: Serving, fleet: Fleet) -> None:
+def test_a_review_runs_in_a_worktree_and_only_an_approved_head_is_merged(serving: ForgeServer, fleet: Fleet) -> None:
     """Uses a real server, runners, workflow process and git."""
     site = Site(fleet.folder / "git")
     workflows = fleet.folder / ".rm" / "workflows"
@@ -304,7 +306,7 @@ def test_a_review_runs_in_a_worktree_and_only_an_approved_head_is_merged(serving
     (workflows / "read-it.workflow.py").write_text(REVIEW)
     fleet.server("--config", str(fleet.folder / "server.toml"))
 
-    def applied(text: str) -> Ran:
+    def applied(text: str) -> CliResult:
         serving.pull.head = site.push(12, text)
         spec = {"repository": SITE, "number": 12, "expectedHeadSha": serving.pull.head, "pollSeconds": 1}
         spec |= {"review": "read-it", "checkout": str(site.clone)}
@@ -329,7 +331,7 @@ def test_a_review_runs_in_a_worktree_and_only_an_approved_head_is_merged(serving
 def test_the_demo_forge_listens_only_on_loopback(fleet: Fleet) -> None:
     rejected = fleet.rmctl("dev", "forge", "--listen", "0.0.0.0:0")
     assert (rejected.code, "expected 127.0.0.1:PORT" in rejected.err) == (2, True)
-    forge = fleet._started("dev", "forge", "--listen", "127.0.0.1:0")
+    forge = fleet._start("dev", "forge", "--listen", "127.0.0.1:0")
     assert forge.line.startswith("rmctl forge ready  http://127.0.0.1:")
     url = forge.line.split()[3]
     pull = httpx.get(f"{url}/repos/acme/site/pulls/12", timeout=60).json()

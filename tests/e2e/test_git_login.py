@@ -17,17 +17,17 @@ from rmctl.resources.records.effect import Applied, Rejected
 from tests.support.git_site import Site, git
 
 REF = "refs/pull/12/head"
-KNOWN = "Basic " + base64.b64encode(b"x-access-token:sentinel-credential").decode()
+EXPECTED_AUTHORIZATION = "Basic " + base64.b64encode(b"x-access-token:sentinel-credential").decode()
 
 
-class Asked(SimpleHTTPRequestHandler):
+class AuthenticatingHandler(SimpleHTTPRequestHandler):
     """Serves files to authenticated clients only."""
 
     heard: list[str | None]
 
     def do_GET(self) -> None:
         self.heard.append(self.headers.get("Authorization"))
-        if self.heard[-1] == KNOWN:
+        if self.heard[-1] == EXPECTED_AUTHORIZATION:
             super().do_GET()
             return
         self.send_response(401)
@@ -39,7 +39,7 @@ class Asked(SimpleHTTPRequestHandler):
         return None
 
 
-class Serving:
+class GitServer:
     """A git repository served on loopback. `site` is the URL that a login must be scoped to."""
 
     def __init__(self, folder: Path) -> None:
@@ -47,7 +47,7 @@ class Serving:
         self.head = self.repository.push(12, "first")
         git(self.repository.origin, "update-server-info")
         self.heard: list[str | None] = []
-        handler = type("Heard", (Asked,), {"heard": self.heard})
+        handler = type("Heard", (AuthenticatingHandler,), {"heard": self.heard})
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), partial(handler, directory=str(folder)))
         self.site = f"http://127.0.0.1:{self._server.server_port}"
         git(self.repository.clone, "remote", "set-url", "origin", f"{self.site}/origin.git")
@@ -65,31 +65,33 @@ class Serving:
 
 
 @pytest.fixture
-def serving(tmp_path: Path) -> Iterator[Serving]:
-    server = Serving(tmp_path)
+def serving(tmp_path: Path) -> Iterator[GitServer]:
+    server = GitServer(tmp_path)
     yield server
     server.end()
 
 
 @pytest.mark.req("T57")
-def test_the_token_is_sent_to_the_forge_and_never_written_to_disk(serving: Serving, tmp_path: Path) -> None:
+def test_the_token_is_sent_to_the_forge_and_never_written_to_disk(serving: GitServer, tmp_path: Path) -> None:
     result = serving.fetch(Login(serving.site, "sentinel-credential"))
     assert isinstance(result, Applied), result
-    assert set(serving.heard) == {KNOWN}
+    assert set(serving.heard) == {EXPECTED_AUTHORIZATION}
     written = [path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()]
-    assert not any(word in text for text in written for word in (b"sentinel-credential", KNOWN.encode()))
+    assert not any(
+        word in text for text in written for word in (b"sentinel-credential", EXPECTED_AUTHORIZATION.encode())
+    )
 
 
 @pytest.mark.parametrize("site", ["https://github.com", "http://127.0.0.1", None])
-def test_the_token_is_not_sent_to_other_hosts_and_git_does_not_prompt(serving: Serving, site: str | None) -> None:
+def test_the_token_is_not_sent_to_other_hosts_and_git_does_not_prompt(serving: GitServer, site: str | None) -> None:
     result = serving.fetch(None if site is None else Login(site, "sentinel-credential"))
     assert isinstance(result, Rejected)
     assert (result.code, "terminal prompts disabled" in result.error) == ("CannotFetch", True)
     assert set(serving.heard) == {None}
 
 
-def test_the_login_overrides_a_token_in_the_clones_config(serving: Serving) -> None:
+def test_the_login_overrides_a_token_in_the_clones_config(serving: GitServer) -> None:
     """The server would reject two Authorization headers."""
     git(serving.repository.clone, "config", f"http.{serving.site}/.extraHeader", "Authorization: Basic other")
     assert isinstance(serving.fetch(Login(serving.site, "sentinel-credential")), Applied)
-    assert set(serving.heard) == {KNOWN}
+    assert set(serving.heard) == {EXPECTED_AUTHORIZATION}

@@ -13,7 +13,7 @@ from tests.support.nvml_library import Machine, build
 
 pytestmark = pytest.mark.needs("cc")
 UUIDS = [f"GPU-0000000{index}-aaaa-bbbb-cccc-0123456789ab" for index in range(3)]
-CARDS = [f"card {uuid} 00000000:{index + 1}A:00.0 81559 NVIDIA H100 80GB HBM3" for index, uuid in enumerate(UUIDS)]
+GPUS = [f"card {uuid} 00000000:{index + 1}A:00.0 81559 NVIDIA H100 80GB HBM3" for index, uuid in enumerate(UUIDS)]
 LINKED = ["link 0 1", "link 1 0"]
 JOB = """\
 apiVersion: rmctl/v1
@@ -31,30 +31,30 @@ spec:
 """
 
 
-class House:
+class GpuFleet:
     """A fleet on a machine with three fake GPUs."""
 
     def __init__(self, fleet: Fleet, machine: Machine) -> None:
         self.fleet = fleet
         self.machine = machine
 
-    def healthy(self, at: int, truth: str) -> None:
+    def wait_for_health(self, at: int, truth: str) -> None:
         """Wait until the node reports this health for the GPU."""
         result = self.fleet.rmctl("wait", "node/box", f"--for=jsonpath={{.status.gpus[{at}].healthy}}={truth}")
         assert result.code == 0, result.err
 
 
 @pytest.fixture(scope="module")
-def house(tmp_path_factory: pytest.TempPathFactory) -> Iterator[House]:
+def house(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GpuFleet]:
     folder = tmp_path_factory.mktemp("nvml")
     machine = Machine(folder, build(folder))
-    machine.has(*CARDS, *LINKED)
+    machine.has(*GPUS, *LINKED)
     with a_fleet() as fleet:
         fleet.server()
         fleet.environment |= {name: machine.environment[name] for name in ("LD_LIBRARY_PATH", "FAKE_NVML")}
         fleet.agent("box", "--capacity", "4")
         assert fleet.rmctl("wait", "node/box").code == 0
-        yield House(fleet, machine)
+        yield GpuFleet(fleet, machine)
 
 
 def gpus(fleet: Fleet, node: str) -> list[str]:
@@ -63,9 +63,9 @@ def gpus(fleet: Fleet, node: str) -> list[str]:
 
 
 @pytest.mark.req("S11")
-def test_a_job_sees_only_its_assigned_gpus(house: House, tmp_path: Path) -> None:
-    house.machine.has(*CARDS, *LINKED)
-    house.healthy(2, "true")
+def test_a_job_sees_only_its_assigned_gpus(house: GpuFleet, tmp_path: Path) -> None:
+    house.machine.has(*GPUS, *LINKED)
+    house.wait_for_health(2, "true")
     path = tmp_path / "pair.yaml"
     path.write_text(JOB)
     result = house.fleet.rmctl("apply", "-f", str(path), "--wait")
@@ -75,7 +75,7 @@ def test_a_job_sees_only_its_assigned_gpus(house: House, tmp_path: Path) -> None
     assert house.fleet.rmctl("delete", "bundle/pair").code == 0
 
 
-def test_a_command_sees_only_its_requested_gpus_regardless_of_its_env(house: House) -> None:
+def test_a_command_sees_only_its_requested_gpus_regardless_of_its_env(house: GpuFleet) -> None:
     show = ("--env", "CUDA_VISIBLE_DEVICES=0,1,2", "--", "sh", "-c", 'echo "$RM_DEVICES/${CUDA_VISIBLE_DEVICES-unset}"')
     without = house.fleet.rmctl("run", "--node", "box", *show)
     assert without.out == "/\n"
@@ -84,14 +84,14 @@ def test_a_command_sees_only_its_requested_gpus_regardless_of_its_env(house: Hou
     assert with_gpu.out in [f"{uuid}/{uuid}\n" for uuid in UUIDS]
 
 
-def test_a_lost_gpu_is_unhealthy_and_the_others_are_unaffected(house: House) -> None:
-    house.machine.has(*CARDS, *LINKED, "lost 2")
-    house.healthy(2, "false")
+def test_a_lost_gpu_is_unhealthy_and_the_others_are_unaffected(house: GpuFleet) -> None:
+    house.machine.has(*GPUS, *LINKED, "lost 2")
+    house.wait_for_health(2, "false")
     reported = json.loads(house.fleet.rmctl("get", "node/box", "-o", "json").out)["status"]["gpus"]
     assert [(gpu["id"], gpu["healthy"]) for gpu in reported] == list(zip(UUIDS, (True, True, False), strict=True))
 
 
-def test_a_devices_file_overrides_discovery(house: House, tmp_path: Path) -> None:
+def test_a_devices_file_overrides_discovery(house: GpuFleet, tmp_path: Path) -> None:
     path = tmp_path / "devices.json"
     path.write_text(json.dumps([{"id": "mine", "class": "gpu"}]))
     house.fleet.agent("listed", "--capacity", "1", "--devices", str(path))

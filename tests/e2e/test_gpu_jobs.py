@@ -28,7 +28,7 @@ PAIR = 'devices: [{class: gpu, count: 2, selector: "gpuModel = H100, vramGiB >= 
 HALF = "requiredGpuCapacity: 0.5\n        requiredGpuModel: H100"
 
 
-def cards(*unhealthy: int) -> str:
+def devices_json(*unhealthy: int) -> str:
     """Return four GPUs. GPUs 1 and 2 are connected by NVLink, and all others by PCIe."""
     listed = [
         {
@@ -49,7 +49,7 @@ def cards(*unhealthy: int) -> str:
 def fleet() -> Iterator[Fleet]:
     with a_fleet() as instance:
         instance.server()
-        (instance.folder / "devices.json").write_text(cards())
+        (instance.folder / "devices.json").write_text(devices_json())
         instance.agent("box", "--capacity", "4", "--devices", str(instance.folder / "devices.json"))
         assert instance.rmctl("wait", "node/box").code == 0
         yield instance
@@ -61,7 +61,7 @@ def apply(fleet: Fleet, folder: Path, name: str, asks: str, *flags: str):
     return fleet.rmctl("apply", "-f", str(path), *flags)
 
 
-def told(fleet: Fleet, what: str, path: str) -> str:
+def get_field(fleet: Fleet, what: str, path: str) -> str:
     return fleet.rmctl("get", what, "-o", f"jsonpath={{{path}}}").out.strip()
 
 
@@ -69,7 +69,7 @@ def told(fleet: Fleet, what: str, path: str) -> str:
 def test_a_job_gets_the_linked_gpus_and_their_ids(fleet: Fleet, tmp_path: Path) -> None:
     result = apply(fleet, tmp_path, "pair", PAIR, "--wait")
     assert result.code == 0, result.err
-    assert told(fleet, "job/pair/primary/train", ".status.devices[*]") == "GPU-1 GPU-2"
+    assert get_field(fleet, "job/pair/primary/train", ".status.devices[*]") == "GPU-1 GPU-2"
     assert fleet.rmctl("logs", "pair/train").out == "GPU-1,GPU-2 1\n"
     second = apply(fleet, tmp_path, "other", PAIR)
     assert second.code == 0, second.err
@@ -83,7 +83,7 @@ def test_a_job_gets_the_linked_gpus_and_their_ids(fleet: Fleet, tmp_path: Path) 
 
 def test_an_unhealthy_gpu_is_skipped_once_it_is_reported(fleet: Fleet, tmp_path: Path) -> None:
     """Among the healthy GPUs, the job gets the one that keeps the NVLink pair free."""
-    (fleet.folder / "devices.json").write_text(cards(0))
+    (fleet.folder / "devices.json").write_text(devices_json(0))
     unhealthy = fleet.rmctl("wait", "node/box", "--for=jsonpath={.status.gpus[0].healthy}=false")
     assert unhealthy.code == 0, unhealthy.err
     assert fleet.rmctl("wait", "node/box").code == 0
@@ -113,14 +113,14 @@ def test_an_invalid_device_request_is_rejected_with_its_field(fleet: Fleet, tmp_
 def test_a_plan_predicts_the_placement_and_changes_nothing(fleet: Fleet, tmp_path: Path) -> None:
     path = tmp_path / "asked.yaml"
     path.write_text(JOB.format(name="asked", asks=PAIR))
-    claimed = told(fleet, "node/box", ".status.capacity")
+    claimed = get_field(fleet, "node/box", ".status.capacity")
     planned = fleet.rmctl("plan", "-f", str(path), "-o", "json")
     assert planned.code in (0, 1), planned.err
     (item,) = json.loads(planned.out)["items"]
     assert [(placement["answer"], placement["node"]) for placement in item["placements"]] == [("placed", "box")]
-    assert (fleet.rmctl("get", "bundle/asked").code, told(fleet, "node/box", ".status.capacity")) == (3, claimed)
+    assert (fleet.rmctl("get", "bundle/asked").code, get_field(fleet, "node/box", ".status.capacity")) == (3, claimed)
     assert fleet.rmctl("apply", "-f", str(path), "--wait").code == 0
-    assert told(fleet, "job/asked/primary/train", ".status.node") == "box"
+    assert get_field(fleet, "job/asked/primary/train", ".status.node") == "box"
     assert fleet.rmctl("delete", "bundle/asked").code == 0
 
 

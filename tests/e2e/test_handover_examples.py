@@ -123,7 +123,7 @@ def test_a_handover_resumes_after_a_kill_in_any_phase(phase: str, victim: str):
             agents[name].popen.wait()
         fleet.server()
         for name in killed:
-            fleet.again(name)
+            fleet.restart_agent(name)
         assert outcome(fleet, "move") == ("done", "")
         sequence = numbers(fleet, "counter", 2)
         assert sequence == list(range(1, len(sequence) + 1))

@@ -131,15 +131,17 @@ class Moves:
         responses: list[ApplyResult] = []
         with frozen(self.pid(job, node)):
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(self.note, responses, job, node, message, payload)
-                await self.recorded(job, node, field, value)
+                tasks.start_soon(self.send_and_record, responses, job, node, message, payload)
+                await self.wait_until_recorded(job, node, field, value)
                 await self.restart(node)
         assert responses == [Unknown("the stream ended before the answer came")]
 
-    async def note(self, answers: list[ApplyResult], job: StartJob, node: str, message: str, payload: str = "") -> None:
+    async def send_and_record(
+        self, answers: list[ApplyResult], job: StartJob, node: str, message: str, payload: str = ""
+    ) -> None:
         answers.append(await self.send(job, node, message, payload))
 
-    async def recorded(self, job: StartJob, node: str, field: str, value: int | str) -> None:
+    async def wait_until_recorded(self, job: StartJob, node: str, field: str, value: int | str) -> None:
         """Wait until the agent has persisted this value."""
         folder = InstanceDirectory(self.world.folder / node / "instances" / job.instance)
         while (folder.handover() or {}).get(field) != value:
@@ -167,8 +169,8 @@ class Moves:
         responses: list[ApplyResult] = []
         with frozen(self.pid(self.source, self.node)):
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(self.note, responses, self.source, self.node, "pause", payload)
-                await self.recorded(self.source, self.node, "paused_by", self.number)
+                tasks.start_soon(self.send_and_record, responses, self.source, self.node, "pause", payload)
+                await self.wait_until_recorded(self.source, self.node, "paused_by", self.number)
                 await self.stop(target, node)
                 assert isinstance(await self.send(self.source, self.node, "resume"), Applied)
         assert responses == [Rejected(f"move {self.number} of this job is over", "HANDOVER_MOVE_OVER")]
@@ -176,7 +178,7 @@ class Moves:
     def numbers(self) -> list[int]:
         return [int(line) for line in self.sink.read_text().split()]
 
-    async def grows(self) -> None:
+    async def wait_for_progress(self) -> None:
         """Wait until the counter advances."""
         before = len(self.numbers())
         while len(self.numbers()) <= before:
@@ -206,7 +208,7 @@ async def a_counter(world: World) -> Moves:
     return moves
 
 
-async def ended(moves: Moves) -> list[int]:
+async def stop_and_collect(moves: Moves) -> list[int]:
     """Stop the counter and return all its numbers."""
     await moves.stop(moves.source, moves.node)
     return moves.numbers()
@@ -222,7 +224,7 @@ async def test_repeated_moves_and_aborts_leave_no_gaps_or_duplicates(world: Worl
             await moves.abort_after_pause()
         else:
             await moves.abort_during_pause()
-    numbers = await ended(moves)
+    numbers = await stop_and_collect(moves)
     assert numbers == list(range(1, len(numbers) + 1))
 
 
@@ -230,8 +232,8 @@ async def test_repeated_moves_and_aborts_leave_no_gaps_or_duplicates(world: Worl
 async def test_a_move_resumes_after_an_agent_restart(world: World, phase: str):
     moves = await a_counter(world)
     await moves.move(killed=phase)
-    await moves.grows()
-    numbers = await ended(moves)
+    await moves.wait_for_progress()
+    numbers = await stop_and_collect(moves)
     assert numbers == list(range(1, len(numbers) + 1))
 
 
@@ -242,8 +244,8 @@ async def test_a_paused_source_can_be_resumed_after_an_agent_restart(world: Worl
     await moves.stop(target, node)
     await moves.restart(moves.node)
     assert isinstance(await moves.send(moves.source, moves.node, "resume"), Applied)
-    await moves.grows()
-    numbers = await ended(moves)
+    await moves.wait_for_progress()
+    numbers = await stop_and_collect(moves)
     assert numbers == list(range(1, len(numbers) + 1))
 
 
@@ -255,16 +257,16 @@ async def test_late_messages_of_an_earlier_move_change_nothing(world: World):
     late = await moves.send(moves.source, moves.node, "pause", move=1)
     assert isinstance(late, Rejected)
     assert late.code == "HANDOVER_MOVE_OVER"
-    await moves.grows()
+    await moves.wait_for_progress()
     target, node, payload = await moves.start_target()
     position = await moves.pause(payload)
     assert isinstance(await moves.send(moves.source, moves.node, "resume", move=1), Applied)
     assert await moves.pause(payload) == position
     assert isinstance(await moves.send(target, node, "apply", position), Applied)
-    await moves.grows()
+    await moves.wait_for_progress()
     await moves.stop(moves.source, moves.node)
     moves.source, moves.node = target, node
-    numbers = await ended(moves)
+    numbers = await stop_and_collect(moves)
     assert numbers == list(range(1, len(numbers) + 1))
 
 
@@ -274,8 +276,8 @@ async def test_a_stop_does_not_wait_for_a_pending_pause(world: World):
     with frozen(moves.pid(moves.source, moves.node)):
         async with anyio.create_task_group() as tasks:
             responses: list[ApplyResult] = []
-            tasks.start_soon(moves.note, responses, moves.source, moves.node, "pause")
-            await moves.recorded(moves.source, moves.node, "paused_by", 1)
+            tasks.start_soon(moves.send_and_record, responses, moves.source, moves.node, "pause")
+            await moves.wait_until_recorded(moves.source, moves.node, "paused_by", 1)
             await moves.stop(moves.source, moves.node)
     assert responses == [Rejected("the job exited before it had stopped its output", "HANDOVER_NOT_RUNNING")]
 

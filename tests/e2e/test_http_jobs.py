@@ -18,7 +18,7 @@ from rmctl.resources.records.event import Event
 from rmctl.store import events, nodes, resources
 from rmctl.store.specs import managed_fields
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.http_serving import API, Served, a_document, serving
+from tests.support.http_serving import API, ApiServer, a_document, serving
 
 pytestmark = pytest.mark.quick
 JOB = Ref("job", "ch-1.primary.web", "default")
@@ -42,7 +42,7 @@ def explain(_tx, _job):
 
 
 @pytest.fixture
-def served() -> Iterator[Served]:
+def served() -> Iterator[ApiServer]:
     with serving(explain=explain) as server:
         server.put_pool()
         server.apply(a_document())

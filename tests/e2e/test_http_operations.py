@@ -17,7 +17,7 @@ from rmctl.resources.records.effect import Applied, ApplyResult, Deferred, Effec
 from rmctl.store import effects, nodes, queue, resources
 from rmctl.store.auth.secrets import SecretFiles
 from tests.support.builders import a_bundle
-from tests.support.http_serving import API, Served, a_document, serving
+from tests.support.http_serving import API, ApiServer, a_document, serving
 from tests.support.stores import bypass_writer
 
 pytestmark = pytest.mark.quick
@@ -26,13 +26,13 @@ BUNDLE = Ref("bundle", "ch-1", "default")
 
 
 @pytest.fixture
-def served() -> Iterator[Served]:
+def served() -> Iterator[ApiServer]:
     with serving() as server:
         server.put_pool()
         yield server
 
 
-def unsure(served: Served) -> str:
+def create_indeterminate_effect(served: ApiServer) -> str:
     """Create a bundle with an indeterminate effect, and return the effect's ID."""
     assert served.apply(a_document()).status_code == 200
 
@@ -45,36 +45,43 @@ def unsure(served: Served) -> str:
     return served.store.write(write)
 
 
-def post(served: Served, path: str, body: Any) -> Any:
+def post(served: ApiServer, path: str, body: Any) -> Any:
     return served.client.post(f"{API}/{path}", json=body)
 
 
-def the_effect(served: Served) -> Any:
+def the_effect(served: ApiServer) -> Any:
     (effect,) = served.get("effects")["items"]
     return effect
 
 
-def audited(served: Served, **query: Any) -> list[str]:
+def audit_messages(served: ApiServer, **query: Any) -> list[str]:
     items = served.get("events", limit=100, **query)["items"]
     return [event["message"] for event in items if event["type"] == "AuditAppended"]
 
 
-def test_an_effect_of_unknown_outcome_is_adopted(served: Served) -> None:
-    response = post(served, "effects/resolve", {"id": unsure(served), "adopt": "i-77", "reason": "seen there"})
+def test_an_effect_of_unknown_outcome_is_adopted(served: ApiServer) -> None:
+    response = post(
+        served, "effects/resolve", {"id": create_indeterminate_effect(served), "adopt": "i-77", "reason": "seen there"}
+    )
     assert (response.status_code, response.json()["state"], response.json()["externalRef"]) == (200, "applied", "i-77")
-    assert any("resolved StartJob start/1/1 as i-77: seen there" in message for message in audited(served))
+    assert any("resolved StartJob start/1/1 as i-77: seen there" in message for message in audit_messages(served))
     again = post(served, "effects/resolve", {"id": response.json()["id"], "absent": True, "reason": "x"})
     assert (again.status_code, "is already applied" in again.json()["message"]) == (409, True)
 
 
-def test_an_effect_resolved_as_absent_is_retried_from_scratch(served: Served) -> None:
-    assert post(served, "effects/resolve", {"id": unsure(served), "absent": True, "reason": "no"}).status_code == 200
+def test_an_effect_resolved_as_absent_is_retried_from_scratch(served: ApiServer) -> None:
+    assert (
+        post(
+            served, "effects/resolve", {"id": create_indeterminate_effect(served), "absent": True, "reason": "no"}
+        ).status_code
+        == 200
+    )
     effect = the_effect(served)
     assert (effect["state"], effect["attempts"]) == ("pending", 0)
 
 
-def test_an_effect_claimed_by_a_worker_cannot_be_resolved(served: Served) -> None:
-    effect_id = unsure(served)
+def test_an_effect_claimed_by_a_worker_cannot_be_resolved(served: ApiServer) -> None:
+    effect_id = create_indeterminate_effect(served)
 
     def claim(tx: Any) -> int:
         effects.make_due(tx, "node-a")
@@ -99,14 +106,14 @@ def test_an_effect_claimed_by_a_worker_cannot_be_resolved(served: Served) -> Non
         ({"id": "u:k", "absent": True, "reason": "r", "more": 1}, "unknown field more"),
     ],
 )
-def test_a_resolve_request_is_strictly_validated(served: Served, body: Any, told: str) -> None:
+def test_a_resolve_request_is_strictly_validated(served: ApiServer, body: Any, told: str) -> None:
     response = post(served, "effects/resolve", body)
     assert (response.status_code, response.json()["message"].startswith(told)) == (400, True), response.json()
 
 
 @pytest.mark.req("S3")
-def test_a_forced_removal_skips_finalizers_deletes_children_and_lists_possible_leaks(served: Served) -> None:
-    effect = unsure(served)
+def test_a_forced_removal_skips_finalizers_deletes_children_and_lists_possible_leaks(served: ApiServer) -> None:
+    effect = create_indeterminate_effect(served)
 
     def write(tx: Any) -> str:
         bundle = resources.get(tx, BUNDLE)
@@ -132,11 +139,11 @@ def test_a_forced_removal_skips_finalizers_deletes_children_and_lists_possible_l
     assert [finding["message"] for finding in findings] == [
         f"job/ch-1/primary/encode runs as i1, pid 42, but its job does not exist (uid {uid})"
     ]
-    messages = audited(served, **{"for": "job/ch-1/primary/encode"})
+    messages = audit_messages(served, **{"for": "job/ch-1/primary/encode"})
     assert any("removed by force: stuck" in message for message in messages)
 
 
-def test_a_reconcile_can_be_requested_and_the_queue_rebuilt(served: Served) -> None:
+def test_a_reconcile_can_be_requested_and_the_queue_rebuilt(served: ApiServer) -> None:
     served.apply(a_document(spec=a_bundle()))
     served.store.write(lambda tx: [queue.remove(tx, Ref("pool", "local")), queue.remove(tx, BUNDLE)])
     assert post(served, "namespaces/default/bundles/ch-1/reconcile", {}).status_code == 202
@@ -146,7 +153,7 @@ def test_a_reconcile_can_be_requested_and_the_queue_rebuilt(served: Served) -> N
     assert post(served, "namespaces/default/bundles/nosuch/reconcile", {}).status_code == 404
 
 
-def test_a_hold_is_reported_and_resuming_runs_an_audit(served: Served) -> None:
+def test_a_hold_is_reported_and_resuming_runs_an_audit(served: ApiServer) -> None:
     assert served.get("server/hold")["held"] is False
     assert post(served, "server/hold", {"reason": "a storm"}).json()["reason"] == "a storm"
     assert served.get("diagnosis")["held"]["reason"] == "a storm"
@@ -186,7 +193,7 @@ def test_secrets_can_be_written_and_listed_but_never_read(tmp_path: Path) -> Non
         assert not list((tmp_path / "secrets").rglob("api*"))
 
 
-ANSWERS: list[tuple[ApplyResult, int]] = [
+EXEC_OUTCOMES: list[tuple[ApplyResult, int]] = [
     (Applied("x", {"code": 3, "signal": 0, "output": b"o", "error": b"e", "truncated": False, "timedOut": False}), 200),
     (Rejected("no such instance runs here"), 409),
     (Deferred("node-a is not connected", 5.0), 503),
@@ -194,7 +201,7 @@ ANSWERS: list[tuple[ApplyResult, int]] = [
 ]
 
 
-@pytest.mark.parametrize(("answer", "code"), ANSWERS)
+@pytest.mark.parametrize(("answer", "code"), EXEC_OUTCOMES)
 def test_each_exec_outcome_maps_to_a_status_code(answer: ApplyResult, code: int) -> None:
     commands: list[tuple[str, ExecJob, float]] = []
 
@@ -235,7 +242,7 @@ def test_each_exec_outcome_maps_to_a_status_code(answer: ApplyResult, code: int)
         assert post(served, "namespaces/default/jobs/none.primary.j/exec", body).status_code == 404
 
 
-def test_a_backup_is_recorded_only_after_the_client_confirms_it(served: Served) -> None:
+def test_a_backup_is_recorded_only_after_the_client_confirms_it(served: ApiServer) -> None:
     assert served.client.post(f"{API}/backup/kept", json={"sha256": "0" * 64, "file": "x"}).status_code == 404
     response = served.client.post(f"{API}/backup", json={})
     assert response.content.startswith(b"SQLite format 3\0")
@@ -246,7 +253,7 @@ def test_a_backup_is_recorded_only_after_the_client_confirms_it(served: Served) 
 
 
 @pytest.mark.req("T28")
-def test_a_lost_queue_is_rebuilt_from_stored_resources(served: Served) -> None:
+def test_a_lost_queue_is_rebuilt_from_stored_resources(served: ApiServer) -> None:
     """Every resource is enqueued, orphaned keys are dropped, and the rebuild is audited."""
     served.apply(a_document())
     stored = [(kind, item["metadata"]["name"]) for kind in ("pool", "bundle", "job") for item in listed(served, kind)]
@@ -262,15 +269,15 @@ def test_a_lost_queue_is_rebuilt_from_stored_resources(served: Served) -> None:
     assert len(stored) == 2
     assert sorted((row["kind"], row["name"]) for row in rows) == sorted(stored)
     assert (response["woken"], response["dropped"]) == (len(stored), 1)
-    assert any("rebuilt the queue" in message for message in audited(served))
+    assert any("rebuilt the queue" in message for message in audit_messages(served))
 
 
-def listed(served: Served, kind: str) -> list[Any]:
+def listed(served: ApiServer, kind: str) -> list[Any]:
     items: list[Any] = served.get(f"{kind}s")["items"]
     return items
 
 
-def test_the_records_audit_compares_the_cache_with_the_database(served: Served) -> None:
+def test_the_records_audit_compares_the_cache_with_the_database(served: ApiServer) -> None:
     bundle = served.store.write(lambda tx: resources.create(tx, BUNDLE, a_bundle()))
     assert served.get("audit/records")["findings"] == []
     with bypass_writer(served.store) as direct_tx:

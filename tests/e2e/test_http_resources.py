@@ -9,13 +9,13 @@ import pytest
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.http_serving import API, Served, a_document, serving
+from tests.support.http_serving import API, ApiServer, a_document, serving
 
 pytestmark = pytest.mark.quick
 
 
 @pytest.fixture
-def served() -> Iterator[Served]:
+def served() -> Iterator[ApiServer]:
     with serving() as server:
         server.put_pool()
         yield server
@@ -27,7 +27,7 @@ def outcomes(response):
     return [(item["kind"], item["name"], item["outcome"]) for item in response.json()["items"]]
 
 
-def refusal(response, code):
+def rejection(response, code):
     """Returns the Status object of a rejected request."""
     assert response.status_code == code, response.text
     status = response.json()
@@ -36,10 +36,10 @@ def refusal(response, code):
 
 
 def causes(response, code=422):
-    return [(c.get("document"), c["field"], c["message"]) for c in refusal(response, code)["details"]["causes"]]
+    return [(c.get("document"), c["field"], c["message"]) for c in rejection(response, code)["details"]["causes"]]
 
 
-def snapshot(served):
+def latest_revision(served):
     """Returns the latest revision, which only advances when something is written."""
     return served.get("server")["revision"]
 
@@ -48,9 +48,9 @@ def snapshot(served):
 def test_a_bundle_is_created_configured_and_unchanged(served):
     assert outcomes(served.apply(a_document())) == [("bundle", "ch-1", "created")]
     assert outcomes(served.apply(a_document())) == [("bundle", "ch-1", "unchanged")]
-    before = snapshot(served)
+    before = latest_revision(served)
     assert outcomes(served.apply(a_document(spec=a_bundle(priority=5)))) == [("bundle", "ch-1", "configured")]
-    assert snapshot(served) == before + 3  # the write, its event, and its audit entry
+    assert latest_revision(served) == before + 3  # the write, its event, and its audit entry
     bundle = served.get("namespaces/default/bundles/ch-1")
     assert (bundle["metadata"]["generation"], bundle["spec"]["priority"]) == (2, 5)
 
@@ -61,9 +61,9 @@ def test_a_stale_exported_manifest_is_rejected_with_a_hint(served):
     exported = served.get("namespaces/default/bundles/ch-1")
     served.apply(a_document(spec=a_bundle(priority=3)))
     hint = "to write it anyway, remove metadata.uid and metadata.resourceVersion from the document"
-    assert refusal(served.apply(exported), 409)["details"]["hint"] == hint
+    assert rejection(served.apply(exported), 409)["details"]["hint"] == hint
     served.client.delete(f"{API}/namespaces/default/bundles/ch-1")
-    assert refusal(served.apply(exported), 409)["details"]["hint"] == hint
+    assert rejection(served.apply(exported), 409)["details"]["hint"] == hint
     for name in ("uid", "resourceVersion"):
         del exported["metadata"][name]
     assert outcomes(served.apply(exported)) == [("bundle", "ch-1", "created")]
@@ -71,9 +71,9 @@ def test_a_stale_exported_manifest_is_rejected_with_a_hint(served):
 
 def test_an_identical_apply_writes_nothing(served):
     served.apply(a_document(labels={"a": "b"}))
-    before = snapshot(served)
+    before = latest_revision(served)
     served.apply(a_document(labels={"a": "b"}))
-    assert snapshot(served) == before
+    assert latest_revision(served) == before
 
 
 def test_a_field_that_is_no_longer_applied_is_removed(served):
@@ -88,9 +88,9 @@ def test_a_field_that_is_no_longer_applied_is_removed(served):
 def test_apply_preserves_another_managers_change_until_the_applied_value_changes(served):
     served.apply(a_document(spec=a_bundle(priority=5)))
     served.patch("namespaces/default/bundles/ch-1", {"spec": {"priority": 7}}, fieldManager="ana")
-    before = snapshot(served)
+    before = latest_revision(served)
     (same,) = served.apply(a_document(spec=a_bundle(priority=5))).json()["items"]
-    assert (same["outcome"], snapshot(served)) == ("unchanged", before)
+    assert (same["outcome"], latest_revision(served)) == ("unchanged", before)
     assert same["kept"] == [{"field": "spec.priority", "asked": 5, "standing": 7, "manager": "ana"}]
     (other,) = served.apply(a_document(spec=a_bundle(priority=5, onLaunch="allowSpare"))).json()["items"]
     assert (other["outcome"], other["object"]["spec"]["priority"]) == ("configured", 7)
@@ -140,7 +140,7 @@ def test_a_field_owned_by_another_manager_conflicts_unless_forced(served):
     served.apply(a_document(), fieldManager="first")
     served.patch("namespaces/default/bundles/ch-1", {"spec": {"priority": 7}}, fieldManager="ana")
     response = served.apply(a_document(spec=a_bundle(priority=5)))
-    status = refusal(response, 409)
+    status = rejection(response, 409)
     assert status["reason"] == "Conflict"
     assert status["message"] == 'bundle "ch-1": spec.priority was set by ana'
     assert outcomes(served.apply(a_document(spec=a_bundle(priority=5)), force=True)) == [
@@ -153,13 +153,13 @@ def test_a_field_owned_by_another_manager_conflicts_unless_forced(served):
 def test_all_documents_are_checked_before_the_first_is_stored(served):
     broken = a_document(name="ch-2", spec=a_bundle(replica=3))
     unknown_pool = a_document(name="ch-3", spec=a_bundle(pool="nowhere"))
-    before = snapshot(served)
+    before = latest_revision(served)
     response = served.apply(a_document(), broken, unknown_pool)
     assert causes(response) == [
         (1, "spec.replica", "unknown field spec.replica"),
         (2, "spec.pool", 'no pool "nowhere"'),
     ]
-    assert snapshot(served) == before
+    assert latest_revision(served) == before
 
 
 def test_references_are_resolved_within_a_batch(served):
@@ -187,26 +187,26 @@ def test_a_required_field_that_no_template_supplies_is_rejected(served):
 
 
 def test_a_dry_run_returns_the_real_result_and_stores_nothing(served):
-    before = snapshot(served)
+    before = latest_revision(served)
     assert outcomes(served.apply(a_document(), dryRun=True)) == [("bundle", "ch-1", "created")]
     created = served.client.post(f"{API}/namespaces/default/bundles", json=a_document(), params={"dryRun": "All"})
     assert (created.status_code, created.json()["metadata"]["generation"]) == (201, 1)
-    assert snapshot(served) == before
+    assert latest_revision(served) == before
     served.apply(a_document())
-    before = snapshot(served)
+    before = latest_revision(served)
     deleted = served.client.delete(f"{API}/namespaces/default/bundles/ch-1", params={"dryRun": "All"})
-    assert (deleted.status_code, snapshot(served)) == (200, before)
+    assert (deleted.status_code, latest_revision(served)) == (200, before)
 
 
 @pytest.mark.req("B92")
 def test_create_update_and_preconditions(served):
     path = f"{API}/namespaces/default/bundles"
     created = served.client.post(path, json=a_document()).json()
-    assert refusal(served.client.post(path, json=a_document()), 409)["reason"] == "AlreadyExists"
+    assert rejection(served.client.post(path, json=a_document()), 409)["reason"] == "AlreadyExists"
     changed = {**created, "spec": a_bundle(priority=1)}
     updated = served.client.put(f"{path}/ch-1", json=changed).json()
     assert updated["metadata"]["generation"] == 2
-    status = refusal(served.client.put(f"{path}/ch-1", json={**changed, "spec": a_bundle(priority=2)}), 409)
+    status = rejection(served.client.put(f"{path}/ch-1", json={**changed, "spec": a_bundle(priority=2)}), 409)
     stale_version, current_version = created["metadata"]["resourceVersion"], updated["metadata"]["resourceVersion"]
     assert (
         status["message"] == f'bundle "ch-1": changed since you read it (have {stale_version}, now {current_version})'
@@ -214,9 +214,9 @@ def test_create_update_and_preconditions(served):
     other = {**updated, "metadata": {**updated["metadata"], "uid": "another"}}
     assert (
         "has been deleted and created again (have uid another"
-        in refusal(served.client.put(f"{path}/ch-1", json=other), 409)["message"]
+        in rejection(served.client.put(f"{path}/ch-1", json=other), 409)["message"]
     )
-    assert refusal(served.client.put(f"{path}/ch-2", json=a_document(name="ch-2")), 404)["message"] == (
+    assert rejection(served.client.put(f"{path}/ch-2", json=a_document(name="ch-2")), 404)["message"] == (
         'bundle "ch-2": not found in project default'
     )
 
@@ -258,7 +258,7 @@ def test_an_apply_patch_creates_the_resource_and_requires_a_field_manager(served
         "  - {jobName: web, command: [sleep, '9'], requirements: {requiredCapacity: 0.5, onRuntimeFailure: drop}}\n"
     )
     headers = {"Content-Type": "application/apply-patch+yaml"}
-    assert refusal(served.client.patch(path, content=text, headers=headers), 400)["message"] == (
+    assert rejection(served.client.patch(path, content=text, headers=headers), 400)["message"] == (
         "fieldManager: required to apply"
     )
     created = served.client.patch(path, content=text, headers=headers, params={"fieldManager": "flux"})
@@ -270,7 +270,7 @@ def test_an_apply_patch_creates_the_resource_and_requires_a_field_manager(served
 def test_lenient_validation_drops_unknown_fields(served):
     document = a_document(spec=a_bundle(a_job_entry(colour="red"), replica=3))
     path = f"{API}/namespaces/default/bundles"
-    refusal(served.client.post(path, json=document), 422)
+    rejection(served.client.post(path, json=document), 422)
     created = served.client.post(path, json=document, params={"fieldValidation": "Warn"})
     assert (created.status_code, created.json()["spec"]) == (201, a_bundle())
     assert created.headers.get_list("warning") == [
@@ -284,7 +284,7 @@ def test_delete_honours_preconditions_and_dry_run(served):
     path = f"{API}/namespaces/default/bundles/ch-1"
     created = served.client.post(f"{API}/namespaces/default/bundles", json=a_document()).json()
     wrong = {"preconditions": {"uid": "another"}}
-    status = refusal(served.client.request("DELETE", path, json=wrong), 409)
+    status = rejection(served.client.request("DELETE", path, json=wrong), 409)
     assert (
         status["message"]
         == f'bundle "ch-1": has been deleted and created again (have uid another, now {created["metadata"]["uid"]})'
@@ -293,12 +293,12 @@ def test_delete_honours_preconditions_and_dry_run(served):
     assert deleted.status_code == 200
     deleted = served.client.delete(path).json()
     assert (deleted["status"], deleted["details"]["uid"]) == ("Success", created["metadata"]["uid"])
-    assert refusal(served.client.delete(path), 404)["reason"] == "NotFound"
+    assert rejection(served.client.delete(path), 404)["reason"] == "NotFound"
 
 
 def test_a_pool_in_use_is_not_deleted(served):
     served.apply(a_document())
-    status = refusal(served.client.delete(f"{API}/pools/local"), 409)
+    status = rejection(served.client.delete(f"{API}/pools/local"), 409)
     assert status["message"] == 'pool "local": is in use by bundle/ch-1'
 
 
@@ -313,7 +313,7 @@ def test_users_cannot_remove_system_labels(served):
         lambda tx: resources.create(tx, Ref("node", "n"), {"pool": "local"}, labels={**system_labels, **user_labels})
     )
     for labels in ({"rmctl/driver.process": None}, None):
-        status = refusal(served.patch("nodes/n", {"metadata": {"labels": labels}}), 422)
+        status = rejection(served.patch("nodes/n", {"metadata": {"labels": labels}}), 422)
         assert (
             "metadata.labels.rmctl/driver.process: labels that start with rmctl/ are the system's" in status["message"]
         )
@@ -323,19 +323,19 @@ def test_users_cannot_remove_system_labels(served):
 
 def test_a_job_can_only_be_created_by_its_bundle(served):
     document = a_document("job", "ch-1/primary/web", {})
-    status = refusal(served.apply(document), 403)
+    status = rejection(served.apply(document), 403)
     assert status["message"] == 'job "ch-1/primary/web": jobs are created by bundle/ch-1 only'
 
 
 @pytest.mark.req("B17")
 def test_specs_and_request_bodies_have_size_limits(served):
     padding = "x" * (1024 * 1024)
-    status = refusal(served.apply(a_document(spec=a_bundle(a_job_entry(parameters={"p": padding})))), 422)
+    status = rejection(served.apply(a_document(spec=a_bundle(a_job_entry(parameters={"p": padding})))), 422)
     assert "bytes, limit is 1048576 (1 MiB)" in status["message"]
     huge = served.client.post(
         f"{API}/batch", content=b"[" + b" " * (5 * 1024 * 1024), headers={"Content-Type": "application/json"}
     )
-    assert refusal(huge, 413)["reason"] == "RequestEntityTooLarge"
+    assert rejection(huge, 413)["reason"] == "RequestEntityTooLarge"
 
 
 @pytest.mark.req("T14", "CX7")
@@ -407,7 +407,7 @@ def test_invalid_queries_are_rejected(served, query, message):
         response = served.client.post(f"{API}/bundles", json=a_document(), params=query)
     else:
         response = served.client.get(f"{API}/bundles", params=query)
-    actual = refusal(response, 400)["message"]
+    actual = rejection(response, 400)["message"]
     assert message in (None, actual)
 
 
@@ -416,16 +416,16 @@ def test_a_continue_token_from_another_list_is_rejected(served):
     served.apply(*(a_document(name=f"ch-{number}") for number in range(3)))
     token = served.get("bundles", limit=1)["metadata"]["continue"]
     response = served.client.get(f"{API}/jobs", params={"continue": token})
-    assert refusal(response, 400)["message"] == "continue: the token does not belong to this list"
+    assert rejection(response, 400)["message"] == "continue: the token does not belong to this list"
 
 
 @pytest.mark.req("B34")
 def test_paths_are_not_decoded_or_normalized(served):
     served.apply(a_document())
     for path in ("bundles/ch%2d1", "bundles/a%2fb", "bundles/..%2f..%2fetc", "nothing/x"):
-        refusal(served.client.get(f"{API}/namespaces/default/{path}"), 404)
-    assert refusal(served.client.put(f"{API}/bundles"), 405)["reason"] == "MethodNotAllowed"
-    assert refusal(served.client.get("/nowhere"), 404)["message"] == "there is nothing at this path: /nowhere"
+        rejection(served.client.get(f"{API}/namespaces/default/{path}"), 404)
+    assert rejection(served.client.put(f"{API}/bundles"), 405)["reason"] == "MethodNotAllowed"
+    assert rejection(served.client.get("/nowhere"), 404)["message"] == "there is nothing at this path: /nowhere"
 
 
 def test_tables_warn_about_bundles_queued_in_a_large_apply() -> None:

@@ -20,9 +20,9 @@ from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 from rmctl.controllers.providers.agents import Connections
 from rmctl.store.auth import api_tokens, node_credentials
 from rmctl.store.store import Store
-from tests.support.http_serving import API, Served, a_document, serving
+from tests.support.http_serving import API, ApiServer, a_document, serving
 
-MEANINGS = {
+PATH_PARAMETERS = {
     "project": "default",
     "plural": "bundles",
     "kind": "bundle",
@@ -40,13 +40,13 @@ CLIENT = httpx.Client(timeout=30)
 
 
 @pytest.fixture
-def served() -> Iterator[Served]:
+def served() -> Iterator[ApiServer]:
     with serving() as server:
         server.put_pool()
         yield server
 
 
-def give(store: Store, role: str) -> str:
+def issue_token(store: Store, role: str) -> str:
     """Issues a token for this role and returns its secret."""
     secret = f"{role}-secret-of-forty-characters-and-a-little-more"
     if role == "agent":
@@ -56,13 +56,13 @@ def give(store: Store, role: str) -> str:
     return secret
 
 
-def call(served: Served, secret: str, method: str, path: str, **more) -> httpx.Response:
+def call(served: ApiServer, secret: str, method: str, path: str, **more) -> httpx.Response:
     origin = f"http://127.0.0.1:{served.port}"  # the web UI only accepts same-origin actions
     headers = {"Authorization": f"Bearer {secret}", "Origin": origin}
     return CLIENT.request(method, f"{origin}{path}", headers=headers, **more)
 
 
-def refusals(served: Served) -> list[str]:
+def audited_denials(served: ApiServer) -> list[str]:
     events = served.get("events", limit=500)["items"]
     return [event["message"] for event in events if event["type"] == "AuditAppended" and event["severity"] == "Warning"]
 
@@ -70,14 +70,14 @@ def refusals(served: Served) -> list[str]:
 @pytest.mark.req("B102")
 @pytest.mark.parametrize("role", CALLERS)
 def test_every_route_enforces_the_role_table(served, role):
-    secret = give(served.store, role)
+    secret = issue_token(served.store, role)
     wrong = []
     for route in served.app.routes:
         for method in sorted(route.methods or ("GET", "DELETE")):
             required = roles.permission_for(route.path, method)
             listed = route.path in roles.PUBLIC_PATHS or required is not roles.UNLISTED
             assert listed, f"{method} {route.path} is missing from the role table"
-            code = call(served, secret, method, route.path.format(**MEANINGS)).status_code
+            code = call(served, secret, method, route.path.format(**PATH_PARAMETERS)).status_code
             allowed = route.path in roles.PUBLIC_PATHS or (
                 role != "agent" and CALLERS.index(role) >= CALLERS.index(required.role)
             )
@@ -88,7 +88,7 @@ def test_every_route_enforces_the_role_table(served, role):
 
 @pytest.mark.req("P138")
 def test_a_viewer_can_plan_a_reservation_but_not_create_it(served):
-    secret = give(served.store, "viewer")
+    secret = issue_token(served.store, "viewer")
     document = a_document("reservation", "r", {"pool": "local", "devices": [{"class": "gpu", "count": 1}]})
     planned = call(served, secret, "POST", f"{API}/plan", json={"documents": [document]})
     assert (planned.status_code, planned.json()["kind"]) == (200, "Plan"), planned.text
@@ -111,7 +111,7 @@ def test_an_unlisted_route_requires_admin(served):
 async def test_rpcs_accept_only_node_credentials(role, tmp_path):
     """A user token is neither a node credential nor a join token, and a node credential is bound to its node."""
     with serving() as served:
-        secret = give(served.store, role)
+        secret = issue_token(served.store, role)
         grpc_server = build(served.store, Connections())
         await grpc_server.start(["127.0.0.1:0"])
         codes = {}
@@ -137,7 +137,7 @@ async def test_rpcs_accept_only_node_credentials(role, tmp_path):
 
 
 def test_a_denial_names_the_verb_and_the_role_and_is_audited(served):
-    viewer = give(served.store, "viewer")
+    viewer = issue_token(served.store, "viewer")
     served.apply(a_document())
     path = f"{API}/namespaces/default/bundles/ch-1"
     response = call(served, viewer, "DELETE", path)
@@ -147,7 +147,7 @@ def test_a_denial_names_the_verb_and_the_role_and_is_audited(served):
         'viewer "a-viewer" may not delete bundles: this requires the role operator',
     )
     call(served, viewer, "POST", f"{API}/batch", json={"documents": [a_document()]})
-    assert refusals(served) == [
+    assert audited_denials(served) == [
         'refused: viewer "a-viewer" may not apply: this requires the role operator',
         'refused: viewer "a-viewer" may not delete bundles: this requires the role operator',
     ]
@@ -161,12 +161,12 @@ def test_a_denial_names_the_verb_and_the_role_and_is_audited(served):
     ],
 )
 def test_a_denial_describes_the_subresource_action(served, path, words):
-    response = call(served, give(served.store, "viewer"), "POST", f"{API}/namespaces/default/{path}", json={})
+    response = call(served, issue_token(served.store, "viewer"), "POST", f"{API}/namespaces/default/{path}", json={})
     assert response.json()["message"] == f'viewer "a-viewer" may not {words}: this requires the role admin'
 
 
 def test_an_operator_cannot_issue_tokens(served):
-    operator = give(served.store, "operator")
+    operator = issue_token(served.store, "operator")
     response = call(served, operator, "POST", f"{API}/tokens/users", json={"name": "me", "role": "admin"})
     assert (response.status_code, response.json()["message"]) == (
         403,
@@ -188,7 +188,7 @@ def test_unauthenticated_requests_are_aggregated_in_the_audit_log(served):
 
 
 def test_every_write_is_audited_with_its_caller(served):
-    operator = give(served.store, "operator")
+    operator = issue_token(served.store, "operator")
     call(served, operator, "POST", f"{API}/batch", json={"documents": [a_document()], "fieldManager": "x"})
     call(served, operator, "POST", f"{API}/batch", json={"documents": [a_document()], "fieldManager": "x"})
     path = f"{API}/namespaces/default/bundles/ch-1"
@@ -233,7 +233,7 @@ def test_a_token_is_valid_until_it_is_replaced_or_revoked(served):
 def test_a_watch_ends_when_its_token_is_revoked():
     """Changes made after the revocation are not delivered."""
     with serving(recheck_seconds=0.0) as served:
-        token = give(served.store, "viewer")
+        token = issue_token(served.store, "viewer")
         address = f"http://127.0.0.1:{served.port}{API}/pools?watch=1"
         with httpx.stream("GET", address, headers={"Authorization": f"Bearer {token}"}, timeout=60) as watch:
             lines = watch.iter_lines()
@@ -246,7 +246,7 @@ def test_a_watch_ends_when_its_token_is_revoked():
 
 def test_an_idle_watch_ends_too_when_its_token_is_revoked():
     with serving(recheck_seconds=0.1) as served:
-        token = give(served.store, "viewer")
+        token = issue_token(served.store, "viewer")
         address = f"http://127.0.0.1:{served.port}{API}/pools?watch=1"
         with httpx.stream("GET", address, headers={"Authorization": f"Bearer {token}"}, timeout=60) as watch:
             assert served.client.delete(f"{API}/tokens/users/a-viewer").status_code == 200

@@ -20,8 +20,8 @@ from rmctl.resources.records.event import Event
 from rmctl.store import effects, events, nodes, queue, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.capacity import ledger
-from tests.support.http_serving import API, TOKEN, Served, a_document, serving
-from tests.support.queue_keys import lease_due
+from tests.support.http_serving import API, TOKEN, ApiServer, a_document, serving
+from tests.support.queue_keys import lease_ready
 
 METRIC = "rm_queue_oldest_due_seconds "
 
@@ -31,7 +31,7 @@ TABLE = (
 
 
 @pytest.fixture
-def served() -> Iterator[Served]:
+def served() -> Iterator[ApiServer]:
     with serving() as server:
         server.put_pool()
         yield server
@@ -371,7 +371,7 @@ def test_the_age_of_the_oldest_ready_key_is_a_metric(served):
 
     served.store.write(fill_queue)
     assert oldest_age() >= 3600.0
-    served.store.write(lease_due)
+    served.store.write(lease_ready)
     assert oldest_age() >= 3600.0
     served.store.write(lambda tx: queue.remove(tx, Ref("pool", "late")))
     assert oldest_age() == 0.0

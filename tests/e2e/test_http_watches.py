@@ -10,13 +10,13 @@ import pytest
 
 from rmctl.store import changes
 from tests.support.builders import a_bundle
-from tests.support.http_serving import API, Served, a_document, serving
+from tests.support.http_serving import API, ApiServer, a_document, serving
 
 pytestmark = pytest.mark.quick
 
 
 @pytest.fixture
-def served() -> Iterator[Served]:
+def served() -> Iterator[ApiServer]:
     with serving() as server:
         server.put_pool()
         yield server

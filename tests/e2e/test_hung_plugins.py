@@ -42,16 +42,16 @@ REASON = "sleeps: did not answer within 1s, and is not called for 1m"
 @pytest.fixture
 def fleet() -> Iterator[Fleet]:
     with a_fleet() as fleet:
-        os.mkfifo(door(fleet))
-        (fleet.folder / "ours.py").write_text(PLUGIN.replace("DOOR", repr(str(door(fleet)))))
+        os.mkfifo(fifo_path(fleet))
+        (fleet.folder / "ours.py").write_text(PLUGIN.replace("DOOR", repr(str(fifo_path(fleet)))))
         yield fleet
 
 
-def door(fleet: Fleet) -> Path:
+def fifo_path(fleet: Fleet) -> Path:
     return fleet.folder / "door"
 
 
-def served(fleet: Fleet) -> tuple[subprocess.Popen[str], int]:
+def start_server(fleet: Fleet) -> tuple[subprocess.Popen[str], int]:
     """Starts the server, and returns it with a pidfd for its plugin worker."""
     config = fleet.folder / "server.toml"
     config.write_text(f'[placement]\nplugins = ["{fleet.folder}/ours.py"]\n')
@@ -65,26 +65,26 @@ def served(fleet: Fleet) -> tuple[subprocess.Popen[str], int]:
     return server, os.pidfd_open(children[0].pid)
 
 
-def applied(fleet: Fleet, name: str, pool: str = "default") -> None:
+def apply_bundle(fleet: Fleet, name: str, pool: str = "default") -> None:
     bundle = SLEEPER.replace("NAME", name).replace("pool: default", f"pool: {pool}")
     result = fleet.rmctl("apply", "-f", "-", stdin=bundle)
     assert result.code == 0, result.err
 
 
-def ended(descriptor: int) -> None:
+def wait_for_exit(descriptor: int) -> None:
     """Waits for the process to exit, then closes its pidfd."""
     select.select([descriptor], [], [])
     os.close(descriptor)
 
 
 def test_a_hung_filter_rejects_its_nodes_while_other_jobs_are_placed(fleet: Fleet) -> None:
-    _, child = served(fleet)
+    _, child = start_server(fleet)
     assert fleet.rmctl("apply", "-f", "-", stdin=POOL).code == 0
     fleet.agent("box")
     fleet.agent("other", "--pool", "slow")
     assert fleet.rmctl("wait", "node/box", "node/other").code == 0
-    applied(fleet, "stuck", "slow")
-    applied(fleet, "news")
+    apply_bundle(fleet, "stuck", "slow")
+    apply_bundle(fleet, "news")
     placed = fleet.rmctl("wait", "bundle/news")
     assert placed.code == 0, placed.err
     output = ""
@@ -92,29 +92,29 @@ def test_a_hung_filter_rejects_its_nodes_while_other_jobs_are_placed(fleet: Flee
         output = fleet.rmctl("get", "bundle/stuck", "job/stuck.primary.main", "-o", "json").out
     assert f"no node fits: 1 node is refused by {REASON}" in output
     assert f"1 node is refused by {REASON}" in fleet.rmctl("why", "job/stuck.primary.main").out
-    ended(child)  # the hung worker has been replaced
+    wait_for_exit(child)  # the hung worker has been replaced
     assert fleet.rmctl("delete", "bundle/news").code == 0
 
 
 def test_a_server_with_a_hung_plugin_stops_and_leaves_no_child(fleet: Fleet) -> None:
-    server, child = served(fleet)
+    server, child = start_server(fleet)
     fleet.agent("box")
     assert fleet.rmctl("wait", "node/box").code == 0
-    applied(fleet, "late")
-    assert door(fleet).read_text() == "in"
+    apply_bundle(fleet, "late")
+    assert fifo_path(fleet).read_text() == "in"
     server.terminate()
     assert server.wait() == 0
-    ended(child)
+    wait_for_exit(child)
 
 
 def test_a_server_that_is_killed_leaves_no_child(fleet: Fleet) -> None:
-    server, child = served(fleet)
+    server, child = start_server(fleet)
     fleet.agent("box")
     assert fleet.rmctl("wait", "node/box").code == 0
-    applied(fleet, "late")
-    assert door(fleet).read_text() == "in"
+    apply_bundle(fleet, "late")
+    assert fifo_path(fleet).read_text() == "in"
     server.kill()
-    ended(child)
+    wait_for_exit(child)
 
 
 def test_a_plugin_that_fails_to_load_is_named_and_prevents_startup(fleet: Fleet) -> None:

@@ -18,7 +18,7 @@ from tests.support.agent_world import World, a_world
 from tests.support.container_engine import CONTAINER_PROGRAMS, PASSWORD, USER, Site, an_engine, running_engine
 
 pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
-WORDS = b"of an image"
+IMAGE_CONTENT = b"of an image"
 
 
 @pytest.fixture(scope="module")
@@ -55,8 +55,8 @@ async def reported(world: World, *images: str) -> tuple[str, ...]:
 @pytest.mark.req("F219", "F405")
 async def test_a_node_reports_its_images_when_it_connects_and_when_they_change(world: World, site: Site):
     first, second = f"{site.registry}/report/one:1", f"{site.registry}/report/two:latest"
-    site.push(first, WORDS)
-    site.push(second, WORDS * 2)
+    site.push(first, IMAGE_CONTENT)
+    site.push(second, IMAGE_CONTENT * 2)
     site.podman("pull", first)
     await world.agent(engine=f"unix:{site.socket}")
     images = await reported(world, first)
@@ -67,7 +67,7 @@ async def test_a_node_reports_its_images_when_it_connects_and_when_they_change(w
 
 async def test_a_cached_image_is_not_pulled_again(world: World, site: Site):
     image = f"{site.registry}/twice/app:1"
-    site.push(image, WORDS)
+    site.push(image, IMAGE_CONTENT)
     await world.agent(engine=f"unix:{site.socket}")
     first = await pull(world, image)
     request_count = site.requests("twice/app")
@@ -95,7 +95,7 @@ async def test_unused_images_are_removed_from_a_full_disk(world: World, site: Si
 
 async def test_an_image_pulled_by_digest_is_reported_by_digest(world: World, site: Site):
     image = f"{site.registry}/digest/app:1"
-    site.push(image, WORDS)
+    site.push(image, IMAGE_CONTENT)
     site.podman("pull", image)
     digest = site.podman("image", "inspect", "--format", "{{.Digest}}", image).strip()
     await world.agent(engine=f"unix:{site.socket}")
@@ -106,7 +106,7 @@ async def test_an_image_pulled_by_digest_is_reported_by_digest(world: World, sit
 
 
 async def test_a_failed_pull_reports_a_concise_reason(world: World, site: Site):
-    site.push(f"{site.private}/team/app:1", WORDS)
+    site.push(f"{site.private}/team/app:1", IMAGE_CONTENT)
     await world.agent(engine=f"unix:{site.socket}")
     host, unknown, private = site.registry, f"{site.registry}/team/none:7", f"{site.private}/team/app:1"
     for image, code, max_retry_after, prefix in (
@@ -130,7 +130,7 @@ async def test_a_failed_pull_reports_a_concise_reason(world: World, site: Site):
 
 async def test_the_agent_users_login_authenticates_to_a_private_registry(world: World, site: Site):
     image = f"{site.private}/login/app:1"
-    site.push(image, WORDS)
+    site.push(image, IMAGE_CONTENT)
     site.log_in()
     await world.agent(
         engine=f"unix:{site.socket}", first=f"import os; os.environ['DOCKER_CONFIG'] = {str(site.login)!r}"
@@ -140,8 +140,8 @@ async def test_the_agent_users_login_authenticates_to_a_private_registry(world: 
 
 async def test_a_credential_helper_authenticates_to_a_private_registry(world: World, site: Site, tmp_path: Path):
     private, public = f"{site.private}/helper/app:1", f"{site.registry}/helper/app:1"
-    site.push(private, WORDS)
-    site.push(public, WORDS)
+    site.push(private, IMAGE_CONTENT)
+    site.push(public, IMAGE_CONTENT)
     (tmp_path / "config.json").write_text(json.dumps({"credsStore": "test"}))
     environment = {"DOCKER_CONFIG": str(tmp_path), "PATH": f"{tmp_path}:/usr/bin:/bin"}
     await world.agent(engine=f"unix:{site.socket}", first=f"import os; os.environ.update({environment!r})")
@@ -183,7 +183,7 @@ async def test_a_full_disk_is_reported(world: World, tmp_path: Path, site: Site)
 
 async def test_a_job_starts_during_a_hung_pull_and_a_restarted_agent_resumes_the_pull(world: World, site: Site):
     image = f"{site.registry}/slow/app:1"
-    site.push(image, WORDS)
+    site.push(image, IMAGE_CONTENT)
     agent = await world.agent(engine=f"unix:{site.socket}")
     with site.paused_registry():
         first_response = await world.send(PullImage("e1", "f1", image))
@@ -201,7 +201,7 @@ async def test_a_job_starts_during_a_hung_pull_and_a_restarted_agent_resumes_the
 
 async def test_an_engine_crash_during_a_pull_is_reported(world: World, tmp_path: Path, site: Site):
     image = f"{site.registry}/dies/app:1"
-    site.push(image, WORDS)
+    site.push(image, IMAGE_CONTENT)
     socket = tmp_path / "engine.sock"
     with running_engine(site, socket) as engine:
         await world.agent(engine=f"unix:{socket}")

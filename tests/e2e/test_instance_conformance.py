@@ -18,7 +18,7 @@ from rmctl.agent.notices import ENDPOINT_VARIABLE
 from rmctl.controllers.providers.machines.cloud import NODE_TAG
 from rmctl.controllers.runtime.environment import Threads
 from tests.e2e.test_elastic_pools import get
-from tests.simulation.cloud import Made
+from tests.simulation.cloud import SimInstance
 from tests.support import fake_engine
 from tests.support.catalog_sites import AMI, CatalogEc2, CatalogOci
 from tests.support.cloud_servers import server_of
@@ -68,10 +68,10 @@ class Provider(NamedTuple):
         entry = {"jobName": "app", "command": ["sleep", "1000"], **job}
         self.apply("bundle", name, {"pool": "cloud", "jobs": [entry], **(spec or {})})
 
-    def launched(self, count: int) -> list[Made]:
+    def launched(self, count: int) -> list[SimInstance]:
         return until(lambda: list(self.site.world.made.values()), lambda instances: len(instances) >= count)
 
-    def boot(self, launched: Made, *flags: str) -> None:
+    def boot(self, launched: SimInstance, *flags: str) -> None:
         sent = json.loads(launched.request.user_data)
         encoded = sent["UserData"] if self.kind == "aws" else sent["metadata"]["user_data"]
         name = launched.tags[NODE_TAG]
@@ -84,7 +84,7 @@ class Provider(NamedTuple):
         hardware = ("--capacity", "2", "--no-gpus", "--devices", str(devices))
         self.fleet.joined(name, environment["RM_JOIN_TOKEN"], *own_flags, *hardware, *flags)
 
-    def node(self, instance: Made, phase: str) -> dict[str, Any]:
+    def node(self, instance: SimInstance, phase: str) -> dict[str, Any]:
         """Waits for this phase, and returns the node attributes that the scheduler uses."""
         name = f"node/{instance.tags[NODE_TAG]}"
         node = until(lambda: get(self.fleet, name), lambda node: node["status"].get("phase") == phase)

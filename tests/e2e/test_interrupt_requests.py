@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from tests.support.http_serving import API, Served, a_document, serving
+from tests.support.http_serving import API, ApiServer, a_document, serving
 
 PATH = f"{API}/nodes/interrupt"
 
 
 @pytest.fixture(scope="module")
-def served() -> Iterator[Served]:
+def served() -> Iterator[ApiServer]:
     with serving() as server:
         server.put_pool()
         assert server.apply(a_document("node", "node-a", {"pool": "local"})).status_code == 200
@@ -39,7 +39,7 @@ def served() -> Iterator[Served]:
     ],
 )
 def test_a_rejected_request_names_the_field_and_stores_nothing(
-    served: Served, body: dict[str, Any], code: int, message: str
+    served: ApiServer, body: dict[str, Any], code: int, message: str
 ) -> None:
     response = served.client.post(PATH, json=body)
     assert response.status_code == code
@@ -47,7 +47,7 @@ def test_a_rejected_request_names_the_field_and_stores_nothing(
     assert served.get("interruptions")["items"] == []
 
 
-def test_a_manifest_must_have_the_name_of_its_node(served: Served) -> None:
+def test_a_manifest_must_have_the_name_of_its_node(served: ApiServer) -> None:
     response = served.apply(a_document("interruption", "node-b", {"node": "node-a"}))
     assert response.status_code == 422
     assert 'spec.node: must be "node-b", the name of the interruption' in response.json()["message"]

@@ -20,7 +20,7 @@ JOB = """\
       command: [sleep, "1000"]
       requirements: {{requiredCapacity: {size}, onRuntimeFailure: avoidSpare}}
 """
-FAR = "2100-01-01T00:00:00Z"
+FAR_FUTURE = "2100-01-01T00:00:00Z"
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def service() -> Iterator[MetadataServer]:
         yield running
 
 
-def applied(fleet: Fleet, **sizes: float) -> None:
+def apply_bundle(fleet: Fleet, **sizes: float) -> None:
     text = "apiVersion: rmctl/v1\nkind: bundle\nmetadata: {name: ch}\nspec:\n  pool: default\n  jobs:\n"
     text += "".join(JOB.format(name=name, size=size) for name, size in sizes.items())
     ok(fleet, "apply", "-f", "-", "--wait", stdin=text)
@@ -56,7 +56,7 @@ def status(fleet: Fleet, resource: str) -> Any:
     return read(fleet, resource)["status"]
 
 
-def reaches(fleet: Fleet, resource: str, path: str, value: object) -> None:
+def wait_for_value(fleet: Fleet, resource: str, path: str, value: object) -> None:
     ok(fleet, "wait", resource, f"--for=jsonpath={{{path}}}={value}", "--timeout", "5m")
 
 
@@ -74,15 +74,15 @@ def restarts(fleet: Fleet, job: str) -> tuple[int, int]:
 def test_jobs_move_off_a_node_before_it_is_reclaimed(fleet: Fleet, service: MetadataServer) -> None:
     service.faults[TOKEN] = "lost"
     fleet.agent("a", "--capacity", "9", "--metadata", service.url)
-    applied(fleet, big=5, j1=1, j2=1, j3=1, j4=1)
+    apply_bundle(fleet, big=5, j1=1, j2=1, j3=1, j4=1)
     fleet.agent("b", "--capacity", "4")
     assert (fleet.folder / "agent.log").read_text().count("cannot read the metadata service") == 1
-    service.interrupt(FAR)
+    service.interrupt(FAR_FUTURE)
     service.faults.clear()
     until(lambda: fleet.rmctl("get", "interruption/a").code == 0)
-    reaches(fleet, "interruption/a", ".status.movedJobs[3]", "ch/primary/j4")
+    wait_for_value(fleet, "interruption/a", ".status.movedJobs[3]", "ch/primary/j4")
     notice = read(fleet, "interruption/a")
-    assert (notice["spec"]["source"], notice["spec"]["deadline"]) == ("agent", FAR)
+    assert (notice["spec"]["source"], notice["spec"]["deadline"]) == ("agent", FAR_FUTURE)
     assert [job["name"] for job in notice["status"]["jobs"]] == ["ch.primary.big"]
     assert read(fleet, "node/a")["metadata"]["labels"]["interruption"] == "spot-interruption"
     node_reasons = reasons(fleet, "node/a")
@@ -91,11 +91,11 @@ def test_jobs_move_off_a_node_before_it_is_reclaimed(fleet: Fleet, service: Meta
 
     sooner = ok(fleet, "interrupt", "a", "--deadline", "31s", "--reason", "a second notice")
     assert sooner == "node/a interrupted\n"
-    reaches(fleet, "interruption/a", ".status.lostJobs[0]", "ch/primary/big")
+    wait_for_value(fleet, "interruption/a", ".status.lostJobs[0]", "ch/primary/big")
     drain = status(fleet, "drain/a")
     assert (drain["started"], drain["force"]) == (started, True)
     fleet.agent("c", "--capacity", "5")
-    reaches(fleet, "job/ch/primary/big", ".status.node", "c")
+    wait_for_value(fleet, "job/ch/primary/big", ".status.node", "c")
     assert {job: restarts(fleet, job) for job in ("big", "j1")} == {"big": (0, 1), "j1": (0, 0)}
 
 
@@ -111,12 +111,12 @@ def test_scheduled_maintenance_drains_the_node(fleet: Fleet, service: MetadataSe
 @pytest.mark.req("F294")
 def test_a_notice_lapses_if_the_node_is_not_reclaimed(fleet: Fleet) -> None:
     fleet.agent("a", "--capacity", "1")
-    ok(fleet, "interrupt", "a", "--deadline", FAR)
-    reaches(fleet, "interruption/a", ".status.drain.phase", "done")
+    ok(fleet, "interrupt", "a", "--deadline", FAR_FUTURE)
+    wait_for_value(fleet, "interruption/a", ".status.drain.phase", "done")
     ok(fleet, "patch", "interruption/a", "-p", '{"spec": {"deadline": "2020-01-01T00:00:00Z", "lapseAfterSeconds": 0}}')
-    reaches(fleet, "interruption/a", ".status.outcome", "lapsed")
+    wait_for_value(fleet, "interruption/a", ".status.outcome", "lapsed")
     assert reasons(fleet, "interruption/a") == {"Ready": "Lapsed"}
-    applied(fleet, j=1)
+    apply_bundle(fleet, j=1)
     node_reasons = reasons(fleet, "node/a")
     assert (node_reasons["Interrupted"], node_reasons["Schedulable"]) == ("Lapsed", "Open")
     assert "interruption" not in read(fleet, "node/a")["metadata"].get("labels", {})
@@ -126,17 +126,17 @@ def test_a_notice_lapses_if_the_node_is_not_reclaimed(fleet: Fleet) -> None:
 def test_reclaims_do_not_count_against_the_restart_limit(fleet: Fleet) -> None:
     fleet.agent("a", "--capacity", "1")
     fleet.agent("b", "--capacity", "1")
-    applied(fleet, j=1)
+    apply_bundle(fleet, j=1)
     for number in range(1, 9):
         node = status(fleet, "job/ch/primary/j")["node"]
         ok(fleet, "interrupt", node, "--deadline", "30s")
-        reaches(fleet, "job/ch/primary/j", ".status.node", {"a": "b", "b": "a"}[node])
+        wait_for_value(fleet, "job/ch/primary/j", ".status.node", {"a": "b", "b": "a"}[node])
         ok(fleet, "wait", "job/ch/primary/j")
         ok(fleet, "uncordon", node)
         assert restarts(fleet, "j") == (0, number)
     assert reasons(fleet, "bundle/ch")["Ready"] == "AllRunning"
     os.kill(status(fleet, "job/ch/primary/j")["pid"], signal.SIGKILL)
-    reaches(fleet, "job/ch/primary/j", ".status.restarts.lastHour", 1)
+    wait_for_value(fleet, "job/ch/primary/j", ".status.restarts.lastHour", 1)
     job_status = status(fleet, "job/ch/primary/j")
     assert (job_status["consecutiveFailures"], restarts(fleet, "j")) == (1, (1, 8)), "the reclaims count as failures"
 
@@ -145,12 +145,12 @@ def test_reclaims_do_not_count_against_the_restart_limit(fleet: Fleet) -> None:
 def test_a_node_lost_before_its_drain_finishes_counts_as_a_reclaim(fleet: Fleet) -> None:
     ok(fleet, "patch", "pool/default", "-p", '{"spec": {"disconnect": {"silentSeconds": 1, "lostSeconds": 3}}}')
     agent = fleet.agent("a", "--capacity", "1")
-    applied(fleet, j=1)
+    apply_bundle(fleet, j=1)
     ok(fleet, "interrupt", "a", "--deadline", "1h")
     agent.popen.kill()
-    reaches(fleet, "node/a", ".status.phase", "lost")
+    wait_for_value(fleet, "node/a", ".status.phase", "lost")
     fleet.agent("b", "--capacity", "1")
-    reaches(fleet, "job/ch/primary/j", ".status.node", "b")
+    wait_for_value(fleet, "job/ch/primary/j", ".status.node", "b")
     assert restarts(fleet, "j") == (0, 1)
     assert reasons(fleet, "pool/default")["Churn"] == "Reclaims"
     ready = next(
@@ -166,7 +166,7 @@ def test_a_notice_received_while_the_server_is_down_is_stored_after_restart(serv
         fleet.agent("a", "--capacity", "1", "--metadata", service.url)
         server.popen.kill()
         server.popen.wait()
-        service.interrupt(FAR)
+        service.interrupt(FAR_FUTURE)
         until(lambda: "announces an interruption" in (fleet.folder / "agent.log").read_text())
         fleet.server()
         until(lambda: fleet.rmctl("get", "interruption/a").code == 0)

@@ -55,7 +55,7 @@ class Stage:
         self.server = self.fleet.server()
 
     def restart_agent(self, name: str) -> None:
-        self.agents[name] = self.fleet.again(name)
+        self.agents[name] = self.fleet.restart_agent(name)
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ def kill(process: Process) -> None:
     process.popen.wait()
 
 
-def living(instance: str) -> list[int]:
+def instance_pids(instance: str) -> list[int]:
     """Returns the local PIDs that carry the instance's marker, which excludes shims and their helpers."""
     pids = []
     for folder in Path("/proc").iterdir():
@@ -86,11 +86,11 @@ def living(instance: str) -> list[int]:
     return pids
 
 
-def one_each(stage: Stage) -> dict[str, int]:
+def verified_pids(stage: Stage) -> dict[str, int]:
     """Asserts that each job has exactly the process in its status, and returns the PIDs."""
     statuses = stage.jobs()
     pids = {name: status["pid"] for name, status in statuses.items()}
-    assert {name: living(status["instanceId"]) for name, status in statuses.items()} == {
+    assert {name: instance_pids(status["instanceId"]) for name, status in statuses.items()} == {
         n: [p] for n, p in pids.items()
     }
     return pids
@@ -99,12 +99,12 @@ def one_each(stage: Stage) -> dict[str, int]:
 @pytest.mark.req("F124", "F125")
 @pytest.mark.quick
 def test_a_killed_job_restarts_once_and_the_restart_is_counted(stage: Stage) -> None:
-    before = one_each(stage)
+    before = verified_pids(stage)
     os.kill(before["pair.primary.hold"], signal.SIGKILL)
     result = stage.fleet.rmctl("wait", "job/pair/primary/hold", "--for=jsonpath={.status.attempt}=2", "--timeout=60s")
     assert result.code == 0, result.err
     stage.ready()
-    after = one_each(stage)
+    after = verified_pids(stage)
     status = stage.jobs()["pair.primary.hold"]
     assert (status["restarts"]["failed"], status["restarts"]["lastHour"], status["lastExit"]["signal"]) == (1, 1, 9)
     assert {name for name in after if after[name] != before[name]} == {"pair.primary.hold"}
@@ -112,27 +112,27 @@ def test_a_killed_job_restarts_once_and_the_restart_is_counted(stage: Stage) -> 
 
 @pytest.mark.quick
 def test_killing_the_server_restarts_no_jobs(stage: Stage) -> None:
-    before = one_each(stage)
+    before = verified_pids(stage)
     kill(stage.server)
     stage.restart_server()
     stage.ready()
-    assert one_each(stage) == before
+    assert verified_pids(stage) == before
     assert {status["restarts"].get("failed", 0) for status in stage.jobs().values()} == {0}
 
 
 @pytest.mark.quick
 def test_a_restarted_agent_adopts_its_jobs(stage: Stage) -> None:
-    before = one_each(stage)
+    before = verified_pids(stage)
     for name, process in list(stage.agents.items()):
         kill(process)
         stage.restart_agent(name)
     stage.ready()
-    assert one_each(stage) == before
+    assert verified_pids(stage) == before
     assert {status["restarts"].get("failed", 0) for status in stage.jobs().values()} == {0}
 
 
 def test_killing_server_agents_and_a_job_together_restarts_only_that_job(stage: Stage) -> None:
-    before = one_each(stage)
+    before = verified_pids(stage)
     victim = "pair.backup.side"
     kill(stage.server)
     for process in stage.agents.values():
@@ -144,7 +144,7 @@ def test_killing_server_agents_and_a_job_together_restarts_only_that_job(stage: 
     result = stage.fleet.rmctl("wait", "job/pair/backup/side", "--for=jsonpath={.status.attempt}=2", "--timeout=60s")
     assert result.code == 0, result.err
     stage.ready()
-    after = one_each(stage)
+    after = verified_pids(stage)
     assert {name for name in after if after[name] != before[name]} == {victim}
     assert {
         name: s["restarts"].get("failed", 0) for name, s in stage.jobs().items() if name != victim
@@ -152,10 +152,10 @@ def test_killing_server_agents_and_a_job_together_restarts_only_that_job(stage: 
 
 
 def test_an_exit_while_the_server_is_down_is_reported_with_its_real_time(stage: Stage) -> None:
-    before = one_each(stage)
+    before = verified_pids(stage)
     kill(stage.server)
     os.kill(before["pair.primary.side"], signal.SIGKILL)
-    until(lambda: not living_pid(before["pair.primary.side"]))
+    until(lambda: not is_alive(before["pair.primary.side"]))
     stage.restart_server()
     started = json.loads(stage.fleet.rmctl("server", "status", "-o", "json").out)["startedAt"]
     result = stage.fleet.rmctl("wait", "job/pair/primary/side", "--for=jsonpath={.status.attempt}=2", "--timeout=60s")
@@ -184,7 +184,7 @@ def test_a_completion_while_the_server_is_down_is_reported_with_its_real_time(st
     kill(stage.server)
     gate = stage.fleet.folder / "agents" / job["node"] / "jobs" / "once.primary.work" / "gate"
     gate.write_text("go\n")
-    until(lambda: not living_pid(job["pid"]))
+    until(lambda: not is_alive(job["pid"]))
     stage.restart_server()
     started = json.loads(stage.fleet.rmctl("server", "status", "-o", "json").out)["startedAt"]
     result = stage.fleet.rmctl(
@@ -205,7 +205,7 @@ def test_every_start_is_recorded_before_it_is_applied(stage: Stage) -> None:
     assert all(effect["createdAt"] <= effect["startedAt"] <= effect["completedAt"] for effect in starts)
 
 
-def living_pid(pid: int) -> bool:
+def is_alive(pid: int) -> bool:
     """Whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"

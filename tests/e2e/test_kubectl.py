@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.cli_runs import Ran
+from tests.support.cli_runs import CliResult
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.waiting import until
 
@@ -34,11 +34,11 @@ class Kubectl:
         version = json.loads(self.ok("version", "--client", "-o", "json"))["clientVersion"]
         self.minor = int(version["minor"].rstrip("+"))
 
-    def __call__(self, *args: str, stdin: str = "") -> Ran:
+    def __call__(self, *args: str, stdin: str = "") -> CliResult:
         result = subprocess.run(
             ["kubectl", *args], env=self.environment, input=stdin, capture_output=True, text=True, check=False
         )
-        return Ran(result.returncode, result.stdout, result.stderr)
+        return CliResult(result.returncode, result.stdout, result.stderr)
 
     def ok(self, *args: str, stdin: str = "") -> str:
         result = self(*args, stdin=stdin)

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from tests.architecture.tree import ROOT
-from tests.support.cli_runs import Ran
+from tests.support.cli_runs import CliResult
 from tests.support.fleet import Fleet
 
 pytestmark = pytest.mark.needs("kubectl")
@@ -71,12 +71,12 @@ class Kubectl:
         path.write_text(config.out)
         self._environment = {**os.environ, "KUBECONFIG": str(path), "HOME": str(fleet.folder)}
 
-    def __call__(self, *args: str, stdin: str = "") -> Ran:
+    def __call__(self, *args: str, stdin: str = "") -> CliResult:
         command = ["kubectl", *args]
         result = subprocess.run(
             command, env=self._environment, input=stdin, capture_output=True, text=True, check=False
         )
-        return Ran(result.returncode, result.stdout, result.stderr)
+        return CliResult(result.returncode, result.stdout, result.stderr)
 
 
 @pytest.fixture(scope="module")

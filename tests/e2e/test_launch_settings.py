@@ -18,7 +18,7 @@ from rmctl.resources.validation import parse
 from tests.simulation.cloud import Fault
 from tests.support.cloud_models import ec2_model
 from tests.support.cloud_sites import Reply, Reservation, ec2_error, oci_error
-from tests.support.cloud_stage import FLEET, Clouds, Stage, clouds_in, staged
+from tests.support.cloud_stage import FLEET, Clouds, CloudStage, cloud_stage, clouds_in
 
 IMAGE, OTHER_IMAGE, ROOT_DEVICE = "ami-12c6146b", "ami-03cf127a", "/dev/sda1"
 RESERVATIONS = {"aws": "cr-0123456789abcdef0", "oci": "ocid1.capacityreservation.oc1..a"}
@@ -33,24 +33,24 @@ def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
 
 
 @pytest.fixture
-def aws(tmp_path: Path, clouds: Clouds) -> Iterator[Stage]:
-    with staged("aws", tmp_path, clouds) as stage:
+def aws(tmp_path: Path, clouds: Clouds) -> Iterator[CloudStage]:
+    with cloud_stage("aws", tmp_path, clouds) as stage:
         yield stage
 
 
 @pytest.fixture
-def oci(tmp_path: Path, clouds: Clouds) -> Iterator[Stage]:
-    with staged("oci", tmp_path, clouds) as stage:
+def oci(tmp_path: Path, clouds: Clouds) -> Iterator[CloudStage]:
+    with cloud_stage("oci", tmp_path, clouds) as stage:
         yield stage
 
 
 @pytest.fixture(params=["aws", "oci"])
-def either(request: pytest.FixtureRequest) -> Stage:
+def either(request: pytest.FixtureRequest) -> CloudStage:
     return request.getfixturevalue(request.param)
 
 
 @pytest.fixture
-def ec2(aws: Stage, clouds: Clouds) -> Any:
+def ec2(aws: CloudStage, clouds: Clouds) -> Any:
     """A boto3 client for the local EC2, used to set up account resources."""
     return clouds.client("aws")._client(aws.region)
 
@@ -61,26 +61,28 @@ def template(ec2: Any, **data: Any) -> LaunchTemplate:
     return LaunchTemplate(id=created["LaunchTemplate"]["LaunchTemplateId"], version=1)
 
 
-def outcome(stage: Stage, **fields: Any) -> tuple[str, str]:
+def outcome(stage: CloudStage, **fields: Any) -> tuple[str, str]:
     """Attempts a new launch once, and returns its state (or rejection code) and its error."""
     number = len(stage.site.requests) + 1
     stage.launch(number, **fields)
     stage.attempt()
-    run = stage.found(f"run/{number}")
+    run = stage.get_effect(f"run/{number}")
     return run.code if run.state == "rejected" else run.state, run.error or ""
 
 
-def launched(stage: Stage, **fields: Any) -> dict[str, Any]:
+def launched(stage: CloudStage, **fields: Any) -> dict[str, Any]:
     """Launches an instance and returns its settings."""
     assert outcome(stage, **fields) == ("applied", "")
-    return stage.site.launches[-1] if stage.kind == "aws" else json.loads(stage.world.standing[-1].request.user_data)
+    return (
+        stage.site.launches[-1] if stage.kind == "aws" else json.loads(stage.world.live_instances[-1].request.user_data)
+    )
 
 
-def launch_bodies(stage: Stage) -> list[bytes]:
+def launch_bodies(stage: CloudStage) -> list[bytes]:
     return [body for call, body in stage.site.requests if call in ("RunInstances", "POST instances")]
 
 
-def test_an_effect_from_an_earlier_release_keeps_its_token_and_request_body(either: Stage, clouds: Clouds) -> None:
+def test_an_effect_from_an_earlier_release_keeps_its_token_and_request_body(either: CloudStage, clouds: Clouds) -> None:
     released = [launch for launch in RELEASED_LAUNCHES if launch["provider"] == either.kind]
     for launch in released:
         request, token = parse(MachineRequest, launch["request"]), client_token("uid:run/1", launch["request"])
@@ -90,7 +92,7 @@ def test_an_effect_from_an_earlier_release_keeps_its_token_and_request_body(eith
     assert [body.decode() for body in launch_bodies(either)] == [launch["body"] for launch in released]
 
 
-def test_a_template_supplies_the_image_and_overrides_the_defaults(aws: Stage, ec2: Any) -> None:
+def test_a_template_supplies_the_image_and_overrides_the_defaults(aws: CloudStage, ec2: Any) -> None:
     settings = {
         "ImageId": OTHER_IMAGE,
         "InstanceInitiatedShutdownBehavior": "stop",
@@ -101,7 +103,7 @@ def test_a_template_supplies_the_image_and_overrides_the_defaults(aws: Stage, ec
     assert {name: launch[name] for name in settings} == settings
 
 
-def test_the_tier_overrides_the_template_and_defaults_fill_the_gaps(aws: Stage, ec2: Any) -> None:
+def test_the_tier_overrides_the_template_and_defaults_fill_the_gaps(aws: CloudStage, ec2: Any) -> None:
     tags = {"Name": "worker", "team": "audio", "site": "a", "rmctl:node": "other"}
     reference = template(
         ec2,
@@ -125,7 +127,7 @@ def test_the_tier_overrides_the_template_and_defaults_fill_the_gaps(aws: Stage, 
         "SpotInstanceType": "one-time",
         "InstanceInterruptionBehavior": "terminate",
     }
-    (instance,) = aws.world.standing
+    (instance,) = aws.world.live_instances
     assert {key: instance.tags[key] for key in tags} == {
         "Name": "worker",
         "team": "video",
@@ -134,7 +136,7 @@ def test_the_tier_overrides_the_template_and_defaults_fill_the_gaps(aws: Stage, 
     }
 
 
-def test_a_root_volume_keeps_the_templates_encryption_and_other_volumes(aws: Stage, ec2: Any) -> None:
+def test_a_root_volume_keeps_the_templates_encryption_and_other_volumes(aws: CloudStage, ec2: Any) -> None:
     encrypted = {"Encrypted": True, "KmsKeyId": "alias/disks", "VolumeSize": 8}
     data = {"DeviceName": "/dev/sdf", "Ebs": {"VolumeSize": 500}}
     reference = template(ec2, ImageId=IMAGE, BlockDeviceMappings=[data, {"DeviceName": ROOT_DEVICE, "Ebs": encrypted}])
@@ -143,7 +145,7 @@ def test_a_root_volume_keeps_the_templates_encryption_and_other_volumes(aws: Sta
     assert launch["BlockDeviceMappings"] == [{"DeviceName": ROOT_DEVICE, "Ebs": root}, data]
 
 
-def test_the_tiers_subnet_and_groups_are_merged_into_the_templates_interfaces(aws: Stage, ec2: Any) -> None:
+def test_the_tiers_subnet_and_groups_are_merged_into_the_templates_interfaces(aws: CloudStage, ec2: Any) -> None:
     first, second = (subnet["SubnetId"] for subnet in ec2.describe_subnets()["Subnets"][:2])
     group = ec2.create_security_group(GroupName="workers", Description="workers")["GroupId"]
     public = {"DeviceIndex": 0, "AssociatePublicIpAddress": True, "SubnetId": first}
@@ -172,7 +174,7 @@ def test_every_setting_that_is_copied_from_a_template_is_valid_in_a_launch() -> 
     assert unsendable == {"MetadataOptions.State"}
 
 
-def test_a_template_that_contradicts_the_tier_is_rejected_before_the_launch(aws: Stage, ec2: Any) -> None:
+def test_a_template_that_contradicts_the_tier_is_rejected_before_the_launch(aws: CloudStage, ec2: Any) -> None:
     spot = {"MarketType": "spot", "SpotOptions": {"SpotInstanceType": "persistent"}}
     io2 = [{"DeviceName": ROOT_DEVICE, "Ebs": {"VolumeType": "io2", "Iops": 500}}]
     cases: list[tuple[dict[str, Any], dict[str, Any], str]] = [
@@ -196,7 +198,7 @@ def test_a_template_that_contradicts_the_tier_is_rejected_before_the_launch(aws:
 
 
 def test_a_retry_is_identical_after_the_template_and_the_image_parameter_change(
-    aws: Stage, ec2: Any, clouds: Clouds
+    aws: CloudStage, ec2: Any, clouds: Clouds
 ) -> None:
     ssm = clouds.client("aws")._client(aws.region, "ssm")
     ssm.put_parameter(Name="/images/worker", Value=IMAGE, Type="String")
@@ -215,20 +217,22 @@ def test_a_retry_is_identical_after_the_template_and_the_image_parameter_change(
     assert aws.site.launches[-1]["BlockDeviceMappings"][0]["DeviceName"] == ROOT_DEVICE
 
 
-def test_a_missing_image_parameter_is_named(aws: Stage) -> None:
+def test_a_missing_image_parameter_is_named(aws: CloudStage) -> None:
     assert outcome(aws, image="resolve:ssm:/images/none", root_volume=RootVolume(size_gib=40)) == (
         "INVALID",
         "request.image: the parameter /images/none does not exist in eu-central-1",
     )
 
 
-def test_a_failed_lookup_leaves_the_launch_pending_rather_than_indeterminate(aws: Stage, ec2: Any) -> None:
+def test_a_failed_lookup_leaves_the_launch_pending_rather_than_indeterminate(aws: CloudStage, ec2: Any) -> None:
     reference = template(ec2, KeyName="operators")
-    aws.site.verbatim.append(ec2_error(500, "InternalError", "Try again."))
+    aws.site.canned_replies.append(ec2_error(500, "InternalError", "Try again."))
     assert outcome(aws, launch_template=reference) == ("pending", "InternalError: Try again.")
 
 
-def test_containers_reach_the_metadata_service_only_if_there_is_a_role(aws: Stage, ec2: Any, clouds: Clouds) -> None:
+def test_containers_reach_the_metadata_service_only_if_there_is_a_role(
+    aws: CloudStage, ec2: Any, clouds: Clouds
+) -> None:
     def hops(**fields: Any) -> int:
         return launched(aws, **fields)["MetadataOptions"]["HttpPutResponseHopLimit"]
 
@@ -244,18 +248,18 @@ def test_containers_reach_the_metadata_service_only_if_there_is_a_role(aws: Stag
     ] == [2, 1, 2, 1, 1]
 
 
-def test_oci_receives_the_boot_volume_size(oci: Stage) -> None:
+def test_oci_receives_the_boot_volume_size(oci: CloudStage) -> None:
     assert launched(oci, root_volume=RootVolume(size_gib=200))["sourceDetails"]["bootVolumeSizeInGBs"] == 200
 
 
-def reserve(stage: Stage, name: str = "") -> tuple[Reservation, dict[str, Any]]:
+def reserve(stage: CloudStage, name: str = "") -> tuple[Reservation, dict[str, Any]]:
     """Creates a reservation for one instance, and returns it with the request fields that target it."""
     name, request = name or RESERVATIONS[stage.kind], stage.request()
     reservation = stage.site.reservations[name] = Reservation(request.instance_type, request.zone)
     return reservation, {"launch_mode": "reserved", "capacity_reservation": name}
 
 
-def test_an_unusable_reservation_is_reported_as_insufficient_capacity(either: Stage) -> None:
+def test_an_unusable_reservation_is_reported_as_insufficient_capacity(either: CloudStage) -> None:
     reservation, fields = reserve(either)
     name = f"capacity reservation {fields['capacity_reservation']}"
     zone, kind = ("eu-central-1b", "m5.xlarge") if either.kind == "aws" else ("AD-2", "VM.Standard.E5.Flex")
@@ -268,7 +272,7 @@ def test_an_unusable_reservation_is_reported_as_insufficient_capacity(either: St
     assert capacity_error(zone=zone) == f"{name} is in {reservation.zone}, not in {zone}"
     assert capacity_error(instance_type=kind) == f"{name} does not cover {kind}"
     launched(either, **fields)
-    assert reservation.instances == either.world.standing
+    assert reservation.instances == either.world.live_instances
     exhausted = {
         "aws": "ReservationCapacityExceeded: The reservation is full.",
         "oci": f"{name} has no unused VM.Standard.E4.Flex",
@@ -278,7 +282,7 @@ def test_an_unusable_reservation_is_reported_as_insufficient_capacity(either: St
     assert capacity_error() == f"{name} is {'expired' if either.kind == 'aws' else 'deleted'}"
 
 
-def test_an_error_unrelated_to_the_reservation_keeps_its_code(either: Stage) -> None:
+def test_an_error_unrelated_to_the_reservation_keeps_its_code(either: CloudStage) -> None:
     reservation, fields = reserve(either)
     either.world.faults["launch"].append(Fault("QUOTA"))
     assert outcome(either, **fields)[0] == "QUOTA"
@@ -291,7 +295,7 @@ def test_an_error_unrelated_to_the_reservation_keeps_its_code(either: Stage) -> 
     assert outcome(either, **fields)[0] == "INVALID"
 
 
-def test_a_reservation_group_never_falls_back_to_on_demand(aws: Stage) -> None:
+def test_a_reservation_group_never_falls_back_to_on_demand(aws: CloudStage) -> None:
     group = "arn:aws:resource-groups:eu-central-1:123456789012:group/workers"
     _, fields = reserve(aws, group)
     assert launched(aws, **fields)["CapacityReservationSpecification"] == {
@@ -302,7 +306,7 @@ def test_a_reservation_group_never_falls_back_to_on_demand(aws: Stage) -> None:
     assert outcome(aws, launch_mode="reserved", capacity_reservation="cr-00")[0] == "NO_CAPACITY"
 
 
-def test_the_docs_list_the_permission_for_every_api_call(aws: Stage, ec2: Any, clouds: Clouds) -> None:
+def test_the_docs_list_the_permission_for_every_api_call(aws: CloudStage, ec2: Any, clouds: Clouds) -> None:
     cloud = clouds.client("aws", page=999)
     cloud._root_devices.clear()
     cloud._client(aws.region, "ssm").put_parameter(Name="/image", Value=IMAGE, Type="String")
@@ -311,7 +315,7 @@ def test_the_docs_list_the_permission_for_every_api_call(aws: Stage, ec2: Any, c
     aws.site.requests.clear()
     aws.restart(page=999)
     launched(aws, image="", **fields)
-    cloud.console_output(aws.region, aws.world.standing[0].id)
+    cloud.console_output(aws.region, aws.world.live_instances[0].id)
     reservation.expired = True
     outcome(aws, image="", **fields)
     page = (Path(__file__).parents[2] / "docs" / "launch-settings.md").read_text()
@@ -319,7 +323,7 @@ def test_the_docs_list_the_permission_for_every_api_call(aws: Stage, ec2: Any, c
     assert documented == {call for call, _ in aws.site.requests} | {"GetParameters"}  # called by EC2 itself
 
 
-def test_the_local_clouds_reject_what_the_models_forbid(aws: Stage, oci: Stage) -> None:
+def test_the_local_clouds_reject_what_the_models_forbid(aws: CloudStage, oci: CloudStage) -> None:
     assert [
         outcome(aws, root_volume=RootVolume(size_gib=40, type="io2")),
         outcome(aws, user_data="#" * 16_385),

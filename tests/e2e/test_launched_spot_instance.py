@@ -39,7 +39,7 @@ spec:
   jobs:
     - {jobName: app, command: [sleep, "1000"], requirements: {requiredCapacity: 1, onRuntimeFailure: avoidSpare}}
 """
-FAR = "2100-01-01T00:00:00Z"
+FAR_FUTURE = "2100-01-01T00:00:00Z"
 
 
 def boot(fleet: Fleet, user_data: str, metadata: MetadataServer) -> str:
@@ -67,9 +67,9 @@ def test_a_job_moves_off_a_launched_spot_instance_after_an_interruption_notice(c
         until(lambda: runs_on(fleet, first))
         assert get(fleet, f"node/{first}")["metadata"]["labels"]["from"] == "setup"
 
-        reclaimed.interrupt(FAR)
+        reclaimed.interrupt(FAR_FUTURE)
         second = boot(fleet, until(lambda: launches(site)[1:])[0], unaffected)
         until(lambda: runs_on(fleet, second))
         until(lambda: get(fleet, f"interruption/{first}")["status"].get("movedJobs") == ["web/primary/app"])
         notice = get(fleet, f"interruption/{first}")["spec"]
-        assert (notice["source"], notice["deadline"]) == ("agent", FAR)
+        assert (notice["source"], notice["deadline"]) == ("agent", FAR_FUTURE)

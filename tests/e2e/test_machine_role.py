@@ -20,7 +20,7 @@ KEYS = {"AccessKeyId": "KEY-OF-THE-ROLE", "SecretAccessKey": "secret", "Token": 
 class Signed(Ec2):
     """Records the Authorization header of the latest request."""
 
-    def answer(self, environ: dict[str, Any], body: bytes) -> Reply:
+    def handle(self, environ: dict[str, Any], body: bytes) -> Reply:
         self.signed = environ["HTTP_AUTHORIZATION"]
         return super().answer(environ, body)
 

@@ -7,20 +7,20 @@ import pytest
 from rmctl.store.store import Store
 from tests.support.http_serving import API, serving
 
-CARD = {"class": "gpu", "count": 1}
-WRONG = [
+GPU = {"class": "gpu", "count": 1}
+INVALID_SPECS = [
     {},
     {"devices": [{"class": "gpu", "count": 0}]},
     {"devices": [{"class": "gpu", "count": 1.5}]},
     {"devices": [{"class": "gpu", "count": 1, "selector": "a b"}]},
-    {"devices": [CARD], "nodeLabels": {"a": "b"}},
-    {"devices": [CARD], "end": "2020-01-01T00:00:00Z", "durationSeconds": 5},
+    {"devices": [GPU], "nodeLabels": {"a": "b"}},
+    {"devices": [GPU], "end": "2020-01-01T00:00:00Z", "durationSeconds": 5},
     {"amounts": {"vcpuMilli": -1}},
-    {"devices": [CARD], "gang": {"size": 1}},
+    {"devices": [GPU], "gang": {"size": 1}},
 ]
 
 
-NAMED = {"apiVersion": "rmctl/v1", "kind": "reservation", "metadata": {"name": "r"}}
+RESERVATION = {"apiVersion": "rmctl/v1", "kind": "reservation", "metadata": {"name": "r"}}
 
 
 @pytest.mark.req("P7", "P6", "P8")
@@ -28,15 +28,15 @@ NAMED = {"apiVersion": "rmctl/v1", "kind": "reservation", "metadata": {"name": "
 def test_a_malformed_request_is_rejected_before_any_write(verb: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with serving() as served:
         served.put_pool()
-        booked = served.apply({**NAMED, "spec": {"pool": "local", "devices": [CARD]}})
+        booked = served.apply({**RESERVATION, "spec": {"pool": "local", "devices": [GPU]}})
         assert booked.status_code == 200, booked.text
         path = f"{API}/reservations/r"
         writes: list[str] = []
         for name in ("write", "write_all"):
             monkeypatch.setattr(Store, name, lambda *_a, name=name, **_k: writes.append(name))
-        for invalid in WRONG[verb == "apply-patch" :]:  # an empty apply keeps the stored spec
+        for invalid in INVALID_SPECS[verb == "apply-patch" :]:  # an empty apply keeps the stored spec
             spec = {"pool": "local", "devices": None, **invalid}
-            document = {**NAMED, "spec": spec}
+            document = {**RESERVATION, "spec": spec}
             match verb:
                 case "batch":
                     response = served.apply(document)

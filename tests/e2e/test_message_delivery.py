@@ -29,13 +29,13 @@ from rmctl.resources.records.effect import Applied, ApplyResult, Deferred, Effec
 from rmctl.store import resources
 from rmctl.store.store import Store
 from tests.support import web_hook
-from tests.support.alert_stage import CHAT, OPS, Watch
-from tests.support.fake_environment import Clocked
+from tests.support.alert_stage import CHAT, OPS, AlertStage
+from tests.support.fake_environment import FakeClock
 from tests.support.mail_server import a_mail_server, self_signed
 from tests.support.waiting import until
 from tests.support.web_hook import a_hook, a_trickle
 
-SECONDS = 60.0
+TIMEOUT_SECONDS = 60.0
 """Delivery timeout, so that a missing message fails the test instead of hanging it."""
 ENDLESS_HEADER = b"HTTP/1.1 200 OK\r\nServer: "
 ROUTING_KEY = "0123456789abcdef" * 2
@@ -45,7 +45,7 @@ FORMATS = ("slack", "discord", "teams", "pagerduty")
 
 def a_message(to: dict[str, Any], text: str = "no copy runs", problems: int = 1) -> EffectRecord:
     """The message effect that the controller records for problems with this text."""
-    watch = Watch(to)
+    watch = AlertStage(to)
     for number in range(problems):
         watch.problem(f"site-{number}")
     watch.problems = [problem._replace(message=text) for problem in watch.problems]
@@ -54,9 +54,9 @@ def a_message(to: dict[str, Any], text: str = "no copy runs", problems: int = 1)
 
 
 def deliver(
-    message: EffectRecord, url: str = "", mail: MailServer | None = None, seconds: float = SECONDS
+    message: EffectRecord, url: str = "", mail: MailServer | None = None, seconds: float = TIMEOUT_SECONDS
 ) -> ApplyResult:
-    return MessageDriver(Clocked(message.created_at), lambda *_: url, mail, seconds).apply(message)
+    return MessageDriver(FakeClock(message.created_at), lambda *_: url, mail, seconds).apply(message)
 
 
 def received(format_: str, text: str, problems: int = 1) -> tuple[str, Any]:
@@ -114,11 +114,11 @@ def test_teams_receives_user_text_as_text_runs() -> None:
 
 
 def test_pagerduty_receives_a_non_paging_test_then_a_trigger_and_a_resolve() -> None:
-    watch = Watch(CHAT | {"format": "pagerduty"}, resolveAfterSeconds=0)
+    watch = AlertStage(CHAT | {"format": "pagerduty"}, resolveAfterSeconds=0)
     sent = watch.run()
     watch.problem("site")
     sent += watch.after(60).run()
-    watch.over("site")
+    watch.resolve("site")
     sent += watch.after(60).run()
     with a_hook(web_hook.pagerduty) as (url, calls):
         for effect in sent:
@@ -192,12 +192,12 @@ def test_no_mail_is_sent_to_a_malformed_address_in_a_stored_alert(address: str) 
 def test_a_server_that_trickles_is_disconnected_at_the_deadline(to: dict[str, Any], scheme: str, start: bytes) -> None:
     with a_trickle(start) as (port, events):
         message, mail = a_message(to), MailServer("127.0.0.1", port, "rmctl@example.org")
-        driver = MessageDriver(Clocked(message.created_at), lambda *_: f"{scheme}://127.0.0.1:{port}/", mail)
+        driver = MessageDriver(FakeClock(message.created_at), lambda *_: f"{scheme}://127.0.0.1:{port}/", mail)
         results: list[ApplyResult] = []
         driver.post(message, results.append)
-        assert events.get(timeout=SECONDS) == "connected"
+        assert events.get(timeout=TIMEOUT_SECONDS) == "connected"
         assert driver.give_up(message) == Deferred("no complete response within 30s", 5)
-        assert (events.get(timeout=SECONDS), results) == ("disconnected", [])
+        assert (events.get(timeout=TIMEOUT_SECONDS), results) == ("disconnected", [])
 
 
 class Server:
@@ -233,7 +233,7 @@ def test_slow_webhooks_do_not_delay_other_alerts_or_count_as_delivered(server: S
     with a_trickle(ENDLESS_HEADER) as (port, events), a_hook() as (url, calls):
         for name in ("slow", "slower"):
             server.alert(name, *[f"http://127.0.0.1:{port}/"] * 8)
-        assert [events.get(timeout=SECONDS) for _ in range(16)] == ["connected"] * 16
+        assert [events.get(timeout=TIMEOUT_SECONDS) for _ in range(16)] == ["connected"] * 16
         server.alert("ops", url)
         until(lambda: server.status("ops").last_sent_at)
         assert (calls.qsize(), events.empty(), server.status("slow").last_sent_at) == (1, True, None)
@@ -267,4 +267,4 @@ def test_git_leaves_no_helper_connected_after_its_deadline(tmp_path: Path) -> No
             fetch = ("-c", "http.proxy=", "fetch", f"http://127.0.0.1:{port}/site.git")
             assert git_worktrees._git(str(tmp_path), *fetch, seconds=seconds).code == -1
             seconds *= 2
-        assert [events.get(timeout=SECONDS) for _ in range(2)] == ["connected", "disconnected"]
+        assert [events.get(timeout=TIMEOUT_SECONDS) for _ in range(2)] == ["connected", "disconnected"]

@@ -14,7 +14,7 @@ from tests.support.fleet import COMMAND, Fleet, a_fleet
 from tests.support.waiting import until
 
 JOB = "job/app/primary/main"
-LIVES = "while :; do sleep 0.1; done"
+RUN_FOREVER = "while :; do sleep 0.1; done"
 READINESS = {"exec": ["test", "-e", "ready"], "periodSeconds": 1}
 
 
@@ -52,7 +52,7 @@ def other(node: str) -> str:
 
 @pytest.mark.req("F300", "F303", "F327", "F330")
 def test_a_job_moves_and_each_phase_is_printed(fleet: Fleet) -> None:
-    before = run(fleet, LIVES)
+    before = run(fleet, RUN_FOREVER)
     result = fleet.rmctl("migrate", "app/main", "--to", other(before["node"]), "--reason", "new disk")
     assert result.code == 0, result.err
     assert result.out.startswith(f"{JOB} runs on {other(before['node'])}, moved from {before['node']}")
@@ -68,7 +68,7 @@ def test_a_job_moves_and_each_phase_is_printed(fleet: Fleet) -> None:
 @pytest.mark.req("F322", "F329")
 def test_the_old_process_keeps_running_if_the_new_one_exits_immediately(fleet: Fleet) -> None:
     marker = fleet.folder / "fails"
-    before = run(fleet, f"test -e {marker} && {{ echo no licence here; exit 3; }}; {LIVES}")
+    before = run(fleet, f"test -e {marker} && {{ echo no licence here; exit 3; }}; {RUN_FOREVER}")
     marker.touch()
     result = fleet.rmctl("migrate", "app/main", "--strategy", "overlap")
     marker.unlink()
@@ -85,7 +85,7 @@ def test_the_old_process_keeps_running_if_the_new_one_exits_immediately(fleet: F
 def test_migrate_exits_with_6_without_free_capacity(fleet: Fleet) -> None:
     limits = '{"spec": {"migration": {"placingMs": 500}}}'
     assert fleet.rmctl("patch", "pool/default", "-p", limits).code == 0
-    before = run(fleet, LIVES, vcpu=1.5)
+    before = run(fleet, RUN_FOREVER, vcpu=1.5)
     assert fleet.rmctl("cordon", other(before["node"])).code == 0
     result = fleet.rmctl("migrate", "app/main")
     fleet.rmctl("uncordon", other(before["node"]))
@@ -97,7 +97,7 @@ def test_migrate_exits_with_6_without_free_capacity(fleet: Fleet) -> None:
 def test_a_migration_continues_after_ctrl_c_and_can_then_be_aborted(fleet: Fleet) -> None:
     gate = fleet.folder / "gate"
     gate.touch()
-    script = f"until test -e {gate}; do sleep 0.1; done; touch ready; {LIVES}"
+    script = f"until test -e {gate}; do sleep 0.1; done; touch ready; {RUN_FOREVER}"
     before = run(fleet, script, readiness=READINESS, migrationStrategy="overlap")
     gate.unlink()  # so that the new process is never ready
     args = [*COMMAND, "migrate", "app/main"]

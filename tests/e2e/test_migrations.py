@@ -53,7 +53,7 @@ def fleet():
         yield fleet
 
 
-def running(fleet: Fleet, strategy: str = "stopThenStart", more: str = "", grace: int = 5) -> Path:
+def start_job(fleet: Fleet, strategy: str = "stopThenStart", more: str = "", grace: int = 5) -> Path:
     """Applies the bundle, waits until its job is ready, and returns the job's heartbeat file.
 
     The job delays its exit while a file with the same name and a `.held` suffix exists.
@@ -98,7 +98,7 @@ def beats(file: Path) -> list[tuple[float, int]]:
 
 @pytest.mark.req("F313", "F314", "F327", "F328", "F333", "F335", "FA46")
 def test_the_old_instance_exits_before_the_new_one_starts(fleet):
-    file = running(fleet)
+    file = start_job(fleet)
     before = get(fleet, "job/beats/primary/main")["status"]
     migrate(fleet)
     status = outcome(fleet)
@@ -122,7 +122,7 @@ def test_with_overlap_there_is_no_gap(fleet):
     """The new instance becomes ready after 60 heartbeats (3 seconds)."""
     file = fleet.folder / "beats.txt"
     probe = f"[sh, -c, 'test -e {file}.$RM_INSTANCE']"
-    running(fleet, "overlap", f"readiness: {{exec: {probe}, periodSeconds: 1, graceSeconds: 600}}")
+    start_job(fleet, "overlap", f"readiness: {{exec: {probe}, periodSeconds: 1, graceSeconds: 600}}")
     migrate(fleet)
     status = outcome(fleet)
     assert status["outcome"] == "done"
@@ -137,7 +137,7 @@ def test_with_overlap_there_is_no_gap(fleet):
 
 @pytest.mark.req("F322", "F329")
 def test_the_old_instance_keeps_running_if_the_new_one_exits_immediately(fleet):
-    running(fleet, "overlap")
+    start_job(fleet, "overlap")
     before = get(fleet, "job/beats/primary/main")["status"]
     (fleet.folder / "beat.py").write_text("raise SystemExit(3)")
     migrate(fleet)
@@ -154,7 +154,7 @@ def test_server_stop_can_abort_migrations_that_have_not_stopped_their_source(fle
     """The new instance never becomes ready, so the old one is never sent a stop command."""
     ready = fleet.folder / "ready"
     ready.touch()
-    running(fleet, "overlap", f"readiness: {{exec: [test, -e, {ready}], graceSeconds: 600}}")
+    start_job(fleet, "overlap", f"readiness: {{exec: [test, -e, {ready}], graceSeconds: 600}}")
     before = get(fleet, "job/beats/primary/main")["status"]
     ready.unlink()
     migrate(fleet)
@@ -169,7 +169,7 @@ def test_server_stop_can_abort_migrations_that_have_not_stopped_their_source(fle
 
 @pytest.mark.req("F392", "F394")
 def test_a_migration_that_is_stopping_its_source_resumes_after_a_server_restart(fleet):
-    file = running(fleet, grace=600)
+    file = start_job(fleet, grace=600)
     held = file.with_name("beats.txt.held")
     held.touch()
     migrate(fleet)
@@ -202,7 +202,7 @@ def test_after_a_kill_in_any_phase_exactly_one_instance_runs(strategy, phase, vi
     with a_fleet() as fleet:
         first = fleet.server()
         agents = {name: fleet.agent(name, "--capacity", "2", "--no-gpus") for name in ("node-a", "node-b")}
-        file = running(fleet, strategy)
+        file = start_job(fleet, strategy)
         first.popen.terminate()
         first.popen.wait()
         fleet.environment["RM_SERVER_KILLAT"] = f"move-{phase}"
@@ -215,7 +215,7 @@ def test_after_a_kill_in_any_phase_exactly_one_instance_runs(strategy, phase, vi
             agents[victim].popen.wait()
         fleet.server()
         if victim:
-            fleet.again(victim)
+            fleet.restart_agent(victim)
         assert outcome(fleet)["outcome"] in ("done", "aborted", "lost")
         waited = fleet.rmctl("wait", "bundle/beats", "--timeout", "120s")
         assert waited.code == 0, waited.err

@@ -12,19 +12,19 @@ from rmctl.resources.kinds.migration import PhaseTimes
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from tests.e2e.test_web_pages import see
-from tests.support.http_serving import Served, serving
+from tests.support.http_serving import ApiServer, serving
 
 HOSTILE = "<script>alert(1)</script>"
 
 
 @pytest.fixture
-def served() -> Iterator[Served]:
+def served() -> Iterator[ApiServer]:
     with serving() as server:
         yield server
 
 
 def put(
-    served: Served, ref: Ref, spec: dict[str, object], ready: str, *, truth: bool = False, **status: object
+    served: ApiServer, ref: Ref, spec: dict[str, object], ready: str, *, truth: bool = False, **status: object
 ) -> None:
     """Creates a resource with this status, as if its controller had written it."""
 
@@ -37,7 +37,7 @@ def put(
     served.store.write(write)
 
 
-def put_migration(served: Served, name: str, *phases: str, **status: object) -> None:
+def put_migration(served: ApiServer, name: str, *phases: str, **status: object) -> None:
     times = tuple(
         PhaseTimes(name=phase, started_at=10.0 * at, ended_at=10.0 * at + 10) for at, phase in enumerate(phases)
     )
@@ -48,12 +48,12 @@ def put_migration(served: Served, name: str, *phases: str, **status: object) -> 
     put(served, Ref("migration", name, "default"), spec, ready, truth=done, phases=times, **fields, **status)
 
 
-def test_the_page_has_an_empty_state(served: Served) -> None:
+def test_the_page_has_an_empty_state(served: ApiServer) -> None:
     assert "No job is moving." in see(served, "/ui/moves").words
     assert "/ui/moves" in see(served, "/ui").links
 
 
-def test_migrations_show_their_phases_and_finished_ones_come_last(served: Served) -> None:
+def test_migrations_show_their_phases_and_finished_ones_come_last(served: ApiServer) -> None:
     put_migration(served, "3f9c1e2a", "pending", "placing", "preparing")
     put_migration(
         served, "b81d07c4", "pending", "preparing", "stoppingSource", "startingTarget", "done", outcome="done"
@@ -66,7 +66,7 @@ def test_migrations_show_their_phases_and_finished_ones_come_last(served: Served
     assert (body["kind"], [move["phase"] for move in body["moving"]]) == ("Moves", ["preparing"])
 
 
-def test_a_job_that_blocks_a_drain_is_listed_first(served: Served) -> None:
+def test_a_job_that_blocks_a_drain_is_listed_first(served: ApiServer) -> None:
     jobs = (
         DrainedJob(job_id="a/primary/b", status="migrated", reason="runs on node-b"),
         DrainedJob(job_id="big/primary/app", status="stuck", reason=HOSTILE),

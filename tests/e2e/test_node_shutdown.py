@@ -61,7 +61,7 @@ def test_stop_jobs_gives_each_job_its_own_grace_period(fleet: Fleet) -> None:
     fleet.agents["a"].popen.wait()
     result = fleet.rmctl("agent", "--node", "a", "--stop-jobs")
     logged = log(fleet, "clean")
-    fleet.agents["a"] = fleet.again("a", "--capacity", "8")
+    fleet.agents["a"] = fleet.restart_agent("a", "--capacity", "8")
     assert (result.code, logged) == (0, ["up", "term"]), result.err
     assert after_restart(fleet, "clean") == ("nodeShutdown", 0, None, 0)
     assert after_restart(fleet, "stubborn") == ("nodeShutdown", None, signal.SIGKILL, 0)

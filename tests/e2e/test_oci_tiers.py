@@ -52,12 +52,12 @@ def oci() -> Iterator[tuple[Fleet, OciSite]]:
 
 def launch_for(fleet: Fleet, site: OciSite, name: str, vcpu: int) -> dict:
     """Applies a job, and returns the request that launched its instance."""
-    before = len(site.world.made)
+    before = len(site.world.instances)
     job = {"jobName": "app", "command": ["sleep", "1000"], "requirements": {"requiredCapacity": vcpu}}
     bundle = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": name}}
     applied = fleet.rmctl("apply", "-f", "-", stdin=json.dumps({**bundle, "spec": {"pool": "cloud", "jobs": [job]}}))
     assert applied.code == 0, applied
-    (instance,) = until(lambda: list(site.world.made.values())[before:])
+    (instance,) = until(lambda: list(site.world.instances.values())[before:])
     return json.loads(instance.request.user_data)
 
 

@@ -49,7 +49,7 @@ def acting(scene) -> Iterator[Browser]:
 @pytest.fixture
 def page(acting) -> Iterator[Browser]:
     acting.show(*WIDE, dark=False)
-    acting.complaints.clear()
+    acting.console_errors.clear()
     yield acting
     acting.allow_scripts(allowed=True)
     acting.visit("about:blank")
@@ -94,7 +94,7 @@ def test_an_on_call_engineer_can_complete_five_common_tasks(scene, page):
     with served.store.read() as tx:
         audited = events.list_for(tx, Ref("drain", "batch-0014"))
     assert f"{USER} started the drain: new disks" in [event.message for event in audited]
-    assert page.complaints == []
+    assert page.console_errors == []
 
 
 @pytest.mark.parametrize("size", [PHONE, TABLET, WIDE], ids=["phone", "tablet", "wide"])
@@ -111,7 +111,7 @@ def test_no_page_has_accessibility_violations_or_horizontal_overflow(scene, page
         for theme in ("light", "dark"):
             page.show(*size, dark=theme == "dark")
             problems[name, theme] = page.evaluate(VIOLATIONS)
-    assert ({where: faults for where, faults in problems.items() if faults}, page.complaints) == ({}, [])
+    assert ({where: faults for where, faults in problems.items() if faults}, page.console_errors) == ({}, [])
 
 
 @pytest.mark.parametrize("dark", [False, True])

@@ -13,7 +13,7 @@ from tests.support.fleet import Fleet, a_fleet
 SPEC = {"pool": "default", "devices": [{"class": "gpu", "count": 2}], "idempotencyKey": "once"}
 
 
-def cards(count: int) -> str:
+def gpu_inventory(count: int) -> str:
     ids = [f"GPU-{at}" for at in range(count)]
     return json.dumps(
         [{"id": gpu_id, "class": "gpu", "links": [other for other in ids if other != gpu_id]} for gpu_id in ids]
@@ -24,7 +24,7 @@ def cards(count: int) -> str:
 def fleet() -> Iterator[Fleet]:
     with a_fleet() as fleet:
         fleet.server()
-        (fleet.folder / "devices.json").write_text(cards(4))
+        (fleet.folder / "devices.json").write_text(gpu_inventory(4))
         fleet.agent("box", "--capacity", "4", "--devices", str(fleet.folder / "devices.json"))
         assert fleet.rmctl("wait", "node/box").code == 0
         yield fleet
@@ -100,7 +100,7 @@ def test_the_pool_lease_placer_books_every_reservation_that_fits(tmp_path: Path)
     config.write_text('[placement]\nplacer = "pool-lease"\nmaxBatch = 2\n')
     with a_fleet() as fleet:
         fleet.server("--config", str(config))
-        (fleet.folder / "devices.json").write_text(cards(4))
+        (fleet.folder / "devices.json").write_text(gpu_inventory(4))
         fleet.agent("box", "--capacity", "4", "--devices", str(fleet.folder / "devices.json"))
         assert fleet.rmctl("wait", "node/box").code == 0
         for number in range(4):

@@ -18,7 +18,7 @@ def fleet() -> Iterator[Fleet]:
         yield fleet
 
 
-def begin(fleet: Fleet, *args: str) -> subprocess.Popen[str]:
+def start_run(fleet: Fleet, *args: str) -> subprocess.Popen[str]:
     command = ["env", "--default-signal=INT", *COMMAND, "run", *args]  # background jobs ignore SIGINT
     return subprocess.Popen(
         command,
@@ -43,7 +43,7 @@ def test_a_command_runs_to_completion(fleet: Fleet, tmp_path: Path) -> None:
     assert "4 vcpu free, 64 needed" in large.err
 
     mark = tmp_path / "mark"
-    long = begin(fleet, "--", "sh", "-c", f"echo one; until [ -e {mark} ]; do sleep 0.1; done; echo two; exit 5")
+    long = start_run(fleet, "--", "sh", "-c", f"echo one; until [ -e {mark} ]; do sleep 0.1; done; echo two; exit 5")
     assert long.stdout is not None
     assert long.stdout.readline() == "one\n"
     server.popen.kill()
@@ -52,7 +52,7 @@ def test_a_command_runs_to_completion(fleet: Fleet, tmp_path: Path) -> None:
     fleet.server()
     assert (long.communicate()[0], long.returncode) == ("two\n", 5)
 
-    stopped = begin(fleet, "--name", "stopped", "--", "sh", "-c", "echo begun; exec sleep 1000")
+    stopped = start_run(fleet, "--name", "stopped", "--", "sh", "-c", "echo begun; exec sleep 1000")
     assert stopped.stdout is not None
     assert stopped.stdout.readline() == "begun\n"
     stopped.send_signal(signal.SIGINT)

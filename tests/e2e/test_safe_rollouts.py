@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.fleet import Fleet, Ran, a_fleet
+from tests.support.fleet import CliResult, Fleet, a_fleet
 
 REQUIREMENTS = {"requiredCapacity": 0.1, "onRuntimeFailure": "avoidSpare"}
 GOOD, FIXED = ["sleep", "1000"], ["sleep", "2000"]
@@ -25,7 +25,7 @@ def fleet() -> Iterator[Fleet]:
         yield fleet
 
 
-def apply(fleet: Fleet, kind: str, name: str, spec: dict[str, Any], *flags: str) -> Ran:
+def apply(fleet: Fleet, kind: str, name: str, spec: dict[str, Any], *flags: str) -> CliResult:
     document = {"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
     return fleet.rmctl("apply", "-f", "-", *flags, stdin=json.dumps(document))
 
@@ -68,7 +68,7 @@ def test_a_fix_reaches_all_crashing_jobs_in_one_step(fleet: Fleet) -> None:
 
 
 def test_repeated_bad_node_service_updates_affect_only_one_node(fleet: Fleet) -> None:
-    def change(command: list[str]) -> Ran:
+    def change(command: list[str]) -> CliResult:
         job = {"command": command, "requirements": {"requiredCapacity": 0.1}}
         return apply(fleet, "node-service", "ship", {"job": job}, "--wait")
 

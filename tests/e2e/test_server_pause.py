@@ -8,7 +8,7 @@ import pytest
 
 from rmctl.store import pauses
 from rmctl.store.db import meta
-from tests.support.http_serving import API, Served, a_document, serving
+from tests.support.http_serving import API, ApiServer, a_document, serving
 
 TABLE = {"Accept": "application/json;as=Table;v=v1;g=meta.k8s.io,application/json"}
 PAUSED = "server is paused: it starts and stops nothing until `rmctl resume server`. Paused since 2001-09-09T01:46:40Z"
@@ -16,7 +16,7 @@ BUNDLE = "namespaces/default/bundles/ch-1"
 
 
 @pytest.fixture
-def served() -> Iterator[Served]:
+def served() -> Iterator[ApiServer]:
     with serving() as server:
         server.put_pool()
         server.apply(a_document())
@@ -24,13 +24,13 @@ def served() -> Iterator[Served]:
 
 
 @pytest.fixture
-def paused(served: Served) -> Served:
+def paused(served: ApiServer) -> ApiServer:
     hold = {"reason": "a storm", "by": "anna", "since": 1_000_000_000.5}
     served.store.write(lambda tx: meta.put(tx, pauses.HOLD, hold))
     return served
 
 
-def warnings(served: Served) -> dict[str, str]:
+def warnings(served: ApiServer) -> dict[str, str]:
     """Returns the Warning header for each type of request."""
     change = {"spec": {"restartedAt": "2026-01-01T00:00:00Z"}}
     batch = {"documents": [a_document()], "fieldManager": "rmctl"}
@@ -45,17 +45,17 @@ def warnings(served: Served) -> dict[str, str]:
     return {name: response.headers.get("Warning", "") for name, response in responses.items()}
 
 
-def test_a_paused_server_warns_on_reads_and_writes(paused: Served) -> None:
+def test_a_paused_server_warns_on_reads_and_writes(paused: ApiServer) -> None:
     assert set(warnings(paused).values()) == {f'299 - "the {PAUSED} (a storm)."'}
 
 
-def test_a_paused_server_warns_on_watches(paused: Served) -> None:
+def test_a_paused_server_warns_on_watches(paused: ApiServer) -> None:
     with paused.client.stream("GET", f"{API}/bundles", params={"watch": "1"}) as response:
         assert response.headers["Warning"] == f'299 - "the {PAUSED} (a storm)."'
 
 
 @pytest.mark.parametrize(("by", "source"), [(BUNDLE, ""), ("pools/local", " with pool/local")])
-def test_writing_to_a_paused_resource_returns_a_warning(served: Served, by: str, source: str) -> None:
+def test_writing_to_a_paused_resource_returns_a_warning(served: ApiServer, by: str, source: str) -> None:
     pause = {"metadata": {"annotations": {"rmctl/paused": "a look"}}}
     assert "Warning" not in served.patch(by, pause).headers
     paused = "bundle/ch-1" if not source else "pool/local"
@@ -64,11 +64,11 @@ def test_writing_to_a_paused_resource_returns_a_warning(served: Served, by: str,
     assert served.patch(BUNDLE, {"spec": {"priority": 5}}).headers.get_list("Warning") == [text]
 
 
-def test_a_server_that_is_not_paused_gives_no_warning(served: Served) -> None:
+def test_a_server_that_is_not_paused_gives_no_warning(served: ApiServer) -> None:
     assert set(warnings(served).values()) == {""}
 
 
-def test_why_mentions_the_pause_and_suggests_resume_first(paused: Served) -> None:
+def test_why_mentions_the_pause_and_suggests_resume_first(paused: ApiServer) -> None:
     explanation = paused.get(f"{BUNDLE}/why")
     assert (
         explanation["sentence"] == f"bundle/ch-1 has not been reconciled since its last change. The {PAUSED} (a storm)."
@@ -77,7 +77,7 @@ def test_why_mentions_the_pause_and_suggests_resume_first(paused: Served) -> Non
 
 
 @pytest.mark.parametrize("path", ["/ui", "/ui/bundle/ch-1"])
-def test_the_web_pages_show_the_pause(paused: Served, path: str) -> None:
+def test_the_web_pages_show_the_pause(paused: ApiServer, path: str) -> None:
     page = paused.client.get(path, headers={"Accept": "text/html"}).text
     assert f"The {PAUSED} (a storm)." in page.replace("<code>", "`").replace("</code>", "`")
     assert "<code>rmctl resume server</code>" in page

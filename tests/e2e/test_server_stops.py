@@ -17,18 +17,18 @@ from rmctl.cli.server.settings import ServerSettings
 from tests.support.fleet import a_fleet
 
 
-class Asked(Server):
+class SelfProbingServer(Server):
     """Probes its own endpoints during shutdown."""
 
-    told: list[Any]
+    statuses: list[Any]
 
     async def finish_work(self) -> None:
         transport = httpx.AsyncHTTPTransport(uds=str(self.http_socket))
         async with httpx.AsyncClient(transport=transport, base_url="http://rmctl") as client:
             for path in ("/readyz", "/healthz", "/apis/rmctl/v1/server"):
-                self.told.append((path, (await client.get(path)).status_code))
+                self.statuses.append((path, (await client.get(path)).status_code))
             again = await client.post("/apis/rmctl/v1/server/stop")
-            self.told.append(("stop", again.status_code))
+            self.statuses.append(("stop", again.status_code))
         await super().finish_work()
 
 
@@ -41,8 +41,8 @@ def folder() -> Iterator[Path]:
 @pytest.mark.req("F387", "F389", "F396")
 @pytest.mark.anyio
 async def test_a_stopping_server_is_not_ready_but_responds_until_its_work_finishes(folder):
-    server = Asked(ServerSettings(data=str(folder)))
-    server.told = []
+    server = SelfProbingServer(ServerSettings(data=str(folder)))
+    server.statuses = []
     serving = asyncio.create_task(server.serve())
     transport = httpx.AsyncHTTPTransport(uds=str(server.http_socket))
     async with httpx.AsyncClient(transport=transport, base_url="http://rmctl", timeout=30) as client:
@@ -56,7 +56,7 @@ async def test_a_stopping_server_is_not_ready_but_responds_until_its_work_finish
                 last = [json.loads(line)["type"] async for line in lines][-1]
             await serving
     assert (first["type"], last) == ("ADDED", "BOOKMARK")
-    assert server.told == [("/readyz", 503), ("/healthz", 200), ("/apis/rmctl/v1/server", 200), ("stop", 202)]
+    assert server.statuses == [("/readyz", 503), ("/healthz", 200), ("/apis/rmctl/v1/server", 200), ("stop", 202)]
     assert not server.http_socket.exists()
     assert not server.agents_socket.exists()
 

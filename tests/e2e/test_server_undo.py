@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.cli_runs import Ran
+from tests.support.cli_runs import CliResult
 from tests.support.container_engine import CONTAINER_PROGRAMS, an_engine
 from tests.support.fleet import Fleet, Process, a_fleet
 from tests.support.waiting import until
@@ -26,7 +26,7 @@ def manifest(name: str, update: dict[str, Any] | None = None, **entry: Any) -> s
     return json.dumps({"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": name}, "spec": spec})
 
 
-def apply(fleet: Fleet, text: str, *flags: str) -> Ran:
+def apply(fleet: Fleet, text: str, *flags: str) -> CliResult:
     return fleet.rmctl("apply", "-f", "-", *flags, stdin=text)
 
 

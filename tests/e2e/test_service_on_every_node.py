@@ -24,7 +24,7 @@ def jobs(fleet: Fleet) -> list[dict[str, Any]]:
     return items
 
 
-def on(fleet: Fleet, node: str) -> Counter[str]:
+def job_counts(fleet: Fleet, node: str) -> Counter[str]:
     """Counts the node's jobs by bundle or service."""
     return Counter(job["spec"]["bundle"] for job in jobs(fleet) if job["status"].get("node") == node)
 
@@ -48,7 +48,7 @@ def test_a_service_runs_once_on_every_node_and_no_drain_waits_for_it() -> None:
             assert fleet.rmctl("wait", "node-service/ship", f"--for=jsonpath={running}").code == 0
             waiting = f"{{.status.waitingJobs}}={20 - 3 * len(fleet.nodes)}"
             assert fleet.rmctl("wait", "pool/default", f"--for=jsonpath={waiting}").code == 0
-            assert on(fleet, node) == {"ship": 1, "many": 3}
+            assert job_counts(fleet, node) == {"ship": 1, "many": 3}
 
         service = json.loads(fleet.rmctl("get", "node-service/ship", "-o", "json").out)
         service["spec"]["job"]["requirements"]["requiredMemoryMiB"] = 10_000_000

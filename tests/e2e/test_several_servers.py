@@ -57,7 +57,7 @@ def test_the_fleet_survives_a_killed_server_a_hung_server_and_a_database_crash()
         assert listed == [["NAME", "STATE", "NODES"], ["a", "lost", "0"], ["b", "lost", "0"], ["c", "running", "1"]]
         assert "1 running; lost: a, b" in servers.fleets["c"].rmctl("doctor").out
         assert "rm_servers 1.0" in servers.fleets["c"].rmctl("metrics").out
-        servers.wake("b")
+        servers.resume("b")
         run("after-hang", "b")
         database.crash()
         with servers.client("b") as client:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from rmctl.cli.main import main
-from tests.support.cli_runs import Ran
+from tests.support.cli_runs import CliResult
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.waiting import until
 
@@ -25,7 +25,7 @@ spec:
     - jobName: web
       command: [sleep, "1000"]
 """
-Rmctl = Callable[..., Ran]
+Rmctl = Callable[..., CliResult]
 
 
 @pytest.fixture(scope="module")
@@ -44,10 +44,10 @@ def rmctl(fleet: Fleet, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.
     monkeypatch.setenv("RMCTL_CONFIG", str(tmp_path / "no-contexts.toml"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
-    def run(*args: str, manifest: str = "", code: int = 0) -> Ran:
+    def run(*args: str, manifest: str = "", code: int = 0) -> CliResult:
         (tmp_path / "manifest.yaml").write_text(manifest)
         file = ("-f", str(tmp_path / "manifest.yaml")) if manifest else ()
-        result = Ran(main(["--server", f"unix://{fleet.folder}/rmctl.sock", *args, *file]), *capsys.readouterr())
+        result = CliResult(main(["--server", f"unix://{fleet.folder}/rmctl.sock", *args, *file]), *capsys.readouterr())
         assert result.code == code, result
         return result
 

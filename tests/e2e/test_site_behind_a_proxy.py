@@ -15,7 +15,7 @@ from tests.support.fleet import COMMAND, Fleet, a_fleet
 
 ADDRESSES = {"node-a": "127.0.19.1", "node-b": "127.0.19.2", "node-c": "127.0.19.3"}
 PORT = 18101
-NEEDS = {"requiredCapacity": 0.5, "onRuntimeFailure": "avoidSpare"}
+REQUIREMENTS = {"requiredCapacity": 0.5, "onRuntimeFailure": "avoidSpare"}
 WEB = """
 import http.server, os, sys
 class Page(http.server.BaseHTTPRequestHandler):
@@ -38,14 +38,18 @@ def site(look: str) -> dict[str, Any]:
     ports = {"requiredHostPorts": [f"{PORT}+/tcp"]}
     web = {
         "jobName": "web", "count": 3, "command": ["python3", "-c", WEB, "${port}"], "readiness": {"http": "/"},
-        "env": {"DB": "${job.db.address}:${job.db.port}", "LOOK": look}, "requirements": NEEDS | ports,
+        "env": {"DB": "${job.db.address}:${job.db.port}", "LOOK": look}, "requirements": REQUIREMENTS | ports,
     }  # fmt: skip
     listed = {"each": "web", "text": "${each.address}:${each.port} "}
     proxy = {
         "jobName": "proxy", "node": "node-a", "command": ["python3", "-c", PROXY], "reloadSignal": "HUP",
-        "files": {"conf/upstream": listed}, "requirements": NEEDS,
+        "files": {"conf/upstream": listed}, "requirements": REQUIREMENTS,
     }  # fmt: skip
-    db = {"jobName": "db", "command": ["sleep", "1000"], "requirements": NEEDS | {"requiredHostPorts": ["15432/tcp"]}}
+    db = {
+        "jobName": "db",
+        "command": ["sleep", "1000"],
+        "requirements": REQUIREMENTS | {"requiredHostPorts": ["15432/tcp"]},
+    }
     return {
         "apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "site"},
         "spec": {"pool": "default", "jobs": [db, web, proxy]},
@@ -64,11 +68,11 @@ def fleet() -> Iterator[Fleet]:
 
 
 def test_a_site_survives_a_rollout_a_lost_node_and_a_database_move(fleet: Fleet) -> None:
-    the_servers_spread_and_know_themselves_and_the_database(fleet)
-    a_plan_names_the_users_of_a_changed_port_and_warns_of_an_unknown_bundle(fleet)
-    a_change_leaves_two_of_three_ready_at_every_moment(fleet)
-    the_proxy_follows_a_server_from_a_lost_node_and_keeps_its_process(fleet)
-    the_servers_restart_for_a_database_that_has_moved(fleet)
+    check_servers_are_spread_and_configured(fleet)
+    check_plan_lists_dependents_and_warns_about_an_unknown_bundle(fleet)
+    check_rollout_keeps_two_of_three_ready(fleet)
+    check_proxy_reloads_after_node_loss(fleet)
+    check_servers_restart_after_database_move(fleet)
 
 
 def apply(fleet: Fleet, look: str) -> None:
@@ -81,14 +85,14 @@ def job(fleet: Fleet, name: str) -> dict[str, Any]:
     return document
 
 
-def places(fleet: Fleet) -> dict[str, str]:
+def web_addresses(fleet: Fleet) -> dict[str, str]:
     """Returns each web server's address, by node."""
     statuses = [job(fleet, name)["status"] for name in ("web", "web-2", "web-3")]
     return {status["node"]: f"{status['address']}:{status['ports'][0].partition('/')[0]}" for status in statuses}
 
 
 @contextmanager
-def printed(fleet: Fleet, *args: str) -> Iterator[Iterator[str]]:
+def stream_output(fleet: Fleet, *args: str) -> Iterator[Iterator[str]]:
     """Runs a command for the duration of the block, and yields its output lines."""
     command = [*COMMAND, *args]
     with subprocess.Popen(command, env=fleet.environment, stdout=subprocess.PIPE, text=True) as process:
@@ -99,8 +103,8 @@ def printed(fleet: Fleet, *args: str) -> Iterator[Iterator[str]]:
             process.terminate()
 
 
-def the_servers_spread_and_know_themselves_and_the_database(fleet: Fleet) -> None:
-    addresses = places(fleet)
+def check_servers_are_spread_and_configured(fleet: Fleet) -> None:
+    addresses = web_addresses(fleet)
     assert addresses.keys() == ADDRESSES.keys()
     db = job(fleet, "db")["status"]["address"]
     pages = {urllib.request.urlopen(f"http://{address}/").read().decode() for address in addresses.values()}
@@ -109,7 +113,7 @@ def the_servers_spread_and_know_themselves_and_the_database(fleet: Fleet) -> Non
     assert "Its address is used by\n  job/site/primary/web\n  job/site/primary/web-2\n" in described
 
 
-def a_plan_names_the_users_of_a_changed_port_and_warns_of_an_unknown_bundle(fleet: Fleet) -> None:
+def check_plan_lists_dependents_and_warns_about_an_unknown_bundle(fleet: Fleet) -> None:
     current = json.dumps(site("plain"))
     result = fleet.rmctl("plan", "-o", "json", "-f", "-", stdin=current.replace("15432", "15433"))
     (item,) = json.loads(result.out)["items"]
@@ -121,11 +125,11 @@ def a_plan_names_the_users_of_a_changed_port_and_warns_of_an_unknown_bundle(flee
     assert 'there is no bundle "shop" yet' in result.err
 
 
-def a_change_leaves_two_of_three_ready_at_every_moment(fleet: Fleet) -> None:
+def check_rollout_keeps_two_of_three_ready(fleet: Fleet) -> None:
     """A watch prints every state of every job, in order."""
     ready: dict[str, bool] = {}
     min_ready = 3
-    with printed(fleet, "get", "jobs", "-l", "rmctl/template=web", "-w", "-o", "json") as changes:
+    with stream_output(fleet, "get", "jobs", "-l", "rmctl/template=web", "-w", "-o", "json") as changes:
         while len(ready) < 3:
             _record_readiness(ready, next(changes))
         apply(fleet, "new")
@@ -148,11 +152,11 @@ def _record_readiness(ready: dict[str, bool], line: str) -> int:
     return int(document["metadata"]["resourceVersion"])
 
 
-def the_proxy_follows_a_server_from_a_lost_node_and_keeps_its_process(fleet: Fleet) -> None:
+def check_proxy_reloads_after_node_loss(fleet: Fleet) -> None:
     pid = str(job(fleet, "proxy")["status"]["pid"])
-    lost = next(node for node in places(fleet) if node not in ("node-a", job(fleet, "db")["status"]["node"]))
+    lost = next(node for node in web_addresses(fleet) if node not in ("node-a", job(fleet, "db")["status"]["node"]))
     assert fleet.rmctl("patch", "pool/default", "-p", '{"spec": {"disconnect": {"silentSeconds": 3}}}').code == 0
-    with printed(fleet, "logs", "site/proxy", "-f") as lines:
+    with stream_output(fleet, "logs", "site/proxy", "-f") as lines:
         fleet.agents[lost].popen.kill()
         assert fleet.rmctl("wait", f"node/{lost}", "--for=condition=Ready=Unknown").code == 0
         assert fleet.rmctl("node", "lost", lost).code == 0
@@ -166,7 +170,7 @@ def _expected_upstreams(fleet: Fleet) -> list[str]:
     return [f"{ADDRESSES[status['node']]}:{PORT + index}" for index, status in enumerate(statuses)]
 
 
-def the_servers_restart_for_a_database_that_has_moved(fleet: Fleet) -> None:
+def check_servers_restart_after_database_move(fleet: Fleet) -> None:
     before = job(fleet, "db")["status"]["node"]
     assert fleet.rmctl("migrate", "site/db", "--wait").code == 0
     address = job(fleet, "db")["status"]["address"]

@@ -12,7 +12,7 @@ from anyio.from_thread import start_blocking_portal
 
 from rmctl.api.proto import agent_pb2 as wire
 from tests.e2e.test_elastic_pools import boot, get, launches
-from tests.support.fake_agents import Fakes, a_hello
+from tests.support.fake_agents import FakeAgents, a_hello
 from tests.support.fleet import Fleet
 from tests.support.waiting import until
 
@@ -157,7 +157,7 @@ def test_lowering_the_target_terminates_the_coldest_spares_without_affecting_a_m
         greeting.inventory.images.extend(["encode:1"] if name == warm else [])
         return greeting
 
-    fakes = Fakes(f"unix:{fleet.folder}/agents.sock", sorted(tokens), hello=hello)
+    fakes = FakeAgents(f"unix:{fleet.folder}/agents.sock", sorted(tokens), hello=hello)
     with start_blocking_portal() as portal, portal.wrap_async_context_manager(fakes.running()):
         assert fleet.rmctl("wait", "spare-pool/cloud", "--timeout", "60s").code == 0, (
             fleet.rmctl("why", "sp/cloud").out + fleet.rmctl("get", "nodes").out + fleet.rmctl("queue").out

@@ -91,7 +91,7 @@ def test_a_force_deleted_job_is_stopped_when_its_node_reconnects(silenced: Silen
     assert "unowned" in silenced.rmctl("audit", "capacity").out
     silenced.agent.popen.kill()
     silenced.agent.popen.wait()
-    silenced.fleet.again("mybox")
+    silenced.fleet.restart_agent("mybox")
     assert silenced.rmctl("wait", "node/mybox", "--for=jsonpath={.status.jobs}=[]").code == 0
     audits = (silenced.rmctl("audit", "capacity").out for _ in range(200))
     assert any(output == "no differences\n" for output in audits)

@@ -23,13 +23,13 @@ from rmctl.agent.errors import InvalidSettings, JoinRejected
 from rmctl.agent.server.connection import target
 from rmctl.agent.server.identity import SERVER_NAME, TrustStore, fetch_certificate_chain
 from rmctl.api.certificate_authority import Authority
-from tests.support.cli_runs import Ran
+from tests.support.cli_runs import CliResult
 from tests.support.fleet import COMMAND, Fleet, a_fleet
 
 PATH = "/apis/rmctl/v1/bundles"
 
 
-class Doors:
+class Listeners:
     """A server with every kind of listener, and its ports."""
 
     def __init__(self, fleet: Fleet) -> None:
@@ -56,18 +56,18 @@ class Doors:
         finally:
             connection.close()
 
-    def rmctl(self, server: str, *args: str, **more: str) -> Ran:
+    def rmctl(self, server: str, *args: str, **more: str) -> CliResult:
         environment = {**self.fleet.environment, "RMCTL_AUTHORITY": str(self.tls / "ca.pem"), **more}
         result = subprocess.run(
             [*COMMAND, "--server", server, *args], env=environment, capture_output=True, text=True, check=False
         )
-        return Ran(result.returncode, result.stdout, result.stderr)
+        return CliResult(result.returncode, result.stdout, result.stderr)
 
 
 @pytest.fixture(scope="module")
-def doors() -> Iterator[Doors]:
+def doors() -> Iterator[Listeners]:
     with a_fleet() as fleet:
-        yield Doors(fleet)
+        yield Listeners(fleet)
 
 
 class Signer:
@@ -110,14 +110,14 @@ class Signer:
         return path
 
 
-def issued(doors: Doors, folder: Path, name: str, role: str) -> Path:
+def issued(doors: Listeners, folder: Path, name: str, role: str) -> Path:
     path = folder / f"{name}.pem"
     result = doors.fleet.rmctl("config", "certificate", name, "--role", role, "--to", str(path))
     assert result.code == 0, result.err
     return path
 
 
-def a_wrong_certificate(case: str, doors: Doors, folder: Path) -> Path:
+def an_invalid_certificate(case: str, doors: Listeners, folder: Path) -> Path:
     own = Signer((doors.tls / "authority.pem").read_bytes())
     match case:
         case "another CA, same name":
@@ -142,7 +142,7 @@ def a_wrong_certificate(case: str, doors: Doors, folder: Path) -> Path:
     ["another CA, same name", "expired", "not yet valid", "for servers", "the server's own", "signed by a client's"],
 )
 def test_invalid_client_certificates_are_rejected_in_the_handshake(doors, tmp_path, what):
-    certificate = a_wrong_certificate(what, doors, tmp_path)
+    certificate = an_invalid_certificate(what, doors, tmp_path)
     with pytest.raises(OSError, match=r"alert|reset|closed|EOF|Broken"):
         doors.get(certificate)
     assert doors.get() == 401  # the server is still up, and still requires credentials
@@ -286,7 +286,7 @@ def test_a_certificate_that_expires_soon_or_lacks_a_name_is_reissued(tmp_path):
     assert all(path.stat().st_mode & 0o077 == 0 for path in tmp_path.iterdir())
 
 
-def test_an_agent_given_a_plain_address_for_a_tls_server_suggests_the_fix(doors: Doors) -> None:
+def test_an_agent_given_a_plain_address_for_a_tls_server_suggests_the_fix(doors: Listeners) -> None:
     token = doors.fleet.rmctl("node", "token", "plain").out.strip()
     address = f"127.0.0.1:{doors.agents}"
     result = doors.fleet.rmctl("agent", "--node", "plain", "--server", address, "--token", token)

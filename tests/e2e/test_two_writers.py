@@ -19,17 +19,17 @@ from tests.architecture.tree import ROOT
 from tests.support.two_writers import driver
 
 KEYS = 1000
-WAKES = 2
+ROUNDS = 2
 
 
 @pytest.mark.req("T29")
 def test_two_processes_complete_each_key_once_per_enqueue(tmp_path: Path) -> None:
     logs = [tmp_path / "first.log", tmp_path / "second.log"]
-    for _ in range(WAKES):
+    for _ in range(ROUNDS):
         _enqueue_all(tmp_path / "data")
-        _work(tmp_path / "data" / "state.db", logs)
+        _run_workers(tmp_path / "data" / "state.db", logs)
     done = Counter(name for log in logs for name in log.read_text().split())
-    assert done == {f"k-{number}": WAKES for number in range(KEYS)}
+    assert done == {f"k-{number}": ROUNDS for number in range(KEYS)}
 
 
 def test_the_sqlite_version_includes_the_race_fix() -> None:
@@ -42,7 +42,7 @@ def _enqueue_all(data: Path) -> None:
     store.close()
 
 
-def _work(database: Path, logs: list[Path]) -> None:
+def _run_workers(database: Path, logs: list[Path]) -> None:
     """Runs both workers, releasing them only once both are ready."""
     workers = [
         subprocess.Popen(

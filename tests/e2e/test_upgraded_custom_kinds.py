@@ -10,13 +10,13 @@ import pytest
 
 from rmctl.cli.main import main
 from rmctl.testing import Trial
-from tests.support.cli_runs import Ran, Rmctl
+from tests.support.cli_runs import CliResult, Rmctl
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.released_data import forgetting_kinds, unpack, write_definition
 from tests.support.waiting import until
 
 API = "/apis/rmctl/v1/namespaces/default"
-Apply = Callable[..., Ran]
+Apply = Callable[..., CliResult]
 
 
 @pytest.fixture(scope="module")
@@ -33,12 +33,12 @@ def fleet() -> Iterator[Fleet]:
 @pytest.fixture
 def rmctl(fleet: Fleet, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Rmctl:
     monkeypatch.setenv("RMCTL_CONFIG", fleet.environment["RMCTL_CONFIG"])
-    return lambda *words: Ran(main(["--server", f"unix:{fleet.folder}/rmctl.sock", *words]), *capsys.readouterr())
+    return lambda *words: CliResult(main(["--server", f"unix:{fleet.folder}/rmctl.sock", *words]), *capsys.readouterr())
 
 
 @pytest.fixture
 def apply(fleet: Fleet, rmctl: Rmctl) -> Apply:
-    def run(kind: str, name: str, spec: object, *flags: str) -> Ran:
+    def run(kind: str, name: str, spec: object, *flags: str) -> CliResult:
         file = fleet.folder / "manifest.json"
         file.write_text(json.dumps(a_manifest(kind, name, spec)))
         return rmctl("apply", "-f", str(file), *flags)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.cli_runs import Ran
+from tests.support.cli_runs import CliResult
 from tests.support.fleet import Fleet, a_fleet
 
 
@@ -65,7 +65,7 @@ def test_a_bundle_that_fits_has_no_warning(fleet: Fleet) -> None:
     assert (code, item["warnings"]) == (0, [])
 
 
-def counted(fleet: Fleet) -> list[str]:
+def placement_metrics(fleet: Fleet) -> list[str]:
     return [line for line in fleet.rmctl("metrics").out.splitlines() if line.startswith(("rm_placements", "rm_jobs"))]
 
 
@@ -73,7 +73,7 @@ def counted(fleet: Fleet) -> list[str]:
 def test_admission_considers_all_bundles_in_an_apply_together(fleet: Fleet) -> None:
     """Each bundle would fit on its own."""
     first, second = (a_bundle({"requiredCapacity": 1.5}, name=name) for name in ("one", "two"))
-    before = counted(fleet)
+    before = placement_metrics(fleet)
     for args, code in ((("plan",), 6), (("apply", "--dry-run=server"), 0)):
         both = fleet.rmctl(*args, "-f", "-", "-o", "json", stdin=f"{first}\n---\n{second}")
         reason = "no node fits: 1 node has 0.5 vcpu free, 1.5 needed"
@@ -87,7 +87,7 @@ def test_admission_considers_all_bundles_in_an_apply_together(fleet: Fleet) -> N
             alone = fleet.rmctl(*args, "-f", "-", "-o", "json", stdin=bundle)
             assert (alone.code, json.loads(alone.out)["admission"]) == (0, {"kind": "ok", "unplaceable": []})
     assert both.err == f"rmctl: warning: job/two/primary/j0 would wait: {reason}\n"
-    assert (counted(fleet), stored(fleet)) == (before, "")
+    assert (placement_metrics(fleet), stored(fleet)) == (before, "")
 
 
 @pytest.mark.req("F360")
@@ -105,7 +105,7 @@ def test_a_capability_that_no_node_has_is_named_in_a_warning(fleet: Fleet) -> No
     assert item["warnings"][1:] == ["job/valid/primary/j0: no node in its pool has nvenc"]
 
 
-def place(fleet: Fleet, *args: str) -> Ran:
+def place(fleet: Fleet, *args: str) -> CliResult:
     return fleet.rmctl("place", "-f", "-", *args, stdin=a_bundle({}, {"requiredCapacity": 8}))
 
 

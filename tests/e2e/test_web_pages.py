@@ -15,7 +15,7 @@ from rmctl.resources.records.agent_report import Instance, Inventory, NodeFacts
 from rmctl.store import nodes, resources
 from rmctl.store.capacity import ledger
 from tests.support.builders import a_job_spec
-from tests.support.http_serving import API, TOKEN, USER, Served, a_document, serving
+from tests.support.http_serving import API, TOKEN, USER, ApiServer, a_document, serving
 
 pytestmark = pytest.mark.quick
 VOID = {"meta", "link", "br", "hr", "img", "input", "rect"}
@@ -63,13 +63,13 @@ class Page(HTMLParser):
 
 
 @pytest.fixture
-def served() -> Iterator[Served]:
+def served() -> Iterator[ApiServer]:
     with serving() as server:
         server.put_pool()
         yield server
 
 
-def see(served: Served, path: str, code: int = 200) -> Page:
+def see(served: ApiServer, path: str, code: int = 200) -> Page:
     response = served.client.get(path, headers=HTML)
     assert (response.status_code, response.headers["content-type"]) == (code, "text/html; charset=utf-8"), response.text
     page = Page(response.text)
@@ -77,7 +77,7 @@ def see(served: Served, path: str, code: int = 200) -> Page:
     return page
 
 
-def put_node(served: Served) -> None:
+def put_node(served: ApiServer) -> None:
     def write(tx: Any) -> None:
         resources.create(tx, Ref("node", "node-a"), {"pool": "local"})
         nodes.put_facts(tx, NodeFacts("node-a", "b", Inventory(4000, 4), tx.now, connected=True))
@@ -86,7 +86,7 @@ def put_node(served: Served) -> None:
     served.store.write(write)
 
 
-def address_of_a_page(served: Served, path: str = "/ui") -> str:
+def login_url(served: ApiServer, path: str = "/ui") -> str:
     issued = served.client.post(f"{API}/tokens/pages", json={}).json()
     return f"http://127.0.0.1:{served.port}{path}?token={issued['token']}"
 
@@ -170,7 +170,7 @@ def test_pages_have_strict_security_headers(served):
 
 
 def test_a_login_url_works_once_and_sets_a_read_only_cookie(served):
-    address = address_of_a_page(served, "/ui/pool/local")
+    address = login_url(served, "/ui/pool/local")
     base = f"http://127.0.0.1:{served.port}"
     with httpx.Client(headers=HTML) as browser:
         first = browser.get(address)

@@ -22,7 +22,7 @@ from rmctl.api.http.operations.webhooks import MAX_BODY_BYTES
 from rmctl.resources.names import Ref
 from rmctl.store import events, queue, resources
 from rmctl.store.auth.secrets import SecretFiles
-from tests.support.http_serving import Served, serving
+from tests.support.http_serving import ApiServer, serving
 
 SECRET = "correct horse"
 TARGET = Ref("template", "site", "default")
@@ -30,7 +30,7 @@ PAYLOAD = {"action": "opened", "name": "site"}
 
 
 @pytest.fixture
-def served(tmp_path: Path) -> Iterator[Served]:
+def served(tmp_path: Path) -> Iterator[ApiServer]:
     """A server with one webhook per signature scheme, and a template for them to enqueue."""
     secrets = SecretFiles(tmp_path / "secrets", lambda: "salt")
     secrets.put("default", "hooks", "key", SECRET)
@@ -49,7 +49,7 @@ def served(tmp_path: Path) -> Iterator[Served]:
         yield server
 
 
-def wakes(served: Served, ref: Ref = TARGET) -> int:
+def enqueue_count(served: ApiServer, ref: Ref = TARGET) -> int:
     with served.store.read() as tx:
         return next((row.wakes for row in queue.list_all(tx) if row.name == ref.name), 0)
 
@@ -61,7 +61,7 @@ def standard(body: bytes, *, id_: str = "1", at: float | None = None, secret: st
     return {"webhook-id": id_, "webhook-timestamp": instant, "webhook-signature": signature}
 
 
-def at(body: bytes, instant: str) -> dict[str, str | bytes]:
+def signed_at(body: bytes, instant: str) -> dict[str, str | bytes]:
     """Headers with a valid signature over a malformed timestamp."""
     digest = hmac.new(SECRET.encode(), f"1.{instant}.".encode() + body, hashlib.sha256).digest()
     signature = f"v1,{base64.b64encode(digest).decode()}"
@@ -72,7 +72,7 @@ def github(body: bytes, secret: str = SECRET) -> dict[str, str]:
     return {"x-hub-signature-256": "sha256=" + hmac.new(secret.encode(), body, hashlib.sha256).hexdigest()}
 
 
-def post(served: Served, name: str, body: bytes, headers: Mapping[str, str | bytes]) -> httpx.Response:
+def post(served: ApiServer, name: str, body: bytes, headers: Mapping[str, str | bytes]) -> httpx.Response:
     """Posts to the TCP listener anonymously, without a token."""
     url = f"http://127.0.0.1:{served.port}/webhooks/default/{name}"
     return httpx.post(url, content=body, headers=headers, timeout=120)
@@ -80,12 +80,12 @@ def post(served: Served, name: str, body: bytes, headers: Mapping[str, str | byt
 
 @pytest.mark.req("T53")
 @pytest.mark.parametrize(("name", "sign"), [("standard", standard), ("github", github)])
-def test_a_signed_delivery_enqueues_its_key_and_duplicates_are_ignored(served: Served, name: str, sign: Any) -> None:
+def test_a_signed_delivery_enqueues_its_key_and_duplicates_are_ignored(served: ApiServer, name: str, sign: Any) -> None:
     body = json.dumps(PAYLOAD).encode()
     headers = sign(body)
     before = generation(served)
     assert [post(served, name, body, headers).status_code for _ in range(3)] == [202] * 3
-    assert (wakes(served), generation(served)) == (1, before)
+    assert (enqueue_count(served), generation(served)) == (1, before)
     with served.store.read() as tx:
         recorded = events.list_for(tx, Ref("webhook", name, "default"))
     assert [(event.type, event.count) for event in recorded if event.type == "WebhookReceived"] == [
@@ -93,14 +93,14 @@ def test_a_signed_delivery_enqueues_its_key_and_duplicates_are_ignored(served: S
     ]
 
 
-def generation(served: Served) -> int:
+def generation(served: ApiServer) -> int:
     """The target's resource version. A delivery must never change it, because it carries no state transition."""
     with served.store.read() as tx:
         return resources.get(tx, TARGET).resource_version
 
 
 @pytest.mark.req("T53")
-def test_a_badly_signed_delivery_gets_a_uniform_404_and_enqueues_nothing(served: Served) -> None:
+def test_a_badly_signed_delivery_gets_a_uniform_404_and_enqueues_nothing(served: ApiServer) -> None:
     body = json.dumps(PAYLOAD).encode()
     old, early = time.time() - 600, time.time() + 600
     rejected = [
@@ -110,7 +110,7 @@ def test_a_badly_signed_delivery_gets_a_uniform_404_and_enqueues_nothing(served:
         post(served, "standard", body, standard(body, at=early)),
         post(served, "standard", body + b" ", standard(body)),
         post(served, "standard", body, {**standard(body), "webhook-id": "2"}),
-        *(post(served, "standard", body, at(body, instant)) for instant in ("²", "9" * 5000)),
+        *(post(served, "standard", body, signed_at(body, instant)) for instant in ("²", "9" * 5000)),
         post(served, "standard", body, github(body)),
         post(served, "github", body, github(body, "wrong")),
         post(served, "github", body, {"x-hub-signature-256": ""}),
@@ -118,7 +118,7 @@ def test_a_badly_signed_delivery_gets_a_uniform_404_and_enqueues_nothing(served:
     ]
     assert {response.status_code for response in rejected} == {404}
     assert len({response.json()["message"] for response in rejected}) == 1
-    assert wakes(served) == 0
+    assert enqueue_count(served) == 0
 
 
 @pytest.mark.req("T53")
@@ -132,25 +132,25 @@ def test_a_badly_signed_delivery_gets_a_uniform_404_and_enqueues_nothing(served:
         (json.dumps(PAYLOAD).encode(), 1),
     ],
 )
-def test_a_form_encoded_payload_enqueues_its_key(served: Served, body: bytes, woken: int) -> None:
+def test_a_form_encoded_payload_enqueues_its_key(served: ApiServer, body: bytes, woken: int) -> None:
     """GitHub sends form-encoded payloads by default, and signs the whole body."""
     headers = {**github(body), "Content-Type": "application/x-www-form-urlencoded"}
     assert post(served, "github", body, headers).status_code == 202
-    assert wakes(served) == woken
+    assert enqueue_count(served) == woken
 
 
 @pytest.mark.req("T53")
-def test_the_body_limit_is_exactly_1_mib(served: Served) -> None:
+def test_the_body_limit_is_exactly_1_mib(served: ApiServer) -> None:
     body = json.dumps({**PAYLOAD, "filling": ""}).encode()
     body = body[:-2] + b"x" * (MAX_BODY_BYTES - len(body)) + body[-2:]
     assert len(body) == MAX_BODY_BYTES == 1_048_576
     assert post(served, "standard", body, standard(body)).status_code == 202
     assert post(served, "standard", body + b" ", standard(body + b" ", id_="2")).status_code == 413
-    assert wakes(served) == 1
+    assert enqueue_count(served) == 1
 
 
 @pytest.mark.req("T53")
-def test_a_stalled_delivery_times_out_and_is_disconnected(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stalled_delivery_times_out_and_is_disconnected(served: ApiServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(webhooks, "BODY_SECONDS", 0.1)
     with socket.create_connection(("127.0.0.1", served.port)) as connection:
         connection.sendall(b"POST /webhooks/default/standard HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{")
@@ -161,19 +161,19 @@ def test_a_stalled_delivery_times_out_and_is_disconnected(served: Served, monkey
 
 @pytest.mark.req("T53")
 @pytest.mark.parametrize("body", [b"", b"[]", b"not json", b'{"name": {"x": 1}}', b"[" * 10_000, b'{"name": "other"}'])
-def test_a_signed_body_that_matches_no_resource_enqueues_nothing(served: Served, body: bytes) -> None:
+def test_a_signed_body_that_matches_no_resource_enqueues_nothing(served: ApiServer, body: bytes) -> None:
     assert post(served, "standard", body, standard(body)).status_code == 202
-    assert wakes(served) == 0
+    assert enqueue_count(served) == 0
 
 
-def test_the_response_reports_missing_payload_fields(served: Served) -> None:
+def test_the_response_reports_missing_payload_fields(served: ApiServer) -> None:
     body = b'{"check_run": {}}'
     assert "lacks the fields that spec.wakes needs" in post(served, "github", body, github(body)).text
 
 
 @pytest.mark.req("T53")
 def test_a_burst_is_coalesced_into_one_queue_row_and_few_writes(
-    served: Served, monkeypatch: pytest.MonkeyPatch
+    served: ApiServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Uses 16 concurrent senders, and a batching window long enough to coalesce them on a slow machine."""
     monkeypatch.setattr(webhooks, "BATCH_WINDOW_SECONDS", 1.0)
@@ -185,12 +185,12 @@ def test_a_burst_is_coalesced_into_one_queue_row_and_few_writes(
 
     with httpx.Client(timeout=300) as client, ThreadPoolExecutor(16) as pool:
         assert set(pool.map(deliver, range(128))) == {202}
-    assert 1 <= wakes(served) <= 64
+    assert 1 <= enqueue_count(served) <= 64
     with served.store.read() as tx:
         assert len([row for row in queue.list_all(tx) if row.name == "site"]) == 1
 
 
-def test_deliveries_can_be_filtered_by_header(served: Served) -> None:
+def test_deliveries_can_be_filtered_by_header(served: ApiServer) -> None:
     webhook = Ref("webhook", "github", "default")
 
     def narrow(tx: Any) -> None:
@@ -201,13 +201,15 @@ def test_deliveries_can_be_filtered_by_header(served: Served) -> None:
     served.store.write(narrow)
     body = json.dumps(PAYLOAD).encode()
     assert post(served, "github", body, {**github(body), "X-GitHub-Event": "push"}).status_code == 202
-    assert wakes(served) == 0
+    assert enqueue_count(served) == 0
     assert post(served, "github", body, {**github(body), "X-GitHub-Event": "pull_request"}).status_code == 202
-    assert wakes(served) == 1
+    assert enqueue_count(served) == 1
 
 
 @pytest.mark.req("T53")
-def test_deliveries_are_counted_in_the_status_with_few_writes(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deliveries_are_counted_in_the_status_with_few_writes(
+    served: ApiServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(webhooks, "STATUS_WRITE_INTERVAL_SECONDS", 0.2)
     webhook = Ref("webhook", "standard", "default")
 

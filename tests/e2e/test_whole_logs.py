@@ -131,7 +131,7 @@ def follow_over_restart(fleet: Fleet, output: TextIO) -> list[int]:
     fleet.first_agent.popen.wait()
     result = fleet.rmctl("logs", "steady", "--all")
     assert result.err.startswith("rmctl: warning: mybox did not return any output")
-    fleet.again("mybox", "--capacity", "8")
+    fleet.restart_agent("mybox", "--capacity", "8")
     at_restart = int(fleet.rmctl("logs", "steady", "--tail", "1").out)
     while seen[-1] <= at_restart + 50:
         seen.append(int(output.readline()))

@@ -13,13 +13,13 @@ from rmctl.resources.records.event import Event
 from rmctl.store import events
 from rmctl.store.db.tables import metadata
 from rmctl.store.errors import TooLarge
-from tests.support.http_serving import API, Served, a_document, serving
+from tests.support.http_serving import API, ApiServer, a_document, serving
 
 MIB = 1024 * 1024
 
 
 @pytest.fixture(scope="module")
-def served() -> Iterator[Served]:
+def served() -> Iterator[ApiServer]:
     with serving() as server:
         server.put_pool()
         yield server
@@ -30,7 +30,7 @@ def a_job(name: str = "web", *, requirements: Any = None, **more: Any) -> dict[s
     return {"jobName": name, "command": ["x"], "requirements": merged, **more}
 
 
-def rows(served: Served) -> dict[str, int]:
+def row_counts(served: ApiServer) -> dict[str, int]:
     """Returns the row count of every table."""
     with served.store.read() as tx:
         return {
@@ -39,7 +39,7 @@ def rows(served: Served) -> dict[str, int]:
         }
 
 
-def with_needs(**requirements: Any) -> list[dict[str, Any]]:
+def with_requirements(**requirements: Any) -> list[dict[str, Any]]:
     return [a_job(requirements=requirements)]
 
 
@@ -50,12 +50,12 @@ CASES = [
     ([a_job(workingDir="/etc")], "spec.jobs[0].workingDir", "must stay inside the job directory"),
     ([a_job(runAs=0)], "spec.jobs[0].runAs", "jobs run as the user of their agent"),
     (
-        with_needs(requiredMemoryMiB="1.5.Gi"),
+        with_requirements(requiredMemoryMiB="1.5.Gi"),
         "spec.jobs[0].requirements.requiredMemoryMiB",
         "expected an integer, got text",
     ),
-    (with_needs(requiredMemoryMiB=-1), "spec.jobs[0].requirements.requiredMemoryMiB", "must be >= 0"),
-    (with_needs(requiredMemoryMiB=9e99), "spec.jobs[0].requirements.requiredMemoryMiB", "expected an integer"),
+    (with_requirements(requiredMemoryMiB=-1), "spec.jobs[0].requirements.requiredMemoryMiB", "must be >= 0"),
+    (with_requirements(requiredMemoryMiB=9e99), "spec.jobs[0].requirements.requiredMemoryMiB", "expected an integer"),
     ([a_job(coLocateWith=["web"])], "spec.jobs[0].coLocateWith", "web → web"),
     (
         [a_job("a"), a_job("b", coLocateWith=["a"], separateFrom=["a"])],
@@ -95,12 +95,12 @@ CASES = [
 @pytest.mark.req("B55", "B59", "B61", "B62", "B65", "B69", "B70", "B73", "B75", "B77")
 @pytest.mark.parametrize(("jobs", "field", "message"), CASES)
 def test_an_invalid_spec_is_rejected_by_field_and_not_stored(served, jobs, field, message):
-    before = rows(served)
+    before = row_counts(served)
     response = served.apply(a_document(spec={"pool": "local", "jobs": jobs}))
     assert response.status_code == 422, response.text
     cause = response.json()["details"]["causes"][0]
     assert (cause["field"], message in cause["message"]) == (field, True), cause
-    assert rows(served) == before
+    assert row_counts(served) == before
 
 
 @pytest.mark.parametrize(
@@ -130,12 +130,12 @@ def test_valid_schedules_are_accepted(served, cron, zone):
 
 @pytest.mark.req("B20")
 def test_the_error_for_an_oversized_body_states_the_spec_limit(served):
-    before = rows(served)
+    before = row_counts(served)
     response = served.client.post(
         f"{API}/batch", content=b" " * (5 * MIB + 1), headers={"Content-Type": "application/json"}
     )
     assert (response.status_code, "1048576 bytes (1 MiB)" in response.json()["message"]) == (413, True)
-    assert rows(served) == before
+    assert row_counts(served) == before
 
 
 @pytest.mark.req("B108")

@@ -20,7 +20,7 @@ from rmctl.controllers.definitions.runner_pool import DevSessionRejected
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
-from tests.support.definition_host import House, a_house
+from tests.support.definition_host import HostHarness, a_host_harness
 
 
 @pytest.fixture
@@ -36,8 +36,8 @@ class Bench:
     def __init__(self, folder: Path, file: Path) -> None:
         self.file = file
         self.socket = folder / "bench.sock"
-        self.ran: list[tuple[str, str]] = []
-        self.seen: Mapping[str, str] = {}
+        self.reconciled: list[tuple[str, str]] = []
+        self.environment: Mapping[str, str] = {}
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind(str(self.socket))
         self._listener.listen()
@@ -59,12 +59,12 @@ class Bench:
                 )
 
     def _record_environment(self, environment: Mapping[str, str]) -> None:
-        self.seen = environment
+        self.environment = environment
 
     def _record_reconcile(self, message: Document, _response: Document) -> None:
         if message["do"] == "reconcile":
             metadata = message["resource"]["metadata"]
-            self.ran.append((metadata["project"], metadata["key"]))
+            self.reconciled.append((metadata["project"], metadata["key"]))
 
 
 @contextmanager
@@ -76,7 +76,7 @@ def a_bench(folder: Path, file: Path) -> Iterator[Bench]:
         bench.end()
 
 
-def own_file(house: House, project: Path) -> Path:
+def own_file(house: HostHarness, project: Path) -> Path:
     """Copies the user's `gadget` definition into a project."""
     copy = project / ".rm" / "resource-managers" / "gadget.resource_manager.py"
     copy.parent.mkdir(parents=True)
@@ -86,19 +86,19 @@ def own_file(house: House, project: Path) -> Path:
 @pytest.mark.req("T54", "T14")
 def test_a_terminal_takes_over_a_kind_for_one_project_and_only_with_its_file(folder: Path) -> None:
     acme = folder / "acme"
-    with a_house(folder, projects={"acme": acme}) as house, a_bench(folder, own_file(house, acme)) as bench:
+    with a_host_harness(folder, projects={"acme": acme}) as house, a_bench(folder, own_file(house, acme)) as bench:
         house.host.attach_dev_session(Ref("gadget", "", "acme"), bench.file, bench.socket)
         refs = [house.create("gadget", name, project=project) for name, project in (("a", "acme"), ("d", "default"))]
-        assert house.run(most=2) == 2
+        assert house.run(limit=2) == 2
         assert [house.ready(ref) for ref in refs] == ["True/Fine"] * 2
-        assert bench.ran == [("acme", "a")]
+        assert bench.reconciled == [("acme", "a")]
         with pytest.raises(DevSessionRejected, match=f'gadget in project "default" is defined by {house.files}'):
             house.host.attach_dev_session(Ref("gadget", "", "default"), bench.file, bench.socket)
 
 
 @pytest.mark.req("T54")
 def test_a_second_terminal_is_rejected_until_the_first_exits(folder: Path) -> None:
-    with a_house(folder) as house:
+    with a_host_harness(folder) as house:
         ref, file = Ref("gadget", "", "default"), house.put("gadget")
         with a_bench(folder, file) as bench:
             house.host.attach_dev_session(ref, file, bench.socket)
@@ -117,13 +117,13 @@ def test_a_terminal_gets_the_runner_environment_and_its_secrets_are_redacted(
     body = """
     return ctx.settled(conditions=[condition_true("Ready", "Fine", os.environ["THE_TOKEN"])])
     """
-    with a_house(folder, limits=RunnerLimits(pass_on=("THE_TOKEN",))) as house:
+    with a_host_harness(folder, limits=RunnerLimits(pass_on=("THE_TOKEN",))) as house:
         file = house.put("gadget", body)
         with a_bench(folder, file) as bench:
             house.host.attach_dev_session(Ref("gadget", "", "default"), file, bench.socket)
             ref = house.create("gadget", "g")
             house.run()
             assert [condition.message for condition in house.get(ref).status.conditions] == ["***"]
-            assert (bench.seen["THE_TOKEN"], "PATH" in bench.seen, "ANOTHER" in bench.seen) == (
+            assert (bench.environment["THE_TOKEN"], "PATH" in bench.environment, "ANOTHER" in bench.environment) == (
                 "sentinel-credential", True, False,
             )  # fmt: skip

@@ -15,7 +15,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.workflow_run import RunRecord, RunRequest
 from rmctl.resources.resource import Resource
 from rmctl.store import pauses, queue, resources, workflow_runs, workflow_steps
-from tests.support.definition_host import House, a_house, at_work, gone
+from tests.support.definition_host import HostHarness, a_host_harness, has_exited, run_until_second_step
 from tests.support.waiting import until
 from tests.unit.store.test_full_disk import limit
 
@@ -55,17 +55,17 @@ def build(ctx, given):
 
 
 @pytest.fixture(params=["store", "dbos"])
-def house(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[House]:
-    with a_house(tmp_path, engine=request.param) as opened:
+def house(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[HostHarness]:
+    with a_host_harness(tmp_path, engine=request.param) as opened:
         opened.put("site")
         yield opened
 
 
-def put(house: House, text: str) -> None:
+def put(house: HostHarness, text: str) -> None:
     (house.workflows / "build.workflow.py").write_text(HEAD + text)
 
 
-def asked(house: House, **more: Any) -> str:
+def request_run(house: HostHarness, **more: Any) -> str:
     """Creates a site, requests a `build` run for it, and returns the run ID."""
     ref = house.create("site", "s")
     owner: Resource[Any, Any] = house.get(ref)
@@ -74,19 +74,19 @@ def asked(house: House, **more: Any) -> str:
     return house.store.write(lambda tx: workflow_runs.ensure(tx, owner, request)).run_id
 
 
-def run(house: House, run_id: str) -> RunRecord:
+def run(house: HostHarness, run_id: str) -> RunRecord:
     with house.store.read() as tx:
         record = workflow_runs.by_id(tx, run_id)
     assert record is not None
     return record
 
 
-def steps(house: House, run_id: str) -> list[tuple[str, str]]:
+def steps(house: HostHarness, run_id: str) -> list[tuple[str, str]]:
     with house.store.read() as tx:
         return [(step.name, step.state) for step in workflow_steps.list_of(tx, run_id)]
 
 
-def seen(house: House) -> list[str]:
+def seen(house: HostHarness) -> list[str]:
     return seen_in(house.folder)
 
 
@@ -95,26 +95,26 @@ def seen_in(folder: Path) -> list[str]:
     return path.read_text().split() if path.exists() else []
 
 
-def woken(house: House) -> int:
+def enqueue_count(house: HostHarness) -> int:
     with house.store.read() as tx:
         return sum(row.wakes for row in queue.list_all(tx))
 
 
 @pytest.mark.req("T42", "T44")
-def test_a_workflow_runs_to_completion_and_enqueues_its_parent(house: House) -> None:
+def test_a_workflow_runs_to_completion_and_enqueues_its_parent(house: HostHarness) -> None:
     put(house, STEPS.format(body='note(folder, "b")'))
-    run_id = asked(house)
+    run_id = request_run(house)
     house.host.engine.run(run_id)
     record = run(house, run_id)
     assert (record.state, record.result, record.epoch) == ("succeeded", {"made": ["A", "B", "C"]}, 1)
     assert steps(house, run_id) == [("a", "done"), ("b", "done"), ("c", "done")]
-    assert woken(house) == 1
+    assert enqueue_count(house) == 1
     house.host.engine.run(run_id)
     assert seen(house) == ["a", "b", "c"]
 
 
 @pytest.mark.req("T45")
-def test_an_async_workflow_runs_to_completion(house: House) -> None:
+def test_an_async_workflow_runs_to_completion(house: HostHarness) -> None:
     put(
         house,
         """
@@ -125,7 +125,7 @@ async def build(ctx, given):
     return await ctx.step("a", work)
 """,
     )
-    run_id = asked(house)
+    run_id = request_run(house)
     house.host.engine.run(run_id)
     assert (run(house, run_id).state, run(house, run_id).result) == ("succeeded", "A")
 
@@ -153,10 +153,10 @@ def build(ctx, given):
 @pytest.mark.parametrize(
     ("house", "victim"), [("store", "getpid"), ("dbos", "getpid"), ("dbos", "getppid")], indirect=["house"]
 )
-def test_a_run_killed_at_every_step_resumes_after_the_last_recorded_step(house: House, victim: str) -> None:
+def test_a_run_killed_at_every_step_resumes_after_the_last_recorded_step(house: HostHarness, victim: str) -> None:
     """Kills before each step's work, and again before it is recorded. DBOS is tested with both runner and worker."""
     put(house, KILLED + f"victim = os.{victim}\n")
-    run_id = asked(house)
+    run_id = request_run(house)
     for _ in range(6):
         house.host.engine.run(run_id)
         assert run(house, run_id).state == "running"
@@ -168,7 +168,7 @@ def test_a_run_killed_at_every_step_resumes_after_the_last_recorded_step(house: 
 
 
 @pytest.mark.req("T45")
-def test_a_manual_step_with_an_unknown_outcome_waits_for_an_operator(house: House) -> None:
+def test_a_manual_step_with_an_unknown_outcome_waits_for_an_operator(house: HostHarness) -> None:
     put(
         house,
         """
@@ -182,7 +182,7 @@ def build(ctx, given):
     return [first, ctx.step("push", lambda: push(given["folder"]), manual=True)]
 """,
     )
-    run_id = asked(house)
+    run_id = request_run(house)
     house.host.engine.run(run_id)
     house.host.engine.run(run_id)
     record = run(house, run_id)
@@ -195,10 +195,10 @@ def build(ctx, given):
 
 
 @pytest.mark.req("T46")
-def test_steps_with_unknown_outcomes_are_reported_before_the_parent_is_deleted(house: House) -> None:
+def test_steps_with_unknown_outcomes_are_reported_before_the_parent_is_deleted(house: HostHarness) -> None:
     certain = 'ctx.step("b", lambda: os._exit(3))'
     put(house, STEPS.format(body="os._exit(3)").replace(certain, certain.replace("(3))", "(3), manual=True)")))
-    run_id = asked(house)
+    run_id = request_run(house)
     house.host.engine.run(run_id)
     owner = run(house, run_id).owner
 
@@ -220,9 +220,9 @@ def test_steps_with_unknown_outcomes_are_reported_before_the_parent_is_deleted(h
         ('"x" * 9_000_000', "a result of 9000002 bytes: at most 4194304"),
     ],
 )
-def test_a_step_that_raises_fails_the_run(house: House, body: str, why: str) -> None:
+def test_a_step_that_raises_fails_the_run(house: HostHarness, body: str, why: str) -> None:
     put(house, STEPS.format(body=body))
-    run_id = asked(house)
+    run_id = request_run(house)
     house.host.engine.run(run_id)
     record = run(house, run_id)
     assert record.state == "failed"
@@ -232,22 +232,22 @@ def test_a_step_that_raises_fails_the_run(house: House, body: str, why: str) -> 
 
 @pytest.mark.req("T43", "T45")
 def test_a_run_that_keeps_crashing_its_process_is_marked_as_interrupted(
-    house: House, monkeypatch: pytest.MonkeyPatch
+    house: HostHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rmctl.controllers.definitions.workflows.scheduler.MOST_EPOCHS", 2)
     put(house, STEPS.format(body="os._exit(3)"))
-    run_id = asked(house)
+    run_id = request_run(house)
     for _ in range(3):
         house.host.engine.run(run_id)
     assert (run(house, run_id).state, run(house, run_id).error) == ("interrupted", "its process has died 2 times")
 
 
 @pytest.mark.req("T43", "T45")
-def test_recorded_steps_are_not_repeated_after_an_interruption(house: House) -> None:
+def test_recorded_steps_are_not_repeated_after_an_interruption(house: HostHarness) -> None:
     """Steps, manual steps and checkpoint responses all survive a temporarily missing or broken workflow file."""
     body = 'note(folder, "b"), manual=True)\n    ctx.checkpoint("asked"'
     put(house, STEPS.format(body=body))
-    run_id = asked(house)
+    run_id = request_run(house)
     house.host.engine.run(run_id)
     house.store.write(lambda tx: workflow_steps.resolve(tx, run(house, run_id), happened=True, result="yes"))
     file = house.workflows / "build.workflow.py"
@@ -256,7 +256,7 @@ def test_recorded_steps_are_not_repeated_after_an_interruption(house: House) -> 
         house.host.engine.run(run_id)
         assert (run(house, run_id).state, steps(house, run_id)[-1]) == ("interrupted", ("asked", "done"))
         put(house, STEPS.format(body=body))
-        run_id = asked_again(house)
+        run_id = request_another_run(house)
     house.host.engine.run(run_id)
     assert (run(house, run_id).state, run(house, run_id).attempt) == ("succeeded", 4)
     assert seen(house) == ["a", "b", "c"]
@@ -264,14 +264,14 @@ def test_recorded_steps_are_not_repeated_after_an_interruption(house: House) -> 
         house.store.write(lambda tx: fork(tx, run(house, str(run(house, run_id).forked_from)), run_id))
 
 
-def asked_again(house: House, *, key: str = "k", **more: Any) -> str:
+def request_another_run(house: HostHarness, *, key: str = "k", **more: Any) -> str:
     owner = house.get(Ref("site", "s", "default"))
     request = RunRequest(key, "build", {"folder": str(house.folder), **more})
     return house.store.write(lambda tx: workflow_runs.ensure(tx, owner, request)).run_id
 
 
 @pytest.mark.req("T49", "T50")
-def test_threads_that_outlive_their_run_cannot_record_steps_in_another(house: House) -> None:
+def test_threads_that_outlive_their_run_cannot_record_steps_in_another(house: HostHarness) -> None:
     """Their process is not reused for another run either."""
     put(
         house,
@@ -290,22 +290,22 @@ def build(ctx, given):
     return os.getpid()
 """,
     )
-    first = asked(house)
+    first = request_run(house)
     house.host.engine.run(first)
-    second = asked_again(house, key="other", last=True)
+    second = request_another_run(house, key="other", last=True)
     house.host.engine.run(second)
     record = run(house, second)
     assert record.state == "succeeded"
     assert record.result == [record.result[0], "MINE"]
     assert record.result[0] != run(house, first).result
-    assert gone(run(house, first).result)
+    assert has_exited(run(house, first).result)
     assert (steps(house, second), seen(house)) == ([("mine", "done")], ["mine"])
 
 
 @pytest.mark.req("T42", "T45")
-def test_runs_requested_while_the_engine_was_down_are_picked_up_at_startup(house: House) -> None:
+def test_runs_requested_while_the_engine_was_down_are_picked_up_at_startup(house: HostHarness) -> None:
     put(house, STEPS.format(body='note(folder, "b")'))
-    run_id = asked(house)
+    run_id = request_run(house)
     house.host.engine._due.clear()
     house.host.engine.start()
     until(lambda: run(house, run_id).state == "succeeded")
@@ -314,14 +314,14 @@ def test_runs_requested_while_the_engine_was_down_are_picked_up_at_startup(house
 
 
 @pytest.mark.req("T46")
-def test_cancelling_a_running_workflow_kills_its_process(house: House) -> None:
+def test_cancelling_a_running_workflow_kills_its_process(house: HostHarness) -> None:
     put(house, SLOW)
-    run_id = asked(house)
-    thread, pid = at_work(house, run_id)
+    run_id = request_run(house)
+    thread, pid = run_until_second_step(house, run_id)
     house.store.write(lambda tx: workflow_runs.cancel(tx, run(house, run_id), "enough"))
     thread.join()
     assert (run(house, run_id).state, run(house, run_id).error) == ("failed", "cancelled: enough")
-    assert gone(pid)
+    assert has_exited(pid)
     house.host.engine.run(run_id)
     assert seen(house) == ["a"]
 
@@ -340,26 +340,26 @@ def build(ctx, given):
 
 @pytest.mark.req("T46", "T49")
 @pytest.mark.parametrize("body", ["sum(range(10**12))", "os.kill(os.getpid(), signal.SIGSTOP)"], ids=["C", "stopped"])
-def test_cancelling_a_run_kills_an_unresponsive_process(house: House, body: str) -> None:
+def test_cancelling_a_run_kills_an_unresponsive_process(house: HostHarness, body: str) -> None:
     put(house, STUBBORN.format(body=body))
-    run_id = asked(house)
-    thread, pid = at_work(house, run_id)
+    run_id = request_run(house)
+    thread, pid = run_until_second_step(house, run_id)
     house.store.write(lambda tx: workflow_runs.cancel(tx, run(house, run_id), "enough"))
     thread.join()
-    assert gone(pid)
+    assert has_exited(pid)
 
 
 @pytest.mark.req("T45")
-def test_stopping_the_server_mid_step_does_not_fail_the_run(house: House) -> None:
+def test_stopping_the_server_mid_step_does_not_fail_the_run(house: HostHarness) -> None:
     put(house, SLOW)
-    run_id = asked(house)
-    thread, _pid = at_work(house, run_id)
+    run_id = request_run(house)
+    thread, _pid = run_until_second_step(house, run_id)
     house.host.engine.stop()
     thread.join()
     assert (run(house, run_id).state, run(house, run_id).engine) == ("running", house.host.engine._engine.name)
     house.store.close()
     (house.folder / "go").touch()
-    with a_house(house.folder, engine=house.host.engine._engine.name) as restarted:
+    with a_host_harness(house.folder, engine=house.host.engine._engine.name) as restarted:
         restarted.host.engine.run(run_id)
         record = run(restarted, run_id)
         assert (record.state, record.waits_for, record.epoch) == ("waiting", "approval", 2)
@@ -368,11 +368,11 @@ def test_stopping_the_server_mid_step_does_not_fail_the_run(house: House) -> Non
 
 @pytest.mark.req("T45")
 def test_stopping_the_server_while_a_workflow_is_loading_does_not_end_the_attempt(tmp_path: Path) -> None:
-    with a_house(tmp_path) as house:
+    with a_host_harness(tmp_path) as house:
         house.put("site")
         begun = tmp_path / "begun"
         put(house, f"Path({str(begun)!r}).touch(); time.sleep(3600)\n")
-        run_id = asked(house)
+        run_id = request_run(house)
         thread = threading.Thread(target=house.host.engine.run, args=(run_id,))
         thread.start()
         until(begun.exists)
@@ -386,11 +386,11 @@ def test_stopping_the_server_while_a_workflow_is_loading_does_not_end_the_attemp
 def test_a_step_result_is_recorded_once_a_full_store_has_space_again(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with a_house(tmp_path) as house:
+    with a_host_harness(tmp_path) as house:
         house.put("site")
         put(house, SLOW.replace('return note(folder, "b")', 'return note(folder, "b") * 50_000'))
-        run_id = asked(house)
-        thread, _pid = at_work(house, run_id)
+        run_id = request_run(house)
+        thread, _pid = run_until_second_step(house, run_id)
         limit(house.store, 0)
         (house.folder / "go").touch()
         until(lambda: "the store refuses writes" in capsys.readouterr().out)
@@ -402,10 +402,10 @@ def test_a_step_result_is_recorded_once_a_full_store_has_space_again(
 
 @pytest.mark.req("T45")
 def test_a_run_whose_process_fails_to_start_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with a_house(tmp_path) as house:
+    with a_host_harness(tmp_path) as house:
         house.put("site")
         put(house, STEPS.format(body='note(folder, "b")'))
-        run_id = asked(house)
+        run_id = request_run(house)
         house.host.engine._due.clear()
         monkeypatch.setattr("sys.executable", str(tmp_path / "gone"))
         with pytest.raises(FileNotFoundError):
@@ -417,10 +417,10 @@ def test_a_run_whose_process_fails_to_start_is_retried(tmp_path: Path, monkeypat
 
 
 @pytest.mark.req("T43", "T45")
-def test_a_fork_skips_completed_steps_and_retries_the_failed_one(house: House) -> None:
+def test_a_fork_skips_completed_steps_and_retries_the_failed_one(house: HostHarness) -> None:
     body = 'note(folder, "b") if Path(folder, "mended").exists() else 1 / 0'
     put(house, STEPS.format(body=body))
-    run_id = asked(house)
+    run_id = request_run(house)
     house.host.engine.run(run_id)
     assert run(house, run_id).state == "failed"
     (house.folder / "mended").touch()
@@ -443,13 +443,13 @@ def build(ctx, given):
 """
     for number, (first, then) in enumerate([("store", "dbos"), ("dbos", "store")]):
         folder = tmp_path / str(number)
-        with a_house(folder, engine=first) as house:
+        with a_host_harness(folder, engine=first) as house:
             house.put("site")
             put(house, body)
-            run_id = asked(house)
+            run_id = request_run(house)
             house.host.engine.run(run_id)
             assert run(house, run_id).waits_for == "asked"
-        with a_house(folder, engine=then) as house:
+        with a_host_harness(folder, engine=then) as house:
             house.store.write(lambda tx: workflow_steps.resolve(tx, run(house, run_id), happened=True, result="!"))  # noqa: B023
             house.host.engine.run(run_id)
             assert run(house, run_id).state == "pending"
@@ -459,11 +459,11 @@ def build(ctx, given):
 
 
 @pytest.mark.req("T45")
-def test_no_run_starts_while_the_server_is_paused(house: House) -> None:
+def test_no_run_starts_while_the_server_is_paused(house: HostHarness) -> None:
     """A restore pauses the server like this, so that an operator can check the state first."""
     put(house, STEPS.format(body='note(folder, "b")'))
     house.store.write(lambda tx: pauses.hold_effects(tx, "restored", "me"))
-    run_id = asked(house)
+    run_id = request_run(house)
     house.host.engine.run(run_id)
     assert (run(house, run_id).state, seen(house)) == ("pending", [])
     house.host.engine._due.clear()

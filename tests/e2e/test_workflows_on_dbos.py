@@ -30,8 +30,8 @@ from rmctl.store import pauses, workflow_runs, workflow_steps
 from rmctl.store.db.tables import workflow_runs as table
 from rmctl.store.maintenance import backups, restore
 from tests.architecture.tree import ROOT
-from tests.e2e.test_workflow_engine import asked, put, run, seen
-from tests.support.definition_host import House, a_house, at_work, gone
+from tests.e2e.test_workflow_engine import put, request_run, run, seen
+from tests.support.definition_host import HostHarness, a_host_harness, has_exited, run_until_second_step
 from tests.support.waiting import until
 
 STEPS = """
@@ -62,89 +62,89 @@ def build(ctx, given):
 
 
 @pytest.fixture
-def house(tmp_path: Path) -> Iterator[House]:
-    with a_house(tmp_path, engine="dbos") as opened:
+def house(tmp_path: Path) -> Iterator[HostHarness]:
+    with a_host_harness(tmp_path, engine="dbos") as opened:
         opened.put("site")
         yield opened
 
 
-def carrier(house: House) -> DbosEngine:
+def carrier(house: HostHarness) -> DbosEngine:
     engine = house.host.engine._engine
     assert isinstance(engine, DbosEngine)
     return engine
 
 
-def worker(house: House) -> dbos_engine.WorkerHandle:
+def worker(house: HostHarness) -> dbos_engine.WorkerHandle:
     current = carrier(house)._worker
     assert current is not None
     return current
 
 
-def end_worker(house: House) -> None:
+def end_worker(house: HostHarness) -> None:
     worker(house).process.stop()
 
 
-def held(house: House, statement: str) -> list[tuple[Any, ...]]:
+def query_dbos(house: HostHarness, statement: str) -> list[tuple[Any, ...]]:
     """Runs a statement against the DBOS database, and returns the rows."""
     with closing(sqlite3.connect(house.folder / "data" / "workflows.db")) as file, file:
         return file.execute(statement).fetchall()
 
 
-def statuses(house: House) -> dict[str, str]:
-    return dict(held(house, "SELECT workflow_uuid, status FROM workflow_status"))
+def statuses(house: HostHarness) -> dict[str, str]:
+    return dict(query_dbos(house, "SELECT workflow_uuid, status FROM workflow_status"))
 
 
-def set_back(house: House, run_id: str, **values: Any) -> None:
+def rewind_run(house: HostHarness, run_id: str, **values: Any) -> None:
     """Rewinds the run, as if the store had never recorded its outcome."""
     columns = {"state": "pending", "result": None, "completed_at": None, **values}
     house.store.write(lambda tx: tx.write(update(table).where(table.c.run_id == run_id).values(**columns)))
 
 
 @pytest.mark.req("T41")
-def test_a_run_does_not_attach_to_a_dbos_workflow_with_a_different_input(house: House) -> None:
+def test_a_run_does_not_attach_to_a_dbos_workflow_with_a_different_input(house: HostHarness) -> None:
     put(house, STEPS)
-    run_id = asked(house)
+    run_id = request_run(house)
     house.host.engine.run(run_id)
-    set_back(house, run_id, input=json.dumps({"folder": "/elsewhere"}))
+    rewind_run(house, run_id, input=json.dumps({"folder": "/elsewhere"}))
     house.host.engine.run(run_id)
     record = run(house, run_id)
     assert (record.state, record.error) == ("interrupted", "DBOS holds another input under this id")
-    next_run = asked_again(house, key="k")
+    next_run = request_another_run(house, key="k")
     house.host.engine.run(next_run)
     assert (run(house, next_run).state, run(house, next_run).waits_for) == ("waiting", LOST_STEPS_CHECKPOINT)
     assert seen(house) == ["a"]
 
 
 @pytest.mark.req("T43", "T45")
-def test_a_run_that_dbos_marks_as_failed_is_retried_without_repeating_steps(house: House) -> None:
+def test_a_run_that_dbos_marks_as_failed_is_retried_without_repeating_steps(house: HostHarness) -> None:
     put(house, ASKS)
-    run_id = asked(house)
+    run_id = request_run(house)
     house.host.engine.run(run_id)
     end_worker(house)
-    held(house, "UPDATE workflow_status SET status = 'ERROR'")
+    query_dbos(house, "UPDATE workflow_status SET status = 'ERROR'")
     house.store.write(lambda tx: workflow_steps.resolve(tx, run(house, run_id), happened=True, result="yes"))
     house.host.engine.run(run_id)
     assert (run(house, run_id).state, str(run(house, run_id).error)[:19]) == ("interrupted", "DBOS holds an error")
-    next_run = asked_again(house, key="k")
+    next_run = request_another_run(house, key="k")
     house.host.engine.run(next_run)
     assert (run(house, next_run).result, seen(house)) == (["A", "yes"], ["a"])
 
 
 @pytest.mark.req("T44")
-def test_a_result_that_the_store_missed_is_reported_again(house: House) -> None:
+def test_a_result_that_the_store_missed_is_reported_again(house: HostHarness) -> None:
     put(house, STEPS)
-    run_id = asked(house)
+    run_id = request_run(house)
     house.host.engine.run(run_id)
     result = run(house, run_id).result
     until(lambda: statuses(house)[run_id] == "SUCCESS")
-    set_back(house, run_id)
+    rewind_run(house, run_id)
     house.host.engine.run(run_id)
     assert (run(house, run_id).state, run(house, run_id).result, seen(house)) == ("succeeded", result, ["a"])
 
 
-def test_the_dbos_database_stores_only_json(house: House) -> None:
+def test_the_dbos_database_stores_only_json(house: HostHarness) -> None:
     put(house, STEPS)
-    run_id = asked(house)
+    run_id = request_run(house)
     house.host.engine.run(run_id)
     until(lambda: statuses(house)[run_id] == "SUCCESS")
     for column, table_name in (
@@ -152,16 +152,16 @@ def test_the_dbos_database_stores_only_json(house: House) -> None:
         ("output", "workflow_output"),
         ("inputs", "workflow_input"),
     ):
-        rows = held(house, f"SELECT {column} FROM {table_name}")
+        rows = query_dbos(house, f"SELECT {column} FROM {table_name}")
         assert rows
         assert all(json.loads(text) is not None for (text,) in rows)
-    assert held(house, "SELECT DISTINCT serialization FROM workflow_status") == [("portable_json",)]
+    assert query_dbos(house, "SELECT DISTINCT serialization FROM workflow_status") == [("portable_json",)]
 
 
-def test_the_dbos_database_uses_wal_and_is_private_to_its_owner(house: House) -> None:
+def test_the_dbos_database_uses_wal_and_is_private_to_its_owner(house: HostHarness) -> None:
     put(house, STEPS)
-    house.host.engine.run(asked(house))
-    assert held(house, "PRAGMA journal_mode") == [("wal",)]
+    house.host.engine.run(request_run(house))
+    assert query_dbos(house, "PRAGMA journal_mode") == [("wal",)]
     paths = sorted((house.folder / "data").glob("workflows.db*"))
     assert len(paths) == 3
     assert {stat.S_IMODE(path.stat().st_mode) for path in paths} == {0o600}
@@ -170,10 +170,10 @@ def test_the_dbos_database_uses_wal_and_is_private_to_its_owner(house: House) ->
 def test_the_data_directory_path_may_contain_url_metacharacters(tmp_path: Path) -> None:
     folder = tmp_path / "w?d%2F#"
     folder.mkdir()
-    with a_house(folder, engine="dbos") as house:
+    with a_host_harness(folder, engine="dbos") as house:
         house.put("site")
         put(house, STEPS)
-        run_id = asked(house)
+        run_id = request_run(house)
         house.host.engine.run(run_id)
         assert run(house, run_id).state == "succeeded"
         assert list(statuses(house)) == [run_id]
@@ -181,10 +181,10 @@ def test_the_data_directory_path_may_contain_url_metacharacters(tmp_path: Path) 
 
 
 @pytest.mark.req("T45")
-def test_a_worker_stopped_mid_run_records_no_failure(house: House) -> None:
+def test_a_worker_stopped_mid_run_records_no_failure(house: HostHarness) -> None:
     put(house, WAITS)
-    run_id = asked(house)
-    thread, _ = at_work(house, run_id)
+    run_id = request_run(house)
+    thread, _ = run_until_second_step(house, run_id)
     end_worker(house)
     thread.join()
     assert statuses(house) == {run_id: "CANCELLED"}
@@ -195,24 +195,24 @@ def test_a_worker_stopped_mid_run_records_no_failure(house: House) -> None:
 
 
 @pytest.mark.req("T45")
-def test_a_dead_workers_runner_exits_before_the_next_one_starts(house: House) -> None:
+def test_a_dead_workers_runner_exits_before_the_next_one_starts(house: HostHarness) -> None:
     put(house, WAITS)
-    run_id = asked(house)
-    thread, runner = at_work(house, run_id)
+    run_id = request_run(house)
+    thread, runner = run_until_second_step(house, run_id)
     os.kill(worker(house).process.pid, signal.SIGKILL)
     thread.join()
     assert statuses(house) == {run_id: "PENDING"}
     (house.folder / "go").touch()
     house.host.engine.run(run_id)
-    assert gone(runner)
+    assert has_exited(runner)
     assert (run(house, run_id).state, run(house, run_id).epoch) == ("succeeded", 2)
 
 
 @pytest.mark.req("T45")
-def test_a_hung_worker_is_killed_and_replaced(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hung_worker_is_killed_and_replaced(house: HostHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     put(house, WAITS)
-    run_id = asked(house)
-    thread, runner = at_work(house, run_id)
+    run_id = request_run(house)
+    thread, runner = run_until_second_step(house, run_id)
     hung = worker(house).process.pid
     os.kill(hung, signal.SIGSTOP)
     monkeypatch.setattr(dbos_engine, "PING_SECONDS", 0.05)
@@ -220,46 +220,46 @@ def test_a_hung_worker_is_killed_and_replaced(house: House, monkeypatch: pytest.
     monkeypatch.undo()
     (house.folder / "go").touch()
     house.host.engine.run(run_id)
-    assert gone(hung)
-    assert gone(runner)
+    assert has_exited(hung)
+    assert has_exited(runner)
     assert (run(house, run_id).state, run(house, run_id).epoch) == ("succeeded", 2)
 
 
 @pytest.mark.req("T45")
-def test_a_run_resumes_after_its_file_has_changed(house: House) -> None:
+def test_a_run_resumes_after_its_file_has_changed(house: HostHarness) -> None:
     """We pin the application version, because DBOS would not resume a run that different source code started."""
     put(house, ASKS)
-    run_id = asked(house)
+    run_id = request_run(house)
     house.host.engine.run(run_id)
     put(house, ASKS.replace('ctx.checkpoint("asked")', 'ctx.checkpoint("asked"), "changed"'))
     end_worker(house)
     house.store.write(lambda tx: workflow_steps.resolve(tx, run(house, run_id), happened=True, result="yes"))
     house.host.engine.run(run_id)
     assert (run(house, run_id).result, seen(house)) == (["A", "yes", "changed"], ["a"])
-    assert held(house, "SELECT DISTINCT application_version FROM workflow_status") == [("1",)]
+    assert query_dbos(house, "SELECT DISTINCT application_version FROM workflow_status") == [("1",)]
 
 
-def test_a_waiting_run_holds_neither_a_thread_nor_a_process(house: House) -> None:
+def test_a_waiting_run_holds_neither_a_thread_nor_a_process(house: HostHarness) -> None:
     put(house, ASKS)
-    run_id = asked(house)
+    run_id = request_run(house)
     house.host.engine.run(run_id)
     assert (run(house, run_id).state, run(house, run_id).waits_for) == ("waiting", "asked")
     assert statuses(house) == {run_id: "CANCELLED"}
 
 
-def test_all_runs_share_one_worker_with_no_network_connections(house: House) -> None:
+def test_all_runs_share_one_worker_with_no_network_connections(house: HostHarness) -> None:
     put(house, STEPS)
-    first, second = asked(house), None
+    first, second = request_run(house), None
     house.host.engine.run(first)
     parent = run(house, first).result[1]
     assert parent == worker(house).process.pid
     assert psutil.Process(parent).net_connections(kind="inet") == []
-    second = asked_again(house)
+    second = request_another_run(house)
     house.host.engine.run(second)
     assert run(house, second).result[1] == parent
 
 
-def asked_again(house: House, key: str = "again") -> str:
+def request_another_run(house: HostHarness, key: str = "again") -> str:
     owner = house.get(Ref("site", "s", "default"))
     request = RunRequest(key, "build", {"folder": str(house.folder)})
     return house.store.write(lambda tx: workflow_runs.ensure(tx, owner, request)).run_id
@@ -274,10 +274,10 @@ def test_the_server_never_loads_dbos() -> None:
 
 
 @pytest.mark.req("T45")
-def test_a_run_whose_dbos_database_is_lost_waits_for_an_operator(house: House) -> None:
+def test_a_run_whose_dbos_database_is_lost_waits_for_an_operator(house: HostHarness) -> None:
     """This happens after a restore into an empty directory, because a backup contains only the store."""
     put(house, ASKS)
-    run_id = asked(house)
+    run_id = request_run(house)
     house.host.engine.run(run_id)
     end_worker(house)
     for path in (house.folder / "data").glob("workflows.db*"):
@@ -296,7 +296,7 @@ def test_a_run_whose_dbos_database_is_lost_waits_for_an_operator(house: House) -
 
 
 @pytest.mark.req("T44", "T45")
-def test_an_in_place_restore_does_not_repeat_steps_that_dbos_recorded(house: House, tmp_path: Path) -> None:
+def test_an_in_place_restore_does_not_repeat_steps_that_dbos_recorded(house: HostHarness, tmp_path: Path) -> None:
     """The restore leaves the DBOS database in place, so it is ahead of the store."""
     put(
         house,
@@ -304,7 +304,7 @@ def test_an_in_place_restore_does_not_repeat_steps_that_dbos_recorded(house: Hou
             'ctx.checkpoint("asked")', 'ctx.checkpoint("asked"), ctx.step("c", lambda: note(given["folder"], "c"))'
         ),
     )
-    run_id = asked(house)
+    run_id = request_run(house)
     house.host.engine.run(run_id)
     backups.make(house.store.engine, tmp_path / "backup.db")
     house.store.write(lambda tx: workflow_steps.resolve(tx, run(house, run_id), happened=True, result="yes"))
@@ -314,7 +314,7 @@ def test_an_in_place_restore_does_not_repeat_steps_that_dbos_recorded(house: Hou
     house.store.close()
     data = house.folder / "data"
     restore.restore(tmp_path / "backup.db", data, by="me", now=house.environment.now(), replace=True)
-    with a_house(house.folder, engine="dbos") as restored:
+    with a_host_harness(house.folder, engine="dbos") as restored:
         assert run(restored, run_id).state == "waiting"
         restored.store.write(pauses.resume_effects)
         restored.store.write(lambda tx: workflow_steps.resolve(tx, run(restored, run_id), happened=True, result="yes"))
@@ -322,11 +322,11 @@ def test_an_in_place_restore_does_not_repeat_steps_that_dbos_recorded(house: Hou
         assert (run(restored, run_id).result, seen(restored)) == (["A", "yes", "C"], ["a", "c"])
 
 
-def test_the_next_worker_prunes_runs_that_were_deleted_from_the_store(house: House) -> None:
+def test_the_next_worker_prunes_runs_that_were_deleted_from_the_store(house: HostHarness) -> None:
     put(house, STEPS)
-    old = asked(house)
+    old = request_run(house)
     house.host.engine.run(old)
-    new = asked_again(house)
+    new = request_another_run(house)
     house.store.write(lambda tx: tx.write(delete(table).where(table.c.run_id == old)))
     end_worker(house)
     house.host.engine.run(new)
@@ -334,9 +334,9 @@ def test_the_next_worker_prunes_runs_that_were_deleted_from_the_store(house: Hou
     assert new in statuses(house)
 
 
-def test_a_run_reports_why_its_worker_fails_to_start(house: House) -> None:
+def test_a_run_reports_why_its_worker_fails_to_start(house: HostHarness) -> None:
     put(house, STEPS)
-    run_id = asked(house)
+    run_id = request_run(house)
     file = house.folder / "data" / "workflows.db"
     file.write_bytes(b"no database" * 1000)
     thread = threading.Thread(target=house.host.engine.run, args=(run_id,))
@@ -357,7 +357,7 @@ def test_settings_reject_an_engine_that_is_not_installed(monkeypatch: pytest.Mon
         settings.read(flags, environment={})
 
 
-def test_a_worker_without_dbos_names_the_missing_extra(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_worker_without_dbos_names_the_missing_extra(house: HostHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dbos_engine, "find_spec", lambda _name: None)
     data = house.folder / "data"
     with pytest.raises(InvalidDefinition, match=r"rmctl-fleet\[workflows\]"):

@@ -26,7 +26,7 @@ from rmctl.resources.documents.json import json_value, read_json
 from rmctl.resources.documents.text import Malformed, single_document
 from rmctl.resources.substitution import reference_names, with_values
 
-REFUSED = object()
+REJECTED = object()
 VALUES = {"a": "1", "port": "${a}", "param.x": "$", "": "}"}
 MAX_READ_BYTES = 16 * 1024 * 1024
 """A buffered read allocates the full requested size, however few bytes arrive."""
@@ -56,7 +56,7 @@ def _parsed(parse: Callable[[], Any], text: str) -> Any:
         offset, message = error.offset, error.text
     assert 0 <= offset <= len(text)
     message.encode()
-    return REFUSED
+    return REJECTED
 
 
 def _strict_json(text: str) -> Any:
@@ -81,8 +81,8 @@ def _strict_json(text: str) -> Any:
         value = json.loads(text, object_pairs_hook=unique, parse_int=integer, parse_float=real)
         canonical(value).encode()  # rejects NaN, infinities and lone surrogates
     except (ValueError, RecursionError):
-        return REFUSED
-    return REFUSED if depth(value) > MAX_DEPTH else value
+        return REJECTED
+    return REJECTED if depth(value) > MAX_DEPTH else value
 
 
 def check_substitution(data: bytes) -> None:

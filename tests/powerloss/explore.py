@@ -31,11 +31,11 @@ class Survey:
 
     states: int = 0
     outcomes: Counter[str] = field(default_factory=Counter)
-    most_lost: int = 0
+    max_lost: int = 0
 
     def __str__(self) -> str:
         counts = ", ".join(f"{count} {outcome}" for outcome, count in sorted(self.outcomes.items()))
-        return f"{self.states} states: {counts}; at most {self.most_lost} acknowledged commits lost"
+        return f"{self.states} states: {counts}; at most {self.max_lost} acknowledged commits lost"
 
 
 def trace(folder: Path, synchronous: str) -> list[Event]:
@@ -83,7 +83,7 @@ def _check(path: Path, acknowledged: set[str], survey: Survey) -> None:
         survey.outcomes["lost" if "has lost its newest changes" in str(refused) else str(refused)] += 1
         return
     lost = acknowledged - stored
-    survey.most_lost = max(survey.most_lost, len(lost))
+    survey.max_lost = max(survey.max_lost, len(lost))
     survey.outcomes["lost" if lost else "whole"] += 1
 
 

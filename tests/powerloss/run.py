@@ -20,7 +20,7 @@ from rmctl.store.store import Store
 from tests.support.builders import a_bundle
 
 WRITERS = 3
-EACH = 12
+WRITES_PER_WRITER = 12
 
 
 def main(folder: Path, synchronous: str) -> None:
@@ -41,7 +41,7 @@ def _checkpoint_often(tx: Tx) -> None:
 
 
 def _write(store: Store, ack_log: int, number: int) -> None:
-    for count in range(EACH):
+    for count in range(WRITES_PER_WRITER):
         name = f"b-{number}-{count}"
         store.write(partial(resources.create, ref=Ref("bundle", name, "default"), document=a_bundle()))
         os.write(ack_log, f"{name}\n".encode())

@@ -14,6 +14,6 @@ pytestmark = pytest.mark.needs("cc")
 def test_acknowledged_commits_survive_with_synchronous_full_but_not_normal(tmp_path: Path) -> None:
     seed = 1
     full = explore(trace(tmp_path, "FULL"), 300, seed, tmp_path / "state")
-    assert (set(full.outcomes), full.most_lost) == ({"whole"}, 0), full
+    assert (set(full.outcomes), full.max_lost) == ({"whole"}, 0), full
     normal = explore(trace(tmp_path, "NORMAL"), 120, seed, tmp_path / "state")
     assert set(normal.outcomes) == {"whole", "lost"}, normal

@@ -52,7 +52,7 @@ def test_a_bundle_stops_writing_once_its_jobs_converge(
         terminal = "RestartCeiling: exit 1; its restart limit is 0" if phase == "dropped" else None
         stage.job(name, phase, READY[phase], terminal=terminal)
         if seen:
-            stage.seen()
+            stage.mark_observed()
         stage.run()
     stage.change(**change)
     for _ in range(3):
@@ -82,13 +82,13 @@ def test_a_backup_first_rollout_never_updates_a_serving_primary_before_its_backu
                 assert not primary_serving or backup_updated
         stage.job(sorted(stage.jobs)[number % 2], phase, READY[phase])
         if seen:
-            stage.seen()
+            stage.mark_observed()
 
 
 beats = st.lists(st.tuples(st.sampled_from([1.0, 5.0, 16.0, 50.0]), st.booleans(), st.booleans()), max_size=12)
 
 
-def carried_out(blocks: tuple[NoSchedule, ...], decision: Decision, now: float) -> tuple[NoSchedule, ...]:
+def blocks_after(blocks: tuple[NoSchedule, ...], decision: Decision, now: float) -> tuple[NoSchedule, ...]:
     """Return the node's scheduling blocks after the decision is committed."""
     rows = {(row.reason, row.by): row for row in blocks}
     for change in blocks_of(decision):
@@ -122,7 +122,7 @@ def test_a_node_is_lost_only_after_the_timeout_and_never_during_a_mass_outage(
         facts = NodeFacts("n", "b", Inventory(4000, 4), last_heartbeat, connected=connected)
         view = NodeView(facts=facts, pool=pool, silence=others, server_started_at=started, blocks=blocks)
         decision = NodeController().decide(node, view, Facts(now=now))
-        blocks = carried_out(blocks, decision, now)
+        blocks = blocks_after(blocks, decision, now)
         view = replace(view, blocks=blocks)
         status = decision.status
         assert isinstance(status, NodeStatus)

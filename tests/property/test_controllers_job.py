@@ -18,7 +18,7 @@ from rmctl.controllers.node_loss import fenced
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.records.effect import EffectRecord
-from tests.support.job_stage import Stage, a_job
+from tests.support.job_stage import JobStage, a_job
 from tests.support.sampling import share
 
 NODES = ("node-a", "node-b", "node-c")
@@ -37,7 +37,7 @@ CHANGES: tuple[dict[str, Any], ...] = (
 )
 
 
-class World(Stage):
+class World(JobStage):
     """A stage that tracks which processes are really running, regardless of reports. Reconciles are atomic."""
 
     def __init__(self, random: Random) -> None:
@@ -56,12 +56,12 @@ class World(Stage):
             self.node(name)
         self.alive: dict[str, str] = {}
         """Maps each running instance to its node."""
-        self.best = (0, 0)
+        self.latest_attempt = (0, 0)
         self.seen: set[str] = set()
 
     # Reconciles and their invariants
 
-    def a_pass(self) -> None:
+    def reconcile_and_check(self) -> None:
         if self.gone:
             return
         before = self.view()
@@ -70,8 +70,8 @@ class World(Stage):
         status = decision.status
         assert isinstance(status, JobStatus)
         attempt = (status.run_generation, status.attempt)
-        assert attempt >= self.best, "the attempt number decreased"
-        self.best = attempt
+        assert attempt >= self.latest_attempt, "the attempt number decreased"
+        self.latest_attempt = attempt
         ceiling = status.restarts.ceiling
         assert ceiling is None or len(status.restarts.at) <= ceiling
         assert all(later - earlier >= 5 for earlier, later in pairwise(status.restarts.at)), "restarts too close"
@@ -105,26 +105,26 @@ class World(Stage):
                     assert reachable == [], f"{allocation.id} was reserved while {reachable} is running"
                     assert self.job.spec.on_disconnect == "replace" or not self.alive, "duplicate instance"
 
-    def comes_to_rest(self) -> None:
+    def check_converges(self) -> None:
         if not self.gone:
             decision = self.settle()
             assert (decision.effects, decision.claims) == ((), ())
 
     # Events
 
-    def goes_well(self) -> None:
+    def run_happy_path(self) -> None:
         """The happy path: reconcile, apply effects on connected nodes, and let processes become ready."""
         for _ in range(3):
-            self.a_pass()
+            self.reconcile_and_check()
             for effect in [e for e in self.effects.values() if not e.final and self.nodes[e.target].connected]:
                 self._attempt_effect(effect, "taken")
             self._become_ready()
-        self.a_pass()
+        self.reconcile_and_check()
 
-    def time_passes(self) -> None:
+    def advance_clock(self) -> None:
         self.after(self.random.choice([0.5, 5.0, 5.0, 10.0, 60.0, 60.0, 4000.0]))
 
-    def an_effect_is_tried(self) -> None:
+    def attempt_effect(self) -> None:
         pending = [e for e in self.effects.values() if not e.final and self.nodes[e.target].connected]
         if pending:
             self._attempt_effect(
@@ -137,21 +137,21 @@ class World(Stage):
         if effect.state == "indeterminate":
             known = instance in self.allocations or instance in self.instances
             running = instance in self.alive
-            self.answer(effect.key, "applied" if running or not effect.cancelled else "rejected", code="cancelled")
+            self.respond(effect.key, "applied" if running or not effect.cancelled else "rejected", code="cancelled")
             if known and (running or not effect.cancelled):
-                self.told("running" if running else "exited", instance)
+                self.report("running" if running else "exited", instance)
         elif effect.kind == "StopJob":
-            self.answer(effect.key, "applied")
+            self.respond(effect.key, "applied")
             if instance in self.alive:
                 self._end_instance(instance, signal=15)
         elif outcome in ("refused", "invalid"):
             code = "JOB_REJECTED_INVALID_SPEC" if outcome == "invalid" else "JOB_REJECTED_NO_CAPACITY"
-            self.answer(effect.key, "rejected", code=code, error="no")
+            self.respond(effect.key, "rejected", code=code, error="no")
         else:
             self.alive[instance] = effect.target
-            self.answer(effect.key, "applied" if outcome == "taken" else "indeterminate")
+            self.respond(effect.key, "applied" if outcome == "taken" else "indeterminate")
             if outcome == "taken" and instance in self.allocations:
-                self.told("running", instance)
+                self.report("running", instance)
 
     def withdraw(self, key: str) -> None:
         """Cancel an effect. If it was already attempted, its outcome must be observed first."""
@@ -160,7 +160,7 @@ class World(Stage):
         else:
             super().withdraw(key)
 
-    def an_instance_ends(self) -> None:
+    def exit_instance(self) -> None:
         if self.alive:
             code = self.random.choice([0, 1, 1, 1, 1])
             self._end_instance(
@@ -172,20 +172,20 @@ class World(Stage):
         node = self.alive.pop(instance)
         known = instance in self.instances or instance in self.allocations
         if self.nodes[node].connected and known:
-            self.told("exited", instance, **how)
+            self.report("exited", instance, **how)
 
     def _become_ready(self) -> None:
         for instance, row in list(self.instances.items()):
             if instance in self.alive and self.nodes[row.node].connected and row.state == "running":
-                self.told("ready", instance)
+                self.report("ready", instance)
 
     def _random_node(self) -> str:
         return self.random.choice(sorted(self.nodes))
 
-    def a_node_is_cut_off(self) -> None:
+    def partition_node(self) -> None:
         self._disconnect(self._random_node())
 
-    def a_machine_dies(self) -> None:
+    def crash_machine(self) -> None:
         name = self._random_node()
         self.alive = {instance: node for instance, node in self.alive.items() if node != name}
         self._disconnect(name)
@@ -194,11 +194,11 @@ class World(Stage):
         """Disconnect a node briefly, until it is silent, or until it is lost and its instances are fenced."""
         self.state(name, connected=False, heard_at=self.now)
         outage = self.random.choice(["moment", "silent", "lost", "lost", "given up"])
-        self.a_pass()
+        self.reconcile_and_check()
         if outage == "moment":
             return
         self.after(15).state(name, silent=True, silent_since=self.now)
-        self.a_pass()
+        self.reconcile_and_check()
         if outage == "silent":
             return
         self._fence(name)
@@ -212,7 +212,7 @@ class World(Stage):
             if fenced(self.effects[instances.parse_id(instance).start_key]):
                 del self.alive[instance]
 
-    def a_node_comes_back(self) -> None:
+    def reconnect_node(self) -> None:
         """Reconnect a node. Instances that its agent omits have exited, and the agent stops superseded ones."""
         disconnected = [name for name, state in self.nodes.items() if not state.connected]
         if not disconnected:
@@ -221,59 +221,59 @@ class World(Stage):
         self.state(name, connected=True, silent=False, lost=False, given_up=False)
         for instance, row in list(self.instances.items()):
             if row.node == name and row.alive and instance not in self.alive:
-                self.told("exited", instance)
+                self.report("exited", instance)
         for instance in [i for i, node in self.alive.items() if node == name]:
             known = instance in self.instances or instance in self.allocations
             current = self.job.status.instance_id
             if known:
-                self.told("running", instance)
+                self.report("running", instance)
             if not known or (current is not None and current != instance):
                 self._end_instance(instance, signal=15)
 
-    def a_loss_and_a_return(self) -> None:
+    def lose_and_reconnect_node(self) -> None:
         """A lost node reconnects while its abandoned instance is still running."""
-        self.goes_well()
+        self.run_happy_path()
         if self.alive:
             name = self.alive[self.random.choice(sorted(self.alive))]
             self.state(name, connected=False, silent=True, silent_since=self.now, lost=True, heard_at=self.now)
             self._fence(name)
-            self.goes_well()
-            self.an_instance_ends()
-            self.a_pass()
-            self.a_node_comes_back()
-            self.goes_well()
+            self.run_happy_path()
+            self.exit_instance()
+            self.reconcile_and_check()
+            self.reconnect_node()
+            self.run_happy_path()
 
-    def the_spec_changes(self) -> None:
+    def change_spec(self) -> None:
         change = self.random.choice(CHANGES)
         differs = any(self.job.document.get(key) != value for key, value in change.items())
         if differs and not self.job.deleting:
             self.spec(**change)
 
-    def the_bundle_forgives(self) -> None:
+    def reset_restart_history(self) -> None:
         if not self.job.deleting:
             self.spec(historyGeneration=self.job.spec.history_generation + 1)
 
-    def it_is_deleted(self) -> None:
+    def maybe_delete_job(self) -> None:
         if self.random.random() < 0.2:
             self.job = replace(self.job, deletion_timestamp=self.job.deletion_timestamp or self.now)
 
 
 EVENTS: tuple[Callable[[World], None], ...] = (
-    *[World.a_pass] * 4,
-    *[World.goes_well] * 5,
-    *[World.time_passes] * 3,
-    *[World.an_instance_ends] * 4,
-    *[World.an_effect_is_tried] * 2,
-    *[World.a_node_comes_back] * 2,
-    World.comes_to_rest,
-    World.a_node_is_cut_off,
-    World.a_machine_dies,
-    World.a_loss_and_a_return,
-    World.the_spec_changes,
-    World.the_bundle_forgives,
-    World.it_is_deleted,
+    *[World.reconcile_and_check] * 4,
+    *[World.run_happy_path] * 5,
+    *[World.advance_clock] * 3,
+    *[World.exit_instance] * 4,
+    *[World.attempt_effect] * 2,
+    *[World.reconnect_node] * 2,
+    World.check_converges,
+    World.partition_node,
+    World.crash_machine,
+    World.lose_and_reconnect_node,
+    World.change_spec,
+    World.reset_restart_history,
+    World.maybe_delete_job,
 )
-plays = st.lists(st.sampled_from(EVENTS), min_size=20, max_size=120)
+event_sequences = st.lists(st.sampled_from(EVENTS), min_size=20, max_size=120)
 
 
 def play(seed: int, events: list[Callable[[World], None]]) -> World:
@@ -285,26 +285,26 @@ def play(seed: int, events: list[Callable[[World], None]]) -> World:
 
 @pytest.mark.req("F135", "F136", "F148")
 @settings(max_examples=share(250), deadline=None)
-@given(seed=st.integers(0, 2**32), events=plays)
+@given(seed=st.integers(0, 2**32), events=event_sequences)
 def test_invariants_hold_and_the_job_converges_after_any_events(
     seed: int, events: list[Callable[[World], None]]
 ) -> None:
     world = play(seed, events)
-    world.comes_to_rest()
+    world.check_converges()
     if world.gone:
         assert world.allocations == {}
 
 
 @settings(max_examples=150, deadline=None)
-@given(seed=st.integers(0, 2**32), events=plays)
+@given(seed=st.integers(0, 2**32), events=event_sequences)
 @pytest.mark.slow
 def test_after_faults_stop_the_job_runs_or_reports_why_not(seed: int, events: list[Callable[[World], None]]) -> None:
     world = play(seed, events)
     for _ in range(len(world.nodes)):
-        world.a_node_comes_back()
+        world.reconnect_node()
     for _ in range(6):
         world.after(60)
-        world.goes_well()
+        world.run_happy_path()
     status, ready = world.job.status, world.condition("Ready")
     if world.job.deleting:
         assert (world.gone, world.alive) == (True, {})

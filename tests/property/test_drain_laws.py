@@ -35,12 +35,12 @@ from rmctl.store.errors import Conflict, InsufficientCapacity
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_job_spec, a_pool
 from tests.support.controllers_node import facts
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.queue_keys import commit_decision
 from tests.support.sampling import share
 from tests.support.stores import bypass_writer
 
-CLOCK = Clocked()
+CLOCK = FakeClock()
 ENGINE = open_engine(None)
 prepare(ENGINE, CLOCK)
 STORE = Store(ENGINE, CLOCK, WATCHES)
@@ -54,7 +54,7 @@ PHASES: tuple[MovePhase, ...] = (
 
 
 @dataclass(frozen=True)
-class Decided:
+class PendingCommit:
     """A decision that has not been committed yet."""
 
     resource: Any
@@ -73,7 +73,7 @@ class DrainedMachine(RuleBasedStateMachine):
             resources.create(tx, POOL, a_pool())
             started = NodeStatus(provider_id="eu/i-1")
             resources.create(tx, NODE, {"pool": POOL.name, "provider": "aws"}, status=started)
-            nodes.put_facts(tx, replace(facts(heard=1e9), node="m1"))
+            nodes.put_facts(tx, replace(facts(last_heartbeat=1e9), node="m1"))
             resources.create(tx, Ref("node", "m2"), {"pool": POOL.name}, labels={"rmctl/driver.process": "1"})
             for name in ("m1", "m2"):
                 ledger.set_capacity(tx, name, POOL.name, {"vcpu": (9000, 9000)})
@@ -81,7 +81,7 @@ class DrainedMachine(RuleBasedStateMachine):
                 job = resources.create(tx, ref, a_job_spec(ref.name[-2:]), status=JobStatus(phase="running", node=node))
                 if node == "m1":
                     ledger.reserve(tx, self.claim_of(job))
-        self.opened = False
+        self.uncordoned = False
         """Whether the operator's last action was an uncordon."""
 
     @staticmethod
@@ -103,9 +103,9 @@ class DrainedMachine(RuleBasedStateMachine):
     def begin(self, empty: bool) -> None:
         """In half of the runs, start with an empty machine that is about to be terminated."""
         if empty:
-            self.leave_or_come(JOBS[0], back=False)
+            self.move_job(JOBS[0], back=False)
             self.request(600_000, force=False)
-            self.run_pass(DRAIN, [])
+            self.reconcile(DRAIN, [])
 
     @rule(timeout=st.sampled_from([0, 60_000, 600_000]), force=st.booleans())
     def request(self, timeout: int, force: bool) -> None:
@@ -114,7 +114,7 @@ class DrainedMachine(RuleBasedStateMachine):
         reason = {"force": True, "reason": "test"} if force else {}
         with bypass_writer(STORE) as tx:
             drains.request(tx, "m1", {"timeoutMs": timeout, **reason})
-        self.opened = False
+        self.uncordoned = False
 
     @rule(abort_moves=st.booleans())
     def uncordon(self, abort_moves: bool) -> None:
@@ -124,14 +124,14 @@ class DrainedMachine(RuleBasedStateMachine):
         except Problem:
             assert self.node().status.terminate is not None
         else:
-            self.opened = True
+            self.uncordoned = True
 
     @rule(seconds=st.sampled_from([1.0, 30.0, 90.0, 700.0]))
     def wait(self, seconds: float) -> None:
         CLOCK.time += seconds
 
     @rule(ref=st.sampled_from(JOBS), back=st.booleans())
-    def leave_or_come(self, ref: Ref, back: bool) -> None:
+    def move_job(self, ref: Ref, back: bool) -> None:
         """Move a job off the node or onto it. Placement must fail while the node is draining."""
         with bypass_writer(STORE) as tx:
             job = resources.get(tx, ref)
@@ -166,26 +166,26 @@ class DrainedMachine(RuleBasedStateMachine):
             resources.replace_status(tx, move, move.status.model_copy(update=fields))
 
     @rule(ref=st.sampled_from([NODE, DRAIN]), meanwhile=st.lists(st.sampled_from(EVENTS), max_size=2))
-    def run_pass(self, ref: Ref, meanwhile: list[str]) -> None:
+    def reconcile(self, ref: Ref, meanwhile: list[str]) -> None:
         """Reconcile `ref`, with the events in `meanwhile` interleaved between the decision and the commit."""
         decided = self.decide(ref)
         for event in meanwhile:
-            self.happens(event)
+            self.apply_event(event)
         if decided is not None:
             self.commit(decided)
 
-    def happens(self, event: str) -> None:
+    def apply_event(self, event: str) -> None:
         match event:
             case "uncordon":
                 self.uncordon(abort_moves=False)
             case "request":
                 self.request(600_000, force=False)
             case "come":
-                self.leave_or_come(JOBS[1], back=True)
+                self.move_job(JOBS[1], back=True)
             case _:
-                self.run_pass(DRAIN, [])
+                self.reconcile(DRAIN, [])
 
-    def decide(self, ref: Ref) -> Decided | None:
+    def decide(self, ref: Ref) -> PendingCommit | None:
         with bypass_writer(STORE) as tx:
             resource = resources.find(tx, ref)
             if resource is None:
@@ -195,9 +195,9 @@ class DrainedMachine(RuleBasedStateMachine):
         with bypass_writer(STORE) as tx:
             view = CONTROLLERS[ref].observe(resource, FleetReader(tx, fleet, 0.0))
         decision = CONTROLLERS[ref].decide(resource, view, Facts(CLOCK.time))
-        return Decided(resource, decision)
+        return PendingCommit(resource, decision)
 
-    def commit(self, decided: Decided) -> None:
+    def commit(self, decided: PendingCommit) -> None:
         terminating = self.node().status.terminate is not None
         try:
             with bypass_writer(STORE) as tx:
@@ -205,13 +205,13 @@ class DrainedMachine(RuleBasedStateMachine):
         except (Conflict, InsufficientCapacity):
             return
         if self.node().status.terminate is not None and not terminating:
-            self.check_end()
+            self.check_termination()
 
-    def check_end(self) -> None:
+    def check_termination(self) -> None:
         with bypass_writer(STORE) as tx:
             allocations = ledger.list_allocations(tx, node="m1")
         drain = self.drain()
-        assert not self.opened, "a machine was terminated after an uncordon"
+        assert not self.uncordoned, "a machine was terminated after an uncordon"
         assert drain is not None
         late = drain.status.ends_at is not None and CLOCK.time >= drain.status.ends_at
         assert not allocations or (drain.status.force and late), "a machine was terminated while a job was on it"
@@ -227,7 +227,7 @@ class DrainedMachine(RuleBasedStateMachine):
         """A drain must finish even if its migrations and the node controller make no progress."""
         for _ in range(8):
             CLOCK.time += 400.0
-            self.run_pass(DRAIN, [])
+            self.reconcile(DRAIN, [])
         drain = self.drain()
         assert drain is None or drain.status.is_finished, "the drain never finished"
 

@@ -22,7 +22,7 @@ from rmctl.store.capacity import capacity_audit, device_bookings, ledger, window
 from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 NODES = ("n1", "n2")
 IDS = tuple(f"a{n}" for n in range(6))
@@ -30,7 +30,7 @@ IDS = tuple(f"a{n}" for n in range(6))
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
-    clock = Clocked()
+    clock = FakeClock()
     clock.time = 120.0
     opened = Store.open(Path(tmp_path_factory.mktemp("ledger")), clock, WATCHES)
     opened.write(lambda tx: resources.create(tx, POOL, a_pool()))
@@ -89,7 +89,7 @@ def write(draw: Random, store: Store) -> None:
         return
 
 
-def beginning(now: float) -> Request:
+def request_at(now: float) -> Request:
     """Return a minimal request that starts at `now`, for querying a node's usage."""
     return Request(
         owner="default/o.primary.a", pool="local", bundle="o", role="primary", job="a", amounts=Amounts(1), start=now
@@ -113,7 +113,7 @@ def test_the_view_and_the_totals_match_the_ledger(store: Store, seed: int) -> No
             node_view = fleet.view.node(node)
             assert node_view is not None
             reserved = {name: peak for name, (_, peak) in windows.reserved_total(tx, node).items()}
-            assert node_view.over(beginning(tx.now)).used[:2] == (reserved.get("vcpu", 0), reserved.get("cores", 0))
+            assert node_view.over(request_at(tx.now)).used[:2] == (reserved.get("vcpu", 0), reserved.get("cores", 0))
         assert [finding for finding in capacity_audit.audit(tx) if finding.kind == "ledger"] == []
         claimed = ledger.list_allocations(tx)
         booked = {(node, device, name, units) for node, device, name, units in device_bookings.all_bookings(tx)}

@@ -17,7 +17,7 @@ from rmctl.store import effects
 from tests.simulation.cloud import CloudWorld, Odds, SimulatedCloud
 from tests.simulation.environment import Simulated
 from tests.simulation.scheduler import Scheduler
-from tests.support.cloud_stage import staged
+from tests.support.cloud_stage import cloud_stage
 
 REQUEST = MachineRequest(
     node="m1", pool="local", tier="cloud", region="eu-central-1", instance_type="m5.large", image="ami-1"
@@ -32,24 +32,24 @@ ODDS = Odds(lost=0.4, throttled=0.1, late_seconds=150.0, lag_seconds=100.0)
 def test_instances_eventually_match_the_effect_records(seed: int, tmp_path: Path) -> None:
     """The faults are insufficient capacity, cancelled effects and server restarts."""
     random = Random(seed)
-    with staged("simulated", tmp_path) as stage:
+    with cloud_stage("simulated", tmp_path) as stage:
         stage.clock.draws = random
         stage.world.odds = ODDS
         for number in range(LAUNCHES):
             stage.launch(number)
         keys = [f"run/{number}" for number in range(LAUNCHES)]
-        while not all(stage.found(key).final for key in keys):
+        while not all(stage.get_effect(key).final for key in keys):
             stage.world.full = {"zone-a"} if random.random() < 0.3 else set()
             if random.random() < 0.05:
                 stage.restart()
-            indeterminate = [key for key in keys if stage.found(key).state == "indeterminate"]
+            indeterminate = [key for key in keys if stage.get_effect(key).state == "indeterminate"]
             if indeterminate and random.random() < 0.5:
                 stage.store.write(partial(effects.withdraw, uid=stage.node.uid, key=random.choice(indeterminate)))
             stage.attempt()
             stage.clock.time += random.choice([1.0, 5.0, 20.0])
         stage.clock.time += 1000.0
-        applied = {stage.found(key).external_ref for key in keys if stage.found(key).state == "applied"}
-        assert {f"{machine.region}/{machine.id}" for machine in stage.world.standing} == applied
+        applied = {stage.get_effect(key).external_ref for key in keys if stage.get_effect(key).state == "applied"}
+        assert {f"{machine.region}/{machine.id}" for machine in stage.world.live_instances} == applied
         assert 0 < len(applied) < LAUNCHES
 
 
@@ -81,5 +81,5 @@ def test_concurrent_attempts_launch_one_instance(seed: int) -> None:
         again = replace(record, attempts=attempt)
         scheduler.spawn(f"call-{attempt}", lambda again=again: results.append(driver.apply(again)))  # type: ignore[misc]
     scheduler.run(lambda: len(results) == 8, limit=10_000)
-    (instance_id,) = world.made
+    (instance_id,) = world.instances
     assert results == [Applied(f"eu-central-1/{instance_id}")] * 8

@@ -41,7 +41,7 @@ def test_a_rollout_disrupts_at_most_one_replica_at_a_time(seed: int, count: int,
             role_jobs = {name for name, job in before.items() if job.spec.role == role}
             if any(is_serving(before[name]) for name in changed & role_jobs):
                 assert sum(is_ready(before[name]) for name in role_jobs - changed) >= count - 1
-        stage.seen()
+        stage.mark_observed()
         for name in source.sample(sorted(stage.jobs), source.randint(0, 2)):
             fate = source.choice(sorted(FATES))
             stage.job(name, *FATES[fate], terminal=CEILING if fate == "gives up" else None)

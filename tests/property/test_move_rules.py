@@ -16,7 +16,7 @@ import pytest
 
 from rmctl.controllers.move_rules import MoveState, commands_for, is_committed, next_phase
 
-ENDS = ("done", "aborted", "lost")
+FINAL_PHASES = ("done", "aborted", "lost")
 STRATEGIES = ("stopThenStart", "overlap", "handover")
 
 
@@ -84,7 +84,7 @@ def faults(world: World) -> Iterator[World]:
             yield left._replace(target="over")
 
 
-def passes(world: World, strategy: str, table: Callable = next_phase) -> Iterator[World]:
+def reconciles(world: World, strategy: str, table: Callable = next_phase) -> Iterator[World]:
     """Yield the states after a reconcile: before the deadline, after it, or after an abort request."""
     for late, abort in ((False, ""), (True, ""), (False, "asked")):
         observed = seen(world, strategy, late=late, abort=abort)
@@ -94,7 +94,7 @@ def passes(world: World, strategy: str, table: Callable = next_phase) -> Iterato
         yield after._replace(ordered=world.ordered | wanted)
     begun = world.ordered & {"prepare", "start"}
     both_over = world.heard_source == "over" and (world.heard_target == "over" or not begun)
-    if world.phase in ENDS and both_over and not world.recovered:
+    if world.phase in FINAL_PHASES and both_over and not world.recovered:
         yield world._replace(recovered=True)
 
 
@@ -107,7 +107,7 @@ def outputs(world: World) -> int:
     return (world.source == "serves") + (world.target == "serves") + world.recovered
 
 
-def broken(world: World, strategy: str) -> str:
+def violation(world: World, strategy: str) -> str:
     if strategy == "stopThenStart" and live(world, strategy) > 1:
         return "two instances run"
     if strategy == "handover" and outputs(world) > 1:
@@ -132,12 +132,12 @@ def search(strategy: str, table: Callable = next_phase) -> tuple[int, set[str]]:
     todo, problems, good = deque([first]), set(), set()
     while todo:
         world = todo.popleft()
-        if problem := broken(world, strategy):
+        if problem := violation(world, strategy):
             problems.add(problem)
             continue
         if serves(world, strategy):
             good.add(world)
-        benign = [(after, True) for after in (*agents(world), *reports(world), *passes(world, strategy, table))]
+        benign = [(after, True) for after in (*agents(world), *reports(world), *reconciles(world, strategy, table))]
         for after, helps in (*benign, *((after, False) for after in faults(world))):
             if after not in predecessors:
                 predecessors[after] = []
@@ -150,7 +150,7 @@ def search(strategy: str, table: Callable = next_phase) -> tuple[int, set[str]]:
             if earlier not in reachable:
                 reachable.add(earlier)
                 todo.append(earlier)
-    if any(world not in reachable and not broken(world, strategy) for world in predecessors):
+    if any(world not in reachable and not violation(world, strategy) for world in predecessors):
         problems.add("the job never serves again")
     return len(predecessors), problems
 

@@ -12,7 +12,7 @@ from rmctl.placement.explain.suggestions import would_fit
 from rmctl.placement.explain.trace import Summary, describe_plan, summary, trace
 from rmctl.placement.filters import FILTERS
 from rmctl.placement.reservations import reserved_shares
-from tests.support.placement_brute import judge
+from tests.support.placement_brute import reference_place
 from tests.support.placement_random import Source, World, sources
 
 thorough = settings(max_examples=1500, deadline=None)
@@ -38,7 +38,7 @@ def test_the_plan_matches_the_reference_implementation(source):
     world, request_ = source.world(), source.request()
     result = plan(request_, world.fleet(), world.policy)
     refused = result.refused if isinstance(result.answer, Unschedulable) else {}
-    assert (plain(result.answer), refused) == judge(world, request_)
+    assert (plain(result.answer), refused) == reference_place(world, request_)
 
 
 @pytest.mark.req("P19")

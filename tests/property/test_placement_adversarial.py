@@ -11,11 +11,11 @@ from rmctl.placement.index import bookings
 from rmctl.placement.result import MOST_REASONS
 from tests.property.test_placement import plain
 from tests.support.placement_adversarial import adversaries
-from tests.support.placement_brute import judge
+from tests.support.placement_brute import reference_place
 from tests.support.sampling import share
 
 
-def agree(request, fleet, world):
+def check_index_against_plan(request, fleet, world):
     indexed, full = place(request, fleet, world.policy, first=10), plan(request, fleet, world.policy)
     assert (indexed.answer, indexed.nodes) == (full.answer, full.nodes)
     assert list(indexed.refused.items())[:MOST_REASONS] == list(full.refused.items())[:MOST_REASONS]
@@ -23,9 +23,9 @@ def agree(request, fleet, world):
     return full
 
 
-def read_plainly(request, full, world):
+def check_against_reference(request, full, world):
     refused = full.refused if isinstance(full.answer, Unschedulable) else {}
-    assert (plain(full.answer), refused) == judge(world, request)
+    assert (plain(full.answer), refused) == reference_place(world, request)
 
 
 @pytest.mark.req("F152", "P51", "P65", "P111", "P131")
@@ -36,12 +36,14 @@ def test_index_plan_and_reference_agree_on_adversarial_fleets(source):
     """Compares the result, the top ten nodes and the rejection counts while nodes and claims change."""
     world = source.pool()
     fleet = world.fleet()
-    read_plainly(request := source.asks_for(), agree(request, fleet, world), world)
+    check_against_reference(
+        request := source.targeted_request(), check_index_against_plan(request, fleet, world), world
+    )
     for _ in range(6):
         for _ in range(source.any(0, 1, 4)):
             source.disturb(fleet)
-        agree(request := source.asks_for(), fleet, world)
-    read_plainly(request, agree(request, fleet, world), source.world_of(world.policy))
+        check_index_against_plan(request := source.targeted_request(), fleet, world)
+    check_against_reference(request, check_index_against_plan(request, fleet, world), source.world_of(world.policy))
 
 
 @settings(max_examples=share(300), deadline=None)
@@ -52,5 +54,5 @@ def test_the_booking_calendar_stays_exact_under_cache_eviction(source):
         world = source.pool()
         fleet = world.fleet()
         for _ in range(6):
-            agree(source.asks_for(), fleet, world)
+            check_index_against_plan(source.targeted_request(), fleet, world)
             source.disturb(fleet)

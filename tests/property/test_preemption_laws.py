@@ -27,7 +27,7 @@ LONGEST_SECONDS = 300
 """Every reservation with an end time has expired by then."""
 
 
-class Draws:
+class RandomOperations:
     """Random operations on a world."""
 
     def __init__(self, world: ReservationWorld, draw: Random) -> None:
@@ -63,7 +63,7 @@ class Draws:
             self.world.job(f"j{self.jobs}", name, self.draw.choice(devices))
 
     def stop(self) -> None:
-        leaving = self.world.leaving()
+        leaving = self.world.stopping_jobs()
         if leaving:
             self.world.stop(self.draw.choice(leaving))
 
@@ -71,7 +71,7 @@ class Draws:
         self.world.settle(self.draw.choice((1, 31, 90)))
 
 
-class Taken:
+class PreemptionWatcher:
     """Watches commits for reservations whose bookings were released by another reservation's reconcile."""
 
     def __init__(self, world: ReservationWorld) -> None:
@@ -108,7 +108,7 @@ def statuses(world: ReservationWorld) -> list[tuple[str, object]]:
 def test_only_preemptible_reservations_are_preempted_and_all_converge(tmp_path: Path, seed: int) -> None:
     draw = Random(seed)
     world = ReservationWorld(tmp_path, Scheduling(placer=draw.choice(("inline", "pool-lease"))), **NODES)
-    operations, victims = Draws(world, draw), Taken(world)
+    operations, victims = RandomOperations(world, draw), PreemptionWatcher(world)
     for _ in range(STEPS):
         operations.step()
         victims.check()
@@ -119,7 +119,7 @@ def test_only_preemptible_reservations_are_preempted_and_all_converge(tmp_path: 
             assert overbooked(world) == []
     world.settle(LONGEST_SECONDS)
     for _ in range(3):
-        world.stop(*world.leaving())
+        world.stop(*world.stopping_jobs())
         world.settle(31)
     settled = statuses(world)
     world.settle(1)

@@ -15,8 +15,8 @@ from rmctl.resources.names import Ref
 from rmctl.store import queue
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
-from tests.support.fake_environment import Clocked
-from tests.support.queue_keys import take_due
+from tests.support.fake_environment import FakeClock
+from tests.support.queue_keys import claim_ready
 
 HEAD_START_SECONDS = {"interruption": 120.0, "drain": 60.0, "pool": 0.0}
 DELAY_SECONDS = 8.0
@@ -75,7 +75,7 @@ class Refused(Exception):
 class Model:
     """Applies each step to the queue and to `entries`, whose order breaks ties."""
 
-    clock: Clocked
+    clock: FakeClock
     entries: dict[Ref, Entry] = field(default_factory=dict)
 
     def run(self, tx: Tx, transaction: list[Step]) -> None:
@@ -103,7 +103,7 @@ class Model:
     def reconcile(self, tx: Tx, step: Reconcile) -> None:
         ready = {ref: entry for ref, entry in self.entries.items() if entry.ready_at <= tx.now}
         rank = {ref: entry.ready_at - HEAD_START_SECONDS[ref.kind] for ref, entry in ready.items()}
-        claims = take_due(tx, limit=1)
+        claims = claim_ready(tx, limit=1)
         assert [claim.ref for claim in claims] == sorted(rank, key=rank.__getitem__)[:1]
         for claim in claims:
             errors = self.entries[claim.ref].errors
@@ -132,8 +132,8 @@ def enqueue_and_fail(tx: Tx, ref: Ref) -> None:
 
 
 @pytest.fixture(scope="module")
-def clock() -> Clocked:
-    return Clocked()
+def clock() -> FakeClock:
+    return FakeClock()
 
 
 @pytest.fixture(scope="module")

@@ -22,38 +22,38 @@ class Events:
 
     def __init__(self, seed: int) -> None:
         self.draw = Random(seed)
-        self.on = SpareStage({"targetCount": self.draw.randrange(5)}, tier={"maxNodes": self.draw.choice((3, 20))})
-        self.on.images = frozenset({"a", "b"})
+        self.stage = SpareStage({"targetCount": self.draw.randrange(5)}, tier={"maxNodes": self.draw.choice((3, 20))})
+        self.stage.images = frozenset({"a", "b"})
 
     def step(self) -> None:
-        nodes = sorted(self.on.nodes)
+        nodes = sorted(self.stage.nodes)
         event = self.draw.choice((self.target, self.boot, self.boot, self.take, self.leave, self.cordon, self.end))
         if event == self.target or nodes:
             event(self.draw.choice(nodes) if nodes else "")
-        self.on.now += self.draw.choice((0.1, 5, 70))
+        self.stage.now += self.draw.choice((0.1, 5, 70))
 
     def target(self, _name: str) -> None:
-        self.on.spec = {"targetCount": self.draw.randrange(6)}
+        self.stage.spec = {"targetCount": self.draw.randrange(6)}
 
     def boot(self, name: str) -> None:
-        if self.on.nodes[name].status.phase == "prospective":
-            self.on.boot(name, *self.draw.sample(["a", "b", "c"], self.draw.randrange(4)))
+        if self.stage.nodes[name].status.phase == "prospective":
+            self.stage.boot(name, *self.draw.sample(["a", "b", "c"], self.draw.randrange(4)))
 
     def take(self, name: str) -> None:
-        if not self.on.closed.get(name):
-            self.on.take(name)
+        if not self.stage.closed.get(name):
+            self.stage.take(name)
 
     def leave(self, name: str) -> None:
-        self.on.claimed.discard(name)
+        self.stage.claimed.discard(name)
 
     def cordon(self, name: str) -> None:
-        blocks = self.on.closed.setdefault(name, set())
+        blocks = self.stage.closed.setdefault(name, set())
         blocks ^= {"cordoned"}
 
     def end(self, name: str) -> None:
         """Remove a machine, as after a rejected launch, a reclaim or a completed drain."""
-        if name not in self.on.claimed:
-            self.on.remove(name)
+        if name not in self.stage.claimed:
+            self.stage.remove(name)
 
 
 def usable(stage: SpareStage) -> list[str]:
@@ -75,7 +75,7 @@ def check(stage: SpareStage, before: set[str], decision: Decision) -> None:
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_pool_never_exceeds_its_target_or_terminates_a_used_spare(seed: int) -> None:
     events = Events(seed)
-    stage = events.on
+    stage = events.stage
     for _ in range(STEPS):
         events.step()
         before = {name for name, node in stage.nodes.items() if node.is_spare}
@@ -87,7 +87,7 @@ def test_a_pool_never_exceeds_its_target_or_terminates_a_used_spare(seed: int) -
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_pool_converges_to_its_target_unless_the_tier_is_full(seed: int) -> None:
     events = Events(seed)
-    stage = events.on
+    stage = events.stage
     for _ in range(STEPS):
         events.step()
         stage.run()
@@ -97,4 +97,6 @@ def test_a_pool_converges_to_its_target_unless_the_tier_is_full(seed: int) -> No
         stage.now += max(stage.run().requeue_after or 0, 1)
     full = len(stage.machines) >= stage.tier["maxNodes"]
     assert len(usable(stage)) == stage.spec["targetCount"] or full
-    assert stage.said()[1] == ("AtTarget" if len(usable(stage)) == stage.spec["targetCount"] else "Underflow")
+    assert stage.condition_tuple()[1] == (
+        "AtTarget" if len(usable(stage)) == stage.spec["targetCount"] else "Underflow"
+    )

@@ -28,12 +28,12 @@ from rmctl.store.queue import LEASE_SECONDS, Lease, QueueClaim
 from rmctl.store.store import Store
 from tests.support import postgres
 from tests.support.builders import a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.queue_keys import backoff
 from tests.support.sampling import share
 
 T = TypeVar("T")
-CLOCK = Clocked()
+CLOCK = FakeClock()
 STORES: list[Store] = []
 """Holds the current test's store."""
 KEYS = st.sampled_from([Ref("pool", name) for name in "ab"])
@@ -63,7 +63,7 @@ def contents() -> list[list[tuple[Any, ...]]]:
 
 
 @dataclass
-class Known:
+class ModelResource:
     """The model's state for an existing resource."""
 
     document: Any
@@ -93,7 +93,7 @@ class QueueAndResources(RuleBasedStateMachine):
         used = [table for table in reversed(tables.metadata.sorted_tables) if table is not tables.commits]
         write(lambda tx: [tx.write(delete(table)) for table in used])
         CLOCK.time = 1_000.0
-        self.known: dict[Ref, Known] = {}
+        self.known: dict[Ref, ModelResource] = {}
         self.woken: dict[Ref, float] = {}
         self.owner: dict[Ref, QueueClaim] = {}
         self.failed: dict[Ref, float] = {}
@@ -113,7 +113,7 @@ class QueueAndResources(RuleBasedStateMachine):
         if existing is None:
             write(lambda tx: resources.create(tx, ref, document, finalizers=(FINALIZER,)))
             assert known is None
-            self.known[ref] = Known(document)
+            self.known[ref] = ModelResource(document)
             self.wake(ref)
             return
         assert known is not None
@@ -175,7 +175,7 @@ class QueueAndResources(RuleBasedStateMachine):
                 held = Held(claim, resources.find(tx, claim.ref))
                 if during:
                     queue.enqueue(tx, claim.ref)
-                tx.attempt(partial(self._end, one=held, how=how))
+                tx.attempt(partial(self._finish, one=held, how=how))
                 return held
             return None
 
@@ -203,7 +203,7 @@ class QueueAndResources(RuleBasedStateMachine):
         valid = self.owner.get(ref) is one.claim and self.live(ref)
         before = contents()
         try:
-            write(partial(self._end, one=one, how=how))
+            write(partial(self._finish, one=one, how=how))
         except ClaimLost:
             assert not valid, "a live claim was rejected"
             assert contents() == before, "a write with a lost claim was committed"
@@ -218,7 +218,7 @@ class QueueAndResources(RuleBasedStateMachine):
         self.ended[ref] = CLOCK.time
         self._update_model(ref, one, how)
 
-    def _end(self, tx: Tx, one: Held, how: str) -> None:
+    def _finish(self, tx: Tx, one: Held, how: str) -> None:
         claim, resource = one.claim, one.resource
         if resource is not None and how in ("settle", "requeue"):
             queue.check_claim(tx, claim)
@@ -252,14 +252,16 @@ class QueueAndResources(RuleBasedStateMachine):
             self.failed[ref] = CLOCK.time
 
     @invariant()
-    def what_is_stored_is_what_was_acknowledged(self) -> None:
+    def store_matches_acknowledged_writes(self) -> None:
         with read() as tx:
-            stored = {r.ref: Known(r.document, r.generation, r.deleting) for r in resources.list_all(tx, "pool")}
+            stored = {
+                r.ref: ModelResource(r.document, r.generation, r.deleting) for r in resources.list_all(tx, "pool")
+            }
             ahead = [r.ref for r in resources.list_all(tx, "pool") if r.status.observed_generation > r.generation]
         assert (stored, ahead) == (self.known, [])
 
     @invariant()
-    def no_wake_is_lost_or_put_off(self) -> None:
+    def no_enqueue_is_lost_or_delayed(self) -> None:
         rows = queue_rows()
         for ref in self.owner:
             assert ref in rows, f"{ref} is claimed but not in the queue"
@@ -274,7 +276,7 @@ class QueueAndResources(RuleBasedStateMachine):
                 )
 
     @invariant()
-    def a_view_of_the_changes_is_the_table(self) -> None:
+    def replayed_changes_match_the_table(self) -> None:
         with read() as tx:
             view: dict[Ref, Any] = {}
             for change in changes.since(tx, 0, kind="pool", limit=10_000):

@@ -35,7 +35,7 @@ from tests.simulation.environment import Simulated
 from tests.simulation.images import MISSING_IMAGE
 from tests.simulation.machine import CONFIG_FILE, REFUSED_TEXT, Machine, Process
 from tests.simulation.network import Ack, Beat, Link, Result, Session
-from tests.simulation.scheduler import Turn
+from tests.simulation.scheduler import FairLock
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -84,10 +84,10 @@ class SimAgent:
         self._started += 1
         self.environment = Simulated(self.world.scheduler, self.name + "'" * (self._started > 1))
         self._results: list[Result] = []
-        self._open = 0
+        self._in_flight = 0
         self._wakeup = self.world.scheduler.signal()
         self._up = True
-        self._locks: dict[str, Turn] = {}
+        self._locks: dict[str, FairLock] = {}
         for process in list(self.machine.processes.values()):
             if process.alive and not process.running:
                 del self.machine.processes[process.facts.id]
@@ -95,7 +95,7 @@ class SimAgent:
                 if process.facts.state == "starting":
                     self.world.watcher.ended(process)
         for process in self.machine.processes.values():
-            if process.alive or not process.told:
+            if process.alive or not process.exit_acknowledged:
                 self._report(process.facts)
             if process.running:
                 process.output.connect()
@@ -115,7 +115,7 @@ class SimAgent:
         self._up = False
         self.world.scheduler.kill(self.environment)
         if self.session is not None:
-            self.session.leave_up()
+            self.session.close_agent_end()
         self._disconnect()
 
     def reboot(self, *, wiped: bool, clean: bool = False) -> None:
@@ -161,20 +161,20 @@ class SimAgent:
         pause = 0.5
         while True:
             settling = scheduler.monotonic + SETTLING_SECONDS
-            while self._open and scheduler.monotonic < settling:
+            while self._in_flight and scheduler.monotonic < settling:
                 scheduler.sleep(0.2)
             if self.link.open and (server := self.world.pick_server()) is not None:
                 self.session = Session(self.link, self, server)
                 server.accept(self.session)
                 if self._serve_stream(self.session):
                     pause = 0.5
-                self.session.leave_up()
+                self.session.close_agent_end()
                 self._disconnect()
             scheduler.sleep(self.environment.random().uniform(0.05, pause))
             pause = min(pause * 2, 5.0)
 
     def _hello(self) -> Hello:
-        instances = [p.facts for p in self.machine.processes.values() if p.alive or not p.told]
+        instances = [p.facts for p in self.machine.processes.values() if p.alive or not p.exit_acknowledged]
         inventory = self.inventory
         if self.lies and self.joined:
             instances = [*instances, *self.world.lie(self)]
@@ -197,24 +197,24 @@ class SimAgent:
         beats = Heartbeats(scheduler.monotonic)
         session.send_up(hello)
         while not down.messages and not down.closed:
-            down.bell.clear()
-            if not down.bell.wait(WELCOME_SECONDS):
+            down.wakeup.clear()
+            if not down.wakeup.wait(WELCOME_SECONDS):
                 return False
         welcome = down.messages.popleft() if down.messages else None
         if not isinstance(welcome, Welcomed):
             return False
         self._renew(beats, 0, welcome)
         self._resume(hello, welcome)
-        self._wakeup = down.bell
+        self._wakeup = down.wakeup
         seq, next_heartbeat, last_sent, notice = 0, scheduler.monotonic, hello.report_seq, None
         while True:
-            down.bell.clear()
+            down.wakeup.clear()
             while down.messages:
                 message = down.messages.popleft()
                 if isinstance(message, Beat):
                     self._renew(beats, message.seq, welcome)
                 else:
-                    self._take(session, message)
+                    self._dispatch(session, message)
             if down.closed or scheduler.monotonic >= beats.last_ack_at + MISSED_HEARTBEATS * HEARTBEAT_SECONDS:
                 return True
             if scheduler.monotonic >= next_heartbeat:
@@ -225,8 +225,8 @@ class SimAgent:
                 notice = self._notice
                 session.send_up(notice)
             last_sent = self._send_reports(session, last_sent)
-            if not down.bell.is_set():
-                down.bell.wait(max(next_heartbeat - scheduler.monotonic, 0.01))
+            if not down.wakeup.is_set():
+                down.wakeup.wait(max(next_heartbeat - scheduler.monotonic, 0.01))
 
     def _resume(self, hello: Hello, welcome: Welcomed) -> None:
         self.joined = True
@@ -236,13 +236,13 @@ class SimAgent:
             self._stop(instance, SUPERSEDED_GRACE_SECONDS)
         self.connected_at = self.world.scheduler.monotonic
 
-    def _take(self, session: Session, message: object) -> None:
+    def _dispatch(self, session: Session, message: object) -> None:
         match message:
             case Ack(seq=number):
                 self._acknowledged(number)
             case StartJob() | StartPrepared() | StopJob() | WriteFiles() as command:
                 self.world.watcher.sent(command)
-                self._open += 1
+                self._in_flight += 1
                 self.environment.spawn(f"obey-{command.effect[-9:]}", lambda: self._execute(session, command))
             case PullImage() as pull:
                 self.world.watcher.sent(pull)
@@ -272,28 +272,28 @@ class SimAgent:
             facts = self._reports.pop(number)
             process = self.machine.processes.get(facts.id)
             if process is not None and not facts.alive:
-                process.told = True
+                process.exit_acknowledged = True
 
     # Commands
 
     def _execute(self, session: Session, command: Command) -> None:
         """Journal a command and execute it once; duplicates get the same response. The agent may die at any step."""
         fault = self.world.command_fault()
-        with self._locks.setdefault(command.instance, Turn(self.world.scheduler)):
+        with self._locks.setdefault(command.instance, FairLock(self.world.scheduler)):
             if fault == "slow disk":
                 self._delay()
             if fault == "torn before":
-                session.tear()
-                self._open -= 1
+                session.reset()
+                self._in_flight -= 1
                 return
             result = self._execute_once(session, command, slow=fault == "slow start")
         if fault == "torn after":
-            session.tear()
+            session.reset()
         if isinstance(result, Rejected):
             self.world.watcher.moves.ended.add(command.instance)
         if self.session is session:
             self._results.append(Result(command.effect, result))
-        self._open -= 1
+        self._in_flight -= 1
         self._wakeup.set()
 
     def _hand_over(self, session: Session, step: Handover) -> None:
@@ -305,11 +305,11 @@ class SimAgent:
                 self.world.run_fault("restart", self._restart)
             self.world.scheduler.sleep(late)
         if fault == "torn before":
-            session.tear()
+            session.reset()
             return
         result = self._output_step(step)
         if fault == "torn after":
-            session.tear()
+            session.reset()
         if self.session is session:
             self._results.append(Result(step.effect, result))
         self._wakeup.set()
@@ -389,7 +389,7 @@ class SimAgent:
     def _stop(self, instance: str, seconds: float) -> None:
         process = self.machine.processes.get(instance)
         if process is not None:
-            self.machine.wind_down(process, seconds, "stopped")
+            self.machine.stop_gracefully(process, seconds, "stopped")
 
     def _start(self, command: StartJob, *, slow: bool) -> ApplyResult:
         existing = self.machine.processes.get(command.instance)
@@ -402,11 +402,11 @@ class SimAgent:
         alive = [process for process in self.machine.processes.values() if process.alive]
         used = sum(process.command.capacity_milli for process in alive)
         if used + command.capacity_milli > self.inventory.capacity_milli:
-            self.world.refused_for_room(self, command)
+            self.world.rejected_for_capacity(self, command)
             return Rejected("no room", NO_CAPACITY)
         taken = {port for process in alive for port in process.facts.ports}
         if taken & set(command.spec.requirements.required_host_ports):
-            self.world.refused_for_room(self, command)
+            self.world.rejected_for_capacity(self, command)
             return Rejected("a port is taken", PORT_TAKEN)
         if self.world.refuses():
             return Rejected("not today", PORT_TAKEN)
@@ -431,7 +431,7 @@ class SimAgent:
         if slow:
             self._delay()
         if self._is_cut_off(process):
-            process.asked = True
+            process.stop_requested = True
             self.machine.end(process, "fenced")
             return Deferred("cut off from the server", RETRY_SECONDS)
         return self._fork(process)

@@ -47,7 +47,7 @@ class Odds:
 
 
 @dataclass
-class Made:
+class SimInstance:
     """A cloud instance. All timestamps except `launched_at` use the monotonic clock."""
 
     id: str
@@ -66,7 +66,7 @@ class Made:
     """When an accepted launch fails asynchronously with insufficient capacity."""
 
 
-Order = tuple[str, MachineRequest, Mapping[str, str]]
+LaunchCall = tuple[str, MachineRequest, Mapping[str, str]]
 """A launch's client token, request and tags."""
 
 
@@ -78,13 +78,13 @@ class CloudWorld:
         environment: Environment,
         odds: Odds = Odds(),
         *,
-        create: Callable[[Order], str] | None = None,
+        create: Callable[[LaunchCall], str] | None = None,
         destroy: Callable[[str], None] = lambda _machine: None,
         on_launch_call: Callable[[MachineRequest], None] = lambda _request: None,
     ) -> None:
         """`create` and `destroy` are hooks for mirroring instances elsewhere. `create` returns the instance ID."""
         self.odds = odds
-        self.made: dict[str, Made] = {}
+        self.instances: dict[str, SimInstance] = {}
         self.calls: Counter[str] = Counter()
         self.faults: defaultdict[str, deque[Fault]] = defaultdict(deque)
         """Faults to inject into the next calls, by action."""
@@ -105,33 +105,33 @@ class CloudWorld:
         self.environment = environment
         self._on_launch_call = on_launch_call
         self._tokens: dict[tuple[str, str, str], tuple[object, str]] = {}
-        self._late: list[tuple[float, Order | str]] = []
+        self._late: list[tuple[float, LaunchCall | str]] = []
         numbers = itertools.count(1)
         self._create = create or (lambda _order: f"i-{next(numbers):017x}")
         self._destroy = destroy
         self._lock = RLock()
 
     @property
-    def standing(self) -> list[Made]:
+    def live_instances(self) -> list[SimInstance]:
         self._catch_up()
-        return [instance for instance in self.made.values() if not instance.ended]
+        return [instance for instance in self.instances.values() if not instance.ended]
 
-    def booted(self) -> list[Made]:
+    def booted(self) -> list[SimInstance]:
         """Return the instances that have run their user data."""
         return [
             instance
-            for instance in self.standing
+            for instance in self.live_instances
             if instance.boots and instance.runs_from <= self.environment.monotonic()
         ]
 
-    def launch(self, order: Order) -> Made:
+    def launch(self, order: LaunchCall) -> SimInstance:
         self._on_launch_call(order[1])
         return self._call("launch", order)
 
     def terminate(self, machine: str) -> None:
         self._call("terminate", machine)
 
-    def listed(self, region: str) -> list[Made]:
+    def listed(self, region: str) -> list[SimInstance]:
         with self._lock:
             self._catch_up()
             fault = self._next_fault("list", region)
@@ -139,7 +139,9 @@ class CloudWorld:
                 raise CallFailed(fault.meaning, f"simulated: {fault.meaning}")
             now = self.environment.monotonic()
             return [
-                instance for instance in self.made.values() if instance.region == region and instance.listed_from <= now
+                instance
+                for instance in self.instances.values()
+                if instance.region == region and instance.listed_from <= now
             ]
 
     def describe(self, region: str) -> None:
@@ -152,10 +154,10 @@ class CloudWorld:
 
     def end(self, machine: str, reason: RejectionCode | None = None) -> None:
         """Terminate an instance from the provider's side, as in a crash or a reclaim."""
-        self.made[machine].ended = True
-        self.made[machine].reason = reason
+        self.instances[machine].ended = True
+        self.instances[machine].reason = reason
 
-    def _call(self, action: Action, target: Order | str) -> Made:
+    def _call(self, action: Action, target: LaunchCall | str) -> SimInstance:
         self._wait()
         with self._lock:
             self._catch_up()
@@ -170,15 +172,15 @@ class CloudWorld:
             raise CallFailed(fault.meaning, f"simulated: {fault.meaning}")
         return instance
 
-    def _region_of(self, target: Order | str) -> str:
+    def _region_of(self, target: LaunchCall | str) -> str:
         if isinstance(target, str):
-            return self.made[target].region if target in self.made else ""
+            return self.instances[target].region if target in self.instances else ""
         return target[1].region
 
-    def _execute(self, target: Order | str) -> Made:
-        return self._end(target) if isinstance(target, str) else self._make(*target)
+    def _execute(self, target: LaunchCall | str) -> SimInstance:
+        return self._terminate_instance(target) if isinstance(target, str) else self._launch_instance(*target)
 
-    def _make(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> Made:
+    def _launch_instance(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> SimInstance:
         token_key = (request.region, request.subnet or request.zone or "", token)
         parameters = (request, dict(tags))
         if token_key in self._tokens:
@@ -186,9 +188,9 @@ class CloudWorld:
             if first != parameters:
                 self.mismatches += 1
                 raise CallFailed("MISMATCH", "simulated: the token was used for another request")
-            if self.made[machine].ended:
+            if self.instances[machine].ended:
                 raise CallFailed("TERMINATED", "simulated: the machine of this token has ended")
-            return self.made[machine]
+            return self.instances[machine]
         zone = self._zone_for(request)
         if zone in self.full:
             raise CallFailed("NO_CAPACITY", "simulated: no capacity")
@@ -197,7 +199,7 @@ class CloudWorld:
         now, fails = self.environment.monotonic(), zone in self.failing
         machine = self._create((token, request, tags))
         self._tokens[token_key] = (parameters, machine)
-        self.made[machine] = Made(
+        self.instances[machine] = SimInstance(
             machine,
             request.region,
             request,
@@ -209,7 +211,7 @@ class CloudWorld:
             zone=zone,
             fails_at=now + LATE_FAILURE_SECONDS if fails else math.inf,
         )
-        return self.made[machine]
+        return self.instances[machine]
 
     def _zone_for(self, request: MachineRequest) -> str:
         """Return the subnet's zone, or else the requested zone, or else any zone with capacity."""
@@ -217,8 +219,8 @@ class CloudWorld:
         chosen = next((zone for zone in zones if zone not in self.full), zones[0])
         return SUBNET_ZONES.get(request.subnet or "") or request.zone or chosen
 
-    def _end(self, machine: str) -> Made:
-        instance = self.made.get(machine)
+    def _terminate_instance(self, machine: str) -> SimInstance:
+        instance = self.instances.get(machine)
         if instance is None or instance.listed_from > self.environment.monotonic():
             raise CallFailed("NOT_FOUND", f"simulated: no machine {machine}")
         if instance.protected:
@@ -232,7 +234,7 @@ class CloudWorld:
     def _catch_up(self) -> None:
         """Apply the delayed calls and asynchronous failures that are due."""
         with self._lock:
-            for instance in self.made.values():
+            for instance in self.instances.values():
                 if not instance.ended and instance.fails_at <= self.environment.monotonic():
                     self.end(instance.id, "NO_CAPACITY")
             due = [call for call in self._late if call[0] <= self.environment.monotonic()]
@@ -291,7 +293,7 @@ class SimulatedCloud(Cloud):
             self._machine(instance) for instance in self._world.listed(region) if has_tags(instance.tags, tags)
         )
 
-    def _machine(self, instance: Made) -> CloudInstance:
+    def _machine(self, instance: SimInstance) -> CloudInstance:
         running = instance.runs_from <= self._world.environment.monotonic()
         return CloudInstance(
             provider_id=f"{instance.region}/{instance.id}",

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job
 from tests.simulation import cloud_features
-from tests.simulation.cloud import Made
+from tests.simulation.cloud import SimInstance
 from tests.simulation.hardware import BARE_IMAGE_SUFFIX, LARGE, REGIONS, zones_of
 from tests.simulation.mix import Mix
 from tests.support.builders import a_pool
@@ -55,9 +55,9 @@ class CloudMix(Mix):
         zones = zones_of(self.pick_tier()["region"])
         return self.pick(zones[0], zones[0], zones[1])
 
-    def pick_instance(self, launch_mode: str | None = None) -> Made | None:
+    def pick_instance(self, launch_mode: str | None = None) -> SimInstance | None:
         candidates = [
-            instance for instance in self.cloud.standing if launch_mode in (None, instance.request.launch_mode)
+            instance for instance in self.cloud.live_instances if launch_mode in (None, instance.request.launch_mode)
         ]
         return self.pick(*candidates) if candidates else None
 

@@ -137,7 +137,7 @@ class Disk:
         self._checked_out.append(connection)
 
     @functools.cached_property
-    def beside(self) -> PinnedConnection:
+    def check_connection(self) -> PinnedConnection:
         """A connection for checks outside of the server."""
         return PinnedConnection(self.engine.connect())
 

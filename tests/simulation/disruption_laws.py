@@ -200,7 +200,7 @@ class DisruptionLaws:
 
     def _is_reported_ready(self, tx: Tx, uid: str, instance: str) -> bool:
         row = next((row for row in nodes.list_instances(tx, uid=uid) if row.id == instance), None)
-        return row is not None and row.state == "ready" and row.ready and self._world.watcher.is_heard(row.node)
+        return row is not None and row.state == "ready" and row.ready and self._world.watcher.is_responsive(row.node)
 
     # Run-to-completion jobs
 

@@ -125,11 +125,11 @@ class DrainLaws:
         if self._blocked_by[allocation.node] and not allocation.service:
             self._world.fail(f"{allocation.id} is placed on {allocation.node}, which is drained")
 
-    def closed(self, node: str) -> bool:
+    def is_blocked(self, node: str) -> bool:
         """Whether the node has a drain or an interruption."""
         return bool(self._blocked_by[node])
 
-    def ended_jobs(self, node: str) -> bool:
+    def forced_drain_timed_out(self, node: str) -> bool:
         """Whether a forced drain of the node has timed out."""
         drain = self._drains.get(node)
         ends_at = None if drain is None or not drain.status.force else drain.status.ends_at

@@ -55,7 +55,7 @@ class Faults:
         """Simulate `kill -9` of the server at an arbitrary point."""
         server = self._world.pick_server()
         if server is not None and not self._world.healing:
-            self._world.down(server)
+            self._world.kill_server(server)
             self._hold([0.0, 1.0, 20.0, 60.0])
             self._world.boot()
 
@@ -66,7 +66,7 @@ class Faults:
         self._world.withdraw(server)
         task = server.environment.spawn("stop", server.stop)
         task.join(60.0)
-        self._world.down(server)
+        self._world.kill_server(server)
         self._hold([0.0, 3.0])
         self._world.boot()
 

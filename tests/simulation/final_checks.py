@@ -19,7 +19,7 @@ from rmctl.store import effects, events, nodes, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from tests.simulation.disruption_laws import LASTING_DEFERRALS
-from tests.simulation.machine import is_bound_to_exit, lacks_image_or_secret
+from tests.simulation.machine import always_exits, lacks_image_or_secret
 from tests.support.cached_rows import stale_rows
 from tests.support.decisions import blocks_of, machines_of
 from tests.support.ledger_totals import sum_claims
@@ -28,21 +28,21 @@ if TYPE_CHECKING:
     from tests.simulation.server import SimServer
     from tests.simulation.world import World
 
-WAKE_SECONDS = 7.0
+ENQUEUE_TIMEOUT_SECONDS = 7.0
 """A job that can be placed must be enqueued within this time."""
 DETECTION_SECONDS = 4.0
 """A silent node must be detected within this time."""
 BY_KIND = {controller.kind: controller for controller in CONTROLLERS}
-QUIET = frozenset({"Running", "Completed", "Dormant", "NoFit", "Dropped", "Broken", "Scheduled"})
+STABLE_REASONS = frozenset({"Running", "Completed", "Dormant", "NoFit", "Dropped", "Broken", "Scheduled"})
 """Ready reasons that a job may keep indefinitely."""
-CHANGING = frozenset({"Starting", "Recovering", "CrashLooping", "NoFit"})
+RESTARTING_REASONS = frozenset({"Starting", "Recovering", "CrashLooping", "NoFit"})
 """Additional reasons allowed for a job that keeps exiting."""
-LACKING = frozenset({"NoImage", "NoSecret", "DataLost"})
+MISSING_INPUT_REASONS = frozenset({"NoImage", "NoSecret", "DataLost"})
 """A paused or halted rollout can leave a job on a version that cannot start. Volumes are lost with their instance."""
-QUIET_BUNDLES = frozenset(
+STABLE_BUNDLE_REASONS = frozenset(
     {"AllRunning", "Completed", "Dormant", "NoFit", "Broken", "JobDropped", "RollingOut", "Scheduled"}
 )
-Some = Resource[Any, Any]
+AnyResource = Resource[Any, Any]
 
 
 class FinalChecks:
@@ -66,7 +66,7 @@ class FinalChecks:
         with self._world.committed() as tx:
             return next(self._problems(tx, server), None)
 
-    def check_in_calm(self) -> None:
+    def check_between_faults(self) -> None:
         """Between faults, every node has a reconcile queued, and the fleet view matches the store."""
         server = self._current_server()
         if server is None or server.manager is None:
@@ -101,14 +101,14 @@ class FinalChecks:
                     continue  # no event signals that cloud capacity is back, so the job polls
                 if _reason(stored) == "NoFit" and _would_change(tx, stored, decision):
                     since = seen[job.uid, row.available_at] = self._asleep_since.get((job.uid, row.available_at), now)
-                    if now - since > WAKE_SECONDS:
+                    if now - since > ENQUEUE_TIMEOUT_SECONDS:
                         left = row.available_at - tx.now
                         self._world.fail(f"{job.ref} fits, but its next reconcile is {left:.0f} s away")
         self._asleep_since = seen
 
     def _problems(self, tx: Tx, server: SimServer) -> Iterator[str]:
         alive = {p.facts.id: p.facts.uid for node in self._world.nodes for p in node.machine.alive()}
-        stored: list[Some] = [r for kind in BY_KIND for r in resources.list_all(tx, kind)]
+        stored: list[AnyResource] = [r for kind in BY_KIND for r in resources.list_all(tx, kind)]
         yield from self._specs({r.name: r for r in stored if r.ref.kind == "bundle"})
         for effect in effects.list_all(tx):
             job = self._world.watcher.jobs.get(effect.uid)
@@ -142,7 +142,7 @@ class FinalChecks:
         if self._world.profile.varied:
             yield from _replayed(tx, server)
 
-    def _specs(self, stored: dict[str, Some]) -> Iterator[str]:
+    def _specs(self, stored: dict[str, AnyResource]) -> Iterator[str]:
         for name, wanted in self._world.client.acknowledged.items():
             bundle = stored.get(name)
             actual = None if bundle is None or bundle.deleting else canonical(bundle.document)
@@ -154,7 +154,7 @@ class FinalChecks:
         with self._world.committed() as tx:
             return list(self._specs({r.name: r for r in resources.list_all(tx, "bundle")}))
 
-    def _explained(self, resource: Some) -> Iterator[str]:
+    def _explained(self, resource: AnyResource) -> Iterator[str]:
         if resource.status.observed_generation != resource.generation:
             yield f"{resource.ref}: generation {resource.generation}, observed {resource.status.observed_generation}"
         if resource.deleting:
@@ -163,7 +163,9 @@ class FinalChecks:
         if ready is None or (ready.status != "True" and not (ready.reason and ready.message)):
             yield f"{resource.ref} is not ready and gives no reason: {ready}"
         elif (
-            resource.ref.kind == "bundle" and ready.reason not in QUIET_BUNDLES | CHANGING | LASTING_DEFERRALS | LACKING
+            resource.ref.kind == "bundle"
+            and ready.reason
+            not in STABLE_BUNDLE_REASONS | RESTARTING_REASONS | LASTING_DEFERRALS | MISSING_INPUT_REASONS
         ):
             yield f"{resource.ref} is {ready.reason}: {ready.message}"
 
@@ -190,7 +192,7 @@ class FinalChecks:
         if waiting[0] != waiting[1]:
             yield f"the fleet view has {waiting[0]} waiting, the store {waiting[1]}"
 
-    def _open_decisions(self, tx: Tx, server: SimServer, resource: Some) -> Iterator[str]:
+    def _open_decisions(self, tx: Tx, server: SimServer, resource: AnyResource) -> Iterator[str]:
         """Another reconcile must be a no-op, and a requested requeue must be in the queue."""
         decision = self._decision(tx, server, resource)
         if _would_change(tx, resource, decision):
@@ -198,7 +200,7 @@ class FinalChecks:
         elif decision.requeue_after is not None and queue_row(tx, resource) is None:
             yield f"{resource.ref} needs a requeue in {decision.requeue_after:.0f} s but is not queued"
 
-    def _decision(self, tx: Tx, server: SimServer, resource: Some) -> Decision:
+    def _decision(self, tx: Tx, server: SimServer, resource: AnyResource) -> Decision:
         assert server.manager is not None
         controller = BY_KIND[resource.ref.kind]
         view = controller.observe(resource, FleetReader(tx, server.manager.fleet, server.manager.started_at))
@@ -220,7 +222,7 @@ def _undetected_silence(tx: Tx, server: SimServer) -> Iterator[str]:
             yield f"{node.ref} has been silent for {quiet:.1f} s, but its status is still running"
 
 
-def _would_change(tx: Tx, resource: Some, decision: Decision) -> bool:
+def _would_change(tx: Tx, resource: AnyResource, decision: Decision) -> bool:
     new = [e for e in decision.effects if effects.find(tx, resource.uid, e.key) is None]
     changes = new or decision.claims or decision.children or blocks_of(decision)
     if isinstance(decision.status, Unchanged):
@@ -229,35 +231,35 @@ def _would_change(tx: Tx, resource: Some, decision: Decision) -> bool:
     return bool(changes) or (ready is not None and ready.reason != _reason(resource))
 
 
-def queue_row(tx: Tx, resource: Some) -> object | None:
+def queue_row(tx: Tx, resource: AnyResource) -> object | None:
     rows = queue.list_all(tx)
     return next((r for r in rows if (r.kind, r.project, r.name) == _key(resource)), None)
 
 
-def _key(resource: Some) -> tuple[str, str, str]:
+def _key(resource: AnyResource) -> tuple[str, str, str]:
     return resource.ref.kind, resource.ref.project, resource.ref.name
 
 
-def _reason(resource: Some) -> str:
+def _reason(resource: AnyResource) -> str:
     ready = conditions.find(resource.status.conditions, "Ready")
     return "" if ready is None else ready.reason
 
 
-def _job(job: Some, running: list[str], nodes: set[str]) -> Iterator[str]:
+def _job(job: AnyResource, running: list[str], nodes: set[str]) -> Iterator[str]:
     assert isinstance(job, Job)
     ready = conditions.find(job.status.conditions, "Ready")
     if ready is None:
         return
-    steady = not is_bound_to_exit(job.spec)
+    steady = not always_exits(job.spec)
     if ready.reason == "Starting" and not all(job.spec.peers.values()) and not running:
         return  # PeerLaws checks that it is waiting for a missing address
-    if lacks_image_or_secret(job.spec) and not running and ready.reason in {"Starting", *LACKING}:
+    if lacks_image_or_secret(job.spec) and not running and ready.reason in {"Starting", *MISSING_INPUT_REASONS}:
         return
     if ready.reason == "DataLost" and not running and job.status.data_node not in nodes:
         return  # IdleLaws checks why the node is gone
     if job.status.kept and job.status.deferred is not None and running == [job.status.instance_id]:
         return  # DisruptionLaws checks the reason
-    if ready.reason not in QUIET and (steady or ready.reason not in CHANGING):
+    if ready.reason not in STABLE_REASONS and (steady or ready.reason not in RESTARTING_REASONS):
         yield f"{job.ref} is {ready.reason}: {ready.message}"
     wanted = [job.status.instance_id] if ready.reason == "Running" else []
     if running != wanted and (steady or len(running) > 1):

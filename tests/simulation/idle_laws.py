@@ -12,7 +12,7 @@ from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.resource import Resource
-from tests.simulation.cloud import CloudWorld, Made
+from tests.simulation.cloud import CloudWorld, SimInstance
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -78,7 +78,7 @@ class IdleLaws:
             tier = self._pool.spec.tier(instance.request.tier)
             assert tier is not None
             limit = tier.idle_seconds if node in self._connected else tier.startup_grace_seconds
-            seconds = min(now - self._idle_since[node], self._world.calm())
+            seconds = min(now - self._idle_since[node], self._world.seconds_since_fault())
             if seconds > limit + MARGIN_SECONDS:
                 self._world.fail(
                     f"{instance.id} of {node} has been idle for {seconds:.0f} s, but no condition reports it"
@@ -88,9 +88,9 @@ class IdleLaws:
         """Whether an idle instance has yet to be terminated or reported."""
         return any(self._unreported())
 
-    def _unreported(self) -> Iterator[Made]:
+    def _unreported(self) -> Iterator[SimInstance]:
         busy = {claim.node for claim in self._world.watcher.allocations.values() if not claim.service}
-        for instance in self._cloud.standing:
+        for instance in self._cloud.live_instances:
             node = instance.request.node
             if node not in busy and not self._is_kept(node) and not self._is_reported(instance):
                 yield instance
@@ -100,14 +100,14 @@ class IdleLaws:
         node, drain = self._nodes.get(name), self._drains.get(name)
         if node is None or node.status.terminate is not None or name not in self._connected:
             return False
-        drained = drain is not None and self._world.watcher.drains.closed(name)
+        drained = drain is not None and self._world.watcher.drains.is_blocked(name)
         return (
             node.is_spare
             or node.status.phase in ("silent", "lost")
             or (drained and drain is not None and drain.spec.when_empty == "keep")
         )
 
-    def _is_reported(self, instance: Made) -> bool:
+    def _is_reported(self, instance: SimInstance) -> bool:
         """Whether both the node and the pool report retained volumes or failing provider calls."""
         node = self._nodes.get(instance.request.node)
         if node is None or self._pool is None:

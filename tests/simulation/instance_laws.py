@@ -15,7 +15,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.resource import Resource
-from tests.simulation.cloud import CloudWorld, Made
+from tests.simulation.cloud import CloudWorld, SimInstance
 from tests.simulation.hardware import GPU_MODEL, TYPES, offered_types
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class InstanceLaws:
     def launching(self, request: MachineRequest) -> None:
         """The provider never has more instances than `maxNodes` and `spendPerHour` allow."""
         assert self._pool is not None
-        requests = [request, *(instance.request for instance in self._cloud.standing)]
+        requests = [request, *(instance.request for instance in self._cloud.live_instances)]
         tier, ceiling = self._pool.spec.tier(request.tier), self._pool.spec.limits.spend_per_hour
         count = sum(other.tier == request.tier for other in requests)
         if tier is not None and tier.max_nodes is not None and count > tier.max_nodes:
@@ -99,7 +99,7 @@ class InstanceLaws:
         """The pool reports what its instances cost, and a bundle reports replicas that share a zone."""
         spend = None if self._pool is None else self._pool.status.spend
         reported = 0.0 if spend is None else spend.per_hour
-        cost = sum(TYPES[instance.request.instance_type].price for instance in self._cloud.standing)
+        cost = sum(TYPES[instance.request.instance_type].price for instance in self._cloud.live_instances)
         if reported != cost:
             yield f"the pool reports a spend of {reported:g}, but its instances cost {cost:g}"
         for bundle in self._world.watcher.owners.values():
@@ -117,7 +117,7 @@ class InstanceLaws:
             if (job.owner, job.spec.role, job.status.phase) == (bundle.uid, role, "running")
             if not job.spec.runs_to_completion
         }
-        return {instance.zone for instance in self._cloud.standing if instance.request.node in nodes}
+        return {instance.zone for instance in self._cloud.live_instances if instance.request.node in nodes}
 
-    def _instance_of(self, node: str) -> Made:
-        return next(instance for instance in reversed(self._cloud.made.values()) if instance.request.node == node)
+    def _instance_of(self, node: str) -> SimInstance:
+        return next(instance for instance in reversed(self._cloud.instances.values()) if instance.request.node == node)

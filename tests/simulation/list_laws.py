@@ -32,7 +32,7 @@ class ListLaws:
             self._withdrawn_at.pop(instance, None)
             self._ever_ready.add(instance)
 
-    def ordered(self, command: EffectRecord) -> None:
+    def command_issued(self, command: EffectRecord) -> None:
         """An instance in a ready list is never stopped, except after a timeout, an eviction or a fallback."""
         job = self._world.watcher.jobs.get(command.uid)
         if command.kind != "StopJob" or job is None:

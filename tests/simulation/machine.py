@@ -35,7 +35,7 @@ def lacks_image_or_secret(spec: JobSpec) -> bool:
     return spec.image == MISSING_IMAGE or bool(spec.secret_env)
 
 
-def is_bound_to_exit(spec: JobSpec) -> bool:
+def always_exits(spec: JobSpec) -> bool:
     """Whether every instance with this spec exits without being stopped."""
     config = spec.files.get(CONFIG_FILE)
     has_bad_config = config is not None and config.digest == digest_of(BAD_TEXT)
@@ -49,11 +49,11 @@ class Process:
     facts: Instance
     command: StartJob
     began: float
-    asked: bool = False
+    stop_requested: bool = False
     """Whether it was asked to stop, as opposed to exiting on its own."""
-    doomed: float | None = None
+    pending_stop_seconds: float | None = None
     """If it was stopped before it started: the number of seconds it runs before exiting."""
-    told: bool = False
+    exit_acknowledged: bool = False
     """Whether the server has acknowledged its exit."""
     image_digest: str | None = None
     output: Output = field(init=False)
@@ -132,23 +132,23 @@ class Machine:
             self._watch_fence(process)
         self._changed(process)
         process.output.begin()
-        if process.doomed is not None:
-            self.wind_down(process, process.doomed, "stopped")
+        if process.pending_stop_seconds is not None:
+            self.stop_gracefully(process, process.pending_stop_seconds, "stopped")
 
     def read_config(self, process: Process) -> None:
         if process.file(CONFIG_FILE) == BAD_TEXT:
             self._clock.later(BAD_TEXT_SECONDS, lambda: self.end(process, "exited", code=1))
 
-    def wind_down(self, process: Process, seconds: float, cause: ExitCause) -> None:
+    def stop_gracefully(self, process: Process, seconds: float, cause: ExitCause) -> None:
         """Ask the process to stop; it exits after `seconds`."""
         if not process.alive:
             return
-        process.asked = True
+        process.stop_requested = True
         if process.facts.state == "prepared":
             self.end(process, cause)
             return
         if not process.running:
-            process.doomed = seconds
+            process.pending_stop_seconds = seconds
             return
         if process.facts.state != "stopping":
             self.become(process, state="stopping")
@@ -174,7 +174,7 @@ class Machine:
         self.boot += 1
         for process in list(self.alive()):
             if clean:
-                process.asked = True
+                process.stop_requested = True
                 self._terminate(process, "nodeShutdown")
             else:
                 self.end(process, "nodeLost")
@@ -196,5 +196,5 @@ class Machine:
             self._clock.later(left, lambda: self._watch_fence(process))
             return
         self.world.counts["fenced"] += 1
-        self.wind_down(process, self.world.random.uniform(0, FENCE_GRACE_SECONDS), "fenced")
-        process.asked = False
+        self.stop_gracefully(process, self.world.random.uniform(0, FENCE_GRACE_SECONDS), "fenced")
+        process.stop_requested = False

@@ -40,14 +40,14 @@ class MachineLaws:
         if uid in self._owners():
             self._world.fail(f"a second instance was launched for node {uid}")
 
-    def ending(self, agent: SimAgent) -> None:
+    def terminating(self, agent: SimAgent) -> None:
         """An instance with jobs is never terminated, unless its node is lost or a forced drain has timed out.
 
         Node services do not count as jobs here.
         """
         watcher = self._world.watcher
         claims = [claim.id for claim in watcher.allocations.values() if claim.node == agent.name and not claim.service]
-        if claims and not watcher.is_lost(agent.name) and not watcher.drains.ended_jobs(agent.name):
+        if claims and not watcher.is_lost(agent.name) and not watcher.drains.forced_drain_timed_out(agent.name):
             self._world.fail(f"the instance of {agent.name} was terminated while holding {claims}")
 
     def written(self, node: Node) -> None:
@@ -77,7 +77,7 @@ class MachineLaws:
         if cloud is None:
             return
         known = {node.status.provider_id: node.name for node in resources.list_all(tx, "node") if is_managed(node)}
-        live = {f"{instance.region}/{instance.id}": instance.request.node for instance in cloud.standing}
+        live = {f"{instance.region}/{instance.id}": instance.request.node for instance in cloud.live_instances}
         if known != live:
             yield f"the live instances are {live}, but the nodes have {known}"
         yield from self.problems(tx)
@@ -85,4 +85,8 @@ class MachineLaws:
     def _owners(self) -> set[str]:
         """Return the UIDs of the nodes that have a live instance."""
         cloud = self._machines.cloud
-        return set() if cloud is None else {instance.tags[EFFECT_TAG].partition(":")[0] for instance in cloud.standing}
+        return (
+            set()
+            if cloud is None
+            else {instance.tags[EFFECT_TAG].partition(":")[0] for instance in cloud.live_instances}
+        )

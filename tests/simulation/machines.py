@@ -16,7 +16,7 @@ from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.store.store import Store
 from tests.simulation.agent import SimAgent
 from tests.simulation.catalog import SimulatedCatalog
-from tests.simulation.cloud import CloudWorld, Made, Odds, SimulatedCloud
+from tests.simulation.cloud import CloudWorld, Odds, SimInstance, SimulatedCloud
 from tests.simulation.cloud_laws import CloudLaws
 from tests.simulation.environment import Simulated
 from tests.simulation.hardware import boot
@@ -29,8 +29,8 @@ REGION, FLEET = "eu-central-1", "fleet-of-the-simulation"
 PROVIDERS = frozenset({"aws"})
 ZONES = ("zone-a", "zone-b", "zone-c")
 AUDIT_SECONDS = 30.0
-LOOK_SECONDS = 1.0
-STOCK_SECONDS = (2.0, 10.0, 30.0)
+BOOT_POLL_SECONDS = 1.0
+SHORTAGE_SECONDS = (2.0, 10.0, 30.0)
 """How long a set of zones stays out of capacity."""
 
 
@@ -105,11 +105,11 @@ class Machines:
         self.laws.launching(launch[2])
         if self.cloud_laws is not None:
             self.cloud_laws.instances.launching(launch[1])
-        return f"i-{len(self.cloud.made) + 1:017x}"
+        return f"i-{len(self.cloud.instances) + 1:017x}"
 
     def _destroy(self, machine: str) -> None:
         if machine in self._agents:
-            self.laws.ending(self._agents[machine])
+            self.laws.terminating(self._agents[machine])
             if self.cloud_laws is not None:
                 self.cloud_laws.idle.terminating(self._agents[machine].name)
             self._switch_off(machine)
@@ -125,7 +125,7 @@ class Machines:
         assert self.cloud is not None
         started: set[str] = set()
         while True:
-            self._world.scheduler.sleep(LOOK_SECONDS)
+            self._world.scheduler.sleep(BOOT_POLL_SECONDS)
             for instance in self.cloud.booted():
                 if instance.id not in started:
                     started.add(instance.id)
@@ -138,7 +138,7 @@ class Machines:
                     self._world.add(agent)
                     self._poll_notice(instance.id)
 
-    def announce(self, instance: Made, kind: str, seconds: float | None = None) -> None:
+    def announce(self, instance: SimInstance, kind: str, seconds: float | None = None) -> None:
         """Put a notice into the instance's metadata service. An interruption takes precedence over later notices."""
         now, earlier = self._world.scheduler.now, self._notices.get(instance.id)
         if earlier is None or not earlier.deadline:
@@ -156,7 +156,7 @@ class Machines:
     def reclaim(self, machine: str) -> None:
         """Terminate an instance from the provider's side, unless it is already terminated."""
         assert self.cloud is not None
-        instance = self.cloud.made[machine]
+        instance = self.cloud.instances[machine]
         if not instance.ended:
             self._world.counts["reclaims"] += 1
             if self.cloud_laws is not None:
@@ -171,7 +171,7 @@ class Machines:
         random = self._world.random
         for _ in range(random.choice([0, 0, 1, 2])):
             self._world.scheduler.sleep(random.uniform(5.0, 60.0))
-            live = self.cloud.standing
+            live = self.cloud.live_instances
             if live:
                 self.reclaim(random.choice(live).id)
 
@@ -181,7 +181,7 @@ class Machines:
         random = self._world.random
         for _ in range(10):
             self.cloud.full = set(random.sample(ZONES, random.choice([0, 0, 1, 2, 3])))
-            self._world.scheduler.sleep(random.choice(STOCK_SECONDS))
+            self._world.scheduler.sleep(random.choice(SHORTAGE_SECONDS))
         self.cloud.full = set()
 
 

@@ -20,7 +20,7 @@ from rmctl.store.db.transaction import Tx
 from tests.simulation import features
 from tests.simulation.disruption_laws import ready_instance
 from tests.simulation.features import Feature
-from tests.simulation.machine import Machine, Process, is_bound_to_exit
+from tests.simulation.machine import Machine, Process, always_exits
 from tests.simulation.moving import Movers
 from tests.simulation.undoing import CALLER
 from tests.support.builders import a_job_entry
@@ -191,7 +191,7 @@ class Mix:
         jobs = [job for job in world.watcher.jobs.values() if not job.spec.runs_to_completion]
         fits = self.fit_elsewhere(jobs)
         healthy = all(ready_instance(job) and job.spec.active and job.status.deferred is None for job in jobs)
-        if not fits or not healthy or "volume" in self.traits or any(is_bound_to_exit(job.spec) for job in jobs):
+        if not fits or not healthy or "volume" in self.traits or any(always_exits(job.spec) for job in jobs):
             return
         for node in world.nodes:
             self.movers.uncordon(node.name)

@@ -74,7 +74,7 @@ class MoveLaws:
             self._outcomes[migration.uid] = outcome
             self._world.counts[f"moves {outcome}"] += 1
 
-    def puts_out(self, node: str, process: Process) -> None:
+    def output_started(self, node: str, process: Process) -> None:
         """The two instances in a handover never produce output at the same time."""
         for agent in self._world.nodes:
             for other in agent.machine.alive():

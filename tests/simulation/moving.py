@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 PROJECT = "default"
 STRATEGIES = (None, "stopThenStart", "overlap", "handover", "handover", "handover")
 DRAIN_MS = (5_000, 15_000, 40_000)
-REGRETS_SECONDS = (0.1, 1.0, 3.0, 6.0, 10.0)
+ABORT_DELAY_SECONDS = (0.1, 1.0, 3.0, 6.0, 10.0)
 """Delays before an operator aborts a migration."""
 
 
@@ -64,7 +64,7 @@ class Movers:
 
         self._write(ask)
         if self._random.random() < 0.3:
-            self._world.scheduler.sleep(pick(REGRETS_SECONDS))
+            self._world.scheduler.sleep(pick(ABORT_DELAY_SECONDS))
             self.abort()
 
     def abort(self) -> None:

@@ -92,16 +92,16 @@ class End:
     def __init__(self, scheduler: Scheduler) -> None:
         self.messages: deque[object] = deque()
         self.closed = False
-        self.bell = scheduler.signal()
+        self.wakeup = scheduler.signal()
 
     def put(self, message: object) -> None:
         if not self.closed:
             self.messages.append(message)
-            self.bell.set()
+            self.wakeup.set()
 
     def close(self) -> None:
         self.closed = True
-        self.bell.set()
+        self.wakeup.set()
 
 
 class Session:
@@ -122,17 +122,17 @@ class Session:
     def send_down(self, message: object) -> None:
         self._link.down.carry(lambda: self.down.put(message))
 
-    def leave_up(self) -> None:
+    def close_agent_end(self) -> None:
         """Close the agent's end."""
         self.down.closed = True
         self._link.up.carry(self.up.close)
 
-    def leave_down(self) -> None:
+    def close_server_end(self) -> None:
         """Close the server's end."""
         self.up.closed = True
         self._link.down.carry(self.down.close)
 
-    def tear(self) -> None:
+    def reset(self) -> None:
         """Break the connection for both sides, and lose the messages in transit."""
         self.up.close()
         self.down.close()
@@ -141,4 +141,4 @@ class Session:
         self.send_down(command)
 
     def close(self, reason: str) -> None:
-        self.leave_down()
+        self.close_server_end()

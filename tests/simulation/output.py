@@ -15,7 +15,7 @@ from rmctl.resources.records.effect import Applied, ApplyResult, Deferred, Rejec
 if TYPE_CHECKING:
     from tests.simulation.machine import Machine, Process
 
-THINKING_SECONDS = (0.0, 0.1, 0.1, 0.5, 3.0)
+JOB_DELAY_SECONDS = (0.0, 0.1, 0.1, 0.5, 3.0)
 """Delays before a job acts on an instruction, and again before it confirms."""
 
 
@@ -110,7 +110,7 @@ class Output:
         self._later(lambda: self._execute(line, connection))
 
     def _later(self, call: Callable[[], None]) -> None:
-        self._machine.world.scheduler.later(self._machine.world.random.choice(THINKING_SECONDS), call)
+        self._machine.world.scheduler.later(self._machine.world.random.choice(JOB_DELAY_SECONDS), call)
 
     def _execute(self, line: str, connection: int) -> None:
         if connection != self._connections or not self._process.running:
@@ -119,9 +119,9 @@ class Output:
             self.flows = False
         elif line != "take over":
             self._start_output()
-        self._later(lambda: self._answer(line, connection))
+        self._later(lambda: self._respond(line, connection))
 
-    def _answer(self, line: str, connection: int) -> None:
+    def _respond(self, line: str, connection: int) -> None:
         if connection != self._connections or not self._process.running:
             return
         if not self._machine.world.node(self._machine.name).up:
@@ -145,7 +145,7 @@ class Output:
     def _start_output(self) -> None:
         if not self.flows:
             self.flows = True
-            self._machine.world.watcher.moves.puts_out(self._machine.name, self._process)
+            self._machine.world.watcher.moves.output_started(self._machine.name, self._process)
 
     def _wait(self, done: Callable[[], bool]) -> None:
         clock = self._machine.world.scheduler

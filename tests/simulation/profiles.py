@@ -164,7 +164,7 @@ TIER = {
     "machine": {"image": "ami-1"},
     "candidateInstanceTypes": [{"instanceType": "m", "totalCapacity": 4, "totalCores": 4, "memoryMiB": 1024}],
 }
-ROOMY = {**TIER, "maxNodes": 7}
+LARGE_TIER = {**TIER, "maxNodes": 7}
 """A tier large enough for spares in addition to the jobs' instances."""
 
 
@@ -343,7 +343,7 @@ PROFILES = {
                 "nodes": 1,
                 "sizes": (1, 2, 3),
                 "disconnect": ("replace",),
-                "pool": {"tiers": [{"name": "local", "kind": "local-servers", "scaleOut": "fixed"}, ROOMY]},
+                "pool": {"tiers": [{"name": "local", "kind": "local-servers", "scaleOut": "fixed"}, LARGE_TIER]},
             },
         ),
         Profile(

@@ -11,7 +11,7 @@ from rmctl.store.capacity.machines import MACHINE_FINALIZER
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from tests.simulation.agent import SimAgent
-from tests.simulation.cloud import CloudWorld, Order, SimulatedCloud
+from tests.simulation.cloud import CloudWorld, LaunchCall, SimulatedCloud
 from tests.simulation.machines import join_token
 
 SPEC = {"pool": "local", "provider": "aws", "region": "here", "instanceType": "small"}
@@ -30,7 +30,7 @@ class Rented:
     def driver(self, environment: Environment) -> MachineDriver:
         return MachineDriver(SimulatedCloud(self._cloud), environment, fleet="simulated", join_token=join_token)
 
-    def _switch_on(self, launch: Order) -> str:
+    def _switch_on(self, launch: LaunchCall) -> str:
         _, _, tags = launch
         self._agent.token = join_token(tags[EFFECT_TAG])
         if not self._agent.up:

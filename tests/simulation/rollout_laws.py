@@ -104,7 +104,7 @@ class RolloutLaws:
             for other in self._world.watcher.jobs.values()
             if (release := self._releases.get(other.uid)) is not None and release.version == version
             if same_group(job, other) and _is_service(other) and _is_wanted(owner, other)
-            if not other.spec.node_service or self._world.watcher.is_heard(other.spec.job_name)
+            if not other.spec.node_service or self._world.watcher.is_responsive(other.spec.job_name)
         }.values()
         if owner.status.rollout.promoted and owner.status.observed_generation == owner.generation:
             return

@@ -12,7 +12,7 @@ from random import Random
 import greenlet
 
 START = 1_700_000_000.0
-STEPS_KEPT = 50
+STEP_HISTORY_SIZE = 50
 
 
 class Stuck(Exception):
@@ -98,7 +98,7 @@ class Scheduler:
         self.drift = drift
         self.steps = 0
         self.current: SimTask | None = None
-        self.last: deque[tuple[float, str]] = deque(maxlen=STEPS_KEPT)
+        self.last: deque[tuple[float, str]] = deque(maxlen=STEP_HISTORY_SIZE)
         self.hub = greenlet.getcurrent()
         self.forbidden = False
         """Whether a transaction is open, which forbids yielding."""
@@ -244,7 +244,7 @@ class Scheduler:
             wait.call()
 
 
-class Turn:
+class FairLock:
     """A FIFO lock. A task may block while holding it."""
 
     def __init__(self, scheduler: Scheduler) -> None:

@@ -25,7 +25,7 @@ from tests.simulation.environment import Simulated
 from tests.simulation.machines import join_token
 from tests.simulation.messages import Mailbox
 from tests.simulation.network import Ack, Beat, Result, Session
-from tests.simulation.scheduler import SimSignal, Turn
+from tests.simulation.scheduler import FairLock, SimSignal
 from tests.support.agent_facts import UnbatchedFacts, hurry
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ LOST = object()
 """No response arrived, so the call may or may not have taken effect."""
 
 
-class Promised:
+class SimFuture:
     """A future on the virtual clock."""
 
     def __init__(self, signal: SimSignal) -> None:
@@ -68,10 +68,10 @@ class SimServer:
             self.store = world.cluster.connect(self)
             own = Server(self.store.server, self.environment.name, "", "", self.environment.now())
             self.membership = Membership(self.store, self.environment, own)
-        self.connections = Connections(lambda: Promised(self.environment.signal()))
+        self.connections = Connections(lambda: SimFuture(self.environment.signal()))
         self.manager: Manager | None = None
         self.booted_at = world.scheduler.monotonic
-        self._locks: dict[str, Turn] = {}
+        self._locks: dict[str, FairLock] = {}
         self.environment.spawn("boot", self._boot)
 
     def _text(self, digest: str) -> str | None:
@@ -147,25 +147,25 @@ class SimServer:
         name = session.agent.name
         hello = self._next(session, HELLO_SECONDS)
         if not isinstance(hello, Hello):
-            session.leave_down()
+            session.close_server_end()
             return
-        lock = self._locks.setdefault(name, Turn(self.world.scheduler))
+        lock = self._locks.setdefault(name, FairLock(self.world.scheduler))
         try:
             with lock:
                 if session.up.closed and self.membership is None:  # in a cluster, a server may read a stale Hello
                     return
                 welcome = self.facts.hello(self._clamp_timestamps(hello))
                 if not isinstance(welcome, Welcomed):
-                    session.leave_down()
+                    session.close_server_end()
                     return
                 self.connections.register(name, session)
                 session.send_down(welcome)
                 hurry(self.facts, name)
             while (message := self._next(session, QUIET_HEARTBEATS * HEARTBEAT_SECONDS)) is not None:
-                self._take(message, name, session)
+                self._dispatch(message, name, session)
         except StoreError:
             self.world.counts["store errors"] += 1
-        session.leave_down()
+        session.close_server_end()
         with lock:
             if self.connections.unregister(name, session):
                 self._disconnected(name)
@@ -185,12 +185,12 @@ class SimServer:
         while not end.messages:
             if end.closed:
                 return None
-            end.bell.clear()
-            if not end.bell.wait(seconds):
+            end.wakeup.clear()
+            if not end.wakeup.wait(seconds):
                 return None
         return end.messages.popleft()
 
-    def _take(self, message: object, name: str, session: Session) -> None:
+    def _dispatch(self, message: object, name: str, session: Session) -> None:
         match message:
             case Beat():
                 self.facts.heartbeats((name,))

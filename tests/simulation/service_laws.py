@@ -15,7 +15,7 @@ from rmctl.resources.resource import Resource
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
-from tests.simulation.machine import is_bound_to_exit
+from tests.simulation.machine import always_exits
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -77,7 +77,7 @@ def _job_on(tx: Tx, service: NodeService, node: Node) -> Iterator[str]:
     job = resources.find(tx, Ref("job", job_name_on(service.name, node.name), PROJECT))
     if not isinstance(job, Job):
         yield f"{service.ref} has no job on {node.name}"
-    elif job.status.phase != "running" and job.spec.active and not is_bound_to_exit(job.spec):
+    elif job.status.phase != "running" and job.spec.active and not always_exits(job.spec):
         needed = round(job.spec.requirements.required_capacity * 1000)
         _, allocatable, claimed = ledger.node_capacity(tx, node.name)["vcpu"]
         if allocatable - claimed >= needed:

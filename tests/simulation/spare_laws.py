@@ -18,7 +18,7 @@ from rmctl.store.db.transaction import Tx
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-REOPENED_SECONDS = 10.0
+UNCORDON_GRACE_SECONDS = 10.0
 """Grace period after an uncordon, during which a reconcile may not count the spare yet."""
 UNSETTLED = frozenset({"Provisioning", "BackingOff"})
 
@@ -58,8 +58,8 @@ class SpareLaws:
     def _check_launch(self, node: Node) -> None:
         self._world.counts["spares"] += 1
         now = self._world.scheduler.monotonic
-        since = {name: at for name, at in self._uncordoned_at.items() if now < at + REOPENED_SECONDS}
-        is_blocked = self._world.watcher.drains.closed
+        since = {name: at for name, at in self._uncordoned_at.items() if now < at + UNCORDON_GRACE_SECONDS}
+        is_blocked = self._world.watcher.drains.is_blocked
         ready = [other.name for other in self._nodes.values() if self._counts(other) and other.name not in since]
         ready = [name for name in ready if not is_blocked(name)]
         if len(ready) > self._target:

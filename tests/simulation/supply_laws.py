@@ -19,7 +19,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool, PoolSpec, Tier
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.resource import Resource
-from tests.simulation.cloud import CloudWorld, Made
+from tests.simulation.cloud import CloudWorld, SimInstance
 from tests.simulation.hardware import STOCK_IMAGE_ID, SUBNET_ZONES, TYPES, InstanceType, offered_types, zones_of
 
 if TYPE_CHECKING:
@@ -90,7 +90,7 @@ class SupplyLaws:
         if allocation.node in self._launching:
             self._charged[allocation.uid].add(allocation.node)
 
-    def reclaimed(self, instance: Made) -> None:
+    def reclaimed(self, instance: SimInstance) -> None:
         """An instance that is reclaimed before its agent connects looks like an image that does not boot."""
         request = instance.request
         self._write_off(request.tier, None if request.node in self._launching else instance.zone)
@@ -112,7 +112,7 @@ class SupplyLaws:
         waiting = {job.uid: (job, offer) for job, offer in self._waiting_jobs()}
         self._waiting_since = {uid: self._waiting_since.get(uid, now) for uid in waiting}
         for uid, (job, offer) in waiting.items():
-            waited = min(now - self._waiting_since[uid], self._world.calm())
+            waited = min(now - self._waiting_since[uid], self._world.seconds_since_fault())
             if waited > limit + MARGIN_SECONDS:
                 ready = conditions.find(job.status.conditions, "Ready")
                 available = f"{offer.tier} has {offer.instance_type.name} in {', '.join(offer.zones)}"

@@ -21,8 +21,8 @@ from tests.simulation.stories import write
 from tests.simulation.world import World
 from tests.support.sampling import WHOLE
 
-DEMANDS = 1000 if WHOLE else 100
-AT_ONCE = 20
+LAUNCHES = 1000 if WHOLE else 100
+BATCH_SIZE = 20
 KILLS = 3
 SPEC: Document = {
     "pool": "local",
@@ -52,7 +52,7 @@ def a_world(odds: Odds) -> World:
     )
 
 
-def order(tx: Tx, numbers: Iterable[int]) -> None:
+def launch_nodes(tx: Tx, numbers: Iterable[int]) -> None:
     for number in numbers:
         machines.record_launch(tx, LaunchRequest(f"m{number}", "local", "cloud", SPEC, {"vcpu": 4000}))
 
@@ -63,15 +63,17 @@ def nodes(world: World) -> dict[str, str | None]:
         return {node.name: node.status.provider_id for node in resources.list_all(tx, "node")}
 
 
-def standing(world: World) -> dict[str, str | None]:
+def live_instance_ids(world: World) -> dict[str, str | None]:
     assert world.machines.cloud is not None
-    return {instance.request.node: f"{instance.region}/{instance.id}" for instance in world.machines.cloud.standing}
+    return {
+        instance.request.node: f"{instance.region}/{instance.id}" for instance in world.machines.cloud.live_instances
+    }
 
 
 def kill(world: World) -> None:
     server = world.server
     if server is not None:
-        world.down(server)
+        world.kill_server(server)
         world.scheduler.sleep(2.0)
         world.boot()
 
@@ -79,28 +81,28 @@ def kill(world: World) -> None:
 @pytest.mark.timeout(1800)  # all 1,000 take minutes on a busy machine
 def test_each_instance_is_launched_and_terminated_once_despite_lost_responses_and_crashes() -> None:
     world = a_world(Odds(lost=0.05, stillborn=1.0, call_seconds=2.0, late_seconds=20.0, lag_seconds=15.0))
-    names = {f"m{number}" for number in range(DEMANDS)}
+    names = {f"m{number}" for number in range(LAUNCHES)}
 
     def story() -> None:
-        for first in range(0, DEMANDS, AT_ONCE):
-            write(world, partial(order, numbers=range(first, first + AT_ONCE)))
-            if first % (DEMANDS // (KILLS + 1)) < AT_ONCE and first:
+        for first in range(0, LAUNCHES, BATCH_SIZE):
+            write(world, partial(launch_nodes, numbers=range(first, first + BATCH_SIZE)))
+            if first % (LAUNCHES // (KILLS + 1)) < BATCH_SIZE and first:
                 kill(world)
         while None in nodes(world).values():
             world.scheduler.sleep(5.0)
         assert nodes(world).keys() == names
-        assert nodes(world) == standing(world)
+        assert nodes(world) == live_instance_ids(world)
         for name in names:
             write(world, partial(_delete, name=name))
         while nodes(world):
             world.scheduler.sleep(5.0)
-        assert standing(world) == {}
+        assert live_instance_ids(world) == {}
 
     world.play(story, limit=3_000_000)
     assert world.scheduler.monotonic < 600
     assert world.counts["kills"] == KILLS
     assert world.machines.cloud is not None
-    assert Counter(instance.request.node for instance in world.machines.cloud.made.values()) == Counter(names)
+    assert Counter(instance.request.node for instance in world.machines.cloud.instances.values()) == Counter(names)
 
 
 def _delete(tx: Tx, name: str) -> None:
@@ -119,7 +121,7 @@ def test_a_node_deleted_during_launch_remains_until_its_instance_is_terminated(h
     cloud.faults["launch"].append(Fault("UNKNOWN", happens, late_seconds=32.5))  # between two lookups
 
     def story() -> None:
-        write(world, partial(order, numbers=[1]))
+        write(world, partial(launch_nodes, numbers=[1]))
         while not cloud.calls["launch"]:
             world.scheduler.sleep(0.01)
         write(world, partial(_delete, name="m1"))
@@ -127,5 +129,5 @@ def test_a_node_deleted_during_launch_remains_until_its_instance_is_terminated(h
             world.scheduler.sleep(1.0)
 
     world.play(story)
-    assert [instance.ended for instance in cloud.made.values()] == [True]
+    assert [instance.ended for instance in cloud.instances.values()] == [True]
     assert world.scheduler.monotonic < 360

@@ -59,11 +59,11 @@ def test_ten_jobs_that_fit_on_two_machines_get_exactly_two(world: World, cloud: 
         until(world, 45, lambda: running(world) == 10)
         with world.committed() as tx:
             job_events = [event for job in resources.list_all(tx, "job") for event in events.list_for(tx, uid=job.uid)]
-        expected = [f"{instance.request.node}, a new machine, tier cloud" for instance in cloud.standing]
+        expected = [f"{instance.request.node}, a new machine, tier cloud" for instance in cloud.live_instances]
         assert sorted(event.message for event in job_events if "new machine" in event.message) == sorted(expected)
 
     world.play(story)
-    assert len(cloud.made) == 2
+    assert len(cloud.instances) == 2
 
 
 def test_insufficient_capacity_fails_over_within_seconds_and_backs_off_the_zone(
@@ -72,12 +72,12 @@ def test_insufficient_capacity_fails_over_within_seconds_and_backs_off_the_zone(
     def story() -> None:
         cloud.full = {"zone-a"}
         apply_jobs(world, 1)
-        until(world, 5, lambda: bool(cloud.made))
+        until(world, 5, lambda: bool(cloud.instances))
         apply_jobs(world, 10)
         until(world, 45, lambda: running(world) == 10)
 
     world.play(story)
-    assert (cloud.calls["launch"], [instance.request.zone for instance in cloud.made.values()]) == (
+    assert (cloud.calls["launch"], [instance.request.zone for instance in cloud.instances.values()]) == (
         3,
         ["zone-b", "zone-b"],
     )
@@ -89,20 +89,20 @@ def test_a_spare_that_takes_a_job_is_replaced_within_seconds(world: World, cloud
         write(world, partial(put, SPARES, {"pool": "local", "targetCount": 2, "shape": shape}))
         until(world, 45, lambda: bool(message(world, SPARES, "Ready")))
         apply_jobs(world, 1)
-        until(world, 2, lambda: len(cloud.made) == 3)
+        until(world, 2, lambda: len(cloud.instances) == 3)
         assert message(world, SPARES, "Underflow") == "1 of 2 spares, 1 on its way"
         world.scheduler.sleep(BOOT + 2 * IDLE)
 
     world.play(story)
-    assert [instance.ended for instance in cloud.made.values()] == [False] * 3
+    assert [instance.ended for instance in cloud.instances.values()] == [False] * 3
 
 
 def test_an_instance_is_terminated_if_its_job_is_deleted_during_boot(world: World, cloud: CloudWorld) -> None:
     def story() -> None:
         apply_jobs(world, 1)
-        until(world, 5, lambda: bool(cloud.made))
+        until(world, 5, lambda: bool(cloud.instances))
         write(world, partial(delete, BUNDLE))
-        until(world, BOOT + IDLE + 10, lambda: not cloud.standing)
+        until(world, BOOT + IDLE + 10, lambda: not cloud.live_instances)
 
     world.play(story)
 
@@ -123,8 +123,8 @@ def test_the_idle_timeout_of_a_drained_instance_starts_at_its_uncordon(world: Wo
         world.scheduler.sleep(2 * IDLE)
         write(world, partial(uncordon, node.name))
         world.scheduler.sleep(IDLE - 1)
-        assert len(cloud.standing) == 1
-        until(world, 10, lambda: not cloud.standing)
+        assert len(cloud.live_instances) == 1
+        until(world, 10, lambda: not cloud.live_instances)
 
     world.play(story)
 
@@ -143,7 +143,7 @@ def test_a_stalled_drain_does_not_retain_an_instance_once_it_is_empty(
         if cancelled:
             write(world, partial(uncordon, node.name))
         write(world, partial(delete, BUNDLE))
-        until(world, IDLE + 20, lambda: not cloud.standing)
+        until(world, IDLE + 20, lambda: not cloud.live_instances)
 
     world.play(story)
 

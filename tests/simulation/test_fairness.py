@@ -29,11 +29,11 @@ from tests.simulation.scheduler import Scheduler, SimTask
 from tests.support.builders import a_pool
 
 READY = PoolStatus(conditions=(condition("Ready", True, "HasCapacity", "is well"),))
-PASS_SECONDS = 0.05
+RECONCILE_SECONDS = 0.05
 LIMIT = 2_000_000
 
 
-class Punctual(Scheduler):
+class PunctualScheduler(Scheduler):
     """Reconciles consume virtual time here, so overdue sleepers are woken first."""
 
     def _next(self) -> SimTask | None:
@@ -43,20 +43,20 @@ class Punctual(Scheduler):
 
 
 @dataclass
-class Counted:
+class RecordingController:
     """A controller whose reconciles take `seconds`. `scripts` overrides the decision per resource name."""
 
     scheduler: Scheduler
     kind = "pool"
-    seconds: float = PASS_SECONDS
+    seconds: float = RECONCILE_SECONDS
     scripts: dict[str, Callable[[], Decision]] = field(default_factory=dict)
-    ran: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
+    reconciled_at: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
 
     def observe(self, resource: Pool, reader: Any) -> None:
         return None
 
     def decide(self, resource: Pool, view: None, facts: Facts) -> Decision:
-        self.ran[resource.name].append(facts.now)
+        self.reconciled_at[resource.name].append(facts.now)
         self.scheduler.monotonic += self.seconds
         return self.scripts.get(resource.name, lambda: Decision(READY))()
 
@@ -65,10 +65,10 @@ class Bench:
     """An in-memory store and its reconcile loop, running alongside the test's tasks."""
 
     def __init__(self, seed: int, *, seconds: float) -> None:
-        self.scheduler = Punctual(seed, drift=0.0)
+        self.scheduler = PunctualScheduler(seed, drift=0.0)
         self.environment = Simulated(self.scheduler, "server")
         self.store = Store.in_memory(self.environment, WATCHES)
-        self.controller = Counted(self.scheduler, seconds=seconds)
+        self.controller = RecordingController(self.scheduler, seconds=seconds)
         self.errors: list[BaseException] = []
 
     def write(self, fn: Callable[[Any], Any]) -> None:
@@ -100,7 +100,7 @@ def names(kind: str, number: int) -> Iterator[str]:
 @pytest.mark.req("S1")
 def test_hot_keys_do_not_starve_idle_keys() -> None:
     """The server starts with 500 idle and 20 busy keys, all ready. Each reconcile takes 50 ms."""
-    bench = Bench(1, seconds=PASS_SECONDS)
+    bench = Bench(1, seconds=RECONCILE_SECONDS)
     idle, busy = list(names("idle", 500)), list(names("busy", 20))
     ages: list[tuple[float, float]] = []
 
@@ -122,13 +122,15 @@ def test_hot_keys_do_not_starve_idle_keys() -> None:
             bench.write(look)
 
     bench.run(story)
-    began = bench.controller.ran[idle[0]][0]
-    assert all(len(bench.controller.ran[name]) == 1 for name in idle)
-    assert max(bench.controller.ran[name][0] for name in idle) - began < 60
+    began = bench.controller.reconciled_at[idle[0]][0]
+    assert all(len(bench.controller.reconciled_at[name]) == 1 for name in idle)
+    assert max(bench.controller.reconciled_at[name][0] for name in idle) - began < 60
     gaps = [
         after - before
         for name in busy
-        for before, after in zip(bench.controller.ran[name], bench.controller.ran[name][1:], strict=False)
+        for before, after in zip(
+            bench.controller.reconciled_at[name], bench.controller.reconciled_at[name][1:], strict=False
+        )
     ]
     assert median(gaps) < 2.0
     assert max(age for _, age in ages) > 5.0
@@ -165,7 +167,7 @@ def test_a_failing_reconcile_backs_off_and_reports_its_error() -> None:
         ("huge", "TooLarge: status is over its limit of 1048576 bytes"),
         ("faulty", "RuntimeError: this controller has a fault"),
     ):
-        times = bench.controller.ran[name]
+        times = bench.controller.reconciled_at[name]
         assert 8 <= len(times) <= 30
         gaps = [after - before for before, after in itertools.pairwise(times)]
         growing = list(itertools.takewhile(lambda gap: gap < CAP_SECONDS * 0.8, gaps))
@@ -177,5 +179,5 @@ def test_a_failing_reconcile_backs_off_and_reports_its_error() -> None:
         assert (ready.status, ready.reason, expected in ready.message) == ("False", "ReconcileFailed", True)
         (event,) = pool_events[name]
         assert (event.type, event.count) == ("ReconcileFailed", len(times))
-    assert bench.controller.ran["well"] == bench.controller.ran["well"][:1]
+    assert bench.controller.reconciled_at["well"] == bench.controller.reconciled_at["well"][:1]
     assert pools["well"].resource_version == before[0]

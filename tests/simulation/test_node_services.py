@@ -36,7 +36,7 @@ def jobs_of(count: int) -> Document:
     return {"pool": "local", "jobs": [a_job_entry(f"j{number}") for number in range(count)]}
 
 
-def living(node: SimAgent) -> Counter[str]:
+def running_on(node: SimAgent) -> Counter[str]:
     """Count the node's running instances per bundle and service."""
     return Counter(process.facts.job.partition(".")[0] for process in node.machine.alive())
 
@@ -49,16 +49,16 @@ def test_a_service_is_placed_first_on_a_new_node_and_does_not_block_a_drain() ->
         late.kill()
         until(world, 30, lambda: all(node.connected_at for node in old))
         write(world, partial(put, Ref("bundle", "many", "default"), jobs_of(20)))
-        until(world, 30, lambda: [living(node)["many"] for node in old] == [4, 4])
+        until(world, 30, lambda: [running_on(node)["many"] for node in old] == [4, 4])
         write(world, partial(put, SERVICE, service()))
         late.start()
-        until(world, 15, lambda: living(late) == {"ship": 1, "many": 3})
-        assert [living(node) for node in old] == [{"many": 4}, {"many": 4}]
+        until(world, 15, lambda: running_on(late) == {"ship": 1, "many": 3})
+        assert [running_on(node) for node in old] == [{"many": 4}, {"many": 4}]
         write(world, partial(delete, Ref("bundle", "many", "default")))
-        until(world, 60, lambda: all(living(node) == {"ship": 1} for node in world.nodes))
+        until(world, 60, lambda: all(running_on(node) == {"ship": 1} for node in world.nodes))
         write(world, lambda tx: drains.request(tx, late.name, {"whenEmpty": "keep"}))
         until(world, 10, lambda: phase_of(world, late.name) == "done")
-        assert living(late) == {"ship": 1}
+        assert running_on(late) == {"ship": 1}
 
     world.play(story)
 
@@ -111,6 +111,6 @@ def test_each_node_runs_exactly_one_service_job_after_random_joins_applies_and_d
         while is_deleting(world):
             world.scheduler.sleep(1.0)
         write(world, partial(put, SERVICE, service()))
-        until(world, 300, lambda: all(living(node) == {"ship": 1} for node in world.nodes) and not leftovers(world))
+        until(world, 300, lambda: all(running_on(node) == {"ship": 1} for node in world.nodes) and not leftovers(world))
 
     world.play(story)

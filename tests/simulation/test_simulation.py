@@ -17,7 +17,7 @@ from tests.simulation.world import World
 from tests.support.sampling import share
 
 ROOT = Path(__file__).resolve().parents[2]
-EACH = share(3)
+SEEDS_PER_PROFILE = share(3)
 DIGEST = """
 from tests.simulation.quiet import log_nothing
 from tests.simulation.world import World
@@ -28,7 +28,7 @@ print(world.scheduler.digest())
 """
 
 
-def kept() -> Iterator[tuple[str, int]]:
+def regression_seeds() -> Iterator[tuple[str, int]]:
     for line in Path(__file__).with_name("seeds").read_text(encoding="utf-8").splitlines():
         words = line.partition("#")[0].split()
         if words:
@@ -38,8 +38,8 @@ def kept() -> Iterator[tuple[str, int]]:
 @pytest.mark.parametrize(
     ("profile", "seed"),
     [
-        *((name, 1 + n) for name in PROFILES for n in range(EACH)),
-        *(pytest.param(*regression, marks=pytest.mark.slow) for regression in kept()),
+        *((name, 1 + n) for name in PROFILES for n in range(SEEDS_PER_PROFILE)),
+        *(pytest.param(*regression, marks=pytest.mark.slow) for regression in regression_seeds()),
     ],
 )
 def test_invariants_hold(profile: str, seed: int) -> None:
@@ -84,7 +84,7 @@ def test_the_workload_covers_every_kind_with_a_controller() -> None:
     assert uncovered == set()
 
 
-@pytest.mark.parametrize("seed", range(1, 1 + EACH))
+@pytest.mark.parametrize("seed", range(1, 1 + SEEDS_PER_PROFILE))
 def test_invariants_hold_when_only_offers_replan_pending_jobs(monkeypatch, seed: int) -> None:
     monkeypatch.setattr(backlog, "MAX_REFRESHED", 0)
     World(seed, "crowded").run()

@@ -43,9 +43,9 @@ if TYPE_CHECKING:
 CHECK_SECONDS = 2.0
 MASS_FAILURE = 3
 """The number of silent nodes at which these small pools stop marking nodes as lost."""
-BACK_SECONDS = 10.0
+RECONNECT_GRACE_SECONDS = 10.0
 """When a node reconnects, a superseded instance is stopped within five seconds and exits within four more."""
-LATE_SECONDS = 15.0
+OVERDUE_SECONDS = 15.0
 """The longest that a key or effect may be overdue in the absence of faults."""
 _command_keys = prepared(
     select(tables.effects.c.uid, tables.effects.c.key).where(tables.effects.c.provider == "agents")
@@ -115,7 +115,7 @@ class Watcher:
         self.disruptions.end_commit()
         self.rollouts.end_commit(commands)
         for command in commands:
-            self.lists.ordered(command)
+            self.lists.command_issued(command)
 
     def _moving(self) -> list[tuple[str, str, int]]:
         """Return each moving job's UID, migration name and step count."""
@@ -221,7 +221,7 @@ class Watcher:
         if job.status.run_fingerprint != run_fingerprint(job.spec) and not explained:
             self._world.fail(f"{job.ref} reports generation {job.generation} as observed, but describes another spec")
 
-    def is_heard(self, node: str) -> bool:
+    def is_responsive(self, node: str) -> bool:
         return self._phases.get(node) == "running"
 
     def is_lost(self, node: str | None) -> bool:
@@ -238,14 +238,14 @@ class Watcher:
             world.fail(f"{node.name} is lost {uptime:.0f} s after server startup")
         agent = world.find_node(node.name)
         connected_seconds = 0.0 if agent is None else agent.connected_for()
-        if connected_seconds > BACK_SECONDS and world.calm() > BACK_SECONDS:
+        if connected_seconds > RECONNECT_GRACE_SECONDS and world.seconds_since_fault() > RECONNECT_GRACE_SECONDS:
             world.fail(f"{node.name} is lost, but has been connected for {connected_seconds:.0f} s")
         silent = [
             name
             for name, phase in self._phases.items()
             if phase in ("silent", "lost")
             and name not in self._announced
-            and world.scheduler.monotonic - self._phase_changed_at[name] > BACK_SECONDS
+            and world.scheduler.monotonic - self._phase_changed_at[name] > RECONNECT_GRACE_SECONDS
         ]
         if len(silent) >= MASS_FAILURE and not world.client.given_up and not world.counts["jumps"]:
             world.fail(f"{node.name} is lost though {len(silent)} of {len(world.nodes)} nodes are silent")
@@ -269,7 +269,10 @@ class Watcher:
         process = None if node is None else node.machine.processes.get(allocation.instance)
         if node is None or process is None or not process.alive or self._phases.get(node.name) == "lost":
             return
-        if node.connected_for() > BACK_SECONDS and self._world.calm() > BACK_SECONDS:
+        if (
+            node.connected_for() > RECONNECT_GRACE_SECONDS
+            and self._world.seconds_since_fault() > RECONNECT_GRACE_SECONDS
+        ):
             self._world.fail(f"{allocation.id} is running on {node.name}, but its capacity was released")
 
     # Agent callbacks
@@ -308,12 +311,16 @@ class Watcher:
         if rule != "replace" or other.fenced:
             self._world.fail(f"a job with onDisconnect {'stop' if rule == 'replace' else rule} runs twice: {where}")
         decided = self._reserved_at.get(command.instance, 0.0)
-        if node.connected_at is not None and node.connected_at < decided - 1 and self._world.calm() > BACK_SECONDS:
+        if (
+            node.connected_at is not None
+            and node.connected_at < decided - 1
+            and self._world.seconds_since_fault() > RECONNECT_GRACE_SECONDS
+        ):
             self._world.fail(f"no node was disconnected: {where}")
 
     def ended(self, process: Process) -> None:
         self._exits[process.facts.id] = (process.facts.cause, process.facts.code)
-        if not process.asked:
+        if not process.stop_requested:
             self.causes[process.facts.uid] += 1
 
     # Periodic checks
@@ -325,14 +332,14 @@ class Watcher:
             self._check_instances()
             if self.clouds is not None:
                 self.clouds.check()
-            if self._world.calm() > CHECK_SECONDS:
+            if self._world.seconds_since_fault() > CHECK_SECONDS:
                 self._world.final_checks.check_waiting_jobs()
-            if self._world.calm() > BACK_SECONDS:
+            if self._world.seconds_since_fault() > RECONNECT_GRACE_SECONDS:
                 self.drains.check_timeouts()
             rounds += 1
-            if rounds % 5 == 0 and self._world.calm() > LATE_SECONDS:
+            if rounds % 5 == 0 and self._world.seconds_since_fault() > OVERDUE_SECONDS:
                 self._check_overdue()
-                self._world.final_checks.check_in_calm()
+                self._world.final_checks.check_between_faults()
 
     def _check_instances(self) -> None:
         """Duplicate and unclaimed instances may run only while their node is disconnected."""
@@ -354,13 +361,16 @@ class Watcher:
                 suspects["two instances of", uid] = now
         self._since = {key: self._since.get(key, now) for key in suspects}
         for (problem, subject), since in self._since.items():
-            if now - since > BACK_SECONDS + CHECK_SECONDS and self._world.calm() > BACK_SECONDS + CHECK_SECONDS:
+            if (
+                now - since > RECONNECT_GRACE_SECONDS + CHECK_SECONDS
+                and self._world.seconds_since_fault() > RECONNECT_GRACE_SECONDS + CHECK_SECONDS
+            ):
                 self._world.fail(f"{problem} {subject} ran for {now - since:.0f} s though all nodes are connected")
 
     def _check_overdue(self) -> None:
         with self._world.committed() as tx:
             for row in queue.list_all(tx):
                 since = row.available_at if row.expires_at is None else row.last_run_at
-                if since < tx.now - LATE_SECONDS:
+                if since < tx.now - OVERDUE_SECONDS:
                     state = "due" if row.expires_at is None else "claimed"
                     self._world.fail(f"{row.kind}/{row.name} has been {state} for {tx.now - since:.0f} s")

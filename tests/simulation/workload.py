@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 PROJECT = "default"
 TEMPLATES = ("encode", "mux")
-ANSWER_SECONDS = 30.0
+REQUEST_TIMEOUT_SECONDS = 30.0
 READY_TIMEOUT_SECONDS = 60
 """Well below `settle_seconds`, because an unschedulable job holds its permit and delays its rollout until then."""
 INITIAL: dict[tuple[str, str], Document] = {
@@ -37,7 +37,7 @@ INITIAL: dict[tuple[str, str], Document] = {
 }
 """Initial resources: reservations that expire or never fit, a schedule and a webhook."""
 ALERT: Document = {"to": [{"mail": "ops@example.org"}], "after": {"Available": 1, "Unschedulable": 5}}
-TIME_LIMITS = ((15, 60), (12, 45), (8, 30))
+DISCONNECT_TIMEOUTS = ((15, 60), (12, 45), (8, 30))
 """Pairs of silent and lost timeouts, in seconds."""
 
 
@@ -78,7 +78,7 @@ class Client:
             self._world.scheduler.sleep(0.5)
         server = self._world.pick_server()
         self._world.counts["writes"] += 1
-        return server.call(lambda: server.store.write(work), ANSWER_SECONDS)
+        return server.call(lambda: server.store.write(work), REQUEST_TIMEOUT_SECONDS)
 
     def _pick_bundle(self) -> str:
         self._last = f"b{self._random.randrange(self._world.profile.bundles)}"
@@ -368,7 +368,7 @@ class Client:
 
     def _patience(self) -> None:
         """Change the pool's silent and lost timeouts."""
-        ref, limits = Ref("pool", "local"), self._random.choice(TIME_LIMITS)
+        ref, limits = Ref("pool", "local"), self._random.choice(DISCONNECT_TIMEOUTS)
 
         def change(tx: Tx) -> None:
             pool = resources.get(tx, ref)

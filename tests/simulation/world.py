@@ -51,7 +51,7 @@ class World:
         self.random = self.scheduler.random
         self.rates = self.profile.drawn(self.random)
         self.counts: Counter[str] = Counter()
-        self.broken: list[str] = []
+        self.violations: list[str] = []
         self.server: SimServer | None = None
         self.cluster = Cluster(self) if self.profile.servers > 1 else None
         self.healing = False
@@ -85,11 +85,11 @@ class World:
             self.machines.begin()
             self.outside.spawn("healer", self._heal)
             self.outside.spawn("watcher", self.watcher.run)
-            self.scheduler.run(lambda: self._over or bool(self.broken), limit=STEP_LIMIT)
+            self.scheduler.run(lambda: self._over or bool(self.violations), limit=STEP_LIMIT)
         finally:
             self.disk.close()
-        if self.broken:
-            raise Violation(self.broken[0])
+        if self.violations:
+            raise Violation(self.violations[0])
         if not self._over:
             raise Violation("deadlock: no task is runnable")
 
@@ -102,11 +102,11 @@ class World:
             self.run_fault("story", story)
             if self.machines.cloud is not None:
                 self.outside.spawn("machines", self.machines.boot_agents)
-            self.scheduler.run(lambda: not self._open_faults or bool(self.broken), limit=limit)
+            self.scheduler.run(lambda: not self._open_faults or bool(self.violations), limit=limit)
         finally:
             self.disk.close()
-        if self.broken:
-            raise Violation(self.broken[0])
+        if self.violations:
+            raise Violation(self.violations[0])
         if self._open_faults:
             raise Violation("deadlock: no task is runnable")
 
@@ -134,15 +134,15 @@ class World:
 
     @contextmanager
     def _memory(self) -> Iterator[Tx]:
-        self.disk.beside.begin(writing=False)
+        self.disk.check_connection.begin(writing=False)
         try:
-            yield Tx(self.disk.beside, self.scheduler.now, writable=False)
+            yield Tx(self.disk.check_connection, self.scheduler.now, writable=False)
         finally:
-            self.disk.beside.rollback()
+            self.disk.check_connection.rollback()
 
     def fail(self, text: str) -> None:
         """Record a violation; the run ends after this step."""
-        self.broken.append(text)
+        self.violations.append(text)
 
     # Faults
 
@@ -150,7 +150,7 @@ class World:
         """Mark the next `seconds` as disturbed, so that timing checks tolerate late reactions."""
         self._disturbed_until = max(self._disturbed_until, self.scheduler.monotonic + seconds)
 
-    def calm(self) -> float:
+    def seconds_since_fault(self) -> float:
         """Seconds since the last fault."""
         if self.server is None:
             return 0.0
@@ -169,7 +169,7 @@ class World:
 
     def boot(self) -> None:
         """Start a server process."""
-        if self.broken:
+        if self.violations:
             return
         SimServer(self, next(self._incarnations))
 
@@ -183,14 +183,14 @@ class World:
         if self.cluster:
             self.disturb(2 * LEASE_SECONDS)
 
-    def down(self, server: SimServer) -> None:
+    def kill_server(self, server: SimServer) -> None:
         """Kill a server process, and close its end of every stream."""
         self.scheduler.kill(server.environment)
         self.withdraw(server)
         self.counts["kills"] += 1
         for node in self.nodes:
             if node.session is not None and node.session.server is server:
-                node.session.leave_down()
+                node.session.close_server_end()
         for reply in server.callers:
             reply.set()
         for problem in self.final_checks.spec_problems():
@@ -268,5 +268,5 @@ class World:
     def ended(self, process: Process) -> None:
         self.watcher.ended(process)
 
-    def refused_for_room(self, agent: SimAgent, command: StartJob) -> None:
+    def rejected_for_capacity(self, agent: SimAgent, command: StartJob) -> None:
         self.counts["refused"] += 1

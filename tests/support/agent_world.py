@@ -52,7 +52,7 @@ sys.exit(main(AgentSettings(**(given | {name: Path(given[name]) for name in give
 """
 
 
-class Watched(AgentFacts):
+class NotifyingFacts(AgentFacts):
     """Notifies the tests after every write."""
 
     def __init__(self, store: Store, connections: Connections, notify: Callable[[], None]) -> None:
@@ -103,7 +103,7 @@ class AgentProcess:
     output: Path
 
     @property
-    def said(self) -> str:
+    def log_text(self) -> str:
         return self.output.read_text()
 
     async def ended(self) -> int:
@@ -128,23 +128,23 @@ class World:
         self._jobs = 0
         self._tokens = 0
         self._opened = 0
-        self.door: AgentService | None = None
+        self.service: AgentService | None = None
 
     async def open(self) -> None:
         """Start serving agents. Each start uses a new socket, because gRPC unlinks the old one asynchronously."""
-        self.facts = Watched(self.store, self.connections, lambda: self._loop.call_soon_threadsafe(self._notify))
-        self.door = AgentService(self.facts, self.connections, heartbeat_seconds=self.heartbeat_seconds)
+        self.facts = NotifyingFacts(self.store, self.connections, lambda: self._loop.call_soon_threadsafe(self._notify))
+        self.service = AgentService(self.facts, self.connections, heartbeat_seconds=self.heartbeat_seconds)
         self._opened += 1
         path = self.folder / f"agents-{self._opened}.sock"
-        await self.door.start([f"unix:{path}"])
+        await self.service.start([f"unix:{path}"])
         link = self.folder / "agents.new"
         link.symlink_to(path)
         link.rename(self.folder / "agents.sock")
 
-    async def shut(self) -> None:
+    async def stop_serving(self) -> None:
         """Stop serving agents."""
-        assert self.door is not None
-        await self.door.stop(0)
+        assert self.service is not None
+        await self.service.stop(0)
 
     async def close(self) -> None:
         for agent in self._agents:
@@ -153,7 +153,7 @@ class World:
             await agent.ended()
         for data in {agent.data for agent in self._agents}:
             await to_thread.run_sync(lambda data=data: stop_all(data, grace=0))
-        await self.shut()
+        await self.stop_serving()
 
     def _notify(self) -> None:
         for waiter in self._waiters:
@@ -197,7 +197,7 @@ class World:
     async def _connected(self, agent: AgentProcess, arrived: Callable[[], bool]) -> None:
         async def fail_early() -> None:
             code = await to_thread.run_sync(agent.process.wait, abandon_on_cancel=True)
-            raise AssertionError(f"the agent exited with code {code}: {agent.said}")
+            raise AssertionError(f"the agent exited with code {code}: {agent.log_text}")
 
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(fail_early)
@@ -320,7 +320,7 @@ def _run(settings: dict[str, Any], output: Path, first: str) -> subprocess.Popen
         return subprocess.Popen(argv, stdout=file, stderr=file, start_new_session=True)
 
 
-def once_there(name: str) -> dict[str, Any]:
+def file_probe(name: str) -> dict[str, Any]:
     """Return a readiness probe that passes once the file exists in the job's directory."""
     return {"exec": ["test", "-e", name], "periodSeconds": 0.05}
 

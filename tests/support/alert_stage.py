@@ -18,7 +18,7 @@ OPS = {"mail": "ops@example.org"}
 CHAT = {"url": {"secret": "chat", "key": "hook"}}
 
 
-class Watch:
+class AlertStage:
     """An alert, the problems that it observes, and the messages that it has sent."""
 
     def __init__(self, *to: dict[str, Any], **spec: Any) -> None:
@@ -43,10 +43,10 @@ class Watch:
         self.problems.append(problem)
         return problem
 
-    def over(self, name: str) -> None:
+    def resolve(self, name: str) -> None:
         self.problems = [problem for problem in self.problems if problem.ref.name != name]
 
-    def after(self, seconds: float) -> Watch:
+    def after(self, seconds: float) -> AlertStage:
         self.now += seconds
         return self
 

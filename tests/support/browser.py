@@ -37,7 +37,7 @@ class Browser:
         self._buffer = b""
         self._last = 0
         self._session = ""
-        self.complaints: list[str] = []
+        self.console_errors: list[str] = []
         self._loaded = 0
         target = self._call("Target.createTarget", url="about:blank")["targetId"]
         self._session = self._call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
@@ -114,7 +114,7 @@ class Browser:
     def allow_scripts(self, *, allowed: bool) -> None:
         self._call("Emulation.setScriptExecutionDisabled", value=not allowed)
 
-    def picture(self, path: Path, *, whole: bool = True) -> None:
+    def screenshot(self, path: Path, *, whole: bool = True) -> None:
         result = self._call("Page.captureScreenshot", format="png", captureBeyondViewport=whole)
         path.write_bytes(base64.b64decode(result["data"]))
 
@@ -147,9 +147,9 @@ class Browser:
             case "Page.loadEventFired":
                 self._loaded += 1
             case "Runtime.exceptionThrown":
-                self.complaints.append(str(values["exceptionDetails"]))
+                self.console_errors.append(str(values["exceptionDetails"]))
             case "Log.entryAdded" if values["entry"]["level"] in ("error", "warning"):
-                self.complaints.append(f"{values['entry']['text']} {values['entry'].get('url', '')}")
+                self.console_errors.append(f"{values['entry']['text']} {values['entry'].get('url', '')}")
 
 
 @contextmanager

@@ -35,11 +35,11 @@ from rmctl.resources.records.agent_report import Instance, Inventory
 from rmctl.resources.records.effect import Applied
 from rmctl.store import effects, queue, resources
 from rmctl.store.store import Store
-from tests.simulation.cloud import Made
+from tests.simulation.cloud import SimInstance
 from tests.support.agent_facts import UnbatchedFacts
 from tests.support.builders import POOL, a_bundle, a_job_entry
 from tests.support.cloud_sites import Ec2, OciSite, Site
-from tests.support.cloud_stage import FLEET, REGIONS, Clouds, Ticking, join_token
+from tests.support.cloud_stage import FLEET, REGIONS, Clouds, SeededClock, join_token
 from tests.support.effect_workers import try_effect
 
 BUNDLE, JOB = Ref("bundle", "b", "default"), Ref("job", "b.primary.web", "default")
@@ -55,7 +55,7 @@ STEP_SECONDS = 5.0
 class Agent:
     """Starts every job, and stops it immediately unless `stops` is false."""
 
-    def __init__(self, cloud_instance: Made) -> None:
+    def __init__(self, cloud_instance: SimInstance) -> None:
         self.made = cloud_instance
         self.node = cloud_instance.tags[NODE_TAG]
         self.stops = True
@@ -69,7 +69,7 @@ class Agent:
     def close(self, reason: str) -> None:
         return
 
-    def carry_out(self, command: Command, now: float) -> Instance | None:
+    def execute(self, command: Command, now: float) -> Instance | None:
         """Execute the command, and return the instance to report if it changed."""
         match command:
             case StartJob():
@@ -87,11 +87,11 @@ class CascadeStage:
     def __init__(self, kind: str, clouds: Clouds) -> None:
         self.kind = kind
         self.zones, self.types = ZONES[kind], TYPES[kind]
-        self.clock = Ticking()
+        self.clock = SeededClock()
         self.site: Site = Ec2(self.clock) if kind == "aws" else OciSite(self.clock)
-        clouds.doors[kind].site = self.site
+        clouds.proxies[kind].site = self.site
         self.world = self.site.world
-        self.boots: Callable[[Made], bool] = lambda _made: True
+        self.boots: Callable[[SimInstance], bool] = lambda _made: True
         """Decides whether an instance's agent connects. If so, it connects at the next step."""
         self.agents: dict[str, Agent] = {}
         """Keyed by node name."""
@@ -170,7 +170,7 @@ class CascadeStage:
 
     def launched(self) -> list[tuple[str, str | None]]:
         """The tier and zone of every instance that ever existed."""
-        return [(instance.tags[TIER_TAG], instance.request.zone) for instance in self.world.made.values()]
+        return [(instance.tags[TIER_TAG], instance.request.zone) for instance in self.world.instances.values()]
 
     def degraded(self) -> tuple[str, str] | None:
         condition = conditions.find(self.get(POOL).status.conditions, "ProviderDegraded")
@@ -204,7 +204,7 @@ class CascadeStage:
             self._connections.resolve(agent.node, command.effect, Applied(command.instance))
             workers = self._manager.effects[1]
             workers._store_all(workers._drain_results())
-            if (instance := agent.carry_out(command, self.clock.time)) is not None:
+            if (instance := agent.execute(command, self.clock.time)) is not None:
                 agent.reports += 1
                 self._facts.report(agent.node, agent.reports, instance)
         return bool(commands)
@@ -215,7 +215,7 @@ class CascadeStage:
             return ready_at is not None and ready_at <= tx.now
 
     def _follow_instances(self) -> None:
-        for instance in self.world.standing:
+        for instance in self.world.live_instances:
             if instance.tags[NODE_TAG] not in self.agents and self.boots(instance):
                 agent = self.agents[instance.tags[NODE_TAG]] = Agent(instance)
                 inventory = Inventory(2000, 2, 4096, f"10.0.0.{len(self.agents)}", instance.request.zone or "")

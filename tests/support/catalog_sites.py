@@ -87,7 +87,7 @@ class CatalogEc2(Ec2):
 
         return str(next(iter(ec2_backends[DEFAULT_ACCOUNT_ID][REGION].subnets[zone])))
 
-    def answer(self, environ: dict[str, Any], body: bytes) -> Reply:
+    def handle(self, environ: dict[str, Any], body: bytes) -> Reply:
         _, _, region, service, *_ = environ["HTTP_AUTHORIZATION"].split("/")
         form = dict(parse_qsl(body.decode())) if service == "ec2" else {}
         action = form.get("Action") or environ["HTTP_X_AMZ_TARGET"].rpartition(".")[2]
@@ -136,7 +136,7 @@ class CatalogEc2(Ec2):
             _product({**LINUX, **variant, "instanceType": name}, price * factor)
             for name, price in self.prices.items()
             for variant, factor in variants
-            if all(_passes(term, {**LINUX, **variant, "instanceType": name}) for term in request["Filters"])
+            if all(_matches(term, {**LINUX, **variant, "instanceType": name}) for term in request["Filters"])
         ]
         start = int(request.get("NextToken", 0))
         more = {"NextToken": str(start + PAGE)} if start + PAGE < len(products) else {}
@@ -181,7 +181,7 @@ def _paged(action: str, reply: Reply, request: Mapping[str, Any]) -> Reply:
     return reply._replace(body=ET.tostring(tree))
 
 
-def _passes(term: Mapping[str, str], attributes: Mapping[str, str]) -> bool:
+def _matches(term: Mapping[str, str], attributes: Mapping[str, str]) -> bool:
     assert term["Type"] in _model("pricing").shape_for("FilterType").enum
     value = attributes.get(term["Field"], "")
     return term["Value"] in value if term["Type"] == "CONTAINS" else term["Value"] == value
@@ -248,7 +248,7 @@ OCI_LIST_PARAMETERS = {
 
 
 class CatalogOci(OciSite):
-    def answer(self, environ: dict[str, Any], body: bytes) -> Reply:
+    def handle(self, environ: dict[str, Any], body: bytes) -> Reply:
         path = environ["PATH_INFO"].removeprefix("/20160918/")
         if path not in OCI_LIST_PARAMETERS or f"GET {path}" in self.errors:
             return super().answer(environ, body)

@@ -8,18 +8,18 @@ from typing import Any
 from tests.support.cli_objects import Object, a_condition, a_running_job, ago, an_object
 
 ORDER = ("pending", "placing", "preparing", "stoppingSource", "startingTarget", "done")
-TOOK = 2.0
+PHASE_SECONDS = 2.0
 LIMITS = {"placing": 30, "preparing": 600, "stoppingSource": 45, "startingTarget": 120}
-ENDS = ("done", "aborted", "lost")
+FINAL_PHASES = ("done", "aborted", "lost")
 
 
 def phases(names: tuple[str, ...], since: float) -> list[Object]:
     """Build a phase history in which each phase took two seconds, and the last began `since` seconds ago."""
-    begun = [since + TOOK * (len(names) - 1 - number) for number in range(len(names))]
+    begun = [since + PHASE_SECONDS * (len(names) - 1 - number) for number in range(len(names))]
     history = []
     for name, (at, until) in zip(names, pairwise([*begun, None]), strict=True):
         limit = {"deadline": ago(at - LIMITS[name])} if name in LIMITS else {}
-        end = {} if until is None and name not in ENDS else {"endedAt": ago(at if until is None else until)}
+        end = {} if until is None and name not in FINAL_PHASES else {"endedAt": ago(at if until is None else until)}
         history.append({"name": name, "startedAt": ago(at), **end, **limit})
     return history
 
@@ -32,7 +32,9 @@ def a_migration(
     past = phase in ("stoppingSource", "startingTarget")
     message = {"preparing": "prepares the new instance on node-b", "done": "runs on node-b"}.get(phase, phase)
     ready = ("True" if phase == "done" else "False", phase[0].upper() + phase[1:], message)
-    abortable = ("False", "Finished") if phase in ENDS else ("False", "PastPointOfNoReturn") if past else ("True", "X")
+    abortable = (
+        ("False", "Finished") if phase in FINAL_PHASES else ("False", "PastPointOfNoReturn") if past else ("True", "X")
+    )
     nodes = {"sourceNode": "node-a", "sourceKey": "primary"}
     target = {"targetNode": "node-b", "targetKey": f"primary@{name}"} if len(names) > 2 else {}
     return an_object(
@@ -47,7 +49,7 @@ def a_migration(
         reason=reason,
         **nodes,
         **target,
-        **({"outcome": phase} if phase in ENDS else {}),
+        **({"outcome": phase} if phase in FINAL_PHASES else {}),
         **status,
     )
 
@@ -100,7 +102,7 @@ def an_interruption(node: str, ready: tuple[str, str, str], **status: Any) -> Ob
     return interruption
 
 
-def moves_under_way() -> dict[str, list[Object]]:
+def moves_in_progress() -> dict[str, list[Object]]:
     """node-a is draining before a reclaim. One job has moved, one is moving, one is waiting and one is stuck."""
     no_fit = "waits for a place: no node fits (3 nodes): 2 × fits: 1 of 3 vcpu free"
     return {

@@ -7,7 +7,7 @@ from typing import Any
 from rmctl.cli.client.kinds import KINDS
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import job_key
-from tests.support.fake_api import Answer
+from tests.support.fake_api import Response
 
 NOW = 1_770_000_000.0
 Object = dict[str, Any]
@@ -203,10 +203,10 @@ def the_demo() -> dict[str, list[Object]]:
     }
 
 
-def all_kinds(*others: dict[str, Any]) -> Answer:
+def all_kinds(*others: dict[str, Any]) -> Response:
     """Return the discovery response for the built-in kinds plus `others`."""
     built_in = [
         {"name": kind.plural, "singularName": kind.name, "shortNames": list(kind.short), "namespaced": kind.namespaced}
         for kind in KINDS
     ]
-    return Answer({"resources": [*built_in, *others]})
+    return Response({"resources": [*built_in, *others]})

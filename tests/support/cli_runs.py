@@ -18,13 +18,13 @@ REPORT = (
 )
 
 
-class Ran(NamedTuple):
+class CliResult(NamedTuple):
     code: int
     out: str
     err: str
 
 
-Rmctl = Callable[..., Ran]
+Rmctl = Callable[..., CliResult]
 
 
 def at_terminal(api: FakeApi, *words: str, **environment: str) -> str:

@@ -27,7 +27,7 @@ from xml.etree import ElementTree as ET
 from rmctl.controllers.machine_requests import MachineRequest, RejectionCode
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.store.environment import Environment
-from tests.simulation.cloud import CloudWorld, Made, Order
+from tests.simulation.cloud import CloudWorld, LaunchCall, SimInstance
 from tests.support.cloud_models import (
     BadRequest,
     check_launch_instance,
@@ -97,14 +97,14 @@ class Reservation:
     zone: str
     count: int = 1
     expired: bool = False
-    instances: list[Made] = field(default_factory=list)
+    instances: list[SimInstance] = field(default_factory=list)
 
     @property
     def used(self) -> int:
         return sum(not instance.ended for instance in self.instances)
 
 
-class Moto(Exception):
+class MotoError(Exception):
     """An error response from moto, which the proxy passes through."""
 
     def __init__(self, reply: Reply) -> None:
@@ -119,7 +119,7 @@ class Site(ABC):
         self.world = CloudWorld(environment, create=self.create, destroy=self.destroy)
         self.drops = False
         """Whether to drop the connection instead of returning an error whose outcome is unknown."""
-        self.verbatim: deque[Reply] = deque()
+        self.canned_replies: deque[Reply] = deque()
         """Canned responses to the next calls, which then have no effect."""
         self.silent = threading.Event()
         """While set, launches take effect but get no response."""
@@ -135,14 +135,14 @@ class Site(ABC):
         self.reservations: dict[str, Reservation] = {}
 
     @abstractmethod
-    def create(self, order: Order) -> str:
+    def create(self, order: LaunchCall) -> str:
         """Create the instance for a launch, and return its ID."""
 
     def destroy(self, machine: str) -> None:
         return
 
     @abstractmethod
-    def answer(self, environ: dict[str, Any], body: bytes) -> Reply:
+    def handle(self, environ: dict[str, Any], body: bytes) -> Reply:
         """Handle a call."""
 
     @abstractmethod
@@ -153,7 +153,7 @@ class Site(ABC):
     def bad_request(self, error: BadRequest) -> Reply:
         """The error that this cloud sends for an invalid request."""
 
-    def _fail_late(self, instance: Made) -> None:
+    def _fail_late(self, instance: SimInstance) -> None:
         for location in (instance.request.zone, instance.request.subnet):
             if location in self.late_failures:
                 self.world.end(instance.id, self.late_failures[location])
@@ -161,14 +161,14 @@ class Site(ABC):
     def __call__(self, environ: dict[str, Any], start_response: Any) -> list[bytes]:
         body = environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
         try:
-            reply = self.verbatim.popleft() if self.verbatim else self.answer(environ, body)
+            reply = self.canned_replies.popleft() if self.canned_replies else self.handle(environ, body)
         except CallFailed as failed:
             if self.drops and failed.kind == "UNKNOWN":
                 return self._hang_up(environ)
             reply = self.refusal(failed)
         except BadRequest as error:
             reply = self.bad_request(error)
-        except Moto as refused:
+        except MotoError as refused:
             reply = refused.reply
         if self.silent.is_set():
             environ["werkzeug.socket"].recv(1)  # until the client gives up
@@ -228,7 +228,7 @@ class Ec2(Site):
         reset = {"REQUEST_METHOD": "POST", "PATH_INFO": "/moto-api/reset", "SERVER_NAME": "localhost"}
         self._forward({**reset, "SERVER_PORT": "80", "wsgi.url_scheme": "http", "HTTP_HOST": "localhost"}, b"")
 
-    def answer(self, environ: dict[str, Any], body: bytes) -> Reply:
+    def handle(self, environ: dict[str, Any], body: bytes) -> Reply:
         target = environ.get("HTTP_X_AMZ_TARGET")  # set by JSON protocol services, such as Systems Manager
         form = {name: values[0] for name, values in parse_qs(body.decode(), keep_blank_values=True).items()}
         action = target.rpartition(".")[2] if target else form["Action"]
@@ -258,7 +258,7 @@ class Ec2(Site):
                 items = "".join(self._described_reservation(name) for name in parameters["CapacityReservationIds"])
                 return _xml(action, f"<capacityReservationSet>{items}</capacityReservationSet>")
             case "GetConsoleOutput":
-                if parameters["InstanceId"] not in self.world.made:
+                if parameters["InstanceId"] not in self.world.instances:
                     raise CallFailed("NOT_FOUND", "no such instance")
                 require(self.nitro or not parameters.get("Latest"), "UnsupportedOperation", "Latest requires Nitro")
                 output = base64.b64encode(self.console.encode()).decode()
@@ -343,7 +343,7 @@ class Ec2(Site):
         }
         return f"<item>{''.join(f'<{key}>{value}</{key}>' for key, value in fields.items())}</item>"
 
-    def create(self, order: Order) -> str:
+    def create(self, order: LaunchCall) -> str:
         request = order[1]
         reservation = self._targeted(request)
         if reservation is not None:
@@ -353,7 +353,7 @@ class Ec2(Site):
             require(reservation.used < reservation.count, "ReservationCapacityExceeded", "The reservation is full.")
         reply = self._forward(*self._sent[order[0]])
         if reply.status != 200:
-            raise Moto(reply)
+            raise MotoError(reply)
         machine = re.findall(rb"<instanceId>(.+?)</instanceId>", reply.body)[0].decode()
         self._sent[machine] = self._sent[order[0]]
         return machine
@@ -401,7 +401,7 @@ def _tags(form: Mapping[str, str]) -> dict[str, str]:
     return {key: form[f"TagSpecification.1.Tag.{number}.Value"] for number, key in keys}
 
 
-def _edited(reply: Reply, listed: Mapping[str, Made]) -> Reply:
+def _edited(reply: Reply, listed: Mapping[str, SimInstance]) -> Reply:
     """Hide the instances that are not visible yet, and add state reasons to the terminated ones."""
     tree = ET.fromstring(reply.body)  # noqa: S314  it comes from this process
     space = tree.tag.partition("}")[0] + "}"
@@ -442,7 +442,7 @@ class OciSite(Site):
         self.histories: dict[str, str] = {}
         """The instance of each console history that has not been deleted."""
 
-    def answer(self, environ: dict[str, Any], body: bytes) -> Reply:
+    def handle(self, environ: dict[str, Any], body: bytes) -> Reply:
         method, path = environ["REQUEST_METHOD"], urlsplit(environ["PATH_INFO"]).path.removeprefix("/20160918/")
         query = {name: values[0] for name, values in parse_qs(environ["QUERY_STRING"]).items()}
         call = f"{method} {path}"
@@ -469,10 +469,10 @@ class OciSite(Site):
                 self.world.terminate(machine)
                 return Reply(204, b"", {})
             case "GET", ["workRequests"]:
-                failed = self.world.made[query["resourceId"]].reason not in (None, "RECLAIMED")
+                failed = self.world.instances[query["resourceId"]].reason not in (None, "RECLAIMED")
                 return _json([_work_request(query["resourceId"], "FAILED" if failed else "SUCCEEDED")])
             case "GET", ["workRequests", request, "errors"]:
-                reason = self.world.made[request.removeprefix("request-")].reason
+                reason = self.world.instances[request.removeprefix("request-")].reason
                 _, code, message = OCI_ERRORS["UNKNOWN" if reason == "TERMINATED" else str(reason)]
                 return _json([{"code": code, "message": message, "timestamp": "2026-01-01T00:00:00Z"}])
             case "GET", ["computeCapacityReservations", name] if name in self.reservations:
@@ -490,7 +490,7 @@ class OciSite(Site):
     def bad_request(self, error: BadRequest) -> Reply:
         return oci_error(400, error.code, str(error))
 
-    def create(self, order: Order) -> str:
+    def create(self, order: LaunchCall) -> str:
         request = order[1]
         name = json.loads(request.user_data).get("capacityReservationId")
         if name:
@@ -519,7 +519,7 @@ class OciSite(Site):
             case "POST", []:
                 details = json.loads(body)
                 check_oci_model(details, "CaptureConsoleHistoryDetails")
-                if details["instanceId"] not in self.world.made:
+                if details["instanceId"] not in self.world.instances:
                     raise CallFailed("NOT_FOUND", "")
                 history = f"ocid1.consolehistory.oc1.eu-frankfurt-1.{next(NUMBERS)}"
                 self.histories[history] = details["instanceId"]
@@ -549,7 +549,7 @@ class OciSite(Site):
             user_data=json.dumps(details, sort_keys=True),
         )
 
-    def _instance(self, instance: Made) -> dict[str, Any]:
+    def _instance(self, instance: SimInstance) -> dict[str, Any]:
         state = self.ended_state if instance.ended else "RUNNING"
         created = datetime.fromtimestamp(instance.launched_at, UTC).isoformat()
         return {

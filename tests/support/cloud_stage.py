@@ -29,7 +29,7 @@ from tests.simulation.cloud import CloudWorld, SimulatedCloud
 from tests.support.builders import POOL, a_pool
 from tests.support.cloud_sites import Ec2, OciSite, Site, served
 from tests.support.effect_workers import try_effect
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 NODE = Ref("node", "m1")
 FLEET = "fleet-of-the-tests"
@@ -38,7 +38,7 @@ KEY_ID = "AKIAOFTHETESTS"
 REGIONS = {"simulated": "eu-central-1", "aws": "eu-central-1", "oci": "eu-frankfurt-1"}
 
 
-class Ticking(Clocked):
+class SeededClock(FakeClock):
     """A fake wall clock and monotonic clock, with a seeded random number generator."""
 
     def __init__(self) -> None:
@@ -56,11 +56,11 @@ def join_token(effect: str) -> str:
     return f"joins-{effect}"
 
 
-class Stage:
+class CloudStage:
     """`launch` and `terminate` record an effect; `attempt` applies the due effects as the server would."""
 
     def __init__(
-        self, kind: str, folder: Path, clock: Ticking, world: CloudWorld, site: Site | None, cloud: Any
+        self, kind: str, folder: Path, clock: SeededClock, world: CloudWorld, site: Site | None, cloud: Any
     ) -> None:
         self.kind = kind
         self.provider = "aws" if kind == "simulated" else kind
@@ -98,9 +98,9 @@ class Stage:
         return MachineRequest(**{**common, **provider_fields, "user_data": f"#!/bin/sh\n: {JOIN_TOKEN}\n", **fields})
 
     def launch(self, number: int = 1, **fields: Any) -> None:
-        self.order(launch_effect(self.provider, number, self.request(**fields)))
+        self.record_effect(launch_effect(self.provider, number, self.request(**fields)))
 
-    def order(self, effect: Effect) -> None:
+    def record_effect(self, effect: Effect) -> None:
         self.store.write(lambda tx: effects.record(tx, self.node, effect))
 
     def attempt(self) -> None:
@@ -109,7 +109,7 @@ class Stage:
         for claim in self.store.write(claim_due):
             try_effect(self._workers, claim)
 
-    def found(self, key: str = "run/1") -> EffectRecord:
+    def get_effect(self, key: str = "run/1") -> EffectRecord:
         with self.store.read() as tx:
             record = effects.find(tx, self.node.uid, key)
         assert record is not None
@@ -119,7 +119,7 @@ class Stage:
         """Retry the effect until it is final, advancing the clock to each retry."""
         for _ in range(1000):
             self.attempt()
-            record = self.found(key)
+            record = self.get_effect(key)
             if record.final:
                 return record
             self.clock.time = max(self.clock.time, record.available_at)
@@ -130,7 +130,7 @@ class Stage:
         self.store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, NODE)))
 
 
-class Door:
+class SiteProxy:
     """A WSGI application that delegates to the current test's site."""
 
     def __init__(self) -> None:
@@ -148,8 +148,8 @@ class Clouds:
         self._credentials = folder / "credentials"
         keys = f"aws_access_key_id = {KEY_ID}\naws_secret_access_key = {SECRET_KEY}\n"
         self._credentials.write_text(f"[tests]\n{keys}")
-        self.doors = {"aws": Door(), "oci": Door()}
-        self._addresses = {kind: stack.enter_context(served(door)) for kind, door in self.doors.items()}
+        self.proxies = {"aws": SiteProxy(), "oci": SiteProxy()}
+        self._addresses = {kind: stack.enter_context(served(door)) for kind, door in self.proxies.items()}
         self._clients: dict[object, Cloud] = {}
 
     def client(self, kind: str, **options: Any) -> Cloud:
@@ -181,16 +181,16 @@ def clouds_in(folder: Path) -> Iterator[Clouds]:
 
 
 @contextmanager
-def staged(kind: str, folder: Path, clouds: Clouds | None = None) -> Iterator[Stage]:
-    clock = Ticking()
+def cloud_stage(kind: str, folder: Path, clouds: Clouds | None = None) -> Iterator[CloudStage]:
+    clock = SeededClock()
     if kind == "simulated":
         world, site = CloudWorld(clock), None
         make: Any = lambda **_options: SimulatedCloud(world, region=REGIONS[kind])
     else:
         assert clouds is not None
-        site = clouds.doors[kind].site = Ec2(clock) if kind == "aws" else OciSite(clock)
+        site = clouds.proxies[kind].site = Ec2(clock) if kind == "aws" else OciSite(clock)
         world, make = site.world, partial(clouds.client, kind)
-    stage = Stage(kind, folder / kind, clock, world, site, make)
+    stage = CloudStage(kind, folder / kind, clock, world, site, make)
     yield stage
     stage.store.close()
 

@@ -25,7 +25,7 @@ from tests.support.agent_world import World, a_world
 
 CONTAINER_PROGRAMS = ("podman", "docker-registry", "busybox", "cni", "root")
 USER, PASSWORD = "ana", "secret-of-the-test"
-HASHED = "ana:$2y$04$FWrBe4t9qc9y4p5VyiL9h.iVCA0HZgnLthBHlEkmTW3M8C0M5J9/K\n"
+HTPASSWD = "ana:$2y$04$FWrBe4t9qc9y4p5VyiL9h.iVCA0HZgnLthBHlEkmTW3M8C0M5J9/K\n"
 ENGINE = """\
 [containers]
 default_ulimits = ["nofile=1024:1024", "nproc=1000:1000"]
@@ -165,7 +165,7 @@ def an_engine(folder: Path) -> Iterator[Site]:
 
 @contextmanager
 def running_engine(
-    site: Site, path: Path, *, apart: bool = False, devices: Path | None = None
+    site: Site, path: Path, *, isolate_network: bool = False, devices: Path | None = None
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Start an engine with the site's images, and yield its process. `apart` gives it its own network namespace.
 
@@ -175,7 +175,7 @@ def running_engine(
     if devices is not None:
         mount = f"mount -t tmpfs tmpfs /run && mkdir /run/cdi /run/lock && cp {devices} /run/cdi"
         command = ["unshare", "--mount", "sh", "-c", f"{mount} && exec {shlex.join(command)}"]
-    if apart:
+    if isolate_network:
         command = ["unshare", "--net", "sh", "-c", f"busybox ip link set lo up && exec {shlex.join(command)}"]
     with _running(command, site.environment, site.folder / "engine.log") as process:
         _wait_for(process, lambda: _list_images(path), EngineUnreachable)
@@ -194,7 +194,7 @@ def _registry(folder: Path, *, login: bool = False) -> Iterator[Registry]:
         "http": {"addr": f"{host}:{port}"},
     }
     if login:
-        (folder / "users").write_text(HASHED)
+        (folder / "users").write_text(HTPASSWD)
         settings["auth"] = {"htpasswd": {"realm": "test", "path": str(folder / "users")}}
     (folder / "settings.yml").write_text(json.dumps(settings))
     command, log = ["docker-registry", "serve", str(folder / "settings.yml")], folder / "log"

@@ -116,7 +116,7 @@ class BundleStage:
             self.job(name, *args, **status)
         return self
 
-    def seen(self) -> BundleStage:
+    def mark_observed(self) -> BundleStage:
         """Mark every job's current spec as observed, and change nothing else."""
         for name, job in self.jobs.items():
             status = job.status.model_copy(
@@ -125,10 +125,10 @@ class BundleStage:
             self.jobs[name] = replace(job, status=status)
         return self
 
-    def given_up(self, name: str, terminal: str) -> BundleStage:
+    def mark_failed(self, name: str, terminal: str) -> BundleStage:
         return self.job(name, "dropped", (False, "Dropped"), terminal=terminal)
 
-    def said(self, type_: str = "Ready") -> tuple[str, str, str] | None:
+    def condition_tuple(self, type_: str = "Ready") -> tuple[str, str, str] | None:
         match = conditions.find(self.bundle.status.conditions, type_)
         return None if match is None else (match.status, match.reason, match.message)
 

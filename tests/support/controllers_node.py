@@ -21,7 +21,7 @@ from rmctl.resources.records.agent_report import Inventory, NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
 from tests.support.builders import a_pool
-from tests.support.decisions import blocks_of, rooms_of
+from tests.support.decisions import blocks_of, capacities_of
 
 NOW = 1_000_000.0
 JOB = Ref("job", "ch.primary.web", "default")
@@ -32,12 +32,12 @@ def a_node(**spec: Any) -> Node:
     return Node(Ref("node", "node-a"), "n", 1, 1, NodeSpec.model_validate(document), NodeStatus(), document)
 
 
-def facts(heard: float = NOW, *, connected: bool = True, **inventory: Any) -> NodeFacts:
+def facts(last_heartbeat: float = NOW, *, connected: bool = True, **inventory: Any) -> NodeFacts:
     fields = {"capacity_milli": 4000, "cores": 4, "memory_mib": 8192, "address": "10.0.0.1", "zone": "z", **inventory}
-    return NodeFacts("node-a", "boot-1", Inventory(**fields), heard, connected=connected)
+    return NodeFacts("node-a", "boot-1", Inventory(**fields), last_heartbeat, connected=connected)
 
 
-def a_claim(milli: int = 1500) -> Allocation:
+def an_allocation(milli: int = 1500) -> Allocation:
     return Allocation("u.1.1", "u", JOB, "u.1.1", "local", "node-a", milli, 1, 100, ("8101/tcp",))
 
 
@@ -90,7 +90,7 @@ class NodeStage:
                 self.rows.append(NoSchedule(reason=change.reason, by=change.cause, since=self.now))
             else:
                 self.rows = [row for row in self.rows if (row.reason, row.by) != (change.reason, change.cause)]
-        self.devices = next((capacity.devices for capacity in rooms_of(decision)), ())
+        self.devices = next((capacity.devices for capacity in capacities_of(decision)), ())
         status = decision.status
         assert isinstance(status, NodeStatus)
         self.node = replace(self.node, status=status)
@@ -101,6 +101,6 @@ class NodeStage:
         self.now = NOW + seconds
         return self.run()
 
-    def said(self, type_: str = "Ready") -> tuple[str, str, str] | None:
+    def condition_tuple(self, type_: str = "Ready") -> tuple[str, str, str] | None:
         match = conditions.find(self.node.status.conditions, type_)
         return None if match is None else (match.status, match.reason, match.message)

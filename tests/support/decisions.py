@@ -8,7 +8,7 @@ def _changes(decision, *types):
     return tuple(change for change in decision.changes if isinstance(change, types))
 
 
-def rooms_of(decision):
+def capacities_of(decision):
     return _changes(decision, Room)
 
 
@@ -32,5 +32,5 @@ def machines_of(decision):
     return tuple(change.machine for change in _changes(decision, AddNode))
 
 
-def sold_out_of(decision):
+def avoided_places_of(decision):
     return tuple(change.place for change in _changes(decision, Avoid))

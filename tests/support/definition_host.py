@@ -45,7 +45,7 @@ def reconcile(ctx, resource):
 """
 
 
-class House:
+class HostHarness:
     """Definition files go in `files`. Nothing is reconciled until the test calls `run`."""
 
     def __init__(
@@ -82,16 +82,16 @@ class House:
         self.store.write(lambda tx: resources.create(tx, ref, spec or {}))
         return ref
 
-    def run(self, *, most: int = 1) -> int:
+    def run(self, *, limit: int = 1) -> int:
         """Reconcile ready keys up to the given limit, and return how many were reconciled."""
-        for number in range(most):
+        for number in range(limit):
             claims = self.store.write(lambda tx: self.host.reconciler.claim_keys(tx, 1))
             if not claims:
                 return number
             self.host.reconciler.run(claims[0])
-        return most
+        return limit
 
-    def wake(self, ref: Ref) -> None:
+    def enqueue(self, ref: Ref) -> None:
         self.store.write(lambda tx: queue.enqueue(tx, ref))
 
     def get(self, ref: Ref) -> Resource[Any, Any]:
@@ -126,14 +126,14 @@ class House:
 
 
 @contextmanager
-def a_house(
+def a_host_harness(
     folder: Path,
     *,
     limits: RunnerLimits | None = None,
     engine: str = "store",
     projects: Mapping[str, Path] | None = None,
-) -> Iterator[House]:
-    house = House(folder, limits=limits, engine=engine, projects=projects)
+) -> Iterator[HostHarness]:
+    house = HostHarness(folder, limits=limits, engine=engine, projects=projects)
     try:
         yield house
     finally:
@@ -143,7 +143,7 @@ def a_house(
         house.store.close()
 
 
-def gone(pid: int) -> bool:
+def has_exited(pid: int) -> bool:
     """Whether the process has exited. Zombies count as exited."""
     try:
         return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
@@ -151,7 +151,7 @@ def gone(pid: int) -> bool:
         return True
 
 
-def at_work(house: House, run_id: str) -> tuple[threading.Thread, int]:
+def run_until_second_step(house: HostHarness, run_id: str) -> tuple[threading.Thread, int]:
     """Start a run and wait until it is in its second step. Returns its thread and the runner's pid."""
     thread = threading.Thread(target=house.host.engine.run, args=(run_id,))
     thread.start()

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from tests.architecture.tree import ROOT
 from tests.support.fleet import COMMAND
 
-VARYING = (
+NORMALIZATIONS = (
     (r"\bpid \d+", "pid N"),
     (r"\b127\.0\.\d+\.(1[123])\b", r"127.0.0.\1"),
     (r"((?:forge|EC2) ready +http://127\.0\.0\.1:)\d+", r"\1PORT"),
@@ -75,6 +75,6 @@ def run_once(*flags: str, command: Sequence[str] = COMMAND) -> tuple[int, str, s
 
 def normalized(text: str) -> str:
     """Replace process ids, ages, instance ids, ephemeral ports and the demo's subnet."""
-    for pattern, replacement in VARYING:
+    for pattern, replacement in NORMALIZATIONS:
         text = re.sub(pattern, replacement, text)
     return AGE.sub(lambda age: "AGE".ljust(len(age[0])), text)

@@ -38,10 +38,10 @@ from rmctl.resources.records.effect import Applied, ApplyResult, EffectRecord, R
 from rmctl.store import effects, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.store import Store
-from tests.simulation.cloud import Made
+from tests.simulation.cloud import SimInstance
 from tests.support.agent_facts import UnbatchedFacts, hurry
 from tests.support.cloud_sites import Ec2
-from tests.support.cloud_stage import FLEET, REGIONS, Clouds, Ticking, join_token
+from tests.support.cloud_stage import FLEET, REGIONS, Clouds, SeededClock, join_token
 from tests.support.effect_workers import try_effect
 
 BOOT_SECONDS = 10
@@ -81,7 +81,7 @@ class Agent:
     name: str
     token: str
     inventory: Inventory
-    machine: Made | None = None
+    machine: SimInstance | None = None
     starts: list[StartJob] = field(default_factory=list)
     instances: dict[str, Instance] = field(default_factory=dict)
     reports: int = 0
@@ -92,7 +92,7 @@ class Agent:
     def close(self, reason: str) -> None:
         return
 
-    def obey(self, command: Command) -> ApplyResult:
+    def execute(self, command: Command) -> ApplyResult:
         match command:
             case StartJob():
                 self.starts.append(command)
@@ -134,17 +134,17 @@ class InlinePromise:
         self._work = work
 
     def set_result(self, result: ApplyResult, /) -> None:
-        self._answer = result
+        self._result = result
 
     def result(self, timeout: float | None = None, /) -> ApplyResult:
         self._work()
-        return self._answer
+        return self._result
 
 
 class ElasticFleet:
     def __init__(self, directory: Path, clouds: Clouds) -> None:
-        self.clock = Ticking()
-        self.site = clouds.doors["aws"].site = Ec2(self.clock)
+        self.clock = SeededClock()
+        self.site = clouds.proxies["aws"].site = Ec2(self.clock)
         self.cloud = self.site.world
         self.agents: dict[str, Agent] = {}
         self.commands: list[tuple[Agent, Command]] = []
@@ -228,7 +228,7 @@ class ElasticFleet:
         for agent in list(self.agents.values()):
             if agent.machine is not None and agent.machine.ended:
                 self.disconnect(agent.name)
-        for machine in self.cloud.standing:
+        for machine in self.cloud.live_instances:
             if (
                 machine.boots
                 and machine.id not in self._booted
@@ -237,7 +237,7 @@ class ElasticFleet:
                 self._booted.add(machine.id)
                 self._connect(self._agent_of(machine))
 
-    def _agent_of(self, machine: Made) -> Agent:
+    def _agent_of(self, machine: SimInstance) -> Agent:
         name = machine.tags[NODE_TAG]
         shape = self.get(f"node/{name}").spec.instance.shape
         devices = self.devices.get(shape.instance_type, ())
@@ -257,7 +257,7 @@ class ElasticFleet:
     def _execute_commands(self) -> None:
         while self.commands:
             agent, command = self.commands.pop(0)
-            self._connections.resolve(agent.name, command.effect, agent.obey(command))
+            self._connections.resolve(agent.name, command.effect, agent.execute(command))
 
     def _settle(self) -> None:
         for _ in range(200):

@@ -52,7 +52,7 @@ def prepare_folder(folder, names: list[str]) -> None:
         store.close()
 
 
-class Fakes:
+class FakeAgents:
     """`address` has the same format as for real agents. `arrivals` holds the monotonic time of each Welcome."""
 
     def __init__(
@@ -88,7 +88,7 @@ class Fakes:
             await self._changed.wait_for(lambda: self.connected == wanted)
 
     @asynccontextmanager
-    async def in_a_hurry(self) -> AsyncIterator[None]:
+    async def flooding_heartbeats(self) -> AsyncIterator[None]:
         """Send each heartbeat as soon as the previous one is acknowledged."""
         self._busy.set()
         try:

@@ -24,7 +24,7 @@ from rmctl.resources.resource import Resource
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 ROOT = "/apis/rmctl/v1"
 NAMESPACED = ("jobs", "migrations", "bundles", "templates", "reservations", "schedules", "webhooks", "alerts")
@@ -40,7 +40,7 @@ class Request(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Answer:
+class Response:
     """`body` is sent as JSON, or verbatim if it is a string. `lines` are sent as JSON lines, followed by EOF."""
 
     body: Any = None
@@ -49,13 +49,13 @@ class Answer:
     lines: tuple[Any, ...] = ()
 
 
-Reply = Answer | Callable[[Request], Answer]
+Reply = Response | Callable[[Request], Response]
 
 
-def status(code: int, reason: str, message: str, **details: Any) -> Answer:
+def status(code: int, reason: str, message: str, **details: Any) -> Response:
     """An error response in the API's Status format."""
     body = {"kind": "Status", "apiVersion": "v1", "status": "Failure", "reason": reason, "message": message}
-    return Answer({**body, "details": details, "code": code}, code)
+    return Response({**body, "details": details, "code": code}, code)
 
 
 class FakeApi:
@@ -81,36 +81,36 @@ class FakeApi:
         """Serve a list, a watch that closes immediately, and each item with its `why` report."""
         self._listed[plural] = items
         document = {"kind": "List", "metadata": {"resourceVersion": str(revision)}, "items": list(items)}
-        self.on(f"GET {plural}", lambda request: Answer(presented(request, document)))
+        self.on(f"GET {plural}", lambda request: Response(presented(request, document)))
         for item in items:
-            self.on(f"GET {plural}/{item['metadata']['name']}", partial(_answer, item))
+            self.on(f"GET {plural}/{item['metadata']['name']}", partial(_item_response, item))
             self.on(f"GET {plural}/{item['metadata']['name']}/why", partial(self._report, item))
 
-    def _report(self, item: dict[str, Any], _request: Request) -> Answer:
+    def _report(self, item: dict[str, Any], _request: Request) -> Response:
         """Build the real report from a database that contains all listed items."""
         with (
             tempfile.TemporaryDirectory() as directory,
-            closing(Store.open(Path(directory), Clocked(time.time()), WATCHES)) as store,
+            closing(Store.open(Path(directory), FakeClock(time.time()), WATCHES)) as store,
         ):
             store.write(partial(_insert, [listed for items in self._listed.values() for listed in items]))
             with store.read() as tx:
                 resource = presenter_of(item, tx.now).resource
                 stored = resources.find(tx, resource.ref) or resource
-                return Answer(report_document(build_report(tx, replace(resource, uid=stored.uid))))
+                return Response(report_document(build_report(tx, replace(resource, uid=stored.uid))))
 
     def sent(self, method: str, path: str) -> list[Request]:
         return [
             request for request in self.requests if (request.method, request.path) == (method, _absolute_path(path))
         ]
 
-    def reply(self, request: Request) -> Answer:
+    def reply(self, request: Request) -> Response:
         self.requests.append(request)
         replies = self._replies.get(f"{request.method} {request.path}")
         if replies is None:
             return status(404, "NotFound", f"{request.path}: not found")
         with self._lock:
             reply = replies.pop(0) if len(replies) > 1 else replies[0]
-        return reply if isinstance(reply, Answer) else reply(request)
+        return reply if isinstance(reply, Response) else reply(request)
 
 
 def _insert(documents: list[dict[str, Any]], tx: Tx) -> None:
@@ -123,8 +123,8 @@ def _insert(documents: list[dict[str, Any]], tx: Tx) -> None:
         uids[resource.uid] = stored.uid
 
 
-def _answer(item: dict[str, Any], request: Request) -> Answer:
-    return Answer(presented(request, item))
+def _item_response(item: dict[str, Any], request: Request) -> Response:
+    return Response(presented(request, item))
 
 
 def presented(request: Request, document: dict[str, Any]) -> dict[str, Any]:
@@ -165,7 +165,7 @@ def serving(folder: Path) -> Iterator[FakeApi]:
 
         do_GET = do_POST = do_PUT = do_PATCH = do_DELETE = handle_request  # noqa: N815 - required by http.server
 
-        def _send(self, response: Answer) -> None:
+        def _send(self, response: Response) -> None:
             text = (
                 response.body
                 if isinstance(response.body, str)

@@ -31,16 +31,16 @@ class FakeDocker:
         self.calls: list[str] = []
         self.user = ""
         """The user of every container. Volumes are empty and owned by root."""
-        self.dies_with = {"Running": False, "ExitCode": 0}
+        self.exit_state = {"Running": False, "ExitCode": 0}
 
     def run(self, name: str) -> None:
         """Block until an attached container has started and exited."""
         self._started.wait()
         self.followed.set()
         self.ended.wait()
-        self.containers.get(name, {}).update(self.dies_with)
+        self.containers.get(name, {}).update(self.exit_state)
 
-    def answer(self, call: str, path: str) -> tuple[int, Any]:
+    def respond(self, call: str, path: str) -> tuple[int, Any]:
         """`call` is the HTTP method and the last path segment."""
         self.calls.append(call)
         name = path.split("/")[2] if path.startswith("/containers/") else ""
@@ -96,7 +96,7 @@ def served(docker: FakeDocker, path: Path) -> Iterator[None]:
             self.rfile.read(int(self.headers.get("Content-Length") or 0))
             target = self.path.partition("?")[0]
             last = "" if self.command == "DELETE" else target.rpartition("/")[2]
-            status, document = docker.answer(f"{self.command} {last}".strip(), target)
+            status, document = docker.respond(f"{self.command} {last}".strip(), target)
             if closed.is_set():
                 self.close_connection = True
                 return

@@ -7,7 +7,7 @@ import itertools
 from rmctl.controllers.runtime.environment import Threads
 
 
-class Clocked(Threads):
+class FakeClock(Threads):
     """`time` is in Unix seconds, and advances only when the test sets it."""
 
     def __init__(self, time: float = 1_000.0) -> None:
@@ -25,7 +25,7 @@ class Clocked(Threads):
         return f"00000000-0000-4000-8000-{next(self._count):012d}"
 
 
-class Standing(Clocked):
+class FrozenClock(FakeClock):
     """Also freezes the monotonic clock, so that measured durations do not depend on machine load."""
 
     def monotonic(self) -> float:

@@ -22,7 +22,7 @@ from rmctl.cli.client.address import data_folder
 from rmctl.cli.client.session import Session
 from rmctl.cli.flags import Flags
 
-CHANCE = random.Random(7)
+RNG = random.Random(7)
 
 
 def options(argv: list[str] | None = None) -> argparse.Namespace:
@@ -63,12 +63,12 @@ class Node:
         self._seq = 0
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def live(self) -> None:
-        backoff = reconnect_delays(CHANCE.uniform)
+    async def run_forever(self) -> None:
+        backoff = reconnect_delays(RNG.uniform)
         while True:
             with suppress(grpc.RpcError, asyncio.InvalidStateError):
                 await self._run_session()
-                backoff = reconnect_delays(CHANCE.uniform)
+                backoff = reconnect_delays(RNG.uniform)
             await asyncio.sleep(next(backoff))
 
     async def _run_session(self) -> None:
@@ -179,7 +179,7 @@ class Job:
     def __init__(self, start: wire.Start, args: argparse.Namespace) -> None:
         self.start = start
         self._args = args
-        self.pid = CHANCE.randrange(2**20, 2**22)
+        self.pid = RNG.randrange(2**20, 2**22)
         self.began = time.time()
         self.ready_at = 0.0
         self.code: int | None = None
@@ -242,7 +242,7 @@ async def run(args: argparse.Namespace) -> None:
         body = {"node": name, "pool": args.pool}
         nodes.append(Node(name, session.client.send("POST", paths.TOKENS, body)["token"], args))
     print(f"{args.count} nodes ready", flush=True)
-    await asyncio.gather(*(node.live() for node in nodes))
+    await asyncio.gather(*(node.run_forever() for node in nodes))
 
 
 if __name__ == "__main__":

@@ -21,14 +21,14 @@ KEY = "acme/site#12"
 
 
 @dataclass
-class Remembered:
+class InMemoryForge:
     """An in-memory implementation of the forge client."""
 
     pull: PullRequest = field(default_factory=lambda: PullRequest(OLD, False, "", False, True))
-    made: Checks = field(default_factory=lambda: Checks(passed=("test",)))
-    yes: int = 0
+    check_results: Checks = field(default_factory=lambda: Checks(passed=("test",)))
+    approval_count: int = 0
     merges: list[str] = field(default_factory=list)
-    answers: list[Rejected | Unknown] = field(default_factory=list)
+    merge_results: list[Rejected | Unknown] = field(default_factory=list)
     """The results of upcoming merges. The last one repeats."""
     limited: float = 0.0
 
@@ -39,19 +39,23 @@ class Remembered:
         return self.pull
 
     async def checks(self, _repository: str, _sha: str, required: Any = None) -> Checks:
-        missing = set(required or ()) - {*self.made.passed, *self.made.failed, *self.made.pending}
-        return replace(self.made, pending=(*self.made.pending, *sorted(missing)))
+        missing = set(required or ()) - {
+            *self.check_results.passed,
+            *self.check_results.failed,
+            *self.check_results.pending,
+        }
+        return replace(self.check_results, pending=(*self.check_results.pending, *sorted(missing)))
 
     async def approvals(self, _repository: str, _number: int, _sha: str) -> int:
-        return self.yes
+        return self.approval_count
 
     async def observe_merge(self, _repository: str, _number: int) -> Applied | Absent:
         return Applied(self.pull.merge_sha) if self.pull.merged else Absent()
 
     async def merge(self, _repository: str, _number: int, sha: str, method: str) -> Applied | Rejected | Unknown:
         self.merges.append(f"{method} {sha}")
-        if self.answers:
-            return self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
+        if self.merge_results:
+            return self.merge_results.pop(0) if len(self.merge_results) > 1 else self.merge_results[0]
         if sha != self.pull.head_sha:
             return Rejected("409: Head branch was modified", "HeadChanged")
         self.pull = replace(self.pull, merged=True, merge_sha="c" * 40)
@@ -59,11 +63,11 @@ class Remembered:
 
 
 @contextmanager
-def a_trial(forge: Remembered) -> Iterator[Trial]:
+def a_trial(forge: InMemoryForge) -> Iterator[Trial]:
     definition = load(FILE)
 
     @asynccontextmanager
-    async def connected(*_: Any) -> AsyncIterator[Remembered]:
+    async def connected(*_: Any) -> AsyncIterator[InMemoryForge]:
         yield forge
 
     definition.reconcile.__globals__["connected"] = connected

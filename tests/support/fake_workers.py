@@ -19,15 +19,15 @@ from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 from tests.support.fake_agents import credential_of
 
-Manner = Literal["obeys", "refuses", "ends"]
+Behavior = Literal["obeys", "refuses", "ends"]
 """`refuses` rejects every start. With `ends`, every instance exits immediately with code 1."""
-REFUSAL = "JOB_REJECTED_NO_CAPACITY"
+REJECTION_CODE = "JOB_REJECTED_NO_CAPACITY"
 
 
 class Worker:
     """A fake node. `starts` counts the start commands that it has received."""
 
-    def __init__(self, name: str, manner: Manner, vcpu: float) -> None:
+    def __init__(self, name: str, manner: Behavior, vcpu: float) -> None:
         self.name = name
         self.manner = manner
         self.starts = 0
@@ -57,13 +57,13 @@ class Worker:
         self.instances[instance.instance_id] = instance
         self._folders[instance.job] = wire.JobFolder(project=project, job=instance.job, job_uid=instance.job_uid)
 
-    def say(self, up: wire.Up) -> None:
+    def send(self, up: wire.Up) -> None:
         self._up.put_nowait(up)
 
     async def next_message(self) -> wire.Up:
         return await self._up.get()
 
-    def obey(self, command: wire.Command) -> None:
+    def execute(self, command: wire.Command) -> None:
         match command.WhichOneof("action"):
             case "start":
                 self._start(command.effect_id, command.start)
@@ -76,7 +76,7 @@ class Worker:
     def _start(self, effect: str, start: wire.Start) -> None:
         self.starts += 1
         if self.manner == "refuses":
-            self.say(wire.Up(result=wire.Result(effect_id=effect, outcome=wire.Result.REJECTED, code=REFUSAL)))
+            self.send(wire.Up(result=wire.Result(effect_id=effect, outcome=wire.Result.REJECTED, code=REJECTION_CODE)))
             return
         self._folders[start.job] = wire.JobFolder(project=start.project, job=start.job, job_uid=start.job_uid)
         now = time.time()
@@ -114,16 +114,16 @@ class Worker:
         snapshot.CopyFrom(instance)
         self.instances[instance.instance_id] = snapshot
         self._reports += 1
-        self.say(wire.Up(report=wire.Report(seq=self._reports, instance=snapshot)))
+        self.send(wire.Up(report=wire.Report(seq=self._reports, instance=snapshot)))
 
     def _result(self, effect: str, pid: int = 0) -> None:
-        self.say(wire.Up(result=wire.Result(effect_id=effect, outcome=wire.Result.APPLIED, pid=pid)))
+        self.send(wire.Up(result=wire.Result(effect_id=effect, outcome=wire.Result.APPLIED, pid=pid)))
 
 
 class Workers:
     """Fake agents that reconnect like real ones. `cut` disconnects a node permanently."""
 
-    def __init__(self, address: str, manners: dict[str, Manner], *, vcpu: float = 4, heartbeat: float = 1.0) -> None:
+    def __init__(self, address: str, manners: dict[str, Behavior], *, vcpu: float = 4, heartbeat: float = 1.0) -> None:
         self._address = address
         self._heartbeat = heartbeat
         self.workers = {name: Worker(name, manner, vcpu) for name, manner in manners.items()}
@@ -174,7 +174,7 @@ class Workers:
             try:
                 while (down := await stream.read()) is not aio.EOF:
                     if down.WhichOneof("message") == "command":
-                        worker.obey(down.command)
+                        worker.execute(down.command)
             except grpc.RpcError:
                 return
             finally:
@@ -186,7 +186,7 @@ class Workers:
         await asyncio.sleep(random.uniform(0, self._heartbeat))
         while True:
             seq += 1
-            worker.say(wire.Up(heartbeat=wire.Heartbeat(seq=seq)))
+            worker.send(wire.Up(heartbeat=wire.Heartbeat(seq=seq)))
             await asyncio.sleep(until_heartbeat(self._heartbeat, time.time()))
 
     async def _write_messages(self, worker: Worker, stream: aio.StreamStreamCall[wire.Up, wire.Down]) -> None:

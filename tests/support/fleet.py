@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from rmctl.agent.jobs.cleanup import stop_all
-from tests.support.cli_runs import Ran
+from tests.support.cli_runs import CliResult
 from tests.support.forks import Forked, can_fork
 from tests.support.sampling import WHOLE
 
@@ -55,7 +55,7 @@ class Fleet:
         self.cwd: Path | None = None
         """The working directory for new processes. None inherits the test runner's."""
 
-    def rmctl(self, *args: str, stdin: str = "") -> Ran:
+    def rmctl(self, *args: str, stdin: str = "") -> CliResult:
         with tempfile.TemporaryFile("w+") as input_file, tempfile.TemporaryFile("w+") as errors:
             input_file.write(stdin)
             input_file.seek(0)
@@ -67,7 +67,7 @@ class Fleet:
             finally:
                 popen.kill()  # if the test has timed out
             errors.seek(0)
-            return Ran(code, out, errors.read())
+            return CliResult(code, out, errors.read())
 
     def _spawn(self, args: Sequence[str], stdin: IO[str], stderr: IO[str]) -> Popen:
         """Fork only under pytest: soak tests and benchmarks must measure processes as users start them."""
@@ -77,7 +77,7 @@ class Fleet:
         return subprocess.Popen([*self._command, *args], stdout=subprocess.PIPE, text=True, **options)
 
     def server(self, *flags: str) -> Process:
-        return self._started("server", *flags)
+        return self._start("server", *flags)
 
     def agent(self, name: str, *flags: str) -> Process:
         """Start a new agent, which joins with its own token."""
@@ -88,27 +88,27 @@ class Fleet:
     def joined(self, name: str, token: str, *flags: str) -> Process:
         """Start a new agent with the given join token."""
         self.nodes.append(name)
-        self.agents[name] = self._started("agent", "--node", name, "--token", token, *flags)
+        self.agents[name] = self._start("agent", "--node", name, "--token", token, *flags)
         return self.agents[name]
 
-    def again(self, name: str, *flags: str) -> Process:
+    def restart_agent(self, name: str, *flags: str) -> Process:
         """Restart a previously joined agent with its stored credential."""
-        return self._started("agent", "--node", name, *flags)
+        return self._start("agent", "--node", name, *flags)
 
     def background(self, *args: str) -> Popen:
         """Start a client, and wait for the first line of its output."""
-        return self._started(*args).popen
+        return self._start(*args).popen
 
     @contextmanager
     def opened(self, *args: str) -> Iterator[str]:
         """Run the `rmctl open` proxy, and yield its URL."""
-        proxy = self._started("open", "--print", *args)
+        proxy = self._start("open", "--print", *args)
         try:
             yield proxy.line.strip()
         finally:
             proxy.popen.terminate()
 
-    def _started(self, *args: str) -> Process:
+    def _start(self, *args: str) -> Process:
         """Start a process, and wait until it prints that it is ready."""
         with (self.folder / f"{args[0]}.log").open("a") as log, Path(os.devnull).open() as devnull:
             popen = self._spawn(args, devnull, log)

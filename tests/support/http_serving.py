@@ -33,7 +33,7 @@ USER = pwd.getpwuid(os.getuid()).pw_name
 """The caller's identity on the Unix socket."""
 
 
-class Served:
+class ApiServer:
     """A running server, with its store, a Unix socket client and its loopback port."""
 
     def __init__(self, store: Store, client: httpx.Client, app: Any, port: int) -> None:
@@ -76,7 +76,7 @@ class _ServerWithoutSignals(uvicorn.Server):
 
 
 @contextmanager
-def serving(**services: Any) -> Iterator[Served]:
+def serving(**services: Any) -> Iterator[ApiServer]:
     """Start a server for one test, and delete its data afterwards. `services` overrides fields of Services."""
     with tempfile.TemporaryDirectory(prefix="rm") as name:
         folder = Path(name)
@@ -105,7 +105,7 @@ def serving(**services: Any) -> Iterator[Served]:
         transport = httpx.HTTPTransport(uds=str(folder / "rmctl.sock"), verify=False)  # skip loading CA certs
         try:
             with httpx.Client(transport=transport, base_url="http://rmctl", timeout=30) as client:
-                served = Served(store, client, app, sockets[1].getsockname()[1])
+                served = ApiServer(store, client, app, sockets[1].getsockname()[1])
                 served.stopped = stopped
                 yield served
         finally:

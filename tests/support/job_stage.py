@@ -36,7 +36,7 @@ from tests.support.builders import a_pool
 from tests.support.decisions import machines_of
 
 START = 1_000_000.0
-FRACTION = 0.000_25
+CLOCK_OFFSET = 0.000_25
 """A sub-millisecond clock offset, because a status stores timestamps only to the millisecond."""
 UID = "u-1"
 
@@ -88,7 +88,7 @@ def a_pool_resource(**fields: Any) -> Pool:
 
 
 @dataclass
-class Stage:
+class JobStage:
     """One job and its controller's inputs. `run` reconciles once; the test plays the agents and effect workers."""
 
     job: Job = field(default_factory=a_job)
@@ -124,7 +124,7 @@ class Stage:
     cited: list[Event] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
 
-    def node(self, name: str, *, vcpu: int = 4, zone: str = "", **views: Any) -> Stage:
+    def node(self, name: str, *, vcpu: int = 4, zone: str = "", **views: Any) -> JobStage:
         self.nodes[name] = NodeState(name, zone=zone, address=f"at-{name}")
         labels = {"rmctl/driver.process": ("1", "system"), **views.pop("labels", {})}
         view = NodeView(name=name, pool="local", tier="local", zone=zone, cloud="local-servers",
@@ -132,7 +132,7 @@ class Stage:
         self.fleet.put_node(view)
         return self
 
-    def state(self, name: str, **fields: Any) -> Stage:
+    def state(self, name: str, **fields: Any) -> JobStage:
         """Change a node's state. A silent or lost node becomes unschedulable."""
         self.nodes[name] = replace(self.nodes[name], **fields)
         view = self.fleet.node(name)
@@ -141,7 +141,7 @@ class Stage:
         self.fleet.put_node(replace(view, no_schedule=("unreachable",) if unschedulable else ()))
         return self
 
-    def fail_machine(self, name: str, problem: str = "its machine did not come in time") -> Stage:
+    def fail_machine(self, name: str, problem: str = "its machine did not come in time") -> JobStage:
         """Mark a node's cloud instance as failed or timed out, which makes the node unschedulable."""
         view = self.fleet.node(name)
         assert view is not None
@@ -149,7 +149,7 @@ class Stage:
         self.fleet.put_node(replace(view, no_schedule=("unreachable",)))
         return self
 
-    def arrive(self, name: str, *devices: Device) -> Stage:
+    def boot_node(self, name: str, *devices: Device) -> JobStage:
         """Mark a node as booted, with the given devices."""
         view = self.fleet.node(name)
         assert view is not None
@@ -159,7 +159,7 @@ class Stage:
 
     def sibling(
         self, name: str, *, waits: bool = False, untried: bool = False, on: str | None = None, **spec: Any
-    ) -> Stage:
+    ) -> JobStage:
         job = a_job(name=name, uid=name, **{"jobName": name.rsplit(".", 1)[1], **spec})
         self.siblings.append(Sibling(job.ref, SiblingSpec(job.ref, job.spec), untried=untried, is_pending=waits))
         if on is not None:
@@ -169,7 +169,7 @@ class Stage:
             self.fleet.put_claim(claim_of(claim))
         return self
 
-    def peer(self, name: str = "ch.backup.web", **status: Any) -> Stage:
+    def peer(self, name: str = "ch.backup.web", **status: Any) -> JobStage:
         """Add or replace a sibling built by `a_peer`."""
         job = a_peer(name, **status)
         self.sibling_jobs = [*(other for other in self.sibling_jobs if other.name != name), job]
@@ -204,7 +204,7 @@ class Stage:
             evicting=dict(self.ending),
         )
 
-    def migrate(self, name: str = "3f9c1e2a", **spec: Any) -> Stage:
+    def migrate(self, name: str = "3f9c1e2a", **spec: Any) -> JobStage:
         """Request a migration."""
         document = {"job": "ch/primary/web", **spec}
         ref = Ref("migration", name, "default")
@@ -212,7 +212,7 @@ class Stage:
         self.migrations.append(Migration(ref, name, 1, 1, parsed, MigrationStatus(), document, created_at=self.now))
         return self
 
-    def copied(self) -> Stage:
+    def reconcile_migrations(self) -> JobStage:
         """Reconcile each migration once."""
         for index, migration in enumerate(self.migrations):
             decision = MigrationController().decide(migration, MigrationView(self.job), Facts(self.now))
@@ -222,7 +222,7 @@ class Stage:
 
     def decide(self, **excluded: str) -> Decision:
         return JobController().decide(
-            self.job, self.view(), Facts(self.now + FRACTION, 1, excluded, clock_set_at=self.clock_set_at)
+            self.job, self.view(), Facts(self.now + CLOCK_OFFSET, 1, excluded, clock_set_at=self.clock_set_at)
         )
 
     def run(self) -> Decision:
@@ -232,14 +232,14 @@ class Stage:
         self.commit(decision)
         return decision
 
-    def settle(self, most: int = 10) -> Decision:
+    def settle(self, limit: int = 10) -> Decision:
         """Reconcile until nothing changes."""
-        for _ in range(most):
+        for _ in range(limit):
             before = (self.job, dict(self.allocations), dict(self.effects))
             decision = self.run()
             if before == (self.job, self.allocations, self.effects):
                 return decision
-        raise AssertionError(f"did not converge after {most} reconciles")
+        raise AssertionError(f"did not converge after {limit} reconciles")
 
     def commit(self, decision: Decision) -> None:
         status = decision.status
@@ -285,22 +285,22 @@ class Stage:
 
     def withdraw(self, key: str) -> None:
         """Cancel a start that has not been attempted."""
-        self.answer(key, "rejected", code="cancelled")
+        self.respond(key, "rejected", code="cancelled")
 
-    def spec(self, **fields: Any) -> Stage:
+    def spec(self, **fields: Any) -> JobStage:
         """Update the spec and increment the generation."""
         document = {**self.job.document, **fields}
         spec = JobSpec.model_validate(document)
         self.job = replace(self.job, document=document, spec=spec, generation=self.job.generation + 1)
         return self
 
-    def after(self, seconds: float) -> Stage:
+    def after(self, seconds: float) -> JobStage:
         self.now += seconds
         return self
 
-    def answer(
+    def respond(
         self, key: str, state: str, *, code: str | None = None, error: str | None = None, ref: str | None = None
-    ) -> Stage:
+    ) -> JobStage:
         record = self.effects[key]
         completed = self.now if state in ("applied", "rejected") else None
         self.effects[key] = replace(
@@ -320,7 +320,7 @@ class Stage:
         """The id of the desired instance."""
         return f"{self.job.uid}.{self.job.status.run_generation}.{self.job.status.attempt}"
 
-    def told(self, state: str, instance: str | None = None, **fields: Any) -> Stage:
+    def report(self, state: str, instance: str | None = None, **fields: Any) -> JobStage:
         """Report an instance's state. Defaults to the desired instance."""
         name = instance or self.instance_id
         attempt = int(name.rsplit(".", 1)[1])
@@ -328,50 +328,52 @@ class Stage:
         requests = (effect.request for effect in self.effects.values() if effect.request.get("instance") == name)
         key = next((request["instanceKey"] for request in requests if "instanceKey" in request), "primary")
         known = self.instances.get(name) or Instance(self.job.uid, name, key, node, attempt, "starting")
-        at = self.now + FRACTION
+        at = self.now + CLOCK_OFFSET
         times = {"ready": {"ready_at": at}, "running": {"started_at": at}}.get(state, {})
         self.instances[name] = replace(known, **{"state": state, "at": at, **times, **fields})
         return self
 
-    def up(self) -> Stage:
+    def up(self) -> JobStage:
         """Place and start the job, and report it ready."""
         self.run()
-        self.answer(f"start/{self.job.status.run_generation}/{self.job.status.attempt}", "applied")
-        self.told("running", pid=77).told("ready").run()
+        self.respond(f"start/{self.job.status.run_generation}/{self.job.status.attempt}", "applied")
+        self.report("running", pid=77).report("ready").run()
         return self
 
-    def ended(self, *, code: int | None = 1, ran: float = 2.5, **fields: Any) -> Stage:
-        self.told("exited", code=code, ran_seconds=ran, **fields).run()
+    def ended(self, *, code: int | None = 1, ran: float = 2.5, **fields: Any) -> JobStage:
+        self.report("exited", code=code, ran_seconds=ran, **fields).run()
         return self
 
     def condition(self, type_: str) -> Condition | None:
         return conditions.find(self.job.status.conditions, type_)
 
-    def said(self, type_: str = "Ready") -> tuple[str, str, str] | None:
+    def condition_tuple(self, type_: str = "Ready") -> tuple[str, str, str] | None:
         condition = self.condition(type_)
         return None if condition is None else (condition.status, condition.reason, condition.message)
 
 
-def stage(*nodes: str, **spec: object) -> Stage:
-    job_stage = Stage(a_job(**spec))
+def stage(*nodes: str, **spec: object) -> JobStage:
+    job_stage = JobStage(a_job(**spec))
     for name in nodes or ("node-a", "node-b"):
         job_stage.node(name)
     return job_stage
 
 
-def begun(job_stage: Stage) -> Stage:
+def complete_start(job_stage: JobStage) -> JobStage:
     """Apply the pending start, and report the instance ready."""
     status = job_stage.job.status
-    job_stage.answer(f"start/{status.run_generation}/{status.attempt}", "applied").told("running").told("ready").run()
+    job_stage.respond(f"start/{status.run_generation}/{status.attempt}", "applied").report("running").report(
+        "ready"
+    ).run()
     return job_stage
 
 
-def crash(job_stage: Stage, **fields: object) -> float:
+def crash(job_stage: JobStage, **fields: object) -> float:
     """Crash the job, wait for its restart, and return the backoff in seconds."""
     job_stage.ended(**fields)  # type: ignore[arg-type]
     due = job_stage.job.status.next_start_at
     assert due is not None
     waited = due - job_stage.now
     job_stage.after(waited).run()
-    begun(job_stage)
+    complete_start(job_stage)
     return waited

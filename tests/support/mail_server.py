@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-SECONDS = 60.0
+TIMEOUT_SECONDS = 60.0
 """How long to wait for an email before failing the test."""
 
 
@@ -39,7 +39,7 @@ class Inbox:
         return "250 OK"
 
     def next(self) -> EmailMessage:
-        return message_from_bytes(self.mails.get(timeout=SECONDS), policy=policy.default)
+        return message_from_bytes(self.mails.get(timeout=TIMEOUT_SECONDS), policy=policy.default)
 
 
 class _OnFreePort(Controller):

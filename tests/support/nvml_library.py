@@ -72,7 +72,7 @@ class Machine:
         assert self._process.stdout is not None
         return bool(json.loads(self._process.stdout.readline()))
 
-    def look(self) -> dict[str, Any]:
+    def query(self) -> dict[str, Any]:
         assert self._process is not None
         assert self._process.stdin is not None
         assert self._process.stdout is not None

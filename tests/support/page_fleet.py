@@ -67,7 +67,7 @@ def _name(number: int) -> str:
     return f"channel-{number:05}"
 
 
-def _where(number: int, count: int) -> str:
+def _node_name(number: int, count: int) -> str:
     return f"{POOLS[number % count % 3]}-{number % count:04}"
 
 
@@ -78,12 +78,12 @@ def _row(tx: Tx, ref: Ref) -> dict[str, Any]:
 
 def _copy(row: dict[str, Any], number: int, count: int) -> dict[str, Any]:
     """Clone a resource row with a different name and node."""
-    name, node = _name(number), _where(number, count)
+    name, node = _name(number), _node_name(number, count)
     changed = {
-        part: row[part].replace(_name(FIRST_RUNNING), name).replace(_where(FIRST_RUNNING, count), node)
+        part: row[part].replace(_name(FIRST_RUNNING), name).replace(_node_name(FIRST_RUNNING, count), node)
         for part in ("name", "spec", "status")
     }
-    pools = (f'"pool":"{name_of_node.partition("-")[0]}"' for name_of_node in (_where(FIRST_RUNNING, count), node))
+    pools = (f'"pool":"{name_of_node.partition("-")[0]}"' for name_of_node in (_node_name(FIRST_RUNNING, count), node))
     changed["spec"] = changed["spec"].replace(*pools)
     uids = {"uid": f"{row['kind']}-{number}", "owner": row["owner"] and f"bundle-{number}"}
     clone = {**row, **changed, **uids}
@@ -91,7 +91,7 @@ def _copy(row: dict[str, Any], number: int, count: int) -> dict[str, Any]:
 
 
 def _claim(number: int, count: int) -> dict[str, Any]:
-    node, job = _where(number, count), f"{_name(number)}.primary.encode"
+    node, job = _node_name(number, count), f"{_name(number)}.primary.encode"
     return {
         "id": f"a-{number}",
         "uid": f"job-{number}",
@@ -116,7 +116,7 @@ def _add_pools_and_nodes(tx: Tx, count: int) -> None:
 
 
 def _job(tx: Tx, number: int, count: int) -> None:
-    name, node = _name(number), _where(number, count)
+    name, node = _name(number), _node_name(number, count)
     pool = node.partition("-")[0]
     ready = condition("Ready", True, "AllRunning", "1 of 1 jobs runs")
     bundle = put(tx, Ref("bundle", name, "default"), a_bundle(pool=pool), ready)

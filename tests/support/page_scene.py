@@ -32,7 +32,7 @@ from rmctl.store.capacity import device_bookings, fleet_capacity, ledger, usage
 from rmctl.store.db.tables import machines, pool_usage
 from rmctl.store.db.transaction import Tx
 from tests.support.builders import a_bundle, a_job_entry, a_job_spec
-from tests.support.http_serving import API, Served, a_document, serving
+from tests.support.http_serving import API, ApiServer, a_document, serving
 from tests.support.page_fleet import fill, put
 
 HOSTILE = f'"><script>alert(1)</script><img src=x>\u202egnp{"x" * 460}'
@@ -56,7 +56,7 @@ SPOT = {
 class Scene(NamedTuple):
     """`pages` maps each type of page to a path relative to `home`."""
 
-    served: Served
+    served: ApiServer
     home: str
     pages: dict[str, str]
 

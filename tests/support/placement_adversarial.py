@@ -12,7 +12,7 @@ from rmctl.placement import LEXICOGRAPHIC, WEIGHTED, WHOLE, Amounts, Claim, Flee
 from tests.support.placement_random import RANKINGS, Source, World
 
 INSTANTS = (100.0, 120.0, 140.0, 160.0, 180.0, 200.0)
-ASKED = Amounts(2000, 2, 2)
+REQUESTED = Amounts(2000, 2, 2)
 
 
 class Adversary(Source):
@@ -20,7 +20,7 @@ class Adversary(Source):
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
-        self.trap = self.any(self.decoys, self.unlike, self.booked, self.booked, self.ports_taken, self.held)
+        self.trap = self.any(self.decoys, self.unique_sizes, self.booked, self.booked, self.ports_taken, self.held)
         self.count = self.any(12, 25, 40)
         self.names = [f"n{number:02}" for number in range(self.count)]
         self.claims: dict[str, Claim] = {}
@@ -36,7 +36,7 @@ class Adversary(Source):
     def world_of(self, policy: PoolPolicy) -> World:
         return World(tuple(self.nodes.values()), tuple(self.claims.values()), policy)
 
-    def asks_for(self) -> Request:
+    def targeted_request(self) -> Request:
         """A request that targets the trap, or a random one."""
         request = self.request()
         window: dict[str, Any] = {"start": self.any(None, *INSTANTS[:-1]), "end": None}
@@ -46,14 +46,21 @@ class Adversary(Source):
         if self.trap == self.booked:
             return replace(request, devices=request.devices or self.asks(), **window)
         if self.random.random() < 0.6:
-            plain = {"amounts": ASKED, "room": None, "labels": {}, "excluded": {}, "devices": (), "group_devices": ()}
+            plain = {
+                "amounts": REQUESTED,
+                "room": None,
+                "labels": {},
+                "excluded": {},
+                "devices": (),
+                "group_devices": (),
+            }
             return replace(request, **plain, ports=("80/tcp",) if self.trap == self.ports_taken else request.ports)
         return request
 
     def disturb(self, fleet: FleetView) -> None:
         """Add a claim, remove a claim, or change a node."""
         name = self.any(*self.names)
-        change: Callable[[str], None] = self.any(self.trap, self.one_less, self.gone)
+        change: Callable[[str], None] = self.any(self.trap, self.drop_claim, self.remove_node)
         before = dict(self.claims)
         change(name)
         for allocation in before.keys() - self.claims.keys():
@@ -66,23 +73,23 @@ class Adversary(Source):
         else:
             fleet.remove_node(name)
 
-    def one_less(self, name: str) -> None:
+    def drop_claim(self, name: str) -> None:
         allocations = [claim.allocation for claim in self.claims.values() if claim.node == name]
         if allocations:
             del self.claims[self.any(*allocations)]
 
-    def gone(self, name: str) -> None:
+    def remove_node(self, name: str) -> None:
         self.nodes.pop(name, None)
 
     def decoys(self, name: str) -> None:
         """Nearly full nodes: most have enough of two resources but are one unit short of the third."""
         short = self.any(0, 1, 2)
-        free = [amount + self.any(0, 0, 1) for amount in ASKED]
+        free = [amount + self.any(0, 0, 1) for amount in REQUESTED]
         if self.random.random() < 0.9:
-            free[short] = ASKED[short] - 1
+            free[short] = REQUESTED[short] - 1
         self.put(name, Amounts(6000, 6, 6), Amounts(6000 - free[0], 6 - free[1], 6 - free[2]))
 
-    def unlike(self, name: str) -> None:
+    def unique_sizes(self, name: str) -> None:
         """Give every node a different size."""
         number = self.names.index(name)
         capacity = Amounts(4000 + 7 * number, 4 + number, 4 + 3 * number % 11)
@@ -95,8 +102,8 @@ class Adversary(Source):
             start = self.any(None, *INSTANTS[:-1])
             later = [at for at in INSTANTS if start is None or at > start]
             timed = self.random.random() < 0.8
-            indexes = self.some(*range(5), odd=0.3)
-            units = self.one(WHOLE, 300, odd=0.1)
+            indexes = self.subset(*range(5), odd=0.3)
+            units = self.biased(WHOLE, 300, odd=0.1)
             self.claim_on(
                 f"{name}/b{slot}",
                 name,

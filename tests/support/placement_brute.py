@@ -5,12 +5,12 @@ from __future__ import annotations
 from fractions import Fraction
 
 from tests.support.placement_devices import device_shares, devices_of, granted, topology
-from tests.support.placement_windows import ALL, look_into, most, near_by, there
+from tests.support.placement_windows import ALL, overlapping_claims, peak_usage, reservation_scopes, scoped_capacity
 
 SCALE = 1 << 20
 
 
-def judge(world, request):
+def reference_place(world, request):
     """Return the result as a plain tuple, and the node count per reason if no node fits."""
     if world.policy.archived:
         return ("no", "the pool is archived"), {}
@@ -24,7 +24,7 @@ def judge(world, request):
         return ("no", "the pool has no nodes"), {}
     counts = {}
     for node in nodes:
-        reason = why_not(world, forgiven(request), node) or no_tier(node)
+        reason = rejection_reason(world, without_soft_exclusions(request), node) or no_tier(node)
         counts[reason] = counts.get(reason, 0) + 1
     groups = sorted(counts.items(), key=lambda item: (-item[1], item[0]))[:5]
     clauses = [f"1 node {reason}" if count == 1 else f"{count} nodes {plural(reason)}" for reason, count in groups]
@@ -46,11 +46,11 @@ def no_tier(node):
 
 
 def in_reservation(world, request, nodes, compliant):
-    relaxed, fit = forgiven(request), []
-    for node, uid, end, scope in look_into(world, request, nodes):
+    relaxed, fit = without_soft_exclusions(request), []
+    for node, uid, end, scope in reservation_scopes(world, request, nodes):
         tier = tier_of(world, node)
         violations = flags(request, node.name, node.zone, node.cloud)
-        if tier is None or why_not(world, relaxed, node, scope) is not None or (compliant and violations):
+        if tier is None or rejection_reason(world, relaxed, node, scope) is not None or (compliant and violations):
             continue
         rank = [-value for value in key(world, relaxed, node, tier, scope)]
         devices = granted(world, relaxed, node, tier, scope)
@@ -67,13 +67,13 @@ def cascade(world, request, nodes, compliant):
             machine_of(world, request, nodes, tier, compliant),
         )
         places += [option for option in options if option]
-    least = min(places, key=broken_by, default=None)
+    least = min(places, key=violation_count, default=None)
     if least is not None and least[0] == "placed":
         return least
     return second_chance(world, request, nodes, compliant) or least
 
 
-def broken_by(place):
+def violation_count(place):
     return len(place[3] if place[0] == "placed" else place[4])
 
 
@@ -82,13 +82,13 @@ def second_chance(world, request, nodes, compliant):
         candidates = [
             n for n in nodes if n.tier == tier.name and n.name in request.second_chance and n.name in request.excluded
         ]
-        best = best_of(world, forgiven(request), candidates, tier, compliant)
+        best = best_of(world, without_soft_exclusions(request), candidates, tier, compliant)
         if best is not None:
             return best
     return None
 
 
-def forgiven(request):
+def without_soft_exclusions(request):
     class Forgiven:
         def __getattr__(self, name):
             if name == "excluded":
@@ -102,7 +102,7 @@ def best_of(world, request, nodes, tier, compliant):
     fit = []
     for node in nodes:
         violations = flags(request, node.name, node.zone, node.cloud)
-        if why_not(world, request, node) is None and not (compliant and violations):
+        if rejection_reason(world, request, node) is None and not (compliant and violations):
             fit.append((key(world, request, node, tier), node.name, violations))
     if not fit:
         return None
@@ -134,31 +134,31 @@ def tier_of(world, node):
     return next((tier for tier in world.policy.tiers if tier.name == node.tier), None)
 
 
-def on(world, node):
+def claims_on(world, node):
     return [claim for claim in world.claims if claim.node == node.name]
 
 
 def used(world, request, node, at, scope=ALL):
-    return most(there(world, request, node, scope), request, scope, lambda claim: claim.amounts[at])
+    return peak_usage(overlapping_claims(world, request, node, scope), request, scope, lambda claim: claim.amounts[at])
 
 
-def room(world, request, node, at, scope):
-    return near_by(node.capacity[at], used(world, request, node, at, scope), scope.amounts[at])
+def effective_capacity(world, request, node, at, scope):
+    return scoped_capacity(node.capacity[at], used(world, request, node, at, scope), scope.amounts[at])
 
 
 def fresh_spare(world, node):
-    return node.spare is not None and not node.spare.consumed and not on(world, node)
+    return node.spare is not None and not node.spare.consumed and not claims_on(world, node)
 
 
 def placed_peers(world, owners, me):
     return sorted({claim.owner for claim in world.claims if claim.owner in owners and claim.owner != me})
 
 
-def say(owner):
+def display_name(owner):
     return owner.split("/", 1)[1].replace(".", "/")
 
 
-def why_not(world, request, node, scope=ALL):  # noqa: C901  mirrors the specification's list of filters
+def rejection_reason(world, request, node, scope=ALL):  # noqa: C901  mirrors the specification's list of filters
     me, group = request.owner, set(request.together)
     if request.pin is not None and node.name != request.pin:
         return f"is excluded: the job is pinned to {request.pin}"
@@ -181,12 +181,12 @@ def why_not(world, request, node, scope=ALL):  # noqa: C901  mirrors the specifi
             return f"lacks label {named}".replace("label rmctl/cap.", "capability ")
     needed = request.room or request.amounts
     for at, (name, unit) in enumerate((("vcpu", 1000), ("cores", 1), ("MiB of memory", 1))):
-        free = room(world, request, node, at, scope) - used(world, request, node, at, scope)
+        free = effective_capacity(world, request, node, at, scope) - used(world, request, node, at, scope)
         if needed[at] > 0 and needed[at] > free:
             short = float(Fraction(max(0, free), unit))
             thing = "core" if (name, short) == ("cores", 1) else name
             return f"has {short:g} {thing} free, {float(Fraction(needed[at], unit)):g} needed"
-    here = there(world, request, node, scope)
+    here = overlapping_claims(world, request, node, scope)
     taken = [port for claim in here for port in claim.ports]
     for port in [*request.ports, *request.group_ports]:
         if port in taken:
@@ -197,21 +197,21 @@ def why_not(world, request, node, scope=ALL):  # noqa: C901  mirrors the specifi
     others = [claim for claim in here if claim.owner != me and claim.owner not in group]
     holders = sorted(claim.owner for claim in others if claim.exclusive)
     if holders:
-        return f"is used exclusively by {say(holders[0])}"
+        return f"is used exclusively by {display_name(holders[0])}"
     if request.exclusive and others:
         return "is in use by other jobs, exclusive use needed"
     conflicting = sorted(claim.owner for claim in here if claim.owner in request.separate)
     if conflicting:
-        return f"is excluded: the job must avoid {say(conflicting[0])}"
+        return f"is excluded: the job must avoid {display_name(conflicting[0])}"
     siblings = placed_peers(world, group, me)
-    if siblings and not any(claim.owner in siblings for claim in on(world, node)):
+    if siblings and not any(claim.owner in siblings for claim in claims_on(world, node)):
         first = min(claim.node for claim in world.claims if claim.owner == siblings[0])
-        return f"is excluded: the job must join {say(siblings[0])} on {first}"
+        return f"is excluded: the job must join {display_name(siblings[0])} on {first}"
     if request.same_zone == "hard":
         for peer, zones in peer_zones(world, request):
             if node.zone not in zones:
                 where = f"in zone {min(zones)}" if min(zones) else "outside of all zones"
-                return f"is excluded: the job must join {say(peer)} {where}"
+                return f"is excluded: the job must join {display_name(peer)} {where}"
     return None
 
 
@@ -228,7 +228,9 @@ def peer_zones(world, request):
 def key(world, request, node, tier, scope=ALL):
     needed = request.room or request.amounts
     shares = [
-        Fraction(used(world, request, node, at, scope) + needed[at], room(world, request, node, at, scope))
+        Fraction(
+            used(world, request, node, at, scope) + needed[at], effective_capacity(world, request, node, at, scope)
+        )
         for at in range(3)
         if needed[at] > 0
     ]
@@ -237,7 +239,7 @@ def key(world, request, node, tier, scope=ALL):
     spare = fresh_spare(world, node)
     near = {zone for _, zones in peer_zones(world, request) for zone in zones} - {""}
     held = len(request.images & node.images)
-    same = {claim.owner for claim in on(world, node)} & request.members
+    same = {claim.owner for claim in claims_on(world, node)} & request.members
     separation = int(Fraction(3 - len(flags(request, node.name, node.zone, node.cloud)), 3) * SCALE)
     measures = {
         "resilience": max(separation - int(Fraction(len(same), 3 * (len(same) + 1)) * SCALE), 0),
@@ -250,7 +252,7 @@ def key(world, request, node, tier, scope=ALL):
         "same_zone": SCALE * (request.same_zone == "soft" and node.zone in near),
     }
     tenant_claims = [
-        claim for claim in on(world, node) if request.tenant is not None and claim.tenant == request.tenant
+        claim for claim in claims_on(world, node) if request.tenant is not None and claim.tenant == request.tenant
     ]
     measures["topology"] = topology(world, request, node, tier, scope)
     measures["spread"] = int(Fraction(1, 1 + len(tenant_claims)) * SCALE)

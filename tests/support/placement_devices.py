@@ -7,11 +7,11 @@ from fractions import Fraction
 from itertools import combinations
 
 from rmctl.resources.selectors import ANYTHING, format_selector
-from tests.support.placement_windows import ALL, most, there
+from tests.support.placement_windows import ALL, overlapping_claims, peak_usage
 
 SCALE = 1 << 20
-WORTH = {"NV": 10, "PIX": 8, "PXB": 6, "PHB": 4, "NODE": 2, "SYS": 0, "?": 5}
-ORDER = ["?", "SYS", "NODE", "PHB", "PXB", "PIX", "NV"]
+LINK_SCORES = {"NV": 10, "PIX": 8, "PXB": 6, "PHB": 4, "NODE": 2, "SYS": 0, "?": 5}
+LINK_RANKING = ["?", "SYS", "NODE", "PHB", "PXB", "PIX", "NV"]
 
 
 def asks_of(request):
@@ -20,10 +20,10 @@ def asks_of(request):
 
 def free_of(world, request, node, scope=ALL):
     """Free units by device id, after subtracting the peak booking in the window."""
-    claims = there(world, request, node, scope)
+    claims = overlapping_claims(world, request, node, scope)
     free = {}
     for device in node.board.ids:
-        free[device] = 1000 - most(claims, request, scope, lambda claim, device=device: units_of(claim, device))
+        free[device] = 1000 - peak_usage(claims, request, scope, lambda claim, device=device: units_of(claim, device))
         if scope.devices is not None:
             free[device] = min(free[device], scope.devices[device])
     return free
@@ -33,7 +33,7 @@ def units_of(claim, device):
     return sum(units for name, units in claim.devices if name == device)
 
 
-def able(world, request, node, ask, units, scope=ALL):
+def eligible_devices(world, request, node, ask, units, scope=ALL):
     """The ids of the devices that can satisfy the request."""
     layout, device_ids = node.board.layout, []
     free = free_of(world, request, node, scope)
@@ -47,12 +47,12 @@ def able(world, request, node, ask, units, scope=ALL):
 
 def link(node, a, b):
     at, other = node.board.ids.index(a), node.board.ids.index(b)
-    return ORDER[node.board.layout.links[at][other]]
+    return LINK_RANKING[node.board.layout.links[at][other]]
 
 
-def worst(node, devices):
+def worst_link(node, devices):
     link_types = [link(node, a, b) for a, b in combinations(devices, 2)]
-    return min(link_types, key=ORDER.index) if link_types else None
+    return min(link_types, key=LINK_RANKING.index) if link_types else None
 
 
 def numa_nodes(node, devices):
@@ -66,18 +66,18 @@ def assignment(world, request, node, tier, scope=ALL):
         ask = asks[0]
         return f"has 0 {ask.kind} free, {ask.count if ask.units == 1000 else float(Fraction(ask.units, 1000))} needed"
     free = free_of(world, request, node, scope)
-    groups = [able(world, request, node, ask, ask.units, scope) for ask in asks]
+    groups = [eligible_devices(world, request, node, ask, ask.units, scope) for ask in asks]
     for ask, group in zip(asks, groups, strict=True):
         if len(group) < ask.count:
             any_kind = replace(ask, selector=ANYTHING)
             if ask.units == 1000:
-                every = len(able(world, request, node, any_kind, 1000, scope))
-                return short(len(group), every, ask.count, ask)
+                every = len(eligible_devices(world, request, node, any_kind, 1000, scope))
+                return shortage_reason(len(group), every, ask.count, ask)
             best, every = (
-                max([0, *(free[device] for device in able(world, request, node, variant, -(10**9), scope))])
+                max([0, *(free[device] for device in eligible_devices(world, request, node, variant, -(10**9), scope))])
                 for variant in (ask, any_kind)
             )
-            return short(best / 1000, every / 1000, ask.units / 1000, ask)
+            return shortage_reason(best / 1000, every / 1000, ask.units / 1000, ask)
     for size in range(1, len(asks) + 1):
         for subset in combinations(range(len(asks)), size):
             lacking = sum(asks[at].count for at in subset) - len({device for at in subset for device in groups[at]})
@@ -91,7 +91,7 @@ def assignment(world, request, node, tier, scope=ALL):
     joined = [
         assigned
         for assigned in assignments(asks, groups, order, ())
-        if all(worst(node, assigned[at]) == "NV" for at in linked)
+        if all(worst_link(node, assigned[at]) == "NV" for at in linked)
     ]
     if joined:
         return min(
@@ -101,7 +101,7 @@ def assignment(world, request, node, tier, scope=ALL):
             ],
         )
     for at in linked:
-        if all(worst(node, subset) != "NV" for subset in combinations(groups[at], asks[at].count)):
+        if all(worst_link(node, subset) != "NV" for subset in combinations(groups[at], asks[at].count)):
             unknown = all(link(node, a, b) == "?" for a, b in combinations(groups[at], 2))
             detail = ": it reports no links between them" if unknown else ""
             return f"has no free set of {asks[at].count} {asks[at].kind} joined by NVLink{detail}"
@@ -109,7 +109,7 @@ def assignment(world, request, node, tier, scope=ALL):
     return f"has no free set of {first.count} {first.kind} joined by NVLink beside the other requested devices"
 
 
-def short(usable, every, wanted, ask):
+def shortage_reason(usable, every, wanted, ask):
     if every > usable:
         return f"has {usable:g} {ask.kind} free where {format_selector(ask.selector)}, {wanted:g} needed ({every:g} free in all)"
     return f"has {usable:g} {ask.kind} free, {wanted:g} needed"
@@ -140,13 +140,16 @@ def rank(node, tier, free, ask, devices, candidates):
         return (units if tier is None or tier.packing == "binpack" else -units, broken, place)
     if ask.count == 1:
         return (lost_links(node, devices[0], candidates), devices)
-    return (-ORDER.index(worst(node, devices)), numa_nodes(node, devices), devices)
+    return (-LINK_RANKING.index(worst_link(node, devices)), numa_nodes(node, devices), devices)
 
 
 def lost_links(node, device, candidates):
     """Cumulative counts of a device's links to the other candidates: NV, then NV and PIX, and so on."""
     link_types = [link(node, device, other) for other in candidates if other != device]
-    return [sum(ORDER.index(link_type) >= least for link_type in link_types) for least in reversed(range(len(ORDER)))]
+    return [
+        sum(LINK_RANKING.index(link_type) >= least for link_type in link_types)
+        for least in reversed(range(len(LINK_RANKING)))
+    ]
 
 
 def devices_of(world, request, node, tier, scope=ALL):
@@ -160,10 +163,10 @@ def granted(world, request, node, tier, scope=ALL):
 
 def topology(world, request, node, tier, scope=ALL):
     assigned = devices_of(world, request, node, tier, scope)
-    link_types = [worst(node, devices) for devices in assigned.values() if len(devices) > 1]
+    link_types = [worst_link(node, devices) for devices in assigned.values() if len(devices) > 1]
     if not link_types:
         return SCALE // 2
-    return SCALE * WORTH[min(link_types, key=ORDER.index)] // 10
+    return SCALE * LINK_SCORES[min(link_types, key=LINK_RANKING.index)] // 10
 
 
 def device_shares(world, request, node, scope=ALL):

@@ -73,14 +73,14 @@ class Source:
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
 
-    def one(self, *values: Any, odd: float = 0.25) -> Any:
+    def biased(self, *values: Any, odd: float = 0.25) -> Any:
         """Return the first value, or one of the others with probability `odd`."""
         return self.random.choice(values[1:]) if self.random.random() < odd else values[0]
 
     def any(self, *values: Any) -> Any:
         return self.random.choice(values)
 
-    def some(self, *values: Any, odd: float = 0.5) -> frozenset[Any]:
+    def subset(self, *values: Any, odd: float = 0.5) -> frozenset[Any]:
         return frozenset(value for value in values if self.random.random() < odd)
 
     def board(self, node: str) -> NodeDevices:
@@ -94,8 +94,8 @@ class Source:
                     kind.choice((0, 0, 1)) :
                 ],
                 kind.choice((0, 0, 1, None)),
-                healthy=self.one(True, False, odd=0.1),
-                bookable=self.one(True, False, odd=0.05),
+                healthy=self.biased(True, False, odd=0.1),
+                bookable=self.biased(True, False, odd=0.05),
                 parent=kind.choice((None, None, "card")),
                 position=at,
             )
@@ -109,53 +109,53 @@ class Source:
     def asks(self) -> tuple[Ask, ...]:
         def ask() -> Ask:
             if self.random.random() < 0.3:
-                return Ask("gpu", 1, self.any(300, 500, 700), self.one(*SELECTORS))
-            count, topology = self.any(1, 2, 2, 3), self.one("any", "nvlink-all")
-            return Ask(self.one("gpu", "nic", odd=0.1), count, WHOLE, self.one(*SELECTORS), topology)
+                return Ask("gpu", 1, self.any(300, 500, 700), self.biased(*SELECTORS))
+            count, topology = self.any(1, 2, 2, 3), self.biased("any", "nvlink-all")
+            return Ask(self.biased("gpu", "nic", odd=0.1), count, WHOLE, self.biased(*SELECTORS), topology)
 
-        return tuple(ask() for _ in range(self.one(1, 2, 3)))
+        return tuple(ask() for _ in range(self.biased(1, 2, 3)))
 
     def node(self, name: str | None = None) -> NodeView:
         name = name or self.any(*NAMES)
         labels: dict[str, tuple[str, str]] = {}
         if self.random.random() < 0.6:
-            labels[SYSTEM_LABEL] = self.one(("1", "system"), ("1", "agent"), ("2", "system"))
+            labels[SYSTEM_LABEL] = self.biased(("1", "system"), ("1", "agent"), ("2", "system"))
         if self.random.random() < 0.6:
             labels["disk"] = self.any(("ssd", "agent"), ("hdd", "agent"))
-        spare = Spare(self.any((), ("vod",), ("live", "vod")), self.any(False, True), self.one(False, True))
+        spare = Spare(self.any((), ("vod",), ("live", "vod")), self.any(False, True), self.biased(False, True))
         reasons = (("cordoned",), ("unreachable", "cordoned"), ("dedicated=acme",), ("cordoned", "dedicated=acme"))
         return NodeView(
             name=name,
-            pool=self.one("main", "next", odd=0.05),
-            tier=self.one("t1", "t2", "t2", "t3", odd=0.4),
+            pool=self.biased("main", "next", odd=0.05),
+            tier=self.biased("t1", "t2", "t2", "t3", odd=0.4),
             zone=self.any("x", "x", "y", "y", ""),
             cloud=self.any("aws", "local-servers"),
-            booted=self.one(True, False),
+            booted=self.biased(True, False),
             labels=labels,
-            no_schedule=self.one((), *reasons, odd=0.15),
-            capacity=Amounts(self.any(2000, 4000, 4000, 6000), self.one(4, 2, 0), self.one(6, 3, 0)),
-            images=self.some("i1", "i2"),
-            spare=self.one(None, spare),
+            no_schedule=self.biased((), *reasons, odd=0.15),
+            capacity=Amounts(self.any(2000, 4000, 4000, 6000), self.biased(4, 2, 0), self.biased(6, 3, 0)),
+            images=self.subset("i1", "i2"),
+            spare=self.biased(None, spare),
             board=self.board(name) if self.random.random() < 0.6 else None,
         )
 
     def amounts(self) -> Amounts:
-        return Amounts(self.any(500, 1000, 1500, 2000), self.one(0, 1, 2), self.one(0, 1, 2))
+        return Amounts(self.any(500, 1000, 1500, 2000), self.biased(0, 1, 2), self.biased(0, 1, 2))
 
     def claim(self, allocation: str | None = None) -> Claim:
         node, timed = self.any(*NAMES), self.random.random() < 0.35
         reservation = self.any(None, "r1", *RESERVED) if timed else None
         inside = reservation is not None and self.random.random() < 0.3
-        indexes = self.some(*range(5), odd=0.3) if self.random.random() < 0.4 else ()
+        indexes = self.subset(*range(5), odd=0.3) if self.random.random() < 0.4 else ()
         return Claim(
             allocation or self.any(*ALLOCATIONS),
             node,
             self.any(*OWNERS),
             self.amounts(),
-            self.one((), ("80/tcp",), ("81/tcp", "80/udp")),
-            self.one(False, True, odd=0.1),
-            self.one(None, "acme"),
-            tuple((f"{node}-{at}", self.one(WHOLE, 300, 500)) for at in sorted(indexes)),
+            self.biased((), ("80/tcp",), ("81/tcp", "80/udp")),
+            self.biased(False, True, odd=0.1),
+            self.biased(None, "acme"),
+            tuple((f"{node}-{at}", self.biased(WHOLE, 300, 500)) for at in sorted(indexes)),
             self.any(None, 0.0, 0.0, 0.0, 150.0, 155.0) if timed else None,
             self.any(None, 90.0, 160.0, 250.0, 250.0) if timed else None,
             reservation,
@@ -165,7 +165,7 @@ class Source:
 
     def shape(self) -> Shape:
         capacity = self.any(Amounts(1000, 1, 1), Amounts(4000, 4, 4))
-        return Shape(self.any("small", "large"), capacity, self.one({}, {SYSTEM_LABEL: "1"}))
+        return Shape(self.any("small", "large"), capacity, self.biased({}, {SYSTEM_LABEL: "1"}))
 
     def tier(self, name: str) -> TierPolicy:
         return TierPolicy(
@@ -182,7 +182,7 @@ class Source:
         return PoolPolicy(
             tiers=tuple(self.tier(name) for name in self.any(("t1", "t2"), ("t2", "t1"), ("t1",), ("t3", "t2", "t1"))),
             ranking=self.any(*RANKINGS),
-            archived=self.one(False, True, odd=0.02),
+            archived=self.biased(False, True, odd=0.02),
             provisioning=self.any(True, False),
         )
 
@@ -190,7 +190,7 @@ class Source:
         bundle, role, job = self.any(*JOBS[:5], JOBS[3]).split(".")
         amounts = self.amounts()
         replica = frozenset(owner for owner in OWNERS if f"{bundle}.{role}." in owner)
-        names = self.one("", "a", "ab")
+        names = self.biased("", "a", "ab")
         excluded = dict.fromkeys(names, "recovering from this node")
         return Request(
             owner=f"default/{bundle}.{role}.{job}",
@@ -199,36 +199,36 @@ class Source:
             role=role,
             job=job,
             amounts=amounts,
-            room=self.one(None, amounts.plus(Amounts(1000)), amounts.plus(Amounts(500, 1, 1))),
-            ports=self.one((), ("80/tcp",), ("81/tcp", "80/tcp"), odd=0.4),
-            group_ports=self.one((), ("80/udp",)),
-            labels=self.one({}, {SYSTEM_LABEL: "*"}, {"disk": "ssd"}, {"disk": "*", SYSTEM_LABEL: "1"}, odd=0.4),
-            pin=self.one(None, "a", odd=0.05),
+            room=self.biased(None, amounts.plus(Amounts(1000)), amounts.plus(Amounts(500, 1, 1))),
+            ports=self.biased((), ("80/tcp",), ("81/tcp", "80/tcp"), odd=0.4),
+            group_ports=self.biased((), ("80/udp",)),
+            labels=self.biased({}, {SYSTEM_LABEL: "*"}, {"disk": "ssd"}, {"disk": "*", SYSTEM_LABEL: "1"}, odd=0.4),
+            pin=self.biased(None, "a", odd=0.05),
             excluded=excluded,
             second_chance=self.any(frozenset(), frozenset(excluded)),
-            exclusive=self.one(False, True),
-            together=self.one(frozenset(), self.some(*replica)),
-            separate=self.one(frozenset(), self.some(*replica)),
+            exclusive=self.biased(False, True),
+            together=self.biased(frozenset(), self.subset(*replica)),
+            separate=self.biased(frozenset(), self.subset(*replica)),
             forbid=Forbid(
-                self.one(frozenset("a"), frozenset(), frozenset("bc"), odd=0.6),
+                self.biased(frozenset("a"), frozenset(), frozenset("bc"), odd=0.6),
                 self.any(frozenset(), frozenset("x")),
                 clouds := self.any(frozenset(), frozenset({"aws"})),
                 clouds,
             ),
-            members=self.one(frozenset(), self.some(*replica), odd=0.3),
+            members=self.biased(frozenset(), self.subset(*replica), odd=0.3),
             same_zone=self.any("off", "soft", "hard"),
-            peers=self.one(replica, frozenset()),
-            images=self.some("i1", "i2", "i3"),
+            peers=self.biased(replica, frozenset()),
+            images=self.subset("i1", "i2", "i3"),
             template=self.any(None, "vod", "live"),
-            override_reservation=self.one(False, True),
+            override_reservation=self.biased(False, True),
             spare=self.any("avoid", "prefer", "any"),
             tenant=self.any(None, "acme"),
-            devices=self.one((), self.asks(), odd=0.4),
-            group_devices=self.one((), self.asks(), odd=0.05),
+            devices=self.biased((), self.asks(), odd=0.4),
+            group_devices=self.biased((), self.asks(), odd=0.05),
             start=self.any(None, 100.0),
-            end=self.one(None, 155.0, 200.0),
-            at_once=self.one(True, False),
-            holders=self.one(frozenset({f"default/{bundle}", f"default/{bundle}.{role}.{job}"}), frozenset()),
+            end=self.biased(None, 155.0, 200.0),
+            at_once=self.biased(True, False),
+            holders=self.biased(frozenset({f"default/{bundle}", f"default/{bundle}.{role}.{job}"}), frozenset()),
         )
 
     def world(self) -> World:

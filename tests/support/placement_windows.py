@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-NEVER, EVER = float("-inf"), float("inf")
+DISTANT_PAST, DISTANT_FUTURE = float("-inf"), float("inf")
 
 
-class Look(NamedTuple):
+class Scope(NamedTuple):
     """The whole node, or the share of it that one reservation holds (`gone` lists that reservation's own claims).
 
     `amounts` and `devices` are the reservation's unused share, or None if it holds none of that resource.
@@ -21,44 +21,47 @@ class Look(NamedTuple):
     """The no-schedule reasons that are ignored inside the reservation."""
 
 
-ALL = Look()
+ALL = Scope()
 
 
 def window(request, scope):
     end = request.end if scope.end == "as asked" else scope.end
-    return NEVER if request.start is None else request.start, EVER if end is None else end
+    return DISTANT_PAST if request.start is None else request.start, DISTANT_FUTURE if end is None else end
 
 
 def span(claim, request):
-    begin, end = NEVER if claim.start is None else claim.start, EVER if claim.end is None else claim.end
+    begin, end = (
+        DISTANT_PAST if claim.start is None else claim.start,
+        DISTANT_FUTURE if claim.end is None else claim.end,
+    )
     overdue = claim.inside and request.at_once and request.start is not None and end <= request.start
-    return begin, EVER if overdue else end
+    return begin, DISTANT_FUTURE if overdue else end
 
 
-def there(world, request, node, scope=ALL):
+def overlapping_claims(world, request, node, scope=ALL):
     """The node's claims that overlap the request's window."""
     first, last = window(request, scope)
     overlapping = []
     for claim in world.claims:
         begin, end = span(claim, request)
-        before = end <= first and first != NEVER
-        after = begin >= last and last != EVER
+        before = end <= first and first != DISTANT_PAST
+        after = begin >= last and last != DISTANT_FUTURE
         if claim.node == node.name and claim.allocation not in scope.gone and not before and not after:
             overlapping.append(claim)
     return overlapping
 
 
-def most(claims, request, scope, measure):
+def peak_usage(claims, request, scope, measure):
     first, last = window(request, scope)
     instants = {first, *(span(c, request)[0] for c in claims)}
-    return max(held(claims, request, at, measure) for at in instants if first <= at < last or at == first)
+    return max(usage_at(claims, request, at, measure) for at in instants if first <= at < last or at == first)
 
 
-def held(claims, request, at, measure):
+def usage_at(claims, request, at, measure):
     alone, own, inside = 0, {}, {}
     for claim in claims:
         begin, end = span(claim, request)
-        if not (begin <= at and (at < end or at == NEVER)):
+        if not (begin <= at and (at < end or at == DISTANT_PAST)):
             continue
         if claim.reservation is None:
             alone += measure(claim)
@@ -68,11 +71,11 @@ def held(claims, request, at, measure):
     return alone + sum(max(own.get(uid, 0), inside.get(uid, 0)) for uid in {**own, **inside})
 
 
-def near_by(capacity, used, left):
+def scoped_capacity(capacity, used, left):
     return capacity if left is None else min(capacity, used + left)
 
 
-def look_into(world, request, nodes):
+def reservation_scopes(world, request, nodes):
     """Yield (node, uid, end, scope) for each active reservation on a node that the request may use."""
     now = request.start
     for node in nodes:
@@ -82,13 +85,17 @@ def look_into(world, request, nodes):
             if own and uses(request, own):
                 ends = [claim.end for claim in own if claim.end is not None]
                 end = min(ends, default=None)
-                yield node, uid, end, part(world, request, node, uid, own, end)
+                yield node, uid, end, scope_of(world, request, node, uid, own, end)
 
 
 def active(claim, now):
     if now is None:
         return claim.start is None
-    return (NEVER if claim.start is None else claim.start) <= now < (EVER if claim.end is None else claim.end)
+    return (
+        (DISTANT_PAST if claim.start is None else claim.start)
+        <= now
+        < (DISTANT_FUTURE if claim.end is None else claim.end)
+    )
 
 
 def uses(request, own):
@@ -97,8 +104,8 @@ def uses(request, own):
     return devices or any(needed[at] and sum(claim.amounts[at] for claim in own) for at in range(3))
 
 
-def part(world, request, node, uid, own, end):
-    last = EVER if end is None else end
+def scope_of(world, request, node, uid, own, end):
+    last = DISTANT_FUTURE if end is None else end
     inner = [c for c in world.claims if c.node == node.name and c.reservation == uid and c.inside]
     inner = [
         c
@@ -120,4 +127,4 @@ def part(world, request, node, uid, own, end):
     tolerated = {f"dedicated={min(own, key=lambda claim: claim.allocation).tenant}"}
     if any(claim.exclusive for claim in own):
         tolerated.add("cordoned")
-    return Look(frozenset(claim.allocation for claim in own), tuple(amounts), devices, end, frozenset(tolerated))
+    return Scope(frozenset(claim.allocation for claim in own), tuple(amounts), devices, end, frozenset(tolerated))

@@ -19,12 +19,12 @@ def backoff(errors: int) -> float:
     return 2.0**errors
 
 
-def take_due(tx: Tx, limit: int = 100) -> list[QueueClaim]:
+def claim_ready(tx: Tx, limit: int = 100) -> list[QueueClaim]:
     """Claim the next ready keys of built-in kinds for this transaction."""
     return list(queue.claim(tx, queue.MAIN, limit, backoff))
 
 
-def lease_due(tx: Tx, limit: int = 100, lane: int = queue.MAIN) -> list[QueueClaim]:
+def lease_ready(tx: Tx, limit: int = 100, lane: int = queue.MAIN) -> list[QueueClaim]:
     """Claim the next ready keys with a lease, so that a later transaction can complete them."""
     return list(queue.claim(tx, lane, limit, backoff, lease=Lease(lambda: f"token-{tx.new_uuid()}")))
 

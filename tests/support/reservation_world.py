@@ -25,16 +25,16 @@ from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import InsufficientCapacity
 from tests.support.builders import POOL, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.queue_keys import reconcile_next
 from tests.support.stores import open_store
 
 LABELS = {"rmctl/cap.devices.limits": "1"}
 START = 1_000_000.0
-MOST_PASSES = 300
+MAX_RECONCILES = 300
 
 
-class Stops:
+class ClaimReleaser:
     """Stands in for the job controller: reconciling the pool releases the claims of stopped jobs."""
 
     kind = "pool"
@@ -52,16 +52,16 @@ class Stops:
 class ReservationWorld:
     def __init__(self, folder: Path, scheduling: Scheduling = DEFAULT_SCHEDULING, **nodes: int) -> None:
         """`nodes` maps node names to GPU counts."""
-        self.clock = Clocked(START)
+        self.clock = FakeClock(START)
         self.store = open_store(folder, self.clock)
         self.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
         for name, count in nodes.items():
             self.node(name, count)
         self.fleet = Fleet(self.store, scheduling)
         self.fleet.hydrate()
-        self._jobs = Stops()
+        self._jobs = ClaimReleaser()
         controllers = {"reservation": ReservationController(), "pool": self._jobs}
-        self._passes = ReconcileLoop(
+        self._reconciler = ReconcileLoop(
             self.store, FleetDomain(self.fleet, self.clock), self.clock, controllers, started_at=START
         )
         self.settle()
@@ -116,7 +116,7 @@ class ReservationWorld:
         self.run_due()
         self._jobs.stopped = ()
 
-    def leaving(self) -> list[str]:
+    def stopping_jobs(self) -> list[str]:
         """The jobs that have been asked to stop."""
         return [
             claim.id for claim in self.claims() if claim.inside and claim.ends_at and claim.ends_at <= self.clock.time
@@ -127,12 +127,12 @@ class ReservationWorld:
         number = 0
         while self.run_one() or self._offer_capacity():
             number += 1
-            assert number < MOST_PASSES, "the reservations did not converge"
+            assert number < MAX_RECONCILES, "the reservations did not converge"
         return number
 
     def run_one(self) -> bool:
         """Reconcile the key that has been ready longest. Returns False if no key is ready."""
-        return reconcile_next(self.store, self._passes)
+        return reconcile_next(self.store, self._reconciler)
 
     def _offer_capacity(self) -> bool:
         """Make the backlog's next offer, as the reconcile loop would. Returns False if nothing was enqueued."""
@@ -175,7 +175,7 @@ class ReservationWorld:
             allocation.node for allocation in booked
         ]
 
-    def says(self, name: str, type_: str = "Ready") -> tuple[str, str, str] | None:
+    def condition_tuple(self, name: str, type_: str = "Ready") -> tuple[str, str, str] | None:
         reservation = self.find(name)
         condition = conditions.find(reservation.status.conditions, type_) if reservation else None
         return None if condition is None else (condition.status, condition.reason, condition.message)

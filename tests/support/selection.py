@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.programs import is_available
 
-LEFT_OUT = pytest.StashKey[dict[str, int]]()
+EXCLUDED = pytest.StashKey[dict[str, int]]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -30,8 +30,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = selected
     config.hook.pytest_deselected(items=deselected)
     if not remaining:
-        config.stash[LEFT_OUT] = dict(Counter(map(_exclusion_reason, deselected)))
-        getattr(config, "workeroutput", {})["left_out"] = config.stash[LEFT_OUT]
+        config.stash[EXCLUDED] = dict(Counter(map(_exclusion_reason, deselected)))
+        getattr(config, "workeroutput", {})["left_out"] = config.stash[EXCLUDED]
 
 
 def _exclusion_reason(item: pytest.Item) -> str | None:
@@ -52,11 +52,11 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 def pytest_testnodedown(node) -> None:
     """With xdist only the workers collect, and all of them collect the same tests."""
     if left_out := getattr(node, "workeroutput", {}).get("left_out"):
-        node.config.stash[LEFT_OUT] = left_out
+        node.config.stash[EXCLUDED] = left_out
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    if left_out := Counter(config.stash.get(LEFT_OUT, {})):
+    if left_out := Counter(config.stash.get(EXCLUDED, {})):
         terminalreporter.line(
             f"\nLeft out {left_out.total()} tests: {left_out['slow']} are slow, "
             f"and {left_out['needs']} need programs such as PostgreSQL or Podman.\n"

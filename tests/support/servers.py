@@ -15,7 +15,7 @@ import httpx
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.fleet import Fleet, Process, a_fleet
 from tests.support.postgres import query
-from tests.support.waiting import PAUSE, until
+from tests.support.waiting import POLL_SECONDS, until
 
 API = "http://localhost/apis/rmctl/v1"
 PROJECT = f"{API}/namespaces/default"
@@ -51,7 +51,7 @@ class Servers:
         self.hung[name] = self.running.pop(name)
         self.hung[name].popen.send_signal(signal.SIGSTOP)
 
-    def wake(self, name: str) -> None:
+    def resume(self, name: str) -> None:
         self.running[name] = self.hung.pop(name)
         self.running[name].popen.send_signal(signal.SIGCONT)
 
@@ -104,7 +104,7 @@ class Watch:
         threading.Thread(target=self._follow, daemon=True).start()
 
     def _follow(self) -> None:
-        while not self._finished.wait(PAUSE):
+        while not self._finished.wait(POLL_SECONDS):
             options = {"watch": "true", "resourceVersion": self._seen[-1] if self._seen else 1}
             with (
                 suppress(httpx.TransportError),
@@ -134,4 +134,4 @@ def some_servers(url: str, names: str) -> Iterator[Servers]:
             yield servers
         finally:
             for name in list(servers.hung):
-                servers.wake(name)
+                servers.resume(name)

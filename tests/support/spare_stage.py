@@ -124,7 +124,7 @@ class SpareStage:
         node = self.nodes[name]
         self.nodes[name] = replace(node, status=node.status.model_copy(update=status))
 
-    def said(self, type_: str = "Ready") -> tuple[str, str, str] | None:
+    def condition_tuple(self, type_: str = "Ready") -> tuple[str, str, str] | None:
         """A condition's status, reason and message."""
         match = conditions.find(self.status.conditions, type_)
         return None if match is None else (match.status, match.reason, match.message)

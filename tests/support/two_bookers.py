@@ -27,7 +27,7 @@ from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.two_writers import driver
 
-NODES, ATOMS, REQUESTS = 10, 10, 200
+NODES, DEVICES_PER_NODE, REQUESTS = 10, 10, 200
 LIMITS = {"rmctl/cap.devices.limits": "1"}
 
 
@@ -37,7 +37,7 @@ def prepare(data: Path) -> None:
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     for number in range(NODES):
         name = f"n{number}"
-        devices = tuple(Device(f"{name}-{index}", "gpu") for index in range(ATOMS))
+        devices = tuple(Device(f"{name}-{index}", "gpu") for index in range(DEVICES_PER_NODE))
         store.write(lambda tx, n=name: resources.create(tx, Ref("node", n), {"pool": POOL.name}, labels=LIMITS))
         store.write(lambda tx, n=name: ledger.set_capacity(tx, n, POOL.name, {"vcpu": (1000, 1000)}))
         store.write(lambda tx, n=name, c=devices: device_bookings.set_devices(tx, n, c))

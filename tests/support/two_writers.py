@@ -17,7 +17,7 @@ from rmctl.store import queue
 from rmctl.store.db.engine import library_warning, open_engine
 from rmctl.store.store import Store
 
-AT_ONCE = 5
+CLAIM_BATCH_SIZE = 5
 
 
 def driver() -> Any:
@@ -35,7 +35,9 @@ def main(database: Path, log: Path) -> int:
     completed = 0
     with log.open("a") as log_file:
         while claims := store.write(
-            lambda tx: list(queue.claim(tx, queue.MAIN, AT_ONCE, lambda _: 1.0, lease=queue.Lease(environment.token)))
+            lambda tx: list(
+                queue.claim(tx, queue.MAIN, CLAIM_BATCH_SIZE, lambda _: 1.0, lease=queue.Lease(environment.token))
+            )
         ):
             for claim in claims:
                 log_file.write(f"{claim.ref.name}\n")

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 T = TypeVar("T")
-PAUSE = 0.05
+POLL_SECONDS = 0.05
 
 
-def until(read: Callable[[], T], fits: Callable[[T], Any] = bool) -> T:
+def until(read: Callable[[], T], predicate: Callable[[T], Any] = bool) -> T:
     """Poll `read`, and return the first value that satisfies the predicate. Only the test's timeout ends the wait."""
-    while not fits(value := read()):
-        time.sleep(PAUSE)
+    while not predicate(value := read()):
+        time.sleep(POLL_SECONDS)
     return value

@@ -15,7 +15,7 @@ from rmctl.agent.shim.processes import boot_id, start_time
 from rmctl.resources.records.agent_report import Instance
 from tests.unit.agent.orders import an_order
 
-GONE = 2**22 - 3
+UNUSED_PID = 2**22 - 3
 """An unused pid, above the kernel's default maximum."""
 
 
@@ -27,32 +27,32 @@ def a_folder(path: Path, **files: Any) -> InstanceDirectory:
     return folder
 
 
-def seen(folder: InstanceDirectory) -> Instance | None:
+def read_facts(folder: InstanceDirectory) -> Instance | None:
     instance = read_instance(folder, "node-a")
     return None if instance is None else instance.facts
 
 
-SHIM = {"pid": GONE, "start_time": 1, "boot_id": boot_id()}
-JOB = {"pid": GONE, "start_time": 1, "at": 100.0, "started": 1.0}
+SHIM = {"pid": UNUSED_PID, "start_time": 1, "boot_id": boot_id()}
+JOB = {"pid": UNUSED_PID, "start_time": 1, "at": 100.0, "started": 1.0}
 EXIT = {"code": 3, "signal": None, "at": 107.5, "ran_seconds": 7.5, "reason": ""}
 
 
 def test_a_directory_without_a_start_request_is_ignored(tmp_path: Path):
     folder = InstanceDirectory(tmp_path / "u1-1-1")
     folder.path.mkdir()
-    assert seen(folder) is None
+    assert read_facts(folder) is None
 
 
 def test_a_start_that_was_never_executed_is_ignored(tmp_path: Path):
-    assert seen(a_folder(tmp_path)) is None
+    assert read_facts(a_folder(tmp_path)) is None
 
 
 def test_a_shim_that_died_before_its_job_started_is_ignored(tmp_path: Path):
-    assert seen(a_folder(tmp_path, shim=SHIM)) is None
+    assert read_facts(a_folder(tmp_path, shim=SHIM)) is None
 
 
 def test_a_recorded_exit_is_reported_with_its_original_timestamp(tmp_path: Path):
-    facts = seen(a_folder(tmp_path, shim=SHIM, job=JOB, exit=EXIT, ready={"at": 101.0}))
+    facts = read_facts(a_folder(tmp_path, shim=SHIM, job=JOB, exit=EXIT, ready={"at": 101.0}))
     assert facts is not None
     assert (facts.state, facts.code, facts.at, facts.ran_seconds, facts.ready_at) == ("exited", 3, 107.5, 7.5, 101.0)
     assert (facts.uid, facts.id, facts.job, facts.attempt, facts.ports, facts.pid) == (
@@ -61,12 +61,12 @@ def test_a_recorded_exit_is_reported_with_its_original_timestamp(tmp_path: Path)
         "ch-1.primary.encode",
         1,
         ("8101/tcp",),
-        GONE,
+        UNUSED_PID,
     )
 
 
 def test_a_job_is_reported_as_exited_after_a_reboot(tmp_path: Path):
-    facts = seen(a_folder(tmp_path, shim=SHIM | {"boot_id": "another"}, job=JOB))
+    facts = read_facts(a_folder(tmp_path, shim=SHIM | {"boot_id": "another"}, job=JOB))
     assert facts is not None
     assert (facts.state, facts.code, facts.signal, facts.reason) == ("exited", None, None, "node restarted")
 
@@ -74,21 +74,21 @@ def test_a_job_is_reported_as_exited_after_a_reboot(tmp_path: Path):
 def test_a_reused_pid_is_not_adopted(tmp_path: Path):
     """Uses the test's own pid, with a start time that differs from the job's."""
     reused_pid = {"pid": os.getpid(), "start_time": (start_time(os.getpid()) or 0) - 1, "at": 100.0, "started": 1.0}
-    facts = seen(a_folder(tmp_path, shim=SHIM, job=reused_pid))
+    facts = read_facts(a_folder(tmp_path, shim=SHIM, job=reused_pid))
     assert facts is not None
     assert (facts.state, facts.reason) == ("exited", "its shim was killed")
 
 
 def test_an_inferred_exit_is_stable_across_reads(tmp_path: Path):
     folder = a_folder(tmp_path, shim=SHIM, job=JOB)
-    assert seen(folder) == seen(folder)
+    assert read_facts(folder) == read_facts(folder)
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b"[]", b"\xff"])
 def test_a_corrupt_file_is_treated_as_missing(tmp_path: Path, content: bytes):
     folder = a_folder(tmp_path, shim=SHIM, job=JOB)
     (folder.path / "exit.json").write_bytes(content)
-    facts = seen(folder)
+    facts = read_facts(folder)
     assert facts is not None
     assert facts.reason == "its shim was killed"
 
@@ -96,7 +96,7 @@ def test_a_corrupt_file_is_treated_as_missing(tmp_path: Path, content: bytes):
 def test_a_shim_that_crashed_is_not_reported_as_a_killed_job(tmp_path: Path):
     folder = a_folder(tmp_path, shim=SHIM, job=JOB)
     (folder.path / "shim.err").write_text("Traceback (most recent call last):\n  …\nKeyError: 'x'\n")
-    facts = seen(folder)
+    facts = read_facts(folder)
     assert facts is not None
     assert (facts.code, facts.signal, facts.reason) == (None, None, "internal error in rmctl's shim: KeyError: 'x'")
     assert facts.cause == "internalError"
@@ -114,11 +114,11 @@ def test_a_shim_that_crashed_is_not_reported_as_a_killed_job(tmp_path: Path):
 )
 def test_a_cause_recorded_before_the_signal_outlives_the_shim(tmp_path: Path, boot: str, files: Any, cause: str):
     folder = a_folder(tmp_path, shim=SHIM | {"boot_id": boot}, job=JOB, **files)
-    assert [getattr(seen(folder), "cause", None) for _ in range(2)] == [cause, cause]
+    assert [getattr(read_facts(folder), "cause", None) for _ in range(2)] == [cause, cause]
     assert (read_json(folder.path / "exit.json") or {}).keys() == EXIT.keys(), "an older agent rejects other fields"
 
 
 def test_an_older_shims_exit_reason_is_passed_through_without_a_cause(tmp_path: Path):
-    facts = seen(a_folder(tmp_path, shim=SHIM, job=JOB, exit=EXIT | {"reason": "cut off from the server"}))
+    facts = read_facts(a_folder(tmp_path, shim=SHIM, job=JOB, exit=EXIT | {"reason": "cut off from the server"}))
     assert facts is not None
     assert (facts.cause, facts.reason) == (None, "cut off from the server")

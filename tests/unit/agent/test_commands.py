@@ -25,7 +25,7 @@ class FullJournal(Journal):
         raise OSError(errno.ENOSPC, "No space left on device")
 
 
-class Stopping(Supervisor):
+class RecordingSupervisor(Supervisor):
     """Records the instances that it is asked to stop."""
 
     stopped: tuple[str, ...] = ()
@@ -39,7 +39,9 @@ async def test_a_stop_that_cannot_be_journaled_is_executed_and_reported_as_defer
     journal = FullJournal(tmp_path / "journal")
     outbox = Outbox(journal)
     images = ImageManager("none")
-    supervisor = Stopping(tmp_path, "node-a", "127.0.0.1", NodeResources(4000, 4, 1024), outbox.report, images)
+    supervisor = RecordingSupervisor(
+        tmp_path, "node-a", "127.0.0.1", NodeResources(4000, 4, 1024), outbox.report, images
+    )
     commands = CommandExecutor(journal, supervisor, LogShipper(supervisor, outbox), images)
     stop = await commands.execute(wire.Command(effect_id="e1", stop=wire.Stop(instance_id="i1")))
     start = await commands.execute(wire.Command(effect_id="e2", start=wire.Start(instance_id="i2")))

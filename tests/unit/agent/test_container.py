@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-APART = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc"]
-STORY = """
+UNSHARE = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc"]
+SCRIPT = """
 import os, select, signal, subprocess, sys
 from rmctl.agent.signals import run_below_init
 
@@ -32,8 +32,8 @@ sys.exit(run_below_init(run))
 
 @pytest.mark.needs("user-namespaces")
 def test_pid_1_reaps_orphans_and_forwards_signals() -> None:
-    if subprocess.run([*APART, "true"], capture_output=True, check=False).returncode:
+    if subprocess.run([*UNSHARE, "true"], capture_output=True, check=False).returncode:
         print("cannot create a PID namespace on this host")
         return
-    result = subprocess.run([*APART, sys.executable, "-c", STORY], capture_output=True, text=True, check=False)
+    result = subprocess.run([*UNSHARE, sys.executable, "-c", SCRIPT], capture_output=True, text=True, check=False)
     assert (result.returncode, result.stderr) == (7, "")

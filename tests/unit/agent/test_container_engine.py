@@ -14,8 +14,8 @@ from rmctl.agent.containers.logins import find_login
 from rmctl.agent.containers.pulls import PullProgress, explain, is_permanent
 from rmctl.agent.errors import InvalidSettings
 
-USUAL = ["/var/run/docker.sock", "/run/podman/podman.sock"]
-OWN = ["/run/user/7/docker.sock", "/run/user/7/podman/podman.sock"]
+SYSTEM_SOCKETS = ["/var/run/docker.sock", "/run/podman/podman.sock"]
+ROOTLESS_SOCKETS = ["/run/user/7/docker.sock", "/run/user/7/podman/podman.sock"]
 DENIED = (
     "pull access denied for nginx, repository does not exist or may require 'docker login': denied: requested access "
     "to the resource is denied"
@@ -29,8 +29,8 @@ NEEDS_LOGIN = (
 @pytest.mark.parametrize(
     ("setting", "environment", "found"),
     [
-        ("", {}, USUAL),
-        ("", {"XDG_RUNTIME_DIR": "/run/user/7"}, [*OWN, *USUAL]),
+        ("", {}, SYSTEM_SOCKETS),
+        ("", {"XDG_RUNTIME_DIR": "/run/user/7"}, [*ROOTLESS_SOCKETS, *SYSTEM_SOCKETS]),
         ("", {"DOCKER_HOST": "unix:///srv/d.sock"}, ["/srv/d.sock"]),
         ("", {"DOCKER_HOST": "tcp://engine.invalid:2375"}, []),
         ("unix:/srv/e.sock", {"DOCKER_HOST": "unix:///srv/d.sock"}, ["/srv/e.sock"]),

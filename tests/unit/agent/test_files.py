@@ -11,7 +11,7 @@ import pytest
 
 from rmctl.agent.shim.files import RESERVED_BYTES, read_json, replace_json, reserve
 
-STORY = """
+SCRIPT = """
 import os, sys
 from pathlib import Path
 from rmctl.agent.shim.files import replace_json, reserve
@@ -40,7 +40,7 @@ def test_a_reserved_file_is_written_on_a_full_disk(tmp_path: Path) -> None:
         print("cannot mount a file system on this host")
         return
     result = subprocess.run(
-        [*unshare, sys.executable, "-c", STORY, tmp_path], capture_output=True, text=True, check=False
+        [*unshare, sys.executable, "-c", SCRIPT, tmp_path], capture_output=True, text=True, check=False
     )
     assert result.stdout.splitlines() == ['{"code":3}', str(errno.ENOSPC)], result.stderr
 

@@ -27,7 +27,9 @@ async def ignore(_payload: str) -> None:
     """A no-op replacement for reporting to the server."""
 
 
-async def talk(folder: Path, job: Callable[[Handover], Any], command: Callable[[AgentSide], Any], **kind: Any) -> Any:
+async def run_handover(
+    folder: Path, job: Callable[[Handover], Any], command: Callable[[AgentSide], Any], **kind: Any
+) -> Any:
     """Run a job in a thread concurrently with a server command, and return both results."""
     (folder / "i1").mkdir()
     agent = AgentSide(InstanceDirectory(folder / "i1"), folder / "sockets" / "i1", ignore, **kind)
@@ -69,7 +71,7 @@ async def test_the_position_is_computed_lazily_from_the_payload(tmp_path: Path):
         await agent.resume(1)
         return paused
 
-    assert await talk(tmp_path, job, move) == (None, Applied(position="7"))
+    assert await run_handover(tmp_path, job, move) == (None, Applied(position="7"))
     assert payloads == ["p"]
 
 
@@ -91,7 +93,7 @@ async def test_a_job_that_connects_during_a_pause_responds_at_its_next_checkpoin
         await agent.resume(1)
         return paused
 
-    assert await talk(tmp_path, job, move) == (None, Applied(position="2"))
+    assert await run_handover(tmp_path, job, move) == (None, Applied(position="2"))
     assert outputs == [1]
 
 
@@ -103,7 +105,7 @@ async def test_an_oversized_payload_raises_value_error(tmp_path: Path):
 
     async def nothing(_agent: AgentSide) -> None: ...
 
-    await talk(tmp_path, job, nothing, takes_over=True)
+    await run_handover(tmp_path, job, nothing, takes_over=True)
 
 
 async def test_an_oversized_position_aborts_the_migration_but_not_the_job(
@@ -120,7 +122,7 @@ async def test_an_oversized_position_aborts_the_migration_but_not_the_job(
         while not payloads:
             handover.checkpoint(position)
 
-    _, rejected = await talk(tmp_path, job, lambda agent: agent.pause(1, ""))
+    _, rejected = await run_handover(tmp_path, job, lambda agent: agent.pause(1, ""))
     assert rejected.code == "HANDOVER_INVALID_ANSWER"
     assert capfd.readouterr().err == "rmctl.handover: position: at most 65536 bytes, got 65537\n"
 

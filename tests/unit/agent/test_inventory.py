@@ -28,7 +28,7 @@ from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.version import VERSION
 from rmctl.store import nodes
 from rmctl.store.store import Store
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 
 def settings(tmp_path: Path, **fields: Any) -> AgentSettings:
@@ -55,7 +55,7 @@ def test_a_capacity_below_one_millicore_is_rejected(tmp_path: Path, capacity: fl
         read_inventory(settings(tmp_path, capacity=capacity))
 
 
-def listed(tmp_path: Path, *devices: Any) -> list[Device]:
+def parse_device_file(tmp_path: Path, *devices: Any) -> list[Device]:
     """Write a devices file, and return its devices as the server parses them."""
     path = tmp_path / "devices.json"
     path.write_text(json.dumps(devices))
@@ -67,7 +67,7 @@ def listed(tmp_path: Path, *devices: Any) -> list[Device]:
 def test_devices_are_read_from_a_file(tmp_path: Path):
     attributes = {"vramGiB": 80, "computeCapability": 9.5, "migCapable": True, "gpuModel": "H100", "serial": None}
     entry = {"id": "gpu1", "class": "gpu", "attributes": attributes, "numa": 1, "parent": "card", "healthy": False}
-    first, second = listed(
+    first, second = parse_device_file(
         tmp_path,
         {"id": "gpu0", "class": "gpu", "links": ["gpu1"], "bookable": False},
         {**entry, "links": {"gpu0": "NV18", "nic0": "PXB"}},
@@ -146,7 +146,7 @@ def test_the_inventory_is_stored_and_shown_in_the_node_status(tmp_path: Path):
     reported.machine_id = "0123456789abcdef"
     hello = hello_of(wire.Hello(node="a", boot_id="b", inventory=reported), 0.0)
     facts = NodeFacts("a", hello.boot_id, hello.inventory, 1.0, connected=True)
-    store = Store.open(tmp_path, Clocked(), WATCHES)
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
     store.write(lambda tx: nodes.put_facts(tx, facts))
     with store.read() as tx:
         stored = nodes.facts(tx, "a")

@@ -19,8 +19,8 @@ from rmctl.agent.start_request import Container
 from tests.support.privileges import unprivileged
 from tests.unit.agent.orders import an_order
 
-ORDER = an_order()
-NAME = ORDER.folder_name
+START_REQUEST = an_order()
+NAME = START_REQUEST.folder_name
 RENAMED = f".deleted-1-{NAME}"
 
 
@@ -71,9 +71,9 @@ def test_a_new_job_does_not_start_until_the_old_directory_is_renamed(tmp_path: P
     (tmp_path / "jobs").chmod(0o500)
     assert [(line["part"], line["name"]) for line in remove(agent)] == [("directory", NAME)]
     with pytest.raises(OSError, match="directory of a deleted job of the same name: Permission denied"):
-        unprivileged(partial(anyio.run, agent.prepare, ORDER))
+        unprivileged(partial(anyio.run, agent.prepare, START_REQUEST))
     (tmp_path / "jobs").chmod(0o700)
-    anyio.run(agent.prepare, ORDER)
+    anyio.run(agent.prepare, START_REQUEST)
     new = leave_file(tmp_path)
     anyio.run(agent.sweep)
     assert list(tmp_path.rglob("file")) == [new]
@@ -83,7 +83,7 @@ def test_only_a_new_job_with_volumes_waits_for_old_volumes_to_be_removed(tmp_pat
     leave_file(tmp_path)
     assert [line["part"] for line in remove(job_data(tmp_path), has_volumes=True)] == ["volumes"]
     assert remaining(tmp_path) == [f"deleted-volumes/{NAME}"]
-    anyio.run(job_data(tmp_path).prepare, ORDER)
+    anyio.run(job_data(tmp_path).prepare, START_REQUEST)
     with_volume = an_order(image="nginx", container=Container(volumes={"/data": "data"}))
     with pytest.raises(EngineError, match="volumes of a deleted job of the same name: this node has no container"):
         anyio.run(job_data(tmp_path).prepare, with_volume)

@@ -38,16 +38,16 @@ class Job:
         self._stream = stream
         self._lines = BufferedByteReceiveStream(stream)
 
-    async def hears(self) -> dict[str, Any]:
+    async def receive(self) -> dict[str, Any]:
         return json.loads(await self._lines.receive_until(b"\n", MAX_LINE_BYTES))
 
-    async def says(self, line: dict[str, Any] | bytes) -> None:
+    async def send(self, line: dict[str, Any] | bytes) -> None:
         await self._stream.send((line if isinstance(line, bytes) else json.dumps(line).encode()) + b"\n")
 
-    async def answers(self, line: dict[str, Any]) -> dict[str, Any]:
+    async def exchange(self, line: dict[str, Any]) -> dict[str, Any]:
         """Receive a line, reply with `line`, and return the received line."""
-        received = await self.hears()
-        await self.says(line)
+        received = await self.receive()
+        await self.send(line)
         return received
 
 
@@ -83,11 +83,11 @@ class Agent:
     async def source(self) -> AsyncIterator[Job]:
         """Connect a job that is producing output."""
         async with self.serving(), self.job() as job:
-            assert await job.answers({"type": "started"}) == {"type": "start"}
+            assert await job.exchange({"type": "started"}) == {"type": "start"}
             yield job
 
 
-async def both(command: Any, line: dict[str, Any], job: Job) -> tuple[Outcome, dict[str, Any]]:
+async def run_with_reply(command: Any, line: dict[str, Any], job: Job) -> tuple[Outcome, dict[str, Any]]:
     """Run a command while the job replies with `line`. Returns the outcome and the line that the job received."""
     outcomes: list[Outcome] = []
 
@@ -96,7 +96,7 @@ async def both(command: Any, line: dict[str, Any], job: Job) -> tuple[Outcome, d
 
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(run)
-        received = await job.answers(line)
+        received = await job.exchange(line)
     return outcomes[0], received
 
 
@@ -126,17 +126,17 @@ async def test_a_job_receives_the_current_state_when_it_connects(
     await agent.handover.resume(progress.over)
     agent.handover = agent.make()
     async with agent.serving(), agent.job() as job:
-        assert await job.hears() == line
+        assert await job.receive() == line
 
 
 async def test_a_source_pauses_and_resumes_its_output(tmp_path: Path):
     agent = Agent(tmp_path)
     async with agent.source() as job:
-        outcome, received = await both(agent.handover.pause(1, "p"), {"type": "paused", "position": "7"}, job)
+        outcome, received = await run_with_reply(agent.handover.pause(1, "p"), {"type": "paused", "position": "7"}, job)
         assert (outcome, received) == (Applied(position="7"), {"type": "pause", "move": 1, "payload": "p"})
         assert await agent.handover.pause(1, "p") == outcome
         assert await agent.handover.resume(1) == Applied()
-        assert await job.answers({"type": "started"}) == {"type": "start"}
+        assert await job.exchange({"type": "started"}) == {"type": "start"}
 
 
 async def test_a_target_is_ready_applies_a_position_and_then_starts(tmp_path: Path):
@@ -144,12 +144,12 @@ async def test_a_target_is_ready_applies_a_position_and_then_starts(tmp_path: Pa
     rejected = await agent.handover.apply("7")
     assert rejected == Rejected("HANDOVER_NOT_READY", "this instance has not said that it is ready to take over")
     async with agent.serving(), agent.job() as job:
-        assert await job.answers({"type": "ready", "payload": "p"}) == {"type": "takeOver"}
+        assert await job.exchange({"type": "ready", "payload": "p"}) == {"type": "takeOver"}
         while not agent.reported:
             await anyio.lowlevel.checkpoint()
-        outcome, received = await both(agent.handover.apply("7"), {"type": "applied"}, job)
+        outcome, received = await run_with_reply(agent.handover.apply("7"), {"type": "applied"}, job)
         assert (outcome, received) == (Applied(), {"type": "apply", "position": "7"})
-        assert await job.hears() == {"type": "start"}
+        assert await job.receive() == {"type": "start"}
     assert agent.reported == ["p"]
     assert await agent.handover.apply("7") == Applied()
 
@@ -172,12 +172,12 @@ async def test_pause_and_resume_apply_only_to_their_own_migration(tmp_path: Path
     async with agent.source() as job:
         await agent.handover.resume(1)
         assert await agent.handover.pause(1, "") == over[0]
-        paused, _ = await both(agent.handover.pause(3, ""), {"type": "paused", "position": "7"}, job)
+        paused, _ = await run_with_reply(agent.handover.pause(3, ""), {"type": "paused", "position": "7"}, job)
         assert await agent.handover.pause(2, "") == over[1]
         await agent.handover.resume(2)
         assert await agent.handover.pause(3, "") == paused
         assert agent.make().progress == HandoverProgress(over=2, paused_by=3, position="7")
-        again, received = await both(agent.handover.pause(4, "q"), {"type": "paused", "position": "7"}, job)
+        again, received = await run_with_reply(agent.handover.pause(4, "q"), {"type": "paused", "position": "7"}, job)
         assert (again, received) == (paused, {"type": "pause", "move": 4, "payload": "q"})
 
 
@@ -186,7 +186,7 @@ async def test_a_late_response_is_not_attributed_to_the_next_migration(tmp_path:
     agent = Agent(tmp_path, answer_seconds=0.0)
     async with agent.source() as job:
         await agent.handover.pause(1, "")
-        assert await job.hears() == {"type": "pause", "move": 1, "payload": ""}
+        assert await job.receive() == {"type": "pause", "move": 1, "payload": ""}
         agent.handover._answer_seconds = 60.0
         outcomes: list[Outcome] = []
 
@@ -197,8 +197,12 @@ async def test_a_late_response_is_not_attributed_to_the_next_migration(tmp_path:
             tasks.start_soon(pause_again)
             while agent.handover.progress.paused_by != 2:
                 await anyio.lowlevel.checkpoint()
-            await job.says({"type": "paused", "position": "7"})
-            assert await job.answers({"type": "paused", "position": "9"}) == {"type": "pause", "move": 2, "payload": ""}
+            await job.send({"type": "paused", "position": "7"})
+            assert await job.exchange({"type": "paused", "position": "9"}) == {
+                "type": "pause",
+                "move": 2,
+                "payload": "",
+            }
         assert outcomes == [Applied(position="9")]
 
 
@@ -218,8 +222,8 @@ async def test_a_job_resumes_after_the_pause_times_out(tmp_path: Path):
             "HANDOVER_NO_ANSWER",
             f"the job has not stopped its output within 0 s and goes on: let it answer `pause` sooner, or {OVERLAP}",
         )
-        assert (await job.answers({"type": "paused", "position": "7"}))["type"] == "pause"
-        assert await job.hears() == {"type": "start"}
+        assert (await job.exchange({"type": "paused", "position": "7"}))["type"] == "pause"
+        assert await job.receive() == {"type": "start"}
 
 
 @pytest.mark.parametrize(
@@ -245,18 +249,18 @@ async def test_an_invalid_response_is_rejected_with_the_reason_and_ends_the_paus
 ):
     agent = Agent(tmp_path)
     async with agent.source() as job:
-        outcome, _ = await both(agent.handover.pause(1, ""), line, job)  # type: ignore[arg-type]
+        outcome, _ = await run_with_reply(agent.handover.pause(1, ""), line, job)  # type: ignore[arg-type]
         reason = f"the job answered `pause` with an invalid line and goes on: {fault}"
         assert outcome == Rejected("HANDOVER_INVALID_ANSWER", reason)
-        assert await job.hears() == {"type": "error", "message": fault}
-        assert await job.hears() == {"type": "start"}
+        assert await job.receive() == {"type": "error", "message": fault}
+        assert await job.receive() == {"type": "start"}
 
 
 async def test_a_64_kib_position_is_accepted_even_if_fully_escaped(tmp_path: Path):
     agent = Agent(tmp_path)
     async with agent.source() as job:
         line = b'{"type": "paused", "position": "%s"}' % (b"\\u0001" * 65536)
-        outcome, _ = await both(agent.handover.pause(1, ""), line, job)  # type: ignore[arg-type]
+        outcome, _ = await run_with_reply(agent.handover.pause(1, ""), line, job)  # type: ignore[arg-type]
         assert outcome == Applied(position="\1" * 65536)
 
 
@@ -264,32 +268,32 @@ async def test_a_job_is_disconnected_after_too_many_unsolicited_messages(tmp_pat
     agent = Agent(tmp_path)
     async with agent.source() as job:
         for _ in range(MAX_INVALID_LINES):
-            await job.says({"type": "paused"})
+            await job.send({"type": "paused"})
             error = {"type": "error", "message": 'type: expected no answer now, got "paused"'}
-            assert await job.hears() == error
-        await job.says({"type": "paused"})
+            assert await job.receive() == error
+        await job.send({"type": "paused"})
         with pytest.raises(anyio.IncompleteRead):
-            await job.hears()
+            await job.receive()
 
 
 async def test_the_newest_connection_replaces_the_others(tmp_path: Path):
     agent = Agent(tmp_path)
     async with agent.source() as older, agent.job() as newer:
-        assert await newer.hears() == {"type": "start"}
+        assert await newer.receive() == {"type": "start"}
         with pytest.raises(anyio.IncompleteRead):
-            await older.hears()
+            await older.receive()
 
 
 async def test_a_full_disk_delays_a_resume_but_not_the_job(tmp_path: Path):
     """A directory at the temporary file's path makes the write fail, as a full disk would."""
     agent = Agent(tmp_path)
     async with agent.source() as job:
-        await both(agent.handover.pause(1, ""), {"type": "paused", "position": "7"}, job)
+        await run_with_reply(agent.handover.pause(1, ""), {"type": "paused", "position": "7"}, job)
         obstacle = agent.folder.path / "handover.json.new"
         obstacle.mkdir()
         with pytest.raises(OSError, match="Is a directory"):
             await agent.handover.resume(1)
-        assert await job.hears() == {"type": "start"}
+        assert await job.receive() == {"type": "start"}
         obstacle.rmdir()
         assert await agent.handover.resume(1) == Applied()
         assert agent.make().progress == HandoverProgress(over=1)
@@ -317,7 +321,7 @@ def test_the_socket_path_is_short_and_stable_for_a_data_directory():
 
 
 async def test_a_containers_socket_directory_survives_an_agent_restart(tmp_path: Path):
-    data, report = tmp_path / "data", unheard
+    data, report = tmp_path / "data", discard_report
     data.mkdir()
     own_socket, other = (socket_path(data, name, in_container=True) for name in ("i1", "i2"))
     assert len(str(own_socket)) == len(str(socket_path(data, "i1")))
@@ -338,7 +342,7 @@ async def test_a_containers_socket_directory_survives_an_agent_restart(tmp_path:
     assert not own_socket.parent.parent.exists()
 
 
-async def unheard(_: str) -> None:
+async def discard_report(_: str) -> None:
     """Discard a report."""
 
 

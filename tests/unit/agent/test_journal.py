@@ -89,7 +89,7 @@ def test_compaction_retains_pending_and_recently_completed_commands(tmp_path: Pa
 
 
 @contextmanager
-def a_disk_with_room_for(path: Path, count: int) -> Iterator[None]:
+def limited_free_space(path: Path, count: int) -> Iterator[None]:
     """Limit this process's file size to the current size of `path` plus `count` bytes."""
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (path.stat().st_size + count, before[1]))
@@ -104,7 +104,7 @@ def test_a_full_disk_leaves_no_partial_line(tmp_path: Path, room: int):
     """A failed write is not recorded as accepted, and does not corrupt later lines."""
     path = tmp_path / "journal"
     journal = Journal(path)
-    with a_disk_with_room_for(path, room), pytest.raises(OSError, match=r"No space left|File too large"):
+    with limited_free_space(path, room), pytest.raises(OSError, match=r"No space left|File too large"):
         journal.record_command("e1", "start", "f1", "i1")
     assert journal.find("e1") is None
     journal.record_command("e2", "start", "f2", "i2")

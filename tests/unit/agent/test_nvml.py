@@ -25,14 +25,14 @@ def machine(tmp_path: Path, library: Path) -> Iterator[Machine]:
     machine.close()
 
 
-def card(number: int, name: str = H100, mib: int = 81559) -> str:
+def gpu_line(number: int, name: str = H100, mib: int = 81559) -> str:
     return f"card GPU-{number} 00000000:{number + 1}A:00.0 {mib} {name}"
 
 
-FOUR = tuple(card(number) for number in range(4))
+FOUR_GPUS = tuple(gpu_line(number) for number in range(4))
 
 
-def ids(result: dict) -> dict[str, bool]:
+def health_by_id(result: dict) -> dict[str, bool]:
     return {device["id"]: device["healthy"] for device in result["devices"]}
 
 
@@ -43,10 +43,10 @@ def links(result: dict) -> dict[str, dict[str, str]]:
 @pytest.mark.req("P84")
 @pytest.mark.needs("cc")
 def test_a_gpu_is_reported_with_all_selectable_attributes(machine: Machine) -> None:
-    machine.has(card(0))
+    machine.has(gpu_line(0))
     machine.numa("0000:1a:00.0", 1)
     assert machine.open()
-    assert machine.look()["devices"] == [
+    assert machine.query()["devices"] == [
         {
             "id": "GPU-0",
             "kind": "gpu",
@@ -72,9 +72,9 @@ def test_a_gpu_is_reported_with_all_selectable_attributes(machine: Machine) -> N
 @pytest.mark.req("P93", "P97")
 @pytest.mark.needs("cc")
 def test_links_report_nvlink_or_else_the_pci_distance(machine: Machine) -> None:
-    machine.has(*FOUR, "link 0 1", "link 1 0", "pci 0 2 10", "pci 1 2 20", "pci 0 3 30", "pci 2 3 40")
+    machine.has(*FOUR_GPUS, "link 0 1", "link 1 0", "pci 0 2 10", "pci 1 2 20", "pci 0 3 30", "pci 2 3 40")
     machine.open()
-    topology = links(machine.look())
+    topology = links(machine.query())
     assert topology["GPU-0"] == {"GPU-1": "NV", "GPU-2": "PIX", "GPU-3": "PHB"}
     assert topology["GPU-3"] == {"GPU-0": "PHB", "GPU-1": "SYS", "GPU-2": "NODE"}
     assert topology["GPU-2"]["GPU-1"] == "PXB"
@@ -82,17 +82,19 @@ def test_links_report_nvlink_or_else_the_pci_distance(machine: Machine) -> None:
 
 @pytest.mark.needs("cc")
 def test_gpus_on_an_nvswitch_are_fully_connected(machine: Machine) -> None:
-    machine.has(*FOUR, "switch 0", "switch 1", "switch 2")
+    machine.has(*FOUR_GPUS, "switch 0", "switch 1", "switch 2")
     machine.open()
-    assert links(machine.look())["GPU-0"] == {"GPU-1": "NV", "GPU-2": "NV", "GPU-3": "SYS"}
+    assert links(machine.query())["GPU-0"] == {"GPU-1": "NV", "GPU-2": "NV", "GPU-3": "SYS"}
 
 
 @pytest.mark.req("P94")
 @pytest.mark.needs("cc")
 def test_a_partitioned_gpu_is_reported_as_its_mig_devices(machine: Machine) -> None:
-    machine.has(*FOUR[:2], "mig 0", f"part 0 MIG-a 9856 {H100} MIG 1g.10gb", f"part 0 MIG-b 20096 {H100} MIG 2g.20gb")
+    machine.has(
+        *FOUR_GPUS[:2], "mig 0", f"part 0 MIG-a 9856 {H100} MIG 1g.10gb", f"part 0 MIG-b 20096 {H100} MIG 2g.20gb"
+    )
     machine.open()
-    first, second, whole = machine.look()["devices"]
+    first, second, whole = machine.query()["devices"]
     assert [device["parent"] for device in (first, second, whole)] == ["GPU-0", "GPU-0", None]
     assert (first["id"], first["attributes"]["vramGiB"], first["attributes"]["migProfile"]) == (
         "MIG-a",
@@ -104,9 +106,9 @@ def test_a_partitioned_gpu_is_reported_as_its_mig_devices(machine: Machine) -> N
 
 @pytest.mark.needs("cc")
 def test_a_gpu_in_mig_mode_without_partitions_is_not_bookable(machine: Machine) -> None:
-    machine.has(card(0), "mig 0")
+    machine.has(gpu_line(0), "mig 0")
     machine.open()
-    assert [(device["id"], device["bookable"]) for device in machine.look()["devices"]] == [("GPU-0", False)]
+    assert [(device["id"], device["bookable"]) for device in machine.query()["devices"]] == [("GPU-0", False)]
 
 
 @pytest.mark.parametrize(
@@ -120,86 +122,86 @@ def test_a_gpu_in_mig_mode_without_partitions_is_not_bookable(machine: Machine) 
 )
 @pytest.mark.needs("cc")
 def test_one_unhealthy_gpu_leaves_the_others_usable(machine: Machine, line: str, reason: str) -> None:
-    machine.has(*FOUR)
+    machine.has(*FOUR_GPUS)
     machine.open()
-    before = machine.look()
-    assert ids(before) == dict.fromkeys(("GPU-0", "GPU-1", "GPU-2", "GPU-3"), True)
-    machine.has(*FOUR, line)
-    after = machine.look()
-    assert (ids(after), after["sick"]) == ({**ids(before), "GPU-1": False}, {"GPU-1": reason})
+    before = machine.query()
+    assert health_by_id(before) == dict.fromkeys(("GPU-0", "GPU-1", "GPU-2", "GPU-3"), True)
+    machine.has(*FOUR_GPUS, line)
+    after = machine.query()
+    assert (health_by_id(after), after["sick"]) == ({**health_by_id(before), "GPU-1": False}, {"GPU-1": reason})
     assert after["devices"][1]["attributes"] == before["devices"][1]["attributes"]
 
 
 @pytest.mark.needs("cc")
 def test_memory_errors_make_a_gpu_unhealthy_only_without_error_containment(machine: Machine) -> None:
     """An H100 contains the error by killing the affected program, and keeps running."""
-    both = card(0), card(1, "Tesla V100-SXM2-16GB")
+    both = gpu_line(0), gpu_line(1, "Tesla V100-SXM2-16GB")
     machine.has(*both)
     machine.open()
-    machine.look()
+    machine.query()
     machine.has(*both, "ecc 0 3", "ecc 1 3", "xid 0 94", "xid 0 63")
-    assert machine.look()["sick"] == {"GPU-1": "3 uncorrected memory errors"}
+    assert machine.query()["sick"] == {"GPU-1": "3 uncorrected memory errors"}
 
 
 @pytest.mark.needs("cc")
 def test_the_drivers_recovery_action_overrides_past_errors(machine: Machine) -> None:
-    machine.has(*FOUR)
+    machine.has(*FOUR_GPUS)
     machine.open()
-    machine.look()
-    machine.has(*FOUR, "xid 1 95", "xid 2 95", "action 1 1", "action 2 0")
-    assert machine.look()["sick"] == {"GPU-1": "the driver asks for a reset of the GPU"}
-    machine.has(*FOUR, "action 1 0", "action 2 0")
-    assert machine.look()["sick"] == {}
+    machine.query()
+    machine.has(*FOUR_GPUS, "xid 1 95", "xid 2 95", "action 1 1", "action 2 0")
+    assert machine.query()["sick"] == {"GPU-1": "the driver asks for a reset of the GPU"}
+    machine.has(*FOUR_GPUS, "action 1 0", "action 2 0")
+    assert machine.query()["sick"] == {}
 
 
 @pytest.mark.needs("cc")
 def test_an_error_in_one_mig_partition_leaves_the_others_usable(machine: Machine) -> None:
     parts = [f"part 0 MIG-{name} 9856 {H100} MIG 1g.10gb" for name in "abc"]
-    machine.has(card(0), "mig 0", *parts)
+    machine.has(gpu_line(0), "mig 0", *parts)
     machine.open()
-    machine.look()
-    machine.has(card(0), "mig 0", *parts, "xid 0 95 1")
-    assert ids(machine.look()) == {"MIG-a": True, "MIG-b": False, "MIG-c": True}
+    machine.query()
+    machine.has(gpu_line(0), "mig 0", *parts, "xid 0 95 1")
+    assert health_by_id(machine.query()) == {"MIG-a": True, "MIG-b": False, "MIG-c": True}
 
 
 @pytest.mark.needs("cc")
 def test_the_partitions_of_an_unhealthy_gpu_are_unhealthy(machine: Machine) -> None:
-    lines = (card(0), "mig 0", f"part 0 MIG-a 9856 {H100} MIG 1g.10gb")
+    lines = (gpu_line(0), "mig 0", f"part 0 MIG-a 9856 {H100} MIG 1g.10gb")
     machine.has(*lines)
     machine.open()
-    machine.look()
+    machine.query()
     machine.has(*lines, "lost 0")
-    assert ids(machine.look()) == {"MIG-a": False}
+    assert health_by_id(machine.query()) == {"MIG-a": False}
 
 
 @pytest.mark.needs("cc")
 def test_a_missing_gpu_is_unhealthy_until_it_reappears(machine: Machine) -> None:
-    machine.has(*FOUR[:3])
+    machine.has(*FOUR_GPUS[:3])
     machine.open()
-    machine.look()
-    machine.has(FOUR[0], FOUR[2])
-    assert ids(machine.look()) == {"GPU-0": True, "GPU-1": False, "GPU-2": True}
-    machine.has(*FOUR[:3])
-    assert ids(machine.look()) == dict.fromkeys(("GPU-0", "GPU-1", "GPU-2"), True)
+    machine.query()
+    machine.has(FOUR_GPUS[0], FOUR_GPUS[2])
+    assert health_by_id(machine.query()) == {"GPU-0": True, "GPU-1": False, "GPU-2": True}
+    machine.has(*FOUR_GPUS[:3])
+    assert health_by_id(machine.query()) == dict.fromkeys(("GPU-0", "GPU-1", "GPU-2"), True)
 
 
 @pytest.mark.needs("cc")
 def test_application_xids_are_ignored_and_hardware_xids_persist(machine: Machine) -> None:
-    machine.has(*FOUR)
+    machine.has(*FOUR_GPUS)
     machine.open()
-    machine.look()
-    machine.has(*FOUR, "xid 0 13", "xid 1 31", "xid 2 48")
-    assert machine.look()["sick"] == {"GPU-2": "Xid 48"}
-    assert machine.look()["sick"] == {"GPU-2": "Xid 48"}
+    machine.query()
+    machine.has(*FOUR_GPUS, "xid 0 13", "xid 1 31", "xid 2 48")
+    assert machine.query()["sick"] == {"GPU-2": "Xid 48"}
+    assert machine.query()["sick"] == {"GPU-2": "Xid 48"}
 
 
 @pytest.mark.needs("cc")
 def test_a_library_error_does_not_mark_any_gpu_unhealthy(machine: Machine) -> None:
-    machine.has(*FOUR, "broken")
+    machine.has(*FOUR_GPUS, "broken")
     machine.open()
-    assert machine.look() == {"unreadable": "Unknown Error"}
-    machine.has(*FOUR)
-    assert all(ids(machine.look()).values())
+    assert machine.query() == {"unreadable": "Unknown Error"}
+    machine.has(*FOUR_GPUS)
+    assert all(health_by_id(machine.query()).values())
 
 
 @pytest.mark.needs("cc")

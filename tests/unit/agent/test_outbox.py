@@ -18,7 +18,7 @@ def an_instance(state: str) -> Instance:
     return Instance("u", "i", "primary", "node-a", 1, state, ports=("1/tcp",), job="b.primary.web")  # type: ignore[arg-type]
 
 
-def said(outbox: Outbox) -> list[str | None]:
+def take_types(outbox: Outbox) -> list[str | None]:
     return [up.WhichOneof("message") for up in outbox.take()]
 
 
@@ -27,14 +27,14 @@ async def test_log_tails_are_sent_before_reports_and_reports_before_results(tmp_
     outbox.add_result(wire.Result(effect_id="e"))
     await outbox.report(an_instance("exited"))
     outbox.add_tail(wire.LogTail(seq=1))
-    assert (said(outbox), said(outbox)) == (["log_tail", "report", "result"], [])
+    assert (take_types(outbox), take_types(outbox)) == (["log_tail", "report", "result"], [])
 
 
 async def test_a_reconnect_resends_reports_and_drops_results_and_log_tails(tmp_path: Path):
     outbox = Outbox(Journal(tmp_path / "journal"))
     for state in ("running", "ready"):
         await outbox.report(an_instance(state))
-    said(outbox)
+    take_types(outbox)
     outbox.add_result(wire.Result(effect_id="e"))
     outbox.add_tail(wire.LogTail(seq=1))
     outbox.rewind(1)
@@ -55,12 +55,12 @@ async def test_a_notice_is_sent_first_and_resent_on_reconnect_until_acknowledged
     await outbox.report(an_instance("running"))
     first, second = (wire.Notice(kind="spotInterruption", deadline=at) for at in (1, 2))
     outbox.add_notice(first)
-    assert (said(outbox), said(outbox)) == (["notice", "report"], [])
+    assert (take_types(outbox), take_types(outbox)) == (["notice", "report"], [])
     outbox.rewind(1)
-    assert said(outbox) == ["notice"]
+    assert take_types(outbox) == ["notice"]
     outbox.add_notice(second)
     outbox.acknowledge_notice(first)
     assert [up.notice.deadline for up in outbox.take()] == [2]
     outbox.acknowledge_notice(second)
     outbox.rewind(1)
-    assert said(outbox) == []
+    assert take_types(outbox) == []

@@ -15,7 +15,9 @@ from rmctl.agent.shim.output import TAIL_BYTES, Tail, Writer, change_marker, rea
 MIB = 1024 * 1024
 
 
-def order(folder: Path, *, keep: int = 50 * MIB, secrets: tuple[str, ...] = (), instance: str = "u.1.1") -> dict:
+def output_settings(
+    folder: Path, *, keep: int = 50 * MIB, secrets: tuple[str, ...] = (), instance: str = "u.1.1"
+) -> dict:
     facts = {"uid": "u", "instance": instance, "attempt": int(instance[-1])}
     return {"folder": str(folder / "logs"), "keep": keep, "secrets": list(secrets), "facts": facts}
 
@@ -23,7 +25,7 @@ def order(folder: Path, *, keep: int = 50 * MIB, secrets: tuple[str, ...] = (), 
 def writer(folder: Path, **options: object) -> Writer:
     instance_dir = folder / str(options.get("instance", "u.1.1"))
     instance_dir.mkdir(exist_ok=True)
-    return Writer(str(instance_dir), order(folder, **options))
+    return Writer(str(instance_dir), output_settings(folder, **options))
 
 
 def written(folder: Path, *chunks: bytes, **options: object) -> Path:
@@ -45,7 +47,7 @@ def text(folder: Path, **options: object) -> bytes:
     return data
 
 
-def no_room(*_: object) -> int:
+def raise_enospc(*_: object) -> int:
     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
@@ -189,7 +191,7 @@ def test_unwritable_output_is_replaced_by_a_gap_marker(tmp_path: Path, monkeypat
     log_writer = writer(tmp_path)
     log_writer.write(b"before\n")
     with monkeypatch.context() as full:
-        full.setattr(output.os, "write", no_room)
+        full.setattr(output.os, "write", raise_enospc)
         log_writer.write(b"x" * 100)
         log_writer.write(b"x" * 23)
     log_writer.write(b"after\n")
@@ -206,7 +208,7 @@ def test_a_long_log_has_one_marked_gap_and_no_secret(tmp_path: Path, monkeypatch
     for number in range(110):
         with monkeypatch.context() as disk:
             if 90 <= number < 95:
-                disk.setattr(output.os, "write", no_room)
+                disk.setattr(output.os, "write", raise_enospc)
             log_writer.write(block)
     log_writer.finish()
     files = logs.list_files(tmp_path / "logs")
@@ -255,7 +257,7 @@ def test_a_read_reports_the_bytes_lost_to_a_full_disk(tmp_path: Path, monkeypatc
     log_writer = writer(tmp_path)
     log_writer.write(b"before\nbe")
     with monkeypatch.context() as full:
-        full.setattr(output.os, "write", no_room)
+        full.setattr(output.os, "write", raise_enospc)
         log_writer.write(b"x" * 100)
     log_writer.finish()
     files = logs.list_files(tmp_path / "logs")

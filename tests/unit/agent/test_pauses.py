@@ -18,7 +18,7 @@ from rmctl.agent.server.session import TICKS_PER_INTERVAL, until_heartbeat
 AGENTS = 1000
 
 
-def returns(outage_seconds: float, seed: int) -> list[float]:
+def simulate_reconnects(outage_seconds: float, seed: int) -> list[float]:
     """Each agent's delay between the server's recovery and its next connection attempt."""
     uniform = random.Random(seed).uniform
     delays = []
@@ -31,7 +31,7 @@ def returns(outage_seconds: float, seed: int) -> list[float]:
 @pytest.mark.req("S17")
 @pytest.mark.parametrize("away", [20.0, 30.0, 47.3, 60.0, 90.0, 600.0])
 def test_reconnects_are_spread_evenly_after_an_outage(away):
-    delays = sorted(returns(away, seed=7))
+    delays = sorted(simulate_reconnects(away, seed=7))
     peak = max(sum(start <= at < start + 1 for at in delays) for start in (0.0, *delays))
     assert peak <= 0.15 * AGENTS
     assert delays[-1] <= RETRY_INTERVAL_SECONDS
@@ -39,7 +39,7 @@ def test_reconnects_are_spread_evenly_after_an_outage(away):
 
 @pytest.mark.parametrize("away", [0.1, 1.0, 2.5, 4.0])
 def test_agents_reconnect_within_a_second_of_a_quick_server_restart(away):
-    assert max(returns(away, seed=7)) <= 1.0
+    assert max(simulate_reconnects(away, seed=7)) <= 1.0
 
 
 @pytest.mark.parametrize("interval", [5.0, 1 / 3])

@@ -61,7 +61,7 @@ class Stub:
         return Call(self._serve)
 
 
-class Held(ImageManager):
+class StubImages(ImageManager):
     references = ()
 
 
@@ -69,7 +69,7 @@ class Held(ImageManager):
 def parts(tmp_path: Path) -> AgentComponents:
     journal = Journal(tmp_path / "journal")
     outbox = Outbox(journal)
-    images = Held("none")
+    images = StubImages("none")
     supervisor = Supervisor(tmp_path, "node-a", "127.0.0.1", NodeResources(4000, 4, 1024), outbox.report, images)
     tails = LogShipper(supervisor, outbox)
     return AgentComponents(
@@ -83,12 +83,12 @@ def parts(tmp_path: Path) -> AgentComponents:
     )
 
 
-async def talk(parts: AgentComponents, serve: Serve) -> str:
+async def run_session(parts: AgentComponents, serve: Serve) -> str:
     """Run one session, and return the reason that it ended."""
-    return await talk_over(parts, Stub(serve))
+    return await run_session_with(parts, Stub(serve))
 
 
-async def talk_over(parts: AgentComponents, stub: Any) -> str:
+async def run_session_with(parts: AgentComponents, stub: Any) -> str:
     hello = wire.Hello(node="node-a", report_seq=parts.journal.last_report)
     reasons: list[str] = []
     try:
@@ -133,7 +133,7 @@ async def test_hello_is_sent_first_and_heartbeats_follow_the_welcome(parts: Agen
 
         return step
 
-    assert await talk(parts, serving(record(WELCOME), record(None), record(None))) == "the stream ended"
+    assert await run_session(parts, serving(record(WELCOME), record(None), record(None))) == "the stream ended"
     assert kinds(received) == ["hello", "heartbeat", "heartbeat"]
     assert [up.heartbeat.seq for up in received[1:]] == [1, 2]
 
@@ -151,7 +151,7 @@ async def test_a_heartbeat_includes_the_nodes_images_only_if_they_changed(parts:
         return step
 
     same = hold("a:1", "b:1")
-    await talk(parts, serving(lambda _up: WELCOME, same, same, same, hold(), hold(), hold()))
+    await run_session(parts, serving(lambda _up: WELCOME, same, same, same, hold(), hold(), hold()))
     assert received == [(False, []), (True, ["a:1", "b:1"]), (False, []), (False, []), (True, []), (False, [])]
 
 
@@ -172,7 +172,7 @@ async def test_the_fence_counts_from_the_send_time_of_the_acknowledged_message(p
         yield wire.Down(ack=wire.Ack(heartbeat=1))
         fences.append((before, read_fence(parts.supervisor.fence) - 100, received_at))
 
-    await talk(parts, serve)
+    await run_session(parts, serve)
     assert [before <= counted <= received_at for before, counted, received_at in fences] == [True, True]
 
 
@@ -183,11 +183,11 @@ async def test_the_session_times_out_if_heartbeats_are_not_acknowledged(parts: A
         async for _ in up:
             pass
 
-    assert await talk(parts, serve) == "timed out: the server did not acknowledge the heartbeats"
+    assert await run_session(parts, serve) == "timed out: the server did not acknowledge the heartbeats"
 
 
 async def test_the_session_ends_if_the_stream_closes_before_the_welcome(parts: AgentComponents):
-    assert await talk(parts, serving(lambda _up: None)) == "the stream ended"
+    assert await run_session(parts, serving(lambda _up: None)) == "the stream ended"
 
 
 def an_instance(number: int) -> Instance:
@@ -220,8 +220,8 @@ async def test_reports_are_resent_until_acknowledged(parts: AgentComponents):
         received = await until_report(up, 2)
         reports.append([(report.seq, report.instance.instance_id) for report in received])
 
-    await talk(parts, serve)
-    await talk(parts, serve)
+    await run_session(parts, serve)
+    await run_session(parts, serve)
     assert reports == [[(2, "i2"), (3, "i3")]] * 2
     assert [seq for seq, _ in parts.journal.reports_after(0)] == [2, 3]
 
@@ -239,7 +239,7 @@ async def test_a_notice_is_resent_until_a_later_heartbeat_is_acknowledged(parts:
         received[-1] += kinds([await anext(up)])
 
     for _ in range(3):
-        await talk(parts, serve)
+        await run_session(parts, serve)
     once = ["hello", "heartbeat", "notice", "heartbeat", "heartbeat"]
     assert received == [once, once, ["hello", *["heartbeat"] * 4]]
 
@@ -257,14 +257,14 @@ async def test_a_commands_result_is_sent_and_journaled(parts: AgentComponents):
             if message.WhichOneof("message") == "result":
                 results.append(message.result)
 
-    await talk(parts, serve)
+    await run_session(parts, serve)
     assert [(result.effect_id, result.outcome) for result in results] == [("e", wire.Result.APPLIED)]
     entry = parts.journal.find("e")
     assert entry is not None
     assert (entry.kind, entry.instance, entry.result is not None) == ("stop", "i", True)
 
 
-class Twice:
+class TwoStreamServer:
     """Closes the first stream after its Welcome. On the second, it sends a command and records the reply."""
 
     def __init__(self) -> None:
@@ -284,7 +284,7 @@ class Twice:
 
 async def test_a_closed_stream_does_not_consume_the_next_streams_messages(parts: AgentComponents, tmp_path: Path):
     """Uses real gRPC, which does not cancel a sending task when its call ends."""
-    serving = Twice()
+    serving = TwoStreamServer()
     server = aio.server()
     add_AgentsServicer_to_server(serving, server)
     server.add_insecure_port(f"unix:{tmp_path}/s")
@@ -292,7 +292,7 @@ async def test_a_closed_stream_does_not_consume_the_next_streams_messages(parts:
     try:
         async with aio.insecure_channel(f"unix:{tmp_path}/s") as channel:
             for _ in range(2):
-                await talk_over(parts, AgentsStub(channel))
+                await run_session_with(parts, AgentsStub(channel))
     finally:
         await server.stop(None)
     assert [kinds(messages) for messages in serving.streams] == [

@@ -31,7 +31,7 @@ from rmctl.store.notifications import KeyDue
 from rmctl.store.store import Store, notifications_of
 from tests.support.agent_facts import UnbatchedFacts
 from tests.support.builders import POOL, a_job_spec, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 TOKEN = "t" * 43
 OWN = "c" * 43
@@ -41,12 +41,12 @@ INVENTORY = Inventory(4000, 4, 1024, address="127.0.0.11", zone="zone-a", capabi
 
 
 @pytest.fixture
-def clock() -> Clocked:
-    return Clocked()
+def clock() -> FakeClock:
+    return FakeClock()
 
 
 @pytest.fixture
-def store(tmp_path: Path, clock: Clocked) -> Iterator[Store]:
+def store(tmp_path: Path, clock: FakeClock) -> Iterator[Store]:
     opened = Store.open(tmp_path / "data", clock, WATCHES)
     opened.write(lambda tx: resources.create(tx, POOL, a_pool()))
     opened.write(lambda tx: node_credentials.issue_join(tx, TOKEN, "node-a", pool="local", labels={"rack": "r1"}))
@@ -85,7 +85,7 @@ def stored(store: Store, uid: str) -> list[Instance]:
         return list(nodes.list_instances(tx, uid=uid))
 
 
-class Wakes:
+class EnqueuedKeys:
     """Records the keys enqueued since the last call to `since`."""
 
     def __init__(self, store: Store) -> None:
@@ -99,11 +99,11 @@ class Wakes:
 
 
 @pytest.fixture
-def wakes(store: Store) -> Wakes:
-    return Wakes(store)
+def wakes(store: Store) -> EnqueuedKeys:
+    return EnqueuedKeys(store)
 
 
-def test_a_hello_with_a_join_token_creates_the_node(store: Store, facts: UnbatchedFacts, clock: Clocked):
+def test_a_hello_with_a_join_token_creates_the_node(store: Store, facts: UnbatchedFacts, clock: FakeClock):
     hello = a_hello(inventory=replace(INVENTORY, labels={"disk": "ssd", "rmctl/evil": "1"}))
     assert facts.hello(hello) == Welcomed(fence_seconds=40.0)
     with store.read() as tx:
@@ -189,7 +189,7 @@ def test_a_join_token_works_once(facts: UnbatchedFacts):
 
 
 @pytest.mark.req("B94")
-def test_a_join_token_expires_after_fifteen_minutes(facts: UnbatchedFacts, clock: Clocked):
+def test_a_join_token_expires_after_fifteen_minutes(facts: UnbatchedFacts, clock: FakeClock):
     clock.time += 15 * 60
     assert facts.hello(a_hello()) == Unauthenticated("node-a")
 
@@ -264,7 +264,7 @@ def test_each_hello_replaces_the_driver_labels_of_the_node(store: Store, facts: 
 
 
 def test_a_report_enqueues_the_job_and_an_exit_also_enqueues_the_node(
-    store: Store, facts: UnbatchedFacts, wakes: Wakes
+    store: Store, facts: UnbatchedFacts, wakes: EnqueuedKeys
 ):
     facts.hello(a_hello())
     uid = a_job(store)
@@ -311,7 +311,7 @@ def test_a_node_reports_only_its_own_instances(store: Store, facts: UnbatchedFac
 
 @pytest.mark.parametrize(("boot", "reason"), [("boot-1", "lost with its agent's memory"), ("boot-2", "node restarted")])
 def test_an_instance_that_is_missing_from_a_hello_has_exited(
-    store: Store, facts: UnbatchedFacts, wakes: Wakes, boot: str, reason: str
+    store: Store, facts: UnbatchedFacts, wakes: EnqueuedKeys, boot: str, reason: str
 ):
     facts.hello(a_hello())
     uid = a_job(store)
@@ -349,7 +349,9 @@ def test_orphaned_and_replaced_instances_are_superseded(store: Store, facts: Unb
 
 
 @pytest.mark.req("F219")
-def test_an_image_report_enqueues_the_node_and_retries_pending_pulls(store: Store, facts: UnbatchedFacts, wakes: Wakes):
+def test_an_image_report_enqueues_the_node_and_retries_pending_pulls(
+    store: Store, facts: UnbatchedFacts, wakes: EnqueuedKeys
+):
     facts.hello(a_hello(inventory=replace(INVENTORY, images=("a:1",))))
     pull = Effect("PullImage", "pull/1/b:1", "agents", {"image": "b:1"}, "node-a")
     store.write(lambda tx: effects.record(tx, resources.get(tx, NODE), pull))
@@ -367,7 +369,7 @@ def test_an_image_report_enqueues_the_node_and_retries_pending_pulls(store: Stor
 
 @pytest.mark.req("B107")
 def test_a_heartbeat_uses_server_time_and_enqueues_only_an_unresponsive_node(
-    store: Store, facts: UnbatchedFacts, clock: Clocked, wakes: Wakes
+    store: Store, facts: UnbatchedFacts, clock: FakeClock, wakes: EnqueuedKeys
 ):
     facts.hello(a_hello())
     wakes.since()
@@ -388,7 +390,7 @@ def test_a_heartbeat_uses_server_time_and_enqueues_only_an_unresponsive_node(
     assert wakes.since() == {NODE}
 
 
-def test_a_disconnect_is_stored_and_enqueues_the_node(store: Store, facts: UnbatchedFacts, wakes: Wakes):
+def test_a_disconnect_is_stored_and_enqueues_the_node(store: Store, facts: UnbatchedFacts, wakes: EnqueuedKeys):
     facts.hello(a_hello())
     wakes.since()
     facts.disconnected("node-a")
@@ -430,7 +432,7 @@ def test_the_response_to_a_report_stops_an_instance_without_an_allocation(store:
 
 
 def test_a_hello_enqueues_the_job_of_an_instance_without_an_allocation(
-    store: Store, facts: UnbatchedFacts, wakes: Wakes
+    store: Store, facts: UnbatchedFacts, wakes: EnqueuedKeys
 ):
     facts.hello(a_hello())
     uid = a_job(store)

@@ -19,14 +19,14 @@ from rmctl.store import events, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 REF = Ref("interruption", "node-a")
 
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    opened = Store.open(tmp_path / "data", Clocked(), WATCHES)
+    opened = Store.open(tmp_path / "data", FakeClock(), WATCHES)
     opened.write(lambda tx: resources.create(tx, POOL, a_pool()))
     opened.write(lambda tx: resources.create(tx, Ref("node", "node-a"), {"pool": POOL.name}))
     yield opened

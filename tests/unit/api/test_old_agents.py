@@ -23,7 +23,7 @@ from rmctl.store.db import tables
 from rmctl.store.maintenance import epochs
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_job_spec, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.stores import bypass_writer
 
 FIRST = Hello("old", "boot", Inventory(4000, 4, agent_version="0.1.0"), credential="c" * 43, join_token="t" * 43)
@@ -58,7 +58,7 @@ def test_other_jobs_and_newer_agents_get_the_plain_command() -> None:
 def test_a_rejected_start_is_retried_immediately_after_an_agent_upgrade(
     again: Hello, avoided: list[str], due: bool
 ) -> None:
-    clock = Clocked()
+    clock = FakeClock()
     with closing(Store.in_memory(clock, WATCHES)) as store, bypass_writer(store) as tx:
         resources.create(tx, POOL, a_pool())
         node_credentials.issue_join(tx, FIRST.join_token, "old", pool="local", labels={})

@@ -10,7 +10,7 @@ import pytest
 
 from rmctl.cli.client.contexts import CREDENTIAL_ENV_VARS
 from rmctl.cli.main import main
-from tests.support.cli_runs import Ran, Rmctl
+from tests.support.cli_runs import CliResult, Rmctl
 from tests.support.fake_api import FakeApi, serving
 
 
@@ -34,9 +34,9 @@ def api() -> Iterator[FakeApi]:
 def rmctl(api: FakeApi, capsys: pytest.CaptureFixture[str]) -> Rmctl:
     """Run a command against the fake server: `rmctl("get", "jobs")`."""
 
-    def run(*args: str) -> Ran:
+    def run(*args: str) -> CliResult:
         code = main(["--server", api.address, *args])
         captured = capsys.readouterr()
-        return Ran(code, captured.out, captured.err)
+        return CliResult(code, captured.out, captured.err)
 
     return run

@@ -31,7 +31,7 @@ def refusal(tmp_path: Path) -> Refusal:
     return refused
 
 
-def loaded(tmp_path: Path, text: str, name: str = "file.json") -> list[Manifest]:
+def load_text(tmp_path: Path, text: str, name: str = "file.json") -> list[Manifest]:
     path = tmp_path / name
     path.write_text(text, encoding="utf-8")
     return load([str(path)])
@@ -97,7 +97,7 @@ def test_a_json_syntax_error_reports_its_position(refusal: Refusal, text: str, l
 
 def test_valid_json_edge_cases_are_accepted(tmp_path: Path) -> None:
     text = '{"a": [-0, 1E2, 9223372036854775807, -9223372036854775808, 0.5], "b": "\\ud83d\\ude00\\n\\/", "c": null}'
-    (manifest,) = loaded(tmp_path, text)
+    (manifest,) = load_text(tmp_path, text)
     assert manifest.document == json.loads(text)
 
 
@@ -109,13 +109,13 @@ def test_a_spec_over_one_mebibyte_is_rejected(refusal: Refusal) -> None:
 
 @pytest.mark.req("B17")
 def test_a_spec_of_exactly_one_mebibyte_is_accepted(tmp_path: Path) -> None:
-    assert len(loaded(tmp_path, '{"kind":"bundle","spec":{"x":"' + "a" * 1_048_568 + '"}}')) == 1
+    assert len(load_text(tmp_path, '{"kind":"bundle","spec":{"x":"' + "a" * 1_048_568 + '"}}')) == 1
 
 
 @pytest.mark.req("B21")
 @pytest.mark.parametrize("name", ["file.json", "file.yaml"])
 def test_a_byte_order_mark_is_ignored(tmp_path: Path, name: str) -> None:
-    assert loaded(tmp_path, '\ufeff{"kind": "pool"}', name)[0].kind == "pool"
+    assert load_text(tmp_path, '\ufeff{"kind": "pool"}', name)[0].kind == "pool"
 
 
 @pytest.mark.req("B22", "B24")
@@ -198,7 +198,7 @@ def test_yaml_is_restricted_to_the_core_schema(refusal: Refusal, text: str, line
 
 
 def test_yaml_1_1_booleans_and_dates_are_strings(tmp_path: Path) -> None:
-    (manifest,) = loaded(
+    (manifest,) = load_text(
         tmp_path, 'a: [no, on, 2026-01-31, 12:30:45, 1_000, 0x1F, 0o17, 012, ~, "1", 1.5]', "file.yaml"
     )
     assert manifest.document["a"] == ["no", "on", "2026-01-31", "12:30:45", "1_000", 31, 15, 12, None, "1", 1.5]
@@ -219,12 +219,12 @@ def test_a_no_break_space_used_as_whitespace_is_reported(refusal: Refusal, text:
 
 def test_a_no_break_space_inside_a_string_is_preserved(tmp_path: Path) -> None:
     text = "a: b\u00a0c\nd: '\u00a0'\n"
-    assert loaded(tmp_path, text, "file.yaml")[0].document == {"a": "b\u00a0c", "d": "\u00a0"}
+    assert load_text(tmp_path, text, "file.yaml")[0].document == {"a": "b\u00a0c", "d": "\u00a0"}
 
 
 def test_multiple_documents_and_lists_are_flattened_in_order(tmp_path: Path) -> None:
     text = "kind: List\nitems:\n- {kind: pool, metadata: {name: a}}\n---\n---\nkind: node\nmetadata: {name: b}\n"
-    manifests = loaded(tmp_path, text, "file.yaml")
+    manifests = load_text(tmp_path, text, "file.yaml")
     assert [
         (manifest.kind, manifest.name, manifest.where("metadata.name").rpartition("/")[2]) for manifest in manifests
     ] == [
@@ -250,7 +250,7 @@ def test_a_resource_defined_in_two_files_reports_both_locations(tmp_path: Path) 
 
 def test_a_field_has_a_position_and_a_missing_field_uses_its_parents(tmp_path: Path) -> None:
     text = "kind: bundle\nspec:\n  jobs:\n    - jobName: a\n      requirements:\n        onRuntimeFailure: restrat\n"
-    (manifest,) = loaded(tmp_path, text, "bundle.yaml")
+    (manifest,) = load_text(tmp_path, text, "bundle.yaml")
     paths = ["spec.jobs[0].requirements.onRuntimeFailure", "spec.jobs[0].requirements.requiredCapacity", "spec.pool"]
     assert [manifest.where(path).rpartition("/")[2] for path in paths] == [
         "bundle.yaml:6:9",
@@ -261,7 +261,7 @@ def test_a_field_has_a_position_and_a_missing_field_uses_its_parents(tmp_path: P
 
 def test_a_flat_bundle_is_converted_and_keeps_its_field_positions(tmp_path: Path) -> None:
     text = '{"bundleId": "ch-1", "state": "live",\n "pool": "production", "jobs": [{"jobName": "encode"}]}'
-    (manifest,) = loaded(tmp_path, text)
+    (manifest,) = load_text(tmp_path, text)
     assert manifest.document == {
         "apiVersion": "rmctl/v1",
         "kind": "bundle",

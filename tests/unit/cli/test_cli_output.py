@@ -24,7 +24,7 @@ from tests.support.cli_objects import (
     the_demo,
 )
 from tests.support.cli_runs import Rmctl
-from tests.support.fake_api import Answer, FakeApi, status
+from tests.support.fake_api import FakeApi, Response, status
 from tests.support.presenting import sentence
 
 Golden = Callable[[str, str], None]
@@ -89,8 +89,8 @@ def fleet(api: FakeApi) -> FakeApi:
     api.on("GET /apis/rmctl/v1", all_kinds())
     for plural, items in the_demo().items():
         api.lists(plural, *items)
-    api.on("GET effects", Answer({"items": []}))
-    api.on("GET events", Answer({"items": []}))
+    api.on("GET effects", Response({"items": []}))
+    api.on("GET events", Response({"items": []}))
     return api
 
 
@@ -125,36 +125,36 @@ def test_a_node_is_described_with_its_jobs(fleet: FakeApi, rmctl: Rmctl) -> None
 
 
 def test_describe_output_for_a_running_job(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
-    fleet.on("GET effects", Answer({"items": [EFFECT]}))
-    fleet.on("GET events", Answer({"items": [EVENTS[1]]}))
+    fleet.on("GET effects", Response({"items": [EFFECT]}))
+    fleet.on("GET events", Response({"items": [EVENTS[1]]}))
     result = rmctl("describe", "job/hello/primary/web")
     golden("cli/describe-a-job-that-runs.txt", result.out + result.err)
 
 
 def test_output_for_a_crash_looping_job(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
     fleet.lists("jobs", a_crashing_job())
-    fleet.on("GET events", Answer({"items": [EVENTS[0]]}))
+    fleet.on("GET events", Response({"items": [EVENTS[0]]}))
     table, described = rmctl("get", "jobs"), rmctl("describe", "job/weather/primary/encode")
     golden("cli/a-job-that-keeps-crashing.txt", f"{table.out}\n{described.out}{described.err}")
 
 
 def test_why_output_for_an_unschedulable_job(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
-    fleet.on("GET jobs/ultra-hd.primary.encode/why", Answer(REASONS))
+    fleet.on("GET jobs/ultra-hd.primary.encode/why", Response(REASONS))
     result = rmctl("why", "job", "ultra-hd/primary/encode")
     golden("cli/why-a-job-waits.txt", result.out + result.err)
 
 
 def test_why_and_describe_begin_with_the_same_sentence(fleet: FakeApi, rmctl: Rmctl) -> None:
     (job,) = (job for job in the_demo()["jobs"] if job["metadata"]["name"] == "hello.primary.web")
-    fleet.on("GET jobs/hello.primary.web/why", Answer({"sentence": sentence(job, now=NOW), "sections": []}))
+    fleet.on("GET jobs/hello.primary.web/why", Response({"sentence": sentence(job, now=NOW), "sections": []}))
     first = {rmctl(verb, "job/hello/primary/web").out.partition("\n")[0] for verb in ("why", "describe")}
     assert first == {"job/hello/primary/web runs on node-a, ready for 34s."}
 
 
 def test_rows_are_built_from_conditions_if_the_server_sends_no_table(fleet: FakeApi, rmctl: Rmctl) -> None:
     (pool,) = the_demo()["pools"]
-    fleet.on("GET pools", Answer({"items": [pool]}))
-    fleet.on("GET pools/local", Answer(pool))
+    fleet.on("GET pools", Response({"items": [pool]}))
+    fleet.on("GET pools/local", Response(pool))
     for words in ("get pools", "get pool/local", "get pools -o wide", "get pools --sort-by .metadata.name"):
         row = rmctl(*words.split()).out.splitlines()[1]
         assert row.split()[:5] == ["pool/local", "True", "HasCapacity", "41s", "-"]
@@ -164,10 +164,10 @@ def test_rows_are_built_from_conditions_if_the_server_sends_no_table(fleet: Fake
 
 
 @pytest.mark.parametrize(
-    "why", [Answer({"sentence": "", "sections": [], "next": ["rmctl x"]}), status(404, "NotFound", "")]
+    "why", [Response({"sentence": "", "sections": [], "next": ["rmctl x"]}), status(404, "NotFound", "")]
 )
 def test_describe_prints_the_generic_parts_if_the_server_sends_no_report(
-    fleet: FakeApi, rmctl: Rmctl, why: Answer
+    fleet: FakeApi, rmctl: Rmctl, why: Response
 ) -> None:
     fleet.on("GET jobs/hello.primary.web/why", why)
     expected = """\
@@ -190,7 +190,7 @@ def test_describe_and_why_suggest_the_same_commands(fleet: FakeApi, rmctl: Rmctl
 
 def test_a_custom_kind_is_described_by_its_common_fields(fleet: FakeApi, rmctl: Rmctl) -> None:
     fleet.on("GET /apis/rmctl/v1", all_kinds({"name": "volumes", "singularName": "volume", "namespaced": False}))
-    fleet.on("GET runs", Answer({"items": []}))
+    fleet.on("GET runs", Response({"items": []}))
     fleet.lists("volumes", an_object("volume", "a", ("True", "Mounted"), spec={"node": "node-a"}, phase="bound"))
     assert rmctl("describe", "volume/a").out.splitlines()[2:4] == [
         "Generation  1, observed 1  Node  node-a",
@@ -200,12 +200,12 @@ def test_a_custom_kind_is_described_by_its_common_fields(fleet: FakeApi, rmctl: 
 
 def test_output_for_effects_the_queue_and_events(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
     entry = {"kind": "job", "name": "a.primary.b", "dueAt": ago(-5), "attempts": 2, "claimed": False}
-    fleet.on("GET effects", Answer({"items": [EFFECT]}))
+    fleet.on("GET effects", Response({"items": [EFFECT]}))
     fleet.on(
         "GET queue",
-        Answer({"items": [entry, {**entry, "kind": "pool", "name": "p", "dueAt": ago(1), "claimed": True}]}),
+        Response({"items": [entry, {**entry, "kind": "pool", "name": "p", "dueAt": ago(1), "claimed": True}]}),
     )
-    fleet.on("GET events", Answer({"items": EVENTS}))
+    fleet.on("GET events", Response({"items": EVENTS}))
     outputs = [
         rmctl(*words.split()).out for words in ("get effects", "get queue", "events", "events job hello/primary/web")
     ]
@@ -260,8 +260,8 @@ def test_output_for_a_degraded_fleet(api: FakeApi, rmctl: Rmctl, golden: Golden)
     lost = a_running_job("news/primary/a", "node-b", 7)
     lost["status"]["conditions"] = [a_condition("Ready", *silent_job)]
     api.lists("jobs", lost)
-    api.on("GET effects", Answer({"items": []}))
-    api.on("GET events", Answer({"items": []}))
+    api.on("GET effects", Response({"items": []}))
+    api.on("GET events", Response({"items": []}))
     lines = ["get resources", "get resources --all --no-headers", "describe node node-a", "describe bundle old"]
     golden("cli/a-bad-minute.txt", "\n".join(f"$ rmctl {line}\n{rmctl(*line.split()).out}" for line in lines))
 
@@ -277,8 +277,8 @@ def test_json_output_is_an_object_for_a_name_and_a_list_for_a_kind(fleet: FakeAp
 def test_untrusted_strings_are_escaped(fleet: FakeApi, rmctl: Rmctl) -> None:
     node = an_object("node", "node-a", ("False", "Lost", "is lost: \x1b[2J\x1b[31mX\u202e"), spec={"pool": "local"})
     fleet.lists("nodes", node)
-    fleet.on("GET jobs/hello.primary.web/log", Answer("fine\n\x1b[2J\x1b[31mX\tend\n"))
-    fleet.on("GET events", Answer({"items": [{**EVENTS[0], "message": "a\nb\x1b[0m"}]}))
+    fleet.on("GET jobs/hello.primary.web/log", Response("fine\n\x1b[2J\x1b[31mX\tend\n"))
+    fleet.on("GET events", Response({"items": [{**EVENTS[0], "message": "a\nb\x1b[0m"}]}))
     printed = [
         rmctl(*words.split()).out
         for words in ("get nodes", "describe node node-a", "logs hello/primary/web", "events", "get nodes -o yaml")
@@ -303,7 +303,7 @@ def test_piped_table_output_ignores_the_terminal_width(
 
 def test_get_resources_works_with_an_older_server_that_has_fewer_kinds(api: FakeApi, rmctl: Rmctl) -> None:
     pools = {"name": "pools", "singularName": "pool", "namespaced": False}
-    api.on("GET /apis/rmctl/v1", Answer({"resources": [pools]}))
+    api.on("GET /apis/rmctl/v1", Response({"resources": [pools]}))
     api.lists("pools", *the_demo()["pools"])
     result = rmctl("get", "resources", "-o", "name")
     assert (result.code, result.out) == (0, "pool/local\n")

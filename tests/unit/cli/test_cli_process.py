@@ -24,8 +24,8 @@ from rmctl.cli.main import main
 from rmctl.resources.names import LABEL_RULE
 from rmctl.resources.version import VERSION
 from tests.support.cli_objects import a_running_job, the_demo
-from tests.support.cli_runs import Ran, Rmctl
-from tests.support.fake_api import Answer, FakeApi, Request, status
+from tests.support.cli_runs import CliResult, Rmctl
+from tests.support.fake_api import FakeApi, Request, Response, status
 
 RMCTL = (sys.executable, "-m", "rmctl.cli.main")
 HEAVY = (
@@ -72,15 +72,15 @@ def test_client_commands_import_no_heavy_libraries(api: FakeApi, tmp_path: Path,
     for plural, items in the_demo().items():
         api.lists(plural, *items)
     for path in ("effects", "events", "server"):
-        api.on(f"GET {path}", Answer({"items": []}))
-    api.on("GET /apis/rmctl/v1", Answer({"resources": []}))
-    api.on("GET /version", Answer({"gitVersion": "v0.1.0"}))
-    api.on("GET jobs/hello.primary.web/why", Answer({"sentence": "", "sections": []}))
-    api.on("GET jobs/hello.primary.web/log", Answer("x\n"))
+        api.on(f"GET {path}", Response({"items": []}))
+    api.on("GET /apis/rmctl/v1", Response({"resources": []}))
+    api.on("GET /version", Response({"gitVersion": "v0.1.0"}))
+    api.on("GET jobs/hello.primary.web/why", Response({"sentence": "", "sections": []}))
+    api.on("GET jobs/hello.primary.web/log", Response("x\n"))
     for method in ("PATCH", "DELETE"):
-        api.on(f"{method} jobs/hello.primary.web", Answer({}))
+        api.on(f"{method} jobs/hello.primary.web", Response({}))
     for path in ("batch", "plan"):
-        api.on(f"POST {path}", Answer({"items": []}))
+        api.on(f"POST {path}", Response({"items": []}))
     code = (
         "import sys; from rmctl.cli.main import main; c = main(sys.argv[1:]); print(c, *sys.modules, file=sys.stderr)"
     )
@@ -98,7 +98,7 @@ def test_get_imports_only_the_modules_it_needs(api: FakeApi, plural: str, most: 
     """Guards benchmark B12: beyond the baseline libraries, `get` imports only a few rmctl modules."""
     for name, items in the_demo().items():
         api.lists(name, *items)
-    api.on("GET /apis/rmctl/v1", Answer({"resources": [{"name": name, "kind": name[:-1]} for name in the_demo()]}))
+    api.on("GET /apis/rmctl/v1", Response({"resources": [{"name": name, "kind": name[:-1]} for name in the_demo()]}))
     code = (
         "import sys, typer, http.client, json; floor = set(sys.modules); from rmctl.cli.main import main; "
         "c = main(sys.argv[1:]); print(c, *sorted(set(sys.modules) - floor), file=sys.stderr)"
@@ -159,7 +159,7 @@ def test_the_help_verb_matches_the_help_flag(words: str, same: str, capsys: pyte
     ],
 )
 def test_commands_from_other_tools_get_a_hint(api: FakeApi, rmctl: Rmctl, words: str, hint: str) -> None:
-    api.on("GET /apis/rmctl/v1", Answer({"resources": []}))
+    api.on("GET /apis/rmctl/v1", Response({"resources": []}))
     result = rmctl(*words.split())
     assert (result.code, result.err.splitlines()[1:]) == (2, [f"hint: {hint}"])
 
@@ -172,7 +172,7 @@ def test_every_equivalent_command_hint_names_an_existing_verb() -> None:
 
 
 def test_a_bundle_may_be_named_after_another_tools_kind(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("GET /apis/rmctl/v1", Answer({"resources": []}))
+    api.on("GET /apis/rmctl/v1", Response({"resources": []}))
     api.lists("jobs", a_running_job("app/primary/web", "node-a", 7))
     assert rmctl("get", "app/web", "-o", "name").out == "job/app/primary/web\n"
 
@@ -224,7 +224,7 @@ def test_a_bundle_may_be_named_after_another_tools_kind(api: FakeApi, rmctl: Rmc
 @pytest.mark.req("S20", "B86", "B79")
 def test_a_usage_error_prints_one_line_and_exits_with_2(api: FakeApi, rmctl: Rmctl, words: str, line: str) -> None:
     api.lists("jobs", a_running_job("a/primary/b", "n", 1))
-    api.on("GET /apis/rmctl/v1", Answer({"resources": []}))
+    api.on("GET /apis/rmctl/v1", Response({"resources": []}))
     result = rmctl(*words.split())
     assert (result.code, result.out) == (2, "")
     assert result.err.splitlines()[0] == f"rmctl: error: {line}"
@@ -244,7 +244,7 @@ def test_a_usage_error_prints_one_line_and_exits_with_2(api: FakeApi, rmctl: Rmc
     ],
 )
 def test_the_hint_points_to_the_relevant_help(api: FakeApi, rmctl: Rmctl, words: str, hint: str) -> None:
-    api.on("GET /apis/rmctl/v1", Answer({"resources": []}))
+    api.on("GET /apis/rmctl/v1", Response({"resources": []}))
     assert rmctl(*words.split()).err.splitlines()[1:] == [f"hint: {hint}"]
 
 
@@ -278,15 +278,15 @@ def test_writing_stdout_to_a_full_disk_exits_with_5() -> None:
         (status(401, "Unauthorized", "not let in"), 3, "(Unauthorized) not let in"),
         (status(400, "BadRequest", "selector: column 4: …"), 2, "(BadRequest) selector: column 4: …"),
         (status(500, "InternalError", "broken"), 1, "(InternalError) broken"),
-        (Answer("<html>", 200), 4, "ADDRESS is not an rmctl server: the response is not a JSON object"),
+        (Response("<html>", 200), 4, "ADDRESS is not an rmctl server: the response is not a JSON object"),
     ],
 )
 def test_an_api_error_keeps_its_message_and_maps_to_an_exit_code(
-    api: FakeApi, rmctl: Rmctl, answer: Answer, code: int, line: str
+    api: FakeApi, rmctl: Rmctl, answer: Response, code: int, line: str
 ) -> None:
     api.on("GET pools/a", answer)
     result = rmctl("get", "pool/a")
-    assert result == Ran(code, "", f"rmctl: error: {line}\n".replace("ADDRESS", api.address))
+    assert result == CliResult(code, "", f"rmctl: error: {line}\n".replace("ADDRESS", api.address))
 
 
 @pytest.mark.req("S20", "B40")
@@ -295,7 +295,7 @@ def test_an_api_error_keeps_its_message_and_maps_to_an_exit_code(
 )
 def test_errors_are_printed_as_json_with_json_output(api: FakeApi, rmctl: Rmctl, words: str) -> None:
     api.on("GET pools/a", status(409, "Conflict", "changed \x1b[31m\u202e"))
-    api.on("GET /apis/rmctl/v1", Answer({"resources": []}))
+    api.on("GET /apis/rmctl/v1", Response({"resources": []}))
     result = rmctl(*words.split())
     document = json.loads(result.out)
     assert (document["kind"], document["status"], document["details"]["exitCode"]) == ("Status", "Failure", result.code)
@@ -317,7 +317,7 @@ def test_an_unreachable_server_exits_with_4_and_prints_the_address(
 
 
 @contextmanager
-def answering(handle: Callable[[socket.socket], None]) -> Iterator[str]:
+def raw_server(handle: Callable[[socket.socket], None]) -> Iterator[str]:
     """Run a loopback server that passes each connection to the given handler."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
@@ -354,7 +354,7 @@ def test_a_non_rmctl_server_exits_with_4(words: bytes, line: str, capsys: pytest
         connection.recv(1000)
         connection.sendall(words)
 
-    with answering(handle) as address:
+    with raw_server(handle) as address:
         assert main(["--server", address, "get", "pools"]) == 4
     assert capsys.readouterr().err.startswith(f"rmctl: error: {line}".replace("ADDRESS", address))
 
@@ -365,7 +365,7 @@ def test_tls_to_a_plaintext_port_exits_with_4(capsys: pytest.CaptureFixture[str]
         connection.recv(1000)
         connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
-    with answering(handle) as address:
+    with raw_server(handle) as address:
         assert main(["--server", f"https://{address}", "get", "pools"]) == 4
     stderr = capsys.readouterr().err
     assert stderr in (
@@ -376,14 +376,14 @@ def test_tls_to_a_plaintext_port_exits_with_4(capsys: pytest.CaptureFixture[str]
 
 @pytest.mark.req("B89")
 def test_an_unsupported_server_version_exits_with_4_and_prints_both_versions(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("GET pools", Answer({"items": []}, headers={"Rmctl-Version": "3.1.4"}))
-    assert rmctl("get", "pools") == Ran(
+    api.on("GET pools", Response({"items": []}, headers={"Rmctl-Version": "3.1.4"}))
+    assert rmctl("get", "pools") == CliResult(
         4, "", f"rmctl: error: the server at {api.address} has version 3.1.4, which rmctl {VERSION} does not support\n"
     )
 
 
 def test_server_warnings_are_printed(api: FakeApi, rmctl: Rmctl) -> None:
-    response = Answer({"items": []}, headers={"Warning": '299 - "metadata.uid is ignored"'})
+    response = Response({"items": []}, headers={"Warning": '299 - "metadata.uid is ignored"'})
     api.on("GET pools", response)
     assert rmctl("get", "pools").err == "rmctl: warning: metadata.uid is ignored\nno pools\n"
 
@@ -404,11 +404,11 @@ def test_ctrl_c_prints_one_line_and_exits_with_130(api: FakeApi, words: str) -> 
     """The server holds the watch open, and SIGINT is sent once the watch request has arrived."""
     watching, finished = threading.Event(), threading.Event()
 
-    def hold(request: Request) -> Answer:
+    def hold(request: Request) -> Response:
         if request.query.get("watch") or request.query.get("follow"):
             watching.set()
             finished.wait()
-        return Answer(
+        return Response(
             {"metadata": {"resourceVersion": "7"}, "items": [a_running_job("a/primary/b", "n", 1) | {"status": {}}]}
         )
 
@@ -440,7 +440,7 @@ def test_the_contexts_file_selects_the_server_and_warns_about_loose_permissions(
     text = f'current-context = "here"\n[contexts.here]\nserver = "{api.address}"\nproject = "news"\ntoken = "s3cret"\n'
     path.write_text(text, encoding="utf-8")
     monkeypatch.setenv("RMCTL_CONFIG", str(path))
-    api.on("GET /apis/rmctl/v1/namespaces/news/jobs", Answer({"items": []}))
+    api.on("GET /apis/rmctl/v1/namespaces/news/jobs", Response({"items": []}))
     path.chmod(0o644)
     assert main(["get", "jobs"]) == 0
     assert capsys.readouterr().err == (

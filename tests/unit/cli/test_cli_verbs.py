@@ -21,8 +21,8 @@ from rmctl.cli.main import main
 from rmctl.resources.names import LABEL_RULE
 from rmctl.resources.version import VERSION
 from tests.support.cli_objects import NO_FIT, a_condition, a_job, a_node, a_running_job, an_object
-from tests.support.cli_runs import Ran, Rmctl
-from tests.support.fake_api import Answer, FakeApi, Request, serving, status
+from tests.support.cli_runs import CliResult, Rmctl
+from tests.support.fake_api import FakeApi, Request, Response, serving, status
 
 HELLO = """\
 apiVersion: rmctl/v1
@@ -44,26 +44,28 @@ def hello(tmp_path: Path) -> str:
     return str(path)
 
 
-def an_outcome(outcome: str = "created", **fields: Any) -> Answer:
-    return Answer({"items": [{"kind": "bundle", "name": "hello", "project": "default", "outcome": outcome, **fields}]})
+def an_outcome(outcome: str = "created", **fields: Any) -> Response:
+    return Response(
+        {"items": [{"kind": "bundle", "name": "hello", "project": "default", "outcome": outcome, **fields}]}
+    )
 
 
 def a_bundle(*ready: str, **fields: Any) -> dict[str, Any]:
     return an_object("bundle", "hello", ready, **fields)
 
 
-def a_watch(*lines: tuple[str, dict[str, Any]]) -> Callable[[Request], Answer]:
+def a_watch(*lines: tuple[str, dict[str, Any]]) -> Callable[[Request], Response]:
     """Return a handler that streams these watch events."""
-    return lambda request: Answer(lines=tuple({"type": type_, "object": document} for type_, document in lines))
+    return lambda request: Response(lines=tuple({"type": type_, "object": document} for type_, document in lines))
 
 
 def first_list_then_watch(
     api: FakeApi, plural: str, items: list[dict[str, Any]], *lines: tuple[str, dict[str, Any]]
 ) -> None:
-    def reply(request: Request) -> Answer:
+    def reply(request: Request) -> Response:
         if "watch" in request.query:
             return a_watch(*lines)(request)
-        return Answer({"metadata": {"resourceVersion": "7"}, "items": items})
+        return Response({"metadata": {"resourceVersion": "7"}, "items": items})
 
     api.on(f"GET {plural}", reply)
 
@@ -74,7 +76,7 @@ def first_list_then_watch(
 def test_apply_sends_one_batch_and_prints_the_outcomes(api: FakeApi, rmctl: Rmctl, hello: str) -> None:
     api.on("POST batch", an_outcome("configured", restarts=["hello/primary/web"]))
     result = rmctl("apply", "-f", hello)
-    assert result == Ran(
+    assert result == CliResult(
         0, "bundle/hello configured\nrestarts: hello/primary/web\n", "Next: rmctl get bundle/hello -w\n"
     )
     (sent,) = api.sent("POST", "batch")
@@ -213,7 +215,7 @@ def test_plan_shows_placements_and_exits_with_6_if_a_job_is_unschedulable(
     good, short = rmctl("plan", "-f", hello), rmctl("plan", "-f", hello)
     assert good.out == "bundle/hello would be created\n  job/hello/primary/web  → node-a  tier local\n"
     assert (good.code, good.err) == (0, f"Next: rmctl apply -f {hello}\n")
-    assert short == Ran(
+    assert short == CliResult(
         6,
         "bundle/hello would be created\n"
         "  job/hello/primary/web  → node-a  tier local\n"
@@ -434,11 +436,11 @@ def test_wait_accepts_resources_of_several_kinds(api: FakeApi, rmctl: Rmctl) -> 
 def test_wait_relists_when_its_watch_expires(api: FakeApi, rmctl: Rmctl) -> None:
     lists = [[a_bundle("False", "Starting")], [a_bundle("True", "AllRunning")]]
 
-    def reply(request: Request) -> Answer:
+    def reply(request: Request) -> Response:
         if "watch" in request.query:
             error = {"code": 410, "reason": "Expired", "message": "the resource version is too old; list again"}
-            return Answer(lines=({"type": "ERROR", "object": error},))
-        return Answer({"metadata": {"resourceVersion": "7"}, "items": lists.pop(0)})
+            return Response(lines=({"type": "ERROR", "object": error},))
+        return Response({"metadata": {"resourceVersion": "7"}, "items": lists.pop(0)})
 
     api.on("GET bundles", reply)
     assert rmctl("wait", "bundle/hello").code == 0
@@ -451,7 +453,7 @@ def test_apply_waits_for_what_it_applied(api: FakeApi, rmctl: Rmctl, hello: str)
     )
     result = rmctl("apply", "-f", hello, "--wait")
     progress = "bundle/hello  Starting: 0 of 1 job runs\nbundle/hello  AllRunning\n"
-    assert result == Ran(0, "bundle/hello created\n", progress)
+    assert result == CliResult(0, "bundle/hello created\n", progress)
 
 
 # delete
@@ -461,23 +463,23 @@ def test_delete_waits_until_the_resource_is_gone(api: FakeApi, rmctl: Rmctl) -> 
     deleting = a_bundle(
         "False", "Deleting", "is being deleted: 1 job stops", metadata={"deletionTimestamp": "2026-01-01T00:00:00Z"}
     )
-    api.on("DELETE bundles/hello", Answer(deleting))
+    api.on("DELETE bundles/hello", Response(deleting))
     first_list_then_watch(api, "bundles", [deleting], ("DELETED", deleting))
     result = rmctl("delete", "bundle", "hello")
-    assert result == Ran(0, "bundle/hello deleted\n", "bundle/hello  Deleting: is being deleted: 1 job stops\n")
+    assert result == CliResult(0, "bundle/hello deleted\n", "bundle/hello  Deleting: is being deleted: 1 job stops\n")
 
 
 def test_delete_returns_immediately_with_wait_false(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("DELETE pools/a", Answer({"kind": "Status", "status": "Success"}))
-    assert rmctl("delete", "pool/a", "--wait=false") == Ran(0, "pool/a is being deleted\n", "")
+    api.on("DELETE pools/a", Response({"kind": "Status", "status": "Success"}))
+    assert rmctl("delete", "pool/a", "--wait=false") == CliResult(0, "pool/a is being deleted\n", "")
 
 
 @pytest.mark.req("B91")
 def test_delete_continues_past_a_missing_resource_and_exits_with_3(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("DELETE pools/a", status(404, "NotFound", 'pool "a": not found'))
-    api.on("DELETE pools/b", Answer({}))
+    api.on("DELETE pools/b", Response({}))
     api.lists("pools")
-    assert rmctl("delete", "pool", "a", "b") == Ran(
+    assert rmctl("delete", "pool", "a", "b") == CliResult(
         3, "pool/b deleted\n", 'rmctl: error: (NotFound) pool "a": not found\n'
     )
     assert rmctl("delete", "pool", "a", "--ignore-not-found").code == 0
@@ -506,7 +508,7 @@ def test_resources_from_a_file_are_deleted_in_reverse_order(api: FakeApi, rmctl:
     text = "\n---\n".join(f"kind: pool\nmetadata: {{name: {name}}}" for name in "ab")
     (tmp_path / "pools.yaml").write_text(text, encoding="utf-8")
     for name in "ab":
-        api.on(f"DELETE pools/{name}", Answer({}))
+        api.on(f"DELETE pools/{name}", Response({}))
     assert rmctl("delete", "-f", str(tmp_path / "pools.yaml"), "--wait=false").out == (
         "pool/b is being deleted\npool/a is being deleted\n"
     )
@@ -514,19 +516,19 @@ def test_resources_from_a_file_are_deleted_in_reverse_order(api: FakeApi, rmctl:
 
 def test_a_resource_in_use_is_deleted_after_its_dependents(api: FakeApi, rmctl: Rmctl) -> None:
     """Pool a is retried once the bundle is gone. The conflict on pool c does not block the others."""
-    api.on("DELETE bundles/b", Answer({}))
-    api.on("DELETE pools/a", status(409, "Conflict", 'pool "a": is in use by bundle/b'), Answer({}))
+    api.on("DELETE bundles/b", Response({}))
+    api.on("DELETE pools/a", status(409, "Conflict", 'pool "a": is in use by bundle/b'), Response({}))
     api.on("DELETE pools/c", status(409, "Conflict", 'pool "c": is in use by node/n'))
     api.lists("bundles")
     api.lists("pools")
-    assert rmctl("delete", "pool/c", "pool/a", "bundle/b") == Ran(
+    assert rmctl("delete", "pool/c", "pool/a", "bundle/b") == CliResult(
         3, "bundle/b deleted\npool/a deleted\n", 'rmctl: error: (Conflict) pool "c": is in use by node/n\n'
     )
 
 
 def test_a_dry_run_deletes_nothing_and_does_not_wait(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("DELETE pools/a", Answer({}))
-    assert rmctl("delete", "pool/a", "--dry-run") == Ran(0, "pool/a would be deleted\n", "")
+    api.on("DELETE pools/a", Response({}))
+    assert rmctl("delete", "pool/a", "--dry-run") == CliResult(0, "pool/a would be deleted\n", "")
     assert [(request.method, request.body["dryRun"]) for request in api.requests] == [("DELETE", ["All"])]
     assert rmctl("delete", "pool/a", "--dry-run", "--force", "--reason", "x").code == 2
 
@@ -542,7 +544,7 @@ def patched(api: FakeApi, path: str) -> Any:
 
 def test_start_and_stop_patch_the_active_field(api: FakeApi, rmctl: Rmctl) -> None:
     for name in ("a.primary.x", "a.backup.x"):
-        api.on(f"PATCH jobs/{name}", Answer(a_job(name, ("True", "Dormant"))))
+        api.on(f"PATCH jobs/{name}", Response(a_job(name, ("True", "Dormant"))))
     assert rmctl("start", "a/primary/x").out == "job/a/primary/x started\n"
     assert rmctl("stop", "job/a/backup/x", "--now").err == "Next: rmctl start a/backup/x\n"
     assert patched(api, "jobs/a.primary.x") == {"active": True}
@@ -551,14 +553,14 @@ def test_start_and_stop_patch_the_active_field(api: FakeApi, rmctl: Rmctl) -> No
 
 def test_starting_a_completed_job_suggests_restart(api: FakeApi, rmctl: Rmctl) -> None:
     completed = a_job("a/primary/x", ("True", "Completed"), phase="completed")
-    api.on("PATCH jobs/a.primary.x", Answer(completed))
+    api.on("PATCH jobs/a.primary.x", Response(completed))
     result = rmctl("start", "a/x")
     advice = "job/a/primary/x has completed; run it again with rmctl restart job/a/primary/x\n"
     assert (result.code, result.out, result.err) == (0, "job/a/primary/x unchanged\n", advice)
 
 
 def test_stop_reports_that_the_process_keeps_running(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("PATCH jobs/a.primary.x", Answer(a_running_job("a/primary/x", "node-a", 7)))
+    api.on("PATCH jobs/a.primary.x", Response(a_running_job("a/primary/x", "node-a", 7)))
     result = rmctl("stop", "a/x")
     assert (result.out, result.err.splitlines()) == (
         "job/a/primary/x stopped\n",
@@ -582,15 +584,15 @@ def test_stop_explains_what_happens_to_a_job_on_a_draining_node(
     api: FakeApi, rmctl: Rmctl, abortable: tuple[str, str] | None, end: str
 ) -> None:
     moving = {} if abortable is None else {"migration": "3f9c1e2a"}
-    api.on("PATCH jobs/a.primary.x", Answer(a_running_job("a/primary/x", "node-a", 7, **moving)))
+    api.on("PATCH jobs/a.primary.x", Response(a_running_job("a/primary/x", "node-a", 7, **moving)))
     unschedulable = {"type": "Schedulable", "status": "False", "reason": "Draining", "message": "takes no new jobs"}
     node = a_node("node-a", 1, 1)
     node["status"]["conditions"].append(unschedulable)
-    api.on("GET nodes/node-a", Answer(node))
+    api.on("GET nodes/node-a", Response(node))
     if abortable is not None:
         condition = {"type": "Abortable", "status": abortable[0], "reason": abortable[1]}
         move = {"metadata": {"name": "3f9c1e2a"}, "status": {"targetNode": "node-b", "conditions": [condition]}}
-        api.on("GET migrations/3f9c1e2a", Answer(move))
+        api.on("GET migrations/3f9c1e2a", Response(move))
     assert rmctl("stop", "a/x").err.splitlines()[0] == f"job/a/primary/x {end}"
 
 
@@ -604,7 +606,7 @@ def test_a_command_group_without_a_verb_lists_its_verbs(rmctl: Rmctl) -> None:
 
 def test_restart_waits_until_the_bundle_is_ready(api: FakeApi, rmctl: Rmctl) -> None:
     restarted = a_bundle("True", "AllRunning", generation=2)
-    api.on("PATCH bundles/hello", Answer(a_bundle("True", "AllRunning", generation=2, observed=1)))
+    api.on("PATCH bundles/hello", Response(a_bundle("True", "AllRunning", generation=2, observed=1)))
     api.lists("bundles", restarted)
     result = rmctl("restart", "bundle/hello")
     assert (result.code, result.out) == (0, "bundle/hello restarted\n")
@@ -612,7 +614,7 @@ def test_restart_waits_until_the_bundle_is_ready(api: FakeApi, rmctl: Rmctl) -> 
 
 def test_restarting_a_stopped_bundle_reports_that_it_was_not_started(api: FakeApi, rmctl: Rmctl) -> None:
     dormant = a_bundle("True", "Dormant", generation=2)
-    api.on("PATCH bundles/hello", Answer(dormant))
+    api.on("PATCH bundles/hello", Response(dormant))
     api.lists("bundles", dormant)
     assert rmctl("restart", "bundle/hello").out == "bundle/hello is stopped, and was not started\n"
     assert list(patched(api, "bundles/hello")) == ["restartedAt"]
@@ -620,17 +622,17 @@ def test_restarting_a_stopped_bundle_reports_that_it_was_not_started(api: FakeAp
 
 
 def test_cordon_patches_the_reason_and_uncordon_calls_the_server_endpoint(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("PATCH nodes/n1", Answer(a_node("n1", 0, 0)))
+    api.on("PATCH nodes/n1", Response(a_node("n1", 0, 0)))
     assert rmctl("cordon", "n1", "--reason", "disk").out == "node/n1 cordoned\n"
     assert patched(api, "nodes/n1") == {"cordoned": True, "cordonReason": "disk"}
-    api.on("POST nodes/uncordon", Answer({"items": [{"node": "n1", "outcome": "uncordoned", "jobs": []}]}))
+    api.on("POST nodes/uncordon", Response({"items": [{"node": "n1", "outcome": "uncordoned", "jobs": []}]}))
     assert rmctl("uncordon", "node/n1").out == "node/n1 uncordoned\n"
     assert [request.body for request in api.sent("POST", "nodes/uncordon")] == [{"nodes": ["n1"]}]
 
 
 def test_node_token_prints_only_the_token_and_node_join_prints_the_command(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("POST tokens", Answer({"token": "t0k", "agents": ["unix:/run/a b/agents.sock", "127.0.0.1:7070"]}))
-    assert rmctl("node", "token", "mybox", "--label", "rack=3") == Ran(0, "t0k\n", "")
+    api.on("POST tokens", Response({"token": "t0k", "agents": ["unix:/run/a b/agents.sock", "127.0.0.1:7070"]}))
+    assert rmctl("node", "token", "mybox", "--label", "rack=3") == CliResult(0, "t0k\n", "")
     assert api.requests[0].body == {"node": "mybox", "labels": {"rack": "3"}}
     result = rmctl("node", "join", "node-d", "--capacity", "8", "--capability", "nvenc", "--pool", "local")
     assert result.out == (
@@ -638,14 +640,14 @@ def test_node_token_prints_only_the_token_and_node_join_prints_the_command(api: 
         " --server 127.0.0.1:7070\n"
     )
     assert "For other machines, start the server with --agents HOST:PORT." in result.err
-    api.on("POST tokens", Answer({"token": "t0k", "agents": ["unix:/run/agents.sock", "tls://10.0.0.1:7070"]}))
+    api.on("POST tokens", Response({"token": "t0k", "agents": ["unix:/run/agents.sock", "tls://10.0.0.1:7070"]}))
     result = rmctl("node", "join", "node-d")
     assert result.out == "RM_JOIN_TOKEN=t0k rmctl agent --node node-d --server tls://10.0.0.1:7070\n"
     assert "--agents" not in result.err
 
 
 def test_a_token_for_an_existing_node_prints_a_warning(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("POST tokens", Answer({"token": "t0k", "nodeExists": True}))
+    api.on("POST tokens", Response({"token": "t0k", "nodeExists": True}))
     for verb in ("token", "join"):
         result = rmctl("node", verb, "mybox")
         assert (result.code, "t0k" in result.out) == (0, True)
@@ -675,7 +677,7 @@ def test_node_join_with_an_invalid_agent_option_creates_no_token(
 
 @pytest.mark.parametrize("address", ["10.0.0.17", "fe80::1", "box-1.rack_2.example", "localhost"])
 def test_node_join_accepts_ip_addresses_and_host_names(api: FakeApi, rmctl: Rmctl, address: str) -> None:
-    api.on("POST tokens", Answer({"token": "t0k"}))
+    api.on("POST tokens", Response({"token": "t0k"}))
     assert f" --address {address}" in rmctl("node", "join", "mybox", "--address", address).out
 
 
@@ -683,8 +685,8 @@ def test_node_lost_annotates_an_unresponsive_node(api: FakeApi, rmctl: Rmctl) ->
     silent = a_node("n1", 0, 0)
     for condition in silent["status"]["conditions"]:
         condition["status"] = "Unknown"
-    api.on("GET nodes/n1", Answer(silent))
-    api.on("PATCH nodes/n1", Answer(silent))
+    api.on("GET nodes/n1", Response(silent))
+    api.on("PATCH nodes/n1", Response(silent))
     assert rmctl("node", "lost", "n1").out == "node/n1 declared lost\n"
     body = api.requests[-1].body
     assert body is not None
@@ -713,7 +715,7 @@ def test_wide_output_shows_only_user_labels(api: FakeApi, rmctl: Rmctl) -> None:
 
 
 def test_restart_accepts_a_bare_bundle_name(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("PATCH bundles/hello", Answer(a_bundle("True", "AllRunning")))
+    api.on("PATCH bundles/hello", Response(a_bundle("True", "AllRunning")))
     assert rmctl("restart", "hello", "--no-wait").out == "bundle/hello is being restarted\n"
     assert rmctl("restart", "jobs").code == 2
 
@@ -724,7 +726,7 @@ def test_start_and_stop_expand_a_bundle_to_its_jobs(api: FakeApi, rmctl: Rmctl) 
     tidy = a_job("hello/primary/tidy", ("True", "Dormant"), spec={"startMode": "manual"})
     api.lists("jobs", web, tidy)
     for job in (web, tidy):
-        api.on(f"PATCH jobs/{job['metadata']['name']}", Answer(job))
+        api.on(f"PATCH jobs/{job['metadata']['name']}", Response(job))
     both = "job/hello/primary/web stopped\njob/hello/primary/tidy stopped\n"
     assert rmctl("stop", "hello").out == rmctl("stop", "bundle/hello").out == both
     assert api.sent("GET", "jobs")[0].query == {"labelSelector": "rmctl/bundle=hello"}
@@ -746,7 +748,7 @@ def test_starting_a_bundle_without_startable_jobs_fails(api: FakeApi, rmctl: Rmc
 
 def test_server_status_prints_the_server_details(api: FakeApi, rmctl: Rmctl) -> None:
     facts = {"pid": 41, "version": "0.1.0", "data": "/d", "listeners": [], "ready": True, "held": None}
-    api.on("GET server", Answer(facts))
+    api.on("GET server", Response(facts))
     assert rmctl("server", "status", "-o", "jsonpath={.pid}").out == "41\n"
     assert (
         rmctl("server", "status").out == f"server running at {api.address}, pid 41\n\n"
@@ -768,9 +770,9 @@ def test_server_stop_waits_until_the_data_directory_is_released(
     with tempfile.TemporaryDirectory(prefix="rmctl-") as folder, contextlib.ExitStack() as stack:
         api = stack.enter_context(serving(Path(folder)))
 
-        def stop(_request: Request) -> Answer:
+        def stop(_request: Request) -> Response:
             threading.Thread(target=stack.close).start()
-            return Answer({}, 202, {"Connection": "close"})
+            return Response({}, 202, {"Connection": "close"})
 
         def fake_sleep(_seconds: float) -> None:
             with contextlib.suppress(ConnectionRefusedError), socket.socket(socket.AF_UNIX) as probe:
@@ -781,7 +783,7 @@ def test_server_stop_waits_until_the_data_directory_is_released(
                 api.socket.unlink()
 
         monkeypatch.setattr("time.sleep", fake_sleep)
-        api.on("GET server", Answer({"pid": os.getpid()}, headers={"Connection": "close"}))
+        api.on("GET server", Response({"pid": os.getpid()}, headers={"Connection": "close"}))
         api.on("POST server/stop", stop)
         assert main(["--server", api.address, "server", "stop"]) == 0
     assert len(polls) == 3
@@ -789,7 +791,7 @@ def test_server_stop_waits_until_the_data_directory_is_released(
 
 
 def test_version_prints_the_client_and_server_versions(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("GET /version", Answer({"gitVersion": "v0.1.0"}))
+    api.on("GET /version", Response({"gitVersion": "v0.1.0"}))
     commit = find_commit()
     client = f"rmctl   {VERSION}  commit {commit}" if commit else f"rmctl   {VERSION}"
     assert rmctl("version").out == f"{client}\nserver  0.1.0  {api.address}\n"
@@ -802,7 +804,7 @@ def test_version_prints_the_client_and_server_versions(api: FakeApi, rmctl: Rmct
 
 def test_logs_resolves_a_bundle_to_its_only_job(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("jobs", a_running_job("hello/primary/web", "node-a", 1), a_running_job("two/primary/a", "n", 2))
-    api.on("GET jobs/hello.primary.web/log", Answer("one\ntwo\nthree\n"))
+    api.on("GET jobs/hello.primary.web/log", Response("one\ntwo\nthree\n"))
     assert rmctl("logs", "hello").out == "one\ntwo\nthree\n"
     assert rmctl("logs", "hello/web", "--tail", "1").out == "three\n"
     assert rmctl("logs", "hello/primary/web", "--tail", "0").out == ""
@@ -816,18 +818,18 @@ def test_logs_for_a_missing_bundle_suggests_a_job_with_that_name(api: FakeApi, r
     api.lists("jobs", a_running_job("hello/primary/web", "node-a", 1))
     api.on("GET bundles/web", status(404, "NotFound", 'bundle "web": not found in project default'))
     error = 'rmctl: error: (NotFound) bundle "web": not found in project default\nhint: rmctl logs hello/web\n'
-    assert rmctl("logs", "web") == Ran(3, "", error)
+    assert rmctl("logs", "web") == CliResult(3, "", error)
 
 
 def test_logs_follows_until_the_server_closes_the_stream(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("GET jobs/hello.primary.web/log", Answer("one\ntwo\n"))
-    assert rmctl("logs", "hello/primary/web", "-f") == Ran(0, "one\ntwo\n", "")
+    api.on("GET jobs/hello.primary.web/log", Response("one\ntwo\n"))
+    assert rmctl("logs", "hello/primary/web", "-f") == CliResult(0, "one\ntwo\n", "")
 
 
 def test_events_truncates_a_multiline_message_to_one_line(api: FakeApi, rmctl: Rmctl) -> None:
     text = f"ValueError: first\nsecond {'z' * 9000}"
     event = {"type": "ReconcileFailed", "severity": "Warning", "message": text, "count": 1, "kind": "pool", "name": "p"}
-    api.on("GET events", Answer({"items": [event]}), Answer({"items": [event]}))
+    api.on("GET events", Response({"items": [event]}), Response({"items": [event]}))
     (line,) = rmctl("events").out.splitlines()
     assert (line.partition("ValueError: ")[2][:14], line[-2:], len(line) < 600) == ("first second z", "z…", True)
     assert json.loads(rmctl("events", "-o", "json").out)["items"][0]["message"] == text

@@ -15,7 +15,7 @@ from rmctl.cli.server.settings import ServerSettings
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.validation import Invalid, parse
 from rmctl.store.store import Store
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 
 def connected(**tables: Any) -> list[str]:
@@ -101,7 +101,7 @@ def test_errors_do_not_quote_an_invalid_config_file(tmp_path: Path) -> None:
 
 def test_the_fleet_name_is_stable_and_unique_per_store(tmp_path: Path) -> None:
     """The server finds its cloud instances by this name, even after a restart."""
-    clock = Clocked()
+    clock = FakeClock()
     clouds = connect(parse(ServerSettings, {"data": "data", "aws": {}}, path="settings"))
     fleets = []
     for folder in ("one", "one", "two"):

@@ -24,7 +24,7 @@ def find(word: str) -> KindName:
     return kind
 
 
-def refusal(call: Callable[[], object]) -> str:
+def usage_error(call: Callable[[], object]) -> str:
     with pytest.raises(CliError) as caught:
         call()
     assert caught.value.exit_code == 2
@@ -65,7 +65,7 @@ def test_global_flags_are_accepted_in_any_position(words: str, expected: tuple[F
 
 
 def test_a_missing_flag_value_is_reported() -> None:
-    assert refusal(lambda: split(["get", "jobs", "-o"])) == "-o needs a value"
+    assert usage_error(lambda: split(["get", "jobs", "-o"])) == "-o needs a value"
 
 
 @pytest.mark.parametrize(
@@ -101,13 +101,13 @@ def test_kind_name_and_kind_slash_name_are_the_same(words: str, shown: str) -> N
     ],
 )
 def test_an_invalid_name_is_rejected_before_it_reaches_a_url(name: str, problem: str) -> None:
-    assert refusal(lambda: targets(["pool", name], find)) == f'pool name "{name}": {problem}'
+    assert usage_error(lambda: targets(["pool", name], find)) == f'pool name "{name}": {problem}'
 
 
 @pytest.mark.parametrize("name", ["ch-1/standby/encode", "ch-1", "ch-1.encode", "a/b/c/d", "A/b"])
 def test_a_job_name_requires_a_bundle_and_a_valid_role(name: str) -> None:
     expected = f'job name "{name}": expected BUNDLE/JOB or BUNDLE/ROLE/JOB, with the role primary or backup'
-    assert refusal(lambda: targets(["job", name], find)) == expected
+    assert usage_error(lambda: targets(["job", name], find)) == expected
 
 
 @pytest.mark.parametrize(
@@ -130,12 +130,12 @@ def test_a_misspelled_kind_is_not_treated_as_a_bundle_name() -> None:
     def unknown(word: str) -> KindName:
         raise UnknownKind(word, "bundle")
 
-    assert refusal(lambda: targets(["bundel/encode"], unknown)) == 'unknown kind "bundel" (did you mean bundle?)'
+    assert usage_error(lambda: targets(["bundel/encode"], unknown)) == 'unknown kind "bundel" (did you mean bundle?)'
 
 
 def test_a_missing_or_ambiguous_name_is_reported() -> None:
-    assert refusal(lambda: named_targets(["jobs"], find)) == "job: a name is required, as KIND NAME or KIND/NAME"
-    assert refusal(lambda: named_targets(["job", "job/a/primary/b"], find)).endswith(
+    assert usage_error(lambda: named_targets(["jobs"], find)) == "job: a name is required, as KIND NAME or KIND/NAME"
+    assert usage_error(lambda: named_targets(["job", "job/a/primary/b"], find)).endswith(
         "write KIND NAME or KIND/NAME, not both"
     )
 
@@ -182,12 +182,12 @@ def test_an_address_determines_the_scheme(text: str, address: Address) -> None:
 @pytest.mark.parametrize("text", ["host:99999", "host:0", ":", "http://x", "ftp://a:1", "a b:1", "unix:", "host"])
 def test_an_invalid_address_is_a_usage_error(text: str) -> None:
     expected = f'"{text}" is not unix:PATH, HOST:PORT, http://HOST:PORT or https://HOST:PORT'
-    assert refusal(lambda: parse_address(text)) == expected
+    assert usage_error(lambda: parse_address(text)) == expected
 
 
 @pytest.mark.req("B87")
 def test_a_socket_path_is_limited_to_107_bytes() -> None:
-    assert refusal(lambda: parse_address("unix:///" + "a" * 119)) == "socket path is 120 bytes, limit 107"
+    assert usage_error(lambda: parse_address("unix:///" + "a" * 119)) == "socket path is 120 bytes, limit 107"
 
 
 @pytest.mark.parametrize(
@@ -200,7 +200,7 @@ def test_durations_have_units(text: str, length: float) -> None:
 @pytest.mark.req("B86")
 @pytest.mark.parametrize("text", ["-1", "0", "0s", "abc", "1e9", "5", "", "10 m", "400d", "1h30"])
 def test_an_invalid_duration_is_a_usage_error(text: str) -> None:
-    assert refusal(lambda: parse_duration(text, "--ttl")).startswith(f'--ttl "{text}": write it as 90s')
+    assert usage_error(lambda: parse_duration(text, "--ttl")).startswith(f'--ttl "{text}": write it as 90s')
 
 
 def test_ages_and_durations_are_formatted_compactly() -> None:
@@ -237,4 +237,4 @@ def test_wait_conditions_are_parsed_as_in_kubectl(text: str, goal: object) -> No
 
 @pytest.mark.parametrize("text", ["", "Running", "condition=", "condition=Ready=maybe", "jsonpath=", "jsonpath={.a"])
 def test_an_invalid_wait_condition_is_a_usage_error(text: str) -> None:
-    assert refusal(lambda: parse_goal(text))
+    assert usage_error(lambda: parse_goal(text))

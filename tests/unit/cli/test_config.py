@@ -17,17 +17,17 @@ from rmctl.cli.commands.config import reachable_address
 from rmctl.cli.commands.open import _proxy
 from tests.support.cli_objects import ago
 from tests.support.cli_runs import Rmctl
-from tests.support.fake_api import Answer, FakeApi, status
+from tests.support.fake_api import FakeApi, Response, status
 
 USERS = "tokens/users"
 PEM = "-----BEGIN CERTIFICATE-----\nx\n-----END CERTIFICATE-----\n"
 
 
-def issued(**more: Any) -> Answer:
-    return Answer({"kind": "UserToken", "name": "ana", "role": "viewer", "token": "t0ken", **more}, 201)
+def issued(**more: Any) -> Response:
+    return Response({"kind": "UserToken", "name": "ana", "role": "viewer", "token": "t0ken", **more}, 201)
 
 
-def the_kubeconfig(text: str) -> dict[str, Any]:
+def parse_kubeconfig(text: str) -> dict[str, Any]:
     config = YAML(typ="safe", pure=True).load(text)
     assert isinstance(config, dict)
     return config
@@ -65,8 +65,8 @@ def test_a_certificate_is_written_to_a_new_private_file(api: FakeApi, rmctl: Rmc
 
 def test_users_are_listed_and_revoked(api: FakeApi, rmctl: Rmctl) -> None:
     user = {"name": "ana", "role": "viewer", "shows": "token", "createdAt": ago(0)}
-    api.on(f"GET {USERS}", Answer({"items": [user]}))
-    api.on(f"DELETE {USERS}/ana", Answer({"status": "Success"}))
+    api.on(f"GET {USERS}", Response({"items": [user]}))
+    api.on(f"DELETE {USERS}/ana", Response({"status": "Success"}))
     header, row = rmctl("config", "users").out.splitlines()
     assert header.split() == ["NAME", "ROLE", "CREDENTIAL", "AGE", "EXPIRES"]
     assert (row.split()[:3], row.split()[-1]) == (["ana", "viewer", "token"], "-")
@@ -82,11 +82,11 @@ def test_users_are_listed_and_revoked(api: FakeApi, rmctl: Rmctl) -> None:
     ],
 )
 def test_a_kubeconfig_has_all_that_kubectl_needs(api: FakeApi, rmctl: Rmctl, listeners: list[str], server: str) -> None:
-    api.on("GET server", Answer({"listeners": listeners}))
+    api.on("GET server", Response({"listeners": listeners}))
     api.on(f"POST {USERS}", issued())
     if server.startswith("https"):
-        api.on("GET server/authority", Answer({"pem": PEM, "sha256": "0"}))
-    config = the_kubeconfig(rmctl("-p", "blue", "config", "kubeconfig").out)
+        api.on("GET server/authority", Response({"pem": PEM, "sha256": "0"}))
+    config = parse_kubeconfig(rmctl("-p", "blue", "config", "kubeconfig").out)
     assert config["current-context"] == "rmctl"
     assert config["contexts"][0]["context"] == {"cluster": "rmctl", "user": "kubectl", "namespace": "blue"}
     cluster, user = config["clusters"][0]["cluster"], config["users"][0]["user"]
@@ -99,7 +99,7 @@ def test_a_kubeconfig_has_all_that_kubectl_needs(api: FakeApi, rmctl: Rmctl, lis
 @pytest.mark.parametrize("name", ["2026", "1e3", "no", "on", "null"])
 def test_kubeconfig_names_are_strings_in_yaml_1_1(api: FakeApi, rmctl: Rmctl, name: str) -> None:
     """kubectl parses YAML 1.1, in which `no` is a boolean."""
-    api.on("GET server", Answer({"listeners": ["http://127.0.0.1:7077"]}))
+    api.on("GET server", Response({"listeners": ["http://127.0.0.1:7077"]}))
     api.on(f"POST {USERS}", issued())
     reader = YAML(typ="safe", pure=True)
     reader.version = (1, 1)
@@ -109,7 +109,7 @@ def test_kubeconfig_names_are_strings_in_yaml_1_1(api: FakeApi, rmctl: Rmctl, na
 
 
 def test_reissuing_a_kubeconfig_warns_that_the_old_token_is_revoked(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("GET server", Answer({"listeners": ["http://127.0.0.1:7077"]}))
+    api.on("GET server", Response({"listeners": ["http://127.0.0.1:7077"]}))
     api.on(f"POST {USERS}", issued(replaced=False))
     assert "stopped working" not in rmctl("config", "kubeconfig").err
     api.on(f"POST {USERS}", issued(replaced=True))
@@ -132,7 +132,7 @@ def test_a_kubeconfig_uses_the_context_host_for_a_wildcard_listener(
 
 
 def test_a_kubeconfig_requires_a_tcp_listener(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("GET server", Answer({"listeners": ["unix:/x"]}))
+    api.on("GET server", Response({"listeners": ["unix:/x"]}))
     result = rmctl("config", "kubeconfig")
     assert (result.code, result.out, "rmctl server --http" in result.err) == (5, "", True)
     assert api.sent("POST", USERS) == []
@@ -191,7 +191,7 @@ def test_the_proxy_forwards_only_ui_requests(api: FakeApi) -> None:
 
     from rmctl.cli.client.address import parse_address
 
-    api.on("GET /ui", Answer("<p>page", headers={"Set-Cookie": "a=b", "Location": "/ui", "X-Other": "no"}))
+    api.on("GET /ui", Response("<p>page", headers={"Set-Cookie": "a=b", "Location": "/ui", "X-Other": "no"}))
     with _proxy(parse_address(api.address), 0) as proxy:
         thread = threading.Thread(target=proxy.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True)
         thread.start()

@@ -31,7 +31,7 @@ class GadgetStatus(Status):
     session: SecretStr | None = None
 
 
-def a_concealer() -> Redactor:
+def a_redactor() -> Redactor:
     parts = {part: model.model_json_schema() for part, model in (("spec", GadgetSpec), ("status", GadgetStatus))}
     return Redactor("gadget", SchemaSet(schemas(KindSchema("gadget", "d", parts))))
 
@@ -40,7 +40,7 @@ CONDITIONS = [{"type": "Ready", "status": "True", "reason": "Fine", "message": "
 
 
 def test_secret_fields_are_redacted_at_any_depth() -> None:
-    redactor = a_concealer()
+    redactor = a_redactor()
     spec = {
         "size": 2,
         "login": {"user": "ana", "pass_phrase": "one"},
@@ -65,7 +65,7 @@ def test_secret_fields_are_redacted_at_any_depth() -> None:
 
 def test_fields_with_secret_like_names_and_unknown_fields_are_redacted() -> None:
     spec = {"more": {"apiKey": "k", "tokens": ["t", 7], "port": 1}, "gone": {"left": "behind"}}
-    assert a_concealer().redact({"spec": spec}) == {
+    assert a_redactor().redact({"spec": spec}) == {
         "spec": {"more": {"apiKey": "***", "tokens": ["***", "***"], "port": 1}, "gone": {"left": "***"}}
     }
 

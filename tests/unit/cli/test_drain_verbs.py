@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.cli_runs import Rmctl
-from tests.support.fake_api import Answer, FakeApi
+from tests.support.fake_api import FakeApi, Response
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,7 @@ def test_a_bad_command_line_sends_nothing(api: FakeApi, rmctl: Rmctl, words: tup
 
 def test_a_drain_sends_its_options(api: FakeApi, rmctl: Rmctl) -> None:
     jobs = [{"job": "ch/primary/db", "node": "a", "target": "b", "fits": True, "reason": "", "warning": ""}]
-    api.on("POST nodes/drain", Answer({"jobs": jobs}), Answer({"items": [{"node": "a", "outcome": "created"}]}))
+    api.on("POST nodes/drain", Response({"jobs": jobs}), Response({"items": [{"node": "a", "outcome": "created"}]}))
     flags = ("--timeout", "1m", "--strategy", "overlap", "--strategy", "ch/db=handover", "--keep-node")
     assert rmctl("drain", "a", *flags, "--wait=false").out == "drain/a started\n"
     first, second = api.sent("POST", "nodes/drain")
@@ -53,7 +53,7 @@ def test_a_drain_sends_its_options(api: FakeApi, rmctl: Rmctl) -> None:
 
 
 def test_a_strategy_for_an_unknown_job_changes_nothing(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("POST nodes/drain", Answer({"jobs": []}))
+    api.on("POST nodes/drain", Response({"jobs": []}))
     result = rmctl("drain", "a", "--strategy", "ch/dc=overlap")
     assert (result.code, result.err.splitlines()[0]) == (
         2,
@@ -63,7 +63,7 @@ def test_a_strategy_for_an_unknown_job_changes_nothing(api: FakeApi, rmctl: Rmct
 
 
 def test_an_eviction_without_a_terminal_needs_yes(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("POST nodes/drain", Answer({"jobs": [{"job": "ch/primary/db", "node": "a"}]}))
+    api.on("POST nodes/drain", Response({"jobs": [{"job": "ch/primary/db", "node": "a"}]}))
     result = rmctl("evict", "a", "--reason", "on fire")
     assert (result.code, result.err.splitlines()) == (
         2,

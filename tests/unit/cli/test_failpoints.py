@@ -21,7 +21,7 @@ POINTS = (
 DUE = EffectDue("agents", 0.0)
 
 
-def ends(text: str, *notes: object) -> int:
+def count_kills(text: str, *notes: object) -> int:
     """Return how many times the failpoint fires when these notifications are committed."""
     calls: list[None] = []
     Failpoint(text, lambda: calls.append(None)).committed(notes)
@@ -29,14 +29,14 @@ def ends(text: str, *notes: object) -> int:
 
 
 def test_only_the_named_failpoint_fires_and_only_once() -> None:
-    assert ends("after-intent", EffectFinished("StartJob", "applied", ""), DUE, DUE) == 1
-    assert ends("after-receipt", DUE) == 0
-    assert ends("", DUE) == 0
+    assert count_kills("after-intent", EffectFinished("StartJob", "applied", ""), DUE, DUE) == 1
+    assert count_kills("after-receipt", DUE) == 0
+    assert count_kills("", DUE) == 0
 
 
 def test_a_failpoint_can_fire_on_the_nth_hit() -> None:
-    assert ends("after-intent:3", DUE, DUE) == 0
-    assert ends("after-intent:3", DUE, DUE, DUE) == 1
+    assert count_kills("after-intent:3", DUE, DUE) == 0
+    assert count_kills("after-intent:3", DUE, DUE, DUE) == 1
 
 
 @pytest.mark.parametrize("point", POINTS)

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from tests.support.cli_objects import an_object
-from tests.support.cli_runs import Ran, Rmctl
-from tests.support.fake_api import Answer, FakeApi
+from tests.support.cli_runs import CliResult, Rmctl
+from tests.support.fake_api import FakeApi, Response
 
 PATH = "nodes/interrupt"
 NOTICE = an_object("interruption", "node-a", ("False", "Draining", "1 job left on node-a"))
@@ -26,16 +26,16 @@ NOTICE = an_object("interruption", "node-a", ("False", "Draining", "1 job left o
 def test_the_options_are_sent_to_the_server(
     api: FakeApi, rmctl: Rmctl, words: tuple[str, ...], fields: dict[str, object]
 ) -> None:
-    api.on(f"POST {PATH}", Answer({"items": [{"node": "node-a", "outcome": "created", "interruption": NOTICE}]}))
+    api.on(f"POST {PATH}", Response({"items": [{"node": "node-a", "outcome": "created", "interruption": NOTICE}]}))
     next_step = "Next: rmctl get interruption/node-a -w, or rmctl uncordon node-a to withdraw it\n"
-    assert rmctl("interrupt", "node/node-a", *words) == Ran(0, "node/node-a interrupted\n", next_step)
+    assert rmctl("interrupt", "node/node-a", *words) == CliResult(0, "node/node-a interrupted\n", next_step)
     (sent,) = api.sent("POST", PATH)
     assert sent.body == {"nodes": ["node-a"], "kind": "spot-interruption", **fields}
 
 
 def test_an_existing_interruption_is_reported_and_can_be_printed_as_json(api: FakeApi, rmctl: Rmctl) -> None:
     item = {"node": "node-a", "outcome": "unchanged", "interruption": NOTICE}
-    api.on(f"POST {PATH}", Answer({"items": [item]}))
+    api.on(f"POST {PATH}", Response({"items": [item]}))
     assert rmctl("interrupt", "node-a").out == "node/node-a is interrupted already\n"
     assert json.loads(rmctl("interrupt", "node-a", "-o", "json").out) == NOTICE
 

@@ -10,45 +10,45 @@ import pytest
 from rmctl.cli.commands import migrate
 from tests.support.cli_moves import ORDER, a_migration
 from tests.support.cli_objects import a_running_job
-from tests.support.cli_runs import Ran, Rmctl
-from tests.support.fake_api import Answer, FakeApi, Request, status
+from tests.support.cli_runs import CliResult, Rmctl
+from tests.support.fake_api import FakeApi, Request, Response, status
 
 JOB, NAME = "hello/primary/web", "3f9c1e2a"
-NO_ROOM = "no place: no node fits (3 nodes): 2 × fits: 1 of 3 vcpu free"
+NO_CAPACITY = "no place: no node fits (3 nodes): 2 × fits: 1 of 3 vcpu free"
 
 
 @pytest.fixture
 def fleet(api: FakeApi) -> FakeApi:
     """A server that has one running job and accepts migrations."""
     api.lists("jobs", a_running_job(JOB, "node-a", 7))
-    api.on("POST migrations", lambda request: Answer(request.body, 201))
+    api.on("POST migrations", lambda request: Response(request.body, 201))
     return api
 
 
-def goes_through(api: FakeApi, first: dict[str, Any], *later: dict[str, Any]) -> None:
+def serve_states(api: FakeApi, first: dict[str, Any], *later: dict[str, Any]) -> None:
     """Serve the migration's first state from the list, and its later states from the watch."""
 
-    def reply(request: Request) -> Answer:
+    def reply(request: Request) -> Response:
         if "watch" in request.query:
-            return Answer(lines=tuple({"type": "MODIFIED", "object": state} for state in later))
-        return Answer({"metadata": {"resourceVersion": "7"}, "items": [first]})
+            return Response(lines=tuple({"type": "MODIFIED", "object": state} for state in later))
+        return Response({"metadata": {"resourceVersion": "7"}, "items": [first]})
 
     api.on("GET migrations", reply)
-    api.on(f"GET migrations/{NAME}", Answer(first))
+    api.on(f"GET migrations/{NAME}", Response(first))
 
 
-def drawn(api: FakeApi) -> str:
+def generated_name(api: FakeApi) -> str:
     """Return the migration name that the client generated."""
     name: str = api.sent("POST", "migrations")[-1].body["metadata"]["name"]
     return name
 
 
-def ends(api: FakeApi, *phases: str, **fields: Any) -> None:
-    goes_through(api, a_migration(NAME, JOB, "pending"), a_migration(NAME, JOB, *phases, **fields))
+def serve_outcome(api: FakeApi, *phases: str, **fields: Any) -> None:
+    serve_states(api, a_migration(NAME, JOB, "pending"), a_migration(NAME, JOB, *phases, **fields))
 
 
 def test_phases_are_printed_to_stderr_and_the_outcome_to_stdout(fleet: FakeApi, rmctl: Rmctl) -> None:
-    goes_through(
+    serve_states(
         fleet,
         a_migration(NAME, JOB, *ORDER[:1]),
         a_migration(NAME, JOB, *ORDER[:3]),
@@ -71,13 +71,13 @@ def test_phases_are_printed_to_stderr_and_the_outcome_to_stdout(fleet: FakeApi, 
 
 
 def test_a_migration_without_capacity_exits_with_6(fleet: FakeApi, rmctl: Rmctl) -> None:
-    timed_out = a_migration(NAME, JOB, "pending", "placing", "aborted", reason=NO_ROOM)
+    timed_out = a_migration(NAME, JOB, "pending", "placing", "aborted", reason=NO_CAPACITY)
     placing = timed_out["status"]["phases"][1]
     placing["endedAt"] = placing["deadline"]
-    goes_through(fleet, a_migration(NAME, JOB, "pending"), timed_out)
+    serve_states(fleet, a_migration(NAME, JOB, "pending"), timed_out)
     result = rmctl("migrate", JOB)
     assert result.code == 6
-    assert f"rmctl: error: job/{JOB} stays on node-a: {NO_ROOM}" in result.err.splitlines()
+    assert f"rmctl: error: job/{JOB} stays on node-a: {NO_CAPACITY}" in result.err.splitlines()
 
 
 @pytest.mark.parametrize(
@@ -95,7 +95,7 @@ def test_a_migration_without_capacity_exits_with_6(fleet: FakeApi, rmctl: Rmctl)
 def test_a_failed_migration_prints_the_reason_and_exits_with_8(
     fleet: FakeApi, rmctl: Rmctl, phases: tuple[str, ...], reason: str, line: str
 ) -> None:
-    ends(fleet, *phases, reason=reason)
+    serve_outcome(fleet, *phases, reason=reason)
     result = rmctl("migrate", JOB)
     assert (result.code, result.out) == (8, "")
     assert f"rmctl: error: job/{JOB} {line}" in result.err.splitlines()
@@ -124,35 +124,37 @@ def test_ctrl_c_reports_that_the_migration_continues(
     result = rmctl("migrate", JOB)
     assert result.code == 130
     assert "the move goes on" in result.err
-    assert f"rmctl migration abort {drawn(fleet)} --reason TEXT" in result.err
+    assert f"rmctl migration abort {generated_name(fleet)} --reason TEXT" in result.err
 
 
 @pytest.mark.req("F305")
 def test_migrate_returns_immediately_with_wait_false(fleet: FakeApi, rmctl: Rmctl) -> None:
     result = rmctl("migrate", JOB, "--wait=false")
-    name = drawn(fleet)
+    name = generated_name(fleet)
     assert re.fullmatch("[0-9a-f]{8}", name)
-    assert result == Ran(0, f"job/{JOB} is being moved by migration/{name}\n", f"Next: rmctl get migration/{name} -w\n")
+    assert result == CliResult(
+        0, f"job/{JOB} is being moved by migration/{name}\n", f"Next: rmctl get migration/{name} -w\n"
+    )
 
 
 @pytest.mark.parametrize("word", [NAME, f"migration/{NAME}", "hello/web", JOB])
 def test_abort_waits_for_the_outcome(fleet: FakeApi, rmctl: Rmctl, word: str) -> None:
     fleet.lists("jobs", a_running_job(JOB, "node-a", 7, migration=NAME))
-    ends(fleet, "pending", "placing", "aborted", reason="aborted: wrong job")
-    fleet.on(f"PATCH migrations/{NAME}", Answer(a_migration(NAME, JOB, "pending")))
+    serve_outcome(fleet, "pending", "placing", "aborted", reason="aborted: wrong job")
+    fleet.on(f"PATCH migrations/{NAME}", Response(a_migration(NAME, JOB, "pending")))
     result = rmctl("migration", "abort", word, "--reason", "wrong job")
-    assert result == Ran(0, f"migration/{NAME} aborted: job/{JOB} stays on node-a\n", "")
+    assert result == CliResult(0, f"migration/{NAME} aborted: job/{JOB} stays on node-a\n", "")
     (sent,) = fleet.sent("PATCH", f"migrations/{NAME}")
     assert sent.body == {"spec": {"abort": {"reason": "wrong job"}}}
 
 
 def test_an_abort_past_the_point_of_no_return_is_rejected(fleet: FakeApi, rmctl: Rmctl) -> None:
     """The client detects this both before and after it sends the request."""
-    fleet.on(f"PATCH migrations/{NAME}", Answer(a_migration(NAME, JOB, "pending")))
-    ends(fleet, *ORDER[:4])
+    fleet.on(f"PATCH migrations/{NAME}", Response(a_migration(NAME, JOB, "pending")))
+    serve_outcome(fleet, *ORDER[:4])
     assert rmctl("migration", "abort", NAME, "--reason", "x").code == 3
     assert len(fleet.sent("PATCH", f"migrations/{NAME}")) == 1
-    goes_through(fleet, a_migration(NAME, JOB, *ORDER[:4]))
+    serve_states(fleet, a_migration(NAME, JOB, *ORDER[:4]))
     result = rmctl("migration", "abort", NAME, "--reason", "x")
     assert (result.code, len(fleet.sent("PATCH", f"migrations/{NAME}"))) == (3, 1)
     assert f"migration/{NAME} cannot be aborted" in result.err

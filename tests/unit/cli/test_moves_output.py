@@ -8,10 +8,10 @@ from datetime import UTC, datetime
 import pytest
 from freezegun import freeze_time
 
-from tests.support.cli_moves import ORDER, a_drain, a_migration, a_moving_job, an_interruption, moves_under_way
+from tests.support.cli_moves import ORDER, a_drain, a_migration, a_moving_job, an_interruption, moves_in_progress
 from tests.support.cli_objects import NOW, a_node, ago, all_kinds, the_demo
 from tests.support.cli_runs import Rmctl
-from tests.support.fake_api import Answer, FakeApi
+from tests.support.fake_api import FakeApi, Response
 from tests.support.presenting import sentence, summarize
 
 Golden = Callable[[str, str], None]
@@ -26,11 +26,11 @@ def _now() -> Iterator[None]:
 @pytest.fixture
 def fleet(api: FakeApi) -> FakeApi:
     api.on("GET /apis/rmctl/v1", all_kinds())
-    for plural, items in {**{plural: [] for plural in the_demo()}, **moves_under_way()}.items():
+    for plural, items in {**{plural: [] for plural in the_demo()}, **moves_in_progress()}.items():
         api.lists(plural, *items)
     api.lists("nodes", a_node("node-a", 2, 2, noSchedule=[{"reason": "draining", "by": "drain/node-a"}]))
-    api.on("GET effects", Answer({"items": []}))
-    api.on("GET events", Answer({"items": []}))
+    api.on("GET effects", Response({"items": []}))
+    api.on("GET events", Response({"items": []}))
     return api
 
 

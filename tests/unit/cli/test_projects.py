@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from tests.support.cli_objects import a_node, a_running_job
-from tests.support.cli_runs import Ran, Rmctl, at_terminal
-from tests.support.fake_api import Answer, FakeApi, Request, presented
+from tests.support.cli_runs import CliResult, Rmctl, at_terminal
+from tests.support.fake_api import FakeApi, Request, Response, presented
 
 ROOT = "/apis/rmctl/v1"
 JOBS = f"GET {ROOT}/jobs"
@@ -36,14 +36,14 @@ def an_event(project: str, name: str) -> dict[str, Any]:
 def _fleet(api: FakeApi) -> None:
     """Like the real server, return all jobs for a path without a project, unless a field selector excludes some."""
 
-    def jobs(request: Request) -> Answer:
+    def jobs(request: Request) -> Response:
         own = [] if "metadata.namespace!=default" in request.query.get("fieldSelector", "") else [OWN]
-        return Answer(presented(request, {"kind": "List", "items": [*own, *OTHERS]}))
+        return Response(presented(request, {"kind": "List", "items": [*own, *OTHERS]}))
 
-    def recorded(request: Request) -> Answer:
+    def recorded(request: Request) -> Response:
         events = [an_event("team-b", "hello.primary.web"), an_event("default", "hello.primary.web"), an_event("", "n")]
         project = request.query.get("project")
-        return Answer({"items": [event for event in events if project is None or event["project"] in (project, "")]})
+        return Response({"items": [event for event in events if project is None or event["project"] in (project, "")]})
 
     api.lists("jobs", OWN)
     api.lists("nodes", a_node("node-a", 1, 2))
@@ -86,8 +86,8 @@ def test_top_and_events_support_all_projects(rmctl: Rmctl) -> None:
 def test_effects_and_the_queue_support_all_projects(api: FakeApi, rmctl: Rmctl) -> None:
     effect = {"owner": {"kind": "bundle", "name": "x", "project": "team-b"}, "kind": "StartJob"}
     entry = {"kind": "bundle", "name": "x", "project": "team-b"}
-    api.on("GET effects", Answer({"items": [effect]}))
-    api.on("GET queue", Answer({"items": [entry]}))
+    api.on("GET effects", Response({"items": [effect]}))
+    api.on("GET queue", Response({"items": [entry]}))
     for records in ("effects", "queue"):
         assert columns(rmctl("get", records, "-A").out, 0, 1)[1] == ["team-b", "bundle/x"]
         assert api.requests[-1].query == {}
@@ -96,7 +96,7 @@ def test_effects_and_the_queue_support_all_projects(api: FakeApi, rmctl: Rmctl) 
 @pytest.mark.parametrize("words", ["get job hello/web -A", "events -A --for job/hello/web", "get runs job/a/b -A"])
 def test_all_projects_cannot_be_combined_with_a_name(rmctl: Rmctl, words: str) -> None:
     error = "rmctl: error: -A cannot be combined with a name\nhint: -n PROJECT names the project of a resource\n"
-    assert rmctl(*words.split()) == Ran(2, "", error)
+    assert rmctl(*words.split()) == CliResult(2, "", error)
 
 
 @pytest.mark.parametrize("words", ["get jobs", "get jobs --problems", "top jobs", "events", "get jobs -A", "get nodes"])
@@ -111,11 +111,11 @@ def test_terminal_output_counts_matches_in_other_projects(api: FakeApi, words: s
 def test_a_suggested_command_includes_the_requested_project(api: FakeApi, rmctl: Rmctl) -> None:
     """Without the project, the pasted command would find a different resource with that name, or none."""
     path = f"{ROOT}/namespaces/team-b/jobs/hello.primary.web"
-    api.on(f"PATCH {path}", Answer(OTHERS[0]))
+    api.on(f"PATCH {path}", Response(OTHERS[0]))
     start = ("start", "hello/web", "-n", "team-b")
     assert rmctl(*start).err == "Next: rmctl -n team-b get job/hello/primary/web -w\n"
     reasons = {"sections": [{"title": "Would fit if", "rows": ["1. it were small: rmctl edit bundle/hello"]}]}
-    api.on(f"GET {path}/why", Answer({"sentence": "x", "next": ["rmctl logs hello/web -f"], **reasons}))
+    api.on(f"GET {path}/why", Response({"sentence": "x", "next": ["rmctl logs hello/web -f"], **reasons}))
     assert rmctl("why", "job/hello/web", "-n", "team-b").out.splitlines()[2:] == [
         "Would fit if",
         "  1. it were small: rmctl -n team-b edit bundle/hello",
@@ -127,7 +127,7 @@ def test_a_suggested_command_includes_the_manifests_project(api: FakeApi, rmctl:
     file = tmp_path / "x.json"
     file.write_text('{"kind": "bundle", "metadata": {"name": "x", "namespace": "team-b"}}', encoding="utf-8")
     items = [{"kind": "bundle", "name": "x", "project": project, "outcome": "created"} for project in ("team-b", "c")]
-    api.on("POST batch", Answer({"items": items[:1]}), Answer({"items": items}))
+    api.on("POST batch", Response({"items": items[:1]}), Response({"items": items}))
     assert rmctl("apply", "-f", str(file)).err == "Next: rmctl -n team-b get bundle/x -w\n"
     assert rmctl("apply", "-f", str(file)).err == "Next: rmctl get resources -A\n"
 
@@ -139,7 +139,7 @@ def test_a_suggested_command_includes_the_context_only_if_it_was_explicit(
     contexts.write_text('current-context = "b"\n[contexts.b]\nproject = "team-b"\n', encoding="utf-8")
     contexts.chmod(0o600)
     monkeypatch.setenv("RMCTL_CONFIG", str(contexts))
-    api.on(f"PATCH {ROOT}/namespaces/team-b/jobs/hello.primary.web", Answer(OTHERS[0]))
+    api.on(f"PATCH {ROOT}/namespaces/team-b/jobs/hello.primary.web", Response(OTHERS[0]))
     assert rmctl("start", "hello/web").err == "Next: rmctl get job/hello/primary/web -w\n"
     named = rmctl("start", "hello/web", "--context", "b").err
     assert named == "Next: rmctl --context b get job/hello/primary/web -w\n"

@@ -10,14 +10,14 @@ from rmctl.agent.jobs.environment import fill
 from rmctl.cli.client.watching import WatchChange
 from rmctl.cli.views.summary import summary_from_condition
 from tests.support.cli_objects import a_job, a_node, a_pool
-from tests.support.cli_runs import Ran, Rmctl
-from tests.support.fake_api import Answer, FakeApi, Reply, Request
+from tests.support.cli_runs import CliResult, Rmctl
+from tests.support.fake_api import FakeApi, Reply, Request, Response
 
-NEEDS = {"requiredCapacity": 0.5, "requiredMemoryMiB": 0, "onRuntimeFailure": "drop"}
+REQUIREMENTS = {"requiredCapacity": 0.5, "requiredMemoryMiB": 0, "onRuntimeFailure": "drop"}
 
 
 def bundle_of(api: FakeApi, rmctl: Rmctl, *words: str) -> dict[str, Any]:
-    api.on("POST namespaces/default/bundles", Answer({}))
+    api.on("POST namespaces/default/bundles", Response({}))
     result = rmctl("run", "--detach", *words)
     assert result.code == 0, result.err
     return api.sent("POST", "namespaces/default/bundles")[-1].body["spec"]
@@ -26,7 +26,7 @@ def bundle_of(api: FakeApi, rmctl: Rmctl, *words: str) -> dict[str, Any]:
 def test_the_command_is_optional_with_an_image(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("pools", a_pool())
     spec = bundle_of(api, rmctl, "--image", "shop/migrate:3")
-    fixed = {"jobName": "run", "runToCompletion": True, "log": {"keepMiB": 2048}, "requirements": NEEDS}
+    fixed = {"jobName": "run", "runToCompletion": True, "log": {"keepMiB": 2048}, "requirements": REQUIREMENTS}
     assert (spec["pool"], spec["jobs"]) == ("local", [{**fixed, "image": "shop/migrate:3", "env": {}}])
     spec = bundle_of(api, rmctl, "--image", "shop/migrate:3", "--", "migrate", "--dry-run")
     assert spec["jobs"][0]["command"] == ["migrate", "--dry-run"]
@@ -34,12 +34,12 @@ def test_the_command_is_optional_with_an_image(api: FakeApi, rmctl: Rmctl) -> No
 
 def test_gpus_and_cores_become_requirements(api: FakeApi, rmctl: Rmctl) -> None:
     (job,) = bundle_of(api, rmctl, "--pool", "local", "--gpus", "2", "--cores", "4", "--", "train")["jobs"]
-    assert job["requirements"] == {**NEEDS, "requiredCores": 4, "devices": [{"class": "gpu", "count": 2}]}
+    assert job["requirements"] == {**REQUIREMENTS, "requiredCores": 4, "devices": [{"class": "gpu", "count": 2}]}
 
 
 def test_the_pool_is_inferred_from_the_node(api: FakeApi, rmctl: Rmctl) -> None:
     node = a_node("db1", 1, 1)
-    api.on("GET nodes/db1", Answer({**node, "spec": {**node["spec"], "pool": "databases"}}))
+    api.on("GET nodes/db1", Response({**node, "spec": {**node["spec"], "pool": "databases"}}))
     spec = bundle_of(api, rmctl, "--node", "db1", "--", "df")
     assert (spec["pool"], spec["jobs"][0]["node"]) == ("databases", "db1")
 
@@ -67,17 +67,17 @@ def test_arguments_arrive_as_typed_except_for_addresses(api: FakeApi, rmctl: Rmc
 def output(text: str, **headers: str) -> Reply:
     """Reply with log output, replacing GAP with the client's gap marker."""
 
-    def reply(request: Request) -> Answer:
-        return Answer(text.replace("GAP", request.query["gapMark"]), headers=headers)
+    def reply(request: Request) -> Response:
+        return Response(text.replace("GAP", request.query["gapMark"]), headers=headers)
 
     return reply
 
 
-def run_to_end(api: FakeApi, rmctl: Rmctl, code: int | None, *replies: Reply, **last_exit: Any) -> Ran:
+def run_to_end(api: FakeApi, rmctl: Rmctl, code: int | None, *replies: Reply, **last_exit: Any) -> CliResult:
     ended = ("True", "Completed", "completed")
     api.lists("pools", a_pool())
     api.lists("jobs", a_job("dump/primary/run", ended, phase="completed", lastExit={"code": code, **last_exit}))
-    api.on("POST namespaces/default/bundles", Answer({}))
+    api.on("POST namespaces/default/bundles", Response({}))
     api.on("GET jobs/dump.primary.run/log", *replies)
     return rmctl("run", "--name", "dump", "--", "pg_dump")
 
@@ -95,7 +95,7 @@ def test_output_at_an_unknown_offset_is_not_printed(api: FakeApi, rmctl: Rmctl) 
     """While the node is unreachable, the server has only the log tail. The node later returns the full output."""
     tail = output("9\n", **{"Rmctl-Log-Stored": "db1", "Rmctl-Log-Truncated": "true"})
     with_gap = output("1\n2\nGAP 0\n8\n", **{"Rmctl-Log-Stored": "db1"})
-    assert run_to_end(api, rmctl, 0, tail, with_gap, output("1\n2\n3\n9\n")) == Ran(0, "1\n2\n3\n9\n", "")
+    assert run_to_end(api, rmctl, 0, tail, with_gap, output("1\n2\n3\n9\n")) == CliResult(0, "1\n2\n3\n9\n", "")
 
 
 def test_the_stored_tail_is_printed_if_the_node_never_returns_the_output(
@@ -117,7 +117,7 @@ def test_an_evicted_command_fails_however_it_exits(api: FakeApi, rmctl: Rmctl, c
     error = (
         "rmctl: error: the command was evicted before it finished, and is not run again: ended with the drain of a\n"
     )
-    assert run_to_end(api, rmctl, status["code"], output("1\n"), **fields) == Ran(8, "1\n", error)
+    assert run_to_end(api, rmctl, status["code"], output("1\n"), **fields) == CliResult(8, "1\n", error)
 
 
 @pytest.mark.parametrize(
@@ -129,7 +129,7 @@ def test_an_evicted_command_fails_however_it_exits(api: FakeApi, rmctl: Rmctl, c
     ],
 )
 def test_the_memory_hint_follows_the_cause(api: FakeApi, rmctl: Rmctl, last_exit: Any, hint: str) -> None:
-    assert run_to_end(api, rmctl, 137, output(""), **last_exit) == Ran(137, "", hint)
+    assert run_to_end(api, rmctl, 137, output(""), **last_exit) == CliResult(137, "", hint)
 
 
 def test_a_delayed_start_is_reported_once_and_a_failed_one_every_time(

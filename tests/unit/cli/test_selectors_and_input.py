@@ -13,8 +13,8 @@ from rmctl.cli.errors import BadManifest
 from rmctl.cli.manifests.documents import load
 from rmctl.resources.names import to_wire_name
 from tests.support.cli_objects import a_bundle, a_job, all_kinds
-from tests.support.cli_runs import Ran, Rmctl
-from tests.support.fake_api import Answer, FakeApi, status
+from tests.support.cli_runs import CliResult, Rmctl
+from tests.support.fake_api import FakeApi, Response, status
 
 READY = ("True", "Running", "runs")
 KEY = "acme/site#12"
@@ -24,15 +24,15 @@ def test_delete_takes_a_selector(api: FakeApi, rmctl: Rmctl) -> None:
     """Another client deletes `c` concurrently."""
     api.lists("bundles", *(a_bundle(name, READY) for name in "bac"))
     for name in "ab":
-        api.on(f"DELETE bundles/{name}", Answer({}))
+        api.on(f"DELETE bundles/{name}", Response({}))
     result = rmctl("delete", "bundles", "-l", "sweep=lr", "--no-wait", "-o", "name")
-    assert result == Ran(0, "bundle/a\nbundle/b\n", "")
+    assert result == CliResult(0, "bundle/a\nbundle/b\n", "")
     assert api.sent("GET", "bundles")[0].query == {"labelSelector": "sweep=lr"}
 
 
 def test_a_selector_that_matches_nothing_is_not_an_error(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("bundles")
-    assert rmctl("delete", "bundles", "-l", "a=b") == Ran(0, "", "no bundles match a=b in project default\n")
+    assert rmctl("delete", "bundles", "-l", "a=b") == CliResult(0, "", "no bundles match a=b in project default\n")
 
 
 @pytest.mark.parametrize(
@@ -54,15 +54,15 @@ def test_an_ambiguous_selection_sends_nothing(api: FakeApi, rmctl: Rmctl, words:
 @pytest.mark.parametrize("flags", [[], ["-f"], ["--since", "1h"]])
 def test_logs_with_a_selector_prefixes_each_line_with_its_job(api: FakeApi, rmctl: Rmctl, flags: list[str]) -> None:
     api.lists("jobs", a_job("a/primary/web", READY), a_job("b/primary/web", READY), a_job("b/backup/web", READY))
-    api.on("GET jobs/a.primary.web/log", Answer("one\ntwo\n"))
-    api.on("GET jobs/b.primary.web/log", Answer("no newline"))
+    api.on("GET jobs/a.primary.web/log", Response("one\ntwo\n"))
+    api.on("GET jobs/b.primary.web/log", Response("no newline"))
     result = rmctl("logs", "-l", "team=web", "--role", "primary", *flags)
     lines = ["[a/primary/web] one\n", "[a/primary/web] two\n", "[b/primary/web] no newline\n"]
     assert (result.code, sorted(result.out.splitlines(keepends=True)), result.err) == (0, lines, "")
 
 
 def test_logs_warns_if_since_was_not_applied(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("GET jobs/a.primary.web/log", Answer("one\n", headers={"Rmctl-Log-Untimed": "true"}))
+    api.on("GET jobs/a.primary.web/log", Response("one\n", headers={"Rmctl-Log-Untimed": "true"}))
     assert rmctl("logs", "a/web", "--since", "5s").err.startswith("rmctl: warning: --since was not applied")
 
 

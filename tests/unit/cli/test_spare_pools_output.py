@@ -8,8 +8,8 @@ from pathlib import Path
 from freezegun import freeze_time
 
 from tests.support.cli_objects import NOW, a_node, ago, an_object
-from tests.support.cli_runs import Ran, Rmctl
-from tests.support.fake_api import Answer, FakeApi
+from tests.support.cli_runs import CliResult, Rmctl
+from tests.support.fake_api import FakeApi, Response
 from tests.support.presenting import summarize
 
 SPEC = {
@@ -42,9 +42,9 @@ def test_apply_and_plan_show_how_a_change_affects_existing_spares(api: FakeApi, 
     path = tmp_path / "spares.yaml"
     path.write_text("{apiVersion: rmctl/v1, kind: spare-pool, metadata: {name: tv}, spec: {}}", encoding="utf-8")
     item = {"kind": "spare-pool", "name": "tv", "outcome": "configured", "changes": CHANGES}
-    api.on("POST batch", Answer({"items": [item]}))
-    api.on("POST plan", Answer({"items": [item]}))
-    assert rmctl("apply", "-f", str(path)) == Ran(
+    api.on("POST batch", Response({"items": [item]}))
+    api.on("POST plan", Response({"items": [item]}))
+    assert rmctl("apply", "-f", str(path)) == CliResult(
         0, f"spare-pool/tv configured\n{PRINTED}", "Next: rmctl get spare-pool/tv -w\n"
     )
     assert rmctl("plan", "-f", str(path)).out == f"spare-pool/tv would change\n{PRINTED}"

@@ -10,7 +10,7 @@ from freezegun import freeze_time
 
 from rmctl.resources.instants import rfc3339
 from tests.support.cli_runs import Rmctl
-from tests.support.fake_api import Answer, FakeApi
+from tests.support.fake_api import FakeApi, Response
 
 NOW = 1_800_000_000.0
 SITE = {"kind": "bundle", "name": "site", "project": "default"}
@@ -48,9 +48,9 @@ UNDONE = [
 
 @freeze_time(datetime.fromtimestamp(NOW, UTC))
 def test_history_and_undo_output(api: FakeApi, rmctl: Rmctl, golden: Callable[[str, str], None]) -> None:
-    api.on("GET bundles/site/history", Answer({"items": HISTORY}))
-    api.on("GET bundles/old/history", Answer({"items": HISTORY[1:2], "restorableUntil": rfc3339(NOW + 3600)}))
-    api.on("POST undo", Answer({"kind": "BatchResult", "items": UNDONE}))
+    api.on("GET bundles/site/history", Response({"items": HISTORY}))
+    api.on("GET bundles/old/history", Response({"items": HISTORY[1:2], "restorableUntil": rfc3339(NOW + 3600)}))
+    api.on("POST undo", Response({"kind": "BatchResult", "items": UNDONE}))
     lines = ("history bundle/site", "history bundle/old", "undo bundle/site pool/a template/web bundle/busy")
     outputs = []
     for line in lines:

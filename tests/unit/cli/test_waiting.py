@@ -18,7 +18,7 @@ NO_NODES = ("False", "NoFit", "waits for a place: the pool has no nodes")
 EMPTY_POOL = {"reason": "NoNodes", "message": "any wording"}
 
 
-def waited(goal: Goal, *changes: WatchChange) -> WaitTracker:
+def wait_after(goal: Goal, *changes: WatchChange) -> WaitTracker:
     """Return a wait for bundle/hello that has processed these changes."""
     wait = WaitTracker([Target(BUNDLE, "hello")], goal, "default")
     for change in changes:
@@ -26,20 +26,20 @@ def waited(goal: Goal, *changes: WatchChange) -> WaitTracker:
     return wait
 
 
-def of_job(*ready: str, **status: Any) -> WatchChange:
+def job_change(*ready: str, **status: Any) -> WatchChange:
     return WatchChange(
         "LISTED", "job", summary_from_condition(a_job("hello/primary/web", (ready[0], ready[1], ready[2]), **status))
     )
 
 
-def of_bundle(*ready: str) -> WatchChange:
+def bundle_change(*ready: str) -> WatchChange:
     return WatchChange("LISTED", "bundle", summary_from_condition(a_bundle("hello", (ready[0], ready[1], ready[2]))))
 
 
 def test_progress_for_a_bundle_includes_its_jobs_blockers(capsys: pytest.CaptureFixture[str]) -> None:
-    waiting = of_bundle("False", "NoFit", "0 of 1 job runs, 1 waits")
-    pending = of_job(*NO_NODES, blocker=EMPTY_POOL)
-    waited(READY, waiting, pending, pending, of_job("False", "Starting", "starts on n"), waiting)
+    waiting = bundle_change("False", "NoFit", "0 of 1 job runs, 1 waits")
+    pending = job_change(*NO_NODES, blocker=EMPTY_POOL)
+    wait_after(READY, waiting, pending, pending, job_change("False", "Starting", "starts on n"), waiting)
     join = "rmctl node join NAME --pool local"
     assert capsys.readouterr().err.splitlines() == [
         "bundle/hello  NoFit: 0 of 1 job runs, 1 waits",
@@ -49,29 +49,29 @@ def test_progress_for_a_bundle_includes_its_jobs_blockers(capsys: pytest.Capture
 
 def test_progress_for_a_deletion_includes_its_blocker(capsys: pytest.CaptureFixture[str]) -> None:
     cause = "stops on n-b, which is silent; waits for its return, or for `rmctl node lost n-b`"
-    stopping = of_job("False", "Deleting", "is being deleted: stops on n-b", node="n-b")
-    blocked = of_job(
+    stopping = job_change("False", "Deleting", "is being deleted: stops on n-b", node="n-b")
+    blocked = job_change(
         "False", "Deleting", f"is being deleted: {cause}", blocker={"reason": "Deleting", "message": cause}
     )
-    waited(DeletedGoal(), stopping, blocked)
+    wait_after(DeletedGoal(), stopping, blocked)
     assert capsys.readouterr().err == f"job/hello/primary/web  Deleting: is being deleted: {cause}\n"
 
 
 def test_a_server_that_reports_no_blocker_gets_no_hint(capsys: pytest.CaptureFixture[str]) -> None:
-    waited(READY, of_job(*NO_NODES))
+    wait_after(READY, job_change(*NO_NODES))
     assert capsys.readouterr().err == f"job/hello/primary/web  NoFit: {NO_NODES[2]}\n"
 
 
 def test_waiting_for_creation_continues_after_an_empty_list() -> None:
     empty = WatchChange("SYNCED", "bundle")
-    wait = waited(CreatedGoal(), empty)
+    wait = wait_after(CreatedGoal(), empty)
     assert str(wait.overdue(2)) == "bundle/hello does not exist after 2s"
-    created = of_bundle("False", "NoFit", "0 of 1 job runs, 1 waits")
-    assert [name(document) for document in waited(CreatedGoal(), empty, created).reached] == ["hello"]
+    created = bundle_change("False", "NoFit", "0 of 1 job runs, 1 waits")
+    assert [name(document) for document in wait_after(CreatedGoal(), empty, created).reached] == ["hello"]
 
 
 def test_a_bundles_jobs_are_watched_for_progress_only() -> None:
-    (bundles, jobs) = waited(READY).topics()
+    (bundles, jobs) = wait_after(READY).topics()
     assert (bundles.kind.name, bundles.optional, jobs.kind.name, jobs.optional) == ("bundle", False, "job", True)
     assert jobs.query == {"labelSelector": "rmctl/bundle in (hello)"}
 
@@ -91,9 +91,9 @@ def test_syncing_one_project_does_not_resolve_targets_in_another() -> None:
 
 
 def test_the_hint_for_a_limited_token_refers_to_an_administrator(capsys: pytest.CaptureFixture[str]) -> None:
-    wait = waited(READY)
+    wait = wait_after(READY)
     wait.is_limited = True
-    wait.observe(of_job(*NO_NODES, blocker=EMPTY_POOL))
+    wait.observe(job_change(*NO_NODES, blocker=EMPTY_POOL))
     assert capsys.readouterr().err.endswith(
         "Next: ask a fleet administrator to run rmctl node join NAME --pool local\n"
     )

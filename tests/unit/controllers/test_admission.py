@@ -11,10 +11,10 @@ from rmctl.resources.validation import Invalid
 
 
 @dataclass(frozen=True)
-class Known:
+class FakeCluster:
     """A fake of the cluster state that admission consults."""
 
-    found_pools: dict = field(default_factory=lambda: {"local": {"tiers": [{"name": "own"}]}})
+    pool_documents: dict = field(default_factory=lambda: {"local": {"tiers": [{"name": "own"}]}})
     templates: dict = field(default_factory=dict)
     bundles: dict = field(default_factory=dict)
     secrets: frozenset = frozenset()
@@ -24,10 +24,10 @@ class Known:
     experiments: tuple = ("nodeServices",)
 
     def pool(self, name):
-        return self.found_pools.get(name)
+        return self.pool_documents.get(name)
 
     def pools(self):
-        return self.found_pools
+        return self.pool_documents
 
     def template(self, project, name):
         return self.templates.get((project, name))
@@ -54,7 +54,7 @@ class Known:
         return self.stopped if pool == "local" else ()
 
 
-NOTHING_ELSE = Known()
+NOTHING_ELSE = FakeCluster()
 
 
 def spec_of(kind, document):
@@ -91,7 +91,9 @@ def an_elastic_pool(*types, region="eu-central-1"):
     """Return a cluster with an elastic pool and one template."""
     shapes = [{"instanceType": name, "totalCapacity": 2, "totalCores": 2} for name in types]
     tier = {"name": "spot", "kind": "aws", "scaleOut": "elastic", "candidateInstanceTypes": shapes, "region": region}
-    return Known({"x": {"tiers": [{"name": "own", "kind": "aws", "scaleOut": "fixed"}, tier]}}, {("tv", "encode"): {}})
+    return FakeCluster(
+        {"x": {"tiers": [{"name": "own", "kind": "aws", "scaleOut": "fixed"}, tier]}}, {("tv", "encode"): {}}
+    )
 
 
 def test_a_spare_pool_may_reference_templates_in_any_project():
@@ -128,7 +130,7 @@ def test_templates_of_a_spare_pool_must_exist():
 
 
 def test_a_spare_pool_adds_no_errors_if_its_pool_is_invalid():
-    check(Ref("spare-pool", "x"), spec_of("spare-pool", a_spare_pool()), Known({"x": {"tiers": 7}}))
+    check(Ref("spare-pool", "x"), spec_of("spare-pool", a_spare_pool()), FakeCluster({"x": {"tiers": 7}}))
 
 
 @pytest.mark.req("F350", "F348")
@@ -142,7 +144,7 @@ def test_pools_must_exist():
 
 def test_secrets_must_exist():
     entry = an_entry(secretEnv={"A": {"secret": "api", "key": "token"}, "B": {"secret": "api", "key": "pin"}})
-    known = Known(secrets=frozenset({("default", "api", "token")}))
+    known = FakeCluster(secrets=frozenset({("default", "api", "token")}))
     assert problems("bundle", {"pool": "local", "jobs": [entry]}, known) == [
         ("spec.jobs[0].secretEnv.B", "secret not found: api has no key pin"),
     ]
@@ -157,15 +159,15 @@ def test_referenced_parameters_must_exist():
         ("spec.jobs[0].command[2]", 'no parameter "port"'),
     ]
     assert problems("bundle", document) == missing
-    assert problems("bundle", document, Known(templates={("default", "encode"): {"parameters": {"rate": 1}}})) == [
-        missing[1]
-    ]
+    assert problems(
+        "bundle", document, FakeCluster(templates={("default", "encode"): {"parameters": {"rate": 1}}})
+    ) == [missing[1]]
 
 
 def test_a_stored_bundle_may_keep_its_dangling_parameter_references():
     stored = spec_of("bundle", {"pool": "local", "jobs": [an_entry(command=["serve", "${param.rate}"])]})
     changed = stored.model_copy(update={"priority": 5})
-    check(Ref("bundle", "x", "default"), changed, Known(before=stored))
+    check(Ref("bundle", "x", "default"), changed, FakeCluster(before=stored))
 
 
 def test_a_required_field_must_come_from_the_entry_or_its_template():
@@ -177,7 +179,7 @@ def test_a_required_field_must_come_from_the_entry_or_its_template():
 
 def test_a_template_with_the_jobs_name_supplies_missing_fields():
     template = {key: value for key, value in an_entry().items() if key != "jobName"}
-    known = Known(templates={("default", "encode"): {**template, "images": ["x"]}})
+    known = FakeCluster(templates={("default", "encode"): {**template, "images": ["x"]}})
     bundle = spec_of("bundle", {"pool": "local", "jobs": [{"jobName": "encode"}]})
     check(Ref("bundle", "x", "default"), bundle, known)
     assert [job.key.display_name for job in expected_jobs(Ref("bundle", "x", "default"), bundle, known)] == [
@@ -187,7 +189,7 @@ def test_a_template_with_the_jobs_name_supplies_missing_fields():
 
 def test_a_template_in_another_project_is_ignored():
     template = {key: value for key, value in an_entry().items() if key != "jobName"}
-    known = Known(templates={("other", "encode"): template})
+    known = FakeCluster(templates={("other", "encode"): template})
     assert problems("bundle", {"pool": "local", "jobs": [{"jobName": "encode"}]}, known) == [
         ("spec.jobs[0].command", 'required (no template "encode" gives one)')
     ]
@@ -205,7 +207,7 @@ def test_a_nodes_pool_and_tier_must_exist():
 
 
 def test_a_spare_nodes_templates_must_exist_unless_already_referenced():
-    known = Known(templates={("tv", "encode"): {}})
+    known = FakeCluster(templates={("tv", "encode"): {}})
     document = {"pool": "local", "spare": {"warmFor": ["encode"], "reservedFor": ["nope"]}}
     errors = [("spec.spare.reservedFor[0]", 'no template "nope"')]
     assert problems("node", document, known) == errors
@@ -215,7 +217,7 @@ def test_a_spare_nodes_templates_must_exist_unless_already_referenced():
 
 
 def test_on_disconnect_stop_requires_a_long_enough_lost_timeout():
-    short_timeout = Known(found_pools={"local": {"disconnect": {"silentSeconds": 4, "lostSeconds": 20.5}}})
+    short_timeout = FakeCluster(pool_documents={"local": {"disconnect": {"silentSeconds": 4, "lostSeconds": 20.5}}})
     assert problems("bundle", {"pool": "local", "jobs": [an_entry(onDisconnect="stop")]}, short_timeout) == [
         (
             "spec.jobs[0].onDisconnect",
@@ -233,7 +235,7 @@ def test_a_pools_lost_timeout_must_leave_time_for_on_disconnect_stop():
         "disconnect": {"silentSeconds": 4, "lostSeconds": 8},
     }
     with pytest.raises(Invalid) as raised:
-        check(Ref("pool", "local"), spec_of("pool", short_timeout), Known(stopped=("x/primary/encode",)))
+        check(Ref("pool", "local"), spec_of("pool", short_timeout), FakeCluster(stopped=("x/primary/encode",)))
     assert [(error.path, error.message) for error in raised.value.errors] == [
         (
             "spec.disconnect.lostSeconds",
@@ -242,15 +244,15 @@ def test_a_pools_lost_timeout_must_leave_time_for_on_disconnect_stop():
     ]
     check(Ref("pool", "local"), spec_of("pool", short_timeout), NOTHING_ELSE)
     long_timeout = {**short_timeout, "disconnect": {"silentSeconds": 4, "lostSeconds": 21}}
-    check(Ref("pool", "local"), spec_of("pool", long_timeout), Known(stopped=("x/primary/encode",)))
+    check(Ref("pool", "local"), spec_of("pool", long_timeout), FakeCluster(stopped=("x/primary/encode",)))
 
 
 def test_a_ranking_may_use_only_criteria_that_the_server_provides():
     ranked = {"tiers": [{"name": "own", "kind": "local-servers", "scaleOut": "fixed"}]}
     ranked["ranking"] = {"levels": [["booted"], {"heat": 2}]}
-    errors = problems("pool", ranked, Known(named=("booted", "packing")))
+    errors = problems("pool", ranked, FakeCluster(named=("booted", "packing")))
     assert errors == [("spec.ranking.levels[1]", '"heat" is not one of booted, packing')]
-    check(Ref("pool", "x"), spec_of("pool", ranked), Known(named=("booted", "heat")))
+    check(Ref("pool", "x"), spec_of("pool", ranked), FakeCluster(named=("booted", "heat")))
     check(Ref("pool", "x"), spec_of("pool", ranked), NOTHING_ELSE)
 
 
@@ -271,7 +273,7 @@ def test_a_co_located_group_shares_the_per_node_limit_on_device_requests():
 def test_a_drain_or_interruption_must_be_named_after_an_existing_node(kind):
     assert problems(kind, {"node": "y"}) == [("spec.node", f'must be "x", the name of the {kind}')]
     assert problems(kind, {"node": "x"}) == [("spec.node", 'no node "x"')]
-    check(Ref(kind, "x"), spec_of(kind, {"node": "x"}), Known(before=spec_of("node", {"pool": "local"})))
+    check(Ref(kind, "x"), spec_of(kind, {"node": "x"}), FakeCluster(before=spec_of("node", {"pool": "local"})))
 
 
 def test_run_time_requires_a_schedule_and_restart_always_conflicts_with_one():
@@ -284,17 +286,17 @@ def test_run_time_requires_a_schedule_and_restart_always_conflicts_with_one():
         ("spec.jobs[1].restartOn", "always contradicts the schedule, which starts the job again"),
     ]
     stored = spec_of("bundle", document)
-    check(Ref("bundle", "x", "default"), stored.model_copy(update={"priority": 5}), Known(before=stored))
+    check(Ref("bundle", "x", "default"), stored.model_copy(update={"priority": 5}), FakeCluster(before=stored))
     valid = {"pool": "local", "jobs": [{**timed, "schedule": nightly}]}
     check(Ref("bundle", "x", "default"), spec_of("bundle", valid), NOTHING_ELSE)
 
 
-def users(*texts, **fields):
-    db = an_entry(jobName="db", requirements=NEEDS | {"requiredHostPorts": ["5432/tcp", "9187/tcp"]})
+def bundle_with_references(*texts, **fields):
+    db = an_entry(jobName="db", requirements=REQUIREMENTS | {"requiredHostPorts": ["5432/tcp", "9187/tcp"]})
     return {"pool": "local", "jobs": [an_entry(jobName="web", command=["serve", *texts], **fields), db]}
 
 
-NEEDS = {"requiredCapacity": 1, "onRuntimeFailure": "avoidSpare"}
+REQUIREMENTS = {"requiredCapacity": 1, "onRuntimeFailure": "avoidSpare"}
 
 
 @pytest.mark.parametrize(
@@ -310,20 +312,25 @@ NEEDS = {"requiredCapacity": 1, "onRuntimeFailure": "avoidSpare"}
     ],
 )
 def test_a_reference_to_a_job_needs_that_job_and_its_port(text, problem):
-    errors = problems("bundle", users(text, count=2)) if problem else []
+    errors = problems("bundle", bundle_with_references(text, count=2)) if problem else []
     assert errors == ([("spec.jobs[0].command[1]", problem)] if problem else [])
     if not problem:
-        assert check(Ref("bundle", "x", "default"), spec_of("bundle", users(text, count=2)), NOTHING_ELSE) == []
+        assert (
+            check(Ref("bundle", "x", "default"), spec_of("bundle", bundle_with_references(text, count=2)), NOTHING_ELSE)
+            == []
+        )
 
 
 def test_a_reference_to_a_missing_job_in_another_bundle_is_only_a_warning():
-    spec = spec_of("bundle", users("${job.shop/db.address}", "${job.shop/db.port}", "${job.shop/api-2.address}"))
+    spec = spec_of(
+        "bundle", bundle_with_references("${job.shop/db.address}", "${job.shop/db.port}", "${job.shop/api-2.address}")
+    )
     where, waits = "spec.jobs[0].command", "the job waits for the address of"
     assert check(Ref("bundle", "x", "default"), spec, NOTHING_ELSE) == [
         f'{where}[1]: there is no bundle "shop" yet; {waits} shop/db',
         f'{where}[3]: there is no bundle "shop" yet; {waits} shop/api-2',
     ]
-    shop = Known(bundles={("default", "shop"): {"jobs": [{"jobName": "api", "count": 2}]}})
+    shop = FakeCluster(bundles={("default", "shop"): {"jobs": [{"jobName": "api", "count": 2}]}})
     assert check(Ref("bundle", "x", "default"), spec, shop) == [
         f"{where}[1]: there is no job shop/db yet; {waits} shop/db"
     ]
@@ -357,33 +364,33 @@ def test_a_node_service_cannot_reference_job_addresses(text):
 @pytest.mark.req("F38")
 def test_a_node_service_requires_the_experimental_flag():
     with pytest.raises(Invalid) as raised:
-        check(Ref("node-service", "x"), spec_of("node-service", a_service()), Known(experiments=()))
+        check(Ref("node-service", "x"), spec_of("node-service", a_service()), FakeCluster(experiments=()))
     assert [error.code for error in raised.value.errors] == ["experimentalNotEnabled"]
 
 
 @dataclass(frozen=True)
-class Named(Known):
+class ClusterWithResource(FakeCluster):
     """A cluster that stores exactly one resource."""
 
-    there: tuple = ("bundle", "x", "default")
+    existing: tuple = ("bundle", "x", "default")
 
     def stored(self, ref):
-        return object() if tuple(ref) == self.there else None
+        return object() if tuple(ref) == self.existing else None
 
 
 def test_a_node_service_and_a_bundle_cannot_have_the_same_name():
     """Their jobs would be in the same project."""
     taken = "bundle/x in project default has this name, and its jobs too"
-    assert problems("node-service", a_service(), Named()) == [("metadata.name", taken)]
+    assert problems("node-service", a_service(), ClusterWithResource()) == [("metadata.name", taken)]
     taken = "node-service/x has this name, and its jobs are in project default too"
-    known = Named(there=("node-service", "x", ""))
+    known = ClusterWithResource(existing=("node-service", "x", ""))
     assert problems("bundle", {"pool": "local", "jobs": [an_entry()]}, known) == [("metadata.name", taken)]
 
 
 def test_the_secret_of_an_alert_must_exist():
     to = [{"mail": "ops@example.org"}, {"url": {"secret": "chta", "key": "hook"}}]
     assert problems("alert", {"to": to}) == [("spec.to[1].url", "secret not found: chta has no key hook")]
-    known = Known(secrets=frozenset({("default", "chta", "hook")}))
+    known = FakeCluster(secrets=frozenset({("default", "chta", "hook")}))
     assert check(Ref("alert", "x", "default"), spec_of("alert", {"to": to}), known) == []
 
 
@@ -413,7 +420,7 @@ def test_a_missing_default_pool_is_explained(kind, spec):
 
 
 def test_members_can_be_referenced_if_the_stored_count_is_a_float():
-    known = Known(bundles={("default", "shop"): {"jobs": [{"jobName": "db", "count": 2.0}]}})
+    known = FakeCluster(bundles={("default", "shop"): {"jobs": [{"jobName": "db", "count": 2.0}]}})
     spec = spec_of("bundle", {"pool": "local", "jobs": [an_entry(command=["x", "${job.shop/db-2.address}"])]})
     assert check(Ref("bundle", "x", "default"), spec, known) == []
 

@@ -73,7 +73,7 @@ class Stream:
 
 
 @dataclass
-class Known:
+class FakeReader:
     """A fake reader with the node's phase and at most one instance."""
 
     instance: Instance | None = None
@@ -169,10 +169,10 @@ def test_a_handover_step_is_resent_unless_the_instance_to_resume_has_exited():
     """Resending is safe because the agent deduplicates steps by move number."""
     connections, _ = connected()
     driver, resume = AgentDriver(connections), a_step("ResumeOutput")
-    assert driver.observe(a_step("PauseOutput", payload=""), Known(instance("ready"))) == Absent()
-    assert driver.observe(resume, Known(instance("ready"))) == Absent()
-    assert driver.observe(resume, Known(instance("exited"))) == Applied("i")
-    assert AgentDriver(Connections()).observe(resume, Known(instance("ready"))) == Unknown("node-a is silent")
+    assert driver.observe(a_step("PauseOutput", payload=""), FakeReader(instance("ready"))) == Absent()
+    assert driver.observe(resume, FakeReader(instance("ready"))) == Absent()
+    assert driver.observe(resume, FakeReader(instance("exited"))) == Applied("i")
+    assert AgentDriver(Connections()).observe(resume, FakeReader(instance("ready"))) == Unknown("node-a is silent")
 
 
 def test_a_start_forwards_the_takes_over_flag():
@@ -291,25 +291,25 @@ def test_oversized_secret_variables_are_rejected_before_sending():
 @pytest.mark.parametrize(
     ("effect", "known", "seen"),
     [
-        (START, Known(), Absent()),
-        (START, Known(instance("starting")), Unknown("node-a is still working on it")),
-        (START, Known(instance("running")), Applied("i", {"pid": 7})),
-        (START, Known(instance("exited")), Applied("i", {"pid": 7})),
-        (PREPARE, Known(), Absent()),
-        (PREPARE, Known(instance("prepared")), Applied("i", {"pid": 7})),
-        (PREPARE, Known(instance("exited")), Applied("i", {"pid": 7})),
-        (BEGIN, Known(), Absent()),
-        (BEGIN, Known(instance("prepared")), Absent()),
-        (BEGIN, Known(instance("starting")), Unknown("node-a is still working on it")),
-        (BEGIN, Known(instance("running")), Applied("i", {"pid": 7})),
-        (STOP, Known(), Applied("i")),
-        (STOP, Known(instance("prepared")), Absent()),
-        (STOP, Known(instance("ready")), Absent()),
-        (STOP, Known(instance("stopping")), Applied("i")),
-        (STOP, Known(instance("exited")), Applied("i")),
+        (START, FakeReader(), Absent()),
+        (START, FakeReader(instance("starting")), Unknown("node-a is still working on it")),
+        (START, FakeReader(instance("running")), Applied("i", {"pid": 7})),
+        (START, FakeReader(instance("exited")), Applied("i", {"pid": 7})),
+        (PREPARE, FakeReader(), Absent()),
+        (PREPARE, FakeReader(instance("prepared")), Applied("i", {"pid": 7})),
+        (PREPARE, FakeReader(instance("exited")), Applied("i", {"pid": 7})),
+        (BEGIN, FakeReader(), Absent()),
+        (BEGIN, FakeReader(instance("prepared")), Absent()),
+        (BEGIN, FakeReader(instance("starting")), Unknown("node-a is still working on it")),
+        (BEGIN, FakeReader(instance("running")), Applied("i", {"pid": 7})),
+        (STOP, FakeReader(), Applied("i")),
+        (STOP, FakeReader(instance("prepared")), Absent()),
+        (STOP, FakeReader(instance("ready")), Absent()),
+        (STOP, FakeReader(instance("stopping")), Applied("i")),
+        (STOP, FakeReader(instance("exited")), Applied("i")),
     ],
 )
-def test_observe_trusts_the_reports_of_a_connected_node(effect: EffectRecord, known: Known, seen: Any):
+def test_observe_trusts_the_reports_of_a_connected_node(effect: EffectRecord, known: FakeReader, seen: Any):
     connections, _ = connected()
     assert AgentDriver(connections).observe(effect, known) == seen
 
@@ -319,9 +319,9 @@ def test_an_unanswered_command_is_unknown_until_the_node_reconnects():
     connections, _ = connected()
     driver = AgentDriver(connections, seconds=0.0)
     driver.apply(START)
-    assert driver.observe(START, Known()) == Unknown("node-a has not answered yet")
+    assert driver.observe(START, FakeReader()) == Unknown("node-a has not answered yet")
     connections.register("node-a", Stream())
-    assert driver.observe(START, Known()) == Absent()
+    assert driver.observe(START, FakeReader()) == Absent()
 
 
 @pytest.mark.parametrize(
@@ -337,7 +337,7 @@ def test_an_unanswered_command_is_unknown_until_the_node_reconnects():
 def test_the_outcome_on_an_unresponsive_node_is_unknown_until_it_is_lost(
     effect: EffectRecord, phase: str | None, seen: Any
 ):
-    assert AgentDriver(Connections()).observe(effect, Known(phase=phase)) == seen
+    assert AgentDriver(Connections()).observe(effect, FakeReader(phase=phase)) == seen
 
 
 @pytest.mark.parametrize(
@@ -351,7 +351,7 @@ def test_the_outcome_on_an_unresponsive_node_is_unknown_until_it_is_lost(
 )
 def test_a_command_for_a_deleted_node_is_resolved(effect: EffectRecord, seen: Any):
     """Nothing runs on a terminated machine, and its agent will never respond."""
-    assert AgentDriver(Connections()).observe(effect, Known(phase=None)) == seen
+    assert AgentDriver(Connections()).observe(effect, FakeReader(phase=None)) == seen
 
 
 @pytest.mark.parametrize(
@@ -367,7 +367,7 @@ def test_a_command_for_a_deleted_node_is_resolved(effect: EffectRecord, seen: An
 def test_a_start_on_a_lost_node_stays_unknown_if_the_job_must_not_run_twice(was: str, rule: str, seen: Any):
     """An unfenced instance may still be running. Only an operator or the node's return can settle that."""
     start = replace(START, request={**START.request, "spec": {"onDisconnect": was}})
-    known = Known(phase="lost", job=a_job(onDisconnect=rule))
+    known = FakeReader(phase="lost", job=a_job(onDisconnect=rule))
     assert AgentDriver(Connections()).observe(start, known) == seen
     assert AgentDriver(Connections()).observe(start, replace(known, given_up=True)) == Absent()
 
@@ -377,10 +377,10 @@ def test_a_pull_is_retried_until_the_node_has_the_image():
     for result in (Deferred("pulling a:1, 1 of 2 MB", 10.0), Deferred("a:1: its registry ...", 300.0, "PULL_FAILED")):
         connections, stream = connected(result)
         assert AgentDriver(connections).apply(PULL) == result
-        assert AgentDriver(connections).observe(PULL, Known()) == Absent()
+        assert AgentDriver(connections).observe(PULL, FakeReader()) == Absent()
     assert [command_to_wire(command).pull.image for command in stream.sent] == ["a:1"]
     assert AgentDriver(connected(Applied("x"))[0]).apply(PULL) == Applied("a:1")
-    assert AgentDriver(Connections()).observe(PULL, Known(phase="silent")) == Absent()
+    assert AgentDriver(Connections()).observe(PULL, FakeReader(phase="silent")) == Absent()
 
 
 @pytest.mark.req("F407")
@@ -443,5 +443,5 @@ def test_a_file_update_omits_secret_values_and_includes_the_signal_number():
     sent = command_to_wire(stream.sent[0]).write_files
     assert [(file.path, file.text, file.secret) for file in sent.files] == [("a", "1", False), ("key", "", True)]
     assert (sent.instance_id, sent.signal) == ("i", 10)
-    assert driver.observe(effect, Known(instance("exited"))) == Applied("i")
-    assert driver.observe(effect, Known(instance("ready"))) == Absent()
+    assert driver.observe(effect, FakeReader(instance("exited"))) == Applied("i")
+    assert driver.observe(effect, FakeReader(instance("ready"))) == Absent()

@@ -10,21 +10,21 @@ from rmctl.resources.kinds.alert import AlertSpec, WatchedProblem
 from rmctl.resources.names import Ref
 from rmctl.resources.records.problem import Problem
 from rmctl.resources.validation import Invalid, parse
-from tests.support.alert_stage import CHAT, OPS, Watch
+from tests.support.alert_stage import CHAT, OPS, AlertStage
 
 PAGER = CHAT | {"format": "pagerduty"}
 
 
 @pytest.fixture
-def watch() -> Watch:
+def watch() -> AlertStage:
     """An alert that has already sent its test message."""
-    watch = Watch()
+    watch = AlertStage()
     watch.run()
     return watch.after(100)
 
 
 def test_a_new_or_changed_alert_sends_a_test():
-    watch = Watch(OPS, CHAT)
+    watch = AlertStage(OPS, CHAT)
     sent = watch.run()
     assert [(effect.target, effect.request["subject"]) for effect in sent] == [
         ("ops@example.org", "rmctl: test of alert ops"),
@@ -48,7 +48,7 @@ def test_a_problem_is_reported_once_after_its_delay_and_once_when_resolved(watch
     assert sent.request["subject"] == "rmctl: bundle/site NoCopyRunning"
     assert sent.request["text"] == "- bundle/site since 1970-01-12T13:48:20Z: no copy runs\n  rmctl why bundle/site"
     assert watch.after(3600).run() == []
-    watch.over("site")
+    watch.resolve("site")
     assert watch.run() == watch.after(599).run() == []
     (sent,) = watch.after(1).run()
     assert sent.request["text"] == "Over:\n- bundle/site Available, after 1h"
@@ -56,7 +56,7 @@ def test_a_problem_is_reported_once_after_its_delay_and_once_when_resolved(watch
 
 
 def test_a_lost_node_and_the_affected_bundles_are_reported_together():
-    watch = Watch(scope="all")
+    watch = AlertStage(scope="all")
     watch.run()
     watch.after(100).problem("site")
     lost = Problem(Ref("node", "m1"), "u-m1", "Ready", "Lost", "is lost", watch.now, {})
@@ -71,7 +71,7 @@ def test_a_lost_node_and_the_affected_bundles_are_reported_together():
 def test_a_short_problem_is_never_reported(watch):
     watch.problem("site")
     watch.after(20).run()
-    watch.over("site")
+    watch.resolve("site")
     assert watch.after(100).run() == []
 
 
@@ -117,7 +117,7 @@ def test_a_recurring_problem_is_reported_once(watch):
 
 
 def test_a_slow_destination_does_not_delay_others_and_catches_up():
-    watch = Watch(OPS, CHAT)
+    watch = AlertStage(OPS, CHAT)
     first = watch.run()[0]
     watch.records[first.key] = watch.record(first, "pending", "Connection refused")
     watch.problem("site")
@@ -131,7 +131,7 @@ def test_a_slow_destination_does_not_delay_others_and_catches_up():
 def test_a_resolution_is_resent_if_its_delivery_failed(watch):
     watch.problem("site")
     watch.after(30).run()
-    watch.over("site")
+    watch.resolve("site")
     watch.run()
     for _ in range(2):
         (lost,) = watch.after(3600).run(delivered=False)
@@ -142,7 +142,7 @@ def test_a_resolution_is_resent_if_its_delivery_failed(watch):
 
 
 def test_removing_a_destination_cancels_its_pending_messages():
-    watch = Watch(OPS, CHAT)
+    watch = AlertStage(OPS, CHAT)
     watch.run(delivered=False)
     watch.alert = replace(watch.alert, spec=parse(AlertSpec, {"to": [CHAT]}), generation=2)
     watch.run()
@@ -150,7 +150,7 @@ def test_removing_a_destination_cancels_its_pending_messages():
 
 
 def test_a_duplicate_destination_gets_one_message():
-    assert len(Watch(OPS, OPS).run()) == 1
+    assert len(AlertStage(OPS, OPS).run()) == 1
 
 
 def test_the_status_lists_when_each_problem_is_due(watch):
@@ -165,7 +165,7 @@ def test_the_status_lists_when_each_problem_is_due(watch):
 
 
 def test_only_the_named_conditions_and_reasons_are_reported():
-    watch = Watch(after={"RestartCeiling": 0})
+    watch = AlertStage(after={"RestartCeiling": 0})
     watch.run()
     watch.problem("a", "Stalled", reason="RestartCeiling")
     watch.problem("b", "Stalled", reason="InvalidSpec")
@@ -207,14 +207,14 @@ def test_a_flapping_problem_is_reported_once_and_resolved_once(watch):
     for _ in range(20):
         watch.problem("site")
         subjects += [effect.request["subject"] for _ in range(6) for effect in watch.after(10).run()]
-        watch.over("site")
+        watch.resolve("site")
         subjects += [effect.request["subject"] for _ in range(30) for effect in watch.after(10).run()]
     assert subjects == ["rmctl: bundle/site NoCopyRunning"]
     assert [effect.request["subject"] for effect in watch.after(310).run()] == ["rmctl: over: bundle/site Available"]
 
 
 def test_a_message_counts_as_sent_only_once_it_is_delivered():
-    watch = Watch()
+    watch = AlertStage()
     (sent,) = watch.run(delivered=False)
     watch.after(10).run()
     assert watch.ready == ("True", "Watching", "0 open problems; sending to ops@example.org")
@@ -237,7 +237,7 @@ def test_an_alert_stays_undeliverable_until_a_message_gets_through(watch):
 
 
 def test_correcting_the_format_replaces_the_undelivered_message():
-    watch = Watch(CHAT)
+    watch = AlertStage(CHAT)
     watch.problem("site")
     (undelivered,) = watch.after(30).run(delivered=False)
     watch.alert = replace(watch.alert, spec=parse(AlertSpec, {"to": [CHAT | {"format": "discord"}]}), generation=2)
@@ -246,29 +246,29 @@ def test_correcting_the_format_replaces_the_undelivered_message():
     assert (sent.request["to"]["format"], sent.request["subject"]) == ("discord", "rmctl: bundle/site NoCopyRunning")
 
 
-def pages(watch: Watch, **options: bool) -> list[tuple[str, int]]:
+def pages(watch: AlertStage, **options: bool) -> list[tuple[str, int]]:
     """Advance one minute and return the action and incident number of each PagerDuty event."""
     events = [event for effect in watch.after(60).run(**options) for event in effect.request["events"]]
     return [(event["action"], int(event["key"].rpartition("/")[2])) for event in events]
 
 
 def test_problems_reported_together_share_an_incident_until_all_are_resolved():
-    watch = Watch(PAGER, resolveAfterSeconds=0)
+    watch = AlertStage(PAGER, resolveAfterSeconds=0)
     watch.problem("a")
     watch.problem("b")
     assert pages(watch) == [("trigger", 1)]
-    watch.over("a")
+    watch.resolve("a")
     assert pages(watch) == []
     watch.problem("a")
     assert pages(watch) == [("trigger", 2)]
     assert pages(watch.after(24 * 3600)) == [("trigger", 1), ("trigger", 2)]
-    watch.over("b")
+    watch.resolve("b")
     watch.problem("c")
     assert pages(watch) == [("trigger", 4), ("resolve", 1)]
 
 
 def test_an_incident_keeps_its_key_after_a_failed_delivery():
-    watch = Watch(PAGER, resolveAfterSeconds=0)
+    watch = AlertStage(PAGER, resolveAfterSeconds=0)
     watch.problem("a")
     assert pages(watch) == [("trigger", 1)]
     watch.problem("b")
@@ -280,7 +280,7 @@ def test_an_incident_keeps_its_key_after_a_failed_delivery():
 
 
 def test_many_incidents_are_resolved_ten_per_message():
-    watch = Watch(PAGER, resolveAfterSeconds=0)
+    watch = AlertStage(PAGER, resolveAfterSeconds=0)
     for number in range(12):
         watch.problem(f"site-{number}")
         pages(watch)

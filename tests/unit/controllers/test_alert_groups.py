@@ -9,31 +9,31 @@ import pytest
 from rmctl.resources.labels import SCHEDULE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.problem import Problem
-from tests.support.alert_stage import CHAT, OPS, Watch
+from tests.support.alert_stage import CHAT, OPS, AlertStage
 
 PAGER = CHAT | {"format": "pagerduty"}
 DAY = 24 * 3600
 
 
 @pytest.fixture
-def watch() -> Watch:
+def watch() -> AlertStage:
     """An alert with email and PagerDuty destinations that has already sent its test messages."""
-    watch = Watch(OPS, PAGER)
+    watch = AlertStage(OPS, PAGER)
     watch.run()
     return watch.after(100)
 
 
-def job_problem(watch: Watch, name: str, condition: str, reason: str, *, cron: bool = False) -> None:
+def job_problem(watch: AlertStage, name: str, condition: str, reason: str, *, cron: bool = False) -> None:
     """Replace the problems of one job in the bundle `site`."""
     ref, labels = Ref("job", f"site.primary.{name}", "default"), {SCHEDULE_LABEL: "true"} if cron else {}
-    watch.over(ref.name)
+    watch.resolve(ref.name)
     watch.problems += [
         Problem(ref, f"j-{name}", type_, why, "exit 1", watch.now, labels, owner="u-site")
         for type_, why in {"Ready": "NotReady", condition: reason}.items()
     ]
 
 
-def notifications(watch: Watch, minutes: int = 20) -> tuple[list[str], list[str]]:
+def notifications(watch: AlertStage, minutes: int = 20) -> tuple[list[str], list[str]]:
     """Advance the clock and return the email subjects and PagerDuty events sent in that time."""
     requests = [effect.request for _ in range(minutes * 2) for effect in watch.after(30).run()]
     events = [event for request in requests for event in request.get("events", ())]
@@ -43,7 +43,7 @@ def notifications(watch: Watch, minutes: int = 20) -> tuple[list[str], list[str]
     )
 
 
-def break_bundle(watch: Watch) -> None:
+def break_bundle(watch: AlertStage) -> None:
     job_problem(watch, "web", "Stalled", "RestartCeiling")
     job_problem(watch, "cache", "Ready", "Broken")
     watch.problem("site")
@@ -76,8 +76,8 @@ def test_an_outage_is_reported_if_the_known_problem_does_not_explain_it(watch):
     job_problem(watch, "web", "Ready", "NodeSilent")
     watch.problem("site")
     assert notifications(watch) == (["bundle/site NoCopyRunning"], ["trigger 6"])
-    watch.over("site")
-    watch.over("site.primary.web")
+    watch.resolve("site")
+    watch.resolve("site.primary.web")
     assert notifications(watch) == (["over: bundle/site Available"], ["resolve 6"])
 
 
@@ -85,7 +85,7 @@ def test_a_problem_that_outlasts_an_outage_is_reported_afterwards(watch):
     job_problem(watch, "web-2", "Unschedulable", "NoFit")
     watch.problem("site")
     notifications(watch)
-    watch.over("site")
+    watch.resolve("site")
     assert notifications(watch) == (
         ["over: bundle/site Available", "job/site/primary/web-2 NoFit"],
         ["resolve 4", "trigger 8"],

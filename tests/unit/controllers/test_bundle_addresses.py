@@ -24,7 +24,7 @@ def web(*references: str, **fields: Any) -> dict[str, Any]:
     return a_job_entry(command=["serve", *(f"${{job.{reference}}}" for reference in references)], **fields)
 
 
-def known(stage: BundleStage, **others: BundleStage) -> BundleStage:
+def refresh_peers(stage: BundleStage, **others: BundleStage) -> BundleStage:
     """Refresh the bundle's view of its peers, on nodes with the addresses 10.0.0.a, 10.0.0.b and so on."""
     jobs = {"ch": tuple(stage.jobs.values())} | {name: tuple(other.jobs.values()) for name, other in others.items()}
     addresses = {f"node-{letter}": f"10.0.0.{letter}" for letter in "abcdef"}
@@ -48,8 +48,8 @@ def pair() -> BundleStage:
     stage = BundleStage.of(web("db.address", "db.port"), a_job_entry("db", **PORT))
     stage.run()
     assert stage.jobs["ch.primary.web"].spec.peers == {"db": ()}
-    known(stage.job("ch.primary.db", "starting", (False, "Starting"), node="node-a")).run()
-    return known(placed(stage, web="node-b", db="node-a"))
+    refresh_peers(stage.job("ch.primary.db", "starting", (False, "Starting"), node="node-a")).run()
+    return refresh_peers(placed(stage, web="node-b", db="node-a"))
 
 
 def test_a_reference_has_a_value_before_the_job_is_ready() -> None:
@@ -60,19 +60,19 @@ def test_a_reference_has_a_value_before_the_job_is_ready() -> None:
 def test_a_job_without_a_node_keeps_its_last_address() -> None:
     stage = pair()
     for phase, node in (("pending", None), ("backoff", None), ("starting", "node-unknown")):
-        known(stage.job("ch.primary.db", phase, (False, "NoFit"), node=node, plans=1)).run()
+        refresh_peers(stage.job("ch.primary.db", phase, (False, "NoFit"), node=node, plans=1)).run()
         assert peers(stage) == {"db": "10.0.0.a:5432"}
-    known(stage.job("ch.primary.db", "starting", (False, "Starting"), node="node-c")).run()
+    refresh_peers(stage.job("ch.primary.db", "starting", (False, "Starting"), node="node-c")).run()
     (peer,) = stage.jobs["ch.primary.web"].spec.peers["db"]
     assert (peer.node, peer.moved_from, peer.address) == ("node-c", "node-a", "10.0.0.c")
-    known(stage.seen()).run()
+    refresh_peers(stage.mark_observed()).run()
     assert stage.jobs["ch.primary.web"].spec.peers["db"] == (peer,)
 
 
 def test_two_jobs_may_reference_each_other() -> None:
     stage = BundleStage.of(web("db.address"), a_job_entry("db", command=["db", "${job.web.address}"]))
     stage.run()
-    known(stage.all("starting", (False, "Starting"), node="node-a")).run()
+    refresh_peers(stage.all("starting", (False, "Starting"), node="node-a")).run()
     assert (peers(stage), peers(stage, "ch.primary.db")) == ({"db": "10.0.0.a"}, {"web": "10.0.0.a"})
 
 
@@ -80,25 +80,25 @@ def test_references_resolve_within_the_same_replica() -> None:
     stage = BundleStage.of(web("db.address"), a_job_entry("db"), resiliencePolicy={})
     stage.run()
     stage.all(node="node-a").job("ch.backup.db", node="node-b")
-    known(stage).run()
+    refresh_peers(stage).run()
     assert (peers(stage), peers(stage, "ch.backup.web")) == ({"db": "10.0.0.a"}, {"db": "10.0.0.b"})
 
 
 def test_an_all_reference_waits_for_each_first_placement_and_omits_unschedulable_members() -> None:
     stage = BundleStage.of(a_job_entry(count=3, **WEB_PORT), a_job_entry("proxy", command=["p", "${job.web.all}"]))
     stage.run()
-    known(placed(stage, web="node-a", web_2="node-b")).run()
+    refresh_peers(placed(stage, web="node-a", web_2="node-b")).run()
     assert peers(stage, "ch.primary.proxy") == {}
-    known(stage.job("ch.primary.web-3", "pending", (False, "NoFit"), plans=1)).run()
+    refresh_peers(stage.job("ch.primary.web-3", "pending", (False, "NoFit"), plans=1)).run()
     assert peers(stage, "ch.primary.proxy") == {"web.all": "10.0.0.a:81,10.0.0.b:82"}
-    known(placed(stage, web_3="node-c").job("ch.primary.web", "pending", (False, "NoFit"), plans=1)).run()
+    refresh_peers(placed(stage, web_3="node-c").job("ch.primary.web", "pending", (False, "NoFit"), plans=1)).run()
     assert peers(stage, "ch.primary.proxy") == {"web.all": "10.0.0.a:81,10.0.0.b:82,10.0.0.c:83"}
 
 
 def test_a_job_never_restarts_for_its_own_move() -> None:
     stage = BundleStage.of(web("web.all", "web-2.address", count=2, **WEB_PORT))
     stage.run()
-    known(placed(stage, web="node-a", web_2="node-b")).run()
+    refresh_peers(placed(stage, web="node-a", web_2="node-b")).run()
     assert peers(stage) == {"web-2": "10.0.0.b:82", "web.all": "${node.address}:81,10.0.0.b:82"}
     assert peers(stage, "ch.primary.web-2") == {
         "web-2": "${node.address}:82", "web.all": "10.0.0.a:81,${node.address}:82",
@@ -113,15 +113,15 @@ def test_a_cross_bundle_reference_falls_back_to_the_backup_and_is_sticky() -> No
     stage.run()
     assert stage.jobs["ch.primary.web"].labels["rmctl/uses.shop"] == "true"
     shop.job("shop.backup.db", node="node-b")
-    known(stage, shop=shop).run()
+    refresh_peers(stage, shop=shop).run()
     assert peers(stage) == {"shop/db": "10.0.0.b:5432"}
     shop.job("shop.primary.db", node="node-a")
-    known(placed(stage, web="node-c"), shop=shop).run()
+    refresh_peers(placed(stage, web="node-c"), shop=shop).run()
     assert peers(stage) == {"shop/db": "10.0.0.b:5432"}
     shop.job("shop.backup.db", "pending", (False, "NoFit"), node=None)
-    known(stage, shop=shop).run()
+    refresh_peers(stage, shop=shop).run()
     assert peers(stage) == {"shop/db": "10.0.0.a:5432"}
-    known(placed(stage, web="node-c")).run()
+    refresh_peers(placed(stage, web="node-c")).run()
     assert peers(stage) == {"shop/db": "10.0.0.a:5432"}, "the address outlives the deleted bundle"
 
 
@@ -129,17 +129,21 @@ def test_an_unresolved_new_reference_does_not_stop_the_running_job() -> None:
     stage = pair()
     stage.change(web("db.address", "cache.address"), a_job_entry("db", **PORT), a_job_entry("cache")).run()
     assert stage.jobs["ch.primary.web"].spec.command == ("serve", "${job.db.address}", "${job.db.port}")
-    known(stage.seen().job("ch.primary.cache", "pending", (False, "NoFit"), plans=1)).run()
-    assert stage.said() == ("False", "NoFit", "2 of 3 jobs run, 1 waits; ch/primary/web waits for the address of cache")
-    known(placed(stage, cache="node-c")).run()
+    refresh_peers(stage.mark_observed().job("ch.primary.cache", "pending", (False, "NoFit"), plans=1)).run()
+    assert stage.condition_tuple() == (
+        "False",
+        "NoFit",
+        "2 of 3 jobs run, 1 waits; ch/primary/web waits for the address of cache",
+    )
+    refresh_peers(placed(stage, cache="node-c")).run()
     assert peers(stage) == {"cache": "10.0.0.c", "db": "10.0.0.a:5432"}
 
 
-def three_users() -> BundleStage:
+def three_db_clients() -> BundleStage:
     stage = BundleStage.of(web("db.address", count=3), a_job_entry("db"))
     stage.run()
-    known(placed(stage, db="node-a")).run()
-    return known(placed(stage, web="node-a", web_2="node-b", web_3="node-c"))
+    refresh_peers(placed(stage, db="node-a")).run()
+    return refresh_peers(placed(stage, web="node-a", web_2="node-b", web_3="node-c"))
 
 
 def moved(stage: BundleStage) -> list[str]:
@@ -148,8 +152,8 @@ def moved(stage: BundleStage) -> list[str]:
 
 def test_all_jobs_get_a_new_address_concurrently() -> None:
     """Disruption permits still make them restart one at a time."""
-    stage = three_users()
-    known(placed(stage, db="node-d")).run()
+    stage = three_db_clients()
+    refresh_peers(placed(stage, db="node-d")).run()
     assert moved(stage) == ["web", "web-2", "web-3"]
 
 
@@ -170,12 +174,12 @@ def serving(stage: BundleStage, prefix: str = "ch.primary") -> BundleStage:
 def behind_a_proxy(**files: Any) -> BundleStage:
     stage = BundleStage.of(a_job_entry(count=3, **WEB_PORT), a_proxy(**files))
     stage.run()
-    known(serving(stage)).run()
+    refresh_peers(serving(stage)).run()
     return stage.job("ch.primary.proxy", node="node-d")
 
 
 def listed(stage: BundleStage, key: str = "web.ready", **others: BundleStage) -> str:
-    known(stage, **others).run()
+    refresh_peers(stage, **others).run()
     return ",".join(map(str, stage.jobs["ch.primary.proxy"].spec.peers[key])).replace("10.0.0.", "")
 
 
@@ -195,7 +199,7 @@ def test_a_ready_list_omits_a_job_that_is_not_serving(phase: str, ready: tuple[b
 
 def test_a_ready_list_omits_a_job_that_is_being_deleted() -> None:
     stage = behind_a_proxy().change(a_job_entry(count=2, **WEB_PORT), a_proxy())
-    known(stage).run()
+    refresh_peers(stage).run()
     assert listed(stage) == "a:81,b:82"
 
 
@@ -216,10 +220,10 @@ def test_one_job_may_have_a_ready_list_and_a_plain_list_of_an_entry() -> None:
 
 def test_an_unchanged_ready_list_writes_no_job() -> None:
     stage = behind_a_proxy().job("ch.primary.web", "starting", (False, "Starting"))
-    known(stage).run()
+    refresh_peers(stage).run()
     stage.job("ch.primary.web", "starting", (False, "Starting"), node="node-e")
     stage.job("ch.primary.web-2", ready=(False, "Reloading"), kept=True)
-    assert known(stage).run().children == ()
+    assert refresh_peers(stage).run().children == ()
 
 
 def test_a_cross_bundle_ready_list_fails_over_to_the_backup() -> None:

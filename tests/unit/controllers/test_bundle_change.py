@@ -24,15 +24,15 @@ from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_bundle, a_job_entry, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
-WAITS = None
+UNSCHEDULABLE = None
 
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
     """A store with one node that has capacity for two jobs."""
-    opened = Store.open(tmp_path, Clocked(), WATCHES)
+    opened = Store.open(tmp_path, FakeClock(), WATCHES)
 
     def fill(tx: Tx) -> None:
         resources.create(tx, POOL, a_pool())
@@ -88,18 +88,18 @@ def planned(store: Store, **documents: Document) -> dict[str, str | None]:
     return store.write(change)
 
 
-def asking(capacity: float, *ports: str) -> dict[str, Any]:
+def requiring(capacity: float, *ports: str) -> dict[str, Any]:
     return {"requirements": {"requiredCapacity": capacity, "requiredHostPorts": list(ports)}}
 
 
 def test_a_renamed_job_reuses_the_old_jobs_capacity_and_port(store: Store) -> None:
-    run(store, "ch", a_bundle(a_job_entry("web", **asking(2, "80/tcp"))))
-    assert planned(store, ch=a_bundle(a_job_entry("www", **asking(2, "80/tcp")))) == {"ch/primary/www": "a"}
+    run(store, "ch", a_bundle(a_job_entry("web", **requiring(2, "80/tcp"))))
+    assert planned(store, ch=a_bundle(a_job_entry("www", **requiring(2, "80/tcp")))) == {"ch/primary/www": "a"}
 
 
 def test_two_jobs_can_swap_their_ports(store: Store) -> None:
-    run(store, "ch", a_bundle(a_job_entry("x", **asking(1, "80/tcp")), a_job_entry("y", **asking(1, "81/tcp"))))
-    swapped = a_bundle(a_job_entry("x", **asking(1, "81/tcp")), a_job_entry("y", **asking(1, "80/tcp")))
+    run(store, "ch", a_bundle(a_job_entry("x", **requiring(1, "80/tcp")), a_job_entry("y", **requiring(1, "81/tcp"))))
+    swapped = a_bundle(a_job_entry("x", **requiring(1, "81/tcp")), a_job_entry("y", **requiring(1, "80/tcp")))
     assert planned(store, ch=swapped) == {"ch/primary/x": "a", "ch/primary/y": "a"}
 
 
@@ -113,9 +113,9 @@ def test_a_backup_cannot_use_the_capacity_of_the_primary_that_is_waiting_for_it(
     """The rollout restarts the primary only once the backup is ready."""
     with_backup = {"resiliencePolicy": {}}
     run(store, "ch", a_bundle(a_job_entry("web"), **with_backup))
-    larger = a_bundle(a_job_entry("web", **asking(1.5)), **with_backup)
-    assert planned(store, ch=larger)["ch/backup/web"] is WAITS
-    smaller = a_bundle(a_job_entry("web", **asking(0.5)), **with_backup)
+    larger = a_bundle(a_job_entry("web", **requiring(1.5)), **with_backup)
+    assert planned(store, ch=larger)["ch/backup/web"] is UNSCHEDULABLE
+    smaller = a_bundle(a_job_entry("web", **requiring(0.5)), **with_backup)
     assert planned(store, ch=smaller) == {"ch/primary/web": "a", "ch/backup/web": "a"}
 
 

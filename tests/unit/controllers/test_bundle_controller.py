@@ -30,7 +30,7 @@ def test_jobs_are_created_once() -> None:
     assert "active" not in child.spec
     assert decision.finalizers == (JOBS_FINALIZER,)
     assert [e.type for e in decision.events] == ["BundleUpdated"]
-    assert stage.said() == ("False", "Starting", "0 of 2 jobs run")
+    assert stage.condition_tuple() == ("False", "Starting", "0 of 2 jobs run")
     decision = stage.run()
     assert (decision.children, decision.finalizers, decision.events) == ((), None, ())
 
@@ -38,9 +38,9 @@ def test_jobs_are_created_once() -> None:
 def test_a_bundle_is_ready_when_all_its_jobs_are() -> None:
     stage = BundleStage.of(a_job_entry("a"), a_job_entry("b"), resiliencePolicy={}).up()
     status = stage.bundle.status
-    assert stage.said() == ("True", "AllRunning", "4 of 4 jobs run")
-    assert stage.said("Available") == ("True", "PrimaryRunning", "the primary copy runs")
-    assert stage.said("Stalled") is None
+    assert stage.condition_tuple() == ("True", "AllRunning", "4 of 4 jobs run")
+    assert stage.condition_tuple("Available") == ("True", "PrimaryRunning", "the primary copy runs")
+    assert stage.condition_tuple("Stalled") is None
     assert (status.state, status.replica_count, status.jobs.total, status.jobs.running) == ("live", 2, 4, 4)
     assert (status.rollout.phase, status.rollout.updated, status.rollout.total) == ("idle", 4, 4)
 
@@ -48,7 +48,7 @@ def test_a_bundle_is_ready_when_all_its_jobs_are() -> None:
 def test_the_ready_message_includes_zones_and_restarts() -> None:
     stage = BundleStage.of(resiliencePolicy={}).up()
     stage.job("ch.primary.web", zone="zone-b", restarts=Restarts(last_hour=2)).job("ch.backup.web", zone="zone-c").run()
-    assert stage.said() == (
+    assert stage.condition_tuple() == (
         "True",
         "AllRunning",
         "2 of 2 jobs run; 2 restarts in the last hour; primary zone-b, backup zone-c",
@@ -74,7 +74,7 @@ def test_the_worst_job_state_determines_the_ready_reason(
     stage = BundleStage.of()
     stage.run()
     stage.job("ch.primary.web", phase, ready).run()
-    assert stage.said() == said
+    assert stage.condition_tuple() == said
 
 
 def test_the_ready_message_warns_one_exit_before_the_restart_limit() -> None:
@@ -82,7 +82,7 @@ def test_the_ready_message_warns_one_exit_before_the_restart_limit() -> None:
     stage.run()
     restarts = Restarts(last_hour=5, ceiling=6)
     stage.job("ch.primary.web", "backoff", (False, "CrashLooping"), restarts=restarts, owes_restart=True).run()
-    assert stage.said() == ("False", "CrashLooping", "0 of 1 job runs; one more exit breaks it")
+    assert stage.condition_tuple() == ("False", "CrashLooping", "0 of 1 job runs; one more exit breaks it")
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_available_requires_one_complete_replica(primary: Any, backup: Any, said
     stage = BundleStage.of(resiliencePolicy={})
     stage.run()
     stage.job("ch.primary.web", *primary).job("ch.backup.web", *backup).run()
-    available = stage.said("Available")
+    available = stage.condition_tuple("Available")
     assert (None if available is None else available[:2]) == said
 
 
@@ -107,13 +107,13 @@ def test_a_non_essential_job_does_not_affect_availability() -> None:
     stage = BundleStage.of(a_job_entry("a"), a_job_entry("b", requirements={"essential": False}))
     stage.run()
     stage.job("ch.primary.a").job("ch.primary.b", "backoff", (False, "Recovering")).run()
-    assert stage.said("Available") == ("True", "PrimaryRunning", "the primary copy runs")
+    assert stage.condition_tuple("Available") == ("True", "PrimaryRunning", "the primary copy runs")
 
 
 @pytest.mark.req("F139", "F142", "F143", "F379")
 def test_an_essential_job_over_its_restart_limit_breaks_the_bundle_and_stops_placement() -> None:
     stage = BundleStage.of(resiliencePolicy={}).up()
-    stage.given_up("ch.primary.web", CEILING)
+    stage.mark_failed("ch.primary.web", CEILING)
     decision = stage.run()
     assert [(e.type, e.severity, e.message) for e in decision.events] == [
         ("BundleBroken", "Warning", f"ch/primary/web: {CEILING}")
@@ -126,19 +126,19 @@ def test_an_essential_job_over_its_restart_limit_breaks_the_bundle_and_stops_pla
         "ch.backup.web": True,
     }
     message = CEILING.partition(": ")[2]
-    assert stage.said() == ("False", "Broken", f"is broken by ch/primary/web: {message}")
+    assert stage.condition_tuple() == ("False", "Broken", f"is broken by ch/primary/web: {message}")
     advice = "Fix the cause, then re-apply the bundle or run `rmctl restart bundle/ch`"
-    assert stage.said("Stalled") == ("True", "RestartCeiling", f"ch/primary/web: {message}. {advice}")
-    assert stage.said("Available") == ("True", "BackupRunning", "the backup copy runs")
+    assert stage.condition_tuple("Stalled") == ("True", "RestartCeiling", f"ch/primary/web: {message}. {advice}")
+    assert stage.condition_tuple("Available") == ("True", "BackupRunning", "the backup copy runs")
 
 
 def test_a_bundle_stays_broken_regardless_of_reconcile_order() -> None:
     """The jobs observe the change one at a time, and the broken state must not flap in the meantime."""
     stage = BundleStage.of(resiliencePolicy={}).up()
-    stage.given_up("ch.primary.web", CEILING)
+    stage.mark_failed("ch.primary.web", CEILING)
     stage.run()
     assert (stage.run().children, stage.bundle.status.state) == ((), "broken")
-    stage.seen()
+    stage.mark_observed()
     stage.now += 5
     decision = stage.run()
     assert (decision.children, decision.events) == ((), ())
@@ -152,10 +152,10 @@ def test_a_bundle_stays_broken_regardless_of_reconcile_order() -> None:
     [("Dropped: exit 1; onRuntimeFailure is drop", "JobDropped"), ("InvalidSpec: no such user", "InvalidSpec")],
 )
 def test_other_terminal_failures_of_an_essential_job_break_the_bundle(terminal: str, reason: str) -> None:
-    stage = BundleStage.of().up().given_up("ch.primary.web", terminal)
+    stage = BundleStage.of().up().mark_failed("ch.primary.web", terminal)
     assert [event.type for event in stage.run().events] == ["BundleBroken"]
     assert stage.bundle.status.state == "broken"
-    stalled = stage.said("Stalled")
+    stalled = stage.condition_tuple("Stalled")
     assert stalled is not None
     assert stalled[1] == reason
 
@@ -166,7 +166,7 @@ def test_a_missing_program_stalls_the_bundle_without_breaking_it() -> None:
     stage.job("ch.primary.web", "pending", conditions=stalled)
     stage.run()
     assert (stage.bundle.status.state, stage.bundle.status.broken) == ("live", None)
-    assert stage.said("Stalled") == ("True", "NoProgram", "ch/primary/web: no tool")
+    assert stage.condition_tuple("Stalled") == ("True", "NoProgram", "ch/primary/web: no tool")
 
 
 def test_a_restart_clears_a_missing_program_stall_until_the_job_reports_again() -> None:
@@ -174,19 +174,19 @@ def test_a_restart_clears_a_missing_program_stall_until_the_job_reports_again() 
     stage.job("ch.primary.web", "pending", conditions=(condition("Stalled", True, "NoProgram", "no tool"),))
     stage.run()
     stage.change(restartedAt="2026-01-02T03:04:05Z").run()
-    assert stage.said("Stalled") is None
-    stage.seen().run()
-    assert stage.said("Stalled") == ("True", "NoProgram", "ch/primary/web: no tool")
+    assert stage.condition_tuple("Stalled") is None
+    stage.mark_observed().run()
+    assert stage.condition_tuple("Stalled") == ("True", "NoProgram", "ch/primary/web: no tool")
 
 
 @pytest.mark.req("F144", "FA12")
 def test_a_failed_non_essential_job_does_not_break_the_bundle() -> None:
     stage = BundleStage.of(a_job_entry("a"), a_job_entry("b", requirements={"essential": False})).up()
-    stage.given_up("ch.primary.b", CEILING)
+    stage.mark_failed("ch.primary.b", CEILING)
     decision = stage.run()
     assert (stage.bundle.status.state, decision.children) == ("live", ())
-    assert stage.said() == ("False", "JobDropped", "1 of 2 jobs run, 1 dropped; given up: ch/primary/b")
-    stalled = stage.said("Stalled")
+    assert stage.condition_tuple() == ("False", "JobDropped", "1 of 2 jobs run, 1 dropped; given up: ch/primary/b")
+    stalled = stage.condition_tuple("Stalled")
     assert stalled is not None
     assert stalled[:2] == ("True", "JobDropped")
 
@@ -194,9 +194,9 @@ def test_a_failed_non_essential_job_does_not_break_the_bundle() -> None:
 @pytest.mark.req("F56", "F77", "F78")
 def test_a_spec_change_clears_the_broken_state_and_every_jobs_restart_history() -> None:
     stage = BundleStage.of(a_job_entry("a"), a_job_entry("b")).up()
-    stage.given_up("ch.primary.a", CEILING)
+    stage.mark_failed("ch.primary.a", CEILING)
     stage.run()
-    stage.seen().change(priority=1)
+    stage.mark_observed().change(priority=1)
     decision = stage.run()
     assert (stage.bundle.status.state, stage.bundle.status.broken) == ("live", None)
     assert stage.written(decision) == ["ch.primary.a", "ch.primary.b"]
@@ -233,7 +233,7 @@ def test_starting_a_job_in_one_replica_leaves_the_other_dormant() -> None:
     job = stage.jobs["ch.primary.web"]
     document = {**job.document, "active": True}
     stage.jobs["ch.primary.web"] = replace(job, document=document, spec=JobSpec.model_validate(document), generation=2)
-    assert (stage.run().children, stage.said()) == ((), ("False", "Starting", "0 of 2 jobs run, 2 dormant"))
+    assert (stage.run().children, stage.condition_tuple()) == ((), ("False", "Starting", "0 of 2 jobs run, 2 dormant"))
     assert [stage.jobs[f"ch.{role}.web"].spec.active for role in ("primary", "backup")] == [True, False]
 
 
@@ -268,9 +268,9 @@ def test_a_deleted_template_stalls_the_bundle_and_leaves_its_jobs_running() -> N
     decision = stage.run()
     assert decision.children == ()
     problem = 'spec.jobs[0].command: required (no template "web" gives one)'
-    assert stage.said() == ("False", "RollingOut", f"cannot be expanded into jobs: {problem}")
-    assert stage.said("Stalled") == ("True", "InvalidSpec", problem)
-    assert stage.said("Available") == ("True", "PrimaryRunning", "the primary copy runs")
+    assert stage.condition_tuple() == ("False", "RollingOut", f"cannot be expanded into jobs: {problem}")
+    assert stage.condition_tuple("Stalled") == ("True", "InvalidSpec", problem)
+    assert stage.condition_tuple("Available") == ("True", "PrimaryRunning", "the primary copy runs")
 
 
 def test_a_template_change_updates_the_jobs_that_use_it() -> None:

@@ -38,31 +38,34 @@ def test_the_primary_is_updated_only_after_the_backup_is_ready() -> None:
     stage.run()
     assert commands(stage) == {"backup": NEW, "primary": OLD}
     assert stage.bundle.status.rollout.phase == "backup"
-    assert stage.said() == ("False", "RollingOut", "0 of 2 jobs run the new spec")
+    assert stage.condition_tuple() == ("False", "RollingOut", "0 of 2 jobs run the new spec")
     assert (stage.run().children, commands(stage)) == ((), {"backup": NEW, "primary": OLD})
-    stage.seen().job("ch.backup.web")
+    stage.mark_observed().job("ch.backup.web")
     stage.run()
     assert commands(stage) == {"backup": NEW, "primary": NEW}
     assert stage.bundle.status.rollout.phase == "primary"
     stage.job("ch.primary.web").run()
-    assert (stage.bundle.status.rollout.phase, stage.said()) == ("idle", ("True", "AllRunning", "2 of 2 jobs run"))
+    assert (stage.bundle.status.rollout.phase, stage.condition_tuple()) == (
+        "idle",
+        ("True", "AllRunning", "2 of 2 jobs run"),
+    )
 
 
 def test_available_does_not_flap_during_a_rollout() -> None:
     stage = changed()
     for _ in range(3):
         stage.run()
-        assert stage.said("Available") == ("True", "PrimaryRunning", "the primary copy runs")
+        assert stage.condition_tuple("Available") == ("True", "PrimaryRunning", "the primary copy runs")
 
 
 def test_a_backup_that_is_not_ready_in_time_halts_the_rollout() -> None:
     stage = changed(update={"readyTimeoutSeconds": 60})
     assert stage.run().requeue_after == 60
-    stage.seen().job("ch.backup.web", "starting", (False, "Starting"))
+    stage.mark_observed().job("ch.backup.web", "starting", (False, "Starting"))
     stage.now += 60
     stage.run()
     assert (stage.bundle.status.rollout.phase, commands(stage)["primary"]) == ("stopped", OLD)
-    stalled = stage.said("Stalled")
+    stalled = stage.condition_tuple("Stalled")
     assert stalled is not None
     assert stalled[:2] == ("True", "RolloutFailed")
     assert stalled[2].startswith("ch/backup/web: not ready with the new spec within 1m: said by its controller; 1 of 2")
@@ -71,11 +74,11 @@ def test_a_backup_that_is_not_ready_in_time_halts_the_rollout() -> None:
 def test_a_backup_that_fails_with_the_new_spec_halts_the_rollout() -> None:
     stage = changed()
     stage.run()
-    stage.seen().given_up("ch.backup.web", CEILING)
+    stage.mark_observed().mark_failed("ch.backup.web", CEILING)
     stage.run()
     assert (stage.bundle.status.rollout.phase, commands(stage)["primary"]) == ("stopped", OLD)
     assert stage.bundle.status.state == "broken"
-    stage.seen().change(a_job_entry(command=["newer"]))
+    stage.mark_observed().change(a_job_entry(command=["newer"]))
     stage.run()
     assert (stage.bundle.status.rollout.phase, stage.bundle.status.state) == ("backup", "live")
     assert commands(stage) == {"backup": ("newer",), "primary": OLD}
@@ -113,20 +116,20 @@ def test_an_unschedulable_backup_is_reported_with_advice() -> None:
     stage = changed(update={"readyTimeoutSeconds": 60})
     stage.run()
     unfit = "no node fits: 1 node has 0 vcpu free, 1 needed"
-    stage.seen().job("ch.backup.web", "pending", (False, "NoFit"), unfit=unfit)
+    stage.mark_observed().job("ch.backup.web", "pending", (False, "NoFit"), unfit=unfit)
     stage.run()
     advice = (
         "`rmctl why job/ch/backup/web` suggests a way out; under update.strategy allAtOnce the primary does not wait"
     )
     why = f"ch/backup/web has no place: {unfit}. {advice}"
     held = f"1 of 2 jobs run, 1 waits; the primary keeps its old spec until the backup is ready: {why}"
-    assert stage.said() == ("False", "NoFit", held)
+    assert stage.condition_tuple() == ("False", "NoFit", held)
     stage.now += 60
     stage.run()
-    stalled = stage.said("Stalled")
+    stalled = stage.condition_tuple("Stalled")
     assert stalled is not None
     assert stalled[2].startswith("ch/backup/web: not ready with the new spec within 1m")
-    assert stage.said() == ("False", "NoFit", held)
+    assert stage.condition_tuple() == ("False", "NoFit", held)
 
 
 def test_a_deletion_blocked_by_an_unresponsive_node_suggests_a_remedy() -> None:
@@ -136,13 +139,13 @@ def test_a_deletion_blocked_by_an_unresponsive_node_suggests_a_remedy() -> None:
     stage.job("ch.primary.web", "stopping", (False, "Deleting"), blocker=Blocker(reason="Deleting", message=cause))
     stage.jobs["ch.primary.web"] = replace(stage.jobs["ch.primary.web"], deletion_timestamp=stage.now)
     stage.run()
-    ready = stage.said()
+    ready = stage.condition_tuple()
     assert ready is not None
     remedy = "ch/primary/web stops on node-a, which is lost; waits for its return, or for `rmctl node lost node-a`"
     assert ready[2] == f"is being deleted: 1 job left to stop; {remedy}"
 
 
-def three(**update: Any) -> BundleStage:
+def three_members(**update: Any) -> BundleStage:
     return BundleStage.of(a_job_entry(count=3), update=update).up()
 
 
@@ -156,49 +159,49 @@ def crash(stage: BundleStage, name: str, cause: ExitCause = "exited") -> BundleS
 
 
 def test_a_crash_of_an_updated_job_stalls_the_bundle_with_advice() -> None:
-    stage = three().change(a_job_entry(count=3, command=["new"]))
+    stage = three_members().change(a_job_entry(count=3, command=["new"]))
     stage.run()
-    decision = crash(stage.seen(), "ch.primary.web").run()
+    decision = crash(stage.mark_observed(), "ch.primary.web").run()
     problem = "ch/primary/web: exit 1 after 15s"
     advice = "Apply a fix, go back with `rmctl undo bundle/ch`, or continue anyway with `rmctl promote bundle/ch`"
-    assert stage.said("Stalled") == ("True", "RolloutFailed", f"{problem}; 2 of 3 jobs unchanged. {advice}")
+    assert stage.condition_tuple("Stalled") == ("True", "RolloutFailed", f"{problem}; 2 of 3 jobs unchanged. {advice}")
     assert decision.events == (Event("RolloutFailed", problem, "Warning"),)
 
 
 def test_a_stuck_job_halts_the_rollout_with_its_cause_but_without_its_remedy() -> None:
-    stage = three().change(a_job_entry(count=3, command=["new"]))
+    stage = three_members().change(a_job_entry(count=3, command=["new"]))
     stage.run()
     stalled = condition("Stalled", True, "NoProgram", "not found. Check PATH on node-a. Install it")
     blocker = Blocker(reason="NoProgram", message="not found. Check PATH on node-a")
-    stage.seen().job("ch.primary.web", "pending", conditions=(stalled,), blocker=blocker)
+    stage.mark_observed().job("ch.primary.web", "pending", conditions=(stalled,), blocker=blocker)
     assert stage.run().events == (Event("RolloutFailed", f"ch/primary/web: {blocker.message}", "Warning"),)
 
 
 def test_node_loss_does_not_halt_the_rollout() -> None:
-    stage = three().change(a_job_entry(count=3, command=["new"]))
+    stage = three_members().change(a_job_entry(count=3, command=["new"]))
     stage.run()
-    crash(stage.seen(), "ch.primary.web", "nodeLost").run()
-    assert stage.said("Stalled") is None
+    crash(stage.mark_observed(), "ch.primary.web", "nodeLost").run()
+    assert stage.condition_tuple("Stalled") is None
 
 
 def test_a_crash_in_a_new_bundle_does_not_halt_but_one_in_a_new_entry_does() -> None:
     stage = BundleStage.of()
     stage.run()
     crash(stage, "ch.primary.web").run()
-    assert stage.said("Stalled") is None
+    assert stage.condition_tuple("Stalled") is None
     stage.change(a_job_entry(), a_job_entry("db")).run()
-    crash(stage.seen(), "ch.primary.db").run()
+    crash(stage.mark_observed(), "ch.primary.db").run()
     assert stage.bundle.status.rollout.halt == Halt(
         reason="Failed", job="ch.primary.db", message="ch/primary/db: exit 1 after 15s"
     )
 
 
 def test_correcting_a_probe_ends_the_halt() -> None:
-    stage = three().change(a_job_entry(count=3, command=["new"], readiness={"tcp": 80}))
+    stage = three_members().change(a_job_entry(count=3, command=["new"], readiness={"tcp": 80}))
     stage.run()
-    crash(stage.seen(), "ch.primary.web", "probeFailed").run()
+    crash(stage.mark_observed(), "ch.primary.web", "probeFailed").run()
     stage.change(a_job_entry(count=3, command=["new"], readiness={"tcp": 8080})).run()
-    assert (stage.said("Stalled"), with_new_command(stage)) == (None, ["web"])
+    assert (stage.condition_tuple("Stalled"), with_new_command(stage)) == (None, ["web"])
 
 
 def test_a_crash_does_not_count_while_a_referenced_job_holds_a_permit() -> None:
@@ -227,10 +230,10 @@ def test_a_rollout_does_not_wait_for_batch_or_cron_jobs(fields: dict[str, Any]) 
 
 
 def test_a_job_that_is_waiting_for_a_permit_suspends_the_rollout() -> None:
-    stage = three().change(a_job_entry(count=3, command=["new"]))
+    stage = three_members().change(a_job_entry(count=3, command=["new"]))
     stage.run()
     busy = Deferral(cause="update", reason="Busy", message="ch/primary/web-2 is moving")
-    stage.seen().job("ch.primary.web", "running", (False, "Busy"), deferred=busy, kept=True).run()
+    stage.mark_observed().job("ch.primary.web", "running", (False, "Busy"), deferred=busy, kept=True).run()
     assert stage.bundle.status.rollout.suspended == Suspension(reason="Busy", since=stage.now)
 
 
@@ -247,32 +250,32 @@ def test_a_job_that_is_waiting_for_a_permit_suspends_the_rollout() -> None:
 def test_undo_settings_determine_the_rollout_policy_defaults(
     update: dict[str, Any], change: RolloutOrigin, expected: tuple[int, int]
 ) -> None:
-    stage = three(**update)
+    stage = three_members(**update)
     spec = stage.jobs["ch.primary.web"].spec
     policy = policy_of(stage.bundle, change, [(spec, spec.model_copy(update={"command": NEW}))])
     assert (policy.min_ready_seconds, policy.canary) == expected
 
 
 def test_a_restart_skips_the_canary_pause_but_does_not_promote_a_paused_rollout() -> None:
-    stage = three(canary=1).change(restartedAt="2026-01-01T00:00:00Z")
+    stage = three_members(canary=1).change(restartedAt="2026-01-01T00:00:00Z")
     for _ in range(4):
         stage.run()
         stage.all()
-    assert stage.said() == ("True", "AllRunning", "3 of 3 jobs run")
+    assert stage.condition_tuple() == ("True", "AllRunning", "3 of 3 jobs run")
     stage.change(a_job_entry(count=3, command=["new"])).run()
     stage.all().change(restartedAt="2026-01-02T00:00:00Z").run()
     stage.all().run()
     paused = "1 of 3 jobs run the new spec; paused after the canary on ch/primary/web: "
     paused += "`rmctl promote bundle/ch` continues"
-    assert (with_new_command(stage), stage.said()) == (["web"], ("False", "RollingOut", paused))
+    assert (with_new_command(stage), stage.condition_tuple()) == (["web"], ("False", "RollingOut", paused))
 
 
 def test_a_rollout_started_by_an_older_release_continues() -> None:
-    stage = three().change(a_job_entry(count=3, command=["new"]))
+    stage = three_members().change(a_job_entry(count=3, command=["new"]))
     stage.run()
     stored = Rollout(phase="primary", total=3, since=stage.now, target="0123456789abcdef")
     stage.bundle = replace(stage.bundle, status=stage.bundle.status.model_copy(update={"rollout": stored}))
-    stage.seen().job("ch.primary.web", "starting", (False, "Starting")).run()
+    stage.mark_observed().job("ch.primary.web", "starting", (False, "Starting")).run()
     assert with_new_command(stage) == ["web"]
     stage.job("ch.primary.web").run()
     assert with_new_command(stage) == ["web", "web-2"]

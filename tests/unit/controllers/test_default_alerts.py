@@ -9,22 +9,22 @@ from typing import Any
 import pytest
 
 from rmctl.resources.names import Ref
-from tests.support.alert_stage import Watch
+from tests.support.alert_stage import AlertStage
 from tests.support.indexed import problems_of
-from tests.support.job_stage import Stage, a_job, begun
+from tests.support.job_stage import JobStage, a_job, complete_start
 
 MIDNIGHT = 1_798_070_400.0
 EVERY_MINUTE = {"cron": "* * * * *"}
 STEP_SECONDS = 10
 
 
-def stage(**spec: Any) -> Stage:
-    return Stage(a_job(**spec), now=MIDNIGHT).node("node-a")
+def stage(**spec: Any) -> JobStage:
+    return JobStage(a_job(**spec), now=MIDNIGHT).node("node-a")
 
 
-def alerts(harness: Stage, node: Callable[[Stage], None], minutes: int = 15) -> list[tuple[str, str, str]]:
+def alerts(harness: JobStage, node: Callable[[JobStage], None], minutes: int = 15) -> list[tuple[str, str, str]]:
     """Return the state, condition and reason of each alert item sent while `node` acts as the agent."""
-    watch, items = Watch(), []
+    watch, items = AlertStage(), []
     for _ in range(minutes * 60 // STEP_SECONDS):
         harness.after(STEP_SECONDS).settle()
         node(harness)
@@ -33,16 +33,16 @@ def alerts(harness: Stage, node: Callable[[Stage], None], minutes: int = 15) -> 
     return [(item["state"], item["condition"], item.get("reason", "")) for item in items]
 
 
-def running_for(seconds: float, code: int = 0) -> Callable[[Stage], None]:
+def running_for(seconds: float, code: int = 0) -> Callable[[JobStage], None]:
     """Return a fake agent that handles starts and stops, and whose processes exit after `seconds`."""
     started: dict[str, float] = {}
 
-    def node(harness: Stage) -> None:
+    def node(harness: JobStage) -> None:
         for effect in [record for record in harness.effects.values() if record.state == "pending"]:
             if effect.kind == "StartJob":
-                started[begun(harness).instance_id] = harness.now
+                started[complete_start(harness).instance_id] = harness.now
             else:
-                harness.answer(effect.key, "applied").told("exited", started.popitem()[0], signal=15).run()
+                harness.respond(effect.key, "applied").report("exited", started.popitem()[0], signal=15).run()
         if harness.now >= started.get(harness.instance_id, harness.now + 1) + seconds:
             del started[harness.instance_id]
             harness.ended(code=code, ran=seconds)
@@ -73,13 +73,13 @@ def test_a_cron_job_that_overlaps_but_succeeds_raises_no_alert() -> None:
 def test_a_cron_job_stops_being_overdue(end: str) -> None:
     harness, node = stage(schedule=EVERY_MINUTE), running_for(9999)
     alerts(harness, node, minutes=3)
-    assert harness.said("RunOverdue") == (
+    assert harness.condition_tuple("RunOverdue") == (
         "True",
         "NotFinished",
         "run of 2026-12-24T00:01:00Z has not finished; 2 later runs skipped",
     )
     (harness.ended(code=0) if end == "success" else harness.spec(active=False)).settle()
-    assert harness.said("RunOverdue") is None
+    assert harness.condition_tuple("RunOverdue") is None
 
 
 @pytest.mark.parametrize("uptime_seconds", [0, 12, 120])
@@ -98,7 +98,7 @@ def test_a_crash_looping_service_raises_one_alert(uptime_seconds: float) -> None
     ],
 )
 def test_a_crash_loop_is_not_reported_separately_from_the_outage_it_causes(condition, reason, expected) -> None:
-    watch, harness = Watch(), stage(requirements={"maxRestartsPerHour": 1000})
+    watch, harness = AlertStage(), stage(requirements={"maxRestartsPerHour": 1000})
     owner = watch.problem("site", condition, reason=reason)
     alerts(harness, running_for(0, code=1), minutes=3)
     job = replace(harness.job, owner=owner.uid, ref=Ref("job", "main", "default"))
@@ -109,7 +109,7 @@ def test_a_crash_loop_is_not_reported_separately_from_the_outage_it_causes(condi
 
 
 def test_an_overdue_cron_job_that_is_reported_as_stalled_is_not_reported_again() -> None:
-    watch = Watch()
+    watch = AlertStage()
     watch.problem("backup", "Stalled", reason="NoProgram")
     watch.after(60).problem("backup", "RunOverdue", reason="NotStarted")
     assert [effect.request["subject"] for effect in watch.after(240).run()] == ["rmctl: bundle/backup NoProgram"]

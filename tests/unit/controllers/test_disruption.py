@@ -14,18 +14,18 @@ UPDATE, MOVE = Request("update"), Request("move")
 ONE = Budget()
 
 
-def answer(job=WEB, siblings=(), request=UPDATE, budget=ONE):
+def verdict(job=WEB, siblings=(), request=UPDATE, budget=ONE):
     result = may_disrupt(job, siblings, request, budget)
     return result if isinstance(result, Proceed) else (result.reason, result.job.name)
 
 
 def test_a_job_without_replicas_may_be_disrupted():
-    assert answer(siblings=[a_peer("ch.primary.db", ready=False, permit="update")]) == Proceed()
+    assert verdict(siblings=[a_peer("ch.primary.db", ready=False, permit="update")]) == Proceed()
 
 
 def test_a_job_that_is_down_needs_no_permit():
     down = a_peer("ch.primary.web", ready=False)
-    assert answer(down, [a_peer("ch.primary.web-2", permit="move")]) == Proceed(needs_permit=False)
+    assert verdict(down, [a_peer("ch.primary.web-2", permit="move")]) == Proceed(needs_permit=False)
 
 
 @pytest.mark.parametrize("name", ["ch.primary.web-2", "ch.backup.web"])
@@ -44,7 +44,7 @@ def test_a_job_that_is_down_needs_no_permit():
 def test_the_last_ready_job_waits(name, status, blocks_update, blocks_move):
     peers = [a_peer(name, **status)]
     expected = [("LastReady", name) if blocks else Proceed() for blocks in (blocks_update, blocks_move)]
-    assert [answer(siblings=peers, request=request) for request in (UPDATE, MOVE)] == expected
+    assert [verdict(siblings=peers, request=request) for request in (UPDATE, MOVE)] == expected
 
 
 @pytest.mark.parametrize(
@@ -57,48 +57,48 @@ def test_the_last_ready_job_waits(name, status, blocks_update, blocks_move):
     ],
 )
 def test_some_requests_may_disrupt_the_last_ready_job(request_, expected):
-    assert answer(siblings=[a_peer("ch.primary.web-2", ready=False)], request=request_) == expected
+    assert verdict(siblings=[a_peer("ch.primary.web-2", ready=False)], request=request_) == expected
 
 
 def test_a_group_has_max_unavailable_permits():
     peers = [a_peer("ch.primary.web-2", permit="move"), a_peer("ch.primary.web-3")]
-    assert answer(siblings=peers) == ("Busy", "ch.primary.web-2")
-    assert answer(siblings=peers, request=Request("move", Urgency.FORCED)) == ("Busy", "ch.primary.web-2")
-    assert answer(siblings=peers, budget=Budget(max_unavailable=2)) == Proceed()
-    assert answer(siblings=peers[:1], budget=Budget(max_unavailable=2)) == ("Busy", "ch.primary.web-2")
+    assert verdict(siblings=peers) == ("Busy", "ch.primary.web-2")
+    assert verdict(siblings=peers, request=Request("move", Urgency.FORCED)) == ("Busy", "ch.primary.web-2")
+    assert verdict(siblings=peers, budget=Budget(max_unavailable=2)) == Proceed()
+    assert verdict(siblings=peers[:1], budget=Budget(max_unavailable=2)) == ("Busy", "ch.primary.web-2")
 
 
 def test_primary_and_backup_are_never_disrupted_together():
     siblings = [a_peer("ch.backup.db", permit="update"), a_peer("ch.backup.web")]
-    assert answer(siblings=siblings, budget=Budget(max_unavailable=5)) == ("Busy", "ch.backup.db")
+    assert verdict(siblings=siblings, budget=Budget(max_unavailable=5)) == ("Busy", "ch.backup.db")
 
 
 def test_all_at_once_applies_to_changes_but_not_to_moves():
     peers, budget = [a_peer("ch.primary.web-2", permit="update")], Budget(all_at_once=True)
-    assert answer(siblings=peers, budget=budget) == Proceed(exempt=True, leaves_none_ready=True)
-    assert answer(siblings=peers, request=MOVE, budget=budget) == ("Busy", "ch.primary.web-2")
+    assert verdict(siblings=peers, budget=budget) == Proceed(exempt=True, leaves_none_ready=True)
+    assert verdict(siblings=peers, request=MOVE, budget=budget) == ("Busy", "ch.primary.web-2")
 
 
 @pytest.mark.parametrize("urgency", list(Urgency))
 def test_only_an_override_ends_a_run_to_completion_job(urgency):
     job = a_peer("ch.primary.web", ready=False, spec={"runToCompletion": True})
     expected = Proceed(needs_permit=False) if urgency is Urgency.OVERRIDE else ("RunningToCompletion", job.name)
-    assert answer(job, request=Request("move", urgency)) == expected
+    assert verdict(job, request=Request("move", urgency)) == expected
 
 
 def test_co_located_jobs_move_together():
     web = a_peer("ch.primary.web", spec={"coLocateWith": ["web-2", "db"]})
     co_located = [a_peer("ch.primary.web-2", permit="move"), a_peer("ch.primary.db")]
-    assert answer(web, co_located, MOVE) == Proceed()
-    assert answer(web, co_located, UPDATE) == ("Busy", "ch.primary.web-2")
+    assert verdict(web, co_located, MOVE) == Proceed()
+    assert verdict(web, co_located, UPDATE) == ("Busy", "ch.primary.web-2")
     backups = [a_peer("ch.backup.web"), a_peer("ch.backup.db", ready=False)]
-    assert answer(web, [*co_located, *backups], MOVE) == ("LastReady", "ch.backup.db")
+    assert verdict(web, [*co_located, *backups], MOVE) == ("LastReady", "ch.backup.db")
 
 
 def test_a_node_service_takes_turns_but_does_not_wait_for_a_node_that_is_down_or_leaving():
     def job_on(node, **status):
         return a_peer(f"ch.primary.{node}", spec={"nodeService": True}, **status)
 
-    assert answer(job_on("a"), [job_on("b", permit="update")]) == ("Busy", "ch.primary.b")
-    assert isinstance(answer(job_on("a"), [job_on("b", ready=False)]), Proceed)
-    assert isinstance(answer(job_on("a"), [replace(job_on("b", permit="deletion"), deletion_timestamp=1.0)]), Proceed)
+    assert verdict(job_on("a"), [job_on("b", permit="update")]) == ("Busy", "ch.primary.b")
+    assert isinstance(verdict(job_on("a"), [job_on("b", ready=False)]), Proceed)
+    assert isinstance(verdict(job_on("a"), [replace(job_on("b", permit="deletion"), deletion_timestamp=1.0)]), Proceed)

@@ -63,11 +63,11 @@ def a_move(job: Job, phase: MovePhase, *, by: str = "", at: float = NOON, **fiel
 
 
 def a_view(
-    *jobs: ObservedJob, room: int = 4, provider: str = "agent", pool: Pool | None = None, **more: Any
+    *jobs: ObservedJob, spare_vcpu: int = 4, provider: str = "agent", pool: Pool | None = None, **more: Any
 ) -> DrainView:
     fleet = FleetView()
     labels = {"rmctl/driver.process": ("1", "system")}
-    for name, vcpu in (("a", 4), ("b", room)):
+    for name, vcpu in (("a", 4), ("b", spare_vcpu)):
         fleet.put_node(NodeView(name=name, pool="local", tier="local", capacity=Amounts(vcpu * 1000), labels=labels))
     spec = NodeSpec.model_validate({"pool": "local", "provider": provider})
     node = Node(Ref("node", "a"), "n", 1, 1, spec, NodeStatus(phase="running"))
@@ -94,7 +94,7 @@ def after(drain: Drain, decision: Decision) -> Drain:
     return replace(drain, status=decision.status.model_copy(update={"observed_generation": drain.generation}))
 
 
-def told(decision: Decision) -> list[tuple[str, str, str]]:
+def job_states(decision: Decision) -> list[tuple[str, str, str]]:
     assert isinstance(decision.status, DrainStatus)
     return [(job.job_id, job.status, job.reason) for job in decision.status.jobs]
 
@@ -104,7 +104,7 @@ def phase_of(decision: Decision) -> str:
     return decision.status.phase
 
 
-def asked(decision: Decision) -> list[dict[str, Any]]:
+def requested_migrations(decision: Decision) -> list[dict[str, Any]]:
     return [child.spec for child in decision.children if isinstance(child, Apply)]
 
 
@@ -120,11 +120,13 @@ def test_every_job_gets_a_migration_with_its_strategy() -> None:
     drain = a_drain(strategy="overlap", strategies={"b/primary/db": "handover"}, reason="new kernel")
     first = decide(drain, a_view(here(a_job("web")), here(a_job("db"))))
     reason = "drain/a"
-    assert asked(first) == [
+    assert requested_migrations(first) == [
         {"job": "b/primary/web", "strategy": "overlap", "reason": reason},
         {"job": "b/primary/db", "strategy": "handover", "reason": reason},
     ]
-    assert asked(decide(a_drain(), a_view(here(a_job())))) == [{"job": "b/primary/web", "reason": "drain/a"}]
+    assert requested_migrations(decide(a_drain(), a_view(here(a_job())))) == [
+        {"job": "b/primary/web", "reason": "drain/a"}
+    ]
 
 
 def test_a_repeated_reconcile_generates_the_same_migration_name() -> None:
@@ -136,15 +138,15 @@ def test_a_repeated_reconcile_generates_the_same_migration_name() -> None:
 def test_a_migration_in_progress_is_adopted() -> None:
     job = a_job()
     decision = decide(a_drain(), a_view(here(job, a_move(job, "preparing", target_node="b"))))
-    assert (asked(decision), told(decision)[0][:2]) == ([], ("b/primary/web", "migrating"))
+    assert (requested_migrations(decision), job_states(decision)[0][:2]) == ([], ("b/primary/web", "migrating"))
 
 
 @pytest.mark.req("F258")
 def test_jobs_are_planned_together_so_the_last_one_does_not_fit() -> None:
-    decision = decide(a_drain(), a_view(here(a_job("web")), here(a_job("db")), room=1))
-    assert [migration["job"] for migration in asked(decision)] == ["b/primary/web"]
-    assert [state for _, state, _ in told(decision)] == ["migrating", "stuck"]
-    assert told(decision)[1][2] == (
+    decision = decide(a_drain(), a_view(here(a_job("web")), here(a_job("db")), spare_vcpu=1))
+    assert [migration["job"] for migration in requested_migrations(decision)] == ["b/primary/web"]
+    assert [state for _, state, _ in job_states(decision)] == ["migrating", "stuck"]
+    assert job_states(decision)[1][2] == (
         "no node fits: 1 node has 0 vcpu free, 1 needed; 1 node is excluded: its jobs move away. "
         "Would fit if a node with 1 vcpu joined pool local: `rmctl node join b-1 --capacity 1 --pool local`"
     )
@@ -155,25 +157,25 @@ def test_a_failed_move_is_retried_later_unless_an_operator_aborted_it() -> None:
     job = a_job()
     failed = a_move(job, "aborted", by="d", reason="no answer")
     view = a_view(here(job, failed))
-    assert told(decide(a_drain(), view, 10.0)) == [("b/primary/web", "stuck", "its move failed: no answer")]
-    assert len(asked(decide(a_drain(), view, 40.0))) == 1
+    assert job_states(decide(a_drain(), view, 10.0)) == [("b/primary/web", "stuck", "its move failed: no answer")]
+    assert len(requested_migrations(decide(a_drain(), view, 40.0))) == 1
     spec = failed.spec.model_copy(update={"abort": Abort(reason="not today")})
     aborted = decide(a_drain(), a_view(here(job, replace(failed, spec=spec))), 40.0)
-    assert asked(aborted) == []
-    assert told(aborted)[0][2].startswith("its move was aborted: not today")
+    assert requested_migrations(aborted) == []
+    assert job_states(aborted)[0][2].startswith("its move was aborted: not today")
 
 
 def test_only_a_forced_drain_moves_jobs_outside_the_disruption_windows() -> None:
     view = a_view(here(a_job()), pool=a_pool_with(disruption={"windows": [NIGHTLY]}))
     waiting = decide(a_drain(), view)
-    assert (asked(waiting), phase_of(waiting)) == ([], "waiting")
+    assert (requested_migrations(waiting), phase_of(waiting)) == ([], "waiting")
     reason = "waits until 2026-03-02T22:00:00Z, when pool local allows moves; --force does not wait"
-    assert told(waiting)[0][2] == reason
+    assert job_states(waiting)[0][2] == reason
     assert phase_of(decide(after(a_drain(), waiting), view, 601.0)) == "partial"
     long_drain = a_drain(timeoutMs=11 * 3_600_000)
     evening = after(long_drain, decide(long_drain, view))
-    assert len(asked(decide(evening, view, 10 * 3600.0))) == 1
-    assert len(asked(decide(a_drain(force=True, reason="now"), view))) == 1
+    assert len(requested_migrations(decide(evening, view, 10 * 3600.0))) == 1
+    assert len(requested_migrations(decide(a_drain(force=True, reason="now"), view))) == 1
 
 
 def test_a_drains_deadline_is_never_extended() -> None:
@@ -216,10 +218,10 @@ def test_a_reservation_blocks_termination_and_is_reported() -> None:
 def test_an_incoming_job_is_migrated_again_once_it_has_arrived() -> None:
     job = a_job(node="c")
     arriving = here(job, a_move(job, "preparing", source_node="c", target_node="a"))
-    assert told(decide(a_drain(), a_view(arriving))) == [
+    assert job_states(decide(a_drain(), a_view(arriving))) == [
         ("b/primary/web", "stuck", "arrives from c, and then moves on")
     ]
-    assert len(asked(decide(a_drain(), a_view(here(a_job()))))) == 1
+    assert len(requested_migrations(decide(a_drain(), a_view(here(a_job()))))) == 1
 
 
 @pytest.mark.req("FA23", "FA24")
@@ -227,17 +229,17 @@ def test_moves_past_their_point_of_no_return_complete_after_the_deadline() -> No
     job = a_job()
     begun = here(job, a_move(job, "stoppingSource", target_node="b"))
     partial = decide(a_drain(timeoutMs=1000), a_view(begun), 2.0)
-    assert (phase_of(partial), told(partial)[0][1]) == ("partial", "migrating")
+    assert (phase_of(partial), job_states(partial)[0][1]) == ("partial", "migrating")
     assert partial.requeue_after is not None
     forced = a_drain(timeoutMs=1000, force=True, reason="now")
-    assert told(decide(forced, a_view(begun), 2.0))[0][1] == "migrating"
+    assert job_states(decide(forced, a_view(begun), 2.0))[0][1] == "migrating"
     early = here(job, a_move(job, "preparing", target_node="b"))
-    assert told(decide(forced, a_view(early), 2.0))[0][1] == "terminated"
+    assert job_states(decide(forced, a_view(early), 2.0))[0][1] == "terminated"
 
 
 @pytest.mark.req("F265", "F383")
 def test_each_job_state_change_emits_one_event() -> None:
-    drain, view = a_drain(), a_view(here(a_job()), room=0)
+    drain, view = a_drain(), a_view(here(a_job()), spare_vcpu=0)
     first = decide(drain, view)
     assert [(event.type, event.message) for event in first.events] == [
         ("DrainProgress", "waiting: b/primary/web stuck")
@@ -288,20 +290,20 @@ def test_the_last_ready_job_stays_unless_the_drain_is_forced_or_uses_overlap(pee
     view = a_view(replace(here(WEB), siblings=[peer]))
     blocked = decide(a_drain(), view)
     reason = "is waiting: it is the last ready job, and b/primary/web-2 is not ready; --force does not wait"
-    assert (asked(blocked), told(blocked), obstacles(blocked)) == (
+    assert (requested_migrations(blocked), job_states(blocked), obstacles(blocked)) == (
         [],
         [("b/primary/web", "stuck", reason)],
         ["LastReady"],
     )
-    assert len(asked(decide(a_drain(strategy="overlap"), view))) == 1
-    (forced,) = asked(decide(a_drain(**FORCED), view))
+    assert len(requested_migrations(decide(a_drain(strategy="overlap"), view))) == 1
+    (forced,) = requested_migrations(decide(a_drain(**FORCED), view))
     assert (forced["force"], forced["reason"]) == (True, "drain/a")
 
 
 def test_a_moving_job_that_becomes_the_last_ready_one_is_stuck_until_it_gets_a_permit() -> None:
     def state(phase: MovePhase) -> str:
         seen = replace(here(WEB, a_move(WEB, phase, target_node="b")), siblings=[WEB_2])
-        return told(decide(a_drain(), a_view(seen)))[0][1]
+        return job_states(decide(a_drain(), a_view(seen)))[0][1]
 
     assert [state("preparing"), state("stoppingSource")] == ["stuck", "migrating"]
 
@@ -309,31 +311,34 @@ def test_a_moving_job_that_becomes_the_last_ready_one_is_stuck_until_it_gets_a_p
 def test_a_move_is_prepared_while_another_job_holds_the_permit() -> None:
     permit = Permit(cause="update", since=NOON, deadline=NOON + 600, instance="i")
     view = a_view(replace(here(WEB), siblings=[with_status(WEB_2, disruption=permit)]))
-    assert len(asked(decide(a_drain(), view))) == 1
+    assert len(requested_migrations(decide(a_drain(), view))) == 1
 
 
 @pytest.mark.parametrize("spec", [{"runToCompletion": True}, {"schedule": {"cron": "0 3 * * *"}}])
 @pytest.mark.parametrize("active", [True, False])
 def test_a_run_is_left_to_finish_and_takes_no_capacity_elsewhere(spec: dict[str, Any], active: bool) -> None:
     dump = with_status(serving(a_job("dump", active=active, **spec)), schedule=Clock() if "schedule" in spec else None)
-    view = a_view(here(dump), here(WEB), room=1)
+    view = a_view(here(dump), here(WEB), spare_vcpu=1)
     decision = decide(a_drain(), view)
-    assert told(decision)[0] == ("b/primary/dump", "stuck", "is running to completion; waiting up to 10m")
-    assert [migration["job"] for migration in asked(decision)] == ["b/primary/web"]
+    assert job_states(decision)[0] == ("b/primary/dump", "stuck", "is running to completion; waiting up to 10m")
+    assert [migration["job"] for migration in requested_migrations(decision)] == ["b/primary/web"]
 
 
 def test_a_run_outlasts_a_drain_but_not_a_forced_one() -> None:
     view = a_view(here(DUMP))
     late = decide(a_drain(), view, 600.0)
-    assert (phase_of(late), told(late)) == ("partial", [("b/primary/dump", "stuck", "is still running to completion")])
+    assert (phase_of(late), job_states(late)) == (
+        "partial",
+        [("b/primary/dump", "stuck", "is still running to completion")],
+    )
     forced = decide(a_drain(**FORCED), view, 599.0)
-    assert (asked(forced), told(forced)[0][2]) == (
+    assert (requested_migrations(forced), job_states(forced)[0][2]) == (
         [],
         "is running to completion; waiting up to 10m, then evicting it",
     )
     evicted = decide(a_drain(**FORCED), view, 600.0)
     reason = "was still there when the time was up; it is not restarted, since onRuntimeFailure is drop"
-    assert (phase_of(evicted), told(evicted)) == ("terminating", [("b/primary/dump", "terminated", reason)])
+    assert (phase_of(evicted), job_states(evicted)) == ("terminating", [("b/primary/dump", "terminated", reason)])
     assert DUMP.ref in evicted.enqueue
 
 
@@ -347,14 +352,14 @@ def test_a_run_outlasts_a_drain_but_not_a_forced_one() -> None:
 def test_a_job_with_a_new_spec_gets_no_migration(reason: Any, state: str, text: str) -> None:
     job = with_status(WEB, run_fingerprint="old", deferred=Deferral(cause="update", reason=reason, message="why"))
     decision = decide(a_drain(), a_view(here(job)))
-    assert (asked(decision), told(decision)) == ([], [("b/primary/web", state, text)])
+    assert (requested_migrations(decision), job_states(decision)) == ([], [("b/primary/web", state, text)])
 
 
 def test_a_volume_pins_its_job_and_all_co_located_jobs() -> None:
     db = a_job("db", image="db:1", container={"volumes": {"/var/db": "data"}}, coLocateWith=["web"])
     db, web = with_status(db, data_node="a"), a_job(coLocateWith=["db"])
     decision = decide(a_drain(), a_view(replace(here(db), siblings=[web]), replace(here(web), siblings=[db])))
-    assert (asked(decision), [reason for _, _, reason in told(decision)]) == (
+    assert (requested_migrations(decision), [reason for _, _, reason in job_states(decision)]) == (
         [],
         [
             "is bound to a by its volume data; `rmctl stop b/primary/db --now` stops it and keeps the data",
@@ -365,7 +370,7 @@ def test_a_volume_pins_its_job_and_all_co_located_jobs() -> None:
 
 def test_a_missing_secret_is_reported_and_force_is_not_suggested() -> None:
     view = a_view(replace(here(WEB), missing_secret=SecretKey(secret="s", key="k")))
-    assert asked(decide(a_drain(), view)) == []
+    assert requested_migrations(decide(a_drain(), view)) == []
     status = decide(a_drain(), view, 600.0).status
     assert isinstance(status, DrainStatus)
     assert status.conditions[1].message == (

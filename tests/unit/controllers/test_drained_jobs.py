@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rmctl.controllers.kinds.drain.jobs import ObservedJob, departed_job
-from tests.unit.controllers.test_drain_controller import a_drain, a_job, a_move, a_view, decide, here, told
+from tests.unit.controllers.test_drain_controller import a_drain, a_job, a_move, a_view, decide, here, job_states
 
 
 def test_a_job_that_is_starting_on_its_target_counts_as_migrated() -> None:
@@ -33,5 +33,5 @@ def test_a_drain_records_a_distinct_state_for_each_outcome() -> None:
         here(a_job("d", requirements={"requiredCapacity": 9, "onRuntimeFailure": "avoidSpare"})),
         here(a_job("e", active=False)),
     )
-    states = [state for _, state, _ in told(decide(a_drain(), a_view(*jobs)))]
+    states = [state for _, state, _ in job_states(decide(a_drain(), a_view(*jobs)))]
     assert states == ["migrated", "moved", "migrating", "stuck", "terminated"]

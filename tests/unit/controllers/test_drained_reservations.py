@@ -16,7 +16,7 @@ def test_a_reservation_reports_its_drained_node_until_it_is_uncordoned(tmp_path:
         world.settle()
         world.store.write(lambda tx: drains.request(tx, "a", {}))
         world.settle()
-        assert world.says("night") == (
+        assert world.condition_tuple("night") == (
             "True",
             "Active",
             "is active on a; fits on no other node, and no job can use it until `rmctl uncordon a`",
@@ -24,7 +24,10 @@ def test_a_reservation_reports_its_drained_node_until_it_is_uncordoned(tmp_path:
         world.store.write(lambda tx: drains.reopen(tx, "a", "rebooted"))
         world.clock.time += RETRY_SECONDS
         world.run_due()
-        assert (world.says("night"), world.places("night")) == (("True", "Active", "is active on a"), ["a-0"])
+        assert (world.condition_tuple("night"), world.places("night")) == (
+            ("True", "Active", "is active on a"),
+            ["a-0"],
+        )
 
 
 def test_a_reservation_leaves_a_drained_node_without_stopping_its_job_or_changing_its_end(tmp_path: Path) -> None:
@@ -37,5 +40,5 @@ def test_a_reservation_leaves_a_drained_node_without_stopping_its_job_or_changin
         world.settle(60)
         world.store.write(lambda tx: drains.request(tx, "a", {}))
         world.run_due()
-        assert (world.places("night"), world.find("night").status.end, world.leaving()) == (["b-0"], end, [])
+        assert (world.places("night"), world.find("night").status.end, world.stopping_jobs()) == (["b-0"], end, [])
         assert world.job("train-moved", "night", "b-0")

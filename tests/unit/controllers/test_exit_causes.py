@@ -9,14 +9,14 @@ import pytest
 from rmctl.controllers.kinds.job.recovery import RULES
 from rmctl.resources.kinds.job import LastExit
 from rmctl.resources.records.exits import ExitCause
-from tests.support.job_stage import START, Stage, begun, crash, stage
+from tests.support.job_stage import START, JobStage, complete_start, crash, stage
 from tests.unit.controllers.test_job_moves import NEW, OLD, prepared
 
 DROP = {"onRuntimeFailure": "drop"}
 NO_RESTARTS = {"maxRestartsPerHour": 0}
 
 
-def outcome(harness: Stage) -> tuple[object, ...]:
+def outcome(harness: JobStage) -> tuple[object, ...]:
     """Return the phase, the exit cause, and the failed and lost restart counts."""
     status = harness.job.status
     assert status.last_exit is not None
@@ -81,8 +81,8 @@ def test_internal_errors_back_off_without_counting_as_failures() -> None:
     harness.ended(code=None, cause="internalError", reason="internal error in rmctl's shim: KeyError")
     status = harness.job.status
     assert (status.consecutive_failures, status.restarts.last_hour, harness.condition("CrashLooping")) == (0, 0, None)
-    assert harness.said()[1] == "Recovering"
-    assert harness.said()[2].endswith("This does not count against its restart limit.")
+    assert harness.condition_tuple()[1] == "Recovering"
+    assert harness.condition_tuple()[2].endswith("This does not count against its restart limit.")
 
 
 @pytest.mark.parametrize(
@@ -122,8 +122,8 @@ def test_an_eviction_is_recorded_with_its_stop_and_keeps_its_cause() -> None:
     harness.ending = {"node-a": harness.now}
     assert [effect.key for effect in harness.run().effects] == ["stop/1/1"]
     assert outcome(harness) == ("stopping", "evicted", 0, 0)
-    harness.after(1).told("exited", OLD, code=0, cause="stopped").run()
-    begun(harness)
+    harness.after(1).report("exited", OLD, code=0, cause="stopped").run()
+    complete_start(harness)
     assert outcome(harness) == ("running", "evicted", 0, 0)
     assert (harness.job.status.node, harness.job.status.last_exit.code, harness.job.status.restarts.moved) == (
         "node-b",
@@ -150,6 +150,6 @@ def test_a_job_whose_machine_was_terminated_before_its_reconcile_was_evicted_not
 @pytest.mark.parametrize(("requirements", "phase"), [(DROP, "dropped"), (NO_RESTARTS, "starting")])
 def test_a_lost_move_follows_the_failure_policy(requirements, phase) -> None:
     harness = prepared(stage(requirements=requirements).up().migrate())
-    harness.told("exited", NEW, cause="nodeLost").told("exited", OLD, code=0, cause="stopped").run()
+    harness.report("exited", NEW, cause="nodeLost").report("exited", OLD, code=0, cause="stopped").run()
     assert outcome(harness) == (phase, "moveLost", 0, 0)
     assert ("start/1/3" in harness.effects) == (phase == "starting")

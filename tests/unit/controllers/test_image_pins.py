@@ -30,7 +30,7 @@ from rmctl.store import resources
 from rmctl.store.db import meta
 from rmctl.store.store import Store
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.stores import open_store
 
 ANA = Caller("ana")
@@ -51,7 +51,7 @@ def service(spec: dict[str, Any] | None = None, **job: Any) -> dict[str, Any]:
 class Site:
     """Reconciles one owner after every step. The tests simulate its jobs."""
 
-    def __init__(self, store: Store, clock: Clocked) -> None:
+    def __init__(self, store: Store, clock: FakeClock) -> None:
         self.store, self.clock, self.owner = store, clock, BUNDLE
 
     def apply(self, ref: Ref, spec: dict[str, Any]) -> Site:
@@ -111,7 +111,7 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
-    clock = Clocked()
+    clock = FakeClock()
     with closing(open_store(tmp_path / "data", clock)) as store:
         store.write(lambda tx: resources.create(tx, Ref("pool", "local"), a_pool()))
         store.write(lambda tx: meta.put(tx, EXPERIMENTS, [NODE_SERVICES]))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.support.job_stage import Stage, begun, stage
+from tests.support.job_stage import JobStage, complete_start, stage
 
 COMMAND = ["serve", "${job.db.address}:${job.db.port}", "$${job.db.port}", "${job.web.all}"]
 
@@ -18,11 +18,11 @@ MOVED = place("db", "node-b", "10.0.0.2", movedFrom="node-a")
 OWN = {"job": "ch/primary/web", "address": "${node.address}", "port": 81}
 
 
-def up() -> Stage:
+def up() -> JobStage:
     return stage(command=COMMAND, peers={"db": [DB], "web.all": [OWN]}).up()
 
 
-def started(env: Stage) -> list[Any]:
+def started(env: JobStage) -> list[Any]:
     return [
         (effect.key, effect.target, effect.request["spec"]["command"])
         for effect in env.effects.values()
@@ -42,7 +42,7 @@ def test_job_holds_its_allocation_while_waiting_for_addresses() -> None:
     env = stage(command=COMMAND, peers={"db": []}).sibling("ch.primary.db", waits=True)
     env.settle()
     message = "is placed on node-a and waits for the address of db, which waits for a place"
-    assert env.said() == ("False", "Starting", message)
+    assert env.condition_tuple() == ("False", "Starting", message)
     assert (env.job.status.phase, env.job.status.address, env.effects) == ("starting", "at-node-a", {})
     env.spec(peers={"db": [DB]}).settle()
     assert [effect.target for effect in env.effects.values()] == ["node-a"]
@@ -57,7 +57,11 @@ def test_missing_address_is_explained() -> None:
     ):
         env = stage(peers={key: []})
         env.settle()
-        assert env.said() == ("False", "Starting", f"is placed on node-a and waits for the address of {text}")
+        assert env.condition_tuple() == (
+            "False",
+            "Starting",
+            f"is placed on node-a and waits for the address of {text}",
+        )
 
 
 def test_address_change_restarts_the_job_in_place_without_counting_a_restart() -> None:
@@ -68,10 +72,10 @@ def test_address_change_restarts_the_job_in_place_without_counting_a_restart() -
         "restarted because db moved from node-a to node-b"
     ]
     assert env.job.status.phase == "stopping"
-    env.told("exited", "u-1.1.1", code=0).run()
+    env.report("exited", "u-1.1.1", code=0).run()
     assert started(env)[1][:2] == ("start/1/2", "node-a")
     assert started(env)[1][2][1] == "10.0.0.2:5432"
-    begun(env)
+    complete_start(env)
     assert env.job.status.restarts.failed == env.job.status.restarts.last_hour == 0
     assert env.job.status.peers["db"] == "10.0.0.2:5432"
     env.settle()
@@ -102,6 +106,6 @@ def test_cron_run_keeps_the_addresses_it_started_with() -> None:
     assert env.job.status.schedule.next_run_time is not None
     env.now = env.job.status.schedule.next_run_time
     env.run()
-    begun(env)
+    complete_start(env)
     env.spec(peers={"db": [MOVED]}).run()
     assert (env.job.status.phase, env.job.status.peers) == ("running", {"db": "10.0.0.1:5432"})

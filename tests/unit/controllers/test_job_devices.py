@@ -7,18 +7,18 @@ import pytest
 from rmctl.controllers.kinds.job.controller import JobController
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.resources.devices import Booking
-from tests.support.job_stage import Stage, a_job, crash, stage
-from tests.support.placement_cards import cards
+from tests.support.job_stage import JobStage, a_job, crash, stage
+from tests.support.placement_gpus import gpu_inventory
 from tests.support.placement_worlds import a_claim
 
 GPUS = [{"class": "gpu", "count": 2, "topology": "nvlink-all", "selector": "gpuModel = H100"}]
 
 
-def on_a_gpu_node(**requirements: object) -> Stage:
-    return Stage(a_job(requirements=requirements)).node("node-a", board=cards(4, gpuModel="H100"))
+def on_a_gpu_node(**requirements: object) -> JobStage:
+    return JobStage(a_job(requirements=requirements)).node("node-a", board=gpu_inventory(4, gpuModel="H100"))
 
 
-def claim_of(env: Stage):
+def claim_of(env: JobStage):
     (claim,) = env.allocations.values()
     return claim
 
@@ -59,7 +59,7 @@ def test_job_without_a_matching_device_is_unschedulable_and_reports_the_shortfal
     env = on_a_gpu_node(requiredGpuCapacity=0.6, requiredGpuModel="T4")
     env.run()
     sentence = "no node fits: 1 node has 0 gpu free where gpuModel = T4, 0.6 needed (1 free in all)"
-    assert env.said("Unschedulable") == ("True", "NoFit", sentence)
+    assert env.condition_tuple("Unschedulable") == ("True", "NoFit", sentence)
     assert (env.job.status.devices, env.job.status.gpu_index) == ((), None)
 
 
@@ -80,11 +80,11 @@ def test_job_without_devices_has_no_booking_window_or_device_fields() -> None:
 
 
 def test_first_job_of_a_group_needs_devices_for_the_whole_group() -> None:
-    env = Stage(a_job(requirements={"devices": [{"class": "gpu", "count": 3}]}, coLocateWith=["log"]))
+    env = JobStage(a_job(requirements={"devices": [{"class": "gpu", "count": 3}]}, coLocateWith=["log"]))
     env.sibling("ch.primary.log", requirements={"devices": [{"class": "gpu", "count": 2}]})
-    env.node("node-a", board=cards(4))
+    env.node("node-a", board=gpu_inventory(4))
     env.run()
-    condition = env.said("Unschedulable")
+    condition = env.condition_tuple("Unschedulable")
     assert condition is not None
     assert "has 1 gpu free, 2 needed" in condition[2]
 
@@ -96,5 +96,5 @@ def test_job_is_unschedulable_after_three_conflicts_and_reports_the_last() -> No
     decision = JobController().decide(env.job, env.view(), Facts(now=env.now, excluded=lost, conflicts=3))
     env.commit(decision)
     message = "Unschedulable after 3 conflicting attempts: device gpu-0 of node-a is already booked"
-    assert (env.said("Unschedulable"), decision.requeue_after) == (("True", "NoFit", message), 0)
+    assert (env.condition_tuple("Unschedulable"), decision.requeue_after) == (("True", "NoFit", message), 0)
     assert (env.job.status.phase, env.allocations) == ("pending", {})

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rmctl.resources.names import Ref
-from tests.support.job_stage import Stage, begun, stage
+from tests.support.job_stage import JobStage, complete_start, stage
 from tests.unit.controllers.test_job_recovery import lacks_program
 
 
-def beside_log(*nodes: str) -> Stage:
+def beside_log(*nodes: str) -> JobStage:
     """A job whose executable is missing on node-a, where the other member of its group is running."""
     env = stage(*nodes, coLocateWith=["log"])
     env.sibling("ch.primary.log", on="node-a", coLocateWith=["web"])
@@ -23,7 +23,7 @@ def test_job_with_a_missing_executable_moves_and_enqueues_its_group() -> None:
     env = beside_log("node-a", "node-b")
     assert env.job.status.node == "node-b"
     status = env.job.status
-    env.answer(f"start/{status.run_generation}/{status.attempt}", "applied").told("running").told("ready")
+    env.respond(f"start/{status.run_generation}/{status.attempt}", "applied").report("running").report("ready")
     assert Ref("job", "ch.primary.log", "default") in env.run().enqueue
 
 
@@ -35,7 +35,7 @@ def test_next_node_must_fit_the_whole_group() -> None:
     assert env.job.status.node is None
 
 
-def running_beside(*, lacking: str, node: str | None, serves: bool = True) -> Stage:
+def running_beside(*, lacking: str, node: str | None, serves: bool = True) -> JobStage:
     env = stage(coLocateWith=["log"]).sibling("ch.primary.log", waits=True, coLocateWith=["web"]).up()
     assert env.job.status.node == "node-a"
     if node is not None:
@@ -50,9 +50,9 @@ def running_beside(*, lacking: str, node: str | None, serves: bool = True) -> St
 def test_group_follows_a_moved_member_without_counting_a_restart() -> None:
     env = running_beside(lacking="node-a", node="node-b")
     assert env.job.status.phase == "stopping"
-    env.told("exited", "u-1.1.1", code=0).run()
-    begun(env)
-    assert (env.job.status.node, env.said()) == ("node-b", ("True", "Running", "runs on node-b"))
+    env.report("exited", "u-1.1.1", code=0).run()
+    complete_start(env)
+    assert (env.job.status.node, env.condition_tuple()) == ("node-b", ("True", "Running", "runs on node-b"))
     assert (env.job.status.restarts.last_hour, env.job.status.restarts.failed) == (0, 0)
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from tests.support.job_stage import Stage, a_job
+from tests.support.job_stage import JobStage, a_job
 
 
 def test_failed_placement_enqueues_only_members_that_have_not_tried_yet() -> None:
-    env = Stage(job=a_job(coLocateWith=["log", "web2"], requirements={"requiredCapacity": 64})).node("node-a")
+    env = JobStage(job=a_job(coLocateWith=["log", "web2"], requirements={"requiredCapacity": 64})).node("node-a")
     env.sibling("ch.primary.log", waits=True, untried=True, coLocateWith=["web"])
     env.sibling("ch.primary.web2", waits=True, coLocateWith=["web"])
     decision = env.run()

@@ -7,31 +7,31 @@ from dataclasses import replace
 import pytest
 
 from rmctl.resources.records.effect import NO_IMAGE, NO_PROGRAM, NOT_SHARED
-from tests.support.job_stage import Stage, a_job, begun, stage
+from tests.support.job_stage import JobStage, a_job, complete_start, stage
 
 ENGINE = {"rmctl/driver.container": ("1", "system")}
 OLD, NEW = "nginx:1.26", "nginx:1.27"
-NONE_SUCH = "nginx:1.27: its registry has no such image"
+IMAGE_NOT_FOUND = "nginx:1.27: its registry has no such image"
 
 
-def docked(*nodes: str, **spec: object) -> Stage:
+def container_job(*nodes: str, **spec: object) -> JobStage:
     """A job whose nodes have a container engine."""
-    env = Stage(a_job(**{"image": OLD, "command": None, **spec}))
+    env = JobStage(a_job(**{"image": OLD, "command": None, **spec}))
     for name in nodes or ("node-a", "node-b"):
         env.node(name, labels=ENGINE)
     return env
 
 
-def pulls(env: Stage) -> dict[str, str]:
+def pulls(env: JobStage) -> dict[str, str]:
     """The state of each image pull, by node."""
     return {effect.target: effect.state for effect in env.effects.values() if effect.kind == "PullImage"}
 
 
-def pull_on(env: Stage, node: str) -> str:
+def pull_on(env: JobStage, node: str) -> str:
     return next(key for key, effect in env.effects.items() if effect.kind == "PullImage" and effect.target == node)
 
 
-def holding(env: Stage, node: str, *images: str) -> Stage:
+def with_cached_images(env: JobStage, node: str, *images: str) -> JobStage:
     view = env.fleet.node(node)
     assert view is not None
     env.fleet.put_node(replace(view, images=frozenset(images)))
@@ -39,20 +39,20 @@ def holding(env: Stage, node: str, *images: str) -> Stage:
 
 
 def test_the_old_image_runs_until_its_node_has_the_new_one() -> None:
-    env = docked().up()
+    env = container_job().up()
     home = env.job.status.node
     assert home is not None
     env.spec(image=NEW).run()
     assert (pulls(env), env.job.status.phase, env.job.status.kept) == ({home: "pending"}, "running", True)
-    env.answer(pull_on(env, home), "pending", error="pulling nginx:1.27, 120 of 480 MB").run()
+    env.respond(pull_on(env, home), "pending", error="pulling nginx:1.27, 120 of 480 MB").run()
     message = f"runs on {home} with its old spec: pulling nginx:1.27, 120 of 480 MB"
-    assert (env.said(), env.job.status.run_generation) == (("False", "Starting", message), 1)
+    assert (env.condition_tuple(), env.job.status.run_generation) == (("False", "Starting", message), 1)
     assert not [effect for effect in env.effects.values() if effect.kind == "StopJob"]
-    env.answer(pull_on(env, home), "applied").run()
+    env.respond(pull_on(env, home), "applied").run()
     assert [effect.target for effect in env.effects.values() if effect.kind == "StopJob"] == [home]
-    env.told("exited", f"{env.job.uid}.1.1", code=0).run()
-    begun(env)
-    assert (env.job.status.node, env.job.status.run_generation, env.said()) == (
+    env.report("exited", f"{env.job.uid}.1.1", code=0).run()
+    complete_start(env)
+    assert (env.job.status.node, env.job.status.run_generation, env.condition_tuple()) == (
         home,
         2,
         ("True", "Running", f"runs on {home}"),
@@ -61,56 +61,58 @@ def test_the_old_image_runs_until_its_node_has_the_new_one() -> None:
 
 
 def test_cached_image_is_not_pulled() -> None:
-    env = docked().up()
-    holding(env, env.job.status.node or "", NEW).spec(image=NEW).run()
+    env = container_job().up()
+    with_cached_images(env, env.job.status.node or "", NEW).spec(image=NEW).run()
     assert (pulls(env), env.job.status.run_generation) == ({}, 2)
 
 
 def test_pull_always_pulls_a_cached_image_once() -> None:
-    env = docked().up()
-    holding(env, env.job.status.node or "", NEW).spec(image=NEW, container={"pull": "always"}).run()
+    env = container_job().up()
+    with_cached_images(env, env.job.status.node or "", NEW).spec(image=NEW, container={"pull": "always"}).run()
     assert list(pulls(env).values()) == ["pending"]
-    env.answer(pull_on(env, env.job.status.node or ""), "applied").run()
-    env.told("exited", f"{env.job.uid}.1.1", code=0).run()
+    env.respond(pull_on(env, env.job.status.node or ""), "applied").run()
+    env.report("exited", f"{env.job.uid}.1.1", code=0).run()
     assert env.effects["start/2/1"].request["pulled"], "the start must not pull again"
 
 
 def test_unknown_tag_stalls_the_update_and_keeps_the_old_instance() -> None:
-    env = docked().up()
+    env = container_job().up()
     home, first = env.job.status.node, env.instance_id
     env.spec(image=NEW).run()
     for _ in range(2):
         node = next(name for name in pulls(env) if env.effects[pull_on(env, name)].code is None)
-        env.answer(pull_on(env, node), "pending", code="PULL_REFUSED", error=NONE_SUCH).run()
-    problem = f"{NONE_SUCH} on {home}, {'node-b' if home == 'node-a' else 'node-a'}. Correct that; "
+        env.respond(pull_on(env, node), "pending", code="PULL_REFUSED", error=IMAGE_NOT_FOUND).run()
+    problem = f"{IMAGE_NOT_FOUND} on {home}, {'node-b' if home == 'node-a' else 'node-a'}. Correct that; "
     problem += "`rmctl restart ch/primary/web` tries again at once"
-    assert env.said() == ("False", "NoImage", f"runs on {home} with its old spec: {problem}")
-    assert env.said("Stalled") == ("True", "NoImage", problem)
-    assert env.job.blocker_for("NoImage") == f"{NONE_SUCH} on {home}, {'node-b' if home == 'node-a' else 'node-a'}"
+    assert env.condition_tuple() == ("False", "NoImage", f"runs on {home} with its old spec: {problem}")
+    assert env.condition_tuple("Stalled") == ("True", "NoImage", problem)
+    assert (
+        env.job.blocker_for("NoImage") == f"{IMAGE_NOT_FOUND} on {home}, {'node-b' if home == 'node-a' else 'node-a'}"
+    )
     assert (env.instance_id, env.job.status.kept) == (first, True)
     env.spec(image=OLD).run()
-    assert (env.instance_id, env.said()) == (first, ("True", "Running", f"runs on {home}"))
+    assert (env.instance_id, env.condition_tuple()) == (first, ("True", "Running", f"runs on {home}"))
     assert set(pulls(env).values()) == {"rejected"}
 
 
 def test_a_pull_that_succeeds_later_starts_the_new_run_on_its_node() -> None:
-    env = docked("node-a").up()
+    env = container_job("node-a").up()
     env.spec(image=NEW).run()
-    env.answer(pull_on(env, "node-a"), "pending", code="PULL_REFUSED", error=NONE_SUCH).run()
-    env.answer(pull_on(env, "node-a"), "applied").run()
-    assert (env.job.status.run_generation, env.said("Stalled")) == (2, None)
+    env.respond(pull_on(env, "node-a"), "pending", code="PULL_REFUSED", error=IMAGE_NOT_FOUND).run()
+    env.respond(pull_on(env, "node-a"), "applied").run()
+    assert (env.job.status.run_generation, env.condition_tuple("Stalled")) == (2, None)
 
 
 def test_transient_pull_failure_is_retried_on_the_same_node() -> None:
-    env = docked().up()
+    env = container_job().up()
     env.spec(image=NEW).run()
     home = env.job.status.node or ""
-    env.answer(pull_on(env, home), "pending", code="PULL_FAILED", error="nginx:1.27: 503").run()
-    assert (list(pulls(env)), env.said("Stalled")) == ([home], None)
+    env.respond(pull_on(env, home), "pending", code="PULL_FAILED", error="nginx:1.27: 503").run()
+    assert (list(pulls(env)), env.condition_tuple("Stalled")) == ([home], None)
 
 
 def test_image_is_pulled_on_another_node_if_the_target_stops_responding() -> None:
-    env = docked("node-a").up()
+    env = container_job("node-a").up()
     env.node("node-b", vcpu=8, labels=ENGINE).node("node-c", vcpu=8, labels=ENGINE)
     env.spec(image=NEW, requirements={"requiredCapacity": 6, "onRuntimeFailure": "avoidSpare"}).run()
     (first,) = pulls(env)
@@ -119,7 +121,7 @@ def test_image_is_pulled_on_another_node_if_the_target_stops_responding() -> Non
 
 
 def test_exited_job_does_not_wait_for_the_pull() -> None:
-    env = docked().up()
+    env = container_job().up()
     env.spec(image=NEW).run()
     env.ended()
     assert (env.job.status.run_generation, set(pulls(env).values())) == (2, {"rejected"})
@@ -127,12 +129,12 @@ def test_exited_job_does_not_wait_for_the_pull() -> None:
 
 def test_the_new_run_goes_to_the_node_that_has_its_image() -> None:
     """The old node is too small for the new spec."""
-    env = docked("node-a").up()
+    env = container_job("node-a").up()
     env.node("node-b", vcpu=8, labels=ENGINE).node("node-c", vcpu=8, labels=ENGINE)
     env.spec(image=NEW, requirements={"requiredCapacity": 6, "onRuntimeFailure": "avoidSpare"}).run()
     (chosen,) = pulls(env)
-    env.answer(pull_on(env, chosen), "applied").run()
-    env.told("exited", f"{env.job.uid}.1.1", code=0).run()
+    env.respond(pull_on(env, chosen), "applied").run()
+    env.report("exited", f"{env.job.uid}.1.1", code=0).run()
     assert (env.job.status.node, chosen != "node-a") == (chosen, True)
 
 
@@ -143,12 +145,12 @@ def test_job_without_an_image_restarts_immediately() -> None:
 
 
 def test_nodes_that_cannot_pull_the_image_are_reported() -> None:
-    env = docked("node-a")
+    env = container_job("node-a")
     env.run()
-    env.answer("start/1/1", "rejected", code=NO_IMAGE, error=NONE_SUCH).run()
+    env.respond("start/1/1", "rejected", code=NO_IMAGE, error=IMAGE_NOT_FOUND).run()
     env.after(5).run()
-    problem = f"{NONE_SUCH} on node-a. Correct that; `rmctl restart ch/primary/web` tries again at once"
-    assert (env.said(), env.said("Stalled")) == (
+    problem = f"{IMAGE_NOT_FOUND} on node-a. Correct that; `rmctl restart ch/primary/web` tries again at once"
+    assert (env.condition_tuple(), env.condition_tuple("Stalled")) == (
         ("False", "NoImage", f"cannot start: {problem}"),
         ("True", "NoImage", problem),
     )
@@ -166,36 +168,36 @@ UNSHARED = "container.volumes: this node does not share /srv/x; start its agent 
     ],
 )
 def test_unshared_host_directory_stalls_the_job_and_suggests_a_fix(other: str, cause: str, remedy: str) -> None:
-    env = docked(container={"volumes": {"/backup": "/srv/x"}})
+    env = container_job(container={"volumes": {"/backup": "/srv/x"}})
     env.run()
     first = env.job.status.node
-    env.answer("start/1/1", "rejected", code=NOT_SHARED, error=UNSHARED).run()
+    env.respond("start/1/1", "rejected", code=NOT_SHARED, error=UNSHARED).run()
     env.after(5).run()
     second = env.job.status.node
-    env.answer("start/1/2", "rejected", code=other, error=UNSHARED).run()
+    env.respond("start/1/2", "rejected", code=other, error=UNSHARED).run()
     env.after(5).run()
     problem = f"{UNSHARED} on {first}, {second}. {remedy}; `rmctl restart ch/primary/web` tries again at once"
-    assert (env.said(), env.said("Stalled")) == (
+    assert (env.condition_tuple(), env.condition_tuple("Stalled")) == (
         ("False", cause, f"cannot start: {problem}"),
         ("True", cause, problem),
     )
 
 
 def test_engine_restart_does_not_count_as_a_failure() -> None:
-    env = docked("node-a").up()
+    env = container_job("node-a").up()
     env.ended(code=137, reason="container engine restarted")
     status = env.job.status
     assert (status.phase, status.attempt, status.restarts.failed, status.consecutive_failures) == ("starting", 2, 0, 0)
 
 
 def test_restart_after_failure_keeps_the_digest_and_a_spec_change_resolves_the_tag() -> None:
-    env = docked().up()
-    env.told("ready", image_digest="sha256:7").run()
+    env = container_job().up()
+    env.report("ready", image_digest="sha256:7").run()
     env.ended().after(60).run()
     assert env.effects["start/1/2"].request["imageDigest"] == env.job.status.image_digest == "sha256:7"
-    begun(env)
+    complete_start(env)
     env.spec(env={"A": "b"}).run()
-    env.told("exited", f"{env.job.uid}.1.2", code=0).run()
+    env.report("exited", f"{env.job.uid}.1.2", code=0).run()
     assert (env.job.status.image_digest, "imageDigest" in env.effects["start/2/1"].request) == (None, False)
 
 
@@ -204,14 +206,18 @@ def test_bound_job_runs_only_on_its_node_and_reports_why_it_is_waiting() -> None
     assert env.job.status.node == "node-b"
     env.ended()
     env.state("node-b", silent=True).after(5).run()
-    assert env.said() == ("False", "NoFit", "waits for a place: is bound to node-b, which is unreachable")
+    assert env.condition_tuple() == ("False", "NoFit", "waits for a place: is bound to node-b, which is unreachable")
     assert env.job.blocker_for("NoFit") == "is unreachable"
 
 
 def test_binding_to_an_unknown_node_is_reported() -> None:
     env = stage("node-a", node="node-x")
     env.run()
-    assert env.said() == ("False", "NoFit", "waits for a place: is bound to node-x, and there is no such node")
+    assert env.condition_tuple() == (
+        "False",
+        "NoFit",
+        "waits for a place: is bound to node-x, and there is no such node",
+    )
 
 
 def test_node_binding_applies_to_co_located_jobs() -> None:
@@ -224,15 +230,15 @@ DATA = {"container": {"volumes": {"/var/lib/db": "data"}}}
 
 
 def test_job_is_bound_to_the_node_that_holds_its_volumes() -> None:
-    env = docked(**DATA).up()
+    env = container_job(**DATA).up()
     home = env.job.status.node or ""
     assert env.job.status.data_node == home
     env.ended().state(home, silent=True).after(5).run()
-    assert env.said() == ("False", "NoFit", f"waits for a place: is bound to {home}, which is unreachable")
+    assert env.condition_tuple() == ("False", "NoFit", f"waits for a place: is bound to {home}, which is unreachable")
 
 
 def test_job_starts_with_empty_volumes_after_its_node_is_declared_lost() -> None:
-    env = docked(**DATA).up()
+    env = container_job(**DATA).up()
     home = env.job.status.node or ""
     env.ended().state(home, silent=True, lost=True, given_up=True).after(5)
     decision = env.run()
@@ -243,7 +249,7 @@ def test_job_starts_with_empty_volumes_after_its_node_is_declared_lost() -> None
 
 
 def test_job_stalls_until_restarted_if_its_data_node_is_deleted() -> None:
-    env = docked(**DATA).up()
+    env = container_job(**DATA).up()
     home = env.job.status.node or ""
     env.ended()
     env.fleet.remove_node(home)
@@ -251,25 +257,25 @@ def test_job_stalls_until_restarted_if_its_data_node_is_deleted() -> None:
     env.after(5).run()
     lost = f"its data was on {home}, which does not exist any more; "
     lost += "`rmctl restart ch/primary/web` starts it with empty volumes"
-    assert env.said("Stalled") == ("True", "DataLost", lost)
+    assert env.condition_tuple("Stalled") == ("True", "DataLost", lost)
     env.spec(restartedAt="2026-01-01T00:00:00Z").run()
     assert (env.job.status.node in (home, None), env.job.status.data_node) == (False, None)
 
 
 @pytest.mark.parametrize("volumes", [{"/logs": "/var/log"}, {}])
 def test_host_directories_do_not_bind_a_job_to_its_node(volumes: dict[str, str]) -> None:
-    env = docked(container={"volumes": volumes}).up()
+    env = container_job(container={"volumes": volumes}).up()
     assert env.job.status.data_node is None
 
 
 def test_the_digest_of_a_version_is_pulled_and_started_but_is_not_in_the_agents_spec() -> None:
-    env = docked(container={"pull": "always"}).up()
+    env = container_job(container={"pull": "always"}).up()
     env.spec(imageDigest="sha256:7").run()
     assert (pulls(env), env.job.status.run_generation, env.job.status.phase) == ({}, 1, "running")
     env.spec(env={"A": "b"}, imageDigest="sha256:8").run()
     pull = pull_on(env, env.job.status.node or "")
     assert env.effects[pull].request == {"image": "nginx@sha256:8", "project": env.job.project}
-    env.answer(pull, "applied").run()
-    env.told("exited", f"{env.job.uid}.1.1", code=0).run()
+    env.respond(pull, "applied").run()
+    env.report("exited", f"{env.job.uid}.1.1", code=0).run()
     start = env.effects["start/3/1"].request
     assert (start["imageDigest"], "imageDigest" in start["spec"]) == ("sha256:8", False)

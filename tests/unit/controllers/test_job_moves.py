@@ -15,25 +15,25 @@ from rmctl.resources.kinds.migration import MigrationSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.validation import Invalid, parse
-from tests.support.job_stage import Stage, stage
+from tests.support.job_stage import JobStage, stage
 
 OLD, NEW = "u-1.1.1", "u-1.1.2"
 
 
 @pytest.fixture
-def moving() -> Stage:
+def moving() -> JobStage:
     """A job running on node-a, with a pending migration."""
     return stage("node-a", "node-b").up().migrate()
 
 
-def phases(env: Stage) -> list[str]:
+def phases(env: JobStage) -> list[str]:
     assert env.job.status.move is not None
     return [step.name for step in env.job.status.move.steps]
 
 
-def prepared(env: Stage) -> Stage:
+def prepared(env: JobStage) -> JobStage:
     env.run()
-    env.answer("prepare/1/2", "applied").told("prepared", NEW).run()
+    env.respond("prepare/1/2", "applied").report("prepared", NEW).run()
     return env
 
 
@@ -53,14 +53,14 @@ def test_the_new_instance_begins_only_once_the_old_one_has_ended(moving):
     assert "stop/1/1" in moving.effects
     assert "begin/1/2" not in moving.effects
     assert moving.said() == ("False", "Stopping", "stops on node-a, then starts on node-b")
-    moving.told("exited", OLD, code=0).run()
+    moving.report("exited", OLD, code=0).run()
     assert moving.effects["begin/1/2"].target == "node-b"
-    moving.answer("begin/1/2", "applied").told("running", NEW).run()
+    moving.respond("begin/1/2", "applied").report("running", NEW).run()
     assert phases(moving)[-1] == "startingTarget"
-    moving.told("ready", NEW).run()
+    moving.report("ready", NEW).run()
     assert phases(moving)[-1] == "done"
     assert list(moving.allocations) == [NEW]
-    moving.copied().run()
+    moving.reconcile_migrations().run()
     status = moving.job.status
     assert (status.move, status.node, status.attempt, status.instance_key) == (None, "node-b", 2, "primary@3f9c1e2a")
     assert (status.restarts.last_hour, status.restarts.failed, status.restarts.moved) == (0, 0, 1)
@@ -86,11 +86,11 @@ def test_each_migration_phase_emits_one_event(moving):
     moving.run()
     reconcile_migration()
     reconcile_migration()
-    moving.answer("prepare/1/2", "applied").told("prepared", NEW).run()
+    moving.respond("prepare/1/2", "applied").report("prepared", NEW).run()
     reconcile_migration()
-    moving.told("exited", OLD, code=0).run()
-    moving.answer("begin/1/2", "applied").told("running", NEW).run()
-    moving.told("ready", NEW).run()
+    moving.report("exited", OLD, code=0).run()
+    moving.respond("begin/1/2", "applied").report("running", NEW).run()
+    moving.report("ready", NEW).run()
     reconcile_migration()
     assert reported == ["pending", "placing", "preparing", "stoppingSource", "startingTarget", "MigrationCompleted"]
 
@@ -99,13 +99,13 @@ def test_each_migration_phase_emits_one_event(moving):
 def test_an_abort_before_the_point_of_no_return_leaves_the_old_instance_alone(moving):
     moving.run()
     migration = moving.migrations.pop()
-    moving.answer("prepare/1/2", "applied").told("prepared", NEW)
+    moving.respond("prepare/1/2", "applied").report("prepared", NEW)
     moving.migrate(abort={"reason": "changed my mind"}).run()
     assert migration.name == moving.migrations[0].name
     assert phases(moving)[-1] == "aborted"
     assert "stop/1/2" in moving.effects
     assert "stop/1/1" not in moving.effects
-    moving.told("exited", NEW, reason="stopped").copied().run()
+    moving.report("exited", NEW, reason="stopped").reconcile_migrations().run()
     assert list(moving.allocations) == [OLD]
     assert moving.job.status.move is None
     assert moving.said() == ("True", "Running", "runs on node-a")
@@ -131,7 +131,7 @@ def test_move_is_aborted_if_the_target_is_not_prepared_in_time(moving):
 @pytest.mark.req("F323", "FA31")
 def test_losing_both_instances_starts_a_new_one_without_counting_a_restart(moving):
     prepared(moving)
-    moving.told("exited", NEW, reason="node restarted").told("exited", OLD, code=0).run()
+    moving.report("exited", NEW, reason="node restarted").report("exited", OLD, code=0).run()
     assert phases(moving)[-1] == "lost"
     status = moving.job.status
     assert (status.attempt, status.restarts.last_hour) == (3, 0)
@@ -141,7 +141,7 @@ def test_losing_both_instances_starts_a_new_one_without_counting_a_restart(movin
 @pytest.mark.req("F331", "F332", "FA33")
 def test_rejected_target_aborts_the_move_and_keeps_the_job_running(moving):
     moving.run()
-    moving.answer("prepare/1/2", "rejected", code="JOB_REJECTED_INVALID_SPEC", error="runAs: unknown").run()
+    moving.respond("prepare/1/2", "rejected", code="JOB_REJECTED_INVALID_SPEC", error="runAs: unknown").run()
     assert phases(moving)[-1] == "aborted"
     assert moving.job.status.move.reason == "the new instance ended: node-b refused it: runAs: unknown"
     assert moving.job.status.terminal is None
@@ -151,14 +151,16 @@ def test_rejected_target_aborts_the_move_and_keeps_the_job_running(moving):
 def test_a_move_whose_prepare_command_was_cancelled_reports_why_it_was_cancelled(moving):
     moving.run()
     moving.migrations.clear()
-    moving.answer("prepare/1/2", "rejected", code="cancelled", error="no longer wanted")
+    moving.respond("prepare/1/2", "rejected", code="cancelled", error="no longer wanted")
     moving.migrate(abort={"reason": "changed my mind"}).run()
     assert (moving.job.status.move.phase, moving.job.status.move.reason) == ("aborted", "changed my mind")
 
 
 def test_old_instance_exiting_before_the_point_of_no_return_counts_as_a_failure(moving):
     moving.run()
-    moving.answer("prepare/1/2", "applied").told("prepared", NEW).told("exited", OLD, code=1, ran_seconds=3.0).run()
+    moving.respond("prepare/1/2", "applied").report("prepared", NEW).report(
+        "exited", OLD, code=1, ran_seconds=3.0
+    ).run()
     assert phases(moving)[-1] == "aborted"
     assert moving.job.status.restarts.failed == 1
     assert "stop/1/2" in moving.effects
@@ -169,13 +171,13 @@ def test_with_overlap_the_old_instance_stops_once_the_new_one_is_ready():
     env = stage("node-a", "node-b").up().migrate(strategy="overlap")
     env.run()
     assert phases(env) == ["pending", "placing", "preparing", "startingTarget"]
-    env.answer("start/1/2", "applied").told("running", NEW).run()
+    env.respond("start/1/2", "applied").report("running", NEW).run()
     assert "stop/1/1" not in env.effects
-    env.told("ready", NEW).run()
+    env.report("ready", NEW).run()
     assert phases(env)[-1] == "stoppingSource"
     assert "stop/1/1" in env.effects
-    assert env.said() == ("True", "Moving", "runs on node-b, and the old instance on node-a stops")
-    env.told("exited", OLD, code=0).run()
+    assert env.condition_tuple() == ("True", "Moving", "runs on node-b, and the old instance on node-a stops")
+    env.report("exited", OLD, code=0).run()
     assert phases(env)[-1] == "done"
     assert list(env.allocations) == [NEW]
 
@@ -185,15 +187,15 @@ def test_handover_relays_payloads_between_the_instances():
     env = stage("node-a", "node-b").up().migrate(strategy="handover")
     env.run()
     assert env.effects["start/1/2"].request["takesOver"] is True
-    env.answer("start/1/2", "applied").told("running", NEW).run()
+    env.respond("start/1/2", "applied").report("running", NEW).run()
     assert phases(env)[-1] == "awaitingTarget"
-    env.told("ready", NEW, handover="warm").run()
+    env.report("ready", NEW, handover="warm").run()
     assert env.effects["pause/1"].request["payload"] == "warm"
     assert "apply/1" not in env.effects
-    env.answer("pause/1", "applied", ref="41").run()
+    env.respond("pause/1", "applied", ref="41").run()
     assert (env.effects["apply/1"].request["payload"], env.effects["apply/1"].target) == ("41", "node-b")
     assert "stop/1/1" not in env.effects
-    env.answer("apply/1", "applied").run()
+    env.respond("apply/1", "applied").run()
     assert "stop/1/1" in env.effects
 
 
@@ -201,16 +203,16 @@ def test_handover_relays_payloads_between_the_instances():
 def test_a_paused_instance_resumes_once_the_target_has_ended():
     env = stage("node-a", "node-b").up().migrate(strategy="handover")
     env.run()
-    env.answer("start/1/2", "applied").told("ready", NEW, handover="warm").run()
-    env.answer("pause/1", "applied", ref="41").run()
+    env.respond("start/1/2", "applied").report("ready", NEW, handover="warm").run()
+    env.respond("pause/1", "applied", ref="41").run()
     env.after(31).run()
     assert phases(env)[-1] == "aborted"
     assert "resume/1" not in env.effects
     assert env.effects["apply/1"].code == "cancelled"
-    env.told("exited", NEW, reason="stopped").copied().run()
+    env.report("exited", NEW, reason="stopped").reconcile_migrations().run()
     assert env.effects["resume/1"].target == "node-a"
     assert env.job.status.move is not None
-    env.answer("resume/1", "applied").run()
+    env.respond("resume/1", "applied").run()
     assert env.job.status.move is None
 
 
@@ -218,7 +220,7 @@ def test_a_paused_instance_resumes_once_the_target_has_ended():
 def test_second_migration_is_rejected(moving):
     moving.run()
     moving.after(1).migrate("b81d07c4").run()
-    moving.copied()
+    moving.reconcile_migrations()
     first, second = moving.migrations
     assert (first.status.phase, second.status.phase) == ("preparing", "aborted")
     assert second.status.reason == "AlreadyMoving: migration/3f9c1e2a moves this job"
@@ -262,14 +264,14 @@ def test_waiting_move_abandons_a_draining_target():
 
 def test_move_reports_why_its_target_cannot_be_prepared(moving):
     moving.run()
-    moving.answer("prepare/1/2", "pending", error="secret s has no key k").run()
+    moving.respond("prepare/1/2", "pending", error="secret s has no key k").run()
     assert moving.job.status.move.reason == "cannot start on node-b yet: secret s has no key k"
 
 
 @pytest.mark.req("F369")
 def test_rejected_target_is_reported_like_any_rejected_start(moving):
     moving.run()
-    moving.answer("prepare/1/2", "rejected", code="NO_PROGRAM", error="no such program").run()
+    moving.respond("prepare/1/2", "rejected", code="NO_PROGRAM", error="no such program").run()
     rejections = [event.message for event in moving.events if event.type == "JobRejected"]
     assert (phases(moving)[-1], rejections) == ("aborted", ["node-b: NO_PROGRAM: no such program"])
 
@@ -285,11 +287,15 @@ def test_spec_change_aborts_the_move_and_restarts_the_job(moving):
 def test_spec_change_after_the_point_of_no_return_is_deferred_until_the_move_ends():
     env = stage("node-a", "node-b").up().migrate(strategy="overlap")
     env.run()
-    env.answer("start/1/2", "applied").told("ready", NEW).run()
+    env.respond("start/1/2", "applied").report("ready", NEW).run()
     env.spec(command=["other"]).run()
     assert phases(env)[-1] == "stoppingSource"
-    assert env.said() == ("False", "Stopping", "runs on node-b with its old spec: it restarts after its move")
-    env.told("exited", OLD, code=0).run()
+    assert env.condition_tuple() == (
+        "False",
+        "Stopping",
+        "runs on node-b with its old spec: it restarts after its move",
+    )
+    env.report("exited", OLD, code=0).run()
     assert phases(env)[-1] == "done"
     assert "stop/1/2" in env.effects
     assert env.job.status.run_generation == 2
@@ -320,10 +326,10 @@ def test_a_job_is_not_interrupted_while_its_other_replica_is_down(moving):
 
 def test_a_move_releases_its_target_if_the_other_replica_fails_before_the_old_instance_stops(moving):
     moving.run()
-    moving.peer(ready=False).answer("prepare/1/2", "applied").told("prepared", NEW).run()
+    moving.peer(ready=False).respond("prepare/1/2", "applied").report("prepared", NEW).run()
     assert phases(moving) == ["pending"]
     assert moving.effects.keys() & {"stop/1/1", "stop/1/2"} == {"stop/1/2"}
-    moving.told("exited", NEW).run()
+    moving.report("exited", NEW).run()
     assert list(moving.allocations) == [OLD]
 
 
@@ -376,18 +382,18 @@ def test_a_move_that_has_not_begun_ends_with_its_drain(moving):
 def test_next_move_waits_until_an_aborted_move_is_cleaned_up(moving):
     moving.run()
     first = moving.migrations.pop()
-    moving.answer("prepare/1/2", "applied").told("prepared", NEW)
+    moving.respond("prepare/1/2", "applied").report("prepared", NEW)
     moving.migrate(abort={"reason": "changed my mind"}).run()
-    moving.copied().migrate(name="0a0b0c0d").run()
+    moving.reconcile_migrations().migrate(name="0a0b0c0d").run()
     assert (moving.job.status.move.migration, moving.job.status.move.refused) == (first.name, ())
-    moving.told("exited", NEW, reason="stopped").run()
+    moving.report("exited", NEW, reason="stopped").run()
     assert moving.job.status.move.migration == "0a0b0c0d"
 
 
 def test_move_is_recorded_in_the_jobs_events(moving):
     prepared(moving)
-    moving.told("exited", OLD, code=0).run()
-    moving.answer("begin/1/2", "applied").told("ready", NEW).run()
+    moving.report("exited", OLD, code=0).run()
+    moving.respond("begin/1/2", "applied").report("ready", NEW).run()
     assert "moved from node-a to node-b by migration/3f9c1e2a" in [event.message for event in moving.events]
 
 
@@ -402,7 +408,7 @@ def test_co_located_jobs_move_together():
     env.siblings[0] = replace(env.siblings[0], is_moving=True)
     env.run()
     assert phases(env)[-1] == "preparing"
-    env.answer("prepare/1/2", "applied").told("prepared", NEW).run()
+    env.respond("prepare/1/2", "applied").report("prepared", NEW).run()
     assert phases(env)[-1] == "preparing"
     assert "stop/1/1" not in env.effects
     env.siblings[0] = replace(env.siblings[0], move=a_move("stopThenStart", "preparing"))
@@ -416,7 +422,7 @@ def a_move(strategy: str, phase: str, *, ready: bool = True) -> Move:
     return Move(migration="other", number=1, strategy=strategy, steps=(step,), source_node="node-a", ready=ready)
 
 
-def grouped(strategy: str) -> Stage:
+def grouped(strategy: str) -> JobStage:
     """A job that moves together with `log`."""
     env = stage("node-a", "node-b", coLocateWith=["log"])
     env.sibling("ch.primary.log", on="node-a", coLocateWith=["web"])
@@ -428,7 +434,7 @@ def grouped(strategy: str) -> Stage:
 
 def test_handover_waits_until_co_located_jobs_are_ready():
     env = grouped("handover")
-    env.answer("start/1/2", "applied").told("ready", NEW, handover="warm").run()
+    env.respond("start/1/2", "applied").report("ready", NEW, handover="warm").run()
     assert phases(env)[-1] == "awaitingTarget"
     assert "pause/1" not in env.effects
     env.siblings[0] = replace(env.siblings[0], move=a_move("overlap", "startingTarget"))
@@ -440,7 +446,7 @@ def test_handover_waits_until_co_located_jobs_are_ready():
 def test_move_waits_for_the_handover_of_a_co_located_job():
     env = grouped("overlap")
     env.siblings[0] = replace(env.siblings[0], move=a_move("handover", "cutover"))
-    env.answer("start/1/2", "applied").told("ready", NEW).run()
+    env.respond("start/1/2", "applied").report("ready", NEW).run()
     assert phases(env)[-1] == "startingTarget"
     env.siblings[0] = replace(env.siblings[0], node="node-b")
     env.run()
@@ -451,7 +457,7 @@ def test_move_waits_for_the_handover_of_a_co_located_job():
 def test_move_cannot_be_aborted_once_a_co_located_job_is_leaving(mate):
     env = grouped("overlap")
     env.siblings[0] = replace(env.siblings[0], move=a_move("handover", "awaitingTarget"))
-    env.answer("start/1/2", "applied").told("ready", NEW).run()
+    env.respond("start/1/2", "applied").report("ready", NEW).run()
     env.siblings[0] = replace(env.siblings[0], **mate)
     env.migrations.clear()
     env.migrate(abort={"reason": "too late"}).run()
@@ -460,7 +466,7 @@ def test_move_cannot_be_aborted_once_a_co_located_job_is_leaving(mate):
 
 def test_move_is_aborted_if_a_co_located_job_stays():
     env = grouped("handover")
-    env.answer("start/1/2", "applied").told("ready", NEW, handover="warm").run()
+    env.respond("start/1/2", "applied").report("ready", NEW, handover="warm").run()
     env.siblings[0] = replace(env.siblings[0], is_moving=False)
     env.run()
     assert phases(env)[-1] == "aborted"
@@ -479,8 +485,8 @@ def test_target_must_fit_the_whole_group():
 
 def test_move_completes_and_reports_a_new_instance_that_is_not_ready_in_time(moving):
     prepared(moving)
-    moving.told("exited", OLD, code=0).run()
-    moving.answer("begin/1/2", "applied").told("running", NEW).after(121).run()
+    moving.report("exited", OLD, code=0).run()
+    moving.respond("begin/1/2", "applied").report("running", NEW).after(121).run()
     move = moving.job.status.move
     assert (move.phase, move.reason) == ("done", "it is not ready there yet")
 
@@ -498,9 +504,9 @@ def test_unschedulable_pinned_target_does_not_block_a_drain():
 @pytest.mark.req("F336", "F337")
 def test_second_move_starts_from_the_target_of_the_first(moving):
     prepared(moving)
-    moving.told("exited", OLD, code=0).run()
-    moving.answer("begin/1/2", "applied").told("ready", NEW).run()
-    moving.copied().run()
+    moving.report("exited", OLD, code=0).run()
+    moving.respond("begin/1/2", "applied").report("ready", NEW).run()
+    moving.reconcile_migrations().run()
     moving.after(60).migrate("b81d07c4").run()
     move = moving.job.status.move
     assert (move.number, move.source, move.source_node, move.target_node) == (2, NEW, "node-b", "node-a")
@@ -511,7 +517,7 @@ def test_second_move_starts_from_the_target_of_the_first(moving):
 def test_ready_new_instance_takes_over_from_a_crashed_old_one():
     env = stage("node-a", "node-b").up().migrate(strategy="overlap")
     env.run()
-    env.answer("start/1/2", "applied").told("ready", NEW).told("exited", OLD, code=1, ran_seconds=9.0).run()
+    env.respond("start/1/2", "applied").report("ready", NEW).report("exited", OLD, code=1, ran_seconds=9.0).run()
     status = env.job.status
     assert (phases(env)[-1], status.node, status.restarts.failed) == ("done", "node-b", 0)
     assert list(env.allocations) == [NEW]
@@ -543,17 +549,17 @@ def test_the_phases_of_each_strategy(strategy, expected):
     env = stage("node-a", "node-b").up().migrate(strategy=strategy)
     env.run()
     key = "prepare/1/2" if strategy == "stopThenStart" else "start/1/2"
-    env.answer(key, "applied").told("prepared" if strategy == "stopThenStart" else "running", NEW).run()
+    env.respond(key, "applied").report("prepared" if strategy == "stopThenStart" else "running", NEW).run()
     if strategy == "handover":
-        env.told("ready", NEW, handover="warm").run()
-        env.answer("pause/1", "applied", ref="41").run()
-        env.answer("apply/1", "applied")
+        env.report("ready", NEW, handover="warm").run()
+        env.respond("pause/1", "applied", ref="41").run()
+        env.respond("apply/1", "applied")
     elif strategy == "overlap":
-        env.told("ready", NEW)
+        env.report("ready", NEW)
     env.run()
-    env.told("exited", OLD, code=0).run()
+    env.report("exited", OLD, code=0).run()
     if strategy == "stopThenStart":
-        env.answer("begin/1/2", "applied").told("ready", NEW).run()
+        env.respond("begin/1/2", "applied").report("ready", NEW).run()
     assert phases(env) == expected.split()
 
 
@@ -584,13 +590,13 @@ def test_only_a_handover_needs_the_jobs_cooperation(strategy, outcome):
     env = stage("node-a", "node-b").up().migrate(strategy=strategy)
     env.run()
     if strategy == "stopThenStart":
-        prepared(env).told("exited", OLD, code=0).run()
-        env.answer("begin/1/2", "applied")
+        prepared(env).report("exited", OLD, code=0).run()
+        env.respond("begin/1/2", "applied")
     else:
-        env.answer("start/1/2", "applied")
-    env.told("ready", NEW).run()
+        env.respond("start/1/2", "applied")
+    env.report("ready", NEW).run()
     if strategy == "overlap":
-        env.told("exited", OLD, code=0).run()
+        env.report("exited", OLD, code=0).run()
     env.after(600).run()
     assert env.job.status.move is not None
     assert (env.job.status.move.phase, env.job.status.move.reason) == outcome

@@ -7,14 +7,14 @@ from dataclasses import replace
 import pytest
 
 from rmctl.controllers.fleet.changes import Release, Reserve
-from tests.support.job_stage import Stage, begun, crash, stage
+from tests.support.job_stage import JobStage, complete_start, crash, stage
 
 
-def silent(env: Stage, name: str = "node-a") -> Stage:
+def silent(env: JobStage, name: str = "node-a") -> JobStage:
     return env.state(name, silent=True, connected=False, silent_since=env.now)
 
 
-def lost(env: Stage, name: str = "node-a") -> Stage:
+def lost(env: JobStage, name: str = "node-a") -> JobStage:
     silent(env, name)
     return env.state(name, lost=True)
 
@@ -22,7 +22,7 @@ def lost(env: Stage, name: str = "node-a") -> Stage:
 def test_silent_node_only_sets_readiness_to_unknown() -> None:
     env = silent(stage().up())
     decision = env.run()
-    assert env.said() == ("Unknown", "NodeSilent", "runs on node-a, which has been silent since 13:46:40Z")
+    assert env.condition_tuple() == ("Unknown", "NodeSilent", "runs on node-a, which has been silent since 13:46:40Z")
     assert (decision.claims, decision.effects, env.job.status.phase) == ((), (), "running")
 
 
@@ -45,7 +45,7 @@ def test_backoff_after_node_loss_reports_the_loss_not_the_previous_exit() -> Non
     env.up()
     where = env.job.status.node
     lost(env.after(7), where).settle()
-    ready = env.said()
+    ready = env.condition_tuple()
     assert ready is not None
     assert ready[2].startswith(f"is restarting: lost with {where} after 7s, next start at ")
     assert env.job.status.last_exit is not None
@@ -55,12 +55,12 @@ def test_backoff_after_node_loss_reports_the_loss_not_the_previous_exit() -> Non
 def test_stale_instance_is_stopped_when_a_lost_node_returns() -> None:
     env = lost(stage().up())
     env.run()
-    begun(env)
+    complete_start(env)
     assert env.settle().effects == ()
     env.state("node-a", silent=False, lost=False, connected=True)
     decision = env.run()
     assert [(e.kind, e.key, e.target) for e in decision.effects] == [("StopJob", "stop/1/1", "node-a")]
-    assert (env.said(), env.settle().effects) == (("True", "Running", "runs on node-b"), ())
+    assert (env.condition_tuple(), env.settle().effects) == (("True", "Running", "runs on node-b"), ())
 
 
 def test_job_that_fits_nowhere_else_resumes_when_its_lost_node_returns() -> None:
@@ -68,11 +68,11 @@ def test_job_that_fits_nowhere_else_resumes_when_its_lost_node_returns() -> None
     decision = env.run()
     assert (decision.claims, env.job.status.attempt, env.job.status.phase) == ((), 1, "pending")
     assert (env.job.status.node, env.job.status.instance_id) == (None, "u-1.1.1")
-    assert env.said() == ("False", "NoFit", "waits for a place: no node fits: 1 node is unreachable")
+    assert env.condition_tuple() == ("False", "NoFit", "waits for a place: no node fits: 1 node is unreachable")
     assert [e.type for e in decision.events] == ["JobUpdated", "PlacementFailed"]
     assert [e.type for e in env.after(30).run().events] == ["PlacementFailed"]
     env.state("node-a", silent=False, lost=False, connected=True).run()
-    assert env.said() == ("True", "Running", "runs on node-a")
+    assert env.condition_tuple() == ("True", "Running", "runs on node-a")
     assert (env.job.status.attempt, env.job.status.restarts.lost, env.job.status.waiting_since) == (1, 0, None)
 
 
@@ -93,7 +93,7 @@ def test_on_disconnect_hold_waits_for_the_node_or_an_operator() -> None:
     env = lost(stage(onDisconnect="hold").up())
     decision = env.settle()
     assert (decision.claims, env.job.status.attempt) == ((), 1)
-    assert env.said() == (
+    assert env.condition_tuple() == (
         "Unknown",
         "NodeSilent",
         "runs on node-a, which is lost; waits for its return, or for `rmctl node lost node-a`",
@@ -123,7 +123,7 @@ def test_pending_start_on_a_lost_node_is_cancelled() -> None:
 def test_second_node_loss_in_quick_succession_backs_off() -> None:
     env = lost(stage("node-a", "node-b", "node-c").up())
     env.run()
-    lost(begun(env).after(2), "node-b").run()
+    lost(complete_start(env).after(2), "node-b").run()
     assert (env.job.status.phase, env.job.status.next_start_at) == ("backoff", env.now + 3)
     env.after(3).run()
     assert env.job.status.node == "node-c"
@@ -133,7 +133,7 @@ def test_new_run_generation_resets_the_attempt_number() -> None:
     env = stage().up()
     crash(env)
     env.spec(command=["other"]).run()
-    env.told("exited", "u-1.1.2")
+    env.report("exited", "u-1.1.2")
     assert [e.key for e in env.run().effects] == ["start/2/1"]
 
 
@@ -148,27 +148,30 @@ def test_failing_job_also_backs_off_after_node_loss() -> None:
 def test_no_instance_starts_while_a_stale_one_is_running_on_a_connected_node() -> None:
     env = lost(stage().up())
     env.run()
-    begun(env).ended()
+    complete_start(env).ended()
     env.state("node-a", silent=False, lost=False, connected=True)
     decision = env.after(5).run()
     assert (env.job.status.phase, [e.key for e in decision.effects], env.allocations) == ("stopping", ["stop/1/1"], {})
-    env.told("exited", "u-1.1.1", signal=15)
+    env.report("exited", "u-1.1.1", signal=15)
     assert [e.key for e in env.run().effects] == ["start/1/3"]
 
 
 def test_returning_stale_instance_does_not_restart_a_completed_job() -> None:
     env = lost(stage().up())
     env.run()
-    begun(env).ended(code=0)
+    complete_start(env).ended(code=0)
     env.state("node-a", silent=False, lost=False, connected=True)
     assert [e.key for e in env.run().effects] == ["stop/1/1"]
-    assert (env.job.status.phase, env.said()) == ("completed", ("True", "Completed", "completed: exit 0 after 2.5s"))
+    assert (env.job.status.phase, env.condition_tuple()) == (
+        "completed",
+        ("True", "Completed", "completed: exit 0 after 2.5s"),
+    )
 
 
 def test_rejected_stop_is_retried_after_a_delay() -> None:
     env = stage().up()
     env.spec(command=["other"]).run()
-    env.answer("stop/1/1", "rejected", error="busy")
+    env.respond("stop/1/1", "rejected", error="busy")
     assert env.settle().requeue_after == 5
     assert [e.key for e in env.after(5).run().effects] == ["stop/1/1/2"]
 
@@ -178,7 +181,11 @@ def test_deletion_waits_for_a_silent_node_but_not_a_lost_one() -> None:
     env.job = replace(env.job, deletion_timestamp=env.now)
     silent(env).settle()
     remedy = "waits until the node counts as lost, or for `rmctl node lost node-a`"
-    assert env.said() == ("False", "Deleting", f"is being deleted: stops on node-a, which is silent; {remedy}")
+    assert env.condition_tuple() == (
+        "False",
+        "Deleting",
+        f"is being deleted: stops on node-a, which is silent; {remedy}",
+    )
     assert env.job.blocker_for("Deleting") == f"stops on node-a, which is silent; {remedy}"
     lost(env).run()
     assert (env.gone, env.allocations) == (True, {})
@@ -198,14 +205,14 @@ def test_deleting_a_held_job_on_a_lost_node_suggests_a_remedy() -> None:
     env = stage(onDisconnect="hold").up()
     env.job = replace(env.job, deletion_timestamp=env.now)
     lost(env).settle()
-    assert env.said() == (
+    assert env.condition_tuple() == (
         "False",
         "Deleting",
         "is being deleted: stops on node-a, which is lost; waits for its return, or for `rmctl node lost node-a`",
     )
 
 
-def under_stop(env: Stage) -> Stage:
+def under_stop(env: JobStage) -> JobStage:
     """Switch to `onDisconnect: stop` while an instance started under `replace` is still running."""
     return env.spec(onDisconnect="stop")
 
@@ -214,7 +221,7 @@ def test_unfenced_instance_is_not_replaced_after_switching_to_stop() -> None:
     env = lost(under_stop(stage().up()))
     decision = env.settle()
     assert (decision.claims, env.job.status.attempt) == ((), 1)
-    assert env.said() == (
+    assert env.condition_tuple() == (
         "Unknown",
         "NodeSilent",
         (
@@ -229,7 +236,7 @@ def test_unfenced_instance_is_not_replaced_after_switching_to_stop() -> None:
 def test_new_run_waits_for_an_unfenced_old_instance() -> None:
     env = lost(under_stop(stage().up()).spec(command=["other"]))
     env.settle()
-    assert env.said() == (
+    assert env.condition_tuple() == (
         "Unknown",
         "NodeSilent",
         (
@@ -251,23 +258,23 @@ def test_fence_set_at_start_applies_after_the_policy_changes() -> None:
 def test_abandoned_instance_blocks_a_start_after_switching_from_replace(rule: str) -> None:
     env = lost(stage("node-a", "node-b", "node-c").up())
     env.run()
-    begun(env).spec(onDisconnect=rule).ended()
+    complete_start(env).spec(onDisconnect=rule).ended()
     decision = env.after(5).run()
     assert (decision.effects, env.job.status.phase, decision.requeue_after) == ((), "stopping", 30)
-    assert env.said() is not None
+    assert env.condition_tuple() is not None
     env.state("node-a", silent=False, lost=False, connected=True)
     assert [e.key for e in env.run().effects] == ["stop/1/1"]
-    env.told("exited", "u-1.1.1", signal=15)
+    env.report("exited", "u-1.1.1", signal=15)
     assert [e.key for e in env.run().effects] == ["start/1/3"]
 
 
 def test_indeterminate_start_blocks_a_new_start_under_stop() -> None:
     env = stage("node-a", "node-b", "node-c")
     env.run()
-    env.answer("start/1/1", "indeterminate")
+    env.respond("start/1/1", "indeterminate")
     lost(env).after(60).run()
-    env.answer("start/1/1", "rejected", code="cancelled")
-    begun(env).spec(onDisconnect="stop").ended()
+    env.respond("start/1/1", "rejected", code="cancelled")
+    complete_start(env).spec(onDisconnect="stop").ended()
     assert (env.after(5).run().effects, env.job.status.phase) == ((), "stopping")
     env.state("node-a", silent=False, lost=False, connected=True, heard_at=env.now)
     assert [e.key for e in env.after(30).run().effects] == ["start/1/3"]
@@ -275,7 +282,7 @@ def test_indeterminate_start_blocks_a_new_start_under_stop() -> None:
 
 def test_node_without_a_heartbeat_since_server_start_is_a_last_resort() -> None:
     def placed(vcpu: int) -> str | None:
-        env = Stage(unheard=frozenset({"node-a"})).node("node-a").node("node-b", vcpu=vcpu)
+        env = JobStage(unheard=frozenset({"node-a"})).node("node-a").node("node-b", vcpu=vcpu)
         env.run()
         return env.job.status.node
 
@@ -284,7 +291,7 @@ def test_node_without_a_heartbeat_since_server_start_is_a_last_resort() -> None:
 
 @pytest.mark.req("F386")
 def test_job_waits_for_the_first_agent_after_server_start() -> None:
-    env = Stage(agents_expected=True).node("node-a")
+    env = JobStage(agents_expected=True).node("node-a")
     assert env.run().requeue_after == pytest.approx(1)
     assert (env.job.status.phase, env.job.status.node) == ("pending", None)
     env.agents_expected = False

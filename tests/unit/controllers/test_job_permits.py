@@ -11,7 +11,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain, DrainSpec, DrainStatus
 from rmctl.resources.kinds.job import Deferral
 from rmctl.resources.names import Ref
-from tests.support.job_stage import START, Stage, begun, stage
+from tests.support.job_stage import START, JobStage, complete_start, stage
 
 OLD, NEW = "u-1.1.1", "u-1.1.2"
 PEER = "ch.primary.web-2"
@@ -22,7 +22,7 @@ CHANGES = {
 }
 
 
-def service(*nodes: str, **spec) -> Stage:
+def service(*nodes: str, **spec) -> JobStage:
     return stage(
         *nodes,
         command=["run", "${job.db.address}"],
@@ -33,19 +33,19 @@ def service(*nodes: str, **spec) -> Stage:
     ).up()
 
 
-def disturbed(env: Stage) -> bool:
+def disturbed(env: JobStage) -> bool:
     return any(key.startswith(("stop/1/1", "files/1/1/")) for key in env.effects)
 
 
-def permit(env: Stage) -> str | None:
+def permit(env: JobStage) -> str | None:
     return env.job.status.disruption and env.job.status.disruption.cause
 
 
-def waits(env: Stage) -> str | None:
+def waits(env: JobStage) -> str | None:
     return env.job.status.deferred and env.job.status.deferred.reason
 
 
-def drain(env: Stage, node: str, *, force: bool = False) -> Stage:
+def drain(env: JobStage, node: str, *, force: bool = False) -> JobStage:
     spec = DrainSpec(node=node, force=force, reason="maintenance")
     status = DrainStatus(phase="migrating", started=env.now, ends_at=env.now + 90, force=force)
     env.drains[node] = Drain(Ref("drain", node), "d-1", 1, 1, spec, status, {})
@@ -58,7 +58,7 @@ def test_every_change_waits_for_the_permit_of_a_peer(cause):
     env = service().peer(PEER, permit="move")
     env.spec(**CHANGES[cause]).settle()
     assert (disturbed(env), permit(env), waits(env), is_serving(env.job)) == (False, None, "Busy", True)
-    assert env.said()[:2] == ("False", "Busy")
+    assert env.condition_tuple()[:2] == ("False", "Busy")
     env.peer(PEER).run()
     assert (disturbed(env), permit(env)) == (True, cause)
 
@@ -67,7 +67,7 @@ def test_every_change_waits_for_the_permit_of_a_peer(cause):
 def test_run_to_completion_job_is_not_disrupted_by_changes(cause):
     env = service(runToCompletion=True)
     env.spec(**CHANGES[cause]).settle()
-    assert (disturbed(env), waits(env), env.said()[0]) == (False, "RunningToCompletion", "True")
+    assert (disturbed(env), waits(env), env.condition_tuple()[0]) == (False, "RunningToCompletion", "True")
 
 
 def test_a_run_to_completion_job_gets_its_update_after_the_run():
@@ -81,7 +81,7 @@ def test_a_cron_run_that_ends_with_an_update_waiting_is_not_repeated():
     env = stage(schedule={"cron": "0 3 * * *"})
     env.run()
     env.spec(restartedAt=rfc3339(env.now)).run()
-    begun(env).spec(command=["other"]).run()
+    complete_start(env).spec(command=["other"]).run()
     env.ended(code=0)
     assert (env.job.status.phase, [run.outcome for run in env.job.status.schedule.runs]) == ("scheduled", ["succeeded"])
 
@@ -90,9 +90,9 @@ def test_a_cron_run_that_ends_with_an_update_waiting_is_not_repeated():
 def test_the_permit_ends_when_the_new_instance_is_ready_or_has_failed(end, held):
     env = service().spec(command=["other"])
     env.run()
-    env.told("exited", OLD, code=0).run()
+    env.report("exited", OLD, code=0).run()
     assert permit(env) == "update"
-    env.answer("start/2/1", "applied").told(end, code=1).run()
+    env.respond("start/2/1", "applied").report(end, code=1).run()
     assert (permit(env) is not None) == held
 
 
@@ -106,10 +106,10 @@ def test_a_permit_expires():
 def test_a_reload_holds_its_permit_until_the_probe_could_have_failed():
     env = service(readiness={"exec": ["true"], "periodSeconds": 3, "failures": 2}).spec(**CHANGES["reload"])
     env.run()
-    assert env.answer("files/1/1/2", "applied").run().requeue_after == 7
+    assert env.respond("files/1/1/2", "applied").run().requeue_after == 7
     assert permit(env) == "reload"
     env.after(7).run()
-    assert (permit(env), env.said()[0]) == (None, "True")
+    assert (permit(env), env.condition_tuple()[0]) == (None, "True")
 
 
 def test_new_addresses_in_a_file_need_no_permit():
@@ -124,9 +124,9 @@ def test_releasing_a_permit_enqueues_one_of_each_set_of_equivalent_waiters():
     env.run()
     busy = Deferral(cause="update", reason="Busy", message="")
     env.peer(PEER, deferred=busy).peer("ch.primary.web-3", deferred=busy).peer("ch.backup.web", deferred=busy)
-    env.told("exited", OLD, code=0).run()
+    env.report("exited", OLD, code=0).run()
     assert env.run().enqueue == ()
-    enqueued = env.answer("start/2/1", "applied").told("ready").run().enqueue
+    enqueued = env.respond("start/2/1", "applied").report("ready").run().enqueue
     assert [ref.name for ref in enqueued] == [PEER, "ch.backup.web"]
 
 
@@ -149,7 +149,7 @@ def test_stop_now_ends_a_run_to_completion_job_and_warns_that_none_is_left():
 def test_a_forced_drain_stops_waiting_for_permits_in_the_last_third_of_its_timeout():
     env = drain(service().peer(PEER, permit="move"), "node-a", force=True).migrate(force=True, reason="r")
     env.run()
-    env.answer("prepare/1/2", "applied").told("prepared", NEW).after(59).run()
+    env.respond("prepare/1/2", "applied").report("prepared", NEW).after(59).run()
     assert (waits(env), env.run().requeue_after) == ("Busy", 1)
     env.after(1).run()
     assert (disturbed(env), env.job.status.disruption.exempt) == (True, True)
@@ -158,7 +158,7 @@ def test_a_forced_drain_stops_waiting_for_permits_in_the_last_third_of_its_timeo
 def test_job_that_is_drained_and_updated_restarts_once_on_another_node():
     env = drain(service(), "node-a").migrate().spec(command=["other"])
     env.run()
-    env.told("exited", OLD, code=0).settle()
+    env.report("exited", OLD, code=0).settle()
     starts = [(key, effect.target) for key, effect in env.effects.items() if key.startswith(("start", "prepare"))]
     assert starts == [("start/1/1", "node-a"), ("start/2/1", "node-b")]
 
@@ -169,7 +169,7 @@ def test_an_address_restart_does_not_release_the_target_of_a_move_that_is_waitin
     env.spec(**CHANGES["addresses"]).run()
     env.run()
     assert (disturbed(env), env.job.status.move.phase, list(env.allocations)) == (True, "preparing", [OLD, NEW])
-    env.told("exited", OLD, code=0).run()
+    env.report("exited", OLD, code=0).run()
     assert (env.job.status.move.reason, NEW in env.allocations) == ("the old instance ended first", False)
 
 
@@ -208,7 +208,7 @@ def test_a_successful_run_binds_its_volume_even_if_it_was_never_ready():
     env = stage(image="app", container={"volumes": {"/data": "data"}})
     env.node("node-a", labels={"rmctl/driver.container": ("1", "system")})
     env.run()
-    env.answer("start/1/1", "applied").ended(code=0)
+    env.respond("start/1/1", "applied").ended(code=0)
     assert env.job.status.data_node == "node-a"
 
 
@@ -237,7 +237,7 @@ def test_an_update_may_take_the_port_of_an_entry_that_is_being_updated_too(finge
 
 
 @pytest.fixture
-def replacing() -> Stage:
+def replacing() -> JobStage:
     env = service(migrationStrategy="overlap").peer(PEER, ready=False).spec(command=["other"])
     env.run()
     return env
@@ -253,15 +253,15 @@ def test_an_update_with_overlap_stops_the_old_instance_once_the_new_one_is_ready
         True,
         {},
     )
-    env.answer("start/1/2", "applied").told("ready", NEW).run()
+    env.respond("start/1/2", "applied").report("ready", NEW).run()
     assert (disturbed(env), permit(env), waits(env), env.said()[0]) == (True, None, None, "True")
-    env.told("exited", OLD, code=0).settle()
+    env.report("exited", OLD, code=0).settle()
     assert (env.job.status.move, list(env.allocations), env.job.status.restarts.moved) == (None, [NEW], 0)
 
 
 def test_an_update_with_overlap_that_fails_leaves_the_old_instance_and_is_not_repeated(replacing):
     env = replacing
-    env.answer("start/1/2", "applied").told("exited", NEW, code=3, ran_seconds=2).settle()
+    env.respond("start/1/2", "applied").report("exited", NEW, code=3, ran_seconds=2).settle()
     env.after(3600).settle()
     assert (disturbed(env), permit(env), list(env.allocations), is_serving(env.job)) == (False, None, [OLD], True)
     assert env.said("Stalled") == ("True", "ReplacementFailed", "the new instance ended: exit 3")
@@ -270,7 +270,7 @@ def test_an_update_with_overlap_that_fails_leaves_the_old_instance_and_is_not_re
 
 
 def test_an_undo_during_an_update_with_overlap_stops_only_the_new_instance(replacing):
-    env = replacing.answer("start/1/2", "applied").told("running", NEW)
+    env = replacing.respond("start/1/2", "applied").report("running", NEW)
     env.spec(command=["run", "${job.db.address}"]).run()
     assert (disturbed(env), "stop/1/2" in env.effects, permit(env), env.said()[0]) == (False, True, None, "True")
 

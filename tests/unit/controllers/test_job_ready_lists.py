@@ -14,7 +14,7 @@ from rmctl.controllers.providers.agent_commands import File
 from rmctl.controllers.providers.job_files import files_of
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
-from tests.support.job_stage import Stage, a_job, begun, stage
+from tests.support.job_stage import JobStage, a_job, complete_start, stage
 
 WEB = {"job": "ch/primary/web", "node": "node-a", "address": "at-node-a", "port": 81}
 WEB_2 = {"job": "ch/primary/web-2", "node": "node-b", "address": "at-node-b", "port": 82}
@@ -26,33 +26,33 @@ def upstream(digest: str = "v1", entry: str = "web", **fields: Any) -> dict[str,
     return {"up": {"digest": digest, "fill": True, "each": entry, "ready": True, **fields}}
 
 
-def a_proxy(entry: str = "web", bundle: str = "ch", role: str = "primary") -> Stage:
+def a_proxy(entry: str = "web", bundle: str = "ch", role: str = "primary") -> JobStage:
     names = {"name": f"{bundle}.{role}.proxy", "uid": "proxy", "bundle": bundle, "role": role, "jobName": "proxy"}
     peers = {f"{entry}.ready": [WEB, WEB_2]}
     return stage("node-a", **names, reloadSignal="HUP", files=upstream(entry=entry), peers=peers).up()
 
 
-def relist(proxy: Stage, *places: dict[str, Any]) -> Stage:
+def relist(proxy: JobStage, *places: dict[str, Any]) -> JobStage:
     proxy.spec(peers=dict.fromkeys(proxy.job.spec.peers, places)).run()
     return proxy
 
 
-def open_writes(proxy: Stage) -> list[str]:
+def open_writes(proxy: JobStage) -> list[str]:
     return [key for key, record in proxy.effects.items() if record.kind == "WriteFiles" and not record.final]
 
 
-def rendered(proxy: Stage, key: str) -> Any:
+def rendered(proxy: JobStage, key: str) -> Any:
     return files_of(proxy.effects[key].request, TEXTS.get, lambda _field, _where: "")
 
 
-def deliver(proxy: Stage) -> str:
+def deliver(proxy: JobStage) -> str:
     """Apply the only pending write, and return the file that the node receives."""
     (key,) = open_writes(proxy)
-    proxy.answer(key, "applied").run()
+    proxy.respond(key, "applied").run()
     return str(rendered(proxy, key)[0].text)
 
 
-def in_use(proxy: Stage) -> list[int | None]:
+def in_use(proxy: JobStage) -> list[int | None]:
     return sorted(place.port for place in proxy.job.status.ready_lists.get("web", ()))
 
 
@@ -67,7 +67,7 @@ def test_agent_receives_a_ready_list_rendered_like_a_plain_list() -> None:
 
 def test_a_changed_list_is_written_once_without_a_permit_and_the_job_stays_ready() -> None:
     proxy = relist(a_proxy(), WEB_2)
-    assert (proxy.said(), proxy.job.status.disruption) == (("True", "Running", "runs on node-a"), None)
+    assert (proxy.condition_tuple(), proxy.job.status.disruption) == (("True", "Running", "runs on node-a"), None)
     assert deliver(proxy) == "at-node-b:82;"
     relist(proxy, WEB_2 | {"movedFrom": "node-c"}).spec(priority=5).settle()
     assert open_writes(proxy) == []
@@ -76,7 +76,7 @@ def test_a_changed_list_is_written_once_without_a_permit_and_the_job_stays_ready
 def test_an_address_is_in_use_until_the_signal_and_then_its_job_is_enqueued() -> None:
     proxy = relist(a_proxy(), WEB_2)
     assert (in_use(proxy), proxy.decide().enqueue) == ([81, 82], ())
-    decision = proxy.answer(*open_writes(proxy), "applied").run()
+    decision = proxy.respond(*open_writes(proxy), "applied").run()
     assert (in_use(proxy), decision.enqueue) == ([82], (Ref("job", "ch.primary.web", "default"),))
     assert in_use(relist(proxy, WEB, WEB_2)) == [81, 82]
 
@@ -115,18 +115,18 @@ def test_list_writes_substitute_for_a_pruned_file_write() -> None:
 
 def test_rejected_list_stalls_the_job_and_is_not_retried() -> None:
     proxy = relist(a_proxy(), WEB_2)
-    proxy.answer(*open_writes(proxy), "rejected", code="JOB_REJECTED_NO_PROGRAM", error="up is a directory").settle()
+    proxy.respond(*open_writes(proxy), "rejected", code="JOB_REJECTED_NO_PROGRAM", error="up is a directory").settle()
     problem = "up is a directory. Correct that; `rmctl restart ch/primary/proxy` starts with the new ones"
-    assert (proxy.said("Stalled"), in_use(proxy), open_writes(proxy)) == (
+    assert (proxy.condition_tuple("Stalled"), in_use(proxy), open_writes(proxy)) == (
         ("True", "FilesRefused", problem),
         [81, 82],
         [],
     )
 
 
-def a_web(**spec: Any) -> Stage:
+def a_web(**spec: Any) -> JobStage:
     web = stage("node-a", requirements={"requiredHostPorts": ["81/tcp"]}, **spec).up()
-    web.told("ready", ports=("81/tcp",)).run()
+    web.report("ready", ports=("81/tcp",)).run()
     return web.node("node-b")
 
 
@@ -134,37 +134,37 @@ def a_ready_peer() -> Job:
     return a_job(a_web().job.status, name="ch.primary.web-2", uid="web-2", jobName="web-2", member=2)
 
 
-def listed_by(proxy: Stage, web: Stage, *, alone: bool = False) -> Stage:
+def listed_by(proxy: JobStage, web: JobStage, *, alone: bool = False) -> JobStage:
     same_bundle = proxy.job.spec.bundle == "ch"
     web.sibling_jobs = [*([] if alone else [a_ready_peer()]), *([proxy.job] if same_bundle else [])]
     web.other_users = [] if same_bundle else [proxy.job]
     return web
 
 
-def stops(web: Stage) -> list[str]:
+def stops(web: JobStage) -> list[str]:
     return [key for key in web.effects if key.startswith("stop/")]
 
 
-def update(web: Stage) -> None:
+def update(web: JobStage) -> None:
     web.spec(env={"VERSION": "2"}).run()
 
 
-def delete(web: Stage) -> None:
+def delete(web: JobStage) -> None:
     web.job = replace(web.job, deletion_timestamp=web.now)
     web.run()
 
 
-def migrate(web: Stage) -> None:
+def migrate(web: JobStage) -> None:
     web.migrate().settle()
-    web.answer("prepare/1/2", "applied").told("prepared", f"{web.job.uid}.1.2").run()
+    web.respond("prepare/1/2", "applied").report("prepared", f"{web.job.uid}.1.2").run()
 
 
-def overlap(web: Stage) -> None:
+def overlap(web: JobStage) -> None:
     web.spec(migrationStrategy="overlap", env={"VERSION": "2"}).settle()
-    web.answer("start/1/2", "applied").told("ready", f"{web.job.uid}.1.2", ports=("81/tcp",)).run()
+    web.respond("start/1/2", "applied").report("ready", f"{web.job.uid}.1.2", ports=("81/tcp",)).run()
 
 
-ORDERED_STOPS: dict[str, Callable[[Stage], object]] = {
+ORDERED_STOPS: dict[str, Callable[[JobStage], object]] = {
     "update": update,
     "restart": lambda web: web.spec(restartedAt="2026-01-01T00:00:00Z").run(),
     "stop now": lambda web: web.spec(active=False, restartedAt="2026-01-01T00:00:00Z").run(),
@@ -194,7 +194,10 @@ def test_stop_reports_what_it_is_waiting_for_and_times_out() -> None:
     web = listed_by(a_proxy(), a_web())
     update(web)
     waiting = "stops on node-a, then restarts; the stop is waiting for ch/primary/proxy to reload without its address"
-    assert (web.said(), web.settle().requeue_after) == (("False", "Stopping", waiting), SIGNAL_TIMEOUT_SECONDS)
+    assert (web.condition_tuple(), web.settle().requeue_after) == (
+        ("False", "Stopping", waiting),
+        SIGNAL_TIMEOUT_SECONDS,
+    )
     web.after(SIGNAL_TIMEOUT_SECONDS).settle()
     assert stops(web) == ["stop/1/1"]
     (message,) = (event.message for event in web.events if event.type == "ReloadTimedOut")
@@ -269,7 +272,7 @@ def test_a_change_of_readiness_enqueues_the_bundles_that_list_the_job() -> None:
     ready = web.job
     web.spec(requirements=TOO_BIG).run()
     deferred = web.job
-    web.told("ready", ready=False).run()
+    web.report("ready", ready=False).run()
     assert (endpoint_changed(ready, deferred), endpoint_changed(deferred, web.job)) == (False, True)
 
 
@@ -282,7 +285,7 @@ def test_a_primary_restarts_for_new_addresses_after_its_backup() -> None:
     backup.sibling_jobs = [primary.job]
     assert backup.run().enqueue == (primary.job.ref,)
     assert (stops(primary), stops(backup)) == ([], ["stop/1/1"])
-    backup.told("exited", "b.1.1", code=0).run()
-    primary.sibling_jobs = [begun(backup).job]
+    backup.report("exited", "b.1.1", code=0).run()
+    primary.sibling_jobs = [complete_start(backup).job]
     primary.run()
     assert stops(primary) == ["stop/1/1"]

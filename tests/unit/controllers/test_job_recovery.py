@@ -8,25 +8,25 @@ from rmctl.controllers.fleet.changes import Release, Reserve
 from rmctl.placement import Spare
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import NO_PROGRAM
-from tests.support.job_stage import START, Stage, a_job, a_pool_resource, begun, crash, stage
+from tests.support.job_stage import START, JobStage, a_job, a_pool_resource, complete_start, crash, stage
 
 REFUSAL = "JOB_REJECTED_NO_CAPACITY"
 
 
 def test_failure_is_counted_and_the_allocation_is_held_until_the_next_start() -> None:
     env = stage().up()
-    env.told("exited", code=3, ran_seconds=2.5)
+    env.report("exited", code=3, ran_seconds=2.5)
     decision = env.run()
     status = env.job.status
     assert (status.phase, status.attempt, status.node, status.next_start_at) == ("backoff", 2, "node-a", START + 5)
     assert (decision.claims, decision.requeue_after) == ((), 5)
     assert (status.restarts.failed, status.restarts.last_hour, status.restarts.ceiling) == (1, 0, 6)
-    assert env.said() == (
+    assert env.condition_tuple() == (
         "False",
         "Recovering",
         "is restarting: exit 3 after 2.5s, next start at 13:46:45Z. 0 of 6 restarts used.",
     )
-    assert env.said("Unschedulable") == ("False", "Placed", "node-a, capacity kept for the next start")
+    assert env.condition_tuple("Unschedulable") == ("False", "Placed", "node-a, capacity kept for the next start")
     assert [(e.type, e.severity, e.message) for e in decision.events] == [("JobUpdated", "Warning", "exit 3")]
     assert status.last_exit is not None
     assert (status.last_exit.code, status.last_exit.node, status.last_exit.attempt) == (3, "node-a", 1)
@@ -47,7 +47,7 @@ def test_first_recovery_uses_another_node_and_swaps_allocations_in_one_decision(
 @pytest.mark.req("F157")
 def test_job_restarts_on_the_same_node_if_no_other_fits() -> None:
     """On a full fleet, the next instance needs the capacity of the dead one."""
-    env = Stage(a_job(requirements={"requiredCapacity": 4})).node("node-a").up().ended()
+    env = JobStage(a_job(requirements={"requiredCapacity": 4})).node("node-a").up().ended()
     env.after(5).run()
     assert env.job.status.node == "node-a"
 
@@ -77,15 +77,15 @@ def test_two_consecutive_failures_are_a_crash_loop() -> None:
     crash(env)
     assert env.condition("CrashLooping") is None
     env.ended(code=1)
-    assert env.said("CrashLooping") == ("True", "RepeatedExit", "2 failures in a row, the last: exit 1")
-    assert env.said() == (
+    assert env.condition_tuple("CrashLooping") == ("True", "RepeatedExit", "2 failures in a row, the last: exit 1")
+    assert env.condition_tuple() == (
         "False",
         "CrashLooping",
         "keeps crashing: exit 1 after 2.5s, next start at 13:46:55Z. 1 of 6 restarts used.",
     )
     env.after(10).run()
-    begun(env)
-    assert env.said("CrashLooping") == ("False", "Running", "2 failures in a row, the last: exit 1")
+    complete_start(env)
+    assert env.condition_tuple("CrashLooping") == ("False", "Running", "2 failures in a row, the last: exit 1")
 
 
 @pytest.mark.req("F129", "F131", "F139", "FA9")
@@ -94,16 +94,16 @@ def test_job_fails_permanently_when_it_exceeds_the_restart_limit() -> None:
     crash(env)
     env.ended()
     looping = "keeps crashing: exit 1 after 2.5s, next start at 13:46:55Z. 1 of 2 restarts used"
-    assert env.said() == ("False", "CrashLooping", f"{looping}: one more exit breaks bundle/ch.")
+    assert env.condition_tuple() == ("False", "CrashLooping", f"{looping}: one more exit breaks bundle/ch.")
     env.after(10).run()
-    begun(env)
-    env.told("exited", code=1, ran_seconds=2.5)
+    complete_start(env)
+    env.report("exited", code=1, ran_seconds=2.5)
     decision = env.run()
     message = "exit 1; all 2 restarts of the last hour are used (13:46:45Z, 13:46:55Z)"
     assert env.job.status.terminal == f"RestartCeiling: {message}"
     assert (env.job.status.phase, env.allocations) == ("dropped", {})
-    assert env.said() == ("False", "Dropped", f"is given up: {message}")
-    assert env.said("Stalled") == (
+    assert env.condition_tuple() == ("False", "Dropped", f"is given up: {message}")
+    assert env.condition_tuple("Stalled") == (
         "True",
         "RestartCeiling",
         f"{message}. Fix the cause, then re-apply the bundle or run `rmctl restart bundle/ch`",
@@ -123,7 +123,7 @@ def test_permanently_failed_job_is_not_restarted() -> None:
 @pytest.mark.req("F144", "FA10", "F370")
 def test_non_essential_job_is_dropped_at_its_restart_limit() -> None:
     env = stage(requirements={"maxRestartsPerHour": 0, "essential": False}).up()
-    env.told("exited", code=1)
+    env.report("exited", code=1)
     assert [(e.type, e.message) for e in env.run().events] == [
         ("JobUpdated", "exit 1"),
         ("JobDropped", "exit 1; its restart limit is 0"),
@@ -166,7 +166,7 @@ def test_most_specific_restart_limit_applies(
 @pytest.mark.req("F126", "F138", "F370")
 def test_a_drop_job_is_never_placed_again_and_never_counted() -> None:
     env = stage(requirements={"onRuntimeFailure": "drop"}).up()
-    env.told("exited", code=1)
+    env.report("exited", code=1)
     decision = env.run()
     assert env.job.status.terminal == "Dropped: exit 1; onRuntimeFailure is drop"
     assert (env.job.status.restarts.failed, env.job.status.restarts.ceiling, env.allocations) == (0, None, {})
@@ -177,13 +177,13 @@ def test_a_drop_job_is_never_placed_again_and_never_counted() -> None:
 def test_invalid_spec_rejection_is_terminal_and_reports_the_agents_error() -> None:
     env = stage()
     env.run()
-    env.answer("start/1/1", "rejected", code="JOB_REJECTED_INVALID_SPEC", error="workingDir is a file")
+    env.respond("start/1/1", "rejected", code="JOB_REJECTED_INVALID_SPEC", error="workingDir is a file")
     decision = env.run()
     assert (env.job.status.terminal, env.job.status.phase) == ("InvalidSpec: workingDir is a file", "dropped")
     assert decision.claims == (Release("u-1.1.1"),)
     assert [e.type for e in decision.events] == ["JobRejected", "JobDropped"]
     assert env.settle().effects == ()
-    stalled = env.said("Stalled")
+    stalled = env.condition_tuple("Stalled")
     assert stalled is not None
     assert stalled[:2] == ("True", "InvalidSpec")
 
@@ -192,10 +192,10 @@ def test_invalid_spec_rejection_is_terminal_and_reports_the_agents_error() -> No
 def test_other_rejections_are_retried_elsewhere_after_five_seconds_and_not_counted() -> None:
     env = stage()
     env.run()
-    env.answer("start/1/1", "rejected", code=REFUSAL, error="0.5 of 2 vcpu free")
+    env.respond("start/1/1", "rejected", code=REFUSAL, error="0.5 of 2 vcpu free")
     decision = env.run()
     assert (decision.claims, decision.requeue_after) == ((Release("u-1.1.1"),), 5)
-    assert env.said() == (
+    assert env.condition_tuple() == (
         "False",
         "Starting",
         "is placed again: node-a refused the start: 0.5 of 2 vcpu free, next start at 13:46:45Z",
@@ -210,9 +210,9 @@ def test_other_rejections_are_retried_elsewhere_after_five_seconds_and_not_count
 def test_only_node_is_retried_after_a_rejection() -> None:
     env = stage("node-a")
     env.run()
-    env.answer("start/1/1", "rejected", code=REFUSAL, error="no room").run()
+    env.respond("start/1/1", "rejected", code=REFUSAL, error="no room").run()
     decision = env.after(5).run()
-    assert env.said("Unschedulable") == (
+    assert env.condition_tuple("Unschedulable") == (
         "True",
         "NoFit",
         "no node fits: 1 node is excluded: refused the start: no room",
@@ -228,7 +228,7 @@ def test_bundle_change_resets_restart_history_without_restarting_the_job() -> No
     crash(env)
     env.spec(historyGeneration=2).settle()
     assert (env.job.status.restarts.at, env.job.status.restarts.failed) == ((), 1)
-    assert env.said() == ("True", "Running", "runs on node-b")
+    assert env.condition_tuple() == ("True", "Running", "runs on node-b")
 
 
 @pytest.mark.req("F77")
@@ -248,10 +248,10 @@ def test_restart_clears_a_terminal_failure_and_starts_a_new_run() -> None:
 def test_broken_bundle_stops_placement_but_keeps_running_jobs() -> None:
     env = stage().up()
     env.spec(placingStopped=True)
-    assert (env.settle().effects, env.said()) == ((), ("True", "Running", "runs on node-a"))
+    assert (env.settle().effects, env.condition_tuple()) == ((), ("True", "Running", "runs on node-a"))
     env.ended()
     assert (env.job.status.phase, env.allocations) == ("pending", {})
-    assert env.said() == (
+    assert env.condition_tuple() == (
         "False",
         "Broken",
         "is not placed: bundle/ch is broken. `rmctl why bundle/ch` names the cause",
@@ -265,7 +265,7 @@ def test_broken_bundle_cancels_a_pending_restart() -> None:
     env.spec(placingStopped=True).settle()
     assert (env.job.status.next_start_at, env.allocations) == (None, {})
     env.after(60).settle()
-    assert env.said() == (
+    assert env.condition_tuple() == (
         "False",
         "Broken",
         "is not placed: bundle/ch is broken. `rmctl why bundle/ch` names the cause",
@@ -275,7 +275,7 @@ def test_broken_bundle_cancels_a_pending_restart() -> None:
 def test_rejected_start_enqueues_the_node() -> None:
     env = stage()
     env.run()
-    env.answer("start/1/1", "rejected", code=REFUSAL, error="no room")
+    env.respond("start/1/1", "rejected", code=REFUSAL, error="no room")
     assert Ref("node", "node-a") in env.run().enqueue
 
 
@@ -286,7 +286,7 @@ def test_recovery_on_a_spare_keeps_the_restart_history() -> None:
     env.ended()
     restarts = env.job.status.restarts
     env.node("node-s", spare=Spare()).after(5).run()
-    begun(env)
+    complete_start(env)
     assert env.job.status.node == "node-s"
     assert env.job.status.restarts.at == (env.now,)
     assert env.job.status.restarts.failed == restarts.failed == 1
@@ -296,7 +296,7 @@ def test_recovery_on_a_spare_keeps_the_restart_history() -> None:
 def test_backoff_of_one_job_does_not_delay_another() -> None:
     """The two jobs share a fleet and a bundle, but back off independently."""
     first = stage().up()
-    second = Stage(a_job(name="ch.primary.side", uid="u-2", jobName="side"), fleet=first.fleet, nodes=first.nodes)
+    second = JobStage(a_job(name="ch.primary.side", uid="u-2", jobName="side"), fleet=first.fleet, nodes=first.nodes)
     second.sibling("ch.primary.web", on=None)
     second.up()
     for _ in range(3):
@@ -313,11 +313,11 @@ def test_backoff_of_one_job_does_not_delay_another() -> None:
 MISSING = "tool: No such file or directory"
 
 
-def lacks_program(env: Stage) -> str:
+def lacks_program(env: JobStage) -> str:
     """Reject the pending start with NO_PROGRAM, advance to the next placement, and return the rejecting node."""
     status = env.job.status
     assert status.node is not None
-    env.answer(f"start/{status.run_generation}/{status.attempt}", "rejected", code=NO_PROGRAM, error=MISSING)
+    env.respond(f"start/{status.run_generation}/{status.attempt}", "rejected", code=NO_PROGRAM, error=MISSING)
     env.run()
     env.after(5).run()
     return status.node
@@ -330,8 +330,8 @@ def test_service_returns_to_its_node_if_the_next_node_lacks_its_executable() -> 
     env.ended()
     env.after(5).run()
     assert lacks_program(env) != home
-    begun(env)
-    assert (env.job.status.node, env.said()) == (home, ("True", "Running", f"runs on {home}"))
+    complete_start(env)
+    assert (env.job.status.node, env.condition_tuple()) == (home, ("True", "Running", f"runs on {home}"))
     assert (env.job.status.restarts.failed, env.job.status.terminal) == (1, None)
 
 
@@ -342,15 +342,19 @@ def test_executable_missing_on_every_node_stalls_the_job_and_is_retried_after_fi
     assert {lacks_program(env), lacks_program(env)} == {"node-a", "node-b"}
     problem = f"{MISSING} on node-a, node-b. Install what is missing on one of them; "
     problem += "`rmctl restart ch/primary/web` tries again at once"
-    assert env.said("Stalled") == ("True", "NoProgram", problem)
-    assert env.said() == ("False", "NoProgram", f"cannot start: {problem}")
+    assert env.condition_tuple("Stalled") == ("True", "NoProgram", problem)
+    assert env.condition_tuple() == ("False", "NoProgram", f"cannot start: {problem}")
     assert env.job.blocker_for("NoProgram") == f"{MISSING} on node-a, node-b"
     assert env.cited[-1].message == "noProgram"
     env.after(280).run()
     assert env.job.status.phase == "pending"
     env.after(20).run()
-    begun(env)
-    assert (env.job.status.phase, env.said("Stalled"), env.job.status.restarts.failed) == ("running", None, 0)
+    complete_start(env)
+    assert (env.job.status.phase, env.condition_tuple("Stalled"), env.job.status.restarts.failed) == (
+        "running",
+        None,
+        0,
+    )
 
 
 def test_job_waits_for_a_full_node_that_has_its_executable() -> None:
@@ -358,7 +362,7 @@ def test_job_waits_for_a_full_node_that_has_its_executable() -> None:
     env.run()
     assert lacks_program(env) == "node-a"
     assert (env.condition("Stalled"), env.job.status.phase) == (None, "pending")
-    ready = env.said()
+    ready = env.condition_tuple()
     assert ready is not None
     assert (ready[1], MISSING in ready[2]) == ("NoFit", True)
 
@@ -377,7 +381,7 @@ def test_clock_jump_neither_expires_restarts_nor_delays_a_start() -> None:
     assert env.job.status.next_start_at is not None
     assert env.job.status.next_start_at - env.now <= 60
     env.after(60).run()
-    begun(env).ended()
+    complete_start(env).ended()
     assert (env.job.status.terminal or "").startswith("RestartCeiling")
 
 

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.support.job_stage import Stage, begun, stage
+from tests.support.job_stage import JobStage, complete_start, stage
 
 
 def files(**texts: str) -> dict[str, Any]:
     return {path: {"digest": text, "bytes": 1} for path, text in texts.items()}
 
 
-def served(**spec: Any) -> Stage:
+def served(**spec: Any) -> JobStage:
     return stage("node-a", reloadSignal="HUP", files=files(a="1"), **spec).up()
 
 
-def writes(env: Stage) -> dict[str, str]:
+def writes(env: JobStage) -> dict[str, str]:
     return {key: effect.state for key, effect in env.effects.items() if effect.kind == "WriteFiles"}
 
 
-def told(env: Stage) -> list[str]:
+def reload_events(env: JobStage) -> list[str]:
     return [event.message for event in env.events if event.type == "FilesWritten"]
 
 
@@ -38,17 +38,25 @@ def test_changed_files_are_written_without_a_restart() -> None:
         "signal": "HUP",
     }
     message = "runs on node-a with its old files: the new ones are being written"
-    assert (env.said(), env.job.status.kept) == (("False", "Reloading", message), True)
+    assert (env.condition_tuple(), env.job.status.kept) == (("False", "Reloading", message), True)
 
-    env.answer("files/1/1/2", "pending", error="no space for files").run()
-    assert env.said() == ("False", "Reloading", "runs on node-a with its old files: no space for files")
+    env.respond("files/1/1/2", "pending", error="no space for files").run()
+    assert env.condition_tuple() == ("False", "Reloading", "runs on node-a with its old files: no space for files")
 
-    env.answer("files/1/1/2", "applied").run()
+    env.respond("files/1/1/2", "applied").run()
     assert env.run().requeue_after == 2
-    assert env.said() == ("False", "Reloading", "runs on node-a with its old files: it has to stay ready after SIGHUP")
+    assert env.condition_tuple() == (
+        "False",
+        "Reloading",
+        "runs on node-a with its old files: it has to stay ready after SIGHUP",
+    )
     env.after(2).run()
-    assert (env.said(), env.job.status.kept, env.instance_id) == (("True", "Running", "runs on node-a"), False, first)
-    assert told(env) == ["has its changed files, and got SIGHUP on node-a"]
+    assert (env.condition_tuple(), env.job.status.kept, env.instance_id) == (
+        ("True", "Running", "runs on node-a"),
+        False,
+        first,
+    )
+    assert reload_events(env) == ["has its changed files, and got SIGHUP on node-a"]
 
     env.spec(priority=5).run()
     assert list(writes(env)) == ["files/1/1/2"]
@@ -58,8 +66,8 @@ def test_reverted_content_is_written_again() -> None:
     env = served()
     for generation, text in ((2, "2"), (3, "1")):
         env.spec(files=files(a=text)).run()
-        env.answer(f"files/1/1/{generation}", "applied").run()
-    assert (len(writes(env)), len(told(env))) == (2, 2)
+        env.respond(f"files/1/1/{generation}", "applied").run()
+    assert (len(writes(env)), len(reload_events(env))) == (2, 2)
 
 
 def test_older_content_never_overwrites_newer_content() -> None:
@@ -76,7 +84,7 @@ def test_write_with_an_unknown_outcome_is_followed_by_the_current_content() -> N
     """The node may have written the file even though its response was lost."""
     env = served()
     env.spec(files=files(a="2")).run()
-    env.answer("files/1/1/2", "rejected", code="cancelled")
+    env.respond("files/1/1/2", "rejected", code="cancelled")
     env.spec(files=files(a="1")).run()
     assert writes(env)["files/1/1/3"] == "pending"
 
@@ -84,12 +92,12 @@ def test_write_with_an_unknown_outcome_is_followed_by_the_current_content() -> N
 def test_rejected_write_stalls_the_job_without_interrupting_it() -> None:
     env = served()
     env.spec(files=files(a="2")).run()
-    env.answer("files/1/1/2", "rejected", code="JOB_REJECTED_NO_PROGRAM", error='files: "a" is a folder on this node')
+    env.respond("files/1/1/2", "rejected", code="JOB_REJECTED_NO_PROGRAM", error='files: "a" is a folder on this node')
     env.run()
     problem = 'files: "a" is a folder on this node. Correct that; '
     problem += "`rmctl restart ch/primary/web` starts with the new ones"
-    assert env.said("Stalled") == ("True", "FilesRefused", problem)
-    assert env.said() == ("False", "FilesRefused", f"runs on node-a with its old files: {problem}")
+    assert env.condition_tuple("Stalled") == ("True", "FilesRefused", problem)
+    assert env.condition_tuple() == ("False", "FilesRefused", f"runs on node-a with its old files: {problem}")
     assert len(writes(env)) == 1
 
 
@@ -97,22 +105,22 @@ def test_signal_is_deferred_until_the_instance_is_ready() -> None:
     env = stage("node-a", reloadSignal="HUP", files=files(a="1"))
     env.run()
     env.spec(files=files(a="2")).run()
-    env.answer("start/1/1", "applied").told("running").run()
+    env.respond("start/1/1", "applied").report("running").run()
     assert writes(env) == {}
-    env.told("ready").run()
+    env.report("ready").run()
     assert writes(env) == {"files/1/1/2": "pending"}
 
 
 def test_the_next_instance_starts_with_the_changed_files() -> None:
     env = served()
     env.spec(files=files(a="2")).run()
-    env.answer("files/1/1/2", "applied").run()
+    env.respond("files/1/1/2", "applied").run()
     env.ended()
     env.after(60).run()
     assert env.effects["start/1/2"].request["spec"]["files"] == files(a="2")
-    begun(env)
+    complete_start(env)
     env.run()
-    assert (len(writes(env)), env.said()) == (1, ("True", "Running", "runs on node-a"))
+    assert (len(writes(env)), env.condition_tuple()) == (1, ("True", "Running", "runs on node-a"))
 
 
 def test_without_a_signal_a_changed_file_restarts() -> None:

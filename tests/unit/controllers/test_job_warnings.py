@@ -8,11 +8,11 @@ import pytest
 
 from rmctl.controllers.admission import check
 from rmctl.resources.names import Ref
-from tests.unit.controllers.test_admission import Known, an_entry, spec_of
+from tests.unit.controllers.test_admission import FakeCluster, an_entry, spec_of
 
 ENV = {"env": {"CUDA_VISIBLE_DEVICES": "0"}}
 IGNORED = "ignored on nodes with GPUs, where rmctl sets it to the job's own; request GPUs in requirements.devices"
-KNOWN = Known(templates={("default", "cuda"): ENV}, secrets=frozenset({("default", "gpus", "ids")}))
+KNOWN = FakeCluster(templates={("default", "cuda"): ENV}, secrets=frozenset({("default", "gpus", "ids")}))
 
 
 def warnings_of(kind: str, spec: dict[str, Any]) -> list[str]:

@@ -34,7 +34,7 @@ def launched(pool: PoolSpec, tier: str = "one") -> Node:
     return replace(node, status=NodeStatus(machine=MachineStatus(ordered_at=NOW, unreachable_since=NOW)))
 
 
-def closed(entries: tuple[LaunchBackoff, ...], now: float = NOW) -> list[tuple[str, str, str, float]]:
+def backoffs(entries: tuple[LaunchBackoff, ...], now: float = NOW) -> list[tuple[str, str, str, float]]:
     return [(entry.tier, entry.instance_type, entry.place, entry.until - now) for entry in entries]
 
 
@@ -63,12 +63,12 @@ def fail(
 def test_backoff_scope_and_duration_depend_on_the_error(
     kind: str, code: str, types: list[str], place: str, seconds: int
 ) -> None:
-    assert closed(fail(a_pool("one", "two", kind=kind), code)) == [("one", name, place, seconds) for name in types]
+    assert backoffs(fail(a_pool("one", "two", kind=kind), code)) == [("one", name, place, seconds) for name in types]
 
 
 def test_backoff_lasts_long_enough_to_try_the_other_options() -> None:
-    assert closed(fail(a_pool("one"), "NO_CAPACITY", 10)) == [("one", "m6i.xlarge", "a", 180 + 11 * 10)]
-    assert closed(fail(a_pool("one"), "BOOT_TIMEOUT", 600)) == [("one", "", "a", 300 + 600)]
+    assert backoffs(fail(a_pool("one"), "NO_CAPACITY", 10)) == [("one", "m6i.xlarge", "a", 180 + 11 * 10)]
+    assert backoffs(fail(a_pool("one"), "BOOT_TIMEOUT", 600)) == [("one", "", "a", 300 + 600)]
 
 
 def test_a_tier_is_skipped_once_its_failures_add_up_and_again_at_each_later_failure() -> None:

@@ -21,17 +21,17 @@ def ports(*host_ports: str, **more: Any) -> dict[str, Any]:
     return {"requirements": {"requiredHostPorts": list(host_ports), **more}}
 
 
-def made(*entries: dict[str, Any], **fields: Any) -> tuple[ExpectedJob, ...]:
+def expanded(*entries: dict[str, Any], **fields: Any) -> tuple[ExpectedJob, ...]:
     return expand("ch", parse(BundleSpec, a_bundle(*entries, **fields)), {})
 
 
 def specs(*entries: dict[str, Any], **fields: Any) -> dict[str, JobSpec]:
-    return {job.key.wire.removeprefix("ch.primary."): job.spec for job in made(*entries, **fields)}
+    return {job.key.wire.removeprefix("ch.primary."): job.spec for job in expanded(*entries, **fields)}
 
 
 def problem(*entries: dict[str, Any], **fields: Any) -> str:
     with pytest.raises(Invalid) as caught:
-        made(*entries, **fields)
+        expanded(*entries, **fields)
     (error,) = caught.value.errors
     return str(error)
 
@@ -51,7 +51,7 @@ def test_the_first_job_keeps_the_name_of_its_entry(entries: list[dict[str, Any]]
 
 
 def test_each_replica_has_every_member() -> None:
-    names = [job.key.wire for job in made(a_job_entry(count=2), resiliencePolicy={})]
+    names = [job.key.wire for job in expanded(a_job_entry(count=2), resiliencePolicy={})]
     assert names == ["ch.primary.web", "ch.primary.web-2", "ch.backup.web", "ch.backup.web-2"]
 
 
@@ -167,7 +167,7 @@ def test_port_conflict_between_members_suggests_incrementing_ports() -> None:
     env = stage("node-a", member=3, jobName="web-3", **ports_of_all)
     env.sibling("ch.primary.web", on="node-a", **ports_of_all)
     env.run()
-    ready = env.said()
+    ready = env.condition_tuple()
     assert ready is not None
     assert ready[2].endswith("; 8101/tcp is taken on 1 node by other jobs of its entry: write 8101+ instead")
 

@@ -13,7 +13,7 @@ def test_migration_is_enqueued_only_when_the_reason_changes():
     env = stage("node-a", "node-b").up().migrate()
     env.slots["b"] = MoveSlot("b", Ref("job", "other.primary.web", "default"), "other", "primary", "local", taken=True)
     env.run()
-    assert MIGRATION in env.answer("prepare/1/2", "applied").told("prepared", "u-1.1.2").run().enqueue
+    assert MIGRATION in env.respond("prepare/1/2", "applied").report("prepared", "u-1.1.2").run().enqueue
     assert MIGRATION not in env.run().enqueue
     env.slots.clear()
     assert MIGRATION in env.run().enqueue

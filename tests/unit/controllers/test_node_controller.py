@@ -12,18 +12,18 @@ from rmctl.resources.kinds.node import NoSchedule, SpareStatus
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.names import Ref
 from tests.support.builders import a_pool
-from tests.support.controllers_node import JOB, NOW, NodeStage, a_claim, a_node, facts
-from tests.support.decisions import blocks_of, rooms_of
+from tests.support.controllers_node import JOB, NOW, NodeStage, a_node, an_allocation, facts
+from tests.support.decisions import blocks_of, capacities_of
 
 
 @pytest.mark.req("F371")
 def test_connected_node_is_running_and_schedulable() -> None:
-    env = NodeStage(claims=[a_claim()])
+    env = NodeStage(claims=[an_allocation()])
     decision = env.run()
     status = env.node.status
     assert (status.phase, status.address, status.zone, status.boot_id) == ("running", "10.0.0.1", "z", "boot-1")
-    assert env.said() == ("True", "Connected", "is connected, 1.5 of 4 vcpu claimed, 1 job")
-    assert env.said("Schedulable") == ("True", "Open", "takes new jobs")
+    assert env.condition_tuple() == ("True", "Connected", "is connected, 1.5 of 4 vcpu claimed, 1 job")
+    assert env.condition_tuple("Schedulable") == ("True", "Open", "takes new jobs")
     assert (status.jobs, status.ports, status.last_heartbeat) == (("ch/primary/web",), ("8101/tcp",), None)
     assert (decision.requeue_after, blocks_of(decision)) == (15, ())
     assert [e.type for e in decision.events] == ["NodeStarted"]
@@ -31,23 +31,23 @@ def test_connected_node_is_running_and_schedulable() -> None:
 
 
 def test_jobs_with_the_same_name_in_two_projects_are_counted_separately() -> None:
-    other = replace(a_claim(), id="v.1.1", uid="v", owner=JOB._replace(project="team-b"))
-    env = NodeStage(claims=[a_claim(), other])
+    other = replace(an_allocation(), id="v.1.1", uid="v", owner=JOB._replace(project="team-b"))
+    env = NodeStage(claims=[an_allocation(), other])
     env.run()
     assert env.node.status.jobs == ("ch/primary/web", "ch/primary/web")
-    assert env.said() == ("True", "Connected", "is connected, 3 of 4 vcpu claimed, 2 jobs")
+    assert env.condition_tuple() == ("True", "Connected", "is connected, 3 of 4 vcpu claimed, 2 jobs")
 
 
 @pytest.mark.req("F198", "F199", "F202", "F203")
 def test_amounts_are_total_cap_reserved_and_free() -> None:
-    env = NodeStage(a_node(utilizationCap=0.75), claims=[a_claim()])
+    env = NodeStage(a_node(utilizationCap=0.75), claims=[an_allocation()])
     decision = env.run()
     vcpu = env.node.status.capacity["vcpu"]
     assert (vcpu.total, vcpu.cap, vcpu.reserved, vcpu.free) == (4, 3, 1.5, 1.5)
     memory = env.node.status.capacity["memory"]
     assert (memory.total, memory.cap, memory.reserved, memory.free) == (8192, 8192, 100, 8092)
     amounts = {"vcpu": (4000, 3000), "cores": (4, 4), "memory": (8192, 8192)}
-    assert rooms_of(decision) == (Room("node-a", "local", amounts),)
+    assert capacities_of(decision) == (Room("node-a", "local", amounts),)
 
 
 @pytest.mark.req("F200", "F201", "F416")
@@ -59,23 +59,27 @@ def test_out_of_range_utilization_cap_means_full_capacity(told: float, cap: floa
 
 
 def test_a_node_that_shrank_has_nothing_free() -> None:
-    env = NodeStage(claims=[a_claim(6000)])
+    env = NodeStage(claims=[an_allocation(6000)])
     env.run()
     assert env.node.status.capacity["vcpu"].free == 0
-    assert env.said("Schedulable") == ("False", "Overclaimed", "has less capacity than its jobs claim: 6 of 4 vcpu")
+    assert env.condition_tuple("Schedulable") == (
+        "False",
+        "Overclaimed",
+        "has less capacity than its jobs claim: 6 of 4 vcpu",
+    )
 
 
 @pytest.mark.req("F178")
 def test_node_that_never_connected_suggests_the_join_command() -> None:
     env = NodeStage(facts=None)
     decision = env.run()
-    assert (env.node.status.phase, rooms_of(decision), decision.requeue_after) == ("booting", (), None)
-    assert env.said() == (
+    assert (env.node.status.phase, capacities_of(decision), decision.requeue_after) == ("booting", (), None)
+    assert env.condition_tuple() == (
         "False",
         "NoInventory",
         "has never connected: `rmctl node join node-a` prints the command to run there",
     )
-    assert env.said("Schedulable") == ("False", "NoInventory", "has not reported its capacity yet")
+    assert env.condition_tuple("Schedulable") == ("False", "NoInventory", "has not reported its capacity yet")
 
 
 def test_node_with_a_failed_agent_is_not_ready_or_schedulable() -> None:
@@ -83,30 +87,38 @@ def test_node_with_a_failed_agent_is_not_ready_or_schedulable() -> None:
     env.run()
     remedy = "Stop the agent, and start it anew with the command of `rmctl node join node-a`"
     message = f"cannot run jobs: the folder of its agent, /srv/a, is gone. {remedy}"
-    assert env.said() == ("False", "AgentFailed", message)
-    assert env.said("Schedulable") == ("False", "AgentFailed", "takes no new jobs: its agent cannot start any")
+    assert env.condition_tuple() == ("False", "AgentFailed", message)
+    assert env.condition_tuple("Schedulable") == (
+        "False",
+        "AgentFailed",
+        "takes no new jobs: its agent cannot start any",
+    )
     assert [row.reason for row in env.rows] == ["not ready"]
     env.facts = facts()
     env.run()
-    assert (env.said("Schedulable"), env.rows) == (("True", "Open", "takes new jobs"), [])
+    assert (env.condition_tuple("Schedulable"), env.rows) == (("True", "Open", "takes new jobs"), [])
 
 
 @pytest.mark.req("F371", "F372")
 def test_node_goes_silent_then_lost_then_recovers() -> None:
-    env = NodeStage(claims=[a_claim()])
+    env = NodeStage(claims=[an_allocation()])
     env.run()
     assert env.at(14.9).requeue_after == pytest.approx(0.1)
     decision = env.at(15)
     assert (env.node.status.phase, decision.requeue_after) == ("silent", 45)
-    assert env.said() == ("Unknown", "Silent", "is silent; counts as lost after 1m without a heartbeat")
-    assert env.said("Schedulable") == ("False", "Unreachable", "is unreachable: its agent sends no heartbeats")
+    assert env.condition_tuple() == ("Unknown", "Silent", "is silent; counts as lost after 1m without a heartbeat")
+    assert env.condition_tuple("Schedulable") == (
+        "False",
+        "Unreachable",
+        "is unreachable: its agent sends no heartbeats",
+    )
     assert blocks_of(decision) == (Block("node-a", "unreachable"),)
     assert (decision.enqueue, [e.type for e in decision.events]) == ((Ref("pool", "local"), JOB), ["NodeStopping"])
     assert (blocks_of(env.at(59)), env.node.status.phase) == ((), "silent")
     decision = env.at(60)
     assert (env.node.status.phase, env.node.status.lost_at, decision.requeue_after) == ("lost", NOW + 60, None)
     remedy = "Restart the agent, or run `rmctl node lost node-a` if the node will not return"
-    assert env.said() == ("False", "Lost", f"is lost: its agent sends no heartbeats. {remedy}")
+    assert env.condition_tuple() == ("False", "Lost", f"is lost: its agent sends no heartbeats. {remedy}")
     assert (decision.enqueue, [e.type for e in decision.events]) == ((Ref("pool", "local"), JOB), ["NodeStopped"])
     env.facts = facts(NOW + 70)
     decision = env.at(71)
@@ -157,7 +169,11 @@ def test_lowered_lost_timeout_does_not_apply_until_the_agent_knows_it() -> None:
     env.run()
     env.at(2)
     assert env.at(59).requeue_after == 1
-    assert env.said("Ready") == ("Unknown", "Silent", "is silent; counts as lost after 1m without a heartbeat")
+    assert env.condition_tuple("Ready") == (
+        "Unknown",
+        "Silent",
+        "is silent; counts as lost after 1m without a heartbeat",
+    )
     env.at(60)
     assert env.node.status.phase == "lost"
 
@@ -216,7 +232,7 @@ def test_the_brake_keeps_silent_nodes_from_being_lost() -> None:
     decision = env.at(60)
     assert (env.node.status.phase, decision.requeue_after) == ("silent", 5)
     cause = "3 of 10 nodes of pool local are silent. Check what these nodes share"
-    assert env.said() == ("Unknown", "Silent", f"is silent, and does not count as lost while {cause}")
+    assert env.condition_tuple() == ("Unknown", "Silent", f"is silent, and does not count as lost while {cause}")
     env.others = Silence(10, ("b",))
     env.at(65)
     assert env.node.status.phase == "lost"
@@ -241,7 +257,7 @@ def test_operator_can_declare_a_silent_node_lost_despite_the_brake() -> None:
     env.node = replace(env.node, annotations={"rmctl/lost": "1970-01-12T13:47:00Z"})
     env.at(25)
     assert (env.node.status.phase, env.node.status.given_up) == ("lost", True)
-    assert env.said() == ("False", "Lost", "is lost, and was given up")
+    assert env.condition_tuple() == ("False", "Lost", "is lost, and was given up")
     env.facts = facts(NOW + 90)
     env.at(91)
     assert (env.node.status.phase, env.node.status.given_up) == ("running", False)
@@ -273,12 +289,12 @@ def test_stale_or_malformed_lost_annotation_is_ignored(word: str) -> None:
 def test_cordon_reports_its_reason_and_the_uncordon_command() -> None:
     env = NodeStage(a_node(cordoned=True, cordonReason="kernel update"))
     decision = env.run()
-    assert env.said("Schedulable") == (
+    assert env.condition_tuple("Schedulable") == (
         "False",
         "Cordoned",
         "is cordoned: kernel update. `rmctl uncordon node-a` allows new jobs",
     )
-    assert env.said() == ("True", "Connected", "is connected, 0 of 4 vcpu claimed, 0 jobs")
+    assert env.condition_tuple() == ("True", "Connected", "is connected, 0 of 4 vcpu claimed, 0 jobs")
     assert (blocks_of(decision), [(r.reason, r.by) for r in env.node.status.no_schedule]) == (
         (),
         [("cordoned", "spec")],
@@ -288,7 +304,7 @@ def test_cordon_reports_its_reason_and_the_uncordon_command() -> None:
 def test_dedicated_node_is_unschedulable_for_other_jobs() -> None:
     env = NodeStage(a_node(taints=[{"key": "dedicated", "value": "acme"}]))
     assert blocks_of(env.run()) == (Block("node-a", "dedicated=acme"),)
-    assert env.said("Schedulable") == ("False", "Dedicated", "takes only jobs of acme")
+    assert env.condition_tuple("Schedulable") == ("False", "Dedicated", "takes only jobs of acme")
     env.node = replace(a_node(), status=env.node.status)
     assert blocks_of(env.run()) == (Unblock("node-a", "dedicated=acme"),)
 
@@ -305,14 +321,14 @@ def test_cloud_node_launches_its_instance() -> None:
     instance = {"shape": {"instanceType": "m", "totalCapacity": 2, "totalCores": 2}, "machine": {"image": "ami-1"}}
     env = NodeStage(a_node(provider="aws", instance=instance), facts=None)
     assert [effect.kind for effect in env.run().effects] == ["RunMachine"]
-    assert env.said() == ("False", "Provisioning", "its machine is ordered")
+    assert env.condition_tuple() == ("False", "Provisioning", "its machine is ordered")
 
 
 def test_no_schedule_entries_from_other_controllers_are_reported() -> None:
     env = NodeStage(rows=[NoSchedule(reason="draining", by="drain/node-a", since=NOW - 5)])
     assert blocks_of(env.run()) == ()
     assert env.node.status.no_schedule == (NoSchedule(reason="draining", by="drain/node-a", since=NOW - 5),)
-    assert env.said("Schedulable") == (
+    assert env.condition_tuple("Schedulable") == (
         "False",
         "Draining",
         "takes no new jobs because of drain/node-a. `rmctl uncordon node-a` ends that",
@@ -333,7 +349,7 @@ def test_spare_stays_consumed_after_its_job_leaves() -> None:
     env = NodeStage(a_node(spare={"reservedFor": ["live"]}))
     env.run()
     assert env.node.status.spare == SpareStatus(consumed=False, warmth=1)
-    env.claims = [a_claim()]
+    env.claims = [an_allocation()]
     env.run()
     env.claims = []
     env.run()
@@ -348,7 +364,7 @@ SINGLE = "ch/primary/web"
 
 @pytest.mark.req("F98", "F100")
 def test_single_use_instance_is_terminated_once_when_its_job_leaves() -> None:
-    env = NodeStage(a_node(provider="aws"), claims=[a_claim()], single_use=(SINGLE,), provider_id="eu/i-1")
+    env = NodeStage(a_node(provider="aws"), claims=[an_allocation()], single_use=(SINGLE,), provider_id="eu/i-1")
     assert env.run().effects == ()
     env.claims, env.single_use = [], ()
     decision = env.at(5)
@@ -359,26 +375,26 @@ def test_single_use_instance_is_terminated_once_when_its_job_leaves() -> None:
         ("NodeTerminated", "termination requested: singleUse: ch/primary/web has left")
     ]
     assert blocks_of(decision) == (Block("node-a", "terminating"),)
-    assert env.said("Schedulable") == ("False", "Terminating", "its machine is being terminated")
+    assert env.condition_tuple("Schedulable") == ("False", "Terminating", "its machine is being terminated")
     again = env.at(6)
     assert (again.effects, again.events) == (decision.effects, ())
 
 
 @pytest.mark.req("F99")
 def test_self_registered_node_is_never_terminated() -> None:
-    env = NodeStage(claims=[a_claim()], single_use=(SINGLE,))
+    env = NodeStage(claims=[an_allocation()], single_use=(SINGLE,))
     env.run()
     env.claims, env.single_use = [], ()
     decision = env.run()
     assert (decision.effects, blocks_of(decision), env.node.status.terminate) == ((), (), None)
-    assert env.said("Schedulable") == ("True", "Open", "takes new jobs")
+    assert env.condition_tuple("Schedulable") == ("True", "Open", "takes new jobs")
 
 
 @pytest.mark.req("F101", "FA17")
 def test_single_use_instance_waits_for_the_last_job_of_the_group() -> None:
     """Regardless of why the job left, its peers may still be running on the node."""
-    peer = replace(a_claim(), id="v.1.1", owner=Ref("job", "ch.primary.side", "default"))
-    env = NodeStage(a_node(provider="aws"), claims=[a_claim(), peer], single_use=(SINGLE,), provider_id="eu/i-1")
+    peer = replace(an_allocation(), id="v.1.1", owner=Ref("job", "ch.primary.side", "default"))
+    env = NodeStage(a_node(provider="aws"), claims=[an_allocation(), peer], single_use=(SINGLE,), provider_id="eu/i-1")
     env.run()
     env.claims, env.single_use = [peer], ()
     assert (env.run().effects, env.node.status.terminate) == ((), None)
@@ -387,7 +403,7 @@ def test_single_use_instance_waits_for_the_last_job_of_the_group() -> None:
 
 
 def test_shared_instance_is_not_terminated_when_its_jobs_leave() -> None:
-    env = NodeStage(a_node(provider="aws"), claims=[a_claim()])
+    env = NodeStage(a_node(provider="aws"), claims=[an_allocation()])
     env.run()
     env.claims = []
     assert env.run().effects == ()

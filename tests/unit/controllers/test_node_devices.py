@@ -9,28 +9,28 @@ import pytest
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.devices import Booking, Device
 from rmctl.resources.names import Ref
-from tests.support.controllers_node import NOW, NodeStage, a_claim, facts
+from tests.support.controllers_node import NOW, NodeStage, an_allocation, facts
 
-CARDS = tuple(Device(f"gpu-{at}", "gpu", {"gpuModel": "H100"}) for at in range(3))
+GPUS = tuple(Device(f"gpu-{at}", "gpu", {"gpuModel": "H100"}) for at in range(3))
 
 
 def reporting(env: NodeStage, *unhealthy: int, at: float) -> Decision:
     """Send a Hello that reports the given GPUs as unhealthy, then reconcile."""
-    devices = tuple(replace(gpu, healthy=number not in unhealthy) for number, gpu in enumerate(CARDS))
+    devices = tuple(replace(gpu, healthy=number not in unhealthy) for number, gpu in enumerate(GPUS))
     env.facts = facts(NOW + at, devices=devices)
     return env.at(at)
 
 
-def well(env: NodeStage) -> list[int]:
+def healthy_indexes(env: NodeStage) -> list[int]:
     return [number for number, gpu in enumerate(env.devices) if gpu.healthy]
 
 
 def test_unhealthy_gpu_is_excluded_immediately_without_affecting_the_others() -> None:
     env = NodeStage()
     reporting(env, at=0)
-    assert well(env) == [0, 1, 2]
+    assert healthy_indexes(env) == [0, 1, 2]
     reporting(env, 1, at=1)
-    assert well(env) == [0, 2]
+    assert healthy_indexes(env) == [0, 2]
     assert [gpu.healthy for gpu in env.node.status.gpus] == [True, False, True]
 
 
@@ -38,12 +38,12 @@ def test_recovered_gpu_counts_as_healthy_after_the_stabilization_period() -> Non
     env = NodeStage(pool={"health": {"deviceStableMs": 10_000}})
     reporting(env, 1, at=0)
     decision = reporting(env, at=5)
-    assert well(env) == [0, 2]
+    assert healthy_indexes(env) == [0, 2]
     assert decision.requeue_after == 10
     reporting(env, at=14.9)
-    assert well(env) == [0, 2]
+    assert healthy_indexes(env) == [0, 2]
     reporting(env, at=15)
-    assert well(env) == [0, 1, 2]
+    assert healthy_indexes(env) == [0, 1, 2]
 
 
 def test_flapping_gpu_stays_unhealthy() -> None:
@@ -51,12 +51,14 @@ def test_flapping_gpu_stays_unhealthy() -> None:
     for at in range(0, 60, 10):
         reporting(env, 1, at=at)
         reporting(env, at=at + 5)
-        assert well(env) == [0, 2]
+        assert healthy_indexes(env) == [0, 2]
 
 
 @pytest.mark.req("F204", "F207", "F415")
 def test_reserved_gpu_share_is_the_sum_of_its_bookings() -> None:
-    claims = [replace(a_claim(), id=str(n), devices=(Booking("gpu-1", units),)) for n, units in enumerate((300, 250))]
+    claims = [
+        replace(an_allocation(), id=str(n), devices=(Booking("gpu-1", units),)) for n, units in enumerate((300, 250))
+    ]
     env = NodeStage(claims=claims)
     reporting(env, at=0)
     assert [(gpu.index, gpu.id, gpu.model, gpu.reserved) for gpu in env.node.status.gpus] == [
@@ -67,15 +69,15 @@ def test_reserved_gpu_share_is_the_sum_of_its_bookings() -> None:
 
 
 def test_reservation_is_not_listed_as_a_job() -> None:
-    booked = replace(a_claim(), id="r", owner=Ref("reservation", "night", "default"))
-    env = NodeStage(claims=[a_claim(), booked])
+    booked = replace(an_allocation(), id="r", owner=Ref("reservation", "night", "default"))
+    env = NodeStage(claims=[an_allocation(), booked])
     env.run()
     assert env.node.status.jobs == ("ch/primary/web",)
 
 
 def test_future_booking_requeues_the_node_and_reserves_the_gpu_at_its_start() -> None:
     night = Ref("reservation", "night", "default")
-    later = replace(a_claim(), id="r", owner=night, devices=(Booking("gpu-1", 1000),), starts_at=NOW + 7)
+    later = replace(an_allocation(), id="r", owner=night, devices=(Booking("gpu-1", 1000),), starts_at=NOW + 7)
     env = NodeStage(claims=[later])
     decision = reporting(env, at=0)
     assert [gpu.reserved for gpu in env.node.status.gpus] == [0, 0, 0]
@@ -88,38 +90,38 @@ def test_stabilization_period_restarts_when_a_missing_gpu_returns() -> None:
     env = NodeStage(pool={"health": {"deviceStableMs": 10_000}})
     reporting(env, 1, at=0)
     reporting(env, at=5)
-    env.facts = facts(NOW + 6, devices=(CARDS[0], CARDS[2]))
+    env.facts = facts(NOW + 6, devices=(GPUS[0], GPUS[2]))
     env.at(6)
     assert [gpu.id for gpu in env.devices] == ["gpu-0", "gpu-2"]
     env.at(20)
     reporting(env, at=30)
-    assert well(env) == [0, 2]
+    assert healthy_indexes(env) == [0, 2]
     reporting(env, at=39.9)
-    assert well(env) == [0, 2]
+    assert healthy_indexes(env) == [0, 2]
     reporting(env, at=40)
-    assert well(env) == [0, 1, 2]
+    assert healthy_indexes(env) == [0, 1, 2]
     assert env.node.status.devices_well_since == {}
 
 
 def test_gpu_missing_for_a_day_is_forgotten() -> None:
     env = NodeStage(pool={"health": {"deviceStableMs": 10_000}})
     reporting(env, 1, at=0)
-    env.facts = facts(NOW + 6, devices=(CARDS[0], CARDS[2]))
+    env.facts = facts(NOW + 6, devices=(GPUS[0], GPUS[2]))
     env.at(6)
     assert env.node.status.devices_well_since == {"gpu-1": NOW + 6}
     reporting(env, at=86_406)
-    assert well(env) == [0, 1, 2]
+    assert healthy_indexes(env) == [0, 1, 2]
 
 
 def test_unhealthy_gpu_sets_a_condition_and_emits_an_event() -> None:
     env = NodeStage(pool={"health": {"deviceStableMs": 10_000}})
     events = []
-    for at, devices in ((0, CARDS), (1, (CARDS[0], replace(CARDS[1], healthy=False))), (2, CARDS[:2]), (13, CARDS[:2])):
+    for at, devices in ((0, GPUS), (1, (GPUS[0], replace(GPUS[1], healthy=False))), (2, GPUS[:2]), (13, GPUS[:2])):
         env.now, env.facts = NOW + at, facts(NOW + at, devices=devices)
         events.append([(event.type, event.message) for event in env.run().events if event.type.startswith("Devices")])
-        ready = env.said()
+        ready = env.condition_tuple()
         assert ready is not None
         assert ("gpu-1 is unhealthy" in ready[2]) == (at in (1, 2))
     failed, healthy = ("DevicesUnhealthy", "gpu-1 is unhealthy"), ("DevicesHealthy", "all devices are healthy")
     assert events == [[], [failed], [], [healthy]]
-    assert env.said("DevicesUnhealthy") == ("False", "Healthy", "all devices are healthy")
+    assert env.condition_tuple("DevicesUnhealthy") == ("False", "Healthy", "all devices are healthy")

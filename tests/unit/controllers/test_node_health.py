@@ -25,20 +25,20 @@ from rmctl.store.store import Store
 from tests.support.builders import POOL, a_job_entry, a_pool
 from tests.support.controllers_node import NOW, NodeStage
 from tests.support.decisions import blocks_of
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
-NO_ROOM = "JOB_REJECTED_NO_CAPACITY: 0 of 1 vcpu free"
+NO_CAPACITY_REASON = "JOB_REJECTED_NO_CAPACITY: 0 of 1 vcpu free"
 
 
 def refused(*after: float, job: str = "ch/primary/web") -> list[Rejection]:
-    return [Rejection(at=NOW + seconds, job=job, reason=NO_ROOM) for seconds in after]
+    return [Rejection(at=NOW + seconds, job=job, reason=NO_CAPACITY_REASON) for seconds in after]
 
 
-def seen(refusals: Iterable[Rejection] = (), **more: Any) -> HealthReport:
+def health_report(refusals: Iterable[Rejection] = (), **more: Any) -> HealthReport:
     return HealthReport(tuple(refusals), **more)
 
 
-def an_end(job: str, after: float, **more: Any) -> Instance:
+def an_exit(job: str, after: float, **more: Any) -> Instance:
     fields = {"state": "exited", "code": 1, "at": NOW + after, "ran_seconds": 0.05, **more}
     return Instance(job, f"{job}.1.1", "primary", "node-a", 1, **fields, job=f"{job}.primary.web")
 
@@ -49,30 +49,34 @@ def types(decision: Decision) -> list[str]:
 
 @pytest.mark.req("F398")
 def test_single_rejection_is_recorded_but_leaves_the_node_healthy() -> None:
-    env = NodeStage(health=seen(refused(1)))
+    env = NodeStage(health=health_report(refused(1)))
     env.at(2)
-    assert (env.node.status.unhealthy, env.said("Unhealthy")) == (None, None)
+    assert (env.node.status.unhealthy, env.condition_tuple("Unhealthy")) == (None, None)
     assert env.node.status.rejections == tuple(refused(1))
 
 
 @pytest.mark.req("F399", "F401", "S14", "F377")
 def test_three_rejections_within_five_seconds_mark_the_node_unhealthy() -> None:
-    env = NodeStage(health=seen(refused(1, 3, 6)))
+    env = NodeStage(health=health_report(refused(1, 3, 6)))
     decision = env.at(6)
     assert blocks_of(decision) == (Block("node-a", "unhealthy"),)
     assert types(decision) == ["NodeUnhealthy"]
     assert decision.enqueue == (Ref("pool", "local"),)
     until = "The node takes no new jobs until one runs here, or until 1970-01-12T13:56:46Z"
-    assert env.said("Unhealthy") == ("True", "Rejections", f"refused 3 starts within 5s: {NO_ROOM}. {until}")
-    assert env.said("Schedulable") == ("False", "Unhealthy", "is unhealthy, and takes no new jobs for now")
-    assert env.said() == ("True", "Connected", "is connected, 0 of 4 vcpu claimed, 0 jobs")
+    assert env.condition_tuple("Unhealthy") == (
+        "True",
+        "Rejections",
+        f"refused 3 starts within 5s: {NO_CAPACITY_REASON}. {until}",
+    )
+    assert env.condition_tuple("Schedulable") == ("False", "Unhealthy", "is unhealthy, and takes no new jobs for now")
+    assert env.condition_tuple() == ("True", "Connected", "is connected, 0 of 4 vcpu claimed, 0 jobs")
     assert decision.requeue_after is not None
     assert env.at(7).events == ()
 
 
 @pytest.mark.req("F400")
 def test_rejections_outside_the_window_do_not_add_up() -> None:
-    env = NodeStage(health=seen(refused(1, 4, 6.5, 9.1)))
+    env = NodeStage(health=health_report(refused(1, 4, 6.5, 9.1)))
     env.at(10)
     assert env.node.status.unhealthy is None
     assert [rejection.at for rejection in env.node.status.rejections] == [NOW + 4, NOW + 6.5, NOW + 9.1]
@@ -81,7 +85,7 @@ def test_rejections_outside_the_window_do_not_add_up() -> None:
 @pytest.mark.req("F44", "F45", "F46")
 def test_health_thresholds_are_configurable_per_pool() -> None:
     rules = {"rejectionEscalationCount": 2, "rejectionBackoffMs": 1000, "unhealthyCooldownMs": 7000}
-    env = NodeStage(health=seen(refused(1, 1.9)), pool={"health": rules})
+    env = NodeStage(health=health_report(refused(1, 1.9)), pool={"health": rules})
     assert env.at(2).requeue_after == pytest.approx(6.9)
     assert env.node.status.unhealthy is not None
     env.at(8.9)
@@ -90,45 +94,45 @@ def test_health_thresholds_are_configurable_per_pool() -> None:
 
 @pytest.mark.req("F402", "F404", "F377")
 def test_node_recovers_when_a_job_starts_running_on_it() -> None:
-    env = NodeStage(health=seen(refused(1, 2, 3)))
+    env = NodeStage(health=health_report(refused(1, 2, 3)))
     env.at(3)
-    env.health = seen(refused(1, 2, 3), last_run=NOW + 2)
+    env.health = health_report(refused(1, 2, 3), last_run=NOW + 2)
     assert types(env.at(4)) == []
-    env.health = seen(refused(1, 2, 3), last_run=NOW + 12)
+    env.health = health_report(refused(1, 2, 3), last_run=NOW + 12)
     decision = env.at(13)
     assert (blocks_of(decision), types(decision)) == ((Unblock("node-a", "unhealthy"),), ["NodeHealthy"])
-    assert env.said("Unhealthy") == ("False", "Healthy", "takes jobs again")
-    env.health = seen(refused(1, 2, 3))
+    assert env.condition_tuple("Unhealthy") == ("False", "Healthy", "takes jobs again")
+    env.health = health_report(refused(1, 2, 3))
     assert types(env.at(14)) == []
     assert env.node.status.unhealthy is None
 
 
 @pytest.mark.req("F403", "F404")
 def test_node_recovers_after_ten_minutes_and_earlier_rejections_no_longer_count() -> None:
-    env = NodeStage(health=seen(refused(1, 2, 3)))
+    env = NodeStage(health=health_report(refused(1, 2, 3)))
     env.at(3)
     assert types(env.at(602)) == []
     assert types(env.at(603)) == ["NodeHealthy"]
-    env.health = seen(refused(1, 2, 3, 604))
+    env.health = health_report(refused(1, 2, 3, 604))
     env.at(604)
     assert env.node.status.unhealthy is None
 
 
 def test_rejections_older_than_the_cooldown_are_ignored_after_server_downtime() -> None:
-    env = NodeStage(health=seen(refused(1, 2, 3)))
+    env = NodeStage(health=health_report(refused(1, 2, 3)))
     env.at(700)
     assert env.node.status.unhealthy is None
 
 
 @pytest.mark.req("S14")
 def test_node_is_a_black_hole_if_its_jobs_fail_immediately_but_run_elsewhere() -> None:
-    ends = [an_end(job, after) for job, after in (("a", 1), ("b", 2), ("c", 3))]
-    env = NodeStage(health=seen(ended=ends))
+    ends = [an_exit(job, after) for job, after in (("a", 1), ("b", 2), ("c", 3))]
+    env = NodeStage(health=health_report(ended=ends))
     assert env.at(3).requeue_after == 5
     assert env.node.status.unhealthy is None
-    env.health = seen(ended=ends, elsewhere=frozenset("abc"))
+    env.health = health_report(ended=ends, elsewhere=frozenset("abc"))
     assert blocks_of(env.at(8)) == (Block("node-a", "unhealthy"),)
-    unhealthy = env.said("Unhealthy")
+    unhealthy = env.condition_tuple("Unhealthy")
     assert unhealthy is not None
     assert unhealthy[:2] == ("True", "BlackHole")
     jobs = "a/primary/web, b/primary/web, c/primary/web"
@@ -138,19 +142,19 @@ def test_node_is_a_black_hole_if_its_jobs_fail_immediately_but_run_elsewhere() -
 
 
 def test_jobs_that_fail_immediately_everywhere_do_not_mark_the_node_unhealthy() -> None:
-    ends = [an_end(job, 1) for job in "abc"]
-    env = NodeStage(health=seen(ended=ends, elsewhere=frozenset("ab")))
+    ends = [an_exit(job, 1) for job in "abc"]
+    env = NodeStage(health=health_report(ended=ends, elsewhere=frozenset("ab")))
     env.at(3)
     assert env.node.status.unhealthy is None
-    once = [an_end("a", after) for after in (1, 2, 3)]
-    env = NodeStage(health=seen(ended=once, elsewhere=frozenset("a")))
+    once = [an_exit("a", after) for after in (1, 2, 3)]
+    env = NodeStage(health=health_report(ended=once, elsewhere=frozenset("a")))
     env.at(3)
     assert env.node.status.unhealthy is None
 
 
 @pytest.mark.req("FA16")
 def test_rejections_count_except_for_job_errors_and_cancellations(tmp_path) -> None:  # type: ignore[no-untyped-def]
-    store = Store.open(tmp_path, Clocked(), WATCHES)
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     answers = [
         Rejected("no room", "JOB_REJECTED_NO_CAPACITY"),
@@ -182,18 +186,18 @@ def test_rejections_count_except_for_job_errors_and_cancellations(tmp_path) -> N
 
 def test_observe_reads_early_exits_and_blocks_from_the_store(tmp_path) -> None:  # type: ignore[no-untyped-def]
     """A requested stop, a late exit, and an exit after becoming ready do not count against the node."""
-    store = Store.open(tmp_path, Clocked(), WATCHES)
-    clock = Clocked().now()
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
+    clock = FakeClock().now()
     ends = [
-        an_end("a", 0, at=clock),
-        an_end("b", 0, at=clock, reason="stopped as asked"),
-        an_end("c", 0, at=clock, ran_seconds=5),
-        an_end("d", 0, at=clock, ready_at=clock - 1),
-        an_end("e", 0, at=clock, code=0),
-        an_end("f", 0, at=clock, code=None, signal=9),
-        an_end("g", 0, at=clock),
+        an_exit("a", 0, at=clock),
+        an_exit("b", 0, at=clock, reason="stopped as asked"),
+        an_exit("c", 0, at=clock, ran_seconds=5),
+        an_exit("d", 0, at=clock, ready_at=clock - 1),
+        an_exit("e", 0, at=clock, code=0),
+        an_exit("f", 0, at=clock, code=None, signal=9),
+        an_exit("g", 0, at=clock),
     ]
-    elsewhere = replace(an_end("a", 0), id="a.1.2", node="node-b", state="ready", at=clock)
+    elsewhere = replace(an_exit("a", 0), id="a.1.2", node="node-b", state="ready", at=clock)
 
     def populate(tx):
         resources.create(tx, POOL, a_pool())
@@ -212,11 +216,11 @@ def test_observe_reads_early_exits_and_blocks_from_the_store(tmp_path) -> None: 
 
 
 def test_observe_reads_running_instances_only_for_an_unhealthy_node(tmp_path) -> None:  # type: ignore[no-untyped-def]
-    store = Store.open(tmp_path, Clocked(), WATCHES)
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
     ref = Ref("node", "node-a")
     unhealthy = NodeStatus(unhealthy=Unhealthy(since=NOW, reason="Rejections", message="refused 3 starts"))
-    running = replace(an_end("a", 0), state="running", code=None, started_at=NOW + 3)
-    ready = replace(an_end("b", 0), state="ready", code=None, started_at=NOW + 1, ready_at=NOW + 2)
+    running = replace(an_exit("a", 0), state="running", code=None, started_at=NOW + 3)
+    ready = replace(an_exit("b", 0), state="ready", code=None, started_at=NOW + 1, ready_at=NOW + 2)
 
     def populate(tx):
         resources.create(tx, POOL, a_pool())

@@ -114,7 +114,7 @@ class Stage:
         """The last word of the command on each node."""
         return {job.spec.job_name: (job.spec.command or ("",))[-1] for job in self.jobs.values()}
 
-    def says(self, type_: str = "Ready") -> tuple[str, str, str] | None:
+    def condition_tuple(self, type_: str = "Ready") -> tuple[str, str, str] | None:
         current = conditions.find(self.status.conditions, type_)
         return None if current is None else (current.status, current.reason, current.message)
 
@@ -126,9 +126,9 @@ def test_each_node_gets_a_job_bound_to_it():
     job = stage.jobs["ship.primary.a"]
     assert (job.spec.node, job.spec.pool, job.spec.node_service, job.spec.restart_on) == ("a", "local", True, "always")
     assert job.labels["rmctl/bundle"] == "ship"
-    assert stage.says() == ("False", "Starting", "0 of 1 node; a: starts")
+    assert stage.condition_tuple() == ("False", "Starting", "0 of 1 node; a: starts")
     assert stage.ready("a").run().children == ()
-    assert stage.says() == ("True", "AllRunning", "runs on 1 node")
+    assert stage.condition_tuple() == ("True", "AllRunning", "runs on 1 node")
     assert (stage.status.desired, stage.status.running, stage.status.updated) == (1, 1, 1)
 
 
@@ -136,25 +136,25 @@ def test_job_is_deleted_with_its_node():
     stage = Stage.of("a", "b")
     del stage.nodes["b"]
     assert stage.run().children == (Delete(Ref("job", "ship.primary.b", "default")),)
-    assert stage.says() == ("True", "AllRunning", "runs on 1 node")
+    assert stage.condition_tuple() == ("True", "AllRunning", "runs on 1 node")
 
 
 def test_a_lost_node_does_not_count_and_keeps_its_job():
     stage = Stage.of("a", "b").join("b", "lost")
     assert stage.run().children == ()
-    assert stage.says() == ("True", "AllRunning", "runs on 1 node")
+    assert stage.condition_tuple() == ("True", "AllRunning", "runs on 1 node")
 
 
 def test_node_with_a_stopped_job_does_not_count():
     stage = Stage.of("a", "b").report("b", condition("Ready", True, "Dormant", "is stopped"), phase="dormant")
     stage.run()
-    assert stage.says() == ("True", "AllRunning", "runs on 1 node, and is stopped on 1")
+    assert stage.condition_tuple() == ("True", "AllRunning", "runs on 1 node, and is stopped on 1")
 
 
 def test_a_node_without_the_job_is_named_with_the_reason():
     stage = Stage.of("a", "b", "c").waits("b")
     stage.run()
-    assert stage.says() == ("False", "Starting", "2 of 3 nodes; b: has port 9100/tcp in use")
+    assert stage.condition_tuple() == ("False", "Starting", "2 of 3 nodes; b: has port 9100/tcp in use")
     assert [(entry.node, entry.reason) for entry in stage.status.waiting] == [("b", "has port 9100/tcp in use")]
 
 
@@ -173,7 +173,10 @@ def test_rollout_updates_max_unavailable_nodes_at_a_time(most):
             stage.ready(node)
         stage.run()
     assert set(stage.commands().values()) == {"new"}
-    assert (stage.says(), stage.says("Stalled")) == (("True", "AllRunning", "runs on 4 nodes"), None)
+    assert (stage.condition_tuple(), stage.condition_tuple("Stalled")) == (
+        ("True", "AllRunning", "runs on 4 nodes"),
+        None,
+    )
 
 
 def test_nodes_without_a_running_job_are_updated_immediately():
@@ -203,7 +206,7 @@ def test_a_second_version_that_fails_everywhere_is_stalled_too():
     stage.run()
     stage.fails("a").change("worse").run()
     stage.fails("a").run()
-    assert stage.says() == ("False", "RolloutFailed", "failed on a: exit 3 after 2s")
+    assert stage.condition_tuple() == ("False", "RolloutFailed", "failed on a: exit 3 after 2s")
 
 
 def test_first_failure_halts_the_rollout_until_the_spec_changes():
@@ -215,12 +218,12 @@ def test_first_failure_halts_the_rollout_until_the_spec_changes():
         "Apply a fix, go back with `rmctl undo node-service/ship`, "
         "or continue anyway with `rmctl promote node-service/ship`"
     )
-    assert stage.says("Stalled") == ("True", "RolloutFailed", f"a: exit 3 after 2s. {remedy}")
-    assert stage.says() == ("False", "RolloutFailed", "failed on a: exit 3 after 2s; 2 nodes left as before")
+    assert stage.condition_tuple("Stalled") == ("True", "RolloutFailed", f"a: exit 3 after 2s. {remedy}")
+    assert stage.condition_tuple() == ("False", "RolloutFailed", "failed on a: exit 3 after 2s; 2 nodes left as before")
     assert stage.ready("a").run().children == ()
     assert stage.commands() == {"a": "bad", "b": "ship", "c": "ship"}
     stage.change().run()
-    assert (stage.commands()["a"], stage.says("Stalled")) == ("ship", None)
+    assert (stage.commands()["a"], stage.condition_tuple("Stalled")) == ("ship", None)
 
 
 def test_node_that_joins_after_a_failed_rollout_gets_the_current_version():
@@ -235,25 +238,28 @@ def test_a_first_version_that_fails_everywhere_is_stalled_until_it_runs():
     stage = Stage().join("a").join("b").change()
     stage.run()
     stage.fails("a").fails("b").run()
-    assert stage.says() == ("False", "RolloutFailed", "failed on a: exit 3 after 2s")
+    assert stage.condition_tuple() == ("False", "RolloutFailed", "failed on a: exit 3 after 2s")
     stage.ready("a").ready("b").run()
-    assert (stage.says(), stage.says("Stalled")) == (("True", "AllRunning", "runs on 2 nodes"), None)
+    assert (stage.condition_tuple(), stage.condition_tuple("Stalled")) == (
+        ("True", "AllRunning", "runs on 2 nodes"),
+        None,
+    )
 
 
 def test_failure_outside_a_rollout_does_not_stall_the_service():
     stage = Stage.of("a", "b").fails("a")
     stage.run()
-    assert (stage.says("Stalled"), stage.status.running) == (None, 1)
+    assert (stage.condition_tuple("Stalled"), stage.status.running) == (None, 1)
 
 
 def test_a_job_that_keeps_crashing_makes_the_service_crash_loop():
     stage = Stage.of("a", "b")
     crashing = condition("Ready", False, "CrashLooping", "keeps crashing: exit 3")
     stage.report("a", crashing, condition("CrashLooping", True, "RepeatedExit"), phase="backoff").run()
-    assert stage.says() == ("False", "CrashLooping", "1 of 2 nodes; a: keeps crashing: exit 3")
-    assert stage.says("CrashLooping") == ("True", "RepeatedExit", "is crashing on 1 of 2 nodes")
+    assert stage.condition_tuple() == ("False", "CrashLooping", "1 of 2 nodes; a: keeps crashing: exit 3")
+    assert stage.condition_tuple("CrashLooping") == ("True", "RepeatedExit", "is crashing on 1 of 2 nodes")
     stage.ready("a").run()
-    assert stage.says("CrashLooping") is None
+    assert stage.condition_tuple("CrashLooping") is None
 
 
 def test_a_template_gives_the_job_its_defaults():
@@ -265,7 +271,7 @@ def test_a_template_gives_the_job_its_defaults():
 def test_a_service_without_a_command_is_stalled_and_keeps_its_jobs():
     stage = Stage.of("a").change(job={"requirements": {"requiredCapacity": 1}})
     assert stage.run().children == ()
-    stalled = stage.says("Stalled")
+    stalled = stage.condition_tuple("Stalled")
     assert stalled is not None
     assert stalled[2].startswith('spec.job.command: required (no template "ship" gives one). Fix the cause')
 
@@ -298,4 +304,4 @@ def test_canary_pauses_the_rollout():
     stage.run()
     assert stage.ready("a").run().children == ()
     paused = "1 of 3 nodes updated; paused after the canary on a: `rmctl promote node-service/ship` continues"
-    assert stage.says() == ("False", "RollingOut", paused)
+    assert stage.condition_tuple() == ("False", "RollingOut", paused)

@@ -26,7 +26,7 @@ from tests.unit.controllers.test_reservation_controller import a_node, a_reserva
 POLICY = policy_of(PoolSpec.model_validate(a_pool()))
 
 
-def one(name: str, **spec) -> Reservation:
+def named_reservation(name: str, **spec) -> Reservation:
     reservation = a_reservation(**{"devices": [{"class": "gpu", "count": 1}], **spec})
     return replace(reservation, ref=Ref("reservation", name, "default"), uid=name)
 
@@ -46,16 +46,16 @@ def test_default_placer_is_inline() -> None:
 
 @pytest.mark.req("P1", "P3")
 def test_inline_placer_ignores_the_backlog() -> None:
-    backlog = [one("older"), one("me")]
-    placed = Inline().place(one("me"), context(a_node("a"), line=backlog))
+    backlog = [named_reservation("older"), named_reservation("me")]
+    placed = Inline().place(named_reservation("me"), context(a_node("a"), line=backlog))
     assert isinstance(placed, Placed)
     assert [claim.allocation for claim in placed.claims] == list(placed.allocations)
-    assert Inline().place(one("me"), context(line=backlog)) == Pending("the pool has no nodes")
+    assert Inline().place(named_reservation("me"), context(line=backlog)) == Pending("the pool has no nodes")
 
 
 @pytest.mark.req("P14")
 def test_pool_lease_places_the_whole_backlog_oldest_first() -> None:
-    backlog = [one(name) for name in ("first", "second", "third")]
+    backlog = [named_reservation(name) for name in ("first", "second", "third")]
     result = PoolLease().place(backlog[0], context(a_node("a", count=2), line=backlog))
     assert isinstance(result, Placed)
     assert [(claim.allocation.uid, claim.allocation.devices[0].device) for claim in result.claims] == [
@@ -66,7 +66,7 @@ def test_pool_lease_places_the_whole_backlog_oldest_first() -> None:
 
 
 def test_unschedulable_reservation_does_not_block_the_backlog() -> None:
-    backlog = [one("big", devices=[{"class": "gpu", "count": 9}]), one("small")]
+    backlog = [named_reservation("big", devices=[{"class": "gpu", "count": 9}]), named_reservation("small")]
     result = PoolLease().place(backlog[0], context(a_node("a"), line=backlog))
     assert isinstance(result, Pending)
     assert (result.reason, [claim.allocation.uid for claim in result.claims]) == (
@@ -77,7 +77,7 @@ def test_unschedulable_reservation_does_not_block_the_backlog() -> None:
 
 @pytest.mark.req("P15", "P12")
 def test_batch_is_limited_and_enqueues_the_next_reservation() -> None:
-    backlog = [one(f"r{number:02}") for number in range(65)]
+    backlog = [named_reservation(f"r{number:02}") for number in range(65)]
     nodes = [a_node(f"n{number}") for number in range(9)]
     result = PoolLease().place(backlog[0], context(*nodes, line=backlog))
     assert isinstance(result, Placed)
@@ -89,7 +89,9 @@ def test_batch_is_limited_and_enqueues_the_next_reservation() -> None:
 
 @pytest.mark.parametrize("most", [1, 2, 64])
 def test_reservation_behind_unschedulable_ones_is_placed(most: int) -> None:
-    backlog = [one(f"big{at}", devices=[{"class": "gpu", "count": 9}]) for at in range(3)] + [one("small")]
+    backlog = [named_reservation(f"big{at}", devices=[{"class": "gpu", "count": 9}]) for at in range(3)] + [
+        named_reservation("small")
+    ]
     result = PoolLease().place(backlog[3], context(a_node("a"), line=backlog, max_batch=most))
     assert isinstance(result, Placed)
     assert [claim.allocation.uid for claim in result.claims] == ["small"]
@@ -99,7 +101,7 @@ def test_reservation_behind_unschedulable_ones_is_placed(most: int) -> None:
 
 
 def test_oldest_reservation_gets_capacity_first_regardless_of_which_is_reconciled() -> None:
-    backlog = [one("old"), one("new")]
+    backlog = [named_reservation("old"), named_reservation("new")]
     result = PoolLease().place(backlog[1], context(a_node("a", count=1), line=backlog))
     assert isinstance(result, Pending)
     assert [claim.allocation.uid for claim in result.claims] == ["old"]
@@ -108,15 +110,15 @@ def test_oldest_reservation_gets_capacity_first_regardless_of_which_is_reconcile
 @pytest.mark.req("P17")
 def test_node_is_excluded_after_a_conflict() -> None:
     lost = {"a": "device gpu-0 of a is already booked"}
-    result = PoolLease().place(one("me"), context(a_node("a"), a_node("b"), excluded=lost))
+    result = PoolLease().place(named_reservation("me"), context(a_node("a"), a_node("b"), excluded=lost))
     assert isinstance(result, Placed)
     assert result.allocations[0].node == "b"
 
 
 @pytest.mark.req("P18")
 def test_pool_lease_places_a_gang_inline() -> None:
-    member = one("me", gang={"size": 2})
-    result = PoolLease().place(member, context(a_node("a"), line=[one("older"), member]))
+    member = named_reservation("me", gang={"size": 2})
+    result = PoolLease().place(member, context(a_node("a"), line=[named_reservation("older"), member]))
     assert isinstance(result, Placed)
     assert len(result.allocations) == 2
 
@@ -129,13 +131,13 @@ def test_pool_lease_places_a_gang_inline() -> None:
     ],
 )
 def test_reservation_in_an_archived_pool_is_pending(placer: str) -> None:
-    archived = replace(context(a_node("a"), line=[one("me")]), policy=replace(POLICY, archived=True))
-    assert PLACERS[placer].place(one("me"), archived) == Pending("the pool is archived")
+    archived = replace(context(a_node("a"), line=[named_reservation("me")]), policy=replace(POLICY, archived=True))
+    assert PLACERS[placer].place(named_reservation("me"), archived) == Pending("the pool is archived")
 
 
 @pytest.mark.req("P9", "P10")
 def test_placement_is_deterministic() -> None:
-    backlog = [one(name) for name in ("first", "second")]
+    backlog = [named_reservation(name) for name in ("first", "second")]
     for placer in PLACERS.values():
         nodes = [a_node(name) for name in "abc"]
         assert placer.place(backlog[0], context(*nodes, line=backlog)) == placer.place(

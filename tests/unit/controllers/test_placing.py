@@ -19,18 +19,18 @@ from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.selectors import Expression, Selector
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.job_stage import Stage, a_job
+from tests.support.job_stage import JobStage, a_job
 
 COMMAND = {"rmctl/driver.process": "*"}
-ITS_OWN = {"rmctl/driver.process": ("1", "system")}
+PROCESS_DRIVER_LABELS = {"rmctl/driver.process": ("1", "system")}
 
 
-def asked(mates: list[SiblingSpec] | None = None, fleet: FleetView | None = None, **spec: Any) -> Request:
+def request_of(mates: list[SiblingSpec] | None = None, fleet: FleetView | None = None, **spec: Any) -> Request:
     job = a_job(**spec)
     return request_for(job.ref, job.spec, mates or [], fleet or FleetView())
 
 
-def mate(name: str, **spec: Any) -> SiblingSpec:
+def sibling(name: str, **spec: Any) -> SiblingSpec:
     _, role, job = name.split(".")
     resource = a_job(name=name, **{"role": role, "index": int(role == "backup"), "jobName": job, **spec})
     return SiblingSpec(resource.ref, resource.spec)
@@ -38,7 +38,7 @@ def mate(name: str, **spec: Any) -> SiblingSpec:
 
 def a_fleet(**owners: str) -> FleetView:
     """Nodes a and b in zones za and zb. Each keyword allocates a job on a node: `ch_primary_web="a"`."""
-    env = Stage()
+    env = JobStage()
     for name in ("a", "b"):
         env.node(name, zone=f"z{name}")
     for owner, node in owners.items():
@@ -55,7 +55,7 @@ def test_requirements_become_amounts_labels_and_ports() -> None:
         "requiredCapabilities": ["nvenc"],
         "requiredHostPorts": ["8101/tcp"],
     }
-    request = asked(requirements=needs)
+    request = request_of(requirements=needs)
     assert request.amounts == request.room == Amounts(1500, 2, 64)
     assert (request.labels, request.ports) == ({"rmctl/cap.nvenc": "*", **COMMAND}, ("8101/tcp",))
     assert (request.owner, request.pool, request.role) == ("default/ch.primary.web", "local", "primary")
@@ -63,31 +63,31 @@ def test_requirements_become_amounts_labels_and_ports() -> None:
 
 @pytest.mark.req("F82", "F95")
 def test_the_images_of_a_job_are_compared_by_their_short_references() -> None:
-    assert asked(images=["docker.io/library/nginx", "nginx:1.27"]).images == {"nginx:latest", "nginx:1.27"}
+    assert request_of(images=["docker.io/library/nginx", "nginx:1.27"]).images == {"nginx:latest", "nginx:1.27"}
 
 
 def test_first_job_of_a_group_requests_capacity_for_all_members() -> None:
     needs = {"requiredCapacity": 2, "requiredHostPorts": ["1/tcp"], "requiredCapabilities": ["gpu"]}
     mates = [
-        mate("ch.primary.log", requirements=needs, exclusive=True),
-        mate("ch.backup.log"),
-        mate("ch.primary.other"),
+        sibling("ch.primary.log", requirements=needs, exclusive=True),
+        sibling("ch.backup.log"),
+        sibling("ch.primary.other"),
     ]
-    request = asked(mates, coLocateWith=["log"])
+    request = request_of(mates, coLocateWith=["log"])
     assert (request.amounts, request.room) == (Amounts(1000), Amounts(3000))
     assert (request.group_ports, request.labels) == (("1/tcp",), {"rmctl/cap.gpu": "*", **COMMAND})
     assert (request.together, request.exclusive) == ({"default/ch.primary.log"}, True)
 
 
 def test_later_job_of_a_group_requests_only_its_own_capacity() -> None:
-    mates = [mate("ch.primary.log", requirements={"requiredCapacity": 2})]
-    request = asked(mates, a_fleet(ch_primary_log="a"), coLocateWith=["log"])
+    mates = [sibling("ch.primary.log", requirements={"requiredCapacity": 2})]
+    request = request_of(mates, a_fleet(ch_primary_log="a"), coLocateWith=["log"])
     assert (request.room, request.group_ports) == (Amounts(1000), ())
 
 
 @pytest.mark.req("F81")
 def test_affinity_rules_apply_within_one_replica() -> None:
-    request = asked([mate("ch.backup.log"), mate("ch.primary.log")], separateFrom=["log"])
+    request = request_of([sibling("ch.backup.log"), sibling("ch.primary.log")], separateFrom=["log"])
     assert request.separate == {"default/ch.primary.log"}
     assert request.peers == {"default/ch.primary.log"}
 
@@ -103,16 +103,16 @@ def test_affinity_rules_apply_within_one_replica() -> None:
     ],
 )
 def test_backup_avoids_every_node_of_the_primary(flags: dict[str, str], forbid: Forbid) -> None:
-    mates = [mate("ch.primary.web"), mate("ch.primary.log")]
+    mates = [sibling("ch.primary.web"), sibling("ch.primary.log")]
     fleet = a_fleet(ch_primary_web="a", ch_primary_log="b")
-    assert asked(mates, fleet, role="backup", index=1, forbid=flags).forbid == forbid
-    assert asked(mates, fleet).forbid == Forbid()
+    assert request_of(mates, fleet, role="backup", index=1, forbid=flags).forbid == forbid
+    assert request_of(mates, fleet).forbid == Forbid()
 
 
 @pytest.mark.req("F89", "F90", "F93")
 @pytest.mark.parametrize(("given", "rule"), [({}, "soft"), ({"sameAz": "hard"}, "hard"), ({"sameAz": "off"}, "off")])
 def test_the_zone_rule_is_passed_on(given: dict[str, str], rule: str) -> None:
-    assert asked(**given).same_zone == rule
+    assert request_of(**given).same_zone == rule
 
 
 @pytest.mark.req("F118", "F120", "F127", "F150", "FA13", "F414")
@@ -132,7 +132,10 @@ def test_launch_policy_applies_until_the_job_has_run_once(ran: bool, launch: str
 
 @pytest.mark.req("F121")
 def test_an_override_of_reservations_is_passed_on() -> None:
-    assert (asked(overrideReservation=True).override_reservation, asked().override_reservation) == (True, False)
+    assert (request_of(overrideReservation=True).override_reservation, request_of().override_reservation) == (
+        True,
+        False,
+    )
 
 
 @pytest.mark.req("F151", "F157", "FA15")
@@ -211,24 +214,26 @@ def test_ranking_ignores_the_criteria_of_a_removed_plugin(levels: Any, names: tu
 @pytest.mark.req("F205", "F210")
 def test_a_model_restricts_a_whole_gpu_too() -> None:
     needs = {"requiredGpuModel": "H100", "requiredCapabilities": [WHOLE_GPU]}
-    (ask,) = asked(requirements=needs).devices
+    (ask,) = request_of(requirements=needs).devices
     assert (ask.kind, ask.count, ask.selector) == ("gpu", 1, Selector((Expression("gpuModel", "In", ("H100",)),)))
 
 
 @pytest.mark.req("F104")
 def test_backup_does_not_overflow_into_another_pool() -> None:
-    env = Stage(a_job(role="backup", index=1, pool="far")).node("node-a")
-    env.fleet.put_node(NodeView(name="node-f", pool="far", tier="local", capacity=Amounts(500, 1), labels=ITS_OWN))
+    env = JobStage(a_job(role="backup", index=1, pool="far")).node("node-a")
+    env.fleet.put_node(
+        NodeView(name="node-f", pool="far", tier="local", capacity=Amounts(500, 1), labels=PROCESS_DRIVER_LABELS)
+    )
     env.run()
-    assert env.said("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 0.5 vcpu free, 1 needed")
+    assert env.condition_tuple("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 0.5 vcpu free, 1 needed")
 
 
 @pytest.mark.req("F119")
 def test_launch_uses_a_spare_only_if_no_other_node_fits() -> None:
-    env = Stage(a_job()).node("spare", spare=Spare()).node("zz-ordinary")
+    env = JobStage(a_job()).node("spare", spare=Spare()).node("zz-ordinary")
     env.run()
     assert env.job.status.node == "zz-ordinary"
-    env = Stage(a_job(requirements={"requiredCapacity": 2})).node("spare", spare=Spare()).node("zz-ordinary", vcpu=1)
+    env = JobStage(a_job(requirements={"requiredCapacity": 2})).node("spare", spare=Spare()).node("zz-ordinary", vcpu=1)
     env.run()
     assert env.job.status.node == "spare"
 
@@ -239,10 +244,10 @@ RESERVED = Spare(("live",), exclusive=True)
 @pytest.mark.req("F221")
 def test_a_spare_reserved_for_a_template_is_its_first_choice_and_open_to_others() -> None:
     meant = Spare(("live",))
-    env = Stage(a_job(template="live", onLaunch="allowSpare")).node("any", spare=Spare()).node("meant", spare=meant)
+    env = JobStage(a_job(template="live", onLaunch="allowSpare")).node("any", spare=Spare()).node("meant", spare=meant)
     env.run()
     assert env.job.status.node == "meant"
-    env = Stage(a_job(template="vod")).node("meant", spare=meant)
+    env = JobStage(a_job(template="vod")).node("meant", spare=meant)
     env.run()
     assert env.job.status.node == "meant"
 
@@ -250,7 +255,7 @@ def test_a_spare_reserved_for_a_template_is_its_first_choice_and_open_to_others(
 @pytest.mark.req("F122", "F222")
 @pytest.mark.parametrize(("template", "node"), [("live", "spare"), ("vod", None), (None, None)])
 def test_exclusive_spare_accepts_only_jobs_of_its_template(template: str | None, node: str | None) -> None:
-    env = Stage(a_job(**({"template": template} if template else {}))).node("spare", spare=RESERVED)
+    env = JobStage(a_job(**({"template": template} if template else {}))).node("spare", spare=RESERVED)
     env.run()
     assert env.job.status.node == node
 
@@ -258,13 +263,13 @@ def test_exclusive_spare_accepts_only_jobs_of_its_template(template: str | None,
 @pytest.mark.req("F123", "F222")
 def test_the_override_lifts_the_reservation_and_nothing_else() -> None:
     """The other filters still apply, and a launch still prefers a regular node."""
-    env = Stage(a_job(overrideReservation=True)).node("spare", spare=RESERVED)
+    env = JobStage(a_job(overrideReservation=True)).node("spare", spare=RESERVED)
     env.run()
     assert env.job.status.node == "spare"
-    env = Stage(a_job(overrideReservation=True)).node("spare", spare=RESERVED).node("zz-ordinary")
+    env = JobStage(a_job(overrideReservation=True)).node("spare", spare=RESERVED).node("zz-ordinary")
     env.run()
     assert env.job.status.node == "zz-ordinary"
-    env = Stage(a_job(overrideReservation=True, requirements={"requiredCapacity": 5})).node("spare", spare=RESERVED)
+    env = JobStage(a_job(overrideReservation=True, requirements={"requiredCapacity": 5})).node("spare", spare=RESERVED)
     env.run()
     assert env.job.status.node is None
 
@@ -285,19 +290,19 @@ def test_one_exclusive_member_makes_the_whole_group_exclusive() -> None:
 
 @pytest.mark.req("P56")
 def test_every_job_requires_its_driver() -> None:
-    assert asked().labels == COMMAND
+    assert request_of().labels == COMMAND
     container = {"rmctl/driver.container": "*"}
-    assert asked(command=None, image="registry/encoder:1").labels == container
-    both = [mate("ch.primary.b", image="registry/encoder:1")]
-    assert asked(both, coLocateWith=["b"]).labels == COMMAND | container
+    assert request_of(command=None, image="registry/encoder:1").labels == container
+    both = [sibling("ch.primary.b", image="registry/encoder:1")]
+    assert request_of(both, coLocateWith=["b"]).labels == COMMAND | container
 
 
 @pytest.mark.req("P57")
 def test_node_without_a_container_engine_is_rejected_with_a_hint() -> None:
-    env = Stage(a_job(image="registry/encoder:1")).node("node-a")
+    env = JobStage(a_job(image="registry/encoder:1")).node("node-a")
     env.run()
     message = "no node runs containers (1 node): install Docker or Podman on one, and enable its socket"
-    assert env.said("Unschedulable") == ("True", "NoFit", message)
+    assert env.condition_tuple("Unschedulable") == ("True", "NoFit", message)
     env.node("node-b", labels={"rmctl/driver.container": ("27", "system")})
     env.now += 60
     env.run()

@@ -27,12 +27,12 @@ from rmctl.placement import WEIGHTED, Placed, PoolPolicy, plan
 from rmctl.placement.plugins.interface import Plugin
 from rmctl.placement.policy import with_scorers
 from rmctl.resources.validation import Invalid
-from tests.support.definition_host import gone
-from tests.support.placement_cards import a_gpu_node, gpus
+from tests.support.definition_host import has_exited
+from tests.support.placement_gpus import a_gpu_node, gpus
 from tests.support.placement_worlds import LOCAL, a_claim, a_fleet, a_node, a_request
 
 PATIENT = PluginLimits(response_seconds=60, load_seconds=60, reload_seconds=60)
-HASTY = replace(PATIENT, response_seconds=1)
+SHORT_TIMEOUT = replace(PATIENT, response_seconds=1)
 """A short timeout, for rules that hang."""
 FLEET = a_fleet(a_node("a"), a_node("b"))
 HEAD = """
@@ -40,10 +40,10 @@ import os, re, signal, socket, sys, time
 from pathlib import Path
 from rmctl.plugins import Plugin, Scorer
 """
-GONE = "did not answer within 1s, and is not called for 1m"
+TIMED_OUT = "did not answer within 1s, and is not called for 1m"
 
 
-class House:
+class PluginHarness:
     """A plugin host for a single file, with a manual clock."""
 
     def __init__(self, folder: Path, text: str, limits: PluginLimits) -> None:
@@ -53,7 +53,7 @@ class House:
         self.host = PluginHost([str(self.path)], lambda: self.now, limits)
         self.plugins: tuple[Plugin, ...] = ()
 
-    def load(self) -> House:
+    def load(self) -> PluginHarness:
         self.plugins = self.host.load()
         return self
 
@@ -66,7 +66,7 @@ class House:
     def plan(self, fleet: Any = FLEET, **fields: Any) -> Any:
         return plan(a_request(**fields), fleet, under(self.plugins))
 
-    def told(self, **fields: Any) -> dict[str, str]:
+    def rejections(self, **fields: Any) -> dict[str, str]:
         return {rejection.node: rejection.text for rejection in self.plan(**fields).rejections}
 
 
@@ -76,11 +76,11 @@ def under(plugins: tuple[Plugin, ...]) -> PoolPolicy:
 
 
 @pytest.fixture
-def house(tmp_path: Path) -> Iterator[Callable[..., House]]:
-    harnesses: list[House] = []
+def house(tmp_path: Path) -> Iterator[Callable[..., PluginHarness]]:
+    harnesses: list[PluginHarness] = []
 
-    def build(text: str, limits: PluginLimits = PATIENT) -> House:
-        harnesses.append(House(tmp_path, text, limits))
+    def build(text: str, limits: PluginLimits = PATIENT) -> PluginHarness:
+        harnesses.append(PluginHarness(tmp_path, text, limits))
         return harnesses[-1].load()
 
     yield build
@@ -141,13 +141,13 @@ first = Plugin("first", filters={{"first": lambda r, node: "is c" if node.name =
 second = Plugin("second", filters={{"slow": slow}})
 third = Plugin("third", filters={{"third": lambda r, node: None}}, scorers=(Scorer("s", lambda r, node: 1),))
 """,
-        HASTY,
+        SHORT_TIMEOUT,
     )
     child = harness.pid
     assert harness.plan(a_fleet(a_node("c"))).rejections[0].text == "is refused by first: is c"
-    assert harness.told() == {"a": f"is refused by slow: {GONE}", "b": f"is refused by slow: {GONE}"}
+    assert harness.rejections() == {"a": f"is refused by slow: {TIMED_OUT}", "b": f"is refused by slow: {TIMED_OUT}"}
     assert harness.plan(a_fleet(a_node("c"))).rejections[0].text == "is refused by first: is c"
-    assert gone(child)
+    assert has_exited(child)
     assert harness.pid != child
 
 
@@ -165,12 +165,12 @@ third = Plugin("third", filters={{"third": lambda r, node: None}}, scorers=(Scor
     ],
 )
 def test_rule_failure_becomes_the_rejection_reason(house, body, said):
-    assert house(a_filter(body)).told() == {"a": f"is refused by f: {said}", "b": f"is refused by f: {said}"}
+    assert house(a_filter(body)).rejections() == {"a": f"is refused by f: {said}", "b": f"is refused by f: {said}"}
 
 
 def test_plugins_run_on_a_python_without_memfd_create(house, monkeypatch):
     monkeypatch.delattr(os, "memfd_create", raising=False)
-    assert house(a_filter("return 'no'")).told()["a"] == "is refused by f: no"
+    assert house(a_filter("return 'no'")).rejections()["a"] == "is refused by f: no"
 
 
 def test_rule_output_is_logged_and_truncated(house):
@@ -188,17 +188,17 @@ def test_rule_output_is_logged_and_truncated(house):
 def test_hung_rule_is_retried_after_a_cooldown(house, tmp_path):
     flag = tmp_path / "stuck"
     flag.touch()
-    harness = house(a_filter(f"Path({str(flag)!r}).exists() and time.sleep(1e6)"), HASTY)
-    assert set(harness.told().values()) == {f"is refused by f: {GONE}"}
+    harness = house(a_filter(f"Path({str(flag)!r}).exists() and time.sleep(1e6)"), SHORT_TIMEOUT)
+    assert set(harness.rejections().values()) == {f"is refused by f: {TIMED_OUT}"}
     flag.unlink()
     harness.now += 59
-    assert set(harness.told().values()) == {f"is refused by f: {GONE}"}
+    assert set(harness.rejections().values()) == {f"is refused by f: {TIMED_OUT}"}
     harness.now += 1
     assert isinstance(harness.plan().answer, Placed)
 
 
 def test_hung_rule_is_suspended_per_pool_and_globally_after_three_pools(house):
-    harness = house(a_filter("request.pool == 'good' or time.sleep(1e6)"), HASTY)
+    harness = house(a_filter("request.pool == 'good' or time.sleep(1e6)"), SHORT_TIMEOUT)
     pools = {pool: a_fleet(a_node(f"{pool}-1", pool=pool)) for pool in ("one", "two", "three", "good")}
 
     def placed(pool: str) -> bool:
@@ -217,16 +217,16 @@ def test_rules_that_together_exceed_the_plan_timeout_are_suspended(house):
 
 def test_hung_scorer_is_named(house):
     harness = house(
-        'p = Plugin("p", scorers=(Scorer("s", lambda r, node: node.name == "a" and time.sleep(9e9)),))', HASTY
+        'p = Plugin("p", scorers=(Scorer("s", lambda r, node: node.name == "a" and time.sleep(9e9)),))', SHORT_TIMEOUT
     )
-    assert harness.told() == {"a": f"is refused by s: {GONE}", "b": f"is refused by s: {GONE}"}
+    assert harness.rejections() == {"a": f"is refused by s: {TIMED_OUT}", "b": f"is refused by s: {TIMED_OUT}"}
 
 
 def test_hung_picker_is_named(house):
-    harness = house('p = Plugin("p", pickers={"gpu": lambda *_: time.sleep(1e6)})', HASTY)
+    harness = house('p = Plugin("p", pickers={"gpu": lambda *_: time.sleep(1e6)})', SHORT_TIMEOUT)
     fleet = a_fleet(a_gpu_node("a", 4), a_gpu_node("b", 2))
     result = harness.plan(fleet, devices=(gpus(2),))
-    assert [rejection.text for rejection in result.rejections] == [f"is refused by the picker for gpu: {GONE}"]
+    assert [rejection.text for rejection in result.rejections] == [f"is refused by the picker for gpu: {TIMED_OUT}"]
     assert result.answer.node == "b"  # exactly two GPUs, so the picker is not called
 
 
@@ -239,18 +239,20 @@ def test_invalid_picker_result_rejects_the_node(house):
 
 
 def test_hung_admission_check_is_reported(house):
-    harness = house('p = Plugin("p", admit=lambda request: request.bundle == "ch" and time.sleep(1e6) or None)', HASTY)
-    assert harness.plan().answer.reason == f"p: {GONE}"
-    assert harness.plan(bundle="other").answer.reason == f"p: {GONE}"
+    harness = house(
+        'p = Plugin("p", admit=lambda request: request.bundle == "ch" and time.sleep(1e6) or None)', SHORT_TIMEOUT
+    )
+    assert harness.plan().answer.reason == f"p: {TIMED_OUT}"
+    assert harness.plan(bundle="other").answer.reason == f"p: {TIMED_OUT}"
 
 
 def test_changed_plugin_file_is_not_loaded_by_a_new_child(house):
     harness = house(a_filter("os._exit(1)"))
-    harness.told()
+    harness.rejections()
     harness.path.write_text(HEAD + 'p = Plugin("p", filters={"g": lambda request, node: None})')
     harness.now += 60
     message = "is refused by f: has changed; restart the server to load it, and is not called for 1m"
-    assert harness.told() == {"a": message, "b": message}
+    assert harness.rejections() == {"a": message, "b": message}
 
 
 @pytest.mark.parametrize(
@@ -263,7 +265,7 @@ def test_changed_plugin_file_is_not_loaded_by_a_new_child(house):
     ],
 )
 def test_a_file_that_cannot_be_loaded_is_named(tmp_path, text, said):
-    broken = House(tmp_path, text, replace(PATIENT, load_seconds=1 if "sum" in text else 60))
+    broken = PluginHarness(tmp_path, text, replace(PATIENT, load_seconds=1 if "sum" in text else 60))
     with pytest.raises(Invalid) as refused:
         broken.load()
     assert str(refused.value) == f'settings.placement.plugins[0]: "{broken.path}": {said}'
@@ -272,13 +274,13 @@ def test_a_file_that_cannot_be_loaded_is_named(tmp_path, text, said):
 
 def test_failure_to_spawn_the_child_is_reported(house):
     harness = house(a_filter("os._exit(1)"))
-    harness.told()
+    harness.rejections()
     harness.now += 60
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     open_files = len(list(Path("/proc/self/fd").iterdir()))
     resource.setrlimit(resource.RLIMIT_NOFILE, (open_files, hard))
     try:
-        rejections = harness.told()
+        rejections = harness.rejections()
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     assert rejections == {
@@ -303,7 +305,9 @@ def kind(descriptor):
 def test_child_inherits_no_server_file_descriptors(house):
     with socket.create_server(("127.0.0.1", 0)) as listening:
         os.set_inheritable(listening.fileno(), True)
-        rejections = house(a_filter("return ' '.join(sorted(map(kind, os.listdir('/proc/self/fd'))))") + KIND).told()
+        rejections = house(
+            a_filter("return ' '.join(sorted(map(kind, os.listdir('/proc/self/fd'))))") + KIND
+        ).rejections()
     assert rejections["a"] == "is refused by f:  /dev/null /memfd pipe pipe pipe socket"
 
 
@@ -327,7 +331,7 @@ def test_closing_the_host_interrupts_a_running_rule(house, tmp_path):
     harness.host.close()
     thread.join()
     assert len(raised) == 1
-    assert gone(child)
+    assert has_exited(child)
     with pytest.raises(Stopped):
         harness.plan()
 

@@ -46,7 +46,7 @@ def decide(pool: Pool | None = None, now: float = NOW, **view: Any) -> tuple[Poo
     return replace(pool, status=status), decision
 
 
-def said(pool: Pool, type_: str = "Ready") -> tuple[str, str, str] | None:
+def condition_of(pool: Pool, type_: str = "Ready") -> tuple[str, str, str] | None:
     condition = conditions.find(pool.status.conditions, type_)
     return None if condition is None else (condition.status, condition.reason, condition.message)
 
@@ -58,8 +58,8 @@ def test_gauges_report_allocatable_and_claimed_capacity() -> None:
     assert (status.node_count, status.total_capacity, status.claimed_capacity) == (2, 4, 2)
     assert (status.used_capacity_fraction, status.waiting_jobs) == (0.5, 1)
     assert [(t.name, t.nodes, t.free_capacity) for t in status.tiers] == [("local", 2, 4)]
-    assert said(pool) == ("True", "HasCapacity", "2 nodes, 2 of 4 vcpu claimed, 1 job waits")
-    assert said(pool, "CapacityShort") == ("True", "NoFit", "1 job waits")
+    assert condition_of(pool) == ("True", "HasCapacity", "2 nodes, 2 of 4 vcpu claimed, 1 job waits")
+    assert condition_of(pool, "CapacityShort") == ("True", "NoFit", "1 job waits")
 
 
 @pytest.mark.req("F30", "FA43")
@@ -74,17 +74,17 @@ def test_node_without_a_tier_counts_toward_the_fixed_tier() -> None:
 
 def test_capacity_shortage_clears_when_no_jobs_are_waiting() -> None:
     pool, _ = decide(nodes=[a_node("a")], waiting_jobs=2)
-    assert said(pool, "CapacityShort") == ("True", "NoFit", "2 jobs wait")
+    assert condition_of(pool, "CapacityShort") == ("True", "NoFit", "2 jobs wait")
     pool, _ = decide(pool, nodes=[a_node("a")])
-    assert said(pool, "CapacityShort") == ("False", "HasCapacity", "no job waits")
+    assert condition_of(pool, "CapacityShort") == ("False", "HasCapacity", "no job waits")
     fresh, _ = decide(nodes=[a_node("a")])
-    assert said(fresh, "CapacityShort") is None
+    assert condition_of(fresh, "CapacityShort") is None
 
 
 def test_empty_pool_suggests_the_join_command() -> None:
     pool, _ = decide()
     assert pool.status.used_capacity_fraction == 0
-    assert said(pool) == (
+    assert condition_of(pool) == (
         "False",
         "NoNodes",
         "has no nodes: `rmctl node join NAME --pool local` prints the command that adds one",
@@ -95,8 +95,8 @@ def test_tier_with_an_unconfigured_provider_is_reported() -> None:
     spec = PoolSpec.model_validate(a_pool(tiers=[CLOUD]))
     pool, _ = decide(Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus()), waiting_jobs=1)
     later = "; tier spot has no machines: the settings of the server have no [aws]"
-    assert said(pool, "CapacityShort") == ("True", "NoFit", f"1 job waits{later}")
-    ready = said(pool)
+    assert condition_of(pool, "CapacityShort") == ("True", "NoFit", f"1 job waits{later}")
+    ready = condition_of(pool)
     assert ready is not None
     assert ready[2].endswith(later)
 
@@ -116,7 +116,7 @@ def test_empty_elastic_pool_is_ready_and_reports_why_it_cannot_launch(tier, limi
     spec = PoolSpec.model_validate(a_pool(tiers=tiers, limits=limits))
     pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
     updated, _ = decide(pool, waiting_jobs=1, clouds=frozenset({"aws"}), **view)
-    ready, short = said(updated), said(updated, "CapacityShort")
+    ready, short = condition_of(updated), condition_of(updated, "CapacityShort")
     assert ready is not None
     assert short is not None
     assert ready[:2] == ("True", "HasCapacity")
@@ -131,31 +131,31 @@ def test_zones_with_the_same_launch_error_are_reported_together() -> None:
     refused = [LaunchBackoff("local", "spot", "m5.xlarge", zone, NOW + 60, "no capacity") for zone in ("a", "b")]
     updated, _ = decide(pool, waiting_jobs=1, clouds=frozenset({"aws"}), sold_out=refused)
     message = "1 job waits; tier spot is avoiding m5.xlarge in a and b until 1970-01-12T13:47:40Z: no capacity"
-    assert said(updated, "CapacityShort") == ("True", "NoFit", message)
+    assert condition_of(updated, "CapacityShort") == ("True", "NoFit", message)
 
 
 RECOVERED = ("False", "Recovered", "no provider is refusing or delaying this pool's calls")
 
 
-def closed(code: str, *zones: str, instance_type: str = "m5.xlarge") -> list[LaunchBackoff]:
+def backoffs(code: str, *zones: str, instance_type: str = "m5.xlarge") -> list[LaunchBackoff]:
     return [LaunchBackoff("local", "spot", instance_type, zone, NOW + 60, "its answer", code) for zone in zones]
 
 
 @pytest.mark.parametrize(
     ("refused", "reason", "words"),
     [
-        (closed("CREDENTIALS", "a"), "BadCredentials", "aws is refusing the server's credentials: its answer"),
-        (closed("NO_CAPACITY", "a", "b"), "OutOfStock", "aws has insufficient capacity: tier spot: its answer"),
-        (closed("QUOTA", "a") + closed("NO_CAPACITY", "b"), "OutOfStock", None),
-        (closed("NO_CAPACITY", "a"), None, None),  # the other zone may have capacity
-        (closed("INVALID", "a", "b"), None, None),  # the pool's spec is at fault
+        (backoffs("CREDENTIALS", "a"), "BadCredentials", "aws is refusing the server's credentials: its answer"),
+        (backoffs("NO_CAPACITY", "a", "b"), "OutOfStock", "aws has insufficient capacity: tier spot: its answer"),
+        (backoffs("QUOTA", "a") + backoffs("NO_CAPACITY", "b"), "OutOfStock", None),
+        (backoffs("NO_CAPACITY", "a"), None, None),  # the other zone may have capacity
+        (backoffs("INVALID", "a", "b"), None, None),  # the pool's spec is at fault
     ],
 )
 def test_provider_is_degraded_while_a_tier_has_no_capacity_or_credentials_are_rejected(refused, reason, words) -> None:
     spec = PoolSpec.model_validate(a_pool(tiers=[{**CLOUD, "zones": ["a", "b"]}]))
     pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
     updated, decision = decide(pool, clouds=frozenset({"aws"}), sold_out=refused)
-    state, ready = said(updated, "ProviderDegraded"), said(updated)
+    state, ready = condition_of(updated, "ProviderDegraded"), condition_of(updated)
     assert (state and state[:2]) == (reason and ("True", reason))
     assert ready is not None
     if words:
@@ -163,7 +163,7 @@ def test_provider_is_degraded_while_a_tier_has_no_capacity_or_credentials_are_re
         assert ready[2].endswith(f"; {words}")
     assert decision.requeue_after == 60
     after, _ = decide(updated, clouds=frozenset({"aws"}), now=NOW + 3600)
-    assert said(after, "ProviderDegraded") == (RECOVERED if reason else None)
+    assert condition_of(after, "ProviderDegraded") == (RECOVERED if reason else None)
 
 
 def test_bad_credentials_are_reported_until_a_launch_succeeds_or_an_hour_passes() -> None:
@@ -173,19 +173,19 @@ def test_bad_credentials_are_reported_until_a_launch_succeeds_or_an_hour_passes(
     pool, _ = decide(Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus()), sold_out=[refused])
     degraded = ("True", "BadCredentials", "aws is refusing the server's credentials: its answer")
     pool, decision = decide(pool, now=NOW + 300)
-    assert (said(pool, "ProviderDegraded"), decision.requeue_after) == (degraded, 3300)
+    assert (condition_of(pool, "ProviderDegraded"), decision.requeue_after) == (degraded, 3300)
 
     def a_machine(booting_since: float) -> Node:
         node = a_node("a", machine=MachineStatus(ordered_at=NOW, booting_since=booting_since))
         return replace(node, spec=node.spec.model_copy(update={"tier": "spot", "provider": "aws"}))
 
     older, _ = decide(pool, now=NOW + 310, nodes=[a_machine(NOW - 1)])
-    assert said(older, "ProviderDegraded") == degraded
+    assert condition_of(older, "ProviderDegraded") == degraded
     launched, _ = decide(pool, now=NOW + 310, nodes=[a_machine(NOW + 305)])
-    assert said(launched, "ProviderDegraded") == RECOVERED
+    assert condition_of(launched, "ProviderDegraded") == RECOVERED
     again, _ = decide(pool, now=NOW + 310, sold_out=[replace(refused, until=NOW + 610)])
     for now, state in ((NOW + 3900, degraded), (NOW + 3910, RECOVERED)):
-        assert said(decide(again, now=now)[0], "ProviderDegraded") == state
+        assert condition_of(decide(again, now=now)[0], "ProviderDegraded") == state
 
 
 def test_most_severe_provider_problem_is_the_reason_and_all_are_listed() -> None:
@@ -196,7 +196,7 @@ def test_most_severe_provider_problem_is_the_reason_and_all_are_listed() -> None
         ]
     )
     message = "agent is not responding: down; agent is throttling the server's calls: slow"
-    assert said(pool, "ProviderDegraded") == ("True", "Unreachable", message)
+    assert condition_of(pool, "ProviderDegraded") == ("True", "Unreachable", message)
 
 
 def test_brake_condition_is_set_and_cleared() -> None:
@@ -206,9 +206,9 @@ def test_brake_condition_is_set_and_cleared() -> None:
     message = (
         "3 of 10 nodes of pool local are silent: none counts as lost until fewer are. Check what these nodes share"
     )
-    assert (said(pool, "RemediationHeld"), decision.requeue_after) == (("True", "MassLoss", message), 60)
+    assert (condition_of(pool, "RemediationHeld"), decision.requeue_after) == (("True", "MassLoss", message), 60)
     pool, decision = decide(pool, nodes=[*silent[:2], *healthy])
-    assert said(pool, "RemediationHeld") == ("False", "NodesBack", "lost and unhealthy nodes are replaced")
+    assert condition_of(pool, "RemediationHeld") == ("False", "NodesBack", "lost and unhealthy nodes are replaced")
     assert decision.requeue_after is None
 
 
@@ -221,19 +221,19 @@ def test_many_unhealthy_nodes_raise_an_alarm() -> None:
     message = (
         "6 of 10 nodes of pool local are unhealthy: none is replaced until fewer are. Check what these nodes share"
     )
-    assert said(pool, "RemediationHeld") == ("True", "MassLoss", message)
+    assert condition_of(pool, "RemediationHeld") == ("True", "MassLoss", message)
     pool, _ = decide(pool, nodes=[*out[:2], *healthy, *healthy])
-    assert said(pool, "RemediationHeld") == ("False", "NodesBack", "lost and unhealthy nodes are replaced")
+    assert condition_of(pool, "RemediationHeld") == ("False", "NodesBack", "lost and unhealthy nodes are replaced")
 
 
 def test_nodes_lost_long_ago_or_declared_lost_do_not_engage_the_brake() -> None:
     old = [a_node(name, phase="lost", lost_at=NOW - 601) for name in "ab"]
     given_up = [a_node("c", phase="lost", lost_at=NOW, given_up=True)]
     pool, _ = decide(nodes=[*old, *given_up, a_node("d", phase="silent")])
-    assert said(pool, "RemediationHeld") is None
+    assert condition_of(pool, "RemediationHeld") is None
     fresh = [a_node(name, phase="lost", lost_at=NOW - 10) for name in "ab"]
     pool, _ = decide(nodes=[*fresh, a_node("d", phase="silent")])
-    assert said(pool, "RemediationHeld") is not None
+    assert condition_of(pool, "RemediationHeld") is not None
 
 
 def test_decide_is_idempotent() -> None:
@@ -245,7 +245,7 @@ def test_decide_is_idempotent() -> None:
 def test_unknown_ranking_criterion_is_reported() -> None:
     pool, _ = decide(nodes=[a_node("a")], strangers=("heat",))
     message = '1 node, 0 of 4 vcpu claimed; its ranking names "heat", which no plugin provides, so that it is ignored'
-    assert said(pool) == ("True", "HasCapacity", message)
+    assert condition_of(pool) == ("True", "HasCapacity", message)
 
 
 def test_tier_without_an_image_reports_why_it_cannot_launch() -> None:
@@ -253,7 +253,7 @@ def test_tier_without_an_image_reports_why_it_cannot_launch() -> None:
     pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
     pool, _ = decide(pool, waiting_jobs=1, clouds=frozenset({"aws"}))
     message = "1 job waits; tier spot launches nothing: machine.image is not set"
-    assert said(pool, "CapacityShort") == ("True", "NoFit", message)
+    assert condition_of(pool, "CapacityShort") == ("True", "NoFit", message)
 
 
 def test_a_pool_whose_only_tier_has_no_instance_types_names_the_obstacle() -> None:
@@ -265,7 +265,7 @@ def test_a_pool_whose_only_tier_has_no_instance_types_names_the_obstacle() -> No
         "has no nodes, and cannot launch instances; tier spot launches nothing: it has no instance types: "
         '"m6i" matches no instance type of aws in eu-1; for a whole family, write "m6i.*"'
     )
-    assert said(pool) == ("True", "HasCapacity", message)
+    assert condition_of(pool) == ("True", "HasCapacity", message)
 
 
 @pytest.mark.parametrize(("launched_at", "degraded"), [(NOW - 100, True), (NOW - 10, False)])
@@ -283,4 +283,4 @@ def test_an_outage_is_over_once_a_later_launch_has_succeeded(launched_at: float,
     pool = Pool(Ref("pool", "local"), "p", 1, 1, PoolSpec.model_validate(a_pool(tiers=[CLOUD])), PoolStatus())
     pool, _ = decide(pool, nodes=nodes, sold_out=[avoided], clouds=frozenset({"aws"}))
     message = "1 node, 0 of 4 vcpu claimed, 1 abandoned launch" + "; aws is not responding: down" * degraded
-    assert said(pool) == ("True", "HasCapacity", message)
+    assert condition_of(pool) == ("True", "HasCapacity", message)

@@ -53,21 +53,21 @@ def test_capacity_is_handed_over_once_the_last_job_has_stopped(make: Make, place
     world = crowded(make, placer=placer)
     world.reserve("urgent", 2, preempts=True)
     world.run_due()
-    assert world.leaving() == ["one", "two"]
+    assert world.stopping_jobs() == ["one", "two"]
     stopping = "2 jobs of reservation spot must stop"
-    assert world.says("urgent") == ("False", "Preempting", f"takes its place on a soon: {stopping} first")
-    assert world.says("urgent", "Booked") == ("False", "Preempting", f"{stopping} on a first")
+    assert world.condition_tuple("urgent") == ("False", "Preempting", f"takes its place on a soon: {stopping} first")
+    assert world.condition_tuple("urgent", "Booked") == ("False", "Preempting", f"{stopping} on a first")
     message = f"is preempted by reservation urgent and waits for a place: {FULL}"
-    assert world.says("spot") == ("False", "NoFit", message)
-    assert world.says("spot", "Preempted") == ("True", "StrongerReservation", "by reservation urgent")
+    assert world.condition_tuple("spot") == ("False", "NoFit", message)
+    assert world.condition_tuple("spot", "Preempted") == ("True", "StrongerReservation", "by reservation urgent")
     assert "Preempted by reservation urgent" in world.events("spot")
     assert "PlacementDecision booked on a; preempts reservation spot" in world.events("urgent")
     world.stop("one")
-    assert world.says("urgent") == (
+    assert world.condition_tuple("urgent") == (
         "False", "Preempting", "takes its place on a soon: 1 job of reservation spot must stop first",
     )  # fmt: skip
     world.stop("two")
-    assert world.says("urgent") == ("True", "Active", "is active on a")
+    assert world.condition_tuple("urgent") == ("True", "Active", "is active on a")
     assert (world.places("urgent"), world.places("spot")) == (["a-0", "a-1"], [])
 
 
@@ -77,8 +77,8 @@ def test_non_preemptible_reservation_is_never_preempted(make: Make) -> None:
     world.settle()
     world.reserve("urgent", 2, preempts=True)
     world.settle()
-    assert (world.places("firm"), world.says("firm", "Preempted")) == (["a-0", "a-1"], None)
-    assert world.says("urgent") == ("False", "NoFit", f"waits for a place: {FULL}")
+    assert (world.places("firm"), world.condition_tuple("firm", "Preempted")) == (["a-0", "a-1"], None)
+    assert world.condition_tuple("urgent") == ("False", "NoFit", f"waits for a place: {FULL}")
 
 
 def test_victim_that_becomes_non_preemptible_keeps_its_booking(make: Make) -> None:
@@ -90,7 +90,7 @@ def test_victim_that_becomes_non_preemptible_keeps_its_booking(make: Make) -> No
     world.reserve("spot", 2)
     world.settle()
     assert (world.places("spot"), world.places("urgent")) == (["a-0", "a-1"], [])
-    assert world.says("spot") == ("True", "Active", "is active on a")
+    assert world.condition_tuple("spot") == ("True", "Active", "is active on a")
 
 
 def agree(world: ReservationWorld) -> None:
@@ -105,11 +105,14 @@ def test_victim_keeps_its_booking_if_the_preemptor_is_deleted_first(make: Make) 
     world.reserve("urgent", 2, preempts=True)
     agree(world)
     message = "is active on a until it makes room for reservation urgent"
-    assert world.says("spot") == ("True", "Active", message)
+    assert world.condition_tuple("spot") == ("True", "Active", message)
     world.delete("urgent")
     world.run_due()
-    assert (world.places("spot"), world.leaving()) == (["a-0", "a-1"], [])
-    assert (world.says("spot"), world.find("spot").status.preempted_by) == (("True", "Active", "is active on a"), ())
+    assert (world.places("spot"), world.stopping_jobs()) == (["a-0", "a-1"], [])
+    assert (world.condition_tuple("spot"), world.find("spot").status.preempted_by) == (
+        ("True", "Active", "is active on a"),
+        (),
+    )
 
 
 @pytest.mark.parametrize("change", ["deleted", "smaller"])
@@ -125,7 +128,10 @@ def test_victim_is_rebooked_if_the_capacity_is_no_longer_needed(make: Make, chan
     world.stop("one", "two")
     world.settle(1)
     assert world.places("spot") == ["a-0", "a-1"]
-    assert (world.says("spot"), world.says("spot", "Preempted")) == (("True", "Active", "is active on a"), None)
+    assert (world.condition_tuple("spot"), world.condition_tuple("spot", "Preempted")) == (
+        ("True", "Active", "is active on a"),
+        None,
+    )
 
 
 def test_victim_moves_immediately_if_another_node_fits(make: Make) -> None:
@@ -136,9 +142,9 @@ def test_victim_moves_immediately_if_another_node_fits(make: Make) -> None:
     world.node("b", 1)
     world.reserve("urgent", 2, preempts=True)
     world.run_due()
-    assert (world.places("spot"), world.says("spot")) == (["b-0"], ("True", "Active", "is active on b"))
+    assert (world.places("spot"), world.condition_tuple("spot")) == (["b-0"], ("True", "Active", "is active on b"))
     assert world.events("spot")[-2:] == ["Preempted by reservation urgent", "PlacementDecision booked on b"]
-    assert (world.leaving(), world.says("urgent")[1]) == (["one"], "Preempting")
+    assert (world.stopping_jobs(), world.condition_tuple("urgent")[1]) == (["one"], "Preempting")
 
 
 def test_two_preemptors_share_the_capacity_of_one_victim(make: Make) -> None:
@@ -155,9 +161,9 @@ def test_two_preemptors_share_the_capacity_of_one_victim(make: Make) -> None:
     assert sorted(world.places("first") + world.places("second")) == devices
     assert len(world.places("old")) == 2
     world.stop(f"on-{world.places('first')[0]}")
-    assert [world.says(name)[1] for name in ("first", "second")] == ["Active", "Preempting"]
+    assert [world.condition_tuple(name)[1] for name in ("first", "second")] == ["Active", "Preempting"]
     world.stop(f"on-{world.places('second')[0]}")
-    assert world.says("second")[1] == "Active"
+    assert world.condition_tuple("second")[1] == "Active"
 
 
 def test_victims_do_not_preempt_each_other_in_turn(make: Make) -> None:
@@ -183,9 +189,13 @@ def test_whole_nodes_preempt_and_are_preempted(make: Make, weak, strong) -> None
     assert world.job("one", "spot", device)
     world.reserve("urgent", preempts=True, **strong)
     world.run_due()
-    assert (world.says("urgent")[1], world.leaving(), world.places("spot")) == ("Preempting", ["one"], [])
+    assert (world.condition_tuple("urgent")[1], world.stopping_jobs(), world.places("spot")) == (
+        "Preempting",
+        ["one"],
+        [],
+    )
     world.stop("one")
-    assert world.says("urgent")[1] == "Active"
+    assert world.condition_tuple("urgent")[1] == "Active"
 
 
 def test_gang_preempts_only_what_it_needs_and_is_preempted_as_a_whole(make: Make) -> None:
@@ -208,17 +218,17 @@ def test_victim_keeps_its_booking_until_a_future_preemptor_starts(make: Make) ->
     start = rfc3339(START + 3600)
     world.reserve("tonight", 2, preempts=True, start=start, durationSeconds=600)
     world.settle()
-    assert world.says("tonight")[1] == "NotYet"
-    assert (world.places("spot"), world.leaving()) == (["a-0", "a-1"], [])
+    assert world.condition_tuple("tonight")[1] == "NotYet"
+    assert (world.places("spot"), world.stopping_jobs()) == (["a-0", "a-1"], [])
     then = f"then makes room for reservation tonight; has no other place yet: {FULL}"
-    assert world.says("spot") == ("True", "Active", f"is active on a until {start}, {then}")
+    assert world.condition_tuple("spot") == ("True", "Active", f"is active on a until {start}, {then}")
     assert sorted(claim.ends_at for claim in world.claims()) == [*[START + 3600] * 3, START + 4200]
     world.settle(3600)
-    assert world.leaving() == ["one", "two"]
+    assert world.stopping_jobs() == ["one", "two"]
     assert world.places("spot") == []
     world.stop("one", "two")
     world.settle(600)
-    assert (world.says("tonight")[1], world.places("spot")) == ("Expired", ["a-0", "a-1"])
+    assert (world.condition_tuple("tonight")[1], world.places("spot")) == ("Expired", ["a-0", "a-1"])
 
 
 def test_victims_window_is_restored_if_the_future_preemptor_is_deleted(make: Make) -> None:
@@ -227,7 +237,7 @@ def test_victims_window_is_restored_if_the_future_preemptor_is_deleted(make: Mak
     world.settle()
     world.delete("tonight")
     world.settle()
-    assert world.says("spot") == ("True", "Active", "is active on a")
+    assert world.condition_tuple("spot") == ("True", "Active", "is active on a")
     assert [claim.ends_at for claim in world.claims()] == [None, None, None], (
         "the victim's jobs must keep their allocations too"
     )
@@ -242,9 +252,9 @@ def test_growing_reservation_keeps_its_booking_while_it_preempts(make: Make) -> 
     assert world.job("one", "spot", world.places("spot")[0])
     world.reserve("urgent", 3, preempts=True)
     world.run_due()
-    assert (world.places("urgent"), world.says("urgent")[1]) == (["a-0", "a-1", "a-2"], "Preempting")
+    assert (world.places("urgent"), world.condition_tuple("urgent")[1]) == (["a-0", "a-1", "a-2"], "Preempting")
     world.stop("one")
-    assert world.says("urgent")[1] == "Active"
+    assert world.condition_tuple("urgent")[1] == "Active"
 
 
 def test_commit_rejects_a_preemption_that_the_victim_has_not_acknowledged(make: Make) -> None:

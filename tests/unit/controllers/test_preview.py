@@ -27,7 +27,7 @@ from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_bundle, a_job_entry, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 BUNDLE = Ref("bundle", "ch", "default")
 JOB = Ref("job", "ch.primary.web", "default")
@@ -35,7 +35,7 @@ JOB = Ref("job", "ch.primary.web", "default")
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    opened = Store.open(tmp_path, Clocked(), WATCHES)
+    opened = Store.open(tmp_path, FakeClock(), WATCHES)
     opened.write(partial(resources.create, ref=POOL, document=a_pool()))
     opened.write(partial(resources.create, ref=BUNDLE, document=a_bundle(a_job_entry("web"), pool=POOL.name)))
     yield opened

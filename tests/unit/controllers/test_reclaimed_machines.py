@@ -19,7 +19,7 @@ from rmctl.resources.names import Ref
 from tests.support.controllers_node import NOW, NodeStage, a_node
 from tests.support.job_stage import a_pool_resource
 
-TAKEN = {"interruption": "spot-interruption"}
+INTERRUPTED_LABELS = {"interruption": "spot-interruption"}
 
 
 def a_notice(outcome: Any = None, **spec: Any) -> Interruption:
@@ -42,17 +42,17 @@ def a_notice(outcome: Any = None, **spec: Any) -> Interruption:
 def test_node_reports_a_pending_reclaim_and_a_lapsed_notice(notice: Interruption, said: tuple[str, str, str]) -> None:
     env = NodeStage()
     env.run()
-    assert env.said("Interrupted") is None
+    assert env.condition_tuple("Interrupted") is None
     env.interruption = notice
     env.run()
-    assert env.said("Interrupted") == said
+    assert env.condition_tuple("Interrupted") == said
     env.interruption = a_notice("lapsed")
     env.run()
     over = ("False", "Lapsed", "was not taken away by its provider")
-    assert env.said("Interrupted") == over
+    assert env.condition_tuple("Interrupted") == over
     env.interruption = None
     env.run()
-    assert env.said("Interrupted") == over
+    assert env.condition_tuple("Interrupted") == over
 
 
 def test_interruption_is_enqueued_when_its_node_is_lost() -> None:
@@ -68,7 +68,7 @@ def test_reclaimed_instances_are_lost_despite_the_brake() -> None:
     env.at(15)
     env.at(60)
     assert env.node.status.phase == "silent"
-    env.node = replace(env.node, labels=TAKEN)
+    env.node = replace(env.node, labels=INTERRUPTED_LABELS)
     env.run()
     assert env.node.status.phase == "lost"
     assert mass_failure([env.node], env.now).names == ()
@@ -95,8 +95,8 @@ def test_a_pool_counts_the_reclaims_of_the_last_hour() -> None:
         return None if condition is None else (condition.status, condition.message)
 
     assert (run(NOW, a_lost_node("other", NOW)), churn()) == (None, None)
-    assert run(NOW, a_lost_node("a", NOW, labels=TAKEN)) == 3600
-    assert run(NOW + 60, a_lost_node("b", NOW + 60, labels=TAKEN)) == 3540
+    assert run(NOW, a_lost_node("a", NOW, labels=INTERRUPTED_LABELS)) == 3600
+    assert run(NOW + 60, a_lost_node("b", NOW + 60, labels=INTERRUPTED_LABELS)) == 3540
     assert churn() == ("True", "2 instances reclaimed by the provider within an hour: a, b")
     assert run(NOW + 3600) == 60
     assert run(NOW + 3660) is None

@@ -7,19 +7,19 @@ import pytest
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.move_slot import MoveSlot
-from tests.support.job_stage import Stage, begun, crash, stage
+from tests.support.job_stage import JobStage, complete_start, crash, stage
 
 
-def reclaim(env: Stage) -> JobStatus:
+def reclaim(env: JobStage) -> JobStatus:
     """Reclaim the job's node, and return the job's status right after the loss. The node then returns empty."""
     node, instance = env.job.status.node, env.instance_id
     assert node is not None
     env.interrupted = frozenset({node})
     env.state(node, silent=True, lost=True).run()
     status = env.job.status
-    env.state(node, silent=False, lost=False).told("exited", instance, code=None)
+    env.state(node, silent=False, lost=False).report("exited", instance, code=None)
     env.interrupted = frozenset()
-    begun(env)
+    complete_start(env)
     return status
 
 
@@ -84,6 +84,6 @@ def test_a_certain_reclaim_waits_for_the_other_replica_but_not_for_the_pool(urge
     env.interrupted = frozenset({"node-a"})
     env.urgent = env.interrupted if urgent else frozenset()
     env.run()
-    env.answer("prepare/1/2", "applied").told("prepared", "u-1.1.2").run()
+    env.respond("prepare/1/2", "applied").report("prepared", "u-1.1.2").run()
     assert env.job.status.move is not None
     assert env.job.status.move.phase == phase

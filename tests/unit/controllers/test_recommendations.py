@@ -22,7 +22,7 @@ from rmctl.store.capacity import machines
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 from tests.support.builders import POOL
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.queue_keys import commit_decision
 
 SHAPE = {"instanceType": "m5.large", "totalCapacity": 2, "totalCores": 2}
@@ -31,7 +31,7 @@ TIER = {"kind": "aws", "scaleOut": "elastic", "region": "eu-central-1", "candida
 
 class Cloud:
     def __init__(self, directory: Path) -> None:
-        self.clock = Clocked()
+        self.clock = FakeClock()
         self.store = Store.open(directory, self.clock, WATCHES)
 
     def add_pool(self, *tiers: str) -> None:

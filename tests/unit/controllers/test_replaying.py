@@ -28,18 +28,18 @@ from rmctl.store import events, nodes, resources
 from rmctl.store.capacity import device_bookings, ledger, placement_log
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.job_stage import a_job_spec
 
 JOB = Ref("job", "ch.primary.web", "default")
-CARDS = tuple(Device(f"gpu-{at}", "gpu", links={"gpu-0": "NV"} if at else {}) for at in range(3))
+GPUS = tuple(Device(f"gpu-{at}", "gpu", links={"gpu-0": "NV"} if at else {}) for at in range(3))
 DRIVER = {"rmctl/driver.process": "1"}
 PAIR = {"devices": [{"class": "gpu", "count": 2}]}
 
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    opened = Store.open(tmp_path, Clocked(), WATCHES)
+    opened = Store.open(tmp_path, FakeClock(), WATCHES)
     opened.write(lambda tx: resources.create(tx, POOL, a_pool()))
     for name in ("a", "b"):
         opened.write(lambda tx, name=name: a_node(tx, name))
@@ -53,7 +53,7 @@ def a_node(tx, name: str) -> None:
     capacity = {"vcpu": amount, "cores": amount, "memory": Amount(total=64, cap=64, reserved=0, free=64)}
     resources.replace_status(tx, node, NodeStatus(boot_id="boot", capacity=capacity))
     ledger.set_capacity(tx, name, "local", {"vcpu": (4000, 4000), "cores": (4, 4), "memory": (64, 64)})
-    device_bookings.set_devices(tx, name, CARDS)
+    device_bookings.set_devices(tx, name, GPUS)
     nodes.put_facts(tx, NodeFacts(name, "boot", Inventory(4000, 4, 64), tx.now, 1, connected=True))
 
 
@@ -80,7 +80,7 @@ def stored(tx, status, event: Event) -> int:
     return number
 
 
-def again(store: Store, fleet: Fleet, number: int) -> Replay:
+def replayed(store: Store, fleet: Fleet, number: int) -> Replay:
     with store.read() as tx:
         result = replay(tx, number, fleet)
     assert result is not None
@@ -98,9 +98,9 @@ def fleet(store: Store) -> Fleet:
 def test_replay_uses_the_device_state_at_decision_time(store: Store, fleet: Fleet) -> None:
     store.write(lambda tx: device_bookings.mark_unhealthy(tx, "a", ["gpu-0", "gpu-1"]))
     number = decided(store, fleet, **PAIR)
-    store.write(lambda tx: device_bookings.set_devices(tx, "a", CARDS))
+    store.write(lambda tx: device_bookings.set_devices(tx, "a", GPUS))
     store.write(lambda tx: device_bookings.set_devices(tx, "b", ()))
-    result = again(store, fleet, number)
+    result = replayed(store, fleet, number)
     assert (result.decided["node"], result.equal) == ("b", True), result.replayed
 
 
@@ -111,13 +111,13 @@ def test_replay_under_different_plugins_or_weights_is_inconclusive(store: Store)
     for fleet in fleets:
         fleet.hydrate()
     number = decided(store, fleets[1])
-    outcomes = [(result.equal, result.reason) for result in (again(store, fleet, number) for fleet in fleets)]
+    outcomes = [(result.equal, result.reason) for result in (replayed(store, fleet, number) for fleet in fleets)]
     assert outcomes == [
         (None, "the placement settings have changed: plugin racks was removed"),
         (True, ""),
         (None, "the placement settings have changed: placement.weights has changed"),
     ]
-    assert again(store, fleets[1], number).decided["node"] == "b"
+    assert replayed(store, fleets[1], number).decided["node"] == "b"
 
 
 def test_replay_ignores_changes_between_the_snapshot_and_the_commit(store: Store, fleet: Fleet) -> None:
@@ -128,7 +128,7 @@ def test_replay_ignores_changes_between_the_snapshot_and_the_commit(store: Store
     with store.read() as tx:
         assert fleet.seen()["placements"] == placement_log.head(tx)
     store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, Ref("node", "0"))))
-    assert again(store, fleet, number).equal is True
+    assert replayed(store, fleet, number).equal is True
 
 
 def test_replay_includes_uncommitted_claims_recorded_by_older_servers(
@@ -144,7 +144,7 @@ def test_replay_includes_uncommitted_claims_recorded_by_older_servers(
     fleet.view.put_claim(claim)
     number = decided(store, fleet)
     fleet.view.drop_claim("x")
-    result = again(store, fleet, number)
+    result = replayed(store, fleet, number)
     assert (result.decided["node"], result.equal) == ("b", True), result.replayed
 
 
@@ -168,6 +168,6 @@ def test_replay_respects_the_window_and_holder_of_a_reservation(store: Store, fl
         status = resources.get(tx, JOB).status
     assert isinstance(status, JobStatus)
     store.write(lambda tx: ledger.release(tx, ledger.list_allocations(tx)[0].id))
-    result = again(store, fleet, number)
+    result = replayed(store, fleet, number)
     assert status.reservation is not None
     assert (result.decided["node"], status.devices, result.equal) == ("b", ("gpu-1", "gpu-2"), True), result.replayed

@@ -21,7 +21,7 @@ from rmctl.resources.kinds.reservation import Reservation, ReservationSpec, Rese
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from tests.support.builders import a_pool
-from tests.support.placement_cards import a_gpu_node
+from tests.support.placement_gpus import a_gpu_node
 from tests.support.placement_worlds import a_claim
 
 NOW = 1_000_000.0

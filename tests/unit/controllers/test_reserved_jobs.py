@@ -18,8 +18,8 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.reservation import ReservationSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
-from tests.support.job_stage import START, Stage, a_job, stage
-from tests.support.placement_cards import cards
+from tests.support.job_stage import START, JobStage, a_job, stage
+from tests.support.placement_gpus import gpu_inventory
 
 PAIR = [{"class": "gpu", "count": 2}]
 
@@ -32,8 +32,8 @@ def booked(node: str = "node-a", *, holder: str | None = "default/ch", name: str
     )  # fmt: skip
 
 
-def with_cards(*reserved: Allocation, count: int = 4, **job) -> Stage:
-    env = Stage(a_job(requirements={"devices": PAIR}, **job)).node("node-a", board=cards(count))
+def with_gpus(*reserved: Allocation, count: int = 4, **job) -> JobStage:
+    env = JobStage(a_job(requirements={"devices": PAIR}, **job)).node("node-a", board=gpu_inventory(count))
     for allocation in reserved:
         env.fleet.put_claim(claim_of(allocation))
     return env
@@ -43,7 +43,7 @@ def devices(*ids: str) -> tuple[Booking, ...]:
     return tuple(map(Booking, ids))
 
 
-def stored_claim(env: Stage) -> Allocation:
+def stored_claim(env: JobStage) -> Allocation:
     (claim,) = env.allocations.values()
     return claim
 
@@ -52,7 +52,7 @@ LAST = booked(devices=devices("gpu-02", "gpu-03"))
 
 
 def test_holders_job_gets_the_booked_devices_until_the_reservation_ends() -> None:
-    env = with_cards(LAST)
+    env = with_gpus(LAST)
     decision = env.run()
     claim = stored_claim(env)
     assert [booking.device for booking in claim.devices] == ["gpu-02", "gpu-03"]
@@ -67,13 +67,13 @@ def test_holders_job_gets_the_booked_devices_until_the_reservation_ends() -> Non
 @pytest.mark.parametrize("holder", ["default/o", "other/ch", None, "default/ch.primary.else"])
 def test_other_jobs_cannot_use_the_booked_devices(holder: str | None) -> None:
     mine = booked(holder=holder, devices=devices("gpu-00", "gpu-01", "gpu-02"))
-    env = with_cards(mine)
+    env = with_gpus(mine)
     env.run()
-    assert env.said("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 1 gpu free, 2 needed")
+    assert env.condition_tuple("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 1 gpu free, 2 needed")
 
 
 def test_one_job_of_a_bundle_can_be_the_holder() -> None:
-    env = with_cards(replace(LAST, holder="default/ch.primary.web"))
+    env = with_gpus(replace(LAST, holder="default/ch.primary.web"))
     env.run()
     assert stored_claim(env).inside == "r-night"
 
@@ -81,11 +81,11 @@ def test_one_job_of_a_bundle_can_be_the_holder() -> None:
 def test_two_jobs_share_a_reservation_and_the_third_uses_unreserved_capacity() -> None:
     half = booked(devices=devices("gpu-03"))
     asks = {"requiredGpuCapacity": 0.5}
-    fleet = with_cards(half).fleet
+    fleet = with_gpus(half).fleet
     inside = []
     for name in ("a", "b", "c"):
         job = a_job(requirements=asks, name=f"ch.primary.{name}", uid=f"u-{name}", jobName=name)
-        env = replace(Stage(job).node("node-a"), fleet=fleet)
+        env = replace(JobStage(job).node("node-a"), fleet=fleet)
         env.run()
         inside.append((stored_claim(env).inside, stored_claim(env).devices[0].device))
     assert inside == [("r-night", "gpu-03"), ("r-night", "gpu-03"), (None, "gpu-00")]
@@ -103,7 +103,7 @@ def test_job_in_a_reservation_uses_no_unreserved_capacity() -> None:
 
 def test_leased_node_accepts_only_its_holders_jobs() -> None:
     lease = booked("node-a", capacity_milli=4000, cores=4, memory_mib=4096, exclusive=True, lease=True)
-    env, other = stage(), Stage(a_job(bundle="o", name="o.primary.web"))
+    env, other = stage(), JobStage(a_job(bundle="o", name="o.primary.web"))
     for candidate in (env, other):
         candidate.node("node-a")
         candidate.fleet.put_claim(claim_of(lease))
@@ -114,11 +114,11 @@ def test_leased_node_accepts_only_its_holders_jobs() -> None:
 
 def test_job_waits_for_its_reservation_and_reports_the_start_time() -> None:
     night = booked(devices=devices("gpu-00", "gpu-01", "gpu-02"), starts_at=START + 50)
-    env = with_cards(night)
+    env = with_gpus(night)
     env.run()
     begins = f"its reservation night begins at {rfc3339(START + 50)}"
     message = f"no node fits: 1 node has 1 gpu free, 2 needed; {begins}"
-    assert env.said("Unschedulable") == ("True", "NoFit", message)
+    assert env.condition_tuple("Unschedulable") == ("True", "NoFit", message)
     request = placement_request(env.job, env.job.status, env.view(), env.fleet, now=START)
     assert env.pool is not None
     (first, *_) = would_fit(request, env.fleet, policy_of(env.pool.spec))
@@ -129,14 +129,14 @@ def test_job_waits_for_its_reservation_and_reports_the_start_time() -> None:
 
 
 def test_open_ended_job_cannot_use_the_capacity_of_a_future_reservation() -> None:
-    env = Stage().node("node-a")
+    env = JobStage().node("node-a")
     env.fleet.put_claim(claim_of(booked("node-a", holder=None, capacity_milli=3500, starts_at=START + 50)))
     env.run()
-    assert env.said("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 0.5 vcpu free, 1 needed")
+    assert env.condition_tuple("Unschedulable") == ("True", "NoFit", "no node fits: 1 node has 0.5 vcpu free, 1 needed")
 
 
 def test_job_is_stopped_and_rescheduled_when_its_reservation_ends() -> None:
-    env = with_cards(LAST)
+    env = with_gpus(LAST)
     env.up()
     assert env.run().requeue_after == pytest.approx(100, abs=0.01)
     env.now = START + 100
@@ -152,14 +152,14 @@ def test_job_is_stopped_and_rescheduled_when_its_reservation_ends() -> None:
 
 
 def test_waiting_jobs_are_placed_before_a_job_that_left_its_reservation() -> None:
-    env = with_cards(LAST)
+    env = with_gpus(LAST)
     env.up()
     env.now = START + 100
     env.fleet.drop_claim(LAST.id)
     env.run()
-    env.told("exited", "u-1.1.1", code=0, ran_seconds=1.0).run()
+    env.report("exited", "u-1.1.1", code=0, ran_seconds=1.0).run()
     message = "waits for a place: it has left its reservation; jobs already waiting are placed first"
-    assert (env.allocations, env.said()) == ({}, ("False", "Starting", message))
+    assert (env.allocations, env.condition_tuple()) == ({}, ("False", "Starting", message))
     env.now = START + 101
     env.run()
     assert [claim.inside for claim in env.allocations.values()] == [None]
@@ -167,7 +167,7 @@ def test_waiting_jobs_are_placed_before_a_job_that_left_its_reservation() -> Non
 
 def test_job_inherits_the_tenant_of_its_reservation() -> None:
     tenant = "acme"
-    env = Stage().node("node-a", no_schedule=(f"dedicated={tenant}",))
+    env = JobStage().node("node-a", no_schedule=(f"dedicated={tenant}",))
     env.run()
     assert env.allocations == {}
     env.fleet.put_claim(claim_of(booked("node-a", capacity_milli=2000, tenant=tenant)))
@@ -178,7 +178,7 @@ def test_job_inherits_the_tenant_of_its_reservation() -> None:
 def test_backup_anti_affinity_takes_precedence_over_the_reservation() -> None:
     spec = {"role": "backup", "forbid": {"sameNode": "forbid"}, "requirements": {"devices": PAIR}}
     job = a_job(name="ch.backup.web", **spec)
-    env = Stage(job).node("node-a", board=cards(4)).node("node-b", board=cards(4))
+    env = JobStage(job).node("node-a", board=gpu_inventory(4)).node("node-b", board=gpu_inventory(4))
     env.fleet.put_claim(claim_of(LAST))
     env.sibling("ch.primary.web", on="node-a")
     env.run()
@@ -186,7 +186,7 @@ def test_backup_anti_affinity_takes_precedence_over_the_reservation() -> None:
 
 
 def test_message_for_an_open_ended_reservation_has_no_end_time() -> None:
-    env = with_cards(replace(LAST, ends_at=None))
+    env = with_gpus(replace(LAST, ends_at=None))
     request = placement_request(env.job, env.job.status, env.view(), env.fleet, now=START)
     assert env.pool is not None
     result = plan(request, env.fleet, policy_of(env.pool.spec))
@@ -210,19 +210,19 @@ def test_holder_is_a_bundle_a_job_or_free_text(told: str | None, holder: str | N
 
 
 def test_job_that_does_not_fit_its_reservation_reports_why() -> None:
-    env = with_cards(booked(devices=devices("gpu-00", "gpu-01", "gpu-02")))
+    env = with_gpus(booked(devices=devices("gpu-00", "gpu-01", "gpu-02")))
     for name in ("gpu-00", "gpu-01"):
         env.fleet.put_claim(claim_of(replace(booked(devices=devices(name), name="late", holder=None), id=name)))
     env.run()
-    condition = env.said("Unschedulable")
+    condition = env.condition_tuple("Unschedulable")
     assert condition is not None
     assert condition[2].endswith("; in its reservation night, node-a has 1 gpu free, 2 needed")
 
 
 def test_ready_message_names_the_reservation_and_its_end() -> None:
-    env = with_cards(booked(devices=devices("gpu-00", "gpu-01"), ends_at=START + 100))
+    env = with_gpus(booked(devices=devices("gpu-00", "gpu-01"), ends_at=START + 100))
     env.up()
-    assert env.said("Ready") == (
+    assert env.condition_tuple("Ready") == (
         "True",
         "Running",
         f"runs on node-a in its reservation night until {rfc3339(START + 100)}",

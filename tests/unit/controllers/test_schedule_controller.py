@@ -28,7 +28,7 @@ def a_schedule(status: ScheduleStatus | None = None, generation: int = 1, cron: 
     return Schedule(Ref("schedule", "s", "default"), "u", generation, 1, spec, status or ScheduleStatus())
 
 
-class There:
+class FakeReader:
     """A fake reader that finds only the given refs."""
 
     def __init__(self, *refs: Ref) -> None:
@@ -40,7 +40,7 @@ class There:
 
 def decided(schedule: Schedule, now: float, *existing: Ref) -> Any:
     controller = ScheduleController()
-    return controller.decide(schedule, controller.observe(schedule, There(*existing)), Facts(now=now))  # type: ignore[arg-type]
+    return controller.decide(schedule, controller.observe(schedule, FakeReader(*existing)), Facts(now=now))  # type: ignore[arg-type]
 
 
 @pytest.mark.req("T53")

@@ -9,7 +9,7 @@ import pytest
 
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect, EffectRecord
-from tests.support.controllers_node import NOW, NodeStage, a_claim, a_node, facts
+from tests.support.controllers_node import NOW, NodeStage, a_node, an_allocation, facts
 
 WEB, API = "nginx:1.27", "registry.example/api:4"
 GONE = f"{API}: registry.example has no such image"
@@ -37,7 +37,7 @@ def pulled(image: str, state: Any = "pending", number: int = 1, **fields: Any) -
 def test_spare_pulls_each_missing_image_once():
     env = a_spare(facts=facts(images=(WEB,)))
     assert env.run().effects == (pull(API),)
-    assert env.said("ImagesPrefetched") == ("False", "Pulling", "pulls 1 of 2 images")
+    assert env.condition_tuple("ImagesPrefetched") == ("False", "Pulling", "pulls 1 of 2 images")
     env.effects = pulled(API, error=f"pulling {API}, 120 of 480 MB")
     assert env.run().effects == ()
 
@@ -57,7 +57,7 @@ def test_images_count_once_the_node_has_reported_them():
     assert [event.type for event in env.run().events] == ["NodeStarted"]
     env.facts = facts(images=(API, WEB, "other:1"))
     [event] = env.run().events
-    assert env.said("ImagesPrefetched") == ("True", "AllHeld", "holds 2 images for the jobs to come")
+    assert env.condition_tuple("ImagesPrefetched") == ("True", "AllHeld", "holds 2 images for the jobs to come")
     assert (event.type, event.severity, event.message) == (
         "ImagesPrefetched",
         "Normal",
@@ -78,7 +78,7 @@ def test_images_count_once_the_node_has_reported_them():
 def test_failed_pull_emits_one_event_and_the_spare_stays_cold(failed: dict[str, EffectRecord]):
     env = a_spare(facts=facts(images=(WEB,)), effects=failed)
     [_, event] = env.run().events
-    assert env.said("ImagesPrefetched") == ("False", "PullFailed", f"lacks 1 of 2 images: {GONE}")
+    assert env.condition_tuple("ImagesPrefetched") == ("False", "PullFailed", f"lacks 1 of 2 images: {GONE}")
     assert (event.type, event.severity) == ("ImagesPrefetched", "Warning")
     assert (env.run().events, env.run().effects) == ((), ())
 
@@ -104,7 +104,7 @@ def test_a_pull_that_has_ended_is_repeated_after_an_hour(last: dict[str, EffectR
     "change",
     [
         {"images": (WEB,)},
-        {"claims": [a_claim()]},
+        {"claims": [an_allocation()]},
         {"node": a_node()},
         {"node": replace(a_node(spare={"warmFor": ["web"]}), deletion_timestamp=NOW)},
     ],

@@ -31,7 +31,7 @@ def test_missing_spares_are_launched_in_the_first_elastic_tier():
         ("spot", tag, "eu-central-1")
     ] * 2
     assert decision.events == (Event("SpareUnderflow", "0 of 2 spares", "Warning"),)
-    assert env.said() == ("False", "Provisioning", "has 0 of 2 spares, 2 on their way")
+    assert env.condition_tuple() == ("False", "Provisioning", "has 0 of 2 spares, 2 on their way")
 
 
 @pytest.mark.req("F238")
@@ -45,8 +45,8 @@ def test_provisioning_spares_count_toward_the_target():
 
 def test_target_is_met_once_the_spares_have_booted():
     env = ready()
-    assert env.said() == ("True", "AtTarget", "has 2 of 2 spares")
-    assert env.said("Underflow") == ("False", "AtTarget", "2 of 2 spares")
+    assert env.condition_tuple() == ("True", "AtTarget", "has 2 of 2 spares")
+    assert env.condition_tuple("Underflow") == ("False", "AtTarget", "2 of 2 spares")
 
 
 @pytest.mark.req("F243", "FA36")
@@ -57,7 +57,7 @@ def test_a_spare_that_takes_a_job_is_replaced_and_stays_an_ordinary_node():
     decision = env.run()
     assert len(machines_of(decision)) == 1
     assert decision.events == (Event("SpareUnderflow", "1 of 2 spares", "Warning"),)
-    assert env.said("Underflow") == ("True", "Provisioning", "1 of 2 spares, 1 on its way")
+    assert env.condition_tuple("Underflow") == ("True", "Provisioning", "1 of 2 spares, 1 on its way")
     assert env.status.consumed_last_hour == 1
     env.claimed.clear()  # the job has left
     env.boot_all()
@@ -104,7 +104,7 @@ def test_the_coldest_spares_above_the_target_are_drained():
     reason = {"reason": "2 spares too many in pool cloud"}
     assert drains_of(decision) == (RequestDrain(cold, reason), RequestDrain(lukewarm, reason))
     assert decision.guards == (RequireUnconsumed(cold), RequireUnconsumed(lukewarm))
-    assert env.said() == ("True", "AtTarget", "has 1 of 1 spare")
+    assert env.condition_tuple() == ("True", "AtTarget", "has 1 of 1 spare")
     assert drains_of(env.run()) == ()
 
 
@@ -146,7 +146,11 @@ def test_failed_launch_backs_off_for_a_minute():
     assert env.status.next_attempt_at == NOW + 60
     why = f"{refused} did not come, see `rmctl events --for node/{refused}`"
     at = "1970-01-12T13:47:40Z"
-    assert env.said() == ("False", "BackingOff", f"has 0 of 1 spare; {why}; the next machine is ordered at {at}")
+    assert env.condition_tuple() == (
+        "False",
+        "BackingOff",
+        f"has 0 of 1 spare; {why}; the next machine is ordered at {at}",
+    )
     env.now += 59
     assert machines_of(env.run()) == ()
     env.now += 1
@@ -180,8 +184,8 @@ def test_launch_is_retried_when_the_insufficient_capacity_backoff_expires():
     decision = env.run()
     assert (machines_of(decision), decision.requeue_after) == ((), 20)
     message = "m5.large is being avoided until 1970-01-12T13:47:00Z: no capacity"
-    assert env.said() == ("False", "BackingOff", f"has 0 of 2 spares; {message}")
-    assert env.said("Stalled") is None
+    assert env.condition_tuple() == ("False", "BackingOff", f"has 0 of 2 spares; {message}")
+    assert env.condition_tuple("Stalled") is None
 
 
 @pytest.mark.req("F244")
@@ -191,8 +195,8 @@ def test_pool_without_an_elastic_tier_reports_the_shortage_once_and_launches_not
     assert machines_of(decision) == ()
     assert decision.events == (Event("SpareUnderflow", "0 of 2 spares", "Warning"),)
     message = "pool cloud starts no machines: give it an elastic tier, or lower targetCount"
-    assert env.said() == ("False", "Underflow", f"has 0 of 2 spares; {message}")
-    assert env.said("Stalled") == ("True", "NoElasticTier", message)
+    assert env.condition_tuple() == ("False", "Underflow", f"has 0 of 2 spares; {message}")
+    assert env.condition_tuple("Stalled") == ("True", "NoElasticTier", message)
     assert env.run().events == ()
 
 
@@ -221,21 +225,21 @@ def test_pool_limits_apply_to_spares(case):
     assert len(machines_of(env.run())) == 1
     env.boot_all()
     assert machines_of(env.run()) == ()
-    assert env.said("Stalled") == ("True", reason, message)
-    assert env.said("Underflow") == ("True", reason, "1 of 2 spares")
+    assert env.condition_tuple("Stalled") == ("True", reason, message)
+    assert env.condition_tuple("Underflow") == ("True", reason, "1 of 2 spares")
 
 
 def test_nothing_is_launched_if_the_provider_is_not_configured():
     env = SpareStage(clouds=frozenset())
     assert machines_of(env.run()) == ()
-    assert env.said("Stalled") == ("True", "NoAccess", "tier spot: the settings of the server have no [aws]")
+    assert env.condition_tuple("Stalled") == ("True", "NoAccess", "tier spot: the settings of the server have no [aws]")
 
 
 def test_instance_type_removed_from_the_tier_is_reported():
     env = SpareStage({"shape": {"instanceType": "m4.large", "region": "eu-central-1"}})
     env.run()
     message = "tier spot offers no m4.large any more: change shape.instanceType"
-    assert env.said("Stalled") == ("True", "InvalidShape", message)
+    assert env.condition_tuple("Stalled") == ("True", "InvalidShape", message)
 
 
 def test_a_large_target_is_reached_in_steps():
@@ -281,17 +285,17 @@ def test_repeatedly_terminating_new_spares_is_reported_as_flapping():
         env.spec = {"targetCount": target}
         env.run()
         env.boot_all()
-        assert env.said("Flapping") is None
+        assert env.condition_tuple("Flapping") is None
     env.spec = {"targetCount": 1}
     env.run()
     message = (
         "3 times within an hour, spares were ended soon after their order: a targetCount of 3 would have kept them"
     )
-    assert env.said("Flapping") == ("True", "ReplacedTooOften", message)
+    assert env.condition_tuple("Flapping") == ("True", "ReplacedTooOften", message)
     assert env.status.suggested_target == 3
     env.now += 3600
     env.run()
-    assert env.said("Flapping") == ("False", "Quiet", "spares are kept")
+    assert env.condition_tuple("Flapping") == ("False", "Quiet", "spares are kept")
     assert env.status.suggested_target is None
 
 
@@ -307,7 +311,7 @@ def test_deleting_a_spare_pool_terminates_only_unconsumed_spares():
     assert {drain.node for drain in drains_of(decision)} == {cordoned, idle}
     assert spares_of(decision) == (TagSpare("rack-1", None),)
     assert decision.finalizers == ("rmctl/spares",)
-    assert env.said() == ("False", "Deleting", f"waits for the end of {cordoned}, {idle}")
+    assert env.condition_tuple() == ("False", "Deleting", f"waits for the end of {cordoned}, {idle}")
     assert drains_of(env.run()) == ()
     env.remove(cordoned)
     env.remove(idle)
@@ -323,4 +327,4 @@ def test_tier_without_an_image_launches_no_spares():
     env = SpareStage(tier={"machine": None})
     assert machines_of(env.run()) == ()
     message = "tier spot of pool cloud launches nothing: machine.image is not set"
-    assert env.said("Stalled") == ("True", "NoElasticTier", message)
+    assert env.condition_tuple("Stalled") == ("True", "NoElasticTier", message)

@@ -16,7 +16,7 @@ from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
 from rmctl.store.store import Store
 from rmctl.testing import Trial
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 
 class ClockSpec(Spec):
@@ -78,7 +78,7 @@ def test_invalid_event_source_is_rejected(sources: dict[str, Any], why: str) -> 
 
 @pytest.mark.req("T53")
 def test_each_change_to_a_watched_file_enqueues_the_resource_once(tmp_path: Path) -> None:
-    clock = Clocked()
+    clock = FakeClock()
     store = Store.open(tmp_path / "data", clock, WATCHES, synchronous="OFF")
     used, ref = tmp_path / "used", Ref("clock", "c", "default")
     used.write_text("one")
@@ -108,7 +108,7 @@ def test_each_change_to_a_watched_file_enqueues_the_resource_once(tmp_path: Path
 
 
 def test_new_sibling_module_enqueues_the_resources_of_the_kind(tmp_path: Path) -> None:
-    clock = Clocked()
+    clock = FakeClock()
     store = Store.open(tmp_path / "data", clock, WATCHES, synchronous="OFF")
     folder, ref = tmp_path / "resource-managers", Ref("clock", "c", "default")
     folder.mkdir()

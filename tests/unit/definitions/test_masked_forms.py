@@ -17,7 +17,7 @@ PLAIN = "correct-horse"
 SECRET = """s3ntinel-T\u00f6k"en'/\\value+123"""
 
 
-def heard(message: Document, *secrets: str) -> Document | None:
+def received(message: Document, *secrets: str) -> Document | None:
     """Send a message as a runner would, and return what the server receives."""
     mine, theirs = socket.socketpair()
     with mine, theirs:
@@ -34,7 +34,7 @@ def heard(message: Document, *secrets: str) -> Document | None:
     ids=["plain", "repr", "ascii", "json", "path", "query", "form", "error", "again"],
 )  # fmt: skip
 def test_secret_is_masked_in_every_encoding(shape: Callable[[str], str]) -> None:
-    message = heard({"failed": f"with {shape(SECRET)} in it", "status": {shape(SECRET): [shape(SECRET)]}}, SECRET)
+    message = received({"failed": f"with {shape(SECRET)} in it", "status": {shape(SECRET): [shape(SECRET)]}}, SECRET)
     text = json.dumps(message, ensure_ascii=False)
     assert "***" in text
     assert [part for part in ("s3ntinel", "value", "123") if part in text] == []
@@ -52,7 +52,7 @@ def test_secret_equal_to_a_protocol_keyword_does_not_corrupt_the_message(secret:
         "conditions": [],
     }
     expected = {**message, "status": {"status": "it is ***"}, "failed": "***!"}
-    assert heard(message, secret) == expected
+    assert received(message, secret) == expected
 
 
 @pytest.mark.req("T57", "S19")

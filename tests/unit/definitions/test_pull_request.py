@@ -11,16 +11,16 @@ import pytest
 from rmctl.controllers.providers.github import Checks
 from rmctl.resources.records.effect import Rejected, Unknown
 from rmctl.testing import Invalid, Trial
-from tests.support.fake_forge import KEY, NEW, OLD, SPEC, Remembered, a_trial
+from tests.support.fake_forge import KEY, NEW, OLD, SPEC, InMemoryForge, a_trial
 
 
 @pytest.fixture
-def forge() -> Remembered:
-    return Remembered()
+def forge() -> InMemoryForge:
+    return InMemoryForge()
 
 
 @pytest.fixture
-def trial(forge: Remembered) -> Iterator[Trial]:
+def trial(forge: InMemoryForge) -> Iterator[Trial]:
     with a_trial(forge) as trial:
         yield trial
 
@@ -32,8 +32,10 @@ def ready(trial: Trial) -> str:
 
 
 @pytest.mark.req("CA1", "T54")
-def test_repeated_reconciles_start_one_repair_and_merge_the_expected_head_once(trial: Trial, forge: Remembered) -> None:
-    forge.made = Checks(failed=("test",))
+def test_repeated_reconciles_start_one_repair_and_merge_the_expected_head_once(
+    trial: Trial, forge: InMemoryForge
+) -> None:
+    forge.check_results = Checks(failed=("test",))
     trial.apply(KEY, SPEC)
     for _ in range(10):
         trial.wake(KEY)
@@ -43,7 +45,7 @@ def test_repeated_reconciles_start_one_repair_and_merge_the_expected_head_once(t
     stored = trial.get(KEY)
     assert stored is not None
     assert (stored.status["workflowRun"]["runId"], stored.status["phase"]) == (run.run_id, "repairing")
-    forge.made = Checks(passed=("test",))
+    forge.check_results = Checks(passed=("test",))
     trial.finish(KEY, run.key, {"rerun": 1})
     for _ in range(10):
         trial.wake(KEY)
@@ -58,7 +60,7 @@ def test_repeated_reconciles_start_one_repair_and_merge_the_expected_head_once(t
 
 
 @pytest.mark.req("CA2")
-def test_changed_head_is_not_merged_until_the_spec_expects_it(trial: Trial, forge: Remembered) -> None:
+def test_changed_head_is_not_merged_until_the_spec_expects_it(trial: Trial, forge: InMemoryForge) -> None:
     forge.pull = replace(forge.pull, head_sha=NEW)
     trial.apply(KEY, SPEC)
     trial.run()
@@ -77,7 +79,7 @@ def test_changed_head_is_not_merged_until_the_spec_expects_it(trial: Trial, forg
 
 
 @pytest.mark.req("CA2")
-def test_forge_rejects_the_merge_if_the_head_changes_after_it_was_read(trial: Trial, forge: Remembered) -> None:
+def test_forge_rejects_the_merge_if_the_head_changes_after_it_was_read(trial: Trial, forge: InMemoryForge) -> None:
     original = forge.pull
 
     async def approvals(*_: Any) -> int:
@@ -93,7 +95,7 @@ def test_forge_rejects_the_merge_if_the_head_changes_after_it_was_read(trial: Tr
 
 
 @pytest.mark.req("CA1", "T33")
-def test_merge_with_a_lost_response_is_recovered_not_repeated(trial: Trial, forge: Remembered) -> None:
+def test_merge_with_a_lost_response_is_recovered_not_repeated(trial: Trial, forge: InMemoryForge) -> None:
     trial.apply(KEY, SPEC)
     with trial.crash_after(f"merge:1:{OLD}:acme/site:12:0"):
         trial.run()
@@ -103,26 +105,26 @@ def test_merge_with_a_lost_response_is_recovered_not_repeated(trial: Trial, forg
     assert [(effect.state, effect.external_ref) for effect in trial.effects(KEY)] == [("applied", "c" * 40)]
 
 
-def test_pending_checks_approvals_and_rate_limits_are_reported_and_polled(trial: Trial, forge: Remembered) -> None:
-    forge.made = Checks(pending=("test",))
+def test_pending_checks_approvals_and_rate_limits_are_reported_and_polled(trial: Trial, forge: InMemoryForge) -> None:
+    forge.check_results = Checks(pending=("test",))
     trial.apply(KEY, {**SPEC, "requireApprovals": 1, "pollSeconds": 10})
     trial.run()
     assert ready(trial) == "False/ChecksPending"
-    forge.made = Checks(passed=("test",))
+    forge.check_results = Checks(passed=("test",))
     trial.run_for(10)
     assert ready(trial) == "False/ApprovalPending"
     forge.limited = 120.0
     trial.run_for(10)
     assert ready(trial) == "False/RateLimited"
-    forge.limited, forge.yes = 0.0, 1
+    forge.limited, forge.approval_count = 0.0, 1
     trial.run_for(119)
     assert ready(trial) == "False/RateLimited"
     trial.run_for(1)
     assert ready(trial) == "True/Merged"
 
 
-def test_a_required_check_that_does_not_exist_is_named(trial: Trial, forge: Remembered) -> None:
-    forge.made = Checks(pending=("test",))
+def test_a_required_check_that_does_not_exist_is_named(trial: Trial, forge: InMemoryForge) -> None:
+    forge.check_results = Checks(pending=("test",))
     trial.apply(KEY, {**SPEC, "requireChecks": ["test", "ci/jenkins"]})
     trial.run()
     stored = trial.get(KEY)
@@ -133,21 +135,21 @@ def test_a_required_check_that_does_not_exist_is_named(trial: Trial, forge: Reme
     )
 
 
-def test_repair_waits_for_running_checks(trial: Trial, forge: Remembered) -> None:
+def test_repair_waits_for_running_checks(trial: Trial, forge: InMemoryForge) -> None:
     """GitHub does not rerun a job while other jobs of the same workflow run are in progress."""
-    forge.made = Checks(failed=("test",), pending=("build",))
+    forge.check_results = Checks(failed=("test",), pending=("build",))
     trial.apply(KEY, SPEC)
     trial.run_for(60)
     stored = trial.get(KEY)
     assert stored is not None
     assert (stored.condition("Ready"), trial.runs(KEY)) == ("False/ChecksPending", ())
-    forge.made = Checks(failed=("test",), passed=("build",))
+    forge.check_results = Checks(failed=("test",), passed=("build",))
     trial.run_for(30)
     assert (ready(trial), len(trial.runs(KEY))) == ("False/Repairing", 1)
 
 
-def test_repairs_stop_at_max_repairs(trial: Trial, forge: Remembered) -> None:
-    forge.made = Checks(failed=("test",))
+def test_repairs_stop_at_max_repairs(trial: Trial, forge: InMemoryForge) -> None:
+    forge.check_results = Checks(failed=("test",))
     trial.apply(KEY, {**SPEC, "maxRepairs": 2})
     for number in (1, 2):
         trial.run_for(60)
@@ -159,9 +161,9 @@ def test_repairs_stop_at_max_repairs(trial: Trial, forge: Remembered) -> None:
 
 @pytest.mark.parametrize("change", [{"pollSeconds": 2}, {"workflow": "other"}, {"credential": "OTHER"}])
 def test_spec_change_does_not_start_a_concurrent_repair(
-    trial: Trial, forge: Remembered, change: dict[str, Any]
+    trial: Trial, forge: InMemoryForge, change: dict[str, Any]
 ) -> None:
-    forge.made = Checks(failed=("test",))
+    forge.check_results = Checks(failed=("test",))
     trial.apply(KEY, SPEC)
     trial.run()
     trial.apply(KEY, {**SPEC, **change})
@@ -176,9 +178,9 @@ def test_spec_change_does_not_start_a_concurrent_repair(
     assert any(event == "ChecksFailed: failed: test" for event in trial.events(KEY))
 
 
-def test_missing_repair_workflow_is_reported(trial: Trial, forge: Remembered) -> None:
+def test_missing_repair_workflow_is_reported(trial: Trial, forge: InMemoryForge) -> None:
     trial._reconciler._has_workflow = lambda _name, _project: False
-    forge.made = Checks(failed=("test",))
+    forge.check_results = Checks(failed=("test",))
     trial.apply(KEY, SPEC)
     trial.run()
     assert ready(trial) == "False/NoWorkflow"
@@ -188,7 +190,7 @@ def test_missing_repair_workflow_is_reported(trial: Trial, forge: Remembered) ->
     ("change", "reason"), [({"closed": True}, "False/Closed"), ({"mergeable": False}, "False/Conflict")]
 )
 def test_closed_or_conflicting_pull_request_is_not_merged(
-    trial: Trial, forge: Remembered, change: dict[str, Any], reason: str
+    trial: Trial, forge: InMemoryForge, change: dict[str, Any], reason: str
 ) -> None:
     forge.pull = replace(forge.pull, **change)
     trial.apply(KEY, SPEC)
@@ -205,26 +207,26 @@ def test_invalid_spec_is_rejected(trial: Trial, wrong: dict[str, Any]) -> None:
         trial.apply(KEY, {**SPEC, **wrong})
 
 
-def test_merge_with_an_unknown_outcome_is_retried_with_backoff(trial: Trial, forge: Remembered) -> None:
-    forge.answers = [Unknown("502")]
+def test_merge_with_an_unknown_outcome_is_retried_with_backoff(trial: Trial, forge: InMemoryForge) -> None:
+    forge.merge_results = [Unknown("502")]
     trial.apply(KEY, {**SPEC, "pollSeconds": 1})
     trial.run_for(120)
     assert len(forge.merges) == 7
     assert ready(trial) == "False/EffectUnknown"
-    forge.answers = []
+    forge.merge_results = []
     trial.run_for(60)
     assert ready(trial) == "True/Merged"
 
 
 @pytest.mark.parametrize(("closed", "method"), [(False, "squash"), (True, "squash"), (False, "merge")])
 def test_nothing_is_merged_after_deletion_is_requested(
-    trial: Trial, forge: Remembered, closed: bool, method: str
+    trial: Trial, forge: InMemoryForge, closed: bool, method: str
 ) -> None:
     """A merge that is known not to have happened does not block the deletion either."""
-    forge.answers = [Unknown("502")]
+    forge.merge_results = [Unknown("502")]
     trial.apply(KEY, SPEC)
     trial.run()
-    forge.answers, attempts = [], len(forge.merges)
+    forge.merge_results, attempts = [], len(forge.merges)
     forge.pull = replace(forge.pull, closed=closed)
     trial.apply(KEY, {**SPEC, "mergeMethod": method})
     trial.delete(KEY)
@@ -233,11 +235,11 @@ def test_nothing_is_merged_after_deletion_is_requested(
     assert (len(forge.merges), forge.pull.merged) == (attempts, False)
 
 
-def test_pending_merge_from_an_older_spec_is_resolved(trial: Trial, forge: Remembered) -> None:
-    forge.answers = [Unknown("502")]
+def test_pending_merge_from_an_older_spec_is_resolved(trial: Trial, forge: InMemoryForge) -> None:
+    forge.merge_results = [Unknown("502")]
     trial.apply(KEY, SPEC)
     trial.run()
-    forge.answers = []
+    forge.merge_results = []
     trial.apply(KEY, {**SPEC, "mergeMethod": "merge"})
     trial.run_for(60)
     assert [effect.state for effect in trial.effects(KEY)] == ["rejected", "applied"]
@@ -247,33 +249,33 @@ def test_pending_merge_from_an_older_spec_is_resolved(trial: Trial, forge: Remem
 @pytest.mark.parametrize(
     "refused", ["409: Head branch was modified", "405: Base branch was modified. Review and try the merge again."]
 )
-def test_transient_merge_rejection_is_retried(trial: Trial, forge: Remembered, refused: str) -> None:
-    forge.answers = [Rejected(refused, "MergeRejected")]
+def test_transient_merge_rejection_is_retried(trial: Trial, forge: InMemoryForge, refused: str) -> None:
+    forge.merge_results = [Rejected(refused, "MergeRejected")]
     trial.apply(KEY, {**SPEC, "pollSeconds": 10})
     trial.run()
     assert (ready(trial), len(forge.merges)) == ("False/Merging", 1)
-    forge.answers = []
+    forge.merge_results = []
     trial.run_for(10)
     assert (ready(trial), len(forge.merges)) == ("True/Merged", 2)
 
 
 @pytest.mark.parametrize("refused", ["405: 2 approvals are required", "403: Resource not accessible", "404: Not Found"])
 def test_merge_that_needs_intervention_is_retried_every_five_minutes(
-    trial: Trial, forge: Remembered, refused: str
+    trial: Trial, forge: InMemoryForge, refused: str
 ) -> None:
-    forge.answers = [Rejected(refused, "MergeRejected")]
+    forge.merge_results = [Rejected(refused, "MergeRejected")]
     trial.apply(KEY, SPEC)
     trial.run_for(299)
     assert (ready(trial), len(forge.merges)) == ("False/MergeRejected", 1)
     trial.run_for(301)
     assert (ready(trial), len(forge.merges)) == ("False/MergeRejected", 3)
-    forge.answers = []
+    forge.merge_results = []
     trial.wake(KEY)
     trial.run()
     assert (ready(trial), len(forge.merges)) == ("True/Merged", 4)
 
 
-def test_reopened_pull_request_is_merged(trial: Trial, forge: Remembered) -> None:
+def test_reopened_pull_request_is_merged(trial: Trial, forge: InMemoryForge) -> None:
     forge.pull = replace(forge.pull, closed=True)
     trial.apply(KEY, SPEC)
     trial.run()

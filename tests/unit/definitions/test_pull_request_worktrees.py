@@ -12,7 +12,7 @@ import pytest
 
 from rmctl.controllers.providers.github import Checks
 from rmctl.testing import Invalid, Trial
-from tests.support.fake_forge import KEY, SPEC, Remembered, a_trial
+from tests.support.fake_forge import KEY, SPEC, InMemoryForge, a_trial
 from tests.support.git_site import PAGE, Site, git
 
 FINALIZER = "pull-request/worktree"
@@ -24,12 +24,12 @@ def site(tmp_path: Path) -> Site:
 
 
 @pytest.fixture
-def forge() -> Remembered:
-    return Remembered()
+def forge() -> InMemoryForge:
+    return InMemoryForge()
 
 
 @pytest.fixture
-def trial(forge: Remembered) -> Iterator[Trial]:
+def trial(forge: InMemoryForge) -> Iterator[Trial]:
     with a_trial(forge) as trial:
         yield trial
 
@@ -37,7 +37,7 @@ def trial(forge: Remembered) -> Iterator[Trial]:
 class Story:
     """A pull request with a local clone and a required review."""
 
-    def __init__(self, trial: Trial, forge: Remembered, site: Site) -> None:
+    def __init__(self, trial: Trial, forge: InMemoryForge, site: Site) -> None:
         self.trial, self.forge, self.site = trial, forge, site
         self.head = site.push(12, "first")
         forge.pull = replace(forge.pull, head_sha=self.head)
@@ -60,7 +60,7 @@ class Story:
         return "" if stored is None else stored.condition(type_)
 
     @property
-    def words(self) -> str:
+    def message(self) -> str:
         stored = self.trial.get(KEY)
         assert stored is not None
         return next(condition.message for condition in stored.conditions if condition.type == "Ready")
@@ -86,7 +86,7 @@ class Story:
 
 
 @pytest.fixture
-def story(trial: Trial, forge: Remembered, site: Site) -> Story:
+def story(trial: Trial, forge: InMemoryForge, site: Site) -> Story:
     return Story(trial, forge, site)
 
 
@@ -125,16 +125,16 @@ def test_dirty_worktree_is_reset_to_a_new_head(story: Story, site: Site) -> None
     assert (before / PAGE).read_text() == "second"
 
 
-def test_each_run_gets_a_clean_worktree(story: Story, forge: Remembered) -> None:
+def test_each_run_gets_a_clean_worktree(story: Story, forge: InMemoryForge) -> None:
     """Changes left by a failed repair must not reach the next repair or the review."""
-    forge.made = Checks(failed=("test",))
+    forge.check_results = Checks(failed=("test",))
     story.apply(maxRepairs=5)
     for _ in range(2):
         assert (story.folder / PAGE).read_text() == "first"
         (story.folder / PAGE).write_text("half a repair")
         story.trial.fail(KEY, story.trial.runs(KEY)[-1].key, "no idea")
         story.trial.run_for(60)
-    forge.made = Checks(passed=("test",))
+    forge.check_results = Checks(passed=("test",))
     story.trial.fail(KEY, story.trial.runs(KEY)[-1].key, "no idea")
     story.trial.run_for(60)
     assert [run.workflow for run in story.trial.runs(KEY)] == [*["repair-pull-request"] * 3, "read-it"]
@@ -147,12 +147,12 @@ def test_active_run_keeps_its_worktree_when_the_head_changes(story: Story, site:
     story.apply()
     story.trial.run_for(120)
     assert ((story.folder / PAGE).read_text(), len(story.trial.runs(KEY))) == ("first", 1)
-    assert story.words.startswith("waiting for review:1:")
+    assert story.message.startswith("waiting for review:1:")
     story.end()
     assert ((story.folder / PAGE).read_text(), len(story.trial.runs(KEY))) == ("second", 2)
 
 
-def test_worktree_outlives_an_external_merge_until_the_run_ends(story: Story, forge: Remembered) -> None:
+def test_worktree_outlives_an_external_merge_until_the_run_ends(story: Story, forge: InMemoryForge) -> None:
     story.apply()
     forge.pull = replace(forge.pull, merged=True, merge_sha="c" * 40)
     story.trial.run_for(60)
@@ -250,10 +250,10 @@ def test_unusable_checkout_is_reported_until_it_becomes_a_clone(story: Story, si
     other = tmp_path / "other"
     story.apply(checkout=str(other))
     assert story.ready == "False/CheckoutUnusable"
-    assert story.words == f"spec.checkout: {other} is not a usable clone: there is no such folder"
+    assert story.message == f"spec.checkout: {other} is not a usable clone: there is no such folder"
     (site.clone / "below").mkdir()
     story.apply(checkout=str(site.clone / "below"))
-    assert story.words.startswith(f"spec.checkout: {site.clone}/below is not a usable clone: fatal: not a git")
+    assert story.message.startswith(f"spec.checkout: {site.clone}/below is not a usable clone: fatal: not a git")
     assert (story.finalizers, story.trial.runs(KEY), story.effects) == ((), (), [])
     story.apply(checkout=str(other))
     git(tmp_path, "clone", "--quiet", str(site.origin), str(other))
@@ -272,7 +272,7 @@ def test_fetch_failure_is_reported_and_retried(story: Story, site: Site) -> None
     site.origin.rename(away)
     story.apply()
     assert story.ready == "False/NoWorktree"
-    assert story.words.startswith("git fetch origin refs/pull/12/head: fatal: ")
+    assert story.message.startswith("git fetch origin refs/pull/12/head: fatal: ")
     tries = len(story.effects)
     story.trial.run_for(60)
     assert tries < len(story.effects) < 9
@@ -292,7 +292,7 @@ def test_a_clone_with_several_remotes_needs_one_called_origin(story: Story, site
     git(site.clone, "remote", "add", "fork", str(site.origin))
     story.apply()
     assert story.ready == "False/NoWorktree"
-    assert "has no remote origin to fetch refs/pull/12/head from; its remotes: fork, upstream" in story.words
+    assert "has no remote origin to fetch refs/pull/12/head from; its remotes: fork, upstream" in story.message
 
 
 def test_changing_the_checkout_recovers_from_an_unusable_clone(story: Story, site: Site, tmp_path: Path) -> None:
@@ -300,7 +300,7 @@ def test_changing_the_checkout_recovers_from_an_unusable_clone(story: Story, sit
     other = tmp_path / "other"
     git(tmp_path, "clone", "--quiet", "--no-local", str(site.origin), str(other))
     git(other, "remote", "set-url", "origin", str(tmp_path / "nowhere"))
-    story.forge.made = Checks(failed=("test",))
+    story.forge.check_results = Checks(failed=("test",))
     story.apply(checkout=str(other))
     assert story.ready == "False/NoWorktree"
     story.apply()

@@ -14,7 +14,7 @@ from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.canonical_json import MAX_DEPTH, Document, canonical
 
 
-def carried_out(code: Callable[[WorkflowContext], Any], *, waits: bool = False) -> tuple[Document, list[Document]]:
+def run_workflow(code: Callable[[WorkflowContext], Any], *, waits: bool = False) -> tuple[Document, list[Document]]:
     """Return the final message and the requests that preceded it. Checks that every message can be encoded."""
     requests: list[Document] = []
 
@@ -30,14 +30,14 @@ def carried_out(code: Callable[[WorkflowContext], Any], *, waits: bool = False) 
 
 
 def test_duplicate_step_name_is_an_error() -> None:
-    outcome, requests = carried_out(lambda ctx: [ctx.step("same", lambda: 1), ctx.step("same", lambda: 2)])
+    outcome, requests = run_workflow(lambda ctx: [ctx.step("same", lambda: 1), ctx.step("same", lambda: 2)])
     assert outcome["failed"].startswith('ValueError: step "same": the name is already used in this run')
     assert [request["step"] for request in requests] == ["begin", "end"]
 
 
 @pytest.mark.parametrize("name", [5, "", "x" * 513, "a\nb", "\ud800"])
 def test_invalid_step_name_is_rejected(name: Any) -> None:
-    outcome, requests = carried_out(lambda ctx: ctx.step(name, lambda: 1))
+    outcome, requests = run_workflow(lambda ctx: ctx.step(name, lambda: 1))
     assert "the name of a step: expected" in outcome["failed"]
     assert requests == []
 
@@ -51,14 +51,14 @@ def nested(depth: int) -> Any:
 
 @pytest.mark.parametrize("value", ["x" * MAX_RESULT_BYTES, "\ud800", float("nan"), {1, 2}, nested(MAX_DEPTH + 1)])
 def test_unstorable_result_fails_its_step_immediately(value: Any) -> None:
-    outcome, requests = carried_out(lambda ctx: ctx.step("a", lambda: value))
+    outcome, requests = run_workflow(lambda ctx: ctx.step("a", lambda: value))
     assert "Error: " in outcome["failed"]
     assert "Error: " in requests[-1]["error"]
-    assert "failed" in carried_out(lambda _ctx: value)[0]
+    assert "failed" in run_workflow(lambda _ctx: value)[0]
 
 
 def test_a_result_may_be_nested_as_deep_as_a_manifest() -> None:
-    assert carried_out(lambda ctx: ctx.step("a", lambda: nested(MAX_DEPTH)))[0] == {"result": nested(MAX_DEPTH)}
+    assert run_workflow(lambda ctx: ctx.step("a", lambda: nested(MAX_DEPTH)))[0] == {"result": nested(MAX_DEPTH)}
 
 
 class Odd(BaseException):
@@ -72,7 +72,7 @@ def test_any_exception_fails_the_run_but_not_the_process(error: BaseException) -
     def code(_ctx: WorkflowContext) -> None:
         raise error
 
-    assert carried_out(code)[0]["failed"].startswith(type(error).__name__)
+    assert run_workflow(code)[0]["failed"].startswith(type(error).__name__)
 
 
 def test_interrupted_step_is_not_recorded_as_failed() -> None:
@@ -80,7 +80,7 @@ def test_interrupted_step_is_not_recorded_as_failed() -> None:
         ctx.cancellation.set()
         raise ChildProcessError("the signal went to the whole group")
 
-    outcome, requests = carried_out(lambda ctx: ctx.step("a", lambda: interrupted(ctx)))
+    outcome, requests = run_workflow(lambda ctx: ctx.step("a", lambda: interrupted(ctx)))
     assert (outcome, [request["step"] for request in requests]) == ({"cancelled": True}, ["begin"])
 
 
@@ -93,5 +93,5 @@ def test_suspended_run_stops_even_if_its_code_catches_everything() -> None:
                 pass
         return "passed"
 
-    outcome, requests = carried_out(code, waits=True)
+    outcome, requests = run_workflow(code, waits=True)
     assert (outcome, [request["name"] for request in requests]) == ({"waits": "waits for asked"}, ["asked"])

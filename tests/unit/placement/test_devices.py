@@ -30,13 +30,13 @@ from rmctl.placement.devices.selection import (
     worst_link,
 )
 from rmctl.resources.selectors import parse_devices
-from tests.support.placement_cards import a_gpu_node, cards, gpus
+from tests.support.placement_gpus import a_gpu_node, gpu_inventory, gpus
 from tests.support.placement_worlds import LOCAL, ONE_TIER, a_claim, a_fleet, a_node, a_request
 
 SPREAD = PoolPolicy(tiers=(TierPolicy(name="local", packing="spread"),))
 
 
-def asked(*asks, policy=ONE_TIER, nodes=(), claims=(), **fields):
+def assigned(*asks, policy=ONE_TIER, nodes=(), claims=(), **fields):
     """The ids of the devices assigned to a job, or the reason why it is unschedulable."""
     result = plan(a_request(devices=asks, **fields), a_fleet(*nodes, claims=claims), policy).answer
     return [device.id for device in result.devices] if isinstance(result, Placed) else result.reason
@@ -59,8 +59,8 @@ def test_each_filter_alone_excludes_a_device():
     ]
     node = a_node("a", board=node_devices(devices))
     busy = a_claim("a", devices=(("b", 1000),))
-    assert asked(gpus(1, "model = x"), nodes=[node], claims=[busy]) == ["f"]
-    result = asked(gpus(2, "model = x"), nodes=[node], claims=[busy])
+    assert assigned(gpus(1, "model = x"), nodes=[node], claims=[busy]) == ["f"]
+    result = assigned(gpus(2, "model = x"), nodes=[node], claims=[busy])
     assert result == "no node fits: 1 node has 1 gpu free where model = x, 2 needed (2 free in all)"
 
 
@@ -71,7 +71,7 @@ def test_shortage_message_reports_free_and_needed_counts():
         a_gpu_node("b", 8, sick=range(7)),
         a_node("c", no_schedule=("cordoned",)),
     ]
-    assert asked(gpus(4), nodes=nodes) == "no node fits: 2 nodes have 1 gpu free, 4 needed; 1 node is cordoned"
+    assert assigned(gpus(4), nodes=nodes) == "no node fits: 2 nodes have 1 gpu free, 4 needed; 1 node is cordoned"
 
 
 @pytest.mark.req("P65", "PA29")
@@ -90,15 +90,15 @@ def test_shortage_message_reports_free_and_needed_counts():
 def test_device_must_be_free_for_the_whole_half_open_window(window, free):
     booked = holds("a", 0, start=100.0, end=200.0)
     start, end = window
-    result = asked(gpus(), nodes=[a_gpu_node("a", 1)], claims=[booked], start=start, end=end)
+    result = assigned(gpus(), nodes=[a_gpu_node("a", 1)], claims=[booked], start=start, end=end)
     assert (result == ["gpu-00"]) is free
 
 
 @pytest.mark.req("P67", "PA8")
 def test_device_attribute_overrides_a_node_label_with_the_same_key():
     node = a_gpu_node("a", 1, labels={"rack": "label", "tray": "label"}, rack="attribute")
-    assert asked(gpus(1, "rack = attribute, tray = label"), nodes=[node]) == ["gpu-00"]
-    assert "has 0 gpu free where rack = label, 1 needed" in asked(gpus(1, "rack = label"), nodes=[node])
+    assert assigned(gpus(1, "rack = attribute, tray = label"), nodes=[node]) == ["gpu-00"]
+    assert "has 0 gpu free where rack = label, 1 needed" in assigned(gpus(1, "rack = label"), nodes=[node])
 
 
 @pytest.mark.req("P84")
@@ -114,39 +114,39 @@ def test_well_known_attributes_and_labels_are_selectable():
     }
     node = a_gpu_node("a", 1, labels=labels, **attributes)
     text = ", ".join(f"{key} = {value}" for key, value in {**attributes, **labels}.items())
-    assert asked(gpus(1, f"{text}, computeCapability >= 8.9, cuda.driver.major > 11"), nodes=[node]) == ["gpu-00"]
+    assert assigned(gpus(1, f"{text}, computeCapability >= 8.9, cuda.driver.major > 11"), nodes=[node]) == ["gpu-00"]
 
 
 @pytest.mark.req("P85")
 def test_topology_is_checked_even_if_all_devices_are_requested():
     node = a_gpu_node("a", 4, links={(0, 1): "NV1", (2, 3): "NV1", (0, 2): "SYS"})
-    assert asked(gpus(4), nodes=[node]) == ["gpu-00", "gpu-01", "gpu-02", "gpu-03"]
-    result = asked(gpus(4, topology="nvlink-all"), nodes=[node])
+    assert assigned(gpus(4), nodes=[node]) == ["gpu-00", "gpu-01", "gpu-02", "gpu-03"]
+    result = assigned(gpus(4, topology="nvlink-all"), nodes=[node])
     assert result == "no node fits: 1 node has no free set of 4 gpu joined by NVLink"
 
 
 @pytest.mark.req("P88")
 def test_nvlink_takes_precedence_over_numa_locality():
     links = {(0, 1): "PIX", (0, 2): "NV1", (0, 3): "SYS", (1, 2): "SYS", (1, 3): "SYS", (2, 3): "SYS"}
-    assert asked(gpus(2), nodes=[a_gpu_node("a", 4, links=links, numa=(0, 0, 1, 1))]) == ["gpu-00", "gpu-02"]
+    assert assigned(gpus(2), nodes=[a_gpu_node("a", 4, links=links, numa=(0, 0, 1, 1))]) == ["gpu-00", "gpu-02"]
 
 
 @pytest.mark.req("P92")
 def test_among_equal_links_the_fewest_numa_nodes_win():
-    assert asked(gpus(2), nodes=[a_gpu_node("a", 4, numa=(0, 1, 2, 1))]) == ["gpu-01", "gpu-03"]
+    assert assigned(gpus(2), nodes=[a_gpu_node("a", 4, numa=(0, 1, 2, 1))]) == ["gpu-01", "gpu-03"]
 
 
 @pytest.mark.req("PA13", "PD8", "PA26")
 def test_remaining_ties_go_to_the_lowest_ids():
-    assert asked(gpus(3), nodes=[a_gpu_node("a", 8)]) == ["gpu-00", "gpu-01", "gpu-02"]
+    assert assigned(gpus(3), nodes=[a_gpu_node("a", 8)]) == ["gpu-00", "gpu-01", "gpu-02"]
 
 
 @pytest.mark.parametrize("ask", [gpus(1), Ask("gpu", 1, 500)])
 def test_single_gpu_request_avoids_splitting_a_linked_pair(ask):
     pairs = dict.fromkeys(combinations(range(4), 2), "SYS") | {(0, 1): "NV4", (2, 3): "NV4"}
     node = a_gpu_node("a", 4, links=pairs)
-    assert asked(ask, nodes=[node], claims=[holds("a", 3)]) == ["gpu-02"]
-    assert asked(ask, nodes=[node]) == ["gpu-00"]
+    assert assigned(ask, nodes=[node], claims=[holds("a", 3)]) == ["gpu-02"]
+    assert assigned(ask, nodes=[node]) == ["gpu-00"]
 
 
 @pytest.mark.req("P93", "PA15")
@@ -156,26 +156,26 @@ def test_single_gpu_request_avoids_splitting_a_linked_pair(ask):
 )
 def test_links_rank_as_published(better, worse):
     links = dict.fromkeys(combinations(range(4), 2), worse) | {(2, 3): better}
-    assert asked(gpus(2), nodes=[a_gpu_node("a", 4, links=links)]) == ["gpu-02", "gpu-03"]
+    assert assigned(gpus(2), nodes=[a_gpu_node("a", 4, links=links)]) == ["gpu-02", "gpu-03"]
 
 
 @pytest.mark.req("P94")
 def test_partitions_of_one_gpu_count_as_fully_linked():
     node = a_gpu_node("a", 4, links="SYS", parents={1: "card-1", 3: "card-1", 0: "card-0", 2: "card-2"})
-    assert asked(gpus(2, topology="nvlink-all"), nodes=[node]) == ["gpu-01", "gpu-03"]
+    assert assigned(gpus(2, topology="nvlink-all"), nodes=[node]) == ["gpu-01", "gpu-03"]
 
 
 @pytest.mark.req("P95")
 def test_nvlink_all_rejects_slower_links():
     linked, apart = a_gpu_node("b", 2, links="NV18"), a_gpu_node("a", 2, links="PIX")
-    assert asked(gpus(2, topology="nvlink-all"), nodes=[apart, linked]) == ["gpu-00", "gpu-01"]
-    assert "1 node has no free set of 2 gpu joined by NVLink" in asked(gpus(2, topology="nvlink-all"), nodes=[apart])
+    assert assigned(gpus(2, topology="nvlink-all"), nodes=[apart, linked]) == ["gpu-00", "gpu-01"]
+    assert "1 node has no free set of 2 gpu joined by NVLink" in assigned(gpus(2, topology="nvlink-all"), nodes=[apart])
 
 
 def test_missing_link_information_is_named_in_the_rejection():
-    result = asked(gpus(2, topology="nvlink-all"), nodes=[a_gpu_node("a", 2, links="?")])
+    result = assigned(gpus(2, topology="nvlink-all"), nodes=[a_gpu_node("a", 2, links="?")])
     assert result.endswith("has no free set of 2 gpu joined by NVLink: it reports no links between them")
-    slow = asked(gpus(2, topology="nvlink-all"), nodes=[a_gpu_node("a", 2, links="SYS")])
+    slow = assigned(gpus(2, topology="nvlink-all"), nodes=[a_gpu_node("a", 2, links="SYS")])
     assert slow.endswith("has no free set of 2 gpu joined by NVLink")
 
 
@@ -186,17 +186,19 @@ PATH = {(0, 1): "NV4", (0, 2): "NV4", (1, 3): "NV4"}
 def test_multiple_nvlink_requests_are_solved_together():
     """The best set for the first request alone, GPUs 0 and 1, would leave no linked pair for the second."""
     node = a_gpu_node("a", 4, links=PATH)
-    assert asked(gpus(2, **ALL), gpus(2, **ALL), nodes=[node]) == ["gpu-00", "gpu-02", "gpu-01", "gpu-03"]
-    assert asked(gpus(2, **ALL), group_devices=(gpus(2, **ALL),), nodes=[node]) == ["gpu-00", "gpu-02"]
-    result = asked(gpus(2, **ALL), gpus(2, **ALL), gpus(1), nodes=[a_gpu_node("a", 5, links={**PATH, (3, 4): "NV4"})])
+    assert assigned(gpus(2, **ALL), gpus(2, **ALL), nodes=[node]) == ["gpu-00", "gpu-02", "gpu-01", "gpu-03"]
+    assert assigned(gpus(2, **ALL), group_devices=(gpus(2, **ALL),), nodes=[node]) == ["gpu-00", "gpu-02"]
+    result = assigned(
+        gpus(2, **ALL), gpus(2, **ALL), gpus(1), nodes=[a_gpu_node("a", 5, links={**PATH, (3, 4): "NV4"})]
+    )
     assert result == ["gpu-00", "gpu-01", "gpu-03", "gpu-04", "gpu-02"]
 
 
 def test_conflicting_nvlink_requests_are_explained():
     node = a_gpu_node("a", 4, links={(0, 1): "NV4", (0, 2): "NV4", (0, 3): "NV4"})
-    result = asked(gpus(2, **ALL), gpus(2, **ALL), nodes=[node])
+    result = assigned(gpus(2, **ALL), gpus(2, **ALL), nodes=[node])
     assert result.endswith("1 node has no free set of 2 gpu joined by NVLink beside the other requested devices")
-    assert asked(gpus(2, **ALL), gpus(3, **ALL), nodes=[a_gpu_node("a", 5, links=PATH)]).endswith(
+    assert assigned(gpus(2, **ALL), gpus(3, **ALL), nodes=[a_gpu_node("a", 5, links=PATH)]).endswith(
         "3 gpu joined by NVLink"
     )
 
@@ -209,20 +211,26 @@ def test_nvlink_sets_avoid_a_device_that_another_request_needs():
             {("g0", "g1"): "NV4", ("g0", "g2"): "NV4", ("g3", "g4"): "NV4"},
         ),
     )
-    assert asked(gpus(1, "big = True"), gpus(2, **ALL), gpus(2, **ALL), nodes=[node]) == ["g1", "g0", "g2", "g3", "g4"]
+    assert assigned(gpus(1, "big = True"), gpus(2, **ALL), gpus(2, **ALL), nodes=[node]) == [
+        "g1",
+        "g0",
+        "g2",
+        "g3",
+        "g4",
+    ]
 
 
 @pytest.mark.req("P96")
 def test_single_gpu_always_satisfies_nvlink_all():
-    assert asked(gpus(1, topology="nvlink-all"), nodes=[a_gpu_node("a", 2, links="?")]) == ["gpu-00"]
+    assert assigned(gpus(1, topology="nvlink-all"), nodes=[a_gpu_node("a", 2, links="?")]) == ["gpu-00"]
 
 
 @pytest.mark.req("P97", "P99")
 def test_unknown_link_does_not_count_as_nvlink():
     links = dict.fromkeys(combinations(range(3), 2), "NV4") | {(1, 2): "?"}
     node = a_gpu_node("a", 3, links=links)
-    assert asked(gpus(2, topology="nvlink-all"), nodes=[node]) == ["gpu-00", "gpu-01"]
-    assert "has no free set of 3 gpu joined by NVLink" in asked(gpus(3, topology="nvlink-all"), nodes=[node])
+    assert assigned(gpus(2, topology="nvlink-all"), nodes=[node]) == ["gpu-00", "gpu-01"]
+    assert "has no free set of 3 gpu joined by NVLink" in assigned(gpus(3, topology="nvlink-all"), nodes=[node])
 
 
 def score_of(ask, node):
@@ -269,27 +277,27 @@ def test_invalid_device_request_is_rejected(ask):
 
 
 def test_request_may_consist_of_devices_only():
-    assert asked(gpus(), ask=Amounts(), nodes=[a_gpu_node("a", 1)]) == ["gpu-00"]
+    assert assigned(gpus(), ask=Amounts(), nodes=[a_gpu_node("a", 1)]) == ["gpu-00"]
 
 
 @pytest.mark.req("F204", "F207", "F208")
 def test_two_shares_never_overbook_a_gpu():
     first = holds("a", 0, units=600)
-    result = asked(Ask("gpu", 1, 600), nodes=[a_gpu_node("a", 1)], claims=[first])
+    result = assigned(Ask("gpu", 1, 600), nodes=[a_gpu_node("a", 1)], claims=[first])
     assert result == "no node fits: 1 node has 0.4 gpu free, 0.6 needed"
-    assert asked(Ask("gpu", 1, 400), nodes=[a_gpu_node("a", 1)], claims=[first]) == ["gpu-00"]
+    assert assigned(Ask("gpu", 1, 400), nodes=[a_gpu_node("a", 1)], claims=[first]) == ["gpu-00"]
 
 
 @pytest.mark.req("F209")
 def test_share_never_spans_two_gpus():
     halves = [holds("a", 0, units=500), holds("a", 1, units=500, allocation="b")]
-    assert "has 0.5 gpu free, 0.8 needed" in asked(Ask("gpu", 1, 800), nodes=[a_gpu_node("a", 2)], claims=halves)
+    assert "has 0.5 gpu free, 0.8 needed" in assigned(Ask("gpu", 1, 800), nodes=[a_gpu_node("a", 2)], claims=halves)
 
 
 @pytest.mark.req("F205", "F165")
 def test_model_selector_applies_to_a_share():
-    nodes = [a_gpu_node("a", 1, gpuModel="L4"), a_node("b", board=cards(1, gpuModel="T4", name="t4"))]
-    assert asked(Ask("gpu", 1, 500, parse_devices("gpuModel = T4")), nodes=nodes) == ["t4-00"]
+    nodes = [a_gpu_node("a", 1, gpuModel="L4"), a_node("b", board=gpu_inventory(1, gpuModel="T4", name="t4"))]
+    assert assigned(Ask("gpu", 1, 500, parse_devices("gpuModel = T4")), nodes=nodes) == ["t4-00"]
 
 
 @pytest.mark.req("F206", "FA57")
@@ -300,25 +308,25 @@ def test_share_goes_to_the_fullest_gpu_that_fits_or_the_emptiest_when_spreading(
         holds("a", 3, units=300, allocation="c"),
     ]
     node = a_gpu_node("a", 5)
-    assert asked(Ask("gpu", 1, 500), nodes=[node], claims=used) == ["gpu-01"]
-    assert asked(Ask("gpu", 1, 500), nodes=[node], claims=used, policy=SPREAD) == ["gpu-00"]
+    assert assigned(Ask("gpu", 1, 500), nodes=[node], claims=used) == ["gpu-01"]
+    assert assigned(Ask("gpu", 1, 500), nodes=[node], claims=used, policy=SPREAD) == ["gpu-00"]
 
 
 def test_partly_booked_gpu_is_unavailable_to_a_whole_gpu_request():
-    assert asked(gpus(1), nodes=[a_gpu_node("a", 2)], claims=[holds("a", 0, units=1)]) == ["gpu-01"]
+    assert assigned(gpus(1), nodes=[a_gpu_node("a", 2)], claims=[holds("a", 0, units=1)]) == ["gpu-01"]
 
 
 def test_unhealthy_gpu_does_not_affect_the_others():
-    assert asked(gpus(2), nodes=[a_gpu_node("a", 3, sick=(1,))]) == ["gpu-00", "gpu-02"]
+    assert assigned(gpus(2), nodes=[a_gpu_node("a", 3, sick=(1,))]) == ["gpu-00", "gpu-02"]
 
 
 def test_selector_shortage_also_reports_the_unfiltered_count():
     node = a_gpu_node("a", 4, gpuModel="H100")
-    result = asked(gpus(2, "gpuModel = H200"), nodes=[node])
+    result = assigned(gpus(2, "gpuModel = H200"), nodes=[node])
     assert result == "no node fits: 1 node has 0 gpu free where gpuModel = H200, 2 needed (4 free in all)"
-    result = asked(Ask("gpu", 1, 500, parse_devices("gpumodel = H100")), nodes=[node], claims=[holds("a", 0)])
+    result = assigned(Ask("gpu", 1, 500, parse_devices("gpumodel = H100")), nodes=[node], claims=[holds("a", 0)])
     assert result == "no node fits: 1 node has 0 gpu free where gpumodel = H100, 0.5 needed (1 free in all)"
-    long = asked(gpus(1, f"gpuModel in (x, {'y' * 5000})"), nodes=[node])
+    long = assigned(gpus(1, f"gpuModel in (x, {'y' * 5000})"), nodes=[node])
     assert len(long) < 300
 
 
@@ -326,19 +334,19 @@ def test_competing_requests_are_all_satisfied():
     """The first request could use either GPU, so it leaves the only matching GPU to the second."""
     devices = [Atom("a", "gpu", (("model", "x"),)), Atom("b", "gpu", (("model", "y"),))]
     node = a_node("a", board=node_devices(devices))
-    assert asked(gpus(1), gpus(1, "model = x"), nodes=[node]) == ["b", "a"]
-    result = asked(gpus(1, "model = x"), gpus(1, "model = x"), nodes=[node])
+    assert assigned(gpus(1), gpus(1, "model = x"), nodes=[node]) == ["b", "a"]
+    result = assigned(gpus(1, "model = x"), gpus(1, "model = x"), nodes=[node])
     assert result == "no node fits: 1 node has 0 gpu free, 1 needed"
 
 
 def test_job_books_only_its_own_devices_but_the_whole_group_must_fit():
     node = a_gpu_node("a", 4)
-    assert asked(gpus(2), group_devices=(gpus(2),), nodes=[node]) == ["gpu-00", "gpu-01"]
-    assert "has 1 gpu free, 2 needed" in asked(gpus(2), group_devices=(gpus(2),), nodes=[a_gpu_node("a", 3)])
+    assert assigned(gpus(2), group_devices=(gpus(2),), nodes=[node]) == ["gpu-00", "gpu-01"]
+    assert "has 1 gpu free, 2 needed" in assigned(gpus(2), group_devices=(gpus(2),), nodes=[a_gpu_node("a", 3)])
 
 
 def test_booking_of_a_missing_gpu_is_ignored():
-    assert asked(gpus(2), nodes=[a_gpu_node("a", 2)], claims=[holds("a", 7)]) == ["gpu-00", "gpu-01"]
+    assert assigned(gpus(2), nodes=[a_gpu_node("a", 2)], claims=[holds("a", 7)]) == ["gpu-00", "gpu-01"]
 
 
 @pytest.mark.req("P89", "P90", "P91")
@@ -353,7 +361,7 @@ def test_booking_of_a_missing_gpu_is_ignored():
 def test_beyond_sixteen_candidates_a_set_is_grown_from_every_seed(links, numa, chosen):
     """Devices are added by their worst link to the set. Ties prefer the seed's NUMA node."""
     every = dict.fromkeys(combinations(range(20), 2), "SYS") | links
-    layout = cards(20, links=every, numa=numa).layout
+    layout = gpu_inventory(20, links=every, numa=numa).layout
     assert pick_devices(layout, (1 << 20) - 1, 3) == chosen
 
 
@@ -378,7 +386,7 @@ def test_greedy_search_matches_the_reference_implementation():
     for _ in range(40):
         link_types = draw.choice((("SYS",), ("NV4", "SYS"), ("NV1", "PIX", "PHB", "?")))
         links = {pair: draw.choice(link_types) for pair in combinations(range(20), 2)}
-        layout = cards(20, links=links, numa=[draw.choice((0, 1, None)) for _ in range(20)]).layout
+        layout = gpu_inventory(20, links=links, numa=[draw.choice((0, 1, None)) for _ in range(20)]).layout
         mask, count = (1 << 20) - 1 - (1 << draw.randrange(20)), draw.randint(2, 9)
         limits = tuple((draw.getrandbits(20), draw.randint(0, 6)) for _ in range(draw.choice((0, 1, 3))))
         seeds = (grown(layout, mask, count, limits, seed) for seed in bits(mask) if within_limits(1 << seed, limits))
@@ -389,7 +397,7 @@ def test_greedy_search_matches_the_reference_implementation():
 
 
 def test_large_device_count_is_handled_quickly():
-    layout = cards(512, links="?", numa=[at % 2 for at in range(512)]).layout
+    layout = gpu_inventory(512, links="?", numa=[at % 2 for at in range(512)]).layout
     assert pick_devices(layout, (1 << 512) - 1, 200) == tuple(at for at in range(512) if layout.numa[at] == 0)[:200]
 
 
@@ -402,7 +410,7 @@ def test_up_to_sixteen_candidates_the_pick_is_the_best_of_all_sets():
             pair: link_types[(seed * 7 + pair[0] * 13 + pair[1] * 31 + pair[0] * pair[1] * (seed + 3)) % 6]
             for pair in combinations(range(8), 2)
         }
-        layout = cards(8, links=drawn, numa=(0, 0, 0, 0, 1, 1, 1, 1)).layout
+        layout = gpu_inventory(8, links=drawn, numa=(0, 0, 0, 0, 1, 1, 1, 1)).layout
         best = min(
             combinations(range(8), 4),
             key=lambda some: (-worst_link(layout, some), count_numa_nodes(layout, some), some),
@@ -415,14 +423,16 @@ def test_exact_search_limit_is_sixteen():
 
 
 def test_identical_machines_share_their_layout():
-    first, second = cards(8, name="x"), cards(8, name="y")
+    first, second = gpu_inventory(8, name="x"), gpu_inventory(8, name="y")
     assert first != second
     assert first.layout is second.layout
-    assert first == cards(8, name="x")
+    assert first == gpu_inventory(8, name="x")
 
 
 def test_device_booking_on_a_node_without_devices_is_ignored():
     assert (
-        asked(nodes=[a_node("a")], claims=[Claim("c", "a", "default/x.primary.y", Amounts(1), devices=(("g", 1000),))])
+        assigned(
+            nodes=[a_node("a")], claims=[Claim("c", "a", "default/x.primary.y", Amounts(1), devices=(("g", 1000),))]
+        )
         == []
     )

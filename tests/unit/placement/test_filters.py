@@ -11,7 +11,7 @@ from rmctl.placement.filters import FILTERS, Rejection, first_rejection, list_re
 from tests.support.placement_worlds import LOCAL, ONE_TIER, a_claim, a_fleet, a_node, a_request, vcpu
 
 
-def refused(request, *nodes, claims=()):
+def rejection_reason(request, *nodes, claims=()):
     """Returns the reason that the first node is rejected, or None if it passes every filter."""
     fleet = a_fleet(*nodes, claims=claims)
     rejection = first_rejection(request, fleet.node(nodes[0].name), context_of(request, fleet, LOCAL))
@@ -32,10 +32,10 @@ def refused(request, *nodes, claims=()):
     ],
 )
 def test_nodes_are_filtered_by_pin_pool_tier_and_exclusion(request_: Request, node: NodeView, text: str | None):
-    assert refused(request_, node) == text
+    assert rejection_reason(request_, node) == text
 
 
-CLOSED = {
+UNSCHEDULABLE_REASONS = {
     "unreachable": "is unreachable",
     "no inventory": "has no inventory",
     "terminating": "is terminating",
@@ -47,10 +47,10 @@ CLOSED = {
 
 @pytest.mark.req("F158", "F159", "F178", "F179", "FA5", "P30")
 @pytest.mark.parametrize("tenant", [None, "acme", "cordoned"])
-@pytest.mark.parametrize("reason", CLOSED)
+@pytest.mark.parametrize("reason", UNSCHEDULABLE_REASONS)
 def test_an_unschedulable_node_rejects_every_tenant(reason: str, tenant: str | None):
     request = a_request(tenant=tenant, override_reservation=True)
-    assert refused(request, a_node(no_schedule=(reason,))) == CLOSED[reason]
+    assert rejection_reason(request, a_node(no_schedule=(reason,))) == UNSCHEDULABLE_REASONS[reason]
 
 
 @pytest.mark.req("FA2", "P26", "P27", "P28", "P29", "PD11")
@@ -66,7 +66,7 @@ def test_an_unschedulable_node_rejects_every_tenant(reason: str, tenant: str | N
     ],
 )
 def test_a_dedicated_node_accepts_only_its_tenant(tenant: str | None, no_schedule: tuple[str, ...], text: str | None):
-    assert refused(a_request(tenant=tenant), a_node(no_schedule=no_schedule, booted=False)) == text
+    assert rejection_reason(a_request(tenant=tenant), a_node(no_schedule=no_schedule, booted=False)) == text
 
 
 @pytest.mark.req("F160", "F192")
@@ -81,7 +81,7 @@ def test_a_dedicated_node_accepts_only_its_tenant(tenant: str | None, no_schedul
     ],
 )
 def test_an_exclusive_spare_accepts_only_its_templates(fields: dict[str, Any], spare: Spare, text: str | None):
-    assert refused(a_request(**fields), a_node(spare=spare)) == text
+    assert rejection_reason(a_request(**fields), a_node(spare=spare)) == text
 
 
 @pytest.mark.req("F161", "P46", "P51", "P52")
@@ -99,7 +99,7 @@ def test_an_exclusive_spare_accepts_only_its_templates(fields: dict[str, Any], s
 def test_a_node_needs_all_labels_and_the_first_missing_one_is_named(
     asked: dict[str, str], labels: dict[str, str], text: str | None
 ):
-    assert refused(a_request(labels=asked), a_node(labels=labels)) == text
+    assert rejection_reason(a_request(labels=asked), a_node(labels=labels)) == text
 
 
 @pytest.mark.req("F68", "F162", "F163", "F203", "PA3")
@@ -119,18 +119,18 @@ def test_a_node_needs_all_labels_and_the_first_missing_one_is_named(
 )
 def test_the_first_insufficient_resource_is_reported(ask: Any, has: Any, used: float | None, text: str | None):
     claims = [] if used is None else [a_claim("a", ask=used)]
-    assert refused(a_request(ask=ask), a_node(has=has), claims=claims) == text
+    assert rejection_reason(a_request(ask=ask), a_node(has=has), claims=claims) == text
 
 
 def test_the_first_job_of_a_group_needs_capacity_for_the_whole_group():
-    assert refused(a_request(ask=1, room=vcpu(6)), a_node(has=4)) == "has 4 vcpu free, 6 needed"
+    assert rejection_reason(a_request(ask=1, room=vcpu(6)), a_node(has=4)) == "has 4 vcpu free, 6 needed"
 
 
 @pytest.mark.req("P63")
 @pytest.mark.parametrize(("source", "text"), [("agent", "lacks capability gpu"), ("system", None)])
 def test_a_system_label_is_ignored_unless_the_system_set_it(source: str, text: str | None):
     node = replace(a_node(), labels={"rmctl/cap.gpu": ("1", source)})
-    assert refused(a_request(labels={"rmctl/cap.gpu": "*"}), node) == text
+    assert rejection_reason(a_request(labels={"rmctl/cap.gpu": "*"}), node) == text
 
 
 @pytest.mark.req("F164", "F211", "F212", "F213")
@@ -144,7 +144,7 @@ def test_a_system_label_is_ignored_unless_the_system_set_it(source: str, text: s
     ],
 )
 def test_a_port_can_be_used_once(fields: dict[str, Any], port: str, text: str | None):
-    assert refused(a_request(**fields), a_node(), claims=[a_claim("a", ports=(port,))]) == text
+    assert rejection_reason(a_request(**fields), a_node(), claims=[a_claim("a", ports=(port,))]) == text
 
 
 ORIGIN = "ch/primary/origin"
@@ -176,17 +176,20 @@ BESIDE_ORIGIN = {"peers": [ORIGIN]}
     ],
 )
 def test_exclusivity_affinity_and_anti_affinity(fields: dict[str, Any], claim: Claim, text: str | None):
-    assert refused(a_request(**fields), a_node("a"), a_node("b"), claims=[claim]) == text
+    assert rejection_reason(a_request(**fields), a_node("a"), a_node("b"), claims=[claim]) == text
 
 
 def test_a_migrating_peer_counts_on_both_nodes_and_in_both_zones():
     moving = [a_claim(node, "ch/primary/origin") for node in "ab"]
     beside = a_request(same_zone="hard", peers=["ch/primary/origin"], together=["ch/primary/origin"])
-    reasons = [refused(beside, a_node(name), *(a_node(n) for n in "abc" if n != name), claims=moving) for name in "abc"]
+    reasons = [
+        rejection_reason(beside, a_node(name), *(a_node(n) for n in "abc" if n != name), claims=moving)
+        for name in "abc"
+    ]
     assert reasons == [None, None, "is excluded: the job must join ch/primary/origin on a"]
 
 
-WORST = a_request(
+FAILS_EVERY_FILTER = a_request(
     ask=9,
     pin="elsewhere",
     pool="other",
@@ -200,7 +203,7 @@ WORST = a_request(
     same_zone="hard",
     peers=["ch/primary/y"],
 )
-EVERY = (
+ALL_REJECTIONS = (
     ("pin", "is excluded: the job is pinned to elsewhere"),
     ("pool", "is in pool main"),
     ("tier", "is in tier gold, which the pool does not have"),
@@ -223,9 +226,11 @@ def test_rejections_are_listed_in_filter_order_and_the_first_wins():
         a_node("b"),
         claims=[a_claim("a", "ch/primary/x", ports=("80/tcp",)), a_claim("b", "ch/primary/y")],
     )
-    context = context_of(WORST, fleet, LOCAL)
-    assert list_rejections(WORST, fleet.node("a"), context) == tuple(Rejection("a", *pair) for pair in EVERY)
-    assert first_rejection(WORST, fleet.node("a"), context) == Rejection("a", *EVERY[0])
+    context = context_of(FAILS_EVERY_FILTER, fleet, LOCAL)
+    assert list_rejections(FAILS_EVERY_FILTER, fleet.node("a"), context) == tuple(
+        Rejection("a", *pair) for pair in ALL_REJECTIONS
+    )
+    assert first_rejection(FAILS_EVERY_FILTER, fleet.node("a"), context) == Rejection("a", *ALL_REJECTIONS[0])
 
 
 def test_filters_run_in_the_documented_order():

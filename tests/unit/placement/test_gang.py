@@ -8,7 +8,7 @@ from rmctl.placement import Amounts
 from rmctl.placement.gang import FABRIC, gang
 from rmctl.placement.rebooking import preempt
 from rmctl.placement.search.search import place
-from tests.support.placement_cards import a_gpu_node, gpus
+from tests.support.placement_gpus import a_gpu_node, gpus
 from tests.support.placement_worlds import ONE_TIER, a_claim, a_fleet, a_node, a_request
 
 

@@ -28,7 +28,7 @@ MIXED = PoolPolicy(tiers=(LOCAL, ON_DEMAND), provisioning=True)
 TWO_FIXED = PoolPolicy(tiers=(TierPolicy(name="near"), TierPolicy(name="far")))
 
 
-def answer(request, fleet, policy=ONE_TIER):
+def outcome_of(request, fleet, policy=ONE_TIER):
     return plan(request, fleet, policy).answer
 
 
@@ -38,7 +38,7 @@ def in_tier(tier, *names, **fields):
 
 @pytest.mark.req("F4", "F152")
 def test_one_tier_is_enough():
-    assert answer(a_request(), a_fleet(a_node("a"))) == Placed("a", "local")
+    assert outcome_of(a_request(), a_fleet(a_node("a"))) == Placed("a", "local")
 
 
 @pytest.mark.req("F2", "F3")
@@ -55,13 +55,13 @@ def test_the_first_tier_that_fits_wins_and_later_tiers_are_skipped():
 @pytest.mark.req("F172")
 def test_a_full_tier_falls_through_to_the_next():
     fleet = a_fleet(*in_tier("near", "a", has=1), *in_tier("far", "b"))
-    assert answer(a_request(ask=2), fleet, TWO_FIXED) == Placed("b", "far")
+    assert outcome_of(a_request(ask=2), fleet, TWO_FIXED) == Placed("b", "far")
 
 
 @pytest.mark.req("F173", "FA59")
 def test_with_all_tiers_exhausted_there_is_no_capacity():
     fleet = a_fleet(*in_tier("near", "a", has=1), *in_tier("far", "b", has=1))
-    assert answer(a_request(ask=2), fleet, TWO_FIXED) == Unschedulable(
+    assert outcome_of(a_request(ask=2), fleet, TWO_FIXED) == Unschedulable(
         "no node fits: 2 nodes have 1 vcpu free, 2 needed", "noCapacityInAnyPool"
     )
 
@@ -77,12 +77,12 @@ def test_with_all_tiers_exhausted_there_is_no_capacity():
     ],
 )
 def test_the_first_shape_that_fits_is_launched(request_, shape):
-    assert answer(request_, a_fleet(), CLOUD) == Provision("reserved", shape)
+    assert outcome_of(request_, a_fleet(), CLOUD) == Provision("reserved", shape)
 
 
 @pytest.mark.req("F170")
 def test_a_shape_must_have_the_required_labels():
-    assert answer(a_request(labels={"rmctl/cap.nvenc": "*"}), a_fleet(), CLOUD) == Provision("on-demand", NVENC)
+    assert outcome_of(a_request(labels={"rmctl/cap.nvenc": "*"}), a_fleet(), CLOUD) == Provision("on-demand", NVENC)
 
 
 @pytest.mark.req("F170")
@@ -101,19 +101,19 @@ def test_a_pinned_request_launches_no_instance():
 
 @pytest.mark.req("F174")
 def test_an_existing_node_wins_over_a_new_instance_in_its_tier():
-    assert answer(a_request(), a_fleet(*in_tier("reserved", "a")), CLOUD) == Placed("a", "reserved")
+    assert outcome_of(a_request(), a_fleet(*in_tier("reserved", "a")), CLOUD) == Placed("a", "reserved")
 
 
 @pytest.mark.req("F175")
 def test_a_new_instance_wins_over_a_node_in_a_later_tier():
-    assert answer(a_request(), a_fleet(*in_tier("on-demand", "a")), CLOUD) == Provision("reserved", SMALL)
+    assert outcome_of(a_request(), a_fleet(*in_tier("on-demand", "a")), CLOUD) == Provision("reserved", SMALL)
 
 
 def test_an_elastic_tier_reports_that_provisioning_is_disabled():
     policy = replace(CLOUD, provisioning=False)
     result = plan(a_request(), a_fleet(*in_tier("on-demand", "a")), policy)
     assert (result.answer, result.tiers[0].no_machine) == (Placed("a", "on-demand"), "the server cannot start machines")
-    assert answer(a_request(), a_fleet(), policy) == Unschedulable("the pool has no nodes")
+    assert outcome_of(a_request(), a_fleet(), policy) == Unschedulable("the pool has no nodes")
 
 
 def test_each_tier_reports_why_it_launches_no_instance():
@@ -139,14 +139,14 @@ def test_a_hard_zone_rule_restricts_the_launch_zones():
     policy = PoolPolicy(tiers=(tier,), provisioning=True)
     fleet = a_fleet(*in_tier("on-demand", "a", has=1, zone="z2"), claims=[a_claim("a", "ch/primary/origin")])
     beside = a_request(same_zone="hard", peers=["ch/primary/origin"])
-    assert answer(beside, fleet, policy) == Provision("on-demand", LARGE, ("z2",))
+    assert outcome_of(beside, fleet, policy) == Provision("on-demand", LARGE, ("z2",))
     elsewhere = PoolPolicy(tiers=(replace(tier, zones=("z1",)),), provisioning=True)
     no_machine = plan(beside, fleet, elsewhere).tiers[0].no_machine
     assert no_machine == "none of its zones has the jobs that this one must join"
 
 
 def test_a_node_in_an_unknown_tier_is_rejected_with_the_tier_name():
-    assert answer(a_request(), a_fleet(a_node("a", tier="gold"))) == Unschedulable(
+    assert outcome_of(a_request(), a_fleet(a_node("a", tier="gold"))) == Unschedulable(
         "no node fits: 1 node is in tier gold, which the pool does not have"
     )
 
@@ -167,13 +167,13 @@ def test_a_forbid_rule_is_a_soft_constraint():
 @pytest.mark.req("F108", "FA1")
 def test_a_compliant_node_in_a_later_tier_wins_over_violating_a_forbid_rule():
     fleet = a_fleet(*in_tier("near", "a"), *in_tier("far", "b"))
-    assert answer(a_backup(forbid=FORBID_A), fleet, TWO_FIXED) == Placed("b", "far")
+    assert outcome_of(a_backup(forbid=FORBID_A), fleet, TWO_FIXED) == Placed("b", "far")
 
 
 @pytest.mark.req("F108", "FA1")
 def test_a_new_instance_wins_over_violating_a_forbid_rule():
     fleet = a_fleet(*in_tier("reserved", "a"))
-    assert answer(a_backup(forbid=FORBID_A), fleet, CLOUD) == Provision("reserved", SMALL)
+    assert outcome_of(a_backup(forbid=FORBID_A), fleet, CLOUD) == Provision("reserved", SMALL)
 
 
 @pytest.mark.req("FA1")
@@ -181,26 +181,26 @@ def test_a_new_instance_in_the_forbidden_cloud_is_a_last_resort():
     fleet = a_fleet(*in_tier("on-demand", "a"), a_node("b"))
     forbid = Forbid(clouds=frozenset({"aws"}))
     policy = replace(CLOUD, tiers=(*CLOUD.tiers, LOCAL))
-    assert answer(a_backup(forbid=forbid), fleet, policy) == Placed("b", "local")
-    assert answer(a_backup(forbid=forbid), a_fleet(), policy) == Provision("reserved", SMALL, (), ("sameCloud",))
+    assert outcome_of(a_backup(forbid=forbid), fleet, policy) == Placed("b", "local")
+    assert outcome_of(a_backup(forbid=forbid), a_fleet(), policy) == Provision("reserved", SMALL, (), ("sameCloud",))
 
 
 @pytest.mark.req("FA1")
 def test_a_new_instance_avoids_the_forbidden_zone_if_its_tier_has_another():
     forbid = Forbid(zones=frozenset({"z1"}))
     tier = replace(ON_DEMAND, zones=("z1", "z2", "z3"))
-    assert answer(a_backup(forbid=forbid), a_fleet(), PoolPolicy(tiers=(tier,), provisioning=True)) == Provision(
+    assert outcome_of(a_backup(forbid=forbid), a_fleet(), PoolPolicy(tiers=(tier,), provisioning=True)) == Provision(
         "on-demand", LARGE, ("z2", "z3")
     )
     narrow = PoolPolicy(tiers=(replace(tier, zones=("z1",)),), provisioning=True)
-    assert answer(a_backup(forbid=forbid), a_fleet(), narrow) == Provision("on-demand", LARGE, ("z1",), ("sameAz",))
+    assert outcome_of(a_backup(forbid=forbid), a_fleet(), narrow) == Provision("on-demand", LARGE, ("z1",), ("sameAz",))
 
 
 def test_a_new_instance_wins_over_a_node_of_its_tier_that_breaks_more_rules():
     forbid = Forbid(frozenset({"a"}), clouds=frozenset({"aws"}))
     fleet = a_fleet(*(replace(node, cloud="aws") for node in in_tier("on-demand", "a")))
     policy = PoolPolicy(tiers=(ON_DEMAND,), provisioning=True)
-    assert answer(a_backup(forbid=forbid), fleet, policy) == Provision("on-demand", LARGE, (), ("sameCloud",))
+    assert outcome_of(a_backup(forbid=forbid), fleet, policy) == Provision("on-demand", LARGE, (), ("sameCloud",))
 
 
 @pytest.mark.parametrize(
@@ -216,34 +216,36 @@ def test_a_fallback_for_an_unavailable_type_yields_to_a_cheaper_later_tier(by_pr
     shapes = (replace(SMALL, price=0.2, closed=closed), replace(LARGE, price=large_price))
     spot = replace(ON_DEMAND, name="spot", shapes=shapes, by_price=by_price)
     policy = PoolPolicy(tiers=(spot, replace(ON_DEMAND, shapes=(replace(SMALL, price=0.1),))), provisioning=True)
-    launch = answer(a_request(), a_fleet(), policy)
+    launch = outcome_of(a_request(), a_fleet(), policy)
     assert (launch.tier, launch.shape.instance_type) == expected
 
 
 def test_an_unknown_zone_is_assumed_to_be_the_primary_zone():
     forbid = Forbid(zones=frozenset({"z1"}), zone_clouds=frozenset({"aws"}))
     policy = PoolPolicy(tiers=(ON_DEMAND,), provisioning=True)
-    assert answer(a_backup(forbid=forbid), a_fleet(), policy) == Provision("on-demand", LARGE, (), ("sameAz",))
+    assert outcome_of(a_backup(forbid=forbid), a_fleet(), policy) == Provision("on-demand", LARGE, (), ("sameAz",))
     zoned = replace(policy, tiers=(replace(ON_DEMAND, zones=("z2",)),))
     unknown = forbid._replace(zones=frozenset({""}))
-    assert answer(a_backup(forbid=unknown), a_fleet(), zoned) == Provision("on-demand", LARGE, ("z2",), ("sameAz",))
+    assert outcome_of(a_backup(forbid=unknown), a_fleet(), zoned) == Provision("on-demand", LARGE, ("z2",), ("sameAz",))
 
 
 def test_a_backup_skips_a_type_that_is_only_available_in_the_primary_zone():
     tier = replace(ON_DEMAND, zones=("z1", "z2"), shapes=(replace(SMALL, zones=("z1",)), LARGE))
     backup = a_backup(forbid=Forbid(zones=frozenset({"z1"})))
     policy = PoolPolicy(tiers=(tier,), provisioning=True)
-    assert answer(backup, a_fleet(), policy) == Provision("on-demand", LARGE, ("z2",))
+    assert outcome_of(backup, a_fleet(), policy) == Provision("on-demand", LARGE, ("z2",))
 
 
 @pytest.mark.req("FA1", "F112")
 def test_without_a_compliant_node_the_fewest_violations_win_across_tiers():
     forbid = Forbid(frozenset({"a"}), frozenset({"z"}), frozenset({"aws"}))
     near, far = in_tier("near", "a", "b", zone="z"), in_tier("far", "c")
-    assert answer(a_backup(forbid=forbid), a_fleet(*near, *far), TWO_FIXED) == Placed("c", "far", ("sameCloud",))
-    assert answer(a_backup(forbid=forbid), a_fleet(*near), TWO_FIXED) == Placed("b", "near", ("sameAz", "sameCloud"))
+    assert outcome_of(a_backup(forbid=forbid), a_fleet(*near, *far), TWO_FIXED) == Placed("c", "far", ("sameCloud",))
+    assert outcome_of(a_backup(forbid=forbid), a_fleet(*near), TWO_FIXED) == Placed(
+        "b", "near", ("sameAz", "sameCloud")
+    )
     alike = in_tier("far", "c", zone="z")
-    assert answer(a_backup(forbid=forbid), a_fleet(*near, *alike), TWO_FIXED).tier == "near"
+    assert outcome_of(a_backup(forbid=forbid), a_fleet(*near, *alike), TWO_FIXED).tier == "near"
 
 
 RECOVERING = {"excluded": {"a": "recovering from this node"}}
@@ -252,7 +254,7 @@ FAILED_PROCESS = {**RECOVERING, "second_chance": frozenset({"a"})}
 
 @pytest.mark.req("FA15")
 def test_the_old_node_is_excluded_as_long_as_another_fits():
-    assert answer(a_request(**FAILED_PROCESS), a_fleet(a_node("a"), a_node("b"))) == Placed("b", "local")
+    assert outcome_of(a_request(**FAILED_PROCESS), a_fleet(a_node("a"), a_node("b"))) == Placed("b", "local")
 
 
 @pytest.mark.req("FA15")
@@ -266,18 +268,18 @@ def test_the_old_node_gets_a_second_chance_after_a_process_failure():
 @pytest.mark.req("FA15")
 def test_a_second_chance_wins_over_a_new_instance():
     fleet = a_fleet(a_node("a"))
-    assert answer(a_request(**FAILED_PROCESS), fleet, MIXED) == Placed("a", "local")
-    assert answer(a_request(**RECOVERING), fleet, MIXED) == Provision("on-demand", LARGE)
+    assert outcome_of(a_request(**FAILED_PROCESS), fleet, MIXED) == Placed("a", "local")
+    assert outcome_of(a_request(**RECOVERING), fleet, MIXED) == Provision("on-demand", LARGE)
 
 
 @pytest.mark.req("FA15")
 def test_a_node_in_a_later_tier_wins_over_a_second_chance():
     fleet = a_fleet(*in_tier("near", "a"), *in_tier("far", "b"))
-    assert answer(a_request(**FAILED_PROCESS), fleet, TWO_FIXED) == Placed("b", "far")
+    assert outcome_of(a_request(**FAILED_PROCESS), fleet, TWO_FIXED) == Placed("b", "far")
 
 
 def test_a_failed_second_chance_reports_why_the_old_node_does_not_fit():
-    assert answer(a_request(ask=9, **FAILED_PROCESS), a_fleet(a_node("a"))) == Unschedulable(
+    assert outcome_of(a_request(ask=9, **FAILED_PROCESS), a_fleet(a_node("a"))) == Unschedulable(
         "no node fits: 1 node has 4 vcpu free, 9 needed"
     )
 
@@ -286,7 +288,7 @@ def test_several_jobs_are_placed_sequentially_on_a_copy_of_the_fleet():
     fleet = a_fleet(a_node("a", has=2), a_node("b", has=2))
     scratch, outcomes = fleet.copy(), []
     for number in range(3):
-        outcome = answer(a_request(f"ch/primary/j{number}", ask=2), scratch)
+        outcome = outcome_of(a_request(f"ch/primary/j{number}", ask=2), scratch)
         outcomes.append(outcome)
         if isinstance(outcome, Placed):
             scratch.put_claim(a_claim(outcome.node, f"ch/primary/j{number}", 2))
@@ -298,9 +300,9 @@ def test_several_jobs_are_placed_sequentially_on_a_copy_of_the_fleet():
 def test_a_group_follows_its_first_job_to_a_node_that_fits_every_member():
     fleet = a_fleet(a_node("a", has=2), a_node("b", has=4))
     together = {"together": ["ch/primary/encode", "ch/primary/origin"]}
-    first = answer(a_request("ch/primary/encode", 1, room=vcpu(3), **together), fleet)
+    first = outcome_of(a_request("ch/primary/encode", 1, room=vcpu(3), **together), fleet)
     fleet.put_claim(a_claim(first.node, "ch/primary/encode", 1))
-    assert (first, answer(a_request("ch/primary/origin", 2, **together), fleet)) == (
+    assert (first, outcome_of(a_request("ch/primary/origin", 2, **together), fleet)) == (
         Placed("b", "local"),
         Placed("b", "local"),
     )

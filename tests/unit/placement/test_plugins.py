@@ -13,13 +13,13 @@ from rmctl.placement.amounts import SCALE
 from rmctl.placement.explain.trace import trace
 from rmctl.placement.plugins.interface import Plugin, Scorer
 from rmctl.placement.policy import reweighted, with_scorers
-from tests.support.placement_cards import a_gpu_node, gpus
+from tests.support.placement_gpus import a_gpu_node, gpus
 from tests.support.placement_worlds import LOCAL, a_claim, a_fleet, a_node, a_request
 
 FLEET = a_fleet(a_node("a"), a_node("b"), a_node("c"))
 
 
-def under(*plugins: Plugin, ranking: Ranking = WEIGHTED) -> PoolPolicy:
+def policy_with(*plugins: Plugin, ranking: Ranking = WEIGHTED) -> PoolPolicy:
     scorers = [(scorer.id, scorer.weight) for plugin in plugins for scorer in plugin.scorers]
     return PoolPolicy(tiers=(LOCAL,), ranking=with_scorers(ranking, scorers), plugins=plugins)
 
@@ -72,18 +72,18 @@ class Unspeakable(Exception):
     __repr__ = __str__
 
 
-def raises_unspeakably(*_):
+def raises_unprintable(*_):
     raise Unspeakable
 
 
-class Odd(float):
+class Incomparable(float):
     def __lt__(self, other):
         raise RuntimeError("not to be compared")
 
     __gt__ = __lt__
 
 
-def told(policy, fleet=FLEET, **fields):
+def outcome_of(policy, fleet=FLEET, **fields):
     return plan(a_request(**fields), fleet, policy).answer
 
 
@@ -96,7 +96,7 @@ def test_a_plugin_filter_sees_only_nodes_that_pass_the_built_in_filters():
         return "rack r13" if node.name == "a" else None
 
     fleet = a_fleet(a_node("a"), a_node("b", no_schedule=("cordoned",)), a_node("c"))
-    result = plan(a_request(), fleet, under(filtering(rule)))
+    result = plan(a_request(), fleet, policy_with(filtering(rule)))
     assert sorted(set(visited)) == ["a", "c"]
     assert [(rejection.node, rejection.text) for rejection in result.rejections] == [
         ("a", "is refused by f: rack r13"),
@@ -106,10 +106,10 @@ def test_a_plugin_filter_sees_only_nodes_that_pass_the_built_in_filters():
 
 @pytest.mark.req("PA25")
 def test_indexed_and_full_placement_agree_under_a_plugin_filter():
-    policy = under(filtering(lambda request, node: "not here" if node.name != "c" else True))
+    policy = policy_with(filtering(lambda request, node: "not here" if node.name != "c" else True))
     assert place(a_request(), FLEET, policy).answer == plan(a_request(), FLEET, policy).answer
     assert place(a_request(), FLEET, policy).answer.node == "c"
-    nowhere = under(filtering(lambda request, node: "not here"))
+    nowhere = policy_with(filtering(lambda request, node: "not here"))
     assert place(a_request(), FLEET, nowhere).answer == plan(a_request(), FLEET, nowhere).answer
 
 
@@ -123,7 +123,7 @@ def test_indexed_and_full_placement_agree_under_a_plugin_filter():
         (lambda request, node: sys.exit(3), "failed: SystemExit: 3"),
         (lambda request, node: throws(KeyboardInterrupt()), "failed: KeyboardInterrupt"),
         (lambda request, node: throws(GeneratorExit()), "failed: GeneratorExit"),
-        (raises_unspeakably, "failed, and does not say of what"),
+        (raises_unprintable, "failed, and does not say of what"),
         (lambda request, node: Unspeakable(), "answered something of type Unspeakable, neither None nor a reason"),
         (lambda request, node: (item for item in ()), "answered something of type generator, neither"),
         (lambda request, node: 10**400, "answered something of type int, neither None nor a reason"),
@@ -135,7 +135,7 @@ def test_indexed_and_full_placement_agree_under_a_plugin_filter():
     ],
 )
 def test_a_misbehaving_filter_rejects_the_node_with_a_reason(rule, reason):
-    result = plan(a_request(), FLEET, under(filtering(rule)))
+    result = plan(a_request(), FLEET, policy_with(filtering(rule)))
     assert not result.placed
     assert all(rejection.text.startswith(f"is refused by f: {reason}") for rejection in result.rejections)
 
@@ -145,7 +145,7 @@ def throws(error):
 
 
 def test_a_long_reason_is_truncated():
-    result = plan(a_request(), FLEET, under(filtering(lambda request, node: "x" * 3_000_000)))
+    result = plan(a_request(), FLEET, policy_with(filtering(lambda request, node: "x" * 3_000_000)))
     assert [rejection.text for rejection in result.rejections] == ["is refused by f: " + "x" * 299 + "…"] * 3
 
 
@@ -156,7 +156,7 @@ def test_a_str_subclass_is_read_as_a_plain_string():
         def __len__(self):
             raise RuntimeError("not to be measured")
 
-    result = plan(a_request(), FLEET, under(filtering(lambda request, node: Word("no"))))
+    result = plan(a_request(), FLEET, policy_with(filtering(lambda request, node: Word("no"))))
     assert {rejection.text for rejection in result.rejections} == {"is refused by f: no"}
 
 
@@ -189,9 +189,9 @@ def test_a_rule_cannot_mutate_its_arguments(change):
         node = fleet.node("a")
         return repr((request, node, node.board.layout.by_kind)), len(node.board.layout.memo)
 
-    assert plan(request, fleet, under(filtering(lambda request, node: None))).placed
+    assert plan(request, fleet, policy_with(filtering(lambda request, node: None))).placed
     before = seen()
-    plan(request, fleet, under(filtering(rule)))
+    plan(request, fleet, policy_with(filtering(rule)))
     assert (seen(), next(calls)) == (before, 1)
 
 
@@ -200,7 +200,7 @@ def test_a_rule_cannot_mutate_its_arguments(change):
     [(raises, "failed: ValueError"), (loops, "did not come to an end"), (lambda r, n: "high", "scored 'high'")],
 )
 def test_a_misbehaving_scorer_rejects_the_node_with_a_reason(rule, reason):
-    result = plan(a_request(), FLEET, under(scoring(lambda r, n: rule(r, n) if n.name == "a" else 1)))
+    result = plan(a_request(), FLEET, policy_with(scoring(lambda r, n: rule(r, n) if n.name == "a" else 1)))
     assert [
         (rejection.node, rejection.text.startswith(f"is refused by s: {reason}")) for rejection in result.rejections
     ] == [("a", True)]
@@ -209,7 +209,7 @@ def test_a_misbehaving_scorer_rejects_the_node_with_a_reason(rule, reason):
 
 def test_the_previous_trace_function_is_restored():
     before = sys.gettrace()
-    told(under(filtering(loops)))
+    outcome_of(policy_with(filtering(loops)))
     assert sys.gettrace() is before
 
 
@@ -224,12 +224,12 @@ def test_the_previous_trace_function_is_restored():
         (math.inf, 1),
         (1, 1),
         pytest.param(10**400, 1, id="huge"),
-        (Odd(0.5), 0.5),
+        (Incomparable(0.5), 0.5),
     ],
 )
 def test_scores_are_clamped(score, counts):
     ranking = Ranking(((("booted", 1000),),))
-    result = plan(a_request(), FLEET, under(scoring(lambda r, n: score), ranking=ranking))
+    result = plan(a_request(), FLEET, policy_with(scoring(lambda r, n: score), ranking=ranking))
     assert result.ranked[0].key == (round((1 + counts) * 1000 * SCALE),)
 
 
@@ -258,21 +258,21 @@ def test_a_level_may_name_a_scorer():
 @pytest.mark.req("P104")
 def test_the_highest_score_wins_and_ties_break_by_name():
     best = scoring(lambda request, node: 1 if node.name in "bc" else 0)
-    assert told(under(best, ranking=WEIGHTED._replace(top_n=1))).node == "b"
-    assert place(a_request(), FLEET, under(best)).answer.node == "b"
+    assert outcome_of(policy_with(best, ranking=WEIGHTED._replace(top_n=1))).node == "b"
+    assert place(a_request(), FLEET, policy_with(best)).answer.node == "b"
 
 
 @pytest.mark.req("P86")
 def test_a_picker_wins_over_the_default_pick():
     fleet = a_fleet(a_gpu_node("a", 4))
-    outcome = told(under(picking(lambda r, n, able, wanted: able[-wanted:])), fleet, devices=(gpus(2),))
+    outcome = outcome_of(policy_with(picking(lambda r, n, able, wanted: able[-wanted:])), fleet, devices=(gpus(2),))
     assert [device.id for device in outcome.devices] == ["gpu-02", "gpu-03"]
 
 
 @pytest.mark.req("P85")
 def test_a_picker_is_not_called_when_there_is_no_choice():
     fleet = a_fleet(a_gpu_node("a", 2))
-    assert isinstance(told(under(picking(raises)), fleet, devices=(gpus(2),)), Placed)
+    assert isinstance(outcome_of(policy_with(picking(raises)), fleet, devices=(gpus(2),)), Placed)
 
 
 @pytest.mark.req("P87")
@@ -291,7 +291,7 @@ def test_a_picker_is_not_called_when_there_is_no_choice():
 )
 def test_an_invalid_pick_rejects_the_node(rule):
     fleet = a_fleet(a_gpu_node("a", 4))
-    result = plan(a_request(devices=(gpus(2),)), fleet, under(picking(rule)))
+    result = plan(a_request(devices=(gpus(2),)), fleet, policy_with(picking(rule)))
     assert [rejection.text for rejection in result.rejections] == [
         "is refused by the picker for gpu: returned no valid set"
     ]
@@ -300,7 +300,7 @@ def test_an_invalid_pick_rejects_the_node(rule):
 @pytest.mark.req("PD10")
 def test_picked_devices_must_satisfy_the_topology():
     fleet = a_fleet(a_gpu_node("a", 3, links={(0, 1): "NV4", (1, 2): "PIX", (0, 2): "PIX"}))
-    policy = under(picking(lambda r, n, able, wanted: ["gpu-01", "gpu-02"]))
+    policy = policy_with(picking(lambda r, n, able, wanted: ["gpu-01", "gpu-02"]))
     result = plan(a_request(devices=(gpus(2, topology="nvlink-all"),)), fleet, policy)
     assert [rejection.text for rejection in result.rejections] == ["has no free set of 2 gpu joined by NVLink"]
 
@@ -313,7 +313,7 @@ def test_a_picker_is_offered_only_free_devices():
         seen.append(able)
         return able[:wanted]
 
-    outcome = told(under(picking(rule)), fleet, devices=(gpus(1), gpus(1)))
+    outcome = outcome_of(policy_with(picking(rule)), fleet, devices=(gpus(1), gpus(1)))
     assert [device.id for device in outcome.devices] == ["gpu-00", "gpu-01"]
     assert seen[:2] == [("gpu-00", "gpu-01", "gpu-02"), ("gpu-01", "gpu-02")]
 
@@ -322,26 +322,28 @@ def test_a_pick_is_cached_for_the_whole_plan():
     """The job gets the devices that its node was accepted with, even if a second call would pick others."""
     calls = count()
     fleet = a_fleet(a_gpu_node("a", 4))
-    outcome = told(under(picking(lambda r, n, able, wanted: able[next(calls) :][:wanted])), fleet, devices=(gpus(2),))
+    outcome = outcome_of(
+        policy_with(picking(lambda r, n, able, wanted: able[next(calls) :][:wanted])), fleet, devices=(gpus(2),)
+    )
     assert [device.id for device in outcome.devices] == ["gpu-00", "gpu-01"]
     assert next(calls) == 1
 
 
 def test_an_admission_rule_applies_to_the_whole_request():
     denying = Plugin("hours", admit=lambda request: f"{request.bundle} only at night")
-    for result in (plan(a_request(), FLEET, under(denying)), place(a_request(), FLEET, under(denying))):
+    for result in (plan(a_request(), FLEET, policy_with(denying)), place(a_request(), FLEET, policy_with(denying))):
         assert result.answer.reason == "hours: ch only at night"
     failing = Plugin("hours", admit=raises)
-    assert told(under(failing)).reason == "hours: failed: ValueError: no such rack"
-    assert isinstance(told(under(Plugin("hours", admit=lambda request: None))), Placed)
+    assert outcome_of(policy_with(failing)).reason == "hours: failed: ValueError: no such rack"
+    assert isinstance(outcome_of(policy_with(Plugin("hours", admit=lambda request: None))), Placed)
 
 
 def test_each_rule_is_called_once_per_node_per_plan():
     calls = count()
-    plan(a_request(), FLEET, under(scoring(lambda r, n: next(calls) * 0)))
+    plan(a_request(), FLEET, policy_with(scoring(lambda r, n: next(calls) * 0)))
     assert next(calls) == 3
 
 
 def test_a_trace_includes_plugin_rejections():
-    result = trace(a_request(), FLEET, under(filtering(lambda r, n: "no" if n.name == "b" else None)))
+    result = trace(a_request(), FLEET, policy_with(filtering(lambda r, n: "no" if n.name == "b" else None)))
     assert {node.node: node.refusals for node in result.nodes} == {"a": (), "b": ("is refused by f: no",), "c": ()}

@@ -18,7 +18,7 @@ def node_of(request, fleet):
     return answer.node if isinstance(answer, Placed) else None
 
 
-def rankings_made(work):
+def count_rankings(work):
     with patch.object(ranked_classes, "_rank_classes", wraps=ranked_classes._rank_classes) as rank_classes:
         work()
     return rank_classes.call_count
@@ -27,7 +27,7 @@ def rankings_made(work):
 @pytest.mark.req("P48")
 def test_the_same_labels_are_ranked_once_and_again_after_a_label_changed():
     fleet = a_fleet(a_node("a"), a_node("b", labels={"rmctl/cap.gpu": "1"}))
-    assert rankings_made(lambda: [place(a_request(labels=GPU), fleet, ONE_TIER) for _ in range(3)]) == 1
+    assert count_rankings(lambda: [place(a_request(labels=GPU), fleet, ONE_TIER) for _ in range(3)]) == 1
     assert node_of(a_request(labels=GPU), fleet) == "b"
     fleet.put_node(a_node("a", labels={"rmctl/cap.gpu": "1"}))
     fleet.put_node(a_node("b"))
@@ -43,7 +43,7 @@ def test_new_claims_do_not_invalidate_the_ranking():
             fleet.put_claim(a_claim("a", f"x/primary/{number}", 0.5))
             node_of(a_request(), fleet)
 
-    assert rankings_made(churn) == 0
+    assert count_rankings(churn) == 0
 
 
 def test_a_newly_requested_image_splits_node_classes():

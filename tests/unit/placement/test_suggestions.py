@@ -6,7 +6,7 @@ import pytest
 
 from rmctl.placement import PoolPolicy, Shape, Spare, TierPolicy, plan
 from rmctl.placement.explain.suggestions import Suggestion, next_name, would_fit
-from tests.support.placement_cards import a_gpu_node, gpus
+from tests.support.placement_gpus import a_gpu_node, gpus
 from tests.support.placement_worlds import LOCAL, ONE_TIER, POOL, a_claim, a_fleet, a_node, a_request, vcpu
 
 EDIT = "rmctl edit bundle/ch"

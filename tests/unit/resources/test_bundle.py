@@ -94,15 +94,15 @@ def test_unsatisfiable_requirements_are_rejected(needs: dict[str, Any], said: st
     assert said in "; ".join(f"{error.path}: {error.message}" for error in caught.value.errors)
 
 
-OUTSIDE = "must lie between 1970-01-01T00:00:00Z and 9999-12-31T00:00:00Z"
+OUT_OF_RANGE = "must lie between 1970-01-01T00:00:00Z and 9999-12-31T00:00:00Z"
 
 
 @pytest.mark.parametrize(
     ("value", "said"),
     [
-        ("9999-12-31T23:59:59-10:00", OUTSIDE),
-        ("0001-01-01T00:00:00+10:00", OUTSIDE),
-        ("1969-12-31T23:59:59Z", OUTSIDE),
+        ("9999-12-31T23:59:59-10:00", OUT_OF_RANGE),
+        ("0001-01-01T00:00:00+10:00", OUT_OF_RANGE),
+        ("1969-12-31T23:59:59Z", OUT_OF_RANGE),
         (12345, "expected an RFC 3339 time such as 2026-01-31T12:00:00Z"),
         (1e300, "expected an RFC 3339 time such as 2026-01-31T12:00:00Z"),
         (True, "expected an RFC 3339 time such as 2026-01-31T12:00:00Z"),

@@ -11,7 +11,7 @@ from cronsim import CronSim
 from rmctl.resources.cron import check_cron, next_time
 
 MINUTE, HOUR, DAY = 60, 3600, 86_400
-CHANGES = {
+DST_TRANSITIONS = {
     "Europe/Madrid": ("2026-03-29T01:00:00+00:00", "2026-10-25T01:00:00+00:00"),
     "Australia/Lord_Howe": ("2026-04-04T15:00:00+00:00", "2026-10-03T15:30:00+00:00"),
     "America/Havana": ("2026-03-08T05:00:00+00:00", "2026-11-01T05:00:00+00:00"),
@@ -19,7 +19,7 @@ CHANGES = {
 }
 """Zones with one-hour, half-hour and midnight DST transitions."""
 FIXED = ("30 2 * * *", "0 2,3 * * *", "15 0 * * *", "45 1 * * *", "0-59/20 1 * * *", "0 0 * * *", "30 23 * * *")
-RUNNING = ("*/30 * * * *", "*/10 2 * * *", "0 * * * *", "*/20 0 * * *", "5 */2 * * *", "*/15 23 * * *")
+WILDCARD = ("*/30 * * * *", "*/10 2 * * *", "0 * * * *", "*/20 0 * * *", "5 */2 * * *", "*/15 23 * * *")
 
 
 def times_of(cron: str, zone: str, start: int, end: int) -> list[int]:
@@ -37,8 +37,10 @@ def times_of(cron: str, zone: str, start: int, end: int) -> list[int]:
 
 
 @pytest.mark.req("T53")
-@pytest.mark.parametrize("cron", [*FIXED, *RUNNING])
-@pytest.mark.parametrize(("zone", "change"), [(zone, change) for zone, both in CHANGES.items() for change in both])
+@pytest.mark.parametrize("cron", [*FIXED, *WILDCARD])
+@pytest.mark.parametrize(
+    ("zone", "change"), [(zone, change) for zone, both in DST_TRANSITIONS.items() for change in both]
+)
 def test_the_next_run_time_matches_a_brute_force_search_around_a_dst_transition(
     zone: str, change: str, cron: str
 ) -> None:

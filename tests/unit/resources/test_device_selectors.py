@@ -24,7 +24,7 @@ from rmctl.resources.selectors import (
 EXAMPLE = "gpuProduct in (H100-SXM5-80GB), vramGiB >= 80, mig.capable = true, fabric.domain"
 
 
-def one(key: str, op: str, *values: object) -> Expression:
+def an_expression(key: str, op: str, *values: object) -> Expression:
     """Parses a selector document with a single expression, and returns that expression."""
     document = {"matchExpressions": [{"key": key, "op": op, "values": list(values)}]}
     (expression,) = from_document(document).expressions
@@ -45,7 +45,7 @@ def test_the_documented_example_parses_to_its_document_form():
 def test_there_are_eight_operators_and_no_others():
     assert OPERATORS == ("In", "NotIn", "Exists", "DoesNotExist", "Gt", "Gte", "Lt", "Lte")
     with pytest.raises(ValueError, match=r'matchExpressions\[0\].op: "Equals" is not one of In, NotIn, Exists'):
-        one("a", "Equals", "b")
+        an_expression("a", "Equals", "b")
 
 
 @pytest.mark.req("P69", "PA7", "PD3")
@@ -64,8 +64,8 @@ def test_there_are_eight_operators_and_no_others():
     ],
 )
 def test_set_operators_compare_as_strings(value, asked, holds):
-    assert one("k", "In", "other", asked).holds(value) is holds
-    assert one("k", "NotIn", "other", asked).holds(value) is not holds
+    assert an_expression("k", "In", "other", asked).holds(value) is holds
+    assert an_expression("k", "NotIn", "other", asked).holds(value) is not holds
 
 
 @pytest.mark.req("P70")
@@ -74,7 +74,7 @@ def test_set_operators_compare_as_strings(value, asked, holds):
     [("Gt", False, False, True), ("Gte", False, True, True), ("Lt", True, False, False), ("Lte", True, True, False)],
 )
 def test_comparisons_are_numeric(op, below, equal, above):
-    expression = one("k", op, 9)
+    expression = an_expression("k", op, 9)
     assert (expression.holds("8.75"), expression.holds("9.0"), expression.holds(10)) == (below, equal, above)
 
 
@@ -83,13 +83,13 @@ def test_comparisons_are_numeric(op, below, equal, above):
 @pytest.mark.parametrize("op", ["Gt", "Gte", "Lt", "Lte"])
 def test_a_comparison_takes_exactly_one_number(op, values):
     with pytest.raises(ValueError, match=f"{op} takes exactly one number"):
-        one("k", op, *values)
+        an_expression("k", op, *values)
 
 
 @pytest.mark.req("P72", "PA6", "PD4")
 @pytest.mark.parametrize("value", [True, False, "", "many", "nan", "inf", "0x10", "1_000", " 5", None, "1e", "."])
 def test_a_non_numeric_value_matches_no_comparison(value):
-    assert not any(one("k", op, 1).holds(value) for op in ("Gt", "Gte", "Lt", "Lte"))
+    assert not any(an_expression("k", op, 1).holds(value) for op in ("Gt", "Gte", "Lt", "Lte"))
 
 
 @pytest.mark.req("PD4")
@@ -102,8 +102,13 @@ def test_decimal_strings_parse_as_numbers(text):
 
 @pytest.mark.req("PA5", "PD2", "PA8")
 def test_a_missing_key_matches_only_negated_operators():
-    expressions = [one("k", "In", "a"), one("k", "NotIn", "a"), one("k", "Exists"), one("k", "DoesNotExist")]
-    expressions += [one("k", op, 1) for op in ("Gt", "Gte", "Lt", "Lte")]
+    expressions = [
+        an_expression("k", "In", "a"),
+        an_expression("k", "NotIn", "a"),
+        an_expression("k", "Exists"),
+        an_expression("k", "DoesNotExist"),
+    ]
+    expressions += [an_expression("k", op, 1) for op in ("Gt", "Gte", "Lt", "Lte")]
     assert [expression.operator for expression in expressions if expression.holds(None)] == ["NotIn", "DoesNotExist"]
 
 
@@ -127,11 +132,11 @@ def test_a_selector_has_at_most_32_expressions():
 @pytest.mark.req("P74")
 def test_an_expression_has_at_most_64_values():
     values = [f"v{n}" for n in range(64)]
-    assert parse_devices(f"k in ({', '.join(values)})").expressions[0] == one("k", "In", *values)
+    assert parse_devices(f"k in ({', '.join(values)})").expressions[0] == an_expression("k", "In", *values)
     with pytest.raises(SelectorError, match="at most 64 values"):
         parse_devices(f"k in ({', '.join([*values, 'more'])})")
     with pytest.raises(ValueError, match="at most 64 values"):
-        one("k", "In", *values, "more")
+        an_expression("k", "In", *values, "more")
 
 
 @pytest.mark.req("P75")
@@ -142,14 +147,14 @@ def test_a_key_starts_with_a_letter():
         with pytest.raises(SelectorError, match="is not a key: use a letter, then letters, digits"):
             parse_devices(key)
         with pytest.raises(ValueError, match="is not a key"):
-            one(key, "Exists")
+            an_expression(key, "Exists")
 
 
 @pytest.mark.req("PA10")
 @pytest.mark.parametrize(("op", "values"), [("In", ()), ("NotIn", ()), ("Exists", ("a",)), ("DoesNotExist", (1,))])
 def test_sets_need_values_and_existence_takes_none(op, values):
     with pytest.raises(ValueError, match="at least one value" if not values else "takes no values"):
-        one("k", op, *values)
+        an_expression("k", op, *values)
 
 
 @pytest.mark.parametrize(
@@ -169,7 +174,7 @@ def test_sets_need_values_and_existence_takes_none(op, values):
     ],
 )
 def test_each_shorthand_operator_is_parsed(text, op, values):
-    assert parse_devices(text) == Selector((one("k", op, *values),))
+    assert parse_devices(text) == Selector((an_expression("k", op, *values),))
 
 
 @pytest.mark.req("P78")
@@ -204,8 +209,18 @@ def test_a_syntax_error_reports_its_column(text, column):
 
 @pytest.mark.req("PA11", "PD6")
 def test_expressions_are_formatted_canonically():
-    expressions = [one("k", "In", "a"), one("k", "NotIn", "a"), one("k", "In", "b", "a"), one("k", "NotIn", "c", "b")]
-    expressions += [one("k", "Exists"), one("k", "DoesNotExist"), one("k", "Gte", "80.0"), one("k", "In", 'a "b"', "")]
+    expressions = [
+        an_expression("k", "In", "a"),
+        an_expression("k", "NotIn", "a"),
+        an_expression("k", "In", "b", "a"),
+        an_expression("k", "NotIn", "c", "b"),
+    ]
+    expressions += [
+        an_expression("k", "Exists"),
+        an_expression("k", "DoesNotExist"),
+        an_expression("k", "Gte", "80.0"),
+        an_expression("k", "In", 'a "b"', ""),
+    ]
     assert [format_selector(Selector((expression,))) for expression in expressions] == [
         "k = a",
         "k != a",
@@ -221,14 +236,14 @@ def test_expressions_are_formatted_canonically():
 scalars = st.one_of(st.text(max_size=6), st.integers(-(10**17), 10**17), st.booleans(), st.floats(-1e9, 1e9))
 keys = st.from_regex(r"[A-Za-z][A-Za-z0-9._/-]{0,8}", fullmatch=True).filter(lambda key: key not in ("in", "notin"))
 sets = st.builds(valid_expression, keys, st.sampled_from(["In", "NotIn"]), st.lists(scalars, min_size=1, max_size=4))
-there = st.builds(valid_expression, keys, st.sampled_from(["Exists", "DoesNotExist"]), st.just(()))
+existence_checks = st.builds(valid_expression, keys, st.sampled_from(["Exists", "DoesNotExist"]), st.just(()))
 bounds = st.builds(
     valid_expression,
     keys,
     st.sampled_from(["Gt", "Gte", "Lt", "Lte"]),
     st.tuples(st.integers(-(10**17), 10**17) | st.decimals(-1000, 1000, places=3).map(float)),
 )
-selectors = st.lists(sets | there | bounds, max_size=5).map(lambda expressions: Selector(tuple(expressions)))
+selectors = st.lists(sets | existence_checks | bounds, max_size=5).map(lambda expressions: Selector(tuple(expressions)))
 
 
 @pytest.mark.req("P82", "PA12")

@@ -33,7 +33,7 @@ VALUES = [
     (("yaml",), "%YAML 1.1\n---\na: [yes, 010, 1_0, 0b1, 1:30]", ["yes", 10, "1_0", "0b1", "1:30"]),
     (("yaml",), "a: [!!str 1.10, ! 2]", ["1.10", "2"]),
 ]
-REFUSALS = [
+REJECTIONS = [
     (BOTH, '{"a": 1, "a": 2}', '1:10: a: duplicate key "a"'),
     (BOTH, '{"a": 9223372036854775808}', "1:7: a: integer outside the 64-bit range"),
     (BOTH, '{"a": 100000000000000000000.0}', "1:7: a: integer outside the 64-bit range"),
@@ -86,7 +86,7 @@ def test_a_file_and_a_request_have_the_same_value(tmp_path: Path, form: str, tex
 
 
 @pytest.mark.req("B5", "B7", "B9", "B10", "B15", "B23", "B25")
-@pytest.mark.parametrize(("form", "text", "message"), cases(REFUSALS))
+@pytest.mark.parametrize(("form", "text", "message"), cases(REJECTIONS))
 def test_a_file_and_a_request_are_rejected_with_the_same_error(
     tmp_path: Path, form: str, text: str, message: str
 ) -> None:

@@ -17,7 +17,7 @@ from tests.support.builders import a_bundle, a_job_entry
 SOURCE = "expected text, or an object with text, with from, or with secret and key"
 
 
-def refusal(files: Any, **fields: Any) -> str:
+def validation_error(files: Any, **fields: Any) -> str:
     with pytest.raises(Invalid) as caught:
         parse(BundleSpec, a_bundle(a_job_entry(files=files, **fields)), by_name=False)
     (error,) = caught.value.errors
@@ -43,7 +43,7 @@ def refusal(files: Any, **fields: Any) -> str:
     ],
 )
 def test_a_path_must_name_a_file_in_the_job_directory(path: str, problem: str) -> None:
-    assert refusal({path: "x"}) == f'spec.jobs[0].files: "{path}" {problem}'
+    assert validation_error({path: "x"}) == f'spec.jobs[0].files: "{path}" {problem}'
 
 
 @pytest.mark.parametrize(
@@ -66,20 +66,20 @@ def test_a_path_must_name_a_file_in_the_job_directory(path: str, problem: str) -
     ],
 )
 def test_a_file_has_one_source(source: Any, field: str, problem: str) -> None:
-    assert refusal({"a.conf": source}) == f"spec.jobs[0].files.a.conf{field}: {problem}"
+    assert validation_error({"a.conf": source}) == f"spec.jobs[0].files.a.conf{field}: {problem}"
 
 
 def test_a_misspelled_file_field_gets_a_suggestion() -> None:
     expected = "unknown field spec.jobs[0].files.a.txt (did you mean text?)"
-    assert refusal({"a": {"txt": "x"}}) == expected
+    assert validation_error({"a": {"txt": "x"}}) == expected
 
 
 def test_a_path_cannot_be_both_a_file_and_a_directory() -> None:
-    assert refusal({"a/b": "", "a": ""}) == 'spec.jobs[0].files: "a" cannot be a file: "a/b" is inside of it'
+    assert validation_error({"a/b": "", "a": ""}) == 'spec.jobs[0].files: "a" cannot be a file: "a/b" is inside of it'
 
 
 def test_a_job_has_at_most_64_files() -> None:
-    assert refusal({str(number): "" for number in range(65)}) == "spec.jobs[0].files: at most 64, got 65"
+    assert validation_error({str(number): "" for number in range(65)}) == "spec.jobs[0].files: at most 64, got 65"
 
 
 def test_all_files_in_a_bundle_count_against_its_size_limit() -> None:
@@ -100,7 +100,9 @@ def test_a_template_may_have_larger_files() -> None:
 
 
 def test_only_reload_signals_are_accepted() -> None:
-    assert refusal({}, reloadSignal="KILL") == 'spec.jobs[0].reloadSignal: "KILL" is not one of HUP, USR1, USR2'
+    assert (
+        validation_error({}, reloadSignal="KILL") == 'spec.jobs[0].reloadSignal: "KILL" is not one of HUP, USR1, USR2'
+    )
 
 
 def test_references_are_checked_only_when_fill_is_set() -> None:
@@ -117,6 +119,6 @@ def test_the_server_substitutes_only_known_references() -> None:
 
 
 def test_ready_requires_each() -> None:
-    assert refusal({"up": {"text": "x", "ready": True}}) == (
+    assert validation_error({"up": {"text": "x", "ready": True}}) == (
         "spec.jobs[0].files.up.ready: true requires each, which names the entry whose ready jobs are listed"
     )

@@ -29,7 +29,7 @@ def pool(*tiers: dict[str, Any], **fields: Any) -> PoolSpec:
     return parse(PoolSpec, a_pool(**({"tiers": list(tiers)} if tiers else {}), **fields))
 
 
-def launching(*tiers: dict[str, Any]) -> PoolPolicy:
+def provisioning_policy(*tiers: dict[str, Any]) -> PoolPolicy:
     """Returns the policy for a pool with these tiers, with provisioning enabled on both clouds."""
     return policy_of(pool(*tiers), replace(DEFAULT_SCHEDULING, clouds=frozenset({"aws", "oci"})))
 
@@ -70,7 +70,7 @@ def test_a_tier_enum_field_accepts_only_its_allowed_values(
 
 @pytest.mark.req("F5", "F8", "F10")
 def test_a_local_servers_tier_is_fixed_and_never_launches() -> None:
-    assert plan(a_request(ask=1), FleetView(), launching(FIXED)).answer == Unschedulable(
+    assert plan(a_request(ask=1), FleetView(), provisioning_policy(FIXED)).answer == Unschedulable(
         "the pool has no nodes", "noCapacityInAnyPool"
     )
     assert "scaleOut" in next(iter(problems({**FIXED, "scaleOut": "elastic", "candidateInstanceTypes": [SHAPE]})))
@@ -93,7 +93,9 @@ def test_a_tier_needs_no_region() -> None:
 def test_an_elastic_tier_launches_a_candidate_type_with_its_declared_capacity() -> None:
     small = {"instanceType": "m5.large", "totalCapacity": 2, "totalCores": 2}
     encoder = {**SHAPE, "capabilities": ["nvenc"], "memoryMiB": 16384}
-    outcome = plan(a_request(ask=3), FleetView(), launching(a_tier(candidateInstanceTypes=[small, encoder]))).answer
+    outcome = plan(
+        a_request(ask=3), FleetView(), provisioning_policy(a_tier(candidateInstanceTypes=[small, encoder]))
+    ).answer
     assert isinstance(outcome, Provision)
     assert (outcome.shape.instance_type, outcome.shape.capacity) == ("m5.xlarge", Amounts(4000, 4, 16384))
     assert problems(a_tier(candidateInstanceTypes=[])) == {
@@ -136,7 +138,7 @@ def test_a_tier_is_durable_by_default_unless_it_is_spot(fields: dict[str, str], 
 def test_a_tier_at_max_nodes_falls_through_to_the_next(most: int | None, nodes: int, tier: str) -> None:
     """Booting, cordoned and spare nodes all count toward the limit."""
     limit = {} if most is None else {"maxNodes": most}
-    policy = launching(a_tier(**limit), a_tier(name="later"))
+    policy = provisioning_policy(a_tier(**limit), a_tier(name="later"))
     kinds = ({"booted": False}, {"no_schedule": ("cordoned",)}, {})
     fleet = a_fleet(*(a_node(f"n{n}", tier="cloud", cloud="aws", has=0.5, **kinds[n % 3]) for n in range(nodes)))
     outcome = plan(a_request(ask=3), fleet, policy).answer
@@ -259,12 +261,12 @@ def test_an_invalid_ranking_is_rejected(levels: Any, path: str, said: str) -> No
 
 
 def test_a_tier_without_an_image_falls_through_to_the_next() -> None:
-    policy = launching(a_tier(machine=None), a_tier(name="later"))
+    policy = provisioning_policy(a_tier(machine=None), a_tier(name="later"))
     outcome = plan(a_request(ask=3), FleetView(), policy).answer
     assert isinstance(outcome, Provision)
     assert (outcome.tier, policy.tiers[0].closed) == ("later", "machine.image is not set")
 
 
 def test_a_pending_job_reports_that_the_tier_has_no_image() -> None:
-    reason = launch_blocked_clause(a_request(ask=3), FleetView(), launching(a_tier(machine=None)))
+    reason = launch_blocked_clause(a_request(ask=3), FleetView(), provisioning_policy(a_tier(machine=None)))
     assert re.fullmatch(r".*\bcloud\b.*machine\.image is not set", reason)

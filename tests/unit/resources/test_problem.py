@@ -8,7 +8,7 @@ from rmctl.resources.registry import BY_NAME
 from tests.support.indexed import problems_of
 
 
-def found(kind, *conditions, deleting=False):
+def problems_with(kind, *conditions, deleting=False):
     """Returns (condition, reason) for each problem of a resource with these conditions."""
     definition = BY_NAME[kind]
     resource = definition.resource(
@@ -27,18 +27,18 @@ def found(kind, *conditions, deleting=False):
 
 def test_abnormal_conditions_are_problems():
     conditions = (condition("Ready", False, "Lost"), condition("Schedulable", True, "Open"))
-    assert found("node", *conditions, condition("Unhealthy", True, "BlackHole")) == [
+    assert problems_with("node", *conditions, condition("Unhealthy", True, "BlackHole")) == [
         ("Ready", "Lost"),
         ("Unhealthy", "BlackHole"),
     ]
-    assert found("node", *conditions, deleting=True) == []
+    assert problems_with("node", *conditions, deleting=True) == []
 
 
 @pytest.mark.parametrize(("kind", "reason"), [("migration", "Aborted"), ("migration", "Lost"), ("drain", "Cancelled")])
 def test_a_finished_resource_has_no_problems(kind, reason):
-    assert found(kind, condition("Ready", False, reason), condition("Stalled", True, reason)) == []
+    assert problems_with(kind, condition("Ready", False, reason), condition("Stalled", True, reason)) == []
 
 
 def test_a_drain_that_has_left_jobs_behind_is_a_problem():
     conditions = (condition("Ready", False, "Partial"), condition("Stalled", True, "Partial"))
-    assert found("drain", *conditions) == [("Ready", "Partial"), ("Stalled", "Partial")]
+    assert problems_with("drain", *conditions) == [("Ready", "Partial"), ("Stalled", "Partial")]

@@ -13,7 +13,7 @@ from rmctl.resources.wire import to_wire
 from rmctl.store.resource_rows import change_of, with_texts
 from rmctl.store.store import Store
 from tests.support.builders import a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 
 def test_assembled_json_equals_the_canonical_json_of_the_object() -> None:
@@ -33,5 +33,5 @@ def test_assembled_json_equals_the_canonical_json_of_the_object() -> None:
         created_at=1000.5,
         deletion_timestamp=1001.0,
     )
-    with closing(Store.in_memory(Clocked(), WATCHES)) as store, store.read() as tx:
+    with closing(Store.in_memory(FakeClock(), WATCHES)) as store, store.read() as tx:
         assert change_of(tx, with_texts(pool)) == canonical(to_wire(pool))

@@ -22,21 +22,21 @@ from rmctl.store.errors import ClaimLost
 from rmctl.store.queue import QueueClaim
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_job_entry, a_pool
-from tests.support.fake_environment import Clocked
-from tests.support.queue_keys import commit_decision, lease_due
+from tests.support.fake_environment import FakeClock
+from tests.support.queue_keys import commit_decision, lease_ready
 
 START = Effect("StartJob", "start/1/1", "agents", {"x": 1}, target="n")
 
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    opened = Store.open(tmp_path, Clocked(), WATCHES)
+    opened = Store.open(tmp_path, FakeClock(), WATCHES)
     yield opened
     opened.close()
 
 
 def claimed(store: Store) -> QueueClaim:
-    (claim,) = store.write(lambda tx: lease_due(tx, limit=1))
+    (claim,) = store.write(lambda tx: lease_ready(tx, limit=1))
     return claim
 
 

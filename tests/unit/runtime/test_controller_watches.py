@@ -20,7 +20,7 @@ from rmctl.store.errors import ReadOnly
 from rmctl.store.notifications import KeyDue
 from rmctl.store.store import Store
 from tests.support.builders import a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 POOLS = (Ref("pool", "a"), Ref("pool", "b"))
 NODE = Ref("node", "n")
@@ -36,7 +36,7 @@ def store_with() -> Iterator[Open]:
         resources.create(tx, NODE, {"pool": "a"}, owner=owner.uid, finalizers=("test/held",))
 
     def open_store(**controller: Any) -> Store:
-        store = Store.in_memory(Clocked(), ControllerWatches([SimpleNamespace(**controller)]))
+        store = Store.in_memory(FakeClock(), ControllerWatches([SimpleNamespace(**controller)]))
         stack.enter_context(closing(store)).write(create)
         return store
 

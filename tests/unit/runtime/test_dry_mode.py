@@ -18,10 +18,10 @@ from rmctl.store import effects, pauses, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 
-class Starting:
+class OneEffectController:
     """A controller that emits one effect per pool."""
 
     kind = "pool"
@@ -50,7 +50,7 @@ class Driver:
         return Applied("i-1")
 
 
-def until(store: Store, clock: Clocked, predicate: Callable[[Tx], bool]) -> None:
+def until(store: Store, clock: FakeClock, predicate: Callable[[Tx], bool]) -> None:
     committed = clock.signal()
     store.subscribe(lambda _notes: committed.set())
     while True:
@@ -72,33 +72,33 @@ def held_by(store: Store) -> str | None:
     return None if hold is None else hold.by
 
 
-def served(store: Store, clock: Clocked, driver: Driver, *, dry: bool, found: Callable[[Tx], bool]) -> None:
+def run_manager(store: Store, clock: FakeClock, driver: Driver, *, dry: bool, predicate: Callable[[Tx], bool]) -> None:
     """Runs a manager until the predicate holds, then stops it."""
-    manager = Manager(store, clock, {"pool": Starting()}, [driver], effect_workers=1, dry=dry)
+    manager = Manager(store, clock, {"pool": OneEffectController()}, [driver], effect_workers=1, dry=dry)
     manager.start()
-    until(store, clock, found)
+    until(store, clock, predicate)
     manager.stop()
 
 
 @pytest.mark.req("T40")
 def test_effects_are_recorded_but_not_applied_until_dry_mode_is_disabled(tmp_path: Path) -> None:
-    clock, driver = Clocked(), Driver()
+    clock, driver = FakeClock(), Driver()
     store = Store.open(tmp_path, clock, WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
-    served(store, clock, driver, dry=True, found=lambda tx: states(tx) == ["pending"])
+    run_manager(store, clock, driver, dry=True, predicate=lambda tx: states(tx) == ["pending"])
     assert (driver.calls, held_by(store)) == ([], "settings")
-    served(store, clock, driver, dry=False, found=lambda tx: states(tx) == ["applied"])
+    run_manager(store, clock, driver, dry=False, predicate=lambda tx: states(tx) == ["applied"])
     assert (driver.calls, held_by(store)) == (["apply"], None)
     store.close()
 
 
 @pytest.mark.req("T40")
 def test_a_manual_hold_survives_disabling_dry_mode(tmp_path: Path) -> None:
-    clock, driver = Clocked(), Driver()
+    clock, driver = FakeClock(), Driver()
     store = Store.open(tmp_path, clock, WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     store.write(lambda tx: pauses.hold_effects(tx, "wait for me", by="ada"))
     for dry in (True, False):
-        served(store, clock, driver, dry=dry, found=lambda tx: states(tx) == ["pending"])
+        run_manager(store, clock, driver, dry=dry, predicate=lambda tx: states(tx) == ["pending"])
     assert (driver.calls, held_by(store)) == ([], "ada")
     store.close()

@@ -29,7 +29,7 @@ def calls(work: Callable[[], object]) -> int:
     return sum(entry.callcount for entry in profile.getstats())
 
 
-def calls_of_pass(server: SingleThreadedServer, ref: Ref, phase: str) -> int:
+def calls_per_reconcile(server: SingleThreadedServer, ref: Ref, phase: str) -> int:
     with server.store.read() as tx:
         assert resources.get(tx, ref).status.phase == phase
 
@@ -54,10 +54,10 @@ def _count(folder: Path, nodes: int) -> dict[str, int]:
         server.store.write(lambda tx: resources.create(tx, Ref("bundle", "huge", "default"), huge))
         server.wait(1.0)
         server.wait(1.0)
-        counts["no place"] = calls_of_pass(server, Ref("job", "huge.primary.j", "default"), "pending")
+        counts["no place"] = calls_per_reconcile(server, Ref("job", "huge.primary.j", "default"), "pending")
         server.wait(HEALTHY_POLL_SECONDS)
         server.wait(1.0)
-        counts["outage"] = calls_of_pass(server, NODE, "silent")
+        counts["outage"] = calls_per_reconcile(server, NODE, "silent")
     return counts
 
 

@@ -19,12 +19,12 @@ from rmctl.store.errors import NotFound
 from rmctl.store.store import Store
 
 BUNDLES = 6 * CLAIM_BATCH_SIZE
-TOGETHER = 2 * CLAIM_BATCH_SIZE
+RECONCILES_PER_TX = 2 * CLAIM_BATCH_SIZE
 
 
 @pytest.fixture
 def server(tmp_path):
-    with closing(SingleThreadedServer(tmp_path, nodes=1, max_reconciles_per_tx=TOGETHER)) as server:
+    with closing(SingleThreadedServer(tmp_path, nodes=1, max_reconciles_per_tx=RECONCILES_PER_TX)) as server:
         server.create(BUNDLES)
         yield server
 
@@ -70,7 +70,7 @@ def test_job_not_found_mentions_a_waiting_bundle(server, bundle, hint):
 
 def test_a_large_apply_is_not_starved_by_other_keys(server):
     server.store.write(lambda tx: [queue.enqueue(tx, Ref("pool", f"p{number}")) for number in range(2 * BULK_EVERY)])
-    for _ in range(BULK_EVERY // TOGETHER + 1):
+    for _ in range(BULK_EVERY // RECONCILES_PER_TX + 1):
         server.wait(GATHER_SECONDS)
     assert len(jobs(server.store)) == 2 * CLAIM_BATCH_SIZE
 

@@ -23,7 +23,7 @@ from rmctl.store import effects, events, resources
 from rmctl.store.cluster.postgres.driver import Driver
 from tests.support import postgres
 from tests.support.builders import a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 
 class Controller:
@@ -51,7 +51,7 @@ def cut_socket(_url: str, driver: Driver) -> None:
 @pytest.mark.parametrize("deferring", [True, False], ids=["deferred rows", "savepoints"])
 @pytest.mark.parametrize("lose", [terminate_backend, cut_socket])
 def test_losing_the_connection_at_any_call_logs_no_error_and_repeats_nothing(tmp_path: Path, lose, deferring) -> None:
-    clock = Clocked()
+    clock = FakeClock()
     with closing(postgres.open_store(postgres.emptied(), tmp_path, clock)) as store, store.publishing:
         fleet = Fleet(store)
         fleet.hydrate()

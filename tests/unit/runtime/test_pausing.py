@@ -23,7 +23,7 @@ from rmctl.store import effects, pauses, queue, resources
 from rmctl.store.pauses import PAUSED
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_bundle, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.queue_keys import reconcile_next
 
 BUNDLE = Ref("bundle", "ch-1", "default")
@@ -32,16 +32,16 @@ NODE = Ref("node", "node-a")
 ENTRY = {"bundle": "ch-1", "role": "primary", "index": 0, "jobName": "encode", "pool": POOL.name, "command": ["x"]}
 
 
-class Content:
+class HealthyController:
     """A controller that always reports Ready, and counts its reconciles."""
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
-        self.asked = 0
+        self.reconciles = 0
         self.fault: Exception | None = None
 
     def observe(self, resource: Any, reader: Any) -> None:
-        self.asked += 1
+        self.reconciles += 1
 
     def decide(self, resource: Any, view: None, facts: Facts) -> Decision:
         if self.fault is not None:
@@ -50,15 +50,15 @@ class Content:
         return Decision(BY_NAME[self.kind].status(conditions=reported))
 
 
-class House:
+class Harness:
     """A pool, a node, a bundle and its job, with a reconcile loop."""
 
     def __init__(self, folder: Path) -> None:
-        self.clock = Clocked()
+        self.clock = FakeClock()
         self.store = Store.open(folder, self.clock, WATCHES)
         fleet = Fleet(self.store)
         fleet.hydrate()
-        self.controllers = {kind: Content(kind) for kind in ("pool", "node", "bundle", "job")}
+        self.controllers = {kind: HealthyController(kind) for kind in ("pool", "node", "bundle", "job")}
         self.passes = ReconcileLoop(
             self.store, FleetDomain(fleet, self.clock), self.clock, self.controllers, started_at=1000.0
         )
@@ -93,38 +93,38 @@ class House:
     def reasons(self) -> dict[str, str]:
         return {ref.kind: self.ready(ref).reason for ref in (POOL, NODE, BUNDLE, JOB)}
 
-    def asked(self) -> dict[str, int]:
-        return {kind: controller.asked for kind, controller in self.controllers.items()}
+    def reconcile_counts(self) -> dict[str, int]:
+        return {kind: controller.reconciles for kind, controller in self.controllers.items()}
 
 
 @pytest.fixture
-def house(tmp_path: Path) -> Iterator[House]:
-    harness = House(tmp_path / "data")
+def house(tmp_path: Path) -> Iterator[Harness]:
+    harness = Harness(tmp_path / "data")
     yield harness
     harness.store.close()
 
 
-WELL = dict.fromkeys(("pool", "node", "bundle", "job"), "Fine")
+ALL_READY = dict.fromkeys(("pool", "node", "bundle", "job"), "Fine")
 
 
 @pytest.mark.parametrize(
     ("ref", "paused"),
     [(JOB, {"job"}), (BUNDLE, {"bundle", "job"}), (NODE, {"node"}), (POOL, {"pool", "node", "bundle", "job"})],
 )
-def test_a_pause_applies_only_to_the_resource_and_its_descendants(house: House, ref: Ref, paused: set[str]) -> None:
-    assert house.reasons() == WELL
-    before = house.asked()
+def test_a_pause_applies_only_to_the_resource_and_its_descendants(house: Harness, ref: Ref, paused: set[str]) -> None:
+    assert house.reasons() == ALL_READY
+    before = house.reconcile_counts()
     house.annotate(ref, paused="because")
-    assert house.reasons() == WELL | dict.fromkeys(paused, "Paused")
+    assert house.reasons() == ALL_READY | dict.fromkeys(paused, "Paused")
     house.store.write(lambda tx: [queue.enqueue(tx, key) for key in (POOL, NODE, BUNDLE, JOB)])
     house.settle()
-    assert not any(house.asked()[kind] > before[kind] for kind in paused)
-    assert all(house.asked()[kind] > before[kind] for kind in WELL.keys() - paused)
+    assert not any(house.reconcile_counts()[kind] > before[kind] for kind in paused)
+    assert all(house.reconcile_counts()[kind] > before[kind] for kind in ALL_READY.keys() - paused)
     house.annotate(ref)
-    assert house.reasons() == WELL
+    assert house.reasons() == ALL_READY
 
 
-def test_a_pause_changes_only_the_ready_condition(house: House) -> None:
+def test_a_pause_changes_only_the_ready_condition(house: Harness) -> None:
     house.annotate(BUNDLE, paused="a look")
     with house.store.read() as tx:
         bundle = resources.get(tx, BUNDLE)
@@ -140,15 +140,15 @@ def test_a_pause_changes_only_the_ready_condition(house: House) -> None:
         assert resources.get(tx, BUNDLE).resource_version == version
 
 
-def test_a_paused_resource_is_still_reconciled_for_deletion(house: House) -> None:
+def test_a_paused_resource_is_still_reconciled_for_deletion(house: Harness) -> None:
     house.annotate(BUNDLE, paused="")
-    before = house.asked()["bundle"]
+    before = house.reconcile_counts()["bundle"]
     house.store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, BUNDLE)))
     house.settle()
-    assert house.asked()["bundle"] == before + 1
+    assert house.reconcile_counts()["bundle"] == before + 1
 
 
-def test_the_first_failure_after_a_spec_change_is_reported_in_ready(house: House) -> None:
+def test_the_first_failure_after_a_spec_change_is_reported_in_ready(house: Harness) -> None:
     """Otherwise the resource would appear not to have been reconciled."""
     house.controllers["pool"].fault = RuntimeError("no such luck")
     house.store.write(lambda tx: resources.replace(tx, resources.get(tx, POOL), document=a_pool(ranking="weighted")))
@@ -156,7 +156,7 @@ def test_the_first_failure_after_a_spec_change_is_reported_in_ready(house: House
     assert house.ready(POOL).message == "cannot be reconciled, and is retried: RuntimeError: no such luck"
 
 
-def test_a_repeated_failure_is_reported_in_ready_and_cleared_on_success(house: House) -> None:
+def test_a_repeated_failure_is_reported_in_ready_and_cleared_on_success(house: Harness) -> None:
     controller = house.controllers["pool"]
     controller.fault = RuntimeError("no such luck")
     house.store.write(lambda tx: queue.enqueue(tx, POOL))
@@ -173,7 +173,7 @@ def test_a_repeated_failure_is_reported_in_ready_and_cleared_on_success(house: H
     assert house.ready(POOL).reason == "Fine"
 
 
-class Idle:
+class UnusedDriver:
     """A driver that must not be called."""
 
     provider = "agents"
@@ -186,10 +186,12 @@ class Idle:
         raise AssertionError("unexpected call to apply")
 
 
-def test_a_hold_prevents_effects_from_being_claimed(house: House) -> None:
+def test_a_hold_prevents_effects_from_being_claimed(house: Harness) -> None:
     fleet = Fleet(house.store)
     fleet.hydrate()
-    workers = EffectWorkers(house.store, FleetDomain(fleet, house.clock), house.clock, Idle(), started_at=1000.0)
+    workers = EffectWorkers(
+        house.store, FleetDomain(fleet, house.clock), house.clock, UnusedDriver(), started_at=1000.0
+    )
     effect = Effect("StartJob", "start/1/1", "agents", {"x": 1}, target="node-a")
     house.store.write(lambda tx: effects.record(tx, resources.get(tx, JOB), effect))
     house.store.write(lambda tx: pauses.hold_effects(tx, "a storm", "ana"))

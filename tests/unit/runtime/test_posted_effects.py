@@ -17,19 +17,19 @@ from rmctl.resources.records.effect import Absent, Applied, ApplyResult, Effect,
 from rmctl.store import effects, resources
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
-from tests.support.fake_environment import Standing
+from tests.support.fake_environment import FrozenClock
 
-ORDERS = 20
+COMMANDS = 20
 
 
-class Untasked(Standing):
+class WriterOnlyClock(FrozenClock):
     """A frozen clock that spawns only the writer thread."""
 
     def spawn(self, name: str, target: Callable[[], None]) -> Any:
         return super().spawn(name, target) if name == "writer" else None
 
 
-class Postal:
+class PostingDriver:
     provider = "agents"
     creates = frozenset({"StartJob"})
     safe: ClassVar[dict[str, str]] = {"StartJob": "token"}
@@ -52,9 +52,9 @@ class Postal:
         return Unknown("late")
 
 
-class Post:
+class Harness:
     def __init__(self, folder: Path) -> None:
-        self.clock, self.driver = Untasked(), Postal()
+        self.clock, self.driver = WriterOnlyClock(), PostingDriver()
         self.store = Store.open(folder, self.clock, WATCHES)
         fleet = Fleet(self.store)
         fleet.hydrate()
@@ -63,15 +63,15 @@ class Post:
         )
         self.workers.start()
         self.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
-        self.store.write(self._order)
+        self.store.write(self._record_commands)
         self.workers._work()
 
-    def _order(self, tx: Any) -> None:
+    def _record_commands(self, tx: Any) -> None:
         owner = resources.get(tx, POOL)
-        for number in range(ORDERS):
+        for number in range(COMMANDS):
             effects.record(tx, owner, Effect("StartJob", f"start/{number}", "agents", {}, target="n"))
 
-    def answer(self, number: int) -> None:
+    def respond(self, number: int) -> None:
         self.driver.posted[f"start/{number}"](Applied("i"))
 
     def states(self) -> dict[str, int]:
@@ -84,32 +84,32 @@ class Post:
 
 
 @pytest.fixture
-def post(tmp_path: Path) -> Iterator[Post]:
-    harness = Post(tmp_path)
+def post(tmp_path: Path) -> Iterator[Harness]:
+    harness = Harness(tmp_path)
     yield harness
     harness.store.close()
 
 
-def test_one_worker_handles_many_in_flight_commands(post: Post) -> None:
-    assert len(post.driver.posted) == ORDERS
-    for number in range(ORDERS):
-        post.answer(number)
-    assert post.states() == {"applied": ORDERS}
+def test_one_worker_handles_many_in_flight_commands(post: Harness) -> None:
+    assert len(post.driver.posted) == COMMANDS
+    for number in range(COMMANDS):
+        post.respond(number)
+    assert post.states() == {"applied": COMMANDS}
 
 
-def test_a_command_times_out_when_its_target_stops_responding(post: Post) -> None:
+def test_a_command_times_out_when_its_target_stops_responding(post: Harness) -> None:
     post.clock.time += 15.0
-    post.answer(0)
+    post.respond(0)
     post.clock.time += 15.0
-    assert post.states() == {"applied": 1, "pending": ORDERS - 1}
+    assert post.states() == {"applied": 1, "pending": COMMANDS - 1}
     post.clock.time += 6.0
-    assert post.states() == {"applied": 1, "indeterminate": ORDERS - 1}
-    post.answer(1)
-    assert post.states() == {"applied": 1, "indeterminate": ORDERS - 1}
+    assert post.states() == {"applied": 1, "indeterminate": COMMANDS - 1}
+    post.respond(1)
+    assert post.states() == {"applied": 1, "indeterminate": COMMANDS - 1}
 
 
-def test_a_command_eventually_times_out_even_if_others_get_responses(post: Post) -> None:
+def test_a_command_eventually_times_out_even_if_others_get_responses(post: Harness) -> None:
     for number in range(5):
         post.clock.time += MAX_RESPONSE_SECONDS / 5
-        post.answer(number)
-    assert post.states() == {"applied": 5, "indeterminate": ORDERS - 5}
+        post.respond(number)
+    assert post.states() == {"applied": 5, "indeterminate": COMMANDS - 5}

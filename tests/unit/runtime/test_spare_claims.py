@@ -19,7 +19,7 @@ from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.decisions import machines_of
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.queue_keys import commit_decision
 from tests.support.spare_stage import SpareStage
 
@@ -30,7 +30,7 @@ CLAIM = Allocation("u.1.1", "u", Ref("job", "ch.primary.web", "default"), "u.1.1
 @pytest.fixture
 def store(tmp_path) -> Iterator[Store]:
     """A store with a pool, one spare and an empty queue."""
-    store = Store.open(tmp_path, Clocked(), WATCHES)
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     spare = {"warmFor": ["encode"], "reservedFor": ["encode"]}
     store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": "aws", "spare": spare}))

@@ -22,8 +22,8 @@ from rmctl.store.capacity import ledger
 from rmctl.store.errors import Conflict, InsufficientCapacity
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
-from tests.support.controllers_node import a_claim, facts
-from tests.support.fake_environment import Clocked
+from tests.support.controllers_node import an_allocation, facts
+from tests.support.fake_environment import FakeClock
 from tests.support.queue_keys import commit_decision
 
 NODE = Ref("node", "m1")
@@ -32,7 +32,7 @@ STARTED = NodeStatus(provider_id="eu/i-1")
 
 @pytest.mark.req("F98")
 def test_a_concurrently_placed_job_prevents_terminating_a_single_use_instance(tmp_path):
-    store = Store.open(tmp_path, Clocked(), WATCHES)
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     used = NodeStatus(single_use="ch/primary/encode", provider_id="eu/i-1")
     node = store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": "aws"}, status=used))
@@ -54,7 +54,7 @@ def test_a_concurrently_placed_job_prevents_terminating_a_single_use_instance(tm
 
 @pytest.mark.req("F271")
 def test_an_uncordon_wins_the_race_against_termination(tmp_path):
-    store = Store.open(tmp_path, Clocked(), WATCHES)
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     node = store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": "aws"}, status=STARTED))
     drain = store.write(lambda tx: drains.request(tx, "m1", {})).drain
@@ -71,7 +71,7 @@ def test_an_uncordon_wins_the_race_against_termination(tmp_path):
 
 @pytest.mark.req("F273")
 def test_a_terminating_node_cannot_be_uncordoned(tmp_path):
-    store = Store.open(tmp_path, Clocked(), WATCHES)
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     terminating = NodeStatus(provider_id="eu/i-1", terminate=Terminate(issued_at=1_000.0, reason="drained"))
     store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": "aws"}, status=terminating))
@@ -88,7 +88,7 @@ def test_a_terminating_node_cannot_be_uncordoned(tmp_path):
 )
 def test_only_an_expired_forced_drain_terminates_an_instance_with_jobs(tmp_path, provider, ends):
     """`ends` lists whether the instance is terminated with and without force."""
-    store = Store.open(tmp_path, Clocked(), WATCHES)
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     node = store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": provider}, status=STARTED))
     terminated = []
@@ -96,7 +96,7 @@ def test_only_an_expired_forced_drain_terminates_an_instance_with_jobs(tmp_path,
         spec = {"timeoutMs": 1000, **({"force": True, "reason": "test"} if force else {})}
         drain = store.write(lambda tx, spec=spec: drains.request(tx, "m1", spec)).drain
         status = drain.status.model_copy(update={"phase": "terminating", "force": force, "ends_at": 1_001.0})
-        view = NodeView(facts=facts(), drain=replace(drain, status=status), allocations=[a_claim()])
+        view = NodeView(facts=facts(), drain=replace(drain, status=status), allocations=[an_allocation()])
         decision = NodeController().decide(node, view, Facts(1_002.0))
         terminated.append(bool(decision.effects))
         assert not decision.guards

@@ -10,16 +10,16 @@ import pytest
 from rmctl.controllers.registry import WATCHES
 from rmctl.store.store import Store
 from tests.support import postgres
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 
 @pytest.fixture
-def clock() -> Clocked:
-    return Clocked()
+def clock() -> FakeClock:
+    return FakeClock()
 
 
 @pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.needs("postgres"))])
-def store(request: pytest.FixtureRequest, tmp_path: Path, clock: Clocked) -> Iterator[Store]:
+def store(request: pytest.FixtureRequest, tmp_path: Path, clock: FakeClock) -> Iterator[Store]:
     if request.param == "sqlite":
         opened = Store.open(tmp_path / "data", clock, WATCHES)
     else:

@@ -23,7 +23,7 @@ from tests.support.stores import only_sqlite
 BUNDLE, JOB = Ref("bundle", "b", "default"), Ref("job", "b.primary.web", "default")
 
 
-class Undone(Exception):
+class Rollback(Exception):
     pass
 
 
@@ -48,7 +48,7 @@ def _instance(tx: Tx, number: int = 1) -> Instance:
     return Instance(_job(tx).uid, f"i{number}", "primary", "n", number, "ready", started_at=1.0, ready_at=2.0, job="b")
 
 
-def _answer(tx: Tx) -> None:
+def _apply_effect(tx: Tx) -> None:
     (claim,) = effects.claim(tx, "agents", limit=5, token=lambda: "t")
     effects.record_result(tx, claim, Applied("i"))
 
@@ -59,7 +59,7 @@ STEPS: tuple[Callable[[Tx], object], ...] = (
     lambda tx: effects.record(tx, _job(tx), Effect("StartJob", "start/1/1", "agents", {"instance": "i"}, target="n")),
     lambda tx: effects.record(tx, _job(tx), Effect("PullImage", "pull/1/n", "agents", {"image": "i"}, target="n")),
     lambda tx: effects.withdraw(tx, _job(tx).uid, "pull/1/n"),
-    _answer,
+    _apply_effect,
     lambda tx: nodes.put_instance(tx, _instance(tx, 2)),
     lambda tx: nodes.put_instance(tx, _instance(tx, 1)),
     lambda tx: nodes.put_instance(tx, replace(_instance(tx, 1), state="exited", code=1)),
@@ -100,15 +100,15 @@ def test_cached_rows_match_stored_rows_after_each_change(store: Store) -> None:
         def undone(tx: Tx, step: Callable[[Tx], object] = step) -> None:
             step(tx)
             _read_all(tx)
-            raise Undone
+            raise Rollback
 
         def change(tx: Tx, undone: Callable[[Tx], None] = undone, step: Callable[[Tx], object] = step) -> None:
-            with pytest.raises(Undone):
+            with pytest.raises(Rollback):
                 tx.attempt(undone)
             step(tx)
             _read_all(tx)
 
-        with pytest.raises(Undone):
+        with pytest.raises(Rollback):
             store.write(undone)
         assert (number, _stale(store)) == (number, [])
         store.write(change)

@@ -20,9 +20,9 @@ from rmctl.store.maintenance import queue_repair
 from rmctl.store.store import Store
 from tests.support.builders import a_job_spec, a_pool
 
-ROOM = {"vcpu": (4000, 4000), "cores": (4, 4), "memory": (1000, 1000)}
+CAPACITY = {"vcpu": (4000, 4000), "cores": (4, 4), "memory": (1000, 1000)}
 HELD = Allocation("a1", "u1", Ref("job", "b.primary.j", "default"), "i1", "p", "n", 1500, 1, 100, ("80/tcp",))
-RUNS = Instance("u1", "i1", "primary", "n", 1, "ready", pid=7, job="b.primary.j")
+RUNNING = Instance("u1", "i1", "primary", "n", 1, "ready", pid=7, job="b.primary.j")
 
 
 @pytest.fixture
@@ -32,38 +32,38 @@ def full(store: Store) -> Store:
     def write(tx: Any) -> None:
         resources.create(tx, Ref("pool", "p"), a_pool())
         resources.create(tx, Ref("node", "n"), {"pool": "p"})
-        ledger.set_capacity(tx, "n", "p", ROOM)
+        ledger.set_capacity(tx, "n", "p", CAPACITY)
         ledger.reserve(tx, HELD)
         nodes.put_facts(tx, NodeFacts("n", "boot", Inventory(4000, 4), tx.now, connected=True))
-        nodes.put_instance(tx, RUNS)
+        nodes.put_instance(tx, RUNNING)
 
     store.write(write)
     return store
 
 
-def found(store: Store, *strays: Instance) -> list[tuple[str, str, str]]:
+def findings(store: Store, *strays: Instance) -> list[tuple[str, str, str]]:
     with store.read() as tx:
         return [(finding.kind, finding.node, finding.message) for finding in capacity_audit.audit(tx, strays)]
 
 
 def test_a_process_without_a_job_is_reported(full: Store) -> None:
     stray = Instance("u9", "i9", "primary", "n", 1, "running", pid=9, job="old.primary.j")
-    assert found(full, stray) == [
+    assert findings(full, stray) == [
         ("unowned", "n", "job/old/primary/j runs as i9, pid 9, but its job does not exist (uid u9)")
     ]
 
 
 def test_a_disconnected_node_is_reported_unless_it_is_abandoned(full: Store) -> None:
-    assert found(full) == []
+    assert findings(full) == []
     full.write(lambda tx: nodes.set_connected(tx, "n", connected=False))
-    assert found(full) == [("unheard", "n", "not compared: its agent is not connected")]
+    assert findings(full) == [("unheard", "n", "not compared: its agent is not connected")]
 
     def give_up(tx: Any) -> None:
         node = resources.get(tx, Ref("node", "n"))
         resources.replace_status(tx, node, node.status.model_copy(update={"given_up": True}))
 
     full.write(give_up)
-    assert found(full) == []
+    assert findings(full) == []
 
 
 def test_jobs_without_allocations_and_allocations_without_jobs_are_reported(full: Store) -> None:
@@ -75,7 +75,7 @@ def test_jobs_without_allocations_and_allocations_without_jobs_are_reported(full
         nodes.put_instance(tx, Instance("u1", "i1", "primary", "n", 1, "exited", job="b.primary.j"))
 
     full.write(write)
-    assert found(full) == [
+    assert findings(full) == [
         ("idle", "n", "capacity is claimed for job/b/primary/j, which does not run there"),
         ("unclaimed", "n", "job/b/primary/j runs as i2, pid 8, but has no allocation"),
     ]
@@ -87,12 +87,12 @@ def test_an_allocation_may_wait_for_the_next_start_of_its_job(full: Store, phase
         job = resources.create(tx, Ref("job", "b.primary.j", "default"), a_job_spec("j", pool="p"))
         resources.replace_status(tx, job, job.status.model_copy(update={"phase": phase}))
         ledger.release(tx, "a1")
-        nodes.put_instance(tx, replace(RUNS, state="exited"))
+        nodes.put_instance(tx, replace(RUNNING, state="exited"))
         queue.remove(tx, job.ref)
         ledger.reserve(tx, replace(HELD, uid=job.uid))
 
     full.write(write)
-    assert [kind for kind, _, _ in found(full)] == kinds
+    assert [kind for kind, _, _ in findings(full)] == kinds
 
 
 def test_incorrect_totals_are_detected_and_rebuilt_from_the_claims(full: Store) -> None:
@@ -101,13 +101,13 @@ def test_incorrect_totals_are_detected_and_rebuilt_from_the_claims(full: Store) 
         tx.write(update(pool_rollup).values(allocated=1))
         tx.write(update(port_claims).values(allocation="gone"))
 
-    full.write(lambda tx: nodes.put_instance(tx, RUNS))
-    before = found(full)
+    full.write(lambda tx: nodes.put_instance(tx, RUNNING))
+    before = findings(full)
     full.write(spoil)
-    kinds = {kind for kind, _, _ in found(full)}
+    kinds = {kind for kind, _, _ in findings(full)}
     assert kinds >= {"ledger", "over"}
     assert full.write(capacity_audit.repair) >= 3
-    assert found(full) == before
+    assert findings(full) == before
     assert full.write(capacity_audit.repair) == 0
     with full.read() as tx:
         assert ledger.list_allocations(tx) == (HELD,)
@@ -142,9 +142,9 @@ def test_incorrect_device_bookings_are_detected_and_repaired(full: Store) -> Non
         tx.write(update(db_device_bookings).values(units=300, allocation="gone"))
 
     full.write(spoil)
-    assert [message for kind, _, message in found(full) if kind == "ledger"] == [
+    assert [message for kind, _, message in findings(full) if kind == "ledger"] == [
         "gpu-0: 300/1000 booked for gone, which does not claim it",
         "gpu-0: 400/1000 claimed by a2, but not booked",
     ]
     assert full.write(capacity_audit.repair) == 2
-    assert [finding for finding in found(full) if finding[0] == "ledger"] == []
+    assert [finding for finding in findings(full) if finding[0] == "ledger"] == []

@@ -19,7 +19,7 @@ from rmctl.store.errors import Refused
 from rmctl.store.maintenance import backups, restore
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_bundle, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 CHANNEL = Ref("bundle", "ch-1", "default")
 
@@ -32,7 +32,7 @@ def fill(store: Store) -> None:
 @pytest.fixture
 def rotten(tmp_path: Path) -> Path:
     """A data directory whose pool row has one altered character. The SQLite file is structurally intact."""
-    store = Store.open(tmp_path, Clocked(), WATCHES)
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
     fill(store)
     store.close()
     with closing(sqlite3.connect(tmp_path / "state.db")) as file, file:
@@ -46,7 +46,7 @@ def test_a_corrupt_row_is_reported_without_a_server(rotten: Path) -> None:
 
 
 def test_a_corrupt_row_is_reported_while_a_server_is_running(rotten: Path) -> None:
-    store = Store.open(rotten, Clocked(), WATCHES)
+    store = Store.open(rotten, FakeClock(), WATCHES)
     with store.read() as tx:
         facts = diagnosis.content(tx)
     store.close()
@@ -55,7 +55,7 @@ def test_a_corrupt_row_is_reported_while_a_server_is_running(rotten: Path) -> No
 
 
 def test_an_intact_database_passes_the_check(tmp_path: Path) -> None:
-    store = Store.open(tmp_path, Clocked(), WATCHES)
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
     fill(store)
     with store.read() as tx:
         assert diagnosis.content(tx)["rotten"] == []
@@ -80,7 +80,7 @@ def test_failure_to_create_the_data_directory_reports_its_path(tmp_path: Path) -
 
 
 def test_an_unwritable_database_is_reported_with_its_path(tmp_path: Path) -> None:
-    Store.open(tmp_path, Clocked(), WATCHES).close()
+    Store.open(tmp_path, FakeClock(), WATCHES).close()
     limited = ["prlimit", f"--fsize={40 * 1024}", sys.executable, "-m", "rmctl", "server", "--data", str(tmp_path)]
     result = subprocess.run(limited, capture_output=True, text=True, check=False)
     assert result.returncode == 5
@@ -90,7 +90,7 @@ def test_an_unwritable_database_is_reported_with_its_path(tmp_path: Path) -> Non
 def test_a_database_with_an_unmerged_wal_is_rejected_as_a_backup(tmp_path: Path) -> None:
     """A killed server's last writes exist only in the WAL, so restoring without it would silently lose them."""
     live, copy = tmp_path / "live", tmp_path / "copy"
-    store = Store.open(live, Clocked(), WATCHES)
+    store = Store.open(live, FakeClock(), WATCHES)
     fill(store)
     copy.mkdir()
     for suffix in ("", "-wal"):
@@ -105,14 +105,14 @@ def test_a_database_with_an_unmerged_wal_is_rejected_as_a_backup(tmp_path: Path)
 
 def test_restoring_a_backup_twice_never_repeats_a_revision(tmp_path: Path) -> None:
     """Otherwise a watch opened after the first restore could resume after the second, on a different history."""
-    store = Store.open(tmp_path / "live", Clocked(), WATCHES)
+    store = Store.open(tmp_path / "live", FakeClock(), WATCHES)
     fill(store)
     backups.make(store.engine, tmp_path / "copy.db")
     store.close()
 
     def heads(now: float) -> tuple[int, int]:
         restore.restore(tmp_path / "copy.db", tmp_path / "live", by="me", now=now, replace=True)
-        restored = Store.open(tmp_path / "live", Clocked(now), WATCHES)
+        restored = Store.open(tmp_path / "live", FakeClock(now), WATCHES)
         try:
             with restored.read() as tx:
                 before = changes.head(tx)

@@ -11,7 +11,7 @@ from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.store import Store
 
-CARDS = tuple(Device(f"gpu-{n}", "gpu", {"gpuModel": "H100"}, links={"gpu-0": "NV"} if n else {}) for n in range(3))
+GPUS = tuple(Device(f"gpu-{n}", "gpu", {"gpuModel": "H100"}, links={"gpu-0": "NV"} if n else {}) for n in range(3))
 
 
 def booked(id_: str, *devices: str, units: int = 1000, window=(100.0, None), **more) -> Allocation:
@@ -26,7 +26,7 @@ def booked(id_: str, *devices: str, units: int = 1000, window=(100.0, None), **m
 @pytest.fixture(autouse=True)
 def room(store: Store) -> None:
     store.write(lambda tx: ledger.set_capacity(tx, "n", "p", {"vcpu": (4000, 2000)}))
-    store.write(lambda tx: device_bookings.set_devices(tx, "n", CARDS))
+    store.write(lambda tx: device_bookings.set_devices(tx, "n", GPUS))
 
 
 def reserve(store: Store, allocation: Allocation) -> None:
@@ -45,11 +45,11 @@ def state(store: Store):
 
 def test_devices_are_returned_in_inventory_order(store: Store) -> None:
     with store.read() as tx:
-        assert device_bookings.devices_of(tx, "n") == CARDS
-        assert device_bookings.all_devices(tx) == {"n": CARDS}
-    store.write(lambda tx: device_bookings.set_devices(tx, "n", CARDS[::-1][:2]))
+        assert device_bookings.devices_of(tx, "n") == GPUS
+        assert device_bookings.all_devices(tx) == {"n": GPUS}
+    store.write(lambda tx: device_bookings.set_devices(tx, "n", GPUS[::-1][:2]))
     with store.read() as tx:
-        assert device_bookings.devices_of(tx, "n") == CARDS[::-1][:2]
+        assert device_bookings.devices_of(tx, "n") == GPUS[::-1][:2]
 
 
 @pytest.mark.req("P117", "P122", "P119", "PA28")
@@ -68,10 +68,10 @@ def test_a_device_must_be_healthy_and_bookable_at_commit_time(store: Store, trou
         case "sick":
             store.write(lambda tx: device_bookings.mark_unhealthy(tx, "n", ["gpu-1"]))
         case "unbookable":
-            unbookable = (CARDS[0], Device("gpu-1", "gpu", bookable=False), CARDS[2])
+            unbookable = (GPUS[0], Device("gpu-1", "gpu", bookable=False), GPUS[2])
             store.write(lambda tx: device_bookings.set_devices(tx, "n", unbookable))
         case _:
-            store.write(lambda tx: device_bookings.set_devices(tx, "n", (CARDS[0], CARDS[2])))
+            store.write(lambda tx: device_bookings.set_devices(tx, "n", (GPUS[0], GPUS[2])))
     before = state(store)
     with pytest.raises(InsufficientCapacity, match=r"^device gpu-1 of n is unhealthy or cannot be booked$"):
         reserve(store, booked("a", "gpu-0", "gpu-1"))
@@ -118,7 +118,7 @@ def test_each_guard_rejects_independently(store: Store) -> None:
         (lambda tx: ledger.block(tx, "n", "cordoned"), lambda tx: ledger.unblock(tx, "n", "cordoned")),
         (
             lambda tx: device_bookings.mark_unhealthy(tx, "n", ["gpu-0"]),
-            lambda tx: device_bookings.set_devices(tx, "n", CARDS),
+            lambda tx: device_bookings.set_devices(tx, "n", GPUS),
         ),
         (lambda tx: ledger.reserve(tx, booked("x", "gpu-0")), lambda tx: ledger.release(tx, "x")),
         (lambda tx: ledger.reserve(tx, booked("y", capacity_milli=600)), lambda tx: ledger.release(tx, "y")),

@@ -14,14 +14,14 @@ from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 DRAIN = Ref("drain", "m1")
 
 
 @pytest.fixture
 def clock():
-    return Clocked()
+    return FakeClock()
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def blocks(store):
         return [(row.reason, row.cause) for row in ledger.block_rows(tx, "m1")]
 
 
-def ended(store, **status):
+def set_drain_status(store, **status):
     """Sets the drain's status as its controller would."""
 
     def write(tx):
@@ -77,7 +77,7 @@ def test_a_request_only_ever_makes_a_drain_stricter(store, clock):
 @pytest.mark.parametrize("status", [{"phase": "done"}, {"phase": "partial"}, {"phase": "failed"}])
 def test_a_finished_drain_is_replaced(store, status):
     first = store.write(lambda tx: drains.request(tx, "m1", {})).drain
-    ended(store, **status)
+    set_drain_status(store, **status)
     second = store.write(lambda tx: drains.request(tx, "m1", {}))
     assert (second.outcome, second.drain.uid != first.uid) == ("created", True)
     assert blocks(store) == [("draining", "drain/m1")]

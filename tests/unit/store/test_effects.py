@@ -14,7 +14,7 @@ from rmctl.store.errors import ClaimLost, EffectMismatch
 from rmctl.store.queue import hashed
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.stores import only_sqlite
 
 START = Effect("StartJob", "start/1/1", "agents", {"command": ["sleep"]}, target="node-a")
@@ -29,11 +29,11 @@ def record(store: Store, owner: Resource, effect: Effect = START):
     return store.write(lambda tx: effects.record(tx, owner, effect))
 
 
-def claim(store: Store, clock: Clocked) -> list[EffectClaim]:
+def claim(store: Store, clock: FakeClock) -> list[EffectClaim]:
     return list(store.write(lambda tx: effects.claim(tx, "agents", limit=5, token=clock.token)))
 
 
-def found(store: Store, owner: Resource, key: str = "start/1/1"):
+def find_effect(store: Store, owner: Resource, key: str = "start/1/1"):
     with store.read() as tx:
         return effects.find(tx, owner.uid, key)
 
@@ -74,7 +74,7 @@ def test_a_key_belongs_to_one_request(store: Store, owner: Resource, other: Effe
     recorded = record(store, owner)
     with pytest.raises(EffectMismatch, match=f"^start/1/1 is already recorded with another {field}: use another key$"):
         record(store, owner, other)
-    assert found(store, owner) == recorded
+    assert find_effect(store, owner) == recorded
 
 
 @pytest.mark.req("T32")
@@ -85,7 +85,7 @@ def test_an_identical_request_from_a_later_generation_reuses_the_record(store: S
 
 
 @pytest.mark.req("T33")
-def test_each_claim_counts_an_attempt_and_excludes_others(store: Store, owner: Resource, clock: Clocked) -> None:
+def test_each_claim_counts_an_attempt_and_excludes_others(store: Store, owner: Resource, clock: FakeClock) -> None:
     record(store, owner)
     (first,) = claim(store, clock)
     assert (first.record.attempts, claim(store, clock)) == (1, [])
@@ -114,7 +114,7 @@ def test_each_provider_response_maps_to_a_state(store, owner, clock, answer, sta
 
 
 @pytest.mark.req("T35")
-def test_a_deferred_effect_waits_for_its_delay(store: Store, owner: Resource, clock: Clocked) -> None:
+def test_a_deferred_effect_waits_for_its_delay(store: Store, owner: Resource, clock: FakeClock) -> None:
     record(store, owner)
     (held,) = claim(store, clock)
     store.write(lambda tx: effects.record_result(tx, held, Deferred("throttled", 7.0)))
@@ -134,7 +134,7 @@ def test_final_states_never_change(store, owner, clock, final) -> None:
         with pytest.raises(ClaimLost):
             store.write(lambda tx, other=other: effects.record_result(tx, held, other))
     clock.time += 10_000
-    assert (found(store, owner), claim(store, clock)) == (stored, [])
+    assert (find_effect(store, owner), claim(store, clock)) == (stored, [])
 
 
 @pytest.mark.req("T36")
@@ -152,10 +152,10 @@ def test_a_final_state_does_not_change_even_under_a_valid_claim(store, owner, cl
         store.write(lambda tx: effects.release(tx, held, 1.0))
     store.write(lambda tx: effects.withdraw(tx, owner.uid, "start/1/1"))
     store.write(lambda tx: effects.make_due(tx, "node-a"))
-    assert found(store, owner) == stored
+    assert find_effect(store, owner) == stored
 
 
-def test_a_long_error_message_is_truncated(store: Store, owner: Resource, clock: Clocked) -> None:
+def test_a_long_error_message_is_truncated(store: Store, owner: Resource, clock: FakeClock) -> None:
     record(store, owner)
     (held,) = claim(store, clock)
     stored = store.write(lambda tx: effects.record_result(tx, held, Rejected("x" * 9000)))
@@ -164,7 +164,7 @@ def test_a_long_error_message_is_truncated(store: Store, owner: Resource, clock:
 
 @only_sqlite
 def test_claiming_an_effect_avoids_returning_for_older_sqlite_versions(
-    store: Store, owner: Resource, clock: Clocked
+    store: Store, owner: Resource, clock: FakeClock
 ) -> None:
     recorded, statements = record(store, owner), []
     store.writer._connection.driver.set_trace_callback(statements.append)
@@ -176,7 +176,7 @@ def test_claiming_an_effect_avoids_returning_for_older_sqlite_versions(
 
 @pytest.mark.parametrize("result", [Deferred("node-a is not connected", 60.0), Unknown("no response")])
 def test_an_effect_withdrawn_during_an_attempt_skips_the_retry_delay(
-    store: Store, owner: Resource, clock: Clocked, result: Deferred | Unknown
+    store: Store, owner: Resource, clock: FakeClock, result: Deferred | Unknown
 ) -> None:
     record(store, owner)
     (first,) = claim(store, clock)

@@ -11,7 +11,7 @@ from rmctl.store import effects, events, resources
 from rmctl.store.errors import TooLarge
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 
 @pytest.mark.req("B108")
@@ -92,7 +92,7 @@ def history_of(store: Store, uid: str) -> list[tuple[str, str]]:
 
 
 @pytest.mark.req("T3", "T55")
-def test_lifecycle_events_are_recorded_from_creation_to_deletion(store: Store, clock: Clocked) -> None:
+def test_lifecycle_events_are_recorded_from_creation_to_deletion(store: Store, clock: FakeClock) -> None:
     """An unchanged spec, a label change and a repeated deletion request record no event."""
     pool = store.write(lambda tx: resources.create(tx, POOL, a_pool(), finalizers=("test/cleanup",)))
     for write in (
@@ -125,7 +125,7 @@ def test_a_forced_deletion_has_the_same_events(store: Store) -> None:
 
 
 @pytest.mark.req("T32", "T55")
-def test_an_effect_has_one_event_however_often_it_is_requested(store: Store, clock: Clocked) -> None:
+def test_an_effect_has_one_event_however_often_it_is_requested(store: Store, clock: FakeClock) -> None:
     owner = store.write(lambda tx: resources.create(tx, Ref("pool", "p"), a_pool()))
     for _ in range(3):
         store.write(lambda tx: effects.record(tx, owner, START))

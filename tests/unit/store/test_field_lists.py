@@ -9,10 +9,10 @@ from rmctl.resources.names import Ref
 from rmctl.store import listing, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 
-def test_resources_with_the_required_field_are_listed_newest_first(store: Store, clock: Clocked) -> None:
+def test_resources_with_the_required_field_are_listed_newest_first(store: Store, clock: FakeClock) -> None:
     def create(tx: Tx, name: str, outcome: str | None) -> None:
         migration = resources.create(tx, Ref("migration", name, "p"), {"job": "a/primary/b"}, finalizers=("test/held",))
         phases = tuple(PhaseTimes(name=phase, started_at=0.0) for phase in ("pending", "done"))

@@ -18,7 +18,7 @@ from rmctl.store import queue, resources
 from rmctl.store.errors import Full
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_bundle, a_job_entry, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 PUT = text("INSERT INTO meta VALUES (:name, :value)")
 NO_LIMIT = 1 << 30
@@ -33,7 +33,7 @@ def limit(store: Store, pages: int | None) -> None:
 
 @pytest.mark.req("B113")
 @pytest.mark.parametrize("seed", range(25))
-def test_exactly_the_stored_writes_of_a_batch_are_acknowledged(tmp_path: Path, clock: Clocked, seed: int) -> None:
+def test_exactly_the_stored_writes_of_a_batch_are_acknowledged(tmp_path: Path, clock: FakeClock, seed: int) -> None:
     """Writes that share a transaction with an oversized write are either retried or reported as failed."""
     random = Random(seed)
     store = Store.open(tmp_path, clock, WATCHES)
@@ -100,7 +100,7 @@ def _all_reconciled(store: Store, count: int) -> bool:
         return len(resources.list_all(tx, "job")) == count and not queued
 
 
-class Steady(Clocked):
+class SharedClock(FakeClock):
     """A fake clock whose monotonic time equals its wall time."""
 
     def monotonic(self) -> float:
@@ -109,7 +109,7 @@ class Steady(Clocked):
 
 def test_silence_does_not_count_while_heartbeats_cannot_be_stored(tmp_path: Path) -> None:
     """A node whose heartbeats could not be stored is not declared lost as soon as space is freed."""
-    clock = Steady()
+    clock = SharedClock()
     store = Store.open(tmp_path, clock, WATCHES)
     limit(store, 0)
     clock.time = 1300.0

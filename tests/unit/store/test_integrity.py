@@ -23,13 +23,13 @@ def whole(store: Store) -> Store:
     return store
 
 
-def found(store: Store) -> list[tuple[str, str, str]]:
+def findings(store: Store) -> list[tuple[str, str, str]]:
     with store.read() as tx:
         return [tuple(finding) for finding in integrity.verify(tx)]  # type: ignore[misc]
 
 
 def test_an_intact_store_has_no_findings(whole: Store) -> None:
-    assert found(whole) == []
+    assert findings(whole) == []
     with whole.read() as tx:
         assert integrity.counts(tx)["resources"] == 1
 
@@ -37,17 +37,17 @@ def test_an_intact_store_has_no_findings(whole: Store) -> None:
 @pytest.mark.req("B114")
 def test_a_corrupt_row_is_detected(whole: Store) -> None:
     whole.write(lambda tx: tx.write(update(rows).values(spec='{"tiers":[]}')))
-    assert found(whole) == [("row", "pool/p", "does not match its checksum")]
+    assert findings(whole) == [("row", "pool/p", "does not match its checksum")]
 
 
 def test_a_row_that_differs_from_its_newest_change_is_detected(whole: Store) -> None:
     whole.write(lambda tx: tx.write(update(rows).values(resource_version=99)))
-    assert found(whole) == [("log", "pool/p", "has version 99, but its newest change is 1")]
+    assert findings(whole) == [("log", "pool/p", "has version 99, but its newest change is 1")]
 
 
 def test_a_compacted_log_has_no_findings(whole: Store) -> None:
     whole.write(lambda tx: tx.write(delete(changes)))
-    assert found(whole) == []
+    assert findings(whole) == []
 
 
 @only_sqlite
@@ -55,12 +55,12 @@ def test_a_dangling_reference_is_detected(whole: Store) -> None:
     def orphan(tx: Any) -> None:
         tx.write(text("PRAGMA defer_foreign_keys=ON"))
         tx.write(text("INSERT INTO labels (uid, key, value, kind) VALUES ('u', 'k', 'v', 'pool')"))
-        raise Done([tuple(finding) for finding in integrity.verify(tx)])
+        raise Rollback([tuple(finding) for finding in integrity.verify(tx)])
 
-    with pytest.raises(Done) as caught:
+    with pytest.raises(Rollback) as caught:
         whole.write(orphan)
     assert caught.value.args[0] == [("reference", "labels", "row 1 refers to a missing row of resources")]
 
 
-class Done(Exception):
+class Rollback(Exception):
     """Aborts a write so that it is rolled back."""

@@ -31,7 +31,7 @@ from rmctl.store.db.tables import TIMED
 from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.stores import bypass_writer, only_sqlite
 
 REASONS = ("cordoned", "unreachable", "dedicated=acme", "dedicated=zen", "not ready")
@@ -52,7 +52,7 @@ def an_allocation(tenant: str | None = None, *, lease: bool = False, milli: int 
     return Allocation("a", "u", owner, "i", "local", "n", milli, tenant=tenant, lease=lease)
 
 
-def taken(store: Store, allocation: Allocation, labels: dict[str, str] | None = None) -> str | None:
+def rejection_reason(store: Store, allocation: Allocation, labels: dict[str, str] | None = None) -> str | None:
     """Returns the guards' rejection reason, or None if they accept the allocation, which is then released."""
     try:
         store.write(lambda tx: ledger.reserve(tx, allocation, labels))
@@ -81,13 +81,17 @@ def test_filter_and_ledger_agree_on_blocked_nodes(store: Store) -> None:
                 amounts=Amounts(1), tenant=tenant, lease=lease,
             )  # fmt: skip
             accepted = schedulable(request, view, context_of(request, fleet.view, UNKNOWN_TIER)) is None
-            assert (taken(store, an_allocation(tenant, lease=lease)) is None) is accepted, (reasons, tenant, lease)
+            assert (rejection_reason(store, an_allocation(tenant, lease=lease)) is None) is accepted, (
+                reasons,
+                tenant,
+                lease,
+            )
 
 
 def test_a_node_dedicated_to_an_empty_name_rejects_jobs_without_a_tenant(store: Store) -> None:
     """This matches the placer's behavior."""
     store.write(lambda tx: ledger.block(tx, "n", "dedicated="))
-    assert taken(store, an_allocation()) == "n is no longer schedulable"
+    assert rejection_reason(store, an_allocation()) == "n is no longer schedulable"
 
 
 @pytest.mark.parametrize(("tenant", "lease"), list(product(TENANTS, (False, True))))
@@ -109,7 +113,7 @@ def test_filter_and_ledger_agree_on_blocked_nodes_for_jobs_of_a_reservation(stor
         (part,) = reserved_shares(request, fleet.view)
         accepted = schedulable(request, part.node, context_of(request, fleet.view, UNKNOWN_TIER)) is None
         inside = replace(an_allocation(part.inside.tenant), inside="r", starts_at=1.0)
-        assert (taken(store, inside) is None) is accepted, reasons
+        assert (rejection_reason(store, inside) is None) is accepted, reasons
         assert accepted is all(block == f"dedicated={tenant}" or (lease and block == "cordoned") for block in reasons)
         for reason in reasons:
             store.write(lambda tx, reason=reason: ledger.unblock(tx, "n", reason))
@@ -127,10 +131,10 @@ def test_a_node_is_usable_if_it_has_no_block_or_one_dedication(reasons, somebody
 
 @pytest.mark.req("P53", "P54", "PA24")
 def test_labels_are_rechecked_at_commit_time(store: Store) -> None:
-    assert taken(store, an_allocation(), {"rmctl/cap.x": "*", "d": "ssd"}) is None
-    assert taken(store, an_allocation(), {"rmctl/cap.x": "*", "d": "hdd"}) == "n no longer has label d=hdd"
+    assert rejection_reason(store, an_allocation(), {"rmctl/cap.x": "*", "d": "ssd"}) is None
+    assert rejection_reason(store, an_allocation(), {"rmctl/cap.x": "*", "d": "hdd"}) == "n no longer has label d=hdd"
     store.write(lambda tx: resources.replace(tx, resources.get(tx, Ref("node", "n")), labels={"d": "ssd"}))
-    assert taken(store, an_allocation(), {"rmctl/cap.x": "*"}) == "n no longer has label rmctl/cap.x"
+    assert rejection_reason(store, an_allocation(), {"rmctl/cap.x": "*"}) == "n no longer has label rmctl/cap.x"
 
 
 def statements(store: Store, write) -> list[str]:
@@ -214,8 +218,8 @@ def test_planner_ledger_and_rollup_round_capacity_alike(store: Store) -> None:
             ledger.node_capacity(tx, "n")["vcpu"][1],
             ledger.rollup(tx, "local")["vcpu"][0],
         ) == (29, 29, 29, 29)
-    assert taken(store, an_allocation(milli=29)) is None
-    assert taken(store, an_allocation(milli=30)) == "n has not enough free vcpu"
+    assert rejection_reason(store, an_allocation(milli=29)) is None
+    assert rejection_reason(store, an_allocation(milli=30)) == "n has not enough free vcpu"
 
 
 @pytest.mark.req("P39", "PA27", "PD1")
@@ -230,7 +234,7 @@ def test_the_floor_is_exact_for_every_pair() -> None:
 @pytest.mark.req("P43")
 def test_the_ledger_decides_if_the_planner_is_out_of_date(store: Store) -> None:
     store.write(lambda tx: ledger.set_capacity(tx, "n", "local", {"vcpu": (10_000, 500)}))
-    assert taken(store, an_allocation(milli=501)) == "n has not enough free vcpu"
+    assert rejection_reason(store, an_allocation(milli=501)) == "n has not enough free vcpu"
 
 
 @pytest.mark.req("P25")
@@ -253,7 +257,7 @@ def test_a_cordon_blocks_its_node_in_the_same_transaction(store: Store) -> None:
             assert (node.spec.cordoned, ledger.blocks(tx, "n")) == (enabled, ("cordoned",) * enabled)
 
 
-DIES = """
+KILLED_WRITE_SCRIPT = """
 import os, sys
 from pathlib import Path
 from rmctl.controllers.registry import WATCHES
@@ -285,8 +289,10 @@ store.write(dies)
 @pytest.mark.req("P25")
 def test_a_killed_write_leaves_neither_a_cordon_nor_a_block(tmp_path: Path) -> None:
     root = Path(__file__).parents[3]
-    result = subprocess.run([sys.executable, "-c", DIES, str(tmp_path)], cwd=root, check=False, capture_output=True)
+    result = subprocess.run(
+        [sys.executable, "-c", KILLED_WRITE_SCRIPT, str(tmp_path)], cwd=root, check=False, capture_output=True
+    )
     assert result.returncode == -9, result.stderr
-    with contextlib.closing(Store.open(tmp_path, Clocked(), WATCHES)) as store, store.read() as tx:
+    with contextlib.closing(Store.open(tmp_path, FakeClock(), WATCHES)) as store, store.read() as tx:
         node = resources.get(tx, Ref("node", "n"))
         assert (node.spec.cordoned, node.spec.taints, ledger.blocks(tx, "n")) == (False, (), ())

@@ -46,7 +46,7 @@ def opened(url: str, folder: Path, limits: Limits = postgres.DEFAULT_LIMITS) -> 
     return closing(postgres.open_store(url, folder, Threads(), limits=limits))
 
 
-def read_together(store: PostgresStore, readers: int) -> list[int]:
+def read_concurrently(store: PostgresStore, readers: int) -> list[int]:
     """Each reader holds its connection briefly, which forces the pool to open several."""
 
     def read(_number: int) -> int:
@@ -67,12 +67,12 @@ def relay() -> Iterator[Relay]:
 def test_unresponsive_connections_are_replaced_and_the_outage_is_logged_once(relay: Relay, tmp_path: Path) -> None:
     with opened(relay.url, tmp_path, QUICK) as store, capture_logs() as logged:
         store.write(count_up)
-        assert read_together(store, 4) == [1] * 4
+        assert read_concurrently(store, 4) == [1] * 4
         relay.freeze()
         with pytest.raises(Failed, match="the database is not available: no response within 2 s"):
             store.write(count_up)
         until(lambda: not store.write_problem)
-        assert (store.write(count_up), read_together(store, 4)) == (2, [2] * 4)
+        assert (store.write(count_up), read_concurrently(store, 4)) == (2, [2] * 4)
     events = [line["event"] for line in logged if "write to its database" in line["event"]]
     assert events == ["this server cannot write to its database", "this server can write to its database again"]
 
@@ -172,9 +172,9 @@ def test_a_former_primary_that_comes_back_is_never_used(tmp_path: Path) -> None:
             new.promote()
             store.write(lambda tx: (count_up(tx), resources.create(tx, Ref("pool", "p"), a_pool())))
             old.start()
-            assert read_together(store, 16) == [2] * 16
+            assert read_concurrently(store, 16) == [2] * 16
             postgres.end_connections(new.url())
-            assert (store.write(count_up), read_together(store, 4)) == (3, [3] * 4)
+            assert (store.write(count_up), read_concurrently(store, 4)) == (3, [3] * 4)
 
             new.crash()
             for call in (lambda: count(store), lambda: store.write(count_up)):
@@ -224,9 +224,9 @@ def test_servers_within_their_limit_share_a_pool_in_session_mode(tmp_path: Path)
         opened(url, tmp_path / "a", limits) as a,
     ):
         a.write(count_up)
-        assert read_together(a, 32) == [1] * 32
+        assert read_concurrently(a, 32) == [1] * 32
         with opened(url, tmp_path / "b", limits) as b:
-            assert (b.write(count_up), read_together(b, 32), read_together(a, 32)) == (2, [2] * 32, [2] * 32)
+            assert (b.write(count_up), read_concurrently(b, 32), read_concurrently(a, 32)) == (2, [2] * 32, [2] * 32)
 
 
 @pytest.mark.needs("pgbouncer")
@@ -237,7 +237,7 @@ def test_reads_do_not_block_on_an_exhausted_pooler(tmp_path: Path) -> None:
         opened(url, tmp_path, Limits(timeout_seconds=3600)) as store,
     ):
         store.write(count_up)
-        assert read_together(store, 32) == [1] * 32
+        assert read_concurrently(store, 32) == [1] * 32
 
 
 def test_a_read_fails_if_no_connection_becomes_free(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import ClaimLost
 from rmctl.store.queue import Lease, QueueClaim
 from rmctl.store.store import Store
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.queue_keys import backoff
 
 KEY = Ref("deploy", "site", "default")
@@ -24,7 +24,7 @@ def enqueue(store: Store, ref: Ref = KEY, at: float | None = None) -> None:
     store.write(lambda tx: queue.enqueue(tx, ref, at))
 
 
-def claim(store: Store, clock: Clocked, *, lease: float = 120.0, limit: int = 1) -> list[QueueClaim]:
+def claim(store: Store, clock: FakeClock, *, lease: float = 120.0, limit: int = 1) -> list[QueueClaim]:
     return store.write(lambda tx: list(queue.claim(tx, queue.DEFINED, limit, backoff, lease=Lease(clock.token, lease))))
 
 
@@ -41,7 +41,7 @@ def test_ten_enqueues_share_one_row(store: Store) -> None:
 
 
 @pytest.mark.req("T17")
-def test_an_enqueue_keeps_the_earlier_time_and_preserves_the_claim(store: Store, clock: Clocked) -> None:
+def test_an_enqueue_keeps_the_earlier_time_and_preserves_the_claim(store: Store, clock: FakeClock) -> None:
     enqueue(store, at=1500.0)
     enqueue(store, at=1200.0)
     enqueue(store, at=1900.0)
@@ -59,7 +59,7 @@ def test_an_enqueue_keeps_the_earlier_time_and_preserves_the_claim(store: Store,
 
 
 @pytest.mark.req("T18")
-def test_a_claim_stores_a_token_hash_an_expiry_and_the_enqueue_count(store: Store, clock: Clocked) -> None:
+def test_a_claim_stores_a_token_hash_an_expiry_and_the_enqueue_count(store: Store, clock: FakeClock) -> None:
     enqueue(store)
     enqueue(store)
     (held,) = claim(store, clock)
@@ -70,7 +70,7 @@ def test_a_claim_stores_a_token_hash_an_expiry_and_the_enqueue_count(store: Stor
 
 
 @pytest.mark.req("T18")
-def test_a_claim_expires_exactly_at_its_expiry_time(store: Store, clock: Clocked) -> None:
+def test_a_claim_expires_exactly_at_its_expiry_time(store: Store, clock: FakeClock) -> None:
     enqueue(store)
     (held,) = claim(store, clock)
     clock.time = 1119.999
@@ -82,7 +82,7 @@ def test_a_claim_expires_exactly_at_its_expiry_time(store: Store, clock: Clocked
 
 
 @pytest.mark.req("T18")
-def test_the_lease_generation_increases_with_each_claim(store: Store, clock: Clocked) -> None:
+def test_the_lease_generation_increases_with_each_claim(store: Store, clock: FakeClock) -> None:
     enqueue(store)
     generations = []
     for _ in range(3):
@@ -107,7 +107,7 @@ with_each_write = pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
 @pytest.mark.req("T19", "T20", "CQ4", "CQ6")
 @with_each_write
 def test_an_expired_claim_writes_nothing(
-    store: Store, clock: Clocked, write: Callable[[Tx, QueueClaim], object]
+    store: Store, clock: FakeClock, write: Callable[[Tx, QueueClaim], object]
 ) -> None:
     enqueue(store)
     (held,) = claim(store, clock)
@@ -120,7 +120,7 @@ def test_an_expired_claim_writes_nothing(
 
 @with_each_write
 def test_a_superseded_claim_cannot_write(
-    store: Store, clock: Clocked, write: Callable[[Tx, QueueClaim], object]
+    store: Store, clock: FakeClock, write: Callable[[Tx, QueueClaim], object]
 ) -> None:
     """The later claim has not expired, so only its token and its lease generation differ."""
     enqueue(store)
@@ -135,7 +135,7 @@ def test_a_superseded_claim_cannot_write(
 
 
 @pytest.mark.req("T20", "CQ6")
-def test_renewing_extends_the_lease_from_now(store: Store, clock: Clocked) -> None:
+def test_renewing_extends_the_lease_from_now(store: Store, clock: FakeClock) -> None:
     enqueue(store)
     (held,) = claim(store, clock)
     clock.time = 1100.0
@@ -159,7 +159,7 @@ def test_renewing_extends_the_lease_from_now(store: Store, clock: Clocked) -> No
 @pytest.mark.parametrize("leased", [False, True])
 def test_an_enqueue_during_a_reconcile_is_never_lost(
     store: Store,
-    clock: Clocked,
+    clock: FakeClock,
     finish: Callable[[Tx, QueueClaim], object],
     delay: float | None,
     delay_if_woken: float,
@@ -187,7 +187,7 @@ def test_an_enqueue_during_a_reconcile_is_never_lost(
 
 
 @pytest.mark.req("T19", "T23")
-def test_claiming_an_expired_key_records_an_error_and_backs_off(store: Store, clock: Clocked) -> None:
+def test_claiming_an_expired_key_records_an_error_and_backs_off(store: Store, clock: FakeClock) -> None:
     enqueue(store)
     claim(store, clock)
     clock.time = 1120.0
@@ -199,7 +199,7 @@ def test_claiming_an_expired_key_records_an_error_and_backs_off(store: Store, cl
 
 
 @pytest.mark.req("T23", "CQ6")
-def test_errors_accumulate_until_a_success_resets_them(store: Store, clock: Clocked) -> None:
+def test_errors_accumulate_until_a_success_resets_them(store: Store, clock: FakeClock) -> None:
     enqueue(store)
     counted = []
     for _ in range(3):
@@ -213,7 +213,7 @@ def test_errors_accumulate_until_a_success_resets_them(store: Store, clock: Cloc
 
 
 @pytest.mark.req("T24")
-def test_five_conflicts_retry_immediately_and_further_conflicts_back_off(store: Store, clock: Clocked) -> None:
+def test_five_conflicts_retry_immediately_and_further_conflicts_back_off(store: Store, clock: FakeClock) -> None:
     """A successful reconcile resets the conflict count."""
     enqueue(store)
     delays = []
@@ -234,7 +234,7 @@ def test_five_conflicts_retry_immediately_and_further_conflicts_back_off(store: 
 
 
 @pytest.mark.req("T25")
-def test_an_enqueue_shortens_a_backoff_to_no_less_than_one_second(store: Store, clock: Clocked) -> None:
+def test_an_enqueue_shortens_a_backoff_to_no_less_than_one_second(store: Store, clock: FakeClock) -> None:
     enqueue(store)
     (held,) = claim(store, clock)
     store.write(lambda tx: queue.fail(tx, held, 60.0))
@@ -247,20 +247,20 @@ def test_an_enqueue_shortens_a_backoff_to_no_less_than_one_second(store: Store, 
 
 
 @pytest.mark.req("CQ3")
-def test_a_lease_under_300_ms_is_rejected(store: Store, clock: Clocked) -> None:
+def test_a_lease_under_300_ms_is_rejected(store: Store, clock: FakeClock) -> None:
     for lease, limit in ((0.0, 1), (0.29, 1), (120.0, 0)):
         with pytest.raises(ValueError, match="the minimum is"):
             claim(store, clock, lease=lease, limit=limit)
 
 
-def test_the_oldest_ready_key_is_served_first(store: Store, clock: Clocked) -> None:
+def test_the_oldest_ready_key_is_served_first(store: Store, clock: FakeClock) -> None:
     for name, at in (("c", 900.0), ("a", 950.0), ("b", 800.0), ("later", 2000.0)):
         enqueue(store, Ref("deploy", name, "default"), at)
     assert [held.ref.name for held in claim(store, clock, limit=10)] == ["b", "c", "a"]
 
 
 @pytest.mark.req("T25")
-def test_a_key_enqueued_before_its_lease_expired_skips_the_backoff(store: Store, clock: Clocked) -> None:
+def test_a_key_enqueued_before_its_lease_expired_skips_the_backoff(store: Store, clock: FakeClock) -> None:
     enqueue(store)
     (held,) = claim(store, clock)
     enqueue(store)

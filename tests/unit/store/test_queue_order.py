@@ -13,21 +13,21 @@ from rmctl.store.db.statements import Statement
 from rmctl.store.db.tables import queue as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
-from tests.support.fake_environment import Clocked
-from tests.support.queue_keys import take_due
+from tests.support.fake_environment import FakeClock
+from tests.support.queue_keys import claim_ready
 from tests.support.stores import only_sqlite
 
 LONG, SHORT = 100_000, 1_000
 
 
-def put(store: Store, clock: Clocked, kind: str, name: str, at: float) -> None:
+def put(store: Store, clock: FakeClock, kind: str, name: str, at: float) -> None:
     clock.time = at
     store.write(lambda tx: queue.enqueue(tx, Ref(kind, name)))
 
 
 def take(store: Store, limit: int = 1) -> list[str]:
     def reconcile(tx: Tx) -> list[str]:
-        claims = take_due(tx, limit)
+        claims = claim_ready(tx, limit)
         for claim in claims:
             queue.settle(tx, claim)
         return [claim.ref.name for claim in claims]
@@ -36,14 +36,14 @@ def take(store: Store, limit: int = 1) -> list[str]:
 
 
 @pytest.mark.req("T27")
-def test_keys_of_one_kind_are_served_in_order_of_ready_time(store: Store, clock: Clocked) -> None:
+def test_keys_of_one_kind_are_served_in_order_of_ready_time(store: Store, clock: FakeClock) -> None:
     for name, at in (("b", 1000.0), ("c", 1001.0), ("a", 1002.0)):
         put(store, clock, "pool", name, at)
     assert [take(store) for _ in range(4)] == [["b"], ["c"], ["a"], []]
 
 
 @pytest.mark.req("T27")
-def test_a_busy_kind_does_not_starve_others(store: Store, clock: Clocked) -> None:
+def test_a_busy_kind_does_not_starve_others(store: Store, clock: FakeClock) -> None:
     """Each key of the busy kind is enqueued again as soon as it is served."""
     for number in range(10):
         put(store, clock, "job", f"j-{number}", 1000.0)
@@ -59,14 +59,14 @@ def test_a_busy_kind_does_not_starve_others(store: Store, clock: Clocked) -> Non
 
 
 @pytest.mark.req("T27")
-def test_interruptions_come_before_drains_and_drains_before_the_rest(store: Store, clock: Clocked) -> None:
+def test_interruptions_come_before_drains_and_drains_before_the_rest(store: Store, clock: FakeClock) -> None:
     for kind, at in (("job", 1000.0), ("drain", 1010.0), ("interruption", 1020.0)):
         put(store, clock, kind, kind, at)
     assert [take(store) for _ in range(3)] == [["interruption"], ["drain"], ["job"]]
 
 
 @pytest.mark.req("T27")
-def test_a_key_that_has_waited_longer_than_a_head_start_comes_first(store: Store, clock: Clocked) -> None:
+def test_a_key_that_has_waited_longer_than_a_head_start_comes_first(store: Store, clock: FakeClock) -> None:
     started = 1000.0 + queue.HEAD_STARTS["interruption"]
     for kind, name, at in (("job", "old", 999.0), ("job", "new", 1001.0), ("interruption", "i", started)):
         put(store, clock, kind, name, at)
@@ -102,7 +102,7 @@ def _explain(tx: Tx, statement: Statement) -> list[str]:
 
 
 @pytest.mark.req("T26")
-def test_the_cost_of_a_claim_does_not_grow_with_the_queue(tmp_path: Path, clock: Clocked) -> None:
+def test_the_cost_of_a_claim_does_not_grow_with_the_queue(tmp_path: Path, clock: FakeClock) -> None:
     """Cost is measured in SQLite virtual machine steps."""
     steps = []
     for count in (SHORT, LONG):

@@ -23,7 +23,7 @@ from rmctl.store.maintenance import integrity
 from rmctl.store.maintenance.shadowing_kinds import rename_shadowing_kinds
 from rmctl.store.specs import generations, texts
 from rmctl.store.store import Store
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.released_data import forgetting_kinds, unpack
 from tests.support.waiting import until
 
@@ -39,7 +39,7 @@ class Upgraded:
             self.rows = database.execute("SELECT kind, project, name, uid, generation, spec FROM resources").fetchall()
             tables = [name for (name,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table'")]
             self.counts = {name: database.execute(f"SELECT count(*) FROM {name}").fetchone()[0] for name in tables}
-            self.clock = Clocked(database.execute("SELECT max(at) FROM changes").fetchone()[0])
+            self.clock = FakeClock(database.execute("SELECT max(at) FROM changes").fetchone()[0])
         self.store = Store.open(directory, self.clock, WATCHES, synchronous="OFF")
         self.store.write(rename_shadowing_kinds)
 

@@ -31,7 +31,7 @@ from rmctl.store.replay import MAX_REHEARSALS
 from rmctl.store.specs import generations, managed_fields
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_bundle, a_job_entry
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.http_serving import a_document
 
 FIRST = Ref("bundle", "b-0", "default")
@@ -84,7 +84,7 @@ def content(store: Store) -> dict[str, list[Any]]:
 @pytest.fixture
 def plain():
     """A store whose applies are not rehearsed."""
-    with closing(Store.in_memory(Clocked(), WATCHES)) as other:
+    with closing(Store.in_memory(FakeClock(), WATCHES)) as other:
         yield other
 
 

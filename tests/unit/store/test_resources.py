@@ -18,8 +18,8 @@ from rmctl.store.db.tables import resources as table
 from rmctl.store.errors import BeingDeleted, ClaimLost, Conflict, Corrupt, NotFound, ReadOnly, TooLarge
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_bundle, a_job_entry, a_pool
-from tests.support.fake_environment import Clocked
-from tests.support.queue_keys import lease_due
+from tests.support.fake_environment import FakeClock
+from tests.support.queue_keys import lease_ready
 
 
 def create(store: Store, ref: Ref = POOL, **more: object):
@@ -77,7 +77,7 @@ def test_a_recreated_resource_has_a_new_uid_and_inherits_no_effects(store: Store
 
 
 @pytest.mark.req("T2")
-def test_a_recreated_resource_inherits_no_claims_errors_or_children(store: Store, clock: Clocked) -> None:
+def test_a_recreated_resource_inherits_no_claims_errors_or_children(store: Store, clock: FakeClock) -> None:
     """A reconcile of the deleted resource cannot commit, even if its claim has not expired."""
     first = create(store, finalizers=("x",))
     child = create(store, Ref("template", "t", "default"), owner=first.uid, finalizers=("x",))
@@ -96,7 +96,7 @@ def test_a_recreated_resource_inherits_no_claims_errors_or_children(store: Store
     assert queued(store) == [("local", 1)]
 
 
-def take(tx, clock: Clocked):
+def take(tx, clock: FakeClock):
     return list(queue.claim(tx, queue.MAIN, 9, float, lease=queue.Lease(clock.token)))
 
 
@@ -153,10 +153,10 @@ def test_an_identical_status_is_not_written(store: Store) -> None:
 
 
 @pytest.mark.req("T6")
-def test_claims_leases_and_events_do_not_change_the_version(store: Store, clock: Clocked) -> None:
+def test_claims_leases_and_events_do_not_change_the_version(store: Store, clock: FakeClock) -> None:
     pool = create(store)
     before = head(store)
-    claim = store.write(lambda tx: lease_due(tx, limit=1))[0]
+    claim = store.write(lambda tx: lease_ready(tx, limit=1))[0]
     store.write(lambda tx: queue.renew(tx, claim))
     store.write(lambda tx: queue.settle(tx, claim))
     assert head(store) == before
@@ -173,7 +173,7 @@ def test_a_write_sets_the_resource_version_to_the_latest_revision(store: Store) 
 
 
 @pytest.mark.req("T8", "CC1")
-def test_the_transition_time_changes_only_with_the_condition_status(store: Store, clock: Clocked) -> None:
+def test_the_transition_time_changes_only_with_the_condition_status(store: Store, clock: FakeClock) -> None:
     pool = create(store)
     first = store.write(
         lambda tx: resources.replace_status(tx, pool, PoolStatus(conditions=(condition("Ready", True, "A"),)))
@@ -203,7 +203,7 @@ def test_a_duplicate_or_incomplete_condition_is_rejected(store: Store) -> None:
 
 
 @pytest.mark.req("T11", "CR7", "CR13")
-def test_finalizers_delay_a_deletion(store: Store, clock: Clocked) -> None:
+def test_finalizers_delay_a_deletion(store: Store, clock: FakeClock) -> None:
     pool = create(store, finalizers=("example/cleanup",))
     deleting = store.write(lambda tx: resources.request_deletion(tx, pool))
     clock.time += 5

@@ -30,7 +30,7 @@ from rmctl.store.maintenance import backups, integrity, restore, upgrade_backup
 from rmctl.store.specs import generations, managed_fields
 from rmctl.store.store import Store
 from tests.support.builders import a_bundle, a_job_spec
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 ROOT = Path(__file__).resolve().parents[3]
 SECOND = """
@@ -103,7 +103,7 @@ def schema(data: Path) -> str:
     return str(version)
 
 
-def copies(data: Path) -> list[Path]:
+def backup_files(data: Path) -> list[Path]:
     return sorted((data / "backups").iterdir())
 
 
@@ -115,11 +115,11 @@ def names(store: Store) -> list[str]:
 @pytest.mark.req("S18", "B114")
 @pytest.mark.slow
 def test_an_interrupted_upgrade_completes_and_the_older_release_then_rejects_it(
-    data: Path, newer: Path, clock: Clocked
+    data: Path, newer: Path, clock: FakeClock
 ) -> None:
     killed = run(OPEN, data, newer, DIE="1")
     assert (killed.returncode, schema(data)) == (-9, "0013")
-    (backup,) = copies(data)
+    (backup,) = backup_files(data)
     assert str(backup) in killed.stdout
     verified = backups.verify(backup)
     assert (verified.schema, verified.rows["resources"]) == ("0013", 3)
@@ -132,14 +132,14 @@ def test_an_interrupted_upgrade_completes_and_the_older_release_then_rejects_it(
         Store.open(data, clock, WATCHES)
     assert "schema 0014" in str(caught.value)
     assert "up to 0013" in str(caught.value)
-    assert str(max(copies(data))) in str(caught.value)
+    assert str(max(backup_files(data))) in str(caught.value)
     assert {path.name: path.read_bytes() for path in data.iterdir() if path.name.startswith("state.db")} == before
 
 
 @pytest.mark.req("S18")
 @pytest.mark.slow
 def test_an_older_release_rejects_a_newer_database_without_touching_it_or_its_wal(
-    data: Path, newer: Path, clock: Clocked
+    data: Path, newer: Path, clock: FakeClock
 ) -> None:
     run(OPEN, data, newer)
     leave = FILL.replace("WATCHES)", "WATCHES, migrations=Path(sys.argv[2]))").replace('"a", "b", "c"', '"d"')
@@ -155,30 +155,30 @@ def test_an_older_release_rejects_a_newer_database_without_touching_it_or_its_wa
 
 
 @pytest.mark.slow
-def test_the_backup_of_a_migration_can_be_restored(data: Path, newer: Path, clock: Clocked, tmp_path: Path) -> None:
+def test_the_backup_of_a_migration_can_be_restored(data: Path, newer: Path, clock: FakeClock, tmp_path: Path) -> None:
     run(OPEN, data, newer)
-    (backup,) = copies(data)
+    (backup,) = backup_files(data)
     shutil.copy(backup, tmp_path / "state.db")
     store = Store.open(tmp_path, clock, WATCHES)
     assert names(store) == ["a", "b", "c"]
     store.close()
 
 
-def merge_log(data: Path) -> None:
+def checkpoint_wal(data: Path) -> None:
     """Shuts down cleanly, which removes the WAL."""
-    Store.open(data, Clocked(), WATCHES).close()
+    Store.open(data, FakeClock(), WATCHES).close()
     assert not (data / "state.db-wal").exists()
 
 
-def lose_log(data: Path) -> None:
+def lose_wal(data: Path) -> None:
     """Writes more changes, kills the server, and deletes the WAL."""
-    merge_log(data)
+    checkpoint_wal(data)
     assert run(FILL.replace('"a", "b", "c"', '"d", "e"'), data).returncode == -9
     (data / "state.db-wal").unlink()
 
 
-def test_a_deleted_wal_is_detected_and_a_restore_continues_without_it(data: Path, clock: Clocked) -> None:
-    lose_log(data)
+def test_a_deleted_wal_is_detected_and_a_restore_continues_without_it(data: Path, clock: FakeClock) -> None:
+    lose_wal(data)
     for _ in range(2):
         with pytest.raises(Refused, match="it ends at revision 6, but revision 10 was stored") as error:
             Store.open(data, clock, WATCHES)
@@ -194,7 +194,7 @@ def test_a_deleted_wal_is_detected_and_a_restore_continues_without_it(data: Path
         store.close()
 
 
-def test_putting_the_wal_back_recovers_the_changes(data: Path, clock: Clocked, tmp_path: Path) -> None:
+def test_putting_the_wal_back_recovers_the_changes(data: Path, clock: FakeClock, tmp_path: Path) -> None:
     log_file = data / "state.db-wal"
     log_file.rename(tmp_path / "kept")
     with pytest.raises(Refused, match="it ends at revision 0, but revision 6 was stored"):
@@ -205,7 +205,7 @@ def test_putting_the_wal_back_recovers_the_changes(data: Path, clock: Clocked, t
     store.close()
 
 
-def test_a_database_that_lost_all_its_changes_repeats_no_revision(data: Path, clock: Clocked) -> None:
+def test_a_database_that_lost_all_its_changes_repeats_no_revision(data: Path, clock: FakeClock) -> None:
     (data / "state.db-wal").unlink()
     restore.restore(data / "state.db", data, by="me", now=1.0, replace=True)
     store = Store.open(data, clock, WATCHES)
@@ -215,7 +215,7 @@ def test_a_database_that_lost_all_its_changes_repeats_no_revision(data: Path, cl
     store.close()
 
 
-def test_a_restored_job_repeats_no_generation_and_stays_reconciled(data: Path, clock: Clocked) -> None:
+def test_a_restored_job_repeats_no_generation_and_stays_reconciled(data: Path, clock: FakeClock) -> None:
     ref = Ref("job", "b.primary.web", "default")
     store = Store.open(data, clock, WATCHES)
     store.write(lambda tx: resources.create(tx, ref, a_job_spec()))
@@ -233,7 +233,7 @@ def test_a_restored_job_repeats_no_generation_and_stays_reconciled(data: Path, c
     assert job.status.run_generation == 1
 
 
-def merge_by_hand(data: Path) -> None:
+def checkpoint_by_hand(data: Path) -> None:
     """Simulates an operator who opens a killed server's database with the `sqlite3` shell."""
     with closing(sqlite3.connect(data / "state.db")) as file:
         file.execute("SELECT count(*) FROM resources").fetchone()
@@ -242,7 +242,7 @@ def merge_by_hand(data: Path) -> None:
 
 def put_backup(data: Path) -> None:
     """Follows the rollback procedure in the upgrade guide."""
-    store = Store.open(data, Clocked(), WATCHES)
+    store = Store.open(data, FakeClock(), WATCHES)
     backups.make(store.engine, data / "copy.db")
     store.write(lambda tx: resources.create(tx, Ref("bundle", "z", "default"), a_bundle()))
     store.close()
@@ -257,11 +257,11 @@ def forget_revision(data: Path) -> None:
 
 @pytest.mark.parametrize(
     "treat",
-    [lambda _data: None, merge_log, merge_by_hand, put_backup, forget_revision, diagnosis.check],
+    [lambda _data: None, checkpoint_wal, checkpoint_by_hand, put_backup, forget_revision, diagnosis.check],
     ids=["killed", "stopped", "merged", "backup", "older release", "doctor"],
 )
 @pytest.mark.slow
-def test_a_database_that_lost_nothing_opens(data: Path, clock: Clocked, treat: Callable[[Path], object]) -> None:
+def test_a_database_that_lost_nothing_opens(data: Path, clock: FakeClock, treat: Callable[[Path], object]) -> None:
     treat(data)
     for _ in range(2):
         assert diagnosis.check(data)[0] == "ok"
@@ -275,7 +275,7 @@ def test_the_install_path_may_contain_special_characters(newer: Path, tmp_path: 
     assert Schema(folder).head == "0014"
 
 
-def test_a_restored_file_is_the_newest_backup(data: Path, clock: Clocked, tmp_path: Path) -> None:
+def test_a_restored_file_is_the_newest_backup(data: Path, clock: FakeClock, tmp_path: Path) -> None:
     store = Store.open(data, clock, WATCHES)
     backup = backups.make(store.engine, tmp_path / "monday.db")
     store.close()
@@ -293,7 +293,7 @@ def test_a_restored_file_is_the_newest_backup(data: Path, clock: Clocked, tmp_pa
     }
 
 
-def test_nothing_is_migrated_without_a_backup(data: Path, newer: Path, clock: Clocked) -> None:
+def test_nothing_is_migrated_without_a_backup(data: Path, newer: Path, clock: FakeClock) -> None:
     (data / "backups").write_text("a file stands in the way")
     with pytest.raises(
         Refused, match="cannot migrate the database from schema 0013 to 0014, because its backup failed"
@@ -302,7 +302,7 @@ def test_nothing_is_migrated_without_a_backup(data: Path, newer: Path, clock: Cl
     assert schema(data) == "0013"
 
 
-def test_a_new_database_needs_no_backup(tmp_path: Path, clock: Clocked) -> None:
+def test_a_new_database_needs_no_backup(tmp_path: Path, clock: FakeClock) -> None:
     Store.open(tmp_path, clock, WATCHES).close()
     assert not (tmp_path / "backups").exists()
 
@@ -337,7 +337,7 @@ def test_a_corrupt_backup_is_rejected(store: Store, tmp_path: Path) -> None:
 def test_two_backups_are_retained_per_schema(store: Store, tmp_path: Path) -> None:
     for now in (100.0, 200.0, 300.0):
         upgrade_backup.create(store.engine, tmp_path, "0005", Schema(), now)
-    assert [path.name for path in copies(tmp_path)] == [f"schema-0005-{at}.db" for at in (200, 300)]
+    assert [path.name for path in backup_files(tmp_path)] == [f"schema-0005-{at}.db" for at in (200, 300)]
 
 
 def released(folder: Path, version: str) -> Path:
@@ -351,7 +351,7 @@ def released(folder: Path, version: str) -> Path:
 def test_claims_of_an_older_release_survive_the_upgrade(tmp_path: Path) -> None:
     """`schema-0003.sql` contains a node with two GPUs, a job and two future reservations."""
     data = released(tmp_path / "data", "0003")
-    with closing(Store.open(data, Clocked(), WATCHES)) as store, store.read() as tx:
+    with closing(Store.open(data, FakeClock(), WATCHES)) as store, store.read() as tx:
         claims = ledger.list_allocations(tx)
         assert [(claim.id, claim.holder, claim.inside) for claim in claims] == [
             ("j1", None, None),
@@ -362,13 +362,13 @@ def test_claims_of_an_older_release_survive_the_upgrade(tmp_path: Path) -> None:
         assert sorted(logged, key=lambda claim: claim.id) == list(claims)
         assert placement_log.devices_at(tx, placement_log.head(tx)) == device_bookings.all_devices(tx)
         assert [device.id for device in device_bookings.devices_of(tx, "n")] == ["g0", "g1"]
-    assert next(iter(copies(data))).name.startswith("schema-0003")
+    assert next(iter(backup_files(data))).name.startswith("schema-0003")
 
 
 def test_a_store_from_an_older_release_upgrades_without_data_loss(tmp_path: Path) -> None:
     """`make_store.sh` generates `schema-0005.sql`, and documents the fleet's history."""
     data = released(tmp_path / "data", "0005")
-    with closing(Store.open(data, Clocked(), WATCHES)) as store, store.read() as tx:
+    with closing(Store.open(data, FakeClock(), WATCHES)) as store, store.read() as tx:
         refs = {str(resource.ref) for kind in resources.stored_kinds(tx) for resource in resources.list_all(tx, kind)}
         assert refs == {
             "bundle/held",
@@ -415,7 +415,7 @@ def test_a_store_from_an_older_release_upgrades_without_data_loss(tmp_path: Path
 def test_an_in_progress_job_migration_survives_the_upgrade(tmp_path: Path) -> None:
     """In `schema-0007.sql`, also from `make_store.sh`, `shelf` was drained and `web` is now moving to it."""
     data = released(tmp_path / "data", "0007")
-    with closing(Store.open(data, Clocked(), WATCHES)) as store, store.read() as tx:
+    with closing(Store.open(data, FakeClock(), WATCHES)) as store, store.read() as tx:
         assert integrity.verify(tx) == ()
         (move,) = resources.list_all(tx, "migration")
         assert (move.spec.job, move.spec.target_node_id) == ("hello/primary/web", "shelf")
@@ -434,7 +434,7 @@ def test_an_in_progress_job_migration_survives_the_upgrade(tmp_path: Path) -> No
 
 def test_a_spec_that_an_older_release_stored_can_be_restored(tmp_path: Path) -> None:
     data = released(tmp_path / "data", "0007")
-    with closing(Store.open(data, Clocked(), WATCHES)) as store:
+    with closing(Store.open(data, FakeClock(), WATCHES)) as store:
         hello = Ref("bundle", "hello", "default")
         with store.read() as tx:
             before = resources.get(tx, hello)
@@ -450,7 +450,7 @@ def test_a_spec_that_an_older_release_stored_can_be_restored(tmp_path: Path) -> 
 def test_spec_history_survives_the_upgrade(tmp_path: Path) -> None:
     """`schema-0009.sql` comes from the same script: `hello` was labelled, and its job `web` restarted."""
     data = released(tmp_path / "data", "0009")
-    with closing(Store.open(data, Clocked(), WATCHES)) as store, store.read() as tx:
+    with closing(Store.open(data, FakeClock(), WATCHES)) as store, store.read() as tx:
         assert integrity.verify(tx) == ()
         (schedule,) = resources.list_all(tx, "schedule")
         assert [generation.number for generation in generations.of(tx, schedule.uid)] == [1]

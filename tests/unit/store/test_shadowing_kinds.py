@@ -19,7 +19,7 @@ from rmctl.store.errors import Refused
 from rmctl.store.maintenance import integrity
 from rmctl.store.maintenance.shadowing_kinds import KIND_COLUMNS, KNOWN_KINDS, rename_shadowing_kinds
 from rmctl.store.store import Store
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.released_data import forgetting_kinds, unpack
 from tests.support.stores import bypass_writer
 
@@ -36,7 +36,7 @@ def _no_kinds_left() -> Iterator[None]:
 def old(tmp_path: Path) -> Iterator[Store]:
     """A store in which the first release created five custom resources and deleted two of them."""
     with closing(
-        Store.open(unpack("custom-kinds-0005", tmp_path / "data"), Clocked(), WATCHES, synchronous="OFF")
+        Store.open(unpack("custom-kinds-0005", tmp_path / "data"), FakeClock(), WATCHES, synchronous="OFF")
     ) as store:
         yield store
 
@@ -74,7 +74,7 @@ def test_built_in_resources_of_the_same_kind_name_are_not_renamed(old: Store) ->
 
 @pytest.mark.parametrize(("known", "stored"), [(BUILT_IN - {"alert"}, "custom-alert/ops"), (BUILT_IN, "alert/ops")])
 def test_the_recorded_kinds_decide_even_if_a_spec_fits_both(known: frozenset[str], stored: str) -> None:
-    with closing(Store.in_memory(Clocked(), WATCHES)) as store:
+    with closing(Store.in_memory(FakeClock(), WATCHES)) as store:
         with bypass_writer(store) as tx:
             meta.put(tx, KNOWN_KINDS, sorted(known))
             resources.create(tx, Ref("alert", "ops", "default"), ALERT)

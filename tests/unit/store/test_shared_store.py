@@ -32,8 +32,8 @@ from rmctl.store.store import notifications_of
 from tests.support import postgres
 from tests.support.builders import a_pool
 from tests.support.effect_workers import try_effect
-from tests.support.fake_environment import Clocked
-from tests.support.queue_keys import lease_due
+from tests.support.fake_environment import FakeClock
+from tests.support.queue_keys import lease_ready
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.needs("postgres")
@@ -41,24 +41,24 @@ POOL = Ref("pool", "p")
 
 
 @pytest.fixture
-def a(tmp_path: Path, clock: Clocked) -> Iterator[PostgresStore]:
+def a(tmp_path: Path, clock: FakeClock) -> Iterator[PostgresStore]:
     with closing(postgres.open_store(postgres.emptied(), tmp_path / "a", clock)) as store:
         yield store
 
 
 @pytest.fixture
-def b(a: PostgresStore, tmp_path: Path, clock: Clocked) -> Iterator[PostgresStore]:
+def b(a: PostgresStore, tmp_path: Path, clock: FakeClock) -> Iterator[PostgresStore]:
     with closing(postgres.open_store(a.url, tmp_path / "b", clock)) as store:
         yield store
 
 
-def join(store: PostgresStore, clock: Clocked) -> Membership:
+def join(store: PostgresStore, clock: FakeClock) -> Membership:
     membership = Membership(store, clock, servers.Server(store.server, store.folder.name, "", "", clock.now()))
     membership.renew()
     return membership
 
 
-def outlive(membership: Membership, clock: Clocked) -> None:
+def outlive(membership: Membership, clock: FakeClock) -> None:
     """Advances the clock by one lease duration, during which only this server renews its lease."""
     for _ in range(2):
         clock.time += servers.LEASE_SECONDS / 2
@@ -79,12 +79,12 @@ def hello(store: PostgresStore, uptime: float, boot: str = "boot") -> None:
     store.write(write)
 
 
-def order(store: PostgresStore) -> None:
+def record_command(store: PostgresStore) -> None:
     effect = Effect("StartJob", "start/1/1", "agents", {}, target="box")
     store.write(lambda tx: effects.record(tx, resources.create(tx, POOL, a_pool()), effect))
 
 
-def claim(store: PostgresStore, clock: Clocked):
+def claim(store: PostgresStore, clock: FakeClock):
     return store.write(lambda tx: effects.claim(tx, "agents", limit=9, token=clock.token))
 
 
@@ -130,7 +130,7 @@ def test_a_write_reports_its_true_outcome_after_a_lost_connection(a, step: str, 
     assert (type(request.error), a.write(count_up)) == ((type(None), 2) if stored else (Failed, 1))
 
 
-def test_nothing_that_was_acknowledged_or_read_is_lost_in_a_crash(tmp_path: Path, clock: Clocked) -> None:
+def test_nothing_that_was_acknowledged_or_read_is_lost_in_a_crash(tmp_path: Path, clock: FakeClock) -> None:
     """Without a flush, PostgreSQL would hold both commits in memory for 10 seconds."""
     with (
         closing(postgres.Postgres("wal_writer_delay = 10s", "fsync = off")) as database,
@@ -180,7 +180,7 @@ def test_a_server_stops_writing_if_its_last_commit_is_missing_from_the_log(a, da
 
 def test_only_the_server_connected_to_a_node_claims_its_commands(a, b, clock) -> None:
     hello(a, 1)
-    order(b)
+    record_command(b)
     assert (claim(b, clock), b.write(lambda tx: effects.next_due(tx, "agents"))) == ((), None)
     (old,) = claim(a, clock)
     hello(b, 2)
@@ -207,9 +207,9 @@ def test_a_server_that_resumes_after_its_lease_expired_is_fenced(a, b, clock) ->
 
     sleeper, other = join(a, clock), join(b, clock)
     hello(a, 1)
-    order(a)
+    record_command(a)
     (old,) = claim(a, clock)
-    (key,) = a.write(lambda tx: lease_due(tx, limit=1))
+    (key,) = a.write(lambda tx: lease_ready(tx, limit=1))
     outlive(other, clock)
     sleeper.renew()
     workers = EffectWorkers(a, FleetDomain(Fleet(a), clock), clock, Driver(), started_at=0, membership=sleeper)
@@ -273,7 +273,7 @@ def test_a_server_with_another_key_cannot_join_and_destroys_no_secret(a, b, cloc
 
 
 def test_a_slow_time_query_does_not_skew_the_database_clock() -> None:
-    machine = Clocked(50.0)
+    machine = FakeClock(50.0)
     clock = DatabaseClock(machine.now, 7.0)
     clock.adjust(lambda: 1000.0)
     assert clock.now() == 1000.0

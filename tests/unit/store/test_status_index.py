@@ -21,13 +21,13 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 from tests.support import postgres
 from tests.support.builders import a_job_spec, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.indexed import gauge
 from tests.support.stores import only_sqlite
 
 JOB = a_job_spec()
-WAITS = JobStatus(waiting_since=990.0, conditions=(condition("Ready", False, "NoFit"),))
-RUNS = JobStatus(conditions=(condition("Ready", True, "Running"), condition("Unschedulable", False, "Placed")))
+WAITING = JobStatus(waiting_since=990.0, conditions=(condition("Ready", False, "NoFit"),))
+RUNNING = JobStatus(conditions=(condition("Ready", True, "Running"), condition("Unschedulable", False, "Placed")))
 CHANGES = ("waits", "runs", "changed", "deleted")
 
 
@@ -36,9 +36,9 @@ def change(tx: Tx, name: str, how: str) -> None:
     job = resources.find(tx, ref) or resources.create(tx, ref, JOB)
     match how:
         case "waits":
-            resources.replace_status(tx, job, WAITS)
+            resources.replace_status(tx, job, WAITING)
         case "runs":
-            resources.replace_status(tx, job, RUNS)
+            resources.replace_status(tx, job, RUNNING)
         case "changed":
             resources.replace(tx, job, document={**JOB, "command": [str(job.generation)]})
         case "deleted":
@@ -109,7 +109,7 @@ def test_a_problem_that_was_rolled_back_is_forgotten_although_its_revision_is_re
 
 
 @pytest.mark.needs("postgres")
-def test_an_alert_sees_the_commits_of_another_server_immediately(tmp_path: Path, clock: Clocked) -> None:
+def test_an_alert_sees_the_commits_of_another_server_immediately(tmp_path: Path, clock: FakeClock) -> None:
     url = postgres.emptied()
     with (
         closing(postgres.open_store(url, tmp_path / "a", clock)) as a,
@@ -132,7 +132,7 @@ def test_a_row_is_parsed_once_for_all_readers_and_never_by_a_write(store: Store,
     assert (len(snapshot(store, index)), alerting(store, index), sorted(parsed[2:])) == (3, ["c"], ["a", "c"])
 
 
-def test_conditions_and_waiting_jobs_are_counted(store: Store, clock: Clocked) -> None:
+def test_conditions_and_waiting_jobs_are_counted(store: Store, clock: FakeClock) -> None:
     commit(store, a="waits", b="waits", c="runs")
     assert gauge(store, "rm_resources") == {
         ("job", "Ready", "False", "NoFit"): 2,

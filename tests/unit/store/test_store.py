@@ -18,11 +18,11 @@ from rmctl.store.db.tables import metadata
 from rmctl.store.errors import Corrupt, Refused
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 
 @pytest.mark.req("CV1", "B111")
-def test_a_second_server_is_rejected_with_the_pid_of_the_first(store: Store, clock: Clocked) -> None:
+def test_a_second_server_is_rejected_with_the_pid_of_the_first(store: Store, clock: FakeClock) -> None:
     import os
 
     with pytest.raises(Refused, match=rf"another server \(pid {os.getpid()}\) owns "):
@@ -30,21 +30,21 @@ def test_a_second_server_is_rejected_with_the_pid_of_the_first(store: Store, clo
 
 
 @pytest.mark.req("CV1")
-def test_a_second_server_is_rejected_even_without_the_lock_file(store: Store, clock: Clocked) -> None:
+def test_a_second_server_is_rejected_even_without_the_lock_file(store: Store, clock: FakeClock) -> None:
     (store.folder / "lock").unlink()
     with pytest.raises(Refused, match=r"another server \(pid unknown\) owns "):
         Store.open(store.folder, clock, WATCHES)
 
 
 @pytest.mark.req("CR9")
-def test_close_unlocks_the_directory_and_is_idempotent(tmp_path: Path, clock: Clocked) -> None:
+def test_close_unlocks_the_directory_and_is_idempotent(tmp_path: Path, clock: FakeClock) -> None:
     first = Store.open(tmp_path, clock, WATCHES)
     first.close()
     first.close()
     Store.open(tmp_path, clock, WATCHES).close()
 
 
-def test_only_the_owner_may_read_the_database(tmp_path: Path, clock: Clocked) -> None:
+def test_only_the_owner_may_read_the_database(tmp_path: Path, clock: FakeClock) -> None:
     store = Store.open(tmp_path, clock, WATCHES)
     modes = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.glob("state.db*")}
     store.close()
@@ -52,7 +52,7 @@ def test_only_the_owner_may_read_the_database(tmp_path: Path, clock: Clocked) ->
 
 
 @pytest.mark.parametrize("name", ["w?d", "x%2Fy", "C#", "a b&c=d;e"])
-def test_a_data_directory_may_have_any_name(tmp_path: Path, clock: Clocked, name: str) -> None:
+def test_a_data_directory_may_have_any_name(tmp_path: Path, clock: FakeClock, name: str) -> None:
     folder = tmp_path / name
     for _ in range(2):
         store = Store.open(folder, clock, WATCHES)
@@ -63,7 +63,7 @@ def test_a_data_directory_may_have_any_name(tmp_path: Path, clock: Clocked, name
     assert list(tmp_path.iterdir()) == [folder]
 
 
-def test_opening_removes_group_and_world_permissions(tmp_path: Path, clock: Clocked) -> None:
+def test_opening_removes_group_and_world_permissions(tmp_path: Path, clock: FakeClock) -> None:
     Store.open(tmp_path, clock, WATCHES).close()
     (tmp_path / "state.db").chmod(0o644)
     Store.open(tmp_path, clock, WATCHES).close()
@@ -71,7 +71,7 @@ def test_opening_removes_group_and_world_permissions(tmp_path: Path, clock: Cloc
 
 
 @pytest.mark.req("B114")
-def test_a_newer_schema_is_rejected_and_left_unchanged(tmp_path: Path, clock: Clocked) -> None:
+def test_a_newer_schema_is_rejected_and_left_unchanged(tmp_path: Path, clock: FakeClock) -> None:
     Store.open(tmp_path, clock, WATCHES).close()
     raw = sqlite3.connect(tmp_path / "state.db")
     raw.execute("UPDATE alembic_version SET version_num = '9999'")
@@ -85,14 +85,14 @@ def test_a_newer_schema_is_rejected_and_left_unchanged(tmp_path: Path, clock: Cl
 
 
 @pytest.mark.req("B114")
-def test_a_file_that_is_not_a_database_is_rejected(tmp_path: Path, clock: Clocked) -> None:
+def test_a_file_that_is_not_a_database_is_rejected(tmp_path: Path, clock: FakeClock) -> None:
     (tmp_path / "state.db").write_text("this is a text file, and not a short one at all, but no database\n" * 100)
     with pytest.raises(Refused, match="cannot be read"):
         Store.open(tmp_path, clock, WATCHES)
 
 
 @pytest.mark.req("B114")
-def test_a_truncated_database_is_rejected(tmp_path: Path, clock: Clocked) -> None:
+def test_a_truncated_database_is_rejected(tmp_path: Path, clock: FakeClock) -> None:
     Store.open(tmp_path, clock, WATCHES).close()
     path = tmp_path / "state.db"
     path.write_bytes(path.read_bytes()[:-4096])
@@ -102,7 +102,7 @@ def test_a_truncated_database_is_rejected(tmp_path: Path, clock: Clocked) -> Non
 
 @pytest.mark.req("B114")
 @pytest.mark.parametrize("lose", [lambda path: path.write_bytes(b""), Path.unlink], ids=["emptied", "removed"])
-def test_a_lost_database_is_not_replaced_by_a_new_one(tmp_path: Path, clock: Clocked, lose) -> None:
+def test_a_lost_database_is_not_replaced_by_a_new_one(tmp_path: Path, clock: FakeClock, lose) -> None:
     Store.open(tmp_path, clock, WATCHES).close()
     lose(tmp_path / "state.db")
     with pytest.raises(Refused, match="is empty, though this folder holds store 0000"):
@@ -112,13 +112,13 @@ def test_a_lost_database_is_not_replaced_by_a_new_one(tmp_path: Path, clock: Clo
 
 
 @pytest.mark.req("B114")
-def test_an_empty_file_from_an_interrupted_first_start_becomes_a_new_store(tmp_path: Path, clock: Clocked) -> None:
+def test_an_empty_file_from_an_interrupted_first_start_becomes_a_new_store(tmp_path: Path, clock: FakeClock) -> None:
     (tmp_path / "state.db").touch()
     Store.open(tmp_path, clock, WATCHES).close()
 
 
 @pytest.mark.req("B114")
-def test_the_checksum_detects_a_flipped_bit_in_a_spec(tmp_path: Path, clock: Clocked) -> None:
+def test_the_checksum_detects_a_flipped_bit_in_a_spec(tmp_path: Path, clock: FakeClock) -> None:
     store = Store.open(tmp_path, clock, WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     store.close()
@@ -131,7 +131,7 @@ def test_the_checksum_detects_a_flipped_bit_in_a_spec(tmp_path: Path, clock: Clo
     store.close()
 
 
-def test_the_migrations_create_exactly_the_declared_tables(clock: Clocked) -> None:
+def test_the_migrations_create_exactly_the_declared_tables(clock: FakeClock) -> None:
     engine = open_engine(None)
     prepare(engine, clock)
     with engine.connect() as connection:

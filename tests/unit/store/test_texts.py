@@ -9,7 +9,7 @@ from rmctl.store import changes, effects, history, resources
 from rmctl.store.specs import texts
 from rmctl.store.store import Store
 from tests.support.builders import a_bundle, a_job_entry, a_job_spec
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 JOB = Ref("job", "b.primary.web", "default")
 
@@ -25,7 +25,7 @@ def sweep(store: Store) -> None:
     store.write(lambda tx: texts.drop(tx, unused))
 
 
-def test_content_is_retained_while_a_job_or_a_pending_effect_references_it(store: Store, clock: Clocked) -> None:
+def test_content_is_retained_while_a_job_or_a_pending_effect_references_it(store: Store, clock: FakeClock) -> None:
     def write(tx) -> None:
         texts.put(tx, {"job": "1", "effect": "2", "none": "3"})
         job = resources.create(tx, JOB, a_job_spec(files={"a": {"digest": "job"}, "b": {"secret": "s", "key": "k"}}))
@@ -46,7 +46,7 @@ def test_content_is_retained_while_a_job_or_a_pending_effect_references_it(store
     assert known(store) == ["job", "new"]
 
 
-def test_content_stored_again_during_a_sweep_is_retained(store: Store, clock: Clocked) -> None:
+def test_content_stored_again_during_a_sweep_is_retained(store: Store, clock: FakeClock) -> None:
     store.write(lambda tx: texts.put(tx, {"none": "1"}))
     clock.time += texts.RETENTION_SECONDS + 1
     with store.read() as tx:
@@ -56,7 +56,7 @@ def test_content_stored_again_during_a_sweep_is_retained(store: Store, clock: Cl
     assert (list(unused), known(store)) == (["none"], ["none"])
 
 
-def test_large_files_do_not_inflate_the_change_log(store: Store, clock: Clocked) -> None:
+def test_large_files_do_not_inflate_the_change_log(store: Store, clock: FakeClock) -> None:
     """Each status write appends the whole resource to the change log."""
     ref = Ref("bundle", "b", "default")
     document = a_bundle(a_job_entry(files={"a": "x" * 60_000}))

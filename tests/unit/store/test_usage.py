@@ -22,20 +22,20 @@ from rmctl.store.db.tables import machines
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 from tests.support.builders import a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 MIDNIGHT = 1000 * DAY_SECONDS
 
 
-class Books:
+class Harness:
     """A pool with an 8-vCPU instance that was launched at midnight and costs 4 per hour."""
 
-    def __init__(self, store: Store, clock: Clocked) -> None:
+    def __init__(self, store: Store, clock: FakeClock) -> None:
         self.store, self._clock = store, clock
         store.write(lambda tx: resources.create(tx, Ref("pool", "p"), a_pool()))
-        self.order("n", 4.0)
+        self.launch("n", 4.0)
 
-    def order(self, node: str, price: float | None) -> None:
+    def launch(self, node: str, price: float | None) -> None:
         def write(tx: Tx) -> None:
             resources.create(tx, Ref("node", node), {"pool": "p"})
             ledger.set_capacity(tx, node, "p", {"vcpu": (8000, 8000)})
@@ -58,10 +58,10 @@ class Books:
 
 
 @pytest.fixture
-def books(tmp_path) -> Iterator[Books]:
-    clock = Clocked(MIDNIGHT)
+def books(tmp_path) -> Iterator[Harness]:
+    clock = FakeClock(MIDNIGHT)
     with closing(Store.open(tmp_path, clock, WATCHES, synchronous="OFF")) as store:
-        yield Books(store, clock)
+        yield Harness(store, clock)
 
 
 @pytest.mark.parametrize(
@@ -74,8 +74,8 @@ def test_each_hour_is_charged_once_to_the_correct_day(books, hours):
 
 def test_an_instance_accrues_cost_from_launch_and_only_if_it_has_a_price(books):
     books.record_at(2)
-    books.order("later", 1.0)
-    books.order("unpriced", None)
+    books.launch("later", 1.0)
+    books.launch("unpriced", None)
     books.record_at(3)
     assert books.read(usage.costs_by_day, 0) == {MIDNIGHT: 13}
 
@@ -110,5 +110,5 @@ def test_old_rows_are_dropped(books):
 
 
 def test_housekeeping_records_usage(books):
-    Housekeeping(books.store, Clocked(MIDNIGHT), Retention(), CHORES).run_due()
+    Housekeeping(books.store, FakeClock(MIDNIGHT), Retention(), CHORES).run_due()
     assert books.read(usage.peaks, 3600, 1) == {"p": [CapacityUsage(8000, 0)]}

@@ -15,14 +15,14 @@ from rmctl.store.db.tables import TIMED
 from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.store import Store
 from tests.support.builders import a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.stores import only_sqlite
 
 NOW = 1_000_000.0
 
 
 @pytest.fixture(autouse=True)
-def room(store: Store, clock: Clocked) -> None:
+def room(store: Store, clock: FakeClock) -> None:
     clock.time = NOW
     store.write(lambda tx: resources.create(tx, Ref("pool", "p"), a_pool()))
     store.write(lambda tx: resources.create(tx, Ref("node", "n"), {"pool": "p"}))
@@ -46,7 +46,7 @@ def a_claim(name: str, milli: int, *devices: str, inside: str | None = None, end
     )  # fmt: skip
 
 
-def let_in(store: Store, *claims: Allocation) -> str | None:
+def try_reserve(store: Store, *claims: Allocation) -> str | None:
     """Reserves the claims in order. Returns the reason that the last was rejected, or None."""
     *before, last = claims
     for claim in before:
@@ -58,7 +58,7 @@ def let_in(store: Store, *claims: Allocation) -> str | None:
     return None
 
 
-def promised(store: Store) -> tuple[int, int]:
+def reserved_vcpu(store: Store) -> tuple[int, int]:
     with store.read() as tx:
         assert [finding for finding in capacity_audit.audit(tx) if finding.kind in ("ledger", "over")] == []
         return windows.reserved_total(tx, "n")["vcpu"]
@@ -71,58 +71,58 @@ def promised(store: Store) -> tuple[int, int]:
      ((0, None), False), ((120, 130), False)],
 )  # fmt: skip
 def test_amounts_are_claimed_for_a_half_open_window(store: Store, window, fits: bool) -> None:
-    reason = let_in(store, a_booking("a", 3000, 100, 200), a_booking("b", 2000, *window))
+    reason = try_reserve(store, a_booking("a", 3000, 100, 200), a_booking("b", 2000, *window))
     assert reason == (None if fits else "n has not enough free vcpu")
 
 
 def test_a_job_must_fit_alongside_every_future_reservation(store: Store) -> None:
     nights = [a_booking(f"night-{day}", 3000, day * 100, day * 100 + 50) for day in range(1, 8)]
-    assert let_in(store, *nights, a_claim("a", 1000)) is None
-    assert promised(store) == (4000, 4000)
-    assert let_in(store, a_claim("b", 1)) == "n has not enough free vcpu"
+    assert try_reserve(store, *nights, a_claim("a", 1000)) is None
+    assert reserved_vcpu(store) == (4000, 4000)
+    assert try_reserve(store, a_claim("b", 1)) == "n has not enough free vcpu"
     store.write(lambda tx: ledger.release(tx, "a"))
-    assert let_in(store, a_claim("b", 1001)) == "n has not enough free vcpu"
+    assert try_reserve(store, a_claim("b", 1001)) == "n has not enough free vcpu"
 
 
 def test_a_job_in_a_reservation_needs_no_additional_capacity(store: Store) -> None:
     night = a_booking("night", 4000, -10, 100, "gpu-0")
-    assert let_in(store, night, a_claim("a", 3000, "gpu-0", inside="r-night", end=100)) is None
-    assert promised(store) == (4000, 4000)
-    assert let_in(store, a_claim("b", 1000, "gpu-0", inside="r-night", end=100)) == (
+    assert try_reserve(store, night, a_claim("a", 3000, "gpu-0", inside="r-night", end=100)) is None
+    assert reserved_vcpu(store) == (4000, 4000)
+    assert try_reserve(store, a_claim("b", 1000, "gpu-0", inside="r-night", end=100)) == (
         "device gpu-0 of n is already booked"
     )
-    assert let_in(store, a_claim("c", 1)) == "n has not enough free vcpu"
-    assert let_in(store, a_booking("next", 4000, 100, None, "gpu-0")) is None
+    assert try_reserve(store, a_claim("c", 1)) == "n has not enough free vcpu"
+    assert try_reserve(store, a_booking("next", 4000, 100, None, "gpu-0")) is None
 
 
 def test_usage_beyond_a_reservation_is_claimed_from_the_node(store: Store) -> None:
     gpu_only = a_booking("night", 0, -10, 100, "gpu-0")
-    assert let_in(store, gpu_only, a_claim("a", 3000, "gpu-0", inside="r-night", end=100)) is None
-    assert let_in(store, a_claim("b", 1001)) == "n has not enough free vcpu"
-    assert let_in(store, a_claim("b", 1000)) is None
+    assert try_reserve(store, gpu_only, a_claim("a", 3000, "gpu-0", inside="r-night", end=100)) is None
+    assert try_reserve(store, a_claim("b", 1001)) == "n has not enough free vcpu"
+    assert try_reserve(store, a_claim("b", 1000)) is None
 
 
 def test_a_job_keeps_its_window_if_its_reservation_is_deleted(store: Store) -> None:
     night, job = a_booking("night", 4000, -10, 100, "gpu-0"), a_claim("a", 3000, "gpu-0", inside="r-night", end=100)
-    let_in(store, night, job)
+    try_reserve(store, night, job)
     store.write(lambda tx: ledger.release(tx, night.id))
-    assert let_in(store, a_booking("b", 2000, 0, 50)) == "n has not enough free vcpu"
-    assert let_in(store, a_booking("b", 1000, 0, 50, "gpu-0")) == "device gpu-0 of n is already booked"
-    assert let_in(store, a_booking("b", 1000, 0, 50)) is None
+    assert try_reserve(store, a_booking("b", 2000, 0, 50)) == "n has not enough free vcpu"
+    assert try_reserve(store, a_booking("b", 1000, 0, 50, "gpu-0")) == "device gpu-0 of n is already booked"
+    assert try_reserve(store, a_booking("b", 1000, 0, 50)) is None
 
 
-def test_a_job_that_has_outlived_its_window_still_blocks_new_claims(store: Store, clock: Clocked) -> None:
-    let_in(store, a_booking("night", 4000, -10, 100), a_claim("a", 3000, inside="r-night", end=100))
+def test_a_job_that_has_outlived_its_window_still_blocks_new_claims(store: Store, clock: FakeClock) -> None:
+    try_reserve(store, a_booking("night", 4000, -10, 100), a_claim("a", 3000, inside="r-night", end=100))
     store.write(lambda tx: ledger.release(tx, "r-night.1.0"))
     clock.time = NOW + 100
-    assert let_in(store, a_claim("b", 2000)) == "n has not enough free vcpu"
-    assert let_in(store, a_booking("later", 4000, 101, None)) is None
+    assert try_reserve(store, a_claim("b", 2000)) == "n has not enough free vcpu"
+    assert try_reserve(store, a_booking("later", 4000, 101, None)) is None
 
 
 @pytest.mark.parametrize(("milli", "until"), [(3000, 500), (2999, 100)])
 def test_extending_a_reservation_extends_its_jobs_if_it_covers_them(store: Store, milli, until) -> None:
     night, job = a_booking("night", 4000, -10, 100, "gpu-0"), a_claim("a", 3000, "gpu-0", inside="r-night", end=100)
-    let_in(store, night, job)
+    try_reserve(store, night, job)
     longer = replace(a_booking("night", milli, -10, 500, "gpu-0", "gpu-1"), id="r-night.2.0")
 
     def rebook(tx) -> None:
@@ -134,7 +134,7 @@ def test_extending_a_reservation_extends_its_jobs_if_it_covers_them(store: Store
         allocation = ledger.find(tx, "a")
     assert allocation is not None
     assert allocation.ends_at == NOW + until
-    promised(store)
+    reserved_vcpu(store)
 
 
 @only_sqlite
@@ -182,7 +182,7 @@ def test_the_placement_log_is_retained_as_far_back_as_the_change_log(store: Stor
 def test_a_job_is_extended_only_if_its_unreserved_capacity_stays_free(store: Store, later: int, until: int) -> None:
     """A device-only reservation holds no vCPUs, but every job needs some."""
     night, job = a_booking("night", 0, -10, 100, "gpu-0"), a_claim("a", 3000, "gpu-0", inside="r-night", end=100)
-    let_in(store, night, job, a_booking("later", later, 200, 300))
+    try_reserve(store, night, job, a_booking("later", later, 200, 300))
     longer = replace(a_booking("night", 0, -10, 500, "gpu-0"), id="r-night.2.0")
 
     def rebook(tx) -> None:
@@ -201,9 +201,9 @@ def test_a_job_is_extended_only_if_its_unreserved_capacity_stays_free(store: Sto
 
 def test_a_job_is_extended_only_if_its_unreserved_device_stays_free(store: Store) -> None:
     night, job = a_booking("night", 1000, -10, 100), a_claim("a", 500, "gpu-1", inside="r-night", end=100)
-    let_in(store, night, job, a_booking("later", 0, 200, 300, "gpu-1"))
+    try_reserve(store, night, job, a_booking("later", 0, 200, 300, "gpu-1"))
     longer = replace(a_booking("night", 1000, -10, 500), id="r-night.2.0")
-    assert let_in(store, longer) is None
+    assert try_reserve(store, longer) is None
     with store.read() as tx:
         allocation = ledger.find(tx, "a")
     assert allocation is not None

@@ -35,11 +35,11 @@ from rmctl.store.specs import managed_fields
 from rmctl.store.store import Store
 from tests.support import postgres
 from tests.support.builders import POOL, a_bundle, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.stores import bypass_writer
 
 LATER = Ref("reservation", "later", "default")
-NOT_TEXT = "\ud800"
+UNENCODABLE = "\ud800"
 """A lone surrogate, which no driver can encode."""
 
 
@@ -55,11 +55,11 @@ class Hook:
         self.results.append(result)
 
 
-def note(tx, message):
+def add_event(tx, message):
     return events.add(tx, POOL, "u", Event("Noted", message))
 
 
-def noted(store):
+def logged_events(store):
     with store.read() as tx:
         return [(change.revision, change.document["message"]) for change in changes.since(tx, 0)]
 
@@ -152,7 +152,7 @@ def content(store):
 @pytest.mark.parametrize("seed", range(8))
 def test_cached_and_uncached_reads_agree_across_writes_failures_and_rollbacks(store, seed):
     expected, runs = [], []
-    with closing(Store.in_memory(Clocked(), WATCHES)) as plain:
+    with closing(Store.in_memory(FakeClock(), WATCHES)) as plain:
         for number in range(8):
             with suppress(StoreError), bypass_writer(plain) as tx:
                 transaction(tx, f"{seed}/{number}", expected)
@@ -200,26 +200,26 @@ def test_a_lookup_finds_deferred_rows_after_cache_eviction(store, name):
 
 
 def test_a_rejected_row_fails_only_its_own_request(store):
-    requests = store.write_all([partial(note, message=text) for text in ("one", NOT_TEXT, "two")])
+    requests = store.write_all([partial(add_event, message=text) for text in ("one", UNENCODABLE, "two")])
     assert [type(request.error) for request in requests] == [type(None), UnicodeEncodeError, type(None)]
-    assert noted(store) == [(1, "one"), (2, "two")]
+    assert logged_events(store) == [(1, "one"), (2, "two")]
 
 
 OVERFLOW = prepared(select(func.abs(-(2**63))))
 
 
-@pytest.mark.parametrize("fail", [partial(note, message=NOT_TEXT), lambda tx: tx.execute(OVERFLOW).all()])
+@pytest.mark.parametrize("fail", [partial(add_event, message=UNENCODABLE), lambda tx: tx.execute(OVERFLOW).all()])
 def test_only_the_failed_attempt_in_a_hook_is_rolled_back_when_its_error_is_caught(store, fail):
     def run(tx):
-        note(tx, "two")
+        add_event(tx, "two")
         with suppress(Exception):
             tx.attempt(lambda tx: (events.add_new(tx, POOL, "u", Event("Noted", "undone")), fail(tx), changes.head(tx)))
         with suppress(StoreError):
-            note(tx, "three")
+            add_event(tx, "three")
 
     store.add_commit_hook(hook := Hook(run))
-    store.write(partial(note, message="one"))
-    assert (noted(store), len(hook.results)) == ([(1, "one"), (2, "two"), (3, "three")], 1)
+    store.write(partial(add_event, message="one"))
+    assert (logged_events(store), len(hook.results)) == ([(1, "one"), (2, "two"), (3, "three")], 1)
 
 
 def test_the_database_rejects_a_claim_that_a_stale_cache_would_allow(store):
@@ -234,12 +234,12 @@ def test_the_database_rejects_a_claim_that_a_stale_cache_would_allow(store):
 
 def test_many_rows_keep_their_order(store):
     store.write(lambda tx: [events.add_new(tx, POOL, "u", Event("Noted", str(number))) for number in range(1, 76)])
-    assert noted(store) == [(number, str(number)) for number in range(1, 76)]
+    assert logged_events(store) == [(number, str(number)) for number in range(1, 76)]
 
 
 def test_placement_log_sequence_numbers_are_never_reused(store):
     first = store.write(lambda tx: placement_log.log_release(tx, "a"))
-    store.write(lambda tx: (note(tx, "one"), placement_log.compact(tx)))
+    store.write(lambda tx: (add_event(tx, "one"), placement_log.compact(tx)))
     assert store.write(lambda tx: placement_log.log_release(tx, "b")) == first + 1
 
 
@@ -255,7 +255,7 @@ def test_each_prepared_query_declares_every_table_that_it_reads():
             read.add(table)
         return sqlite3.SQLITE_OK
 
-    with closing(Store.in_memory(Clocked(), WATCHES)) as store:
+    with closing(Store.in_memory(FakeClock(), WATCHES)) as store:
         driver = store.writer._connection.driver
         for query in queries:
             compiled = query.element.compile(dialect=store.engine.dialect)
@@ -279,7 +279,7 @@ def test_a_lost_connection_does_not_count_as_a_failed_reconcile(tmp_path, losses
             return super().decide(resource, view, facts)
 
     with (
-        closing(postgres.open_store(postgres.emptied(), tmp_path, Clocked(clock.time))) as store,
+        closing(postgres.open_store(postgres.emptied(), tmp_path, FakeClock(clock.time))) as store,
         capture_logs() as lines,
     ):
         fleet = Fleet(store)

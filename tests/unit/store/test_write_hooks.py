@@ -11,7 +11,7 @@ from tests.support.stores import bypass_writer
 TEMPLATE = Ref("template", "encode", "default")
 
 
-def woken(tx):
+def enqueued_bundles(tx):
     return {row.name for row in queue.list_all(tx) if row.kind == "bundle"}
 
 
@@ -29,7 +29,7 @@ def test_creating_updating_or_deleting_a_template_enqueues_its_bundles(store):
             for row in queue.list_all(tx):
                 queue.remove(tx, Ref(row.kind, row.name, row.project))
             write()
-            assert woken(tx) == {"by-name", "named"}
+            assert enqueued_bundles(tx) == {"by-name", "named"}
 
 
 def test_deleting_a_job_enqueues_its_migrations(store):

@@ -25,7 +25,7 @@ def names(store: Store) -> set[str]:
         return set(tx.execute(text("SELECT name FROM meta WHERE name != 'store'")).scalars())
 
 
-def together(store: Store, *functions) -> list[object]:
+def run_batch(store: Store, *functions) -> list[object]:
     """Runs the functions as one batch, by blocking the writer until all of them are queued."""
     hold, held = threading.Event(), threading.Event()
     results: list[object] = [None] * len(functions)
@@ -60,7 +60,7 @@ def put(name: str):
 
 def test_waiting_writes_share_one_commit(store: Store) -> None:
     before = store.writer.commits
-    assert together(store, put("a"), put("b"), put("c")) == [1, 1, 1]
+    assert run_batch(store, put("a"), put("b"), put("c")) == [1, 1, 1]
     assert (names(store), store.writer.commits - before) == ({"a", "b", "c"}, 2)
 
 
@@ -69,7 +69,7 @@ def test_a_failing_write_does_not_affect_others_in_its_batch(store: Store) -> No
         tx.write(PUT, {"name": "half"})
         raise RuntimeError("no")
 
-    first, second, third = together(store, put("a"), half, put("c"))
+    first, second, third = run_batch(store, put("a"), half, put("c"))
     assert (first, str(second), third, names(store)) == (1, "no", 1, {"a", "c"})
 
 
@@ -81,7 +81,7 @@ def test_a_write_or_a_read_that_dies_leaves_no_transaction_open(store: Store, en
 
     with pytest.raises(end):
         store.write(dying)
-    first, second, third = together(store, put("a"), dying, put("c"))
+    first, second, third = run_batch(store, put("a"), dying, put("c"))
     assert (first, type(second), third) == (1, end, 1)
     with pytest.raises(end), store.read():
         raise end
@@ -103,7 +103,7 @@ def test_other_writes_are_retried_after_sqlite_aborts_their_transaction(store: S
         tx.write(text("ROLLBACK"))
         raise RuntimeError("gone")
 
-    first, second, third = together(store, counted("a"), full, counted("c"))
+    first, second, third = run_batch(store, counted("a"), full, counted("c"))
     assert (first, str(second), third) == (1, "gone", 1)
     assert (names(store), runs) == ({"a", "c"}, ["a", "a", "c"])
 
@@ -200,7 +200,7 @@ class CountingHook:
         self.results.append(result)
 
 
-def noted(name: str):
+def put_and_notify(name: str):
     def fn(tx):
         tx.notify(KeyDue(Ref("pool", "p"), 1.0))
         return put(name)(tx)
@@ -214,14 +214,14 @@ def test_a_hook_shares_the_commit_of_the_write_that_it_applies_to(store: Store) 
     before = store.writer.commits
     store.write(put("a"))
     alone = list(hook.results)
-    store.write(noted("b"))
+    store.write(put_and_notify("b"))
     assert (alone, hook.results, names(store), store.writer.commits - before) == ([], ["r"], {"a", "b", "r"}, 2)
 
 
 def test_a_failing_hook_does_not_affect_the_write(store: Store) -> None:
     hook = CountingHook("r", RuntimeError("no"))
     store.add_commit_hook(hook)
-    assert store.write(noted("a")) == 1
+    assert store.write(put_and_notify("a")) == 1
     assert (hook.results, names(store)) == ([], {"a"})
 
 
@@ -230,7 +230,7 @@ def test_a_hook_does_not_run_with_a_failed_write(store: Store) -> None:
     store.add_commit_hook(hook)
 
     def failing(tx):
-        noted("a")(tx)
+        put_and_notify("a")(tx)
         raise RuntimeError("no")
 
     with pytest.raises(RuntimeError, match="no"):
@@ -249,7 +249,7 @@ def test_a_write_is_stored_once_even_if_a_listener_fails(store: Store) -> None:
 
     def counted(tx):
         runs.append("a")
-        return noted("a")(tx)
+        return put_and_notify("a")(tx)
 
     with pytest.raises(sqlite3.OperationalError):
         store.write(counted)
@@ -266,9 +266,9 @@ def test_writes_succeed_after_a_listener_has_failed(store: Store, monkeypatch: p
             raise next(faults)
 
     store.subscribe(fault)
-    results = together(store, noted("a"), noted("b"))
+    results = run_batch(store, put_and_notify("a"), put_and_notify("b"))
     assert [type(result) for result in results] == [LookupError, LookupError]
-    assert together(store, put("c"), put("d")) == [1, 1]
+    assert run_batch(store, put("c"), put("d")) == [1, 1]
     assert names(store) == {"a", "b", "c", "d"}
 
 

@@ -14,7 +14,7 @@ from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.http_serving import API, Served, a_document, serving
+from tests.support.http_serving import API, ApiServer, a_document, serving
 
 HOME = Ref("bundle", "home", "default")
 PATH = f"{API}/namespaces/default/bundles/home"
@@ -26,7 +26,7 @@ EMPTY = "bundle/home: begins with empty volumes: data of home/primary/db"
 
 
 @pytest.fixture
-def served() -> Iterator[Served]:
+def served() -> Iterator[ApiServer]:
     """A bundle with a database, whose jobs have not started yet."""
     with serving() as server:
         server.put_pool()
@@ -52,14 +52,14 @@ def _create_jobs(tx: Tx) -> None:
         resources.create(tx, ref, job.document, labels=job.labels, owner=bundle.uid)
 
 
-def settle(served: Served, **status: Any) -> None:
+def settle(served: ApiServer, **status: Any) -> None:
     def write(tx: Tx) -> None:
         resources.replace_status(tx, resources.get(tx, Ref("job", "home.primary.db", "default")), JobStatus(**status))
 
     served.store.write(write)
 
 
-def begin_to_delete_jobs(tx: Tx) -> None:
+def request_job_deletion(tx: Tx) -> None:
     for job in resources.children(tx, resources.get(tx, HOME).uid):
         resources.request_deletion(tx, job)
 
@@ -69,24 +69,24 @@ def warnings(response: Any) -> list[str]:
     return [text.partition('"')[2].rstrip('"') for text in response.headers.get_list("Warning")]
 
 
-def undo(served: Served, **options: Any) -> Any:
+def undo(served: ApiServer, **options: Any) -> Any:
     return served.client.post(f"{API}/undo", json={"resources": [{"kind": "bundle", "name": "home"}], **options})
 
 
 @pytest.mark.parametrize("status", [{"phase": "running", "node": "n"}, {"phase": "pending", "ever_ran": True}])
-def test_a_deletion_and_its_dry_run_warn_about_deleted_volumes(served: Served, status: dict[str, Any]) -> None:
+def test_a_deletion_and_its_dry_run_warn_about_deleted_volumes(served: ApiServer, status: dict[str, Any]) -> None:
     assert warnings(served.client.delete(PATH, params={"dryRun": "All"})) == [], "there is no data yet"
     settle(served, **status)
     assert warnings(served.client.delete(PATH, params={"dryRun": "All"})) == [LOST]
     assert warnings(served.client.delete(PATH)) == [LOST]
 
 
-def test_a_forced_deletion_warns_about_deleted_volumes(served: Served) -> None:
+def test_a_forced_deletion_warns_about_deleted_volumes(served: ApiServer) -> None:
     settle(served, phase="running", node="n")
     assert warnings(served.client.post(f"{PATH}/removal", json={"reason": "tested"})) == [LOST]
 
 
-def test_a_restored_bundle_starts_with_empty_volumes(served: Served) -> None:
+def test_a_restored_bundle_starts_with_empty_volumes(served: ApiServer) -> None:
     settle(served, phase="running", node="n")
     assert served.client.post(f"{PATH}/removal", json={"reason": "tested"}).status_code == 200
     assert warnings(undo(served, dryRun=True)) == [EMPTY]
@@ -95,17 +95,17 @@ def test_a_restored_bundle_starts_with_empty_volumes(served: Served) -> None:
 
 @pytest.mark.parametrize("stopping", [False, True])
 def test_a_cancelled_deletion_keeps_the_volumes_of_jobs_that_are_not_yet_stopping(
-    served: Served, stopping: bool
+    served: ApiServer, stopping: bool
 ) -> None:
     settle(served, phase="running", node="n")
     served.client.delete(PATH)
     if stopping:
-        served.store.write(begin_to_delete_jobs)
+        served.store.write(request_job_deletion)
     assert warnings(undo(served)) == ([EMPTY] if stopping else [])
 
 
 @pytest.mark.parametrize("path", ["batch", "plan"])
-def test_a_change_lists_deleted_jobs_even_if_they_are_not_running(served: Served, path: str) -> None:
+def test_a_change_lists_deleted_jobs_even_if_they_are_not_running(served: ApiServer, path: str) -> None:
     settle(served, phase="running", node="n")
     body = {"documents": [home({**DB, "jobName": "database"})], "fieldManager": "rmctl", "dryRun": True}
     (item,) = served.client.post(f"{API}/{path}", json=body).json()["items"]
@@ -113,7 +113,7 @@ def test_a_change_lists_deleted_jobs_even_if_they_are_not_running(served: Served
     assert item["deletes"] == [{"job": "home/primary/nightly", "node": ""}]
 
 
-def test_a_stopped_job_that_a_change_ends_keeps_its_data(served: Served) -> None:
+def test_a_stopped_job_that_a_change_ends_keeps_its_data(served: ApiServer) -> None:
     settle(served, phase="running", node="n")
     jobs = f"{API}/namespaces/default/jobs/home.primary.db"
     headers = {"Content-Type": "application/merge-patch+json"}
@@ -122,7 +122,7 @@ def test_a_stopped_job_that_a_change_ends_keeps_its_data(served: Served) -> None
     assert item["ends"] == [{"job": "home/primary/db", "node": "n"}]
 
 
-def test_an_undo_does_not_restart_a_job_that_is_still_running_the_old_spec(served: Served) -> None:
+def test_an_undo_does_not_restart_a_job_that_is_still_running_the_old_spec(served: ApiServer) -> None:
     """The image is changed to one that cannot be pulled, and then reverted."""
     job = Ref("job", "home.primary.db", "default")
     with served.store.read() as tx:
@@ -137,7 +137,7 @@ def test_an_undo_does_not_restart_a_job_that_is_still_running_the_old_spec(serve
         assert (response["items"][0]["outcome"], "restarts" in response["items"][0]) == ("configured", False)
 
 
-def test_jobs_with_the_same_volume_name_get_one_warning_that_it_is_not_shared(served: Served) -> None:
+def test_jobs_with_the_same_volume_name_get_one_warning_that_it_is_not_shared(served: ApiServer) -> None:
     dump = {**DB, "jobName": "dump"}
     warning = "jobs db, dump each get their own volume named data; to share files, mount a folder of the node"
     assert warnings(served.apply(home(DB, dump))) == [f"bundle/home: {warning}"]

@@ -20,12 +20,12 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft, has_new_spec
 from rmctl.store.resource_rows import verified
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.http_serving import API, Served, a_document, serving
+from tests.support.http_serving import API, ApiServer, a_document, serving
 from tests.support.stores import bypass_writer
 
 
 @pytest.fixture(scope="module")
-def served() -> Iterator[Served]:
+def served() -> Iterator[ApiServer]:
     with serving() as server:
         server.put_pool()
         yield server

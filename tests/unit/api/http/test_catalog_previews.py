@@ -11,14 +11,14 @@ from rmctl.api.http.resources import planning
 from rmctl.api.http.services import Caller
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.tier_catalog import TierCatalog, query_of
-from tests.support.http_serving import Served, a_document, serving
+from tests.support.http_serving import ApiServer, a_document, serving
 
 TIER = {"name": "cloud", "kind": "aws", "scaleOut": "elastic", "instanceTypes": ["m9.*"], "machine": {"image": "i"}}
 BATCH = {"fieldManager": "test", "documents": [a_document("pool", "cloud", {"tiers": [TIER]})]}
 TOKENS = {role: Caller("ana", role) for role in ("viewer", "operator")}
 
 
-def plan(served: Served, role: str) -> httpx.Response:
+def plan(served: ApiServer, role: str) -> httpx.Response:
     url, headers = f"http://127.0.0.1:{served.port}/apis/rmctl/v1/plan", {"Authorization": f"Bearer {role}"}
     response = httpx.post(url, json=BATCH, headers=headers, timeout=60)
     assert response.status_code == 200, response.text

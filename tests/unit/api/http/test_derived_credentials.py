@@ -12,25 +12,25 @@ from rmctl.controllers.registry import WATCHES
 from rmctl.store.auth import api_tokens, node_credentials
 from rmctl.store.queue import hashed
 from rmctl.store.store import Store
-from tests.support.fake_environment import Clocked
-from tests.support.http_serving import API, Served, serving
+from tests.support.fake_environment import FakeClock
+from tests.support.http_serving import API, ApiServer, serving
 
 WEEK = 7 * 86400
 
 
 @pytest.fixture(scope="module")
-def served() -> Iterator[Served]:
+def served() -> Iterator[ApiServer]:
     with serving() as server:
         yield server
 
 
 @pytest.fixture
-def browser(served: Served) -> Iterator[httpx.Client]:
+def browser(served: ApiServer) -> Iterator[httpx.Client]:
     with httpx.Client(base_url=f"http://127.0.0.1:{served.port}") as client:
         yield client
 
 
-def issue(served: Served, **fields: Any) -> dict[str, Any]:
+def issue(served: ApiServer, **fields: Any) -> dict[str, Any]:
     response = served.client.post(f"{API}/tokens/users", json={"name": "ana", "role": "admin", **fields})
     assert response.status_code == 201, response.text
     return dict(response.json())
@@ -73,7 +73,7 @@ def test_a_derived_credential_reports_the_expiry_of_its_parent(served, browser):
 
 
 def test_a_link_expires_with_its_token():
-    store = Store.in_memory(Clocked(), WATCHES)
+    store = Store.in_memory(FakeClock(), WATCHES)
     try:
         store.write(lambda tx: api_tokens.issue(tx, "token", "user", "ana", "admin", ttl=60))
         store.write(lambda tx: api_tokens.issue(tx, "link", "page", "ana", "admin", ttl=WEEK, parent=hashed("token")))

@@ -24,7 +24,7 @@ from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.http_serving import API, Served, a_document, serving
+from tests.support.http_serving import API, ApiServer, a_document, serving
 
 PROJECT = f"{API}/namespaces/default"
 DRIVERS = {"rmctl/driver.process": "1", "rmctl/driver.container": "1"}
@@ -35,7 +35,7 @@ DUMP = a_job_entry("dump", runToCompletion=True, requirements={"onRuntimeFailure
 class Site:
     """The bundle `w` on 1-vCPU nodes. No controllers run, so the test places each job."""
 
-    def __init__(self, served: Served) -> None:
+    def __init__(self, served: ApiServer) -> None:
         self.served = served
         self.client = served.client
         served.put_pool()
@@ -98,7 +98,7 @@ def warnings(response: httpx.Response) -> list[str]:
     return [text.removeprefix('299 - "').removesuffix('"') for text in response.headers.get_list("Warning")]
 
 
-def fates(previewed: Any) -> list[tuple[str | None, bool, str]]:
+def drain_outcomes(previewed: Any) -> list[tuple[str | None, bool, str]]:
     return [(job["target"], job["fits"], job["reason"]) for job in previewed["jobs"]]
 
 
@@ -119,7 +119,7 @@ def test_a_dry_run_reports_that_a_job_with_a_volume_cannot_move(site: Site) -> N
     site.run(a_job_entry("db", image="db:1", container={"volumes": {"/var/db": "data"}}), "a", free="b")
     site.set_status("db", data_node="a")
     reason = "is bound to a by its volume data; `rmctl stop w/primary/db --now` stops it and keeps the data"
-    assert fates(site.drain("a")) == [(None, False, reason)]
+    assert drain_outcomes(site.drain("a")) == [(None, False, reason)]
     assert site.drain("a", **FORCE)["warnings"] == ["no job of w/db will be running: bound to a drained node"]
 
 
@@ -128,9 +128,9 @@ def test_a_dry_run_keeps_the_last_ready_job_and_warns_if_it_is_forced_to_move(si
     assert site.drain("a", **FORCE)["warnings"] == []
     site.set_status("web-2", conditions=())
     reason = "it is the last ready job, and w/primary/web-2 is not ready; --force does not wait"
-    assert fates(site.drain("a")) == [(None, False, reason)]
+    assert drain_outcomes(site.drain("a")) == [(None, False, reason)]
     forced = site.drain("a", **FORCE)
-    assert fates(forced) == [("c", True, "")]
+    assert drain_outcomes(forced) == [("c", True, "")]
     assert forced["warnings"] == ["no job of w/web will be ready while the last ready one moves"]
 
 
@@ -151,7 +151,7 @@ def test_evicting_all_jobs_of_an_entry_is_an_outage_even_with_free_capacity(site
 
 def test_a_dry_run_waits_for_a_run_and_warns_if_it_would_be_evicted(site: Site) -> None:
     site.run(DUMP, "a")
-    assert fates(site.drain("a")) == [(None, True, "is running to completion; waiting up to 10m")]
+    assert drain_outcomes(site.drain("a")) == [(None, True, "is running to completion; waiting up to 10m")]
     (job,) = site.drain("a", timeoutMs=5000, **FORCE)["jobs"]
     assert (
         job["warning"] == "is running to completion: it is evicted if it is still running after 5s, and is not repeated"
@@ -179,11 +179,11 @@ def test_deleting_a_secret_warns_about_its_jobs_and_blocks_their_drain(site: Sit
     for key in ("k", "unused"):
         site.client.put(f"{PROJECT}/secrets/s/{key}", json={"value": "plum-and-quince"}).raise_for_status()
     site.run(a_job_entry(secretEnv={name: {"secret": "s", "key": "k"} for name in "AB"}), "a", free="b")
-    assert fates(site.drain("a")) == [("b", True, "")]
+    assert drain_outcomes(site.drain("a")) == [("b", True, "")]
     deleted = site.client.delete(f"{PROJECT}/secrets/{path}")
     assert warnings(deleted) == ["job/w/primary/web cannot restart or move until `rmctl secret set s k`"]
     reason = "cannot start again: secret s has no key k; set it with `rmctl secret set s k`"
-    assert fates(site.drain("a")) == [(None, False, reason)]
+    assert drain_outcomes(site.drain("a")) == [(None, False, reason)]
 
 
 @pytest.mark.parametrize("entry", [DUMP, a_job_entry("dump", schedule={"cron": "0 3 * * *"})])

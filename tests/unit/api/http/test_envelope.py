@@ -24,7 +24,7 @@ def a_document(metadata=None, **fields):
     }
 
 
-def refusals(document, **expected):
+def validation_errors(document, **expected):
     """The document's validation errors, formatted for display."""
     with pytest.raises(Invalid) as raised:
         read(document, **expected)
@@ -50,8 +50,12 @@ def test_a_submission_has_the_documents_identity_and_metadata():
 def test_namespace_is_an_alias_for_project():
     assert read(a_document({"project": "films"})).ref.project == "films"
     assert read(a_document({"namespace": "films"}), project="films").ref.project == "films"
-    assert refusals(a_document({"namespace": "a", "project": "b"})) == ['metadata.namespace: expected "b", got "a"']
-    assert refusals(a_document({"namespace": "a"}), project="b") == ['metadata.namespace: expected "b", got "a"']
+    assert validation_errors(a_document({"namespace": "a", "project": "b"})) == [
+        'metadata.namespace: expected "b", got "a"'
+    ]
+    assert validation_errors(a_document({"namespace": "a"}), project="b") == [
+        'metadata.namespace: expected "b", got "a"'
+    ]
 
 
 def test_an_empty_status_and_creation_timestamp_are_ignored():
@@ -69,7 +73,7 @@ def test_a_spare_pool_accepts_spec_as_an_alias_for_shape():
 @pytest.mark.parametrize("name", ["", None])
 @pytest.mark.req("B28")
 def test_a_name_is_required(name):
-    assert refusals(a_document({"name": name})) == ["metadata.name: required"]
+    assert validation_errors(a_document({"name": name})) == ["metadata.name: required"]
 
 
 @pytest.mark.req("F35", "F425")
@@ -85,12 +89,14 @@ def test_an_empty_pool_name_has_its_own_error_code():
 
 @pytest.mark.req("B28")
 def test_a_name_must_be_a_string():
-    assert refusals(a_document({"name": 5})) == ["metadata.name: expected text, got 5"]
+    assert validation_errors(a_document({"name": 5})) == ["metadata.name: expected text, got 5"]
 
 
 @pytest.mark.req("B29")
 def test_a_name_is_at_most_63_characters():
-    assert refusals(a_document({"name": "a" * 64})) == [f'metadata.name: at most 63 characters, got "{"a" * 64}"']
+    assert validation_errors(a_document({"name": "a" * 64})) == [
+        f'metadata.name: at most 63 characters, got "{"a" * 64}"'
+    ]
     assert read(a_document({"name": "a" * 63})).ref.name == "a" * 63
 
 
@@ -117,31 +123,33 @@ def test_a_name_is_at_most_63_characters():
 )
 @pytest.mark.req("B30", "B32", "B33", "B34", "B35")
 def test_a_name_is_a_dns_label(name):
-    assert refusals(a_document({"name": name})) == [f"metadata.name: {LABEL_RULE}, got {quoted(name)}"]
+    assert validation_errors(a_document({"name": name})) == [f"metadata.name: {LABEL_RULE}, got {quoted(name)}"]
 
 
 @pytest.mark.req("B41")
 def test_labels_have_limits():
-    assert refusals(a_document({"labels": {f"k{n}": "" for n in range(65)}})) == [
+    assert validation_errors(a_document({"labels": {f"k{n}": "" for n in range(65)}})) == [
         "metadata.labels: at most 64 labels, got 65"
     ]
-    assert refusals(a_document({"labels": {"x": "v" * 64}})) == ["metadata.labels.x: at most 63 characters"]
-    assert refusals(a_document({"labels": {"x/": "v"}})) == [
+    assert validation_errors(a_document({"labels": {"x": "v" * 64}})) == ["metadata.labels.x: at most 63 characters"]
+    assert validation_errors(a_document({"labels": {"x/": "v"}})) == [
         "metadata.labels.x/: expected PREFIX/NAME, the name is missing"
     ]
-    assert refusals(a_document({"labels": {"x": 1}})) == ["metadata.labels.x: expected text, got 1"]
-    assert refusals(a_document({"labels": {"x": "\x1b[2J"}}))[0].startswith("metadata.labels.x: expected letters, ")
+    assert validation_errors(a_document({"labels": {"x": 1}})) == ["metadata.labels.x: expected text, got 1"]
+    assert validation_errors(a_document({"labels": {"x": "\x1b[2J"}}))[0].startswith(
+        "metadata.labels.x: expected letters, "
+    )
 
 
 @pytest.mark.req("B37")
 def test_control_characters_are_escaped_in_errors():
-    assert refusals(a_document({"labels": {"\x1b[2J": "v"}})) == [
+    assert validation_errors(a_document({"labels": {"\x1b[2J": "v"}})) == [
         "metadata.labels.\\x1b[2J: expected [PREFIX/]NAME of letters, digits, - _ and ."
     ]
 
 
 def test_annotations_may_hold_256_kib():
-    assert refusals(a_document({"annotations": {"a": "x" * 262144}})) == [
+    assert validation_errors(a_document({"annotations": {"a": "x" * 262144}})) == [
         "metadata.annotations: at most 262144 bytes in all (256 KiB)"
     ]
 
@@ -149,7 +157,7 @@ def test_annotations_may_hold_256_kib():
 @pytest.mark.req("B49")
 def test_unknown_fields_kinds_and_versions_are_reported_together():
     document = a_document({"nmae": "x"}, stauts={}) | {"kind": "bundel", "apiVersion": "v1"}
-    assert refusals(document) == [
+    assert validation_errors(document) == [
         "unknown field stauts (did you mean status?)",
         'apiVersion: expected rmctl/v1, got "v1"',
         'kind: unknown kind "bundel" (did you mean bundle?)',
@@ -180,10 +188,10 @@ def test_an_unknown_kind_hints_at_where_a_custom_kind_is_defined(kind, places, h
 @pytest.mark.parametrize("version", ["abc", "-1", "0x10", "1e3", 7])
 @pytest.mark.req("B48")
 def test_a_resource_version_must_be_a_string_of_digits(version):
-    assert refusals(a_document({"resourceVersion": version})) == [
+    assert validation_errors(a_document({"resourceVersion": version})) == [
         "metadata.resourceVersion: expected a string with a whole number"
     ]
 
 
 def test_the_name_must_match_the_path():
-    assert refusals(a_document(), name="ch-2") == ['metadata.name: expected "ch-2" as in the path, got "ch-1"']
+    assert validation_errors(a_document(), name="ch-2") == ['metadata.name: expected "ch-2" as in the path, got "ch-1"']

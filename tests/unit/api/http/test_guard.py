@@ -20,19 +20,19 @@ from rmctl.store import effects, events, resources, workflow_runs
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.transaction import Tx
 from tests.support.builders import a_job_spec
-from tests.support.http_serving import API, Served, a_document, serving
+from tests.support.http_serving import API, ApiServer, a_document, serving
 from tests.support.stores import bypass_writer
 
 SECRET = "vault"
 """A canary that appears in the names and messages of project `bank`, but never in a request."""
 TOKENS = {"limited": Caller("ana", "admin", frozenset({"shop", "blog"})), "full": Caller("ben")}
-MEANINGS = {"id": "x", "key": "k", "event": "1", "run": "r", "action": "restart"}
+PATH_PARAMETERS = {"id": "x", "key": "k", "event": "1", "run": "r", "action": "restart"}
 KINDS = (("bundle", "bundles", "web"), ("job", "jobs", "web.primary.web"), ("node", "nodes", "n1"))
 WRITES = ("POST", "PUT", "PATCH", "DELETE")
 
 
 @pytest.fixture(scope="module")
-def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
+def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
     """`shop`, `bank` and `default` each have a bundle `web` with one job. The node runs a job from `bank`."""
     with serving(tokens=TOKENS, secrets=SecretFiles(tmp_path_factory.mktemp("secrets"), lambda: "key")) as server:
         server.put_pool()
@@ -57,20 +57,20 @@ def fill(tx: Tx) -> None:
 
 
 @pytest.fixture(scope="module")
-def ana(served: Served) -> Iterator[httpx.Client]:
+def ana(served: ApiServer) -> Iterator[httpx.Client]:
     with connect(served, "limited") as client:
         yield client
 
 
-def connect(served: Served, token: str) -> httpx.Client:
+def connect(served: ApiServer, token: str) -> httpx.Client:
     base = f"http://127.0.0.1:{served.port}"
     return httpx.Client(base_url=base, headers={"Authorization": f"Bearer {token}", "Origin": base})
 
 
-def requests(served: Served, project: str, kinds: Any = KINDS) -> list[tuple[str, str, str]]:
+def requests(served: ApiServer, project: str, kinds: Any = KINDS) -> list[tuple[str, str, str]]:
     """(template, method, path) for every route and every kind that its path accepts."""
     routes = {
-        (route.path, method, route.path.format(project=project, kind=kind, plural=plural, name=name, **MEANINGS))
+        (route.path, method, route.path.format(project=project, kind=kind, plural=plural, name=name, **PATH_PARAMETERS))
         for route in served.app.routes
         for method in route.methods - {"HEAD"}
         for kind, plural, name in kinds
@@ -78,7 +78,7 @@ def requests(served: Served, project: str, kinds: Any = KINDS) -> list[tuple[str
     return sorted(routes)
 
 
-def stored(served: Served) -> dict[str, Any]:
+def stored(served: ApiServer) -> dict[str, Any]:
     with served.store.read() as tx:
         return {kind: resources.list_all(tx, kind) for kind in resources.stored_kinds(tx)}
 
@@ -168,7 +168,7 @@ def test_no_route_shows_or_changes_anything_outside_the_projects_of_a_limited_to
     assert (violations, stored(served), served.stopped.is_set()) == ([], before, False)
 
 
-SPANNING = (
+CROSS_PROJECT_PATHS = (
     f"{API}/bundles",
     f"{API}/jobs?limit=1",
     f"{API}/bundles?watch=1&timeoutSeconds=1&resourceVersion=1",
@@ -186,7 +186,7 @@ SPANNING = (
 
 
 @pytest.mark.parametrize(
-    "path", [pytest.param(path, marks=[pytest.mark.slow] * ("watch" in path)) for path in SPANNING]
+    "path", [pytest.param(path, marks=[pytest.mark.slow] * ("watch" in path)) for path in CROSS_PROJECT_PATHS]
 )
 def test_a_cross_project_list_is_filtered_to_the_tokens_projects(served, ana, path):
     with connect(served, "full") as ben:

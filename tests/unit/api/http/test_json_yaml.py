@@ -7,7 +7,7 @@ from rmctl.api.http.json_yaml import load_json
 from rmctl.api.http.problems import Problem
 
 
-def refusal(body, reader=load_json):
+def parse_error(body, reader=load_json):
     with pytest.raises(Problem) as raised:
         reader(body)
     return raised.value.message
@@ -35,7 +35,7 @@ def refusal(body, reader=load_json):
 )
 @pytest.mark.req("B1", "B2", "B3", "B5", "B6", "B7", "B8", "B9", "B10", "B14", "B15", "B22", "B23", "B24")
 def test_invalid_json_is_rejected_with_its_position(body, message):
-    assert refusal(body) == message
+    assert parse_error(body) == message
 
 
 @pytest.mark.req("B21")
@@ -65,8 +65,8 @@ def test_yaml_is_parsed_with_the_1_2_core_schema():
 )
 @pytest.mark.req("B25", "B27")
 def test_yaml_aliases_and_deep_nesting_are_rejected(body, message):
-    assert refusal(body, json_yaml.load_yaml) == message
+    assert parse_error(body, json_yaml.load_yaml) == message
 
 
 def test_duplicate_yaml_keys_are_rejected():
-    assert refusal(b"a: 1\na: 2\n", json_yaml.load_yaml) == '2:1: a: duplicate key "a"'
+    assert parse_error(b"a: 1\na: 2\n", json_yaml.load_yaml) == '2:1: a: duplicate key "a"'

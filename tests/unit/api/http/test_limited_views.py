@@ -21,8 +21,8 @@ from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from tests.support.builders import a_job_spec
-from tests.support.cli_runs import Ran
-from tests.support.http_serving import API, Served, a_document, serving
+from tests.support.cli_runs import CliResult
+from tests.support.http_serving import API, ApiServer, a_document, serving
 
 TOKENS = {"limited": Caller("ana", "operator", frozenset({"shop"})), "full": Caller("ben")}
 REASON = "the vault leaks"
@@ -55,7 +55,7 @@ def fill(tx: Tx) -> None:
 
 
 @pytest.fixture(scope="module")
-def served() -> Iterator[Served]:
+def served() -> Iterator[ApiServer]:
     with serving(tokens=TOKENS) as server:
         server.put_pool()
         server.store.write(fill)
@@ -63,7 +63,7 @@ def served() -> Iterator[Served]:
 
 
 @pytest.fixture(scope="module")
-def ana(served: Served) -> Iterator[httpx.Client]:
+def ana(served: ApiServer) -> Iterator[httpx.Client]:
     headers = {"Authorization": "Bearer limited", "Accept": "text/html"}
     with httpx.Client(base_url=f"http://127.0.0.1:{served.port}", headers=headers) as client:
         yield client
@@ -71,14 +71,16 @@ def ana(served: Served) -> Iterator[httpx.Client]:
 
 @pytest.fixture
 def rmctl(
-    served: Served, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> Callable[..., Ran]:
+    served: ApiServer, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> Callable[..., CliResult]:
     monkeypatch.setenv("RMCTL_CONFIG", str(tmp_path / "no-contexts.toml"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
-    def run(token: str, *args: str) -> Ran:
+    def run(token: str, *args: str) -> CliResult:
         monkeypatch.setenv("RMCTL_TOKEN", token)
-        return Ran(main(["--server", f"http://127.0.0.1:{served.port}", "-n", "shop", *args]), *capsys.readouterr())
+        return CliResult(
+            main(["--server", f"http://127.0.0.1:{served.port}", "-n", "shop", *args]), *capsys.readouterr()
+        )
 
     return run
 

@@ -16,7 +16,7 @@ from rmctl.store import resources
 from rmctl.store.notifications import EffectFinished, EventRecorded, Released, Reserved
 from rmctl.store.store import Store
 from tests.support.builders import a_job_spec
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 JOB = Ref("job", "ch-1.primary.web", "default")
 ALLOCATION = Allocation("a", "u", JOB, "i", "local", "node-a", 1000)
@@ -47,7 +47,7 @@ def test_each_notification_increments_its_counters_once(note, names):
 
 
 def test_restarts_are_counted_by_cause(tmp_path: Path) -> None:
-    store = Store.open(tmp_path, Clocked(), WATCHES)
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
     counters = Counters(store)
 
     def write(tx: Any) -> None:

@@ -13,11 +13,11 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.store import events, resources
 from rmctl.store.store import Store
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.indexed import gauge
 
 
-def end(store: Store, name: str, outcome: str, seconds: float) -> None:
+def finish_migration(store: Store, name: str, outcome: str, seconds: float) -> None:
     """Create and finish a migration, and then make an unrelated write to it."""
     ref = Ref("migration", name, "default")
 
@@ -38,12 +38,12 @@ def end(store: Store, name: str, outcome: str, seconds: float) -> None:
 
 
 def test_each_finished_migration_is_counted_once(tmp_path: Path) -> None:
-    store = Store.open(tmp_path, Clocked(), WATCHES)
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
     registry = CollectorRegistry()
     MoveMetrics(store, registry)
-    end(store, "one", "done", 1.5)
-    end(store, "two", "done", 40.0)
-    end(store, "three", "aborted", 9.0)
+    finish_migration(store, "one", "done", 1.5)
+    finish_migration(store, "two", "done", 40.0)
+    finish_migration(store, "three", "aborted", 9.0)
     lines = generate_latest(registry).decode().splitlines()
     assert {line for line in lines if line.startswith("rm_moves_total") and not line.endswith(" 0.0")} == {
         'rm_moves_total{outcome="done",strategy="overlap"} 2.0',
@@ -55,7 +55,7 @@ def test_each_finished_migration_is_counted_once(tmp_path: Path) -> None:
 
 
 def test_unfinished_migrations_and_drains_are_counted(tmp_path: Path) -> None:
-    store = Store.open(tmp_path, Clocked(), WATCHES)
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
 
     def write(tx) -> None:
         for name, spec, status in (
@@ -69,6 +69,6 @@ def test_unfinished_migrations_and_drains_are_counted(tmp_path: Path) -> None:
         resources.create(tx, Ref("migration", "open", "default"), {"job": "a/primary/b"})
 
     store.write(write)
-    end(store, "over", "lost", 1.0)
+    finish_migration(store, "over", "lost", 1.0)
     assert [gauge(store, name) for name in ("rm_moves_open", "rm_drains_open")] == [{(): 1}, {(): 2}]
     store.close()

@@ -19,7 +19,7 @@ from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_job_spec, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 ELASTIC = {"name": "cloud", "kind": "aws", "scaleOut": "elastic"}
 
@@ -29,7 +29,7 @@ ELASTIC = {"name": "cloud", "kind": "aws", "scaleOut": "elastic"}
     [(a_pool(), "rmctl node join NAME --pool local"), (a_pool(tiers=[ELASTIC]), "rmctl edit pool/local")],
 )
 def test_joining_a_node_is_suggested_only_for_a_fixed_pool(tmp_path: Path, pool: dict[str, Any], step: str) -> None:
-    store = Store.open(tmp_path, Clocked(), WATCHES)
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
     ref = Ref("job", "b.primary.web", "default")
     store.write(lambda tx: resources.create(tx, POOL, pool))
     store.write(lambda tx: resources.create(tx, Ref("node", "n"), {"pool": "local"}))
@@ -42,7 +42,7 @@ def test_joining_a_node_is_suggested_only_for_a_fixed_pool(tmp_path: Path, pool:
 
 
 def test_more_machines_are_not_suggested_for_a_job_whose_program_is_missing(tmp_path: Path) -> None:
-    store = Store.open(tmp_path, Clocked(), WATCHES)
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
     ref = Ref("job", "b.primary.web", "default")
     explanation = Explanation(
         "no node fits", (("n", "refused the start"),), (Suggestion("another node", "rmctl node join NAME"),), "join"
@@ -60,7 +60,7 @@ def test_more_machines_are_not_suggested_for_a_job_whose_program_is_missing(tmp_
 
 
 def test_a_node_lists_its_reservations_separately_from_its_jobs(tmp_path: Path) -> None:
-    store = Store.open(tmp_path, Clocked(), WATCHES)
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
     node = Ref("node", "n")
     owners = (Ref("job", "b.primary.web", "default"), Ref("reservation", "night"))
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))

@@ -13,23 +13,23 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import LogTail
 from rmctl.store import nodes, resources
 from tests.support.builders import a_job_spec
-from tests.support.http_serving import API, Served, serving
+from tests.support.http_serving import API, ApiServer, serving
 
 
 @pytest.fixture(scope="module")
-def served() -> Iterator[Served]:
+def served() -> Iterator[ApiServer]:
     with serving(server=ServerInfo("0.2.0", 1, "/data", 0.0, commit="0123456789ab-dirty")) as running:
         yield running
 
 
-def a_job(served: Served, name: str) -> tuple[str, str]:
+def a_job(served: ApiServer, name: str) -> tuple[str, str]:
     """Create a job, and return its uid and log path."""
     ref = Ref("job", f"b.primary.{name}", "default")
     return served.store.write(lambda tx: resources.create(tx, ref, a_job_spec(name))).uid, f"{API}/jobs/{ref.name}/log"
 
 
 @pytest.mark.parametrize(("client", "told"), [("rmctl/0.1.0", "0.1.0"), ("rmctl/0.2.0", "0.2.0"), ("curl/8", "0.2.0")])
-def test_no_client_gets_a_version_header_that_it_would_reject(served: Served, client: str, told: str) -> None:
+def test_no_client_gets_a_version_header_that_it_would_reject(served: ApiServer, client: str, told: str) -> None:
     response = served.client.get("/version", headers={"User-Agent": client})
     version = [response.json()[field] for field in ("rmctl", "gitCommit", "gitTreeState")]
     assert (response.headers["Rmctl-Version"], version) == (told, ["0.2.0", "0123456789ab", "dirty"])
@@ -37,7 +37,7 @@ def test_no_client_gets_a_version_header_that_it_would_reject(served: Served, cl
 
 @pytest.mark.parametrize(("since", "text", "untimed"), [(2000.0, "", False), (500.0, "one\ntwo\n", True)])
 def test_stored_output_is_omitted_if_older_than_since_or_else_marked_untimed(
-    served: Served, since: float, text: str, untimed: bool
+    served: ApiServer, since: float, text: str, untimed: bool
 ) -> None:
     uid, log = a_job(served, f"since-{since:g}")
     served.store.write(lambda tx: nodes.put_log_tail(tx, LogTail(uid, "i1", 1, b"one\ntwo\n", False, 1000.0)))
@@ -45,7 +45,7 @@ def test_stored_output_is_omitted_if_older_than_since_or_else_marked_untimed(
     assert (response.text, "Rmctl-Log-Untimed" in response.headers) == (text, untimed)
 
 
-def test_a_follower_gets_a_gap_marker_before_truncated_stored_output(served: Served) -> None:
+def test_a_follower_gets_a_gap_marker_before_truncated_stored_output(served: ApiServer) -> None:
     uid, log = a_job(served, "followed")
     with served.client.stream("GET", log, params={"follow": "1", "untilEnd": "1", "gapMark": "GAP"}) as response:
         served.store.write(lambda tx: nodes.put_log_tail(tx, LogTail(uid, "i1", 1, b"nine\n", True, 1000.0)))

@@ -18,14 +18,14 @@ from rmctl.resources.wire import to_wire
 from rmctl.store import resources
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.indexed import gauge
 
 
 @pytest.fixture
 def changed(tmp_path: Path):
     """A stored pool that was ready, immediately after a spec change."""
-    store = Store.open(tmp_path, Clocked(), WATCHES)
+    store = Store.open(tmp_path, FakeClock(), WATCHES)
 
     def write(tx) -> Any:
         pool = resources.create(tx, POOL, a_pool())

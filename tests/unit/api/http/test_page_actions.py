@@ -21,7 +21,7 @@ from rmctl.resources.names import Ref
 from rmctl.store import events, resources
 from rmctl.store.auth import api_tokens
 from tests.support.builders import a_job_spec
-from tests.support.http_serving import API, Served, a_document, serving
+from tests.support.http_serving import API, ApiServer, a_document, serving
 
 TOKEN = re.compile(r'name="token" value="([^"]+)"')
 PAGE = "/ui/bundle/ch-1/restart"
@@ -29,7 +29,7 @@ SPENT = "Nothing was done: "
 
 
 @pytest.fixture
-def served() -> Iterator[Served]:
+def served() -> Iterator[ApiServer]:
     callers = {"of-an-operator": Caller("ben", "operator"), "of-a-viewer": Caller("eve", "viewer")}
     with serving(tokens=callers) as server:
         server.put_pool()
@@ -38,7 +38,7 @@ def served() -> Iterator[Served]:
 
 
 @contextmanager
-def browse(served: Served, user: str = "of-an-operator", **options: Any) -> Iterator[httpx.Client]:
+def browse(served: ApiServer, user: str = "of-an-operator", **options: Any) -> Iterator[httpx.Client]:
     """A browser with its own session."""
     base = f"http://127.0.0.1:{served.port}"
     issued = httpx.post(f"{base}{API}/tokens/pages", json=options, headers={"Authorization": f"Bearer {user}"})
@@ -47,7 +47,7 @@ def browse(served: Served, user: str = "of-an-operator", **options: Any) -> Iter
         yield client
 
 
-def restarted(served: Served, name: str = "ch-1") -> bool:
+def restarted(served: ApiServer, name: str = "ch-1") -> bool:
     return "restartedAt" in served.get(f"bundles/{name}")["spec"]
 
 

@@ -17,7 +17,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME, define
 from rmctl.store import resources
 from rmctl.store.store import Store
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 
 class DeploymentSpec(Spec):
@@ -39,7 +39,7 @@ def test_annotated_fields_become_list_columns(tmp_path):
     kind = define("deployment")
     columns = find_columns(shape, kind, "default")
     assert [column.title for column in columns] == ["Branch", "Version", "Steps"]
-    with closing(Store.open(tmp_path, Clocked(), WATCHES, synchronous="OFF")) as store:
+    with closing(Store.open(tmp_path, FakeClock(), WATCHES, synchronous="OFF")) as store:
         spec = {"targetBranch": "<b>next</b>"}
         store.write(lambda tx: resources.create(tx, Ref("deployment", "one", "default"), spec))
         with store.read() as tx:

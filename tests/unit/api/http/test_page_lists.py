@@ -25,7 +25,7 @@ from rmctl.resources.registry import BY_NAME
 from rmctl.store import resources
 from rmctl.store.store import Store
 from tests.support.builders import a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.page_fleet import EXIT, NO_GPU, fill, put
 
 JOBS, NODES = 10_000, 300
@@ -34,12 +34,12 @@ JOB = BY_NAME["job"]
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory) -> Iterator[Any]:
-    with closing(Store.open(tmp_path_factory.mktemp("pages"), Clocked(), WATCHES, synchronous="OFF")) as store:
+    with closing(Store.open(tmp_path_factory.mktemp("pages"), FakeClock(), WATCHES, synchronous="OFF")) as store:
         fill(store.write, JOBS, NODES)
         yield SimpleNamespace(store=store, index=StatusIndex())
 
 
-def ask(fleet: Any, **query: str) -> ListPage:
+def list_jobs(fleet: Any, **query: str) -> ListPage:
     with fleet.store.read() as tx:
         return list_page(tx, fleet.index.read(tx), JOB, parse_params(query))
 
@@ -49,7 +49,7 @@ def names(page: ListPage) -> list[str]:
 
 
 def test_problem_rows_sort_first_and_the_rest_by_name(fleet):
-    page = ask(fleet)
+    page = list_jobs(fleet)
     assert (page.matching, len(page.rows), page.sentence) == (JOBS, 50, "16 of 10,000 jobs need attention.")
     assert names(page)[:17] == [f"channel-{number:05}" for number in range(17)]
     assert [(chip.text, chip.number) for chip in page.chips] == [
@@ -76,7 +76,7 @@ def test_problem_rows_sort_first_and_the_rest_by_name(fleet):
     ],
 )
 def test_a_search_matches_words_and_fields(fleet, query, number):
-    assert ask(fleet, q=query).matching == number
+    assert list_jobs(fleet, q=query).matching == number
 
 
 @pytest.mark.parametrize("query", ["colour:red", "restarts>many", "is:fine", "x" * 501])
@@ -95,19 +95,19 @@ def test_invalid_query_parameters_are_rejected(query):
 @pytest.mark.parametrize("after", ["x", "W10x", "bnVsbA", "e30", "WyIxIl0"])
 def test_an_invalid_cursor_is_rejected(fleet, after):
     with pytest.raises(Problem, match="not a place in the list"):
-        ask(fleet, after=after)
+        list_jobs(fleet, after=after)
 
 
 @pytest.mark.parametrize("sort", [*lists.SORT_KEYS, *(f"-{name}" for name in lists.SORT_KEYS)])
 def test_pagination_returns_each_row_once_in_every_sort_order(fleet, sort):
     query = {"q": "channel-00", "sort": sort, "rows": "200"}
-    seen, page = [], ask(fleet, **query)
+    seen, page = [], list_jobs(fleet, **query)
     while True:
         seen += [row.line.uid for row in page.rows]
         if not page.next:
             break
         after = page.next.partition("after=")[2].partition("&")[0]
-        page = ask(fleet, **query, after=after)
+        page = list_jobs(fleet, **query, after=after)
     assert (len(seen), len(set(seen))) == (1000, 1000)
 
 
@@ -128,7 +128,7 @@ def test_refreshing_the_overview_reads_no_job_rows(fleet):
     """Counts statements and rows because timings vary between machines."""
     with fleet.store.read() as tx:
         fleet.index.read(tx)
-        counted = Counted(tx)
+        counted = CountingTx(tx)
         page = overview(counted, fleet.index.read(counted))
     assert page.figures[0][:3] == ("Jobs running", "9,984", "of 10,000 wanted")
     assert (counted.statements <= 12, counted.rows <= 120) == (True, True), (counted.statements, counted.rows)
@@ -137,12 +137,12 @@ def test_refreshing_the_overview_reads_no_job_rows(fleet):
 def test_a_list_page_reads_only_its_own_rows(fleet):
     with fleet.store.read() as tx:
         fleet.index.read(tx)
-        counted = Counted(tx)
+        counted = CountingTx(tx)
         list_page(counted, fleet.index.read(counted), JOB, parse_params({"q": "channel", "sort": "name"}))
     assert (counted.statements, counted.rows) == (2, 51)
 
 
-class Counted:
+class CountingTx:
     """A transaction wrapper that counts statements and rows read."""
 
     def __init__(self, tx: Any) -> None:
@@ -156,10 +156,10 @@ class Counted:
         self.statements += 1
         rows = list(self._tx.execute(*values))
         self.rows += len(rows)
-        return Read(rows)
+        return FetchedRows(rows)
 
 
-class Read(list[Any]):
+class FetchedRows(list[Any]):
     def all(self) -> list[Any]:
         return self
 
@@ -174,7 +174,7 @@ class Read(list[Any]):
 
 
 def test_the_index_follows_the_store(tmp_path):
-    with closing(Store.open(tmp_path, Clocked(), WATCHES, synchronous="OFF")) as store:
+    with closing(Store.open(tmp_path, FakeClock(), WATCHES, synchronous="OFF")) as store:
         index, ref = StatusIndex(), Ref("pool", "p")
 
         def seen() -> dict[str, str]:
@@ -199,7 +199,7 @@ def test_an_incrementally_updated_index_equals_a_rebuilt_index(tmp_path):
         else:
             resources.request_deletion(tx, resource)
 
-    with closing(Store.open(tmp_path, Clocked(), WATCHES, synchronous="OFF")) as store:
+    with closing(Store.open(tmp_path, FakeClock(), WATCHES, synchronous="OFF")) as store:
         index, random = StatusIndex(), Random(1)
         for _ in range(60):
             for _ in range(random.randint(1, 3)):
@@ -210,7 +210,7 @@ def test_an_incrementally_updated_index_equals_a_rebuilt_index(tmp_path):
 
 
 def test_a_corrupt_row_is_reported_and_not_listed(tmp_path):
-    with closing(Store.open(tmp_path, Clocked(), WATCHES, synchronous="OFF")) as store:
+    with closing(Store.open(tmp_path, FakeClock(), WATCHES, synchronous="OFF")) as store:
         store.write(lambda tx: resources.create(tx, Ref("pool", "p"), a_pool()))
         with sqlite3.connect(tmp_path / "state.db") as raw:
             raw.execute("UPDATE resources SET spec = '{}'")

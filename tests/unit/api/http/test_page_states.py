@@ -19,7 +19,7 @@ from rmctl.store import nodes, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from tests.support.builders import a_job_spec
-from tests.support.http_serving import Served, a_document, serving
+from tests.support.http_serving import ApiServer, a_document, serving
 from tests.support.page_fleet import put
 
 HTML = {"Accept": "text/html"}
@@ -48,7 +48,7 @@ def answer() -> dict[str, Any]:
 
 
 @pytest.fixture
-def served(answer) -> Iterator[Served]:
+def served(answer) -> Iterator[ApiServer]:
     with serving(execute=lambda *_: Applied("", answer)) as served:
         served.put_pool()
         served.apply(a_document()).raise_for_status()
@@ -56,30 +56,30 @@ def served(answer) -> Iterator[Served]:
         yield served
 
 
-def text(served: Served, path: str) -> str:
+def text(served: ApiServer, path: str) -> str:
     return served.client.get(path, headers=HTML).raise_for_status().text
 
 
-def offers(served: Served, path: str) -> list[str]:
+def available_actions(served: ApiServer, path: str) -> list[str]:
     return re.findall(rf'href="{path}/([a-z-]+)">[^<]+…', text(served, path))
 
 
-def act(served: Served, path: str) -> str:
+def act(served: ApiServer, path: str) -> str:
     form = {"token": re.findall(r'name="token" value="([^"]+)"', text(served, path))[0]}
     return served.client.post(path, data=form, headers=HTML, follow_redirects=True).raise_for_status().text
 
 
 def test_a_dormant_job_can_be_started_but_not_restarted(served):
-    assert offers(served, REPORT) == ["start", "reconcile"]
+    assert available_actions(served, REPORT) == ["start", "reconcile"]
     assert "1 job is restarted." in text(served, "/ui/bundle/ch-1/restart")
     act(served, f"{REPORT}/start")
-    assert offers(served, REPORT) == ["restart", "stop", "reconcile"]
+    assert available_actions(served, REPORT) == ["restart", "stop", "reconcile"]
     assert "<h1>Reconcile job/ch-1/primary/report?" in text(served, f"{REPORT}/reconcile")
 
 
 def test_a_process_still_running_after_a_stop_can_be_stopped_immediately(served):
     assert "runs on until it exits" in act(served, f"{WEB}/stop")
-    assert offers(served, WEB) == ["stop-now", "start", "reconcile"]
+    assert available_actions(served, WEB) == ["stop-now", "start", "reconcile"]
     act(served, f"{WEB}/stop-now")
     spec = served.get("jobs/ch-1.primary.web")["spec"]
     assert (spec["active"], "restartedAt" in spec) == (False, True)
@@ -114,7 +114,7 @@ def test_the_node_page_header_shows_that_the_node_is_unschedulable(served):
     assert "to new jobs: draining." in text(served, "/ui/node/node-a").partition("<h2>")[0]
 
 
-def put_unready_jobs(served: Served, reason: str, message: str, *node_names: str) -> list[dict[str, Any]]:
+def put_unready_jobs(served: ApiServer, reason: str, message: str, *node_names: str) -> list[dict[str, Any]]:
     """Create an unready job on each of the given nodes, and return the overview's causes."""
 
     def write(tx: Tx) -> None:

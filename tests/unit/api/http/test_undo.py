@@ -29,7 +29,7 @@ from rmctl.store.db import meta
 from rmctl.store.specs import generations, managed_fields
 from rmctl.store.store import Store
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 ANA = Caller("ana")
 WAKES = [{"kind": "bundle", "key": "b"}]
@@ -83,7 +83,7 @@ def apply(store: Store, ref: Ref, spec: dict[str, Any], manager: str = "rmctl", 
     return store.write(write)
 
 
-def become(store: Store, ref: Ref, *, ready: bool = True, message: str = "") -> None:
+def set_ready(store: Store, ref: Ref, *, ready: bool = True, message: str = "") -> None:
     """Set the Ready condition for the current generation, as its controller would."""
     ready_condition = condition("Ready", ready, "Tested", message)
 
@@ -94,7 +94,7 @@ def become(store: Store, ref: Ref, *, ready: bool = True, message: str = "") -> 
     store.write(write)
 
 
-def go_back(store: Store, ref: Ref, to: int | None = None, present: int | None = None) -> Any:
+def run_undo(store: Store, ref: Ref, to: int | None = None, present: int | None = None) -> Any:
     """Undo, and return the restored generation number and the write result."""
     ((step, written),) = store.write(
         lambda tx: undo.undo_all(tx, [UndoRequest(ref, to, present)], WriteOptions("rmctl"), ANA)
@@ -112,12 +112,12 @@ def state(store: Store, ref: Ref) -> tuple[Any, ...]:
 
 
 @pytest.fixture
-def clock() -> Clocked:
-    return Clocked()
+def clock() -> FakeClock:
+    return FakeClock()
 
 
 @pytest.fixture
-def fleet(tmp_path: Path, clock: Clocked) -> Iterator[Store]:
+def fleet(tmp_path: Path, clock: FakeClock) -> Iterator[Store]:
     """A store with a pool and a secret."""
     with closing(Store.open(tmp_path, clock, WATCHES)) as store:
         store.write(lambda tx: resources.create(tx, Ref("pool", "local"), a_pool()))
@@ -138,13 +138,13 @@ def test_undo_restores_the_spec_and_both_managers_field_ownership(fleet: Store, 
     ref = Ref(kind, "local" if kind in ("pool", "spare-pool") else "one", "default" if namespaced else "")
     apply(fleet, ref, before)
     apply(fleet, ref, before, "ci", labels={"by": "ci"})
-    become(fleet, ref)
+    set_ready(fleet, ref)
     original = state(fleet, ref)
     apply(fleet, ref, after)
     changed = state(fleet, ref)
     assert changed != original
 
-    number, written = go_back(fleet, ref)
+    number, written = run_undo(fleet, ref)
 
     assert state(fleet, ref) == original
     assert (number, written.resource.generation - number) == (written.resource.generation - 2, 2)
@@ -152,25 +152,25 @@ def test_undo_restores_the_spec_and_both_managers_field_ownership(fleet: Store, 
     assert state(fleet, ref) == changed
 
 
-def numbered(store: Store, ref: Ref, count: int) -> None:
+def apply_generations(store: Store, ref: Ref, count: int) -> None:
     """Apply generations 1 to `count` and mark each as ready."""
     for number in range(1, count + 1):
         apply(store, ref, a_bundle(a_job_entry(command=["sleep", str(number)])))
-        become(store, ref)
+        set_ready(store, ref)
 
 
 def test_repeated_undo_goes_further_back_and_skips_failed_generations(fleet: Store) -> None:
-    numbered(fleet, SITE, 2)
+    apply_generations(fleet, SITE, 2)
     apply(fleet, SITE, a_bundle(a_job_entry(command=["sleep", "3"])))
-    become(fleet, SITE, ready=False, message="exit 1")
+    set_ready(fleet, SITE, ready=False, message="exit 1")
     apply(fleet, SITE, a_bundle(a_job_entry(command=["sleep", "4"])))
-    assert go_back(fleet, SITE)[0] == 2
-    become(fleet, SITE)
-    assert go_back(fleet, SITE)[0] == 1
-    become(fleet, SITE)
+    assert run_undo(fleet, SITE)[0] == 2
+    set_ready(fleet, SITE)
+    assert run_undo(fleet, SITE)[0] == 1
+    set_ready(fleet, SITE)
     with pytest.raises(Problem, match="no other generation became ready and was not undone"):
-        go_back(fleet, SITE)
-    assert go_back(fleet, SITE, to=4)[0] == 4
+        run_undo(fleet, SITE)
+    assert run_undo(fleet, SITE, to=4)[0] == 4
     with fleet.read() as tx:
         history = undo.history_document(tx, SITE)["items"]
     assert [(item["generation"], item.get("repeats"), item.get("problem"), "undoneBy" in item) for item in history] == [
@@ -185,17 +185,17 @@ def test_repeated_undo_goes_further_back_and_skips_failed_generations(fleet: Sto
 
 
 def test_a_restart_is_not_undone(fleet: Store) -> None:
-    numbered(fleet, SITE, 2)
+    apply_generations(fleet, SITE, 2)
     restarted = {**a_bundle(a_job_entry(command=["sleep", "2"])), "restartedAt": "2026-01-01T00:00:00Z"}
     apply(fleet, SITE, restarted)
-    become(fleet, SITE)
-    number, written = go_back(fleet, SITE)
+    set_ready(fleet, SITE)
+    number, written = run_undo(fleet, SITE)
     assert (number, written.resource.document["restartedAt"]) == (1, "2026-01-01T00:00:00Z")
 
 
-def test_reapplying_an_undone_spec_returns_a_warning(fleet: Store, clock: Clocked) -> None:
-    numbered(fleet, SITE, 2)
-    go_back(fleet, SITE)
+def test_reapplying_an_undone_spec_returns_a_warning(fleet: Store, clock: FakeClock) -> None:
+    apply_generations(fleet, SITE, 2)
+    run_undo(fleet, SITE)
     clock.time += 300
     undone = a_bundle(a_job_entry(command=["sleep", "2"]))
     assert apply(fleet, SITE, undone) == ("this is generation 2 again, which ana undid 5m ago",)
@@ -207,19 +207,19 @@ def test_undo_restores_the_kubectl_last_applied_annotation(fleet: Store) -> None
     for number in (1, 2):
         spec = a_bundle(a_job_entry(command=["sleep", str(number)]))
         apply(fleet, SITE, spec, "kubectl-client-side-apply", annotations={LAST_APPLIED: f"file {number}", "a": "b"})
-        become(fleet, SITE)
-    written = go_back(fleet, SITE)[1]
+        set_ready(fleet, SITE)
+    written = run_undo(fleet, SITE)[1]
     assert written.resource.annotations == {LAST_APPLIED: "file 1", "a": "b"}
     assert state(fleet, SITE)[2]["kubectl-client-side-apply"]["annotations"] == written.resource.annotations
 
 
 def test_ten_generations_are_retained(fleet: Store) -> None:
-    numbered(fleet, SITE, 13)
+    apply_generations(fleet, SITE, 13)
     with fleet.read() as tx:
         retained = generations.of(tx, resources.get(tx, SITE).uid)
     assert [generation.number for generation in retained] == list(range(13, 3, -1))
     with pytest.raises(Problem, match="generation 3 is not kept: 12, 11, 10, 9, 8, 7, 6, 5, 4 can be restored"):
-        go_back(fleet, SITE, to=3)
+        run_undo(fleet, SITE, to=3)
 
 
 def test_nothing_is_written_if_one_resource_cannot_be_restored(fleet: Store) -> None:
@@ -227,9 +227,9 @@ def test_nothing_is_written_if_one_resource_cannot_be_restored(fleet: Store) -> 
     cloud, other = Ref("pool", "cloud"), SITE._replace(name="other")
     fleet.write(lambda tx: resources.create(tx, cloud, a_pool()))
     apply(fleet, SITE, {**a_bundle(), "pool": "cloud"})
-    become(fleet, SITE)
+    set_ready(fleet, SITE)
     apply(fleet, SITE, a_bundle())
-    numbered(fleet, other, 2)
+    apply_generations(fleet, other, 2)
     fleet.write(lambda tx: resources.request_deletion(tx, resources.get(tx, cloud)))
     before = state(fleet, other)
     requests = [UndoRequest(other), UndoRequest(SITE)]
@@ -241,43 +241,43 @@ def test_nothing_is_written_if_one_resource_cannot_be_restored(fleet: Store) -> 
     assert state(fleet, SITE)[0]["pool"] == "cloud"
 
 
-def test_undo_warns_about_a_changed_template(fleet: Store, clock: Clocked) -> None:
+def test_undo_warns_about_a_changed_template(fleet: Store, clock: FakeClock) -> None:
     web = Ref("template", "web", "default")
     apply(fleet, web, {"command": ["sleep", "1"]})
     for number in (1, 2):
         apply(fleet, SITE, a_bundle(a_job_entry(env={"N": str(number)}, template="web")))
-        become(fleet, SITE)
+        set_ready(fleet, SITE)
         clock.time += 1
-    assert go_back(fleet, SITE)[1].warnings == ()
+    assert run_undo(fleet, SITE)[1].warnings == ()
     apply(fleet, web, {"command": ["sleep", "2"]})
-    become(fleet, SITE)
-    assert go_back(fleet, SITE, to=2)[1].warnings == (
+    set_ready(fleet, SITE)
+    assert run_undo(fleet, SITE, to=2)[1].warnings == (
         "template/web has changed since generation 2: rmctl undo template/web",
     )
 
 
-def test_a_deleted_resource_can_be_restored_within_a_day(fleet: Store, clock: Clocked) -> None:
+def test_a_deleted_resource_can_be_restored_within_a_day(fleet: Store, clock: FakeClock) -> None:
     apply(fleet, SITE, a_bundle(), labels={"team": "web"})
-    numbered(fleet, SITE, 2)
+    apply_generations(fleet, SITE, 2)
     before = state(fleet, SITE)
     fleet.write(lambda tx: resources.request_deletion(tx, resources.get(tx, SITE)))
     clock.time += generations.DELETED_RETENTION_SECONDS - 1
     assert fleet.write(lambda tx: generations.drop_deleted(tx, 10)) == 0
-    number, written = go_back(fleet, SITE)
+    number, written = run_undo(fleet, SITE)
     assert (number, written.resource.generation, written.outcome) == (3, 4, "created")
     assert state(fleet, SITE) == before
 
     fleet.write(lambda tx: resources.request_deletion(tx, resources.get(tx, SITE)))
     clock.time += generations.DELETED_RETENTION_SECONDS
     with pytest.raises(Problem, match="not found in project default, and not deleted within the last day"):
-        go_back(fleet, SITE)
+        run_undo(fleet, SITE)
     assert fleet.write(lambda tx: generations.drop_deleted(tx, 10)) == 1
     with fleet.read() as tx:
         assert generations.of(tx, written.resource.uid) == ()
 
 
 def test_undo_cancels_a_pending_deletion(fleet: Store) -> None:
-    numbered(fleet, SITE, 2)
+    apply_generations(fleet, SITE, 2)
 
     def delete(tx: Any) -> None:
         live = resources.get(tx, SITE)
@@ -285,7 +285,7 @@ def test_undo_cancels_a_pending_deletion(fleet: Store) -> None:
         resources.request_deletion(tx, resources.get(tx, SITE))
 
     fleet.write(delete)
-    number, written = go_back(fleet, SITE)
+    number, written = run_undo(fleet, SITE)
     assert (number, written.resource.generation, written.resource.deleting) == (2, 2, False)
 
 
@@ -305,7 +305,7 @@ def test_undo_cancels_a_pending_deletion(fleet: Store) -> None:
     ],
 )
 def test_a_rejected_undo_reports_the_reason(fleet: Store, wish: UndoRequest, error: str) -> None:
-    numbered(fleet, SITE, 2)
+    apply_generations(fleet, SITE, 2)
     with pytest.raises(Problem) as raised:
         fleet.write(lambda tx: undo.undo_all(tx, [wish], WriteOptions("rmctl"), ANA))
     assert error in raised.value.message
@@ -330,12 +330,12 @@ def test_bad_requests_name_the_field(body: Any, error: str) -> None:
     assert error in raised.value.message
 
 
-def test_a_generation_that_failed_after_becoming_ready_is_still_an_undo_target(fleet: Store, clock: Clocked) -> None:
-    numbered(fleet, SITE, 1)
+def test_a_generation_that_failed_after_becoming_ready_is_still_an_undo_target(fleet: Store, clock: FakeClock) -> None:
+    apply_generations(fleet, SITE, 1)
     clock.time += 60
-    become(fleet, SITE, ready=False, message="node lost")
+    set_ready(fleet, SITE, ready=False, message="node lost")
     with fleet.read() as tx:
         (item,) = undo.history_document(tx, SITE)["items"]
     assert (item["readyTime"], item["time"], item["problem"]) == (item["time"], "1970-01-01T00:16:40Z", "node lost")
     apply(fleet, SITE, a_bundle(a_job_entry("other")))
-    assert go_back(fleet, SITE)[0] == 1
+    assert run_undo(fleet, SITE)[0] == 1

@@ -28,7 +28,7 @@ from rmctl.store import resources
 from rmctl.store.specs import generations, undo_guards
 from rmctl.store.store import Store
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 from tests.support.stores import open_store
 
 ANA = Caller("ana")
@@ -44,7 +44,7 @@ def version(number: int, **fields: Any) -> dict[str, Any]:
 class Server:
     """A store without controllers. Each test sets the statuses itself."""
 
-    def __init__(self, store: Store, clock: Clocked) -> None:
+    def __init__(self, store: Store, clock: FakeClock) -> None:
         self.store, self.clock = store, clock
 
     def apply(self, specs: dict[Ref, dict[str, Any]], timeout: float | None = None) -> list[str]:
@@ -100,7 +100,7 @@ class Server:
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Server]:
     """A server with bundles A and B ready at generation 1."""
-    clock = Clocked()
+    clock = FakeClock()
     with closing(open_store(tmp_path / "data", clock)) as store:
         store.write(lambda tx: resources.create(tx, Ref("pool", "local"), a_pool()))
         server = Server(store, clock)

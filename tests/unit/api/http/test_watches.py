@@ -37,7 +37,7 @@ def store():
     opened.close()
 
 
-def take(tx, project, name, tier):
+def apply_step(tx, project, name, tier):
     """Set the bundle's tier label, creating the bundle if necessary, or delete it."""
     ref = Ref("bundle", name, project)
     bundle = resources.find(tx, ref)
@@ -50,13 +50,13 @@ def take(tx, project, name, tier):
         resources.replace(tx, bundle, labels={"tier": tier})
 
 
-def listed(tx, project, listing):
+def list_versions(tx, project, listing):
     """List the bundles and return their resource versions by name."""
     _, documents = watches.start(tx, watches.Watch(BUNDLES, project, listing, snapshot=True))
     return {document["metadata"]["name"]: document["metadata"]["resourceVersion"] for document in documents}
 
 
-def kept(cache, events):
+def apply_events(cache, events):
     """Apply watch events to a client-side cache and return it."""
     for type_, document in events:
         if type_ == "DELETED":
@@ -78,11 +78,11 @@ def test_a_list_followed_by_a_watch_equals_a_fresh_list(store, before, between, 
 
     def step(steps):
         for name, tier in steps:
-            store.write(lambda tx, name=name, tier=tier: take(tx, project, name, tier))
+            store.write(lambda tx, name=name, tier=tier: apply_step(tx, project, name, tier))
 
     step(before)
     with store.read() as tx:
-        cache, revision = listed(tx, project, listing), changes.head(tx)
+        cache, revision = list_versions(tx, project, listing), changes.head(tx)
     step(between)
     watch = watches.Watch(BUNDLES, project, listing, snapshot=False, revision=revision)
     with store.read() as tx:
@@ -90,7 +90,7 @@ def test_a_list_followed_by_a_watch_equals_a_fresh_list(store, before, between, 
     step(after)
     with store.read() as tx:
         events, caught_up = watches.next_events(tx, watch, position)
-        assert (documents, kept(cache, events), caught_up) == ([], listed(tx, project, listing), True)
+        assert (documents, apply_events(cache, events), caught_up) == ([], list_versions(tx, project, listing), True)
 
 
 def test_a_watch_on_a_compacted_revision_must_relist(store):
@@ -98,7 +98,7 @@ def test_a_watch_on_a_compacted_revision_must_relist(store):
     with store.read() as tx:
         position, _ = watches.start(tx, watch)
     for tier in ("web", "db", "web", "db"):
-        store.write(lambda tx, tier=tier: take(tx, "late", "a", tier))
+        store.write(lambda tx, tier=tier: apply_step(tx, "late", "a", tier))
     store.write(lambda tx: changes.compact(tx, 1))
     with store.read() as tx, pytest.raises(Problem, match="too old; list again"):
         watches.next_events(tx, watch, position)

@@ -20,7 +20,7 @@ from rmctl.resources.names import Ref
 from rmctl.store import effects, resources
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_job_spec, a_pool
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 JOB = Ref("job", "b.primary.web", "default")
 NODE = Ref("node", "spot-1")
@@ -38,7 +38,7 @@ REQUEST = MachineRequest(node="spot-1", pool="local", tier="spot", region="eu-1"
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    opened = Store.open(tmp_path, Clocked(), WATCHES)
+    opened = Store.open(tmp_path, FakeClock(), WATCHES)
 
     def fill(tx) -> None:
         resources.create(tx, POOL, a_pool(tiers=[TIER]))
@@ -60,7 +60,7 @@ def sections(store: Store, ref: Ref, *titles: str) -> list[Section]:
 
 
 def set_machine(store: Store, **fields: object) -> None:
-    now = Clocked().time
+    now = FakeClock().time
 
     def write(tx) -> None:
         node = resources.get(tx, NODE)
@@ -82,7 +82,7 @@ def test_a_job_reports_launch_progress_and_join_deadlines(store: Store) -> None:
             ("in 8m20s its jobs are rescheduled", "in 13m20s it is terminated"),
         ),
     ]
-    set_machine(store, booting_since=Clocked().time - 90)
+    set_machine(store, booting_since=FakeClock().time - 90)
     (machine,) = sections(store, JOB, "Machine")
     booting = ("", "connected", "not yet", "its agent connects once it has booted")
     assert machine.rows == (ordered, ("", "launched", "1m30s ago", "eu-1/i-7"), booting)

@@ -18,18 +18,18 @@ from rmctl.resources.names import Ref
 from rmctl.store import nodes, resources
 from rmctl.store.store import Store
 from tests.support.builders import a_job_spec
-from tests.support.fake_environment import Clocked
+from tests.support.fake_environment import FakeClock
 
 JOB = Ref("job", "b.primary.web", "default")
 MIGRATION = Ref("migration", "3f9c1e2a", "default")
 DRAIN = Ref("drain", "node-a")
 
 
-class Moved:
+class MigrationHarness:
     """A store with one job on node-a."""
 
     def __init__(self, folder: Path) -> None:
-        self.clock = Clocked()
+        self.clock = FakeClock()
         self.store = Store.open(folder, self.clock, WATCHES)
         self.put(JOB, a_job_spec(), condition("Ready", True, "Running", "runs on node-a"), node="node-a")
 
@@ -64,8 +64,8 @@ class Moved:
 
 
 @pytest.fixture
-def moved(tmp_path: Path) -> Iterator[Moved]:
-    harness = Moved(tmp_path)
+def moved(tmp_path: Path) -> Iterator[MigrationHarness]:
+    harness = MigrationHarness(tmp_path)
     yield harness
     harness.store.close()
 
@@ -74,7 +74,7 @@ def sections(report: Report) -> dict[str, Any]:
     return {section.title: section.rows for section in report.sections}
 
 
-def test_a_migrating_job_reports_the_cause_progress_and_next_steps(moved: Moved) -> None:
+def test_a_migrating_job_reports_the_cause_progress_and_next_steps(moved: MigrationHarness) -> None:
     moved.put(DRAIN, {"node": "node-a", "reason": "new kernel"}, condition("Ready", False, "Migrating", "x"))
     moved.move("pending", "placing", "preparing")
     report = moved.why(JOB)
@@ -109,7 +109,7 @@ def test_a_migrating_job_reports_the_cause_progress_and_next_steps(moved: Moved)
     ],
 )
 def test_each_phase_reports_what_happens_on_timeout(
-    moved: Moved, strategy: str, phase: str, limit: float | None, then: str
+    moved: MigrationHarness, strategy: str, phase: str, limit: float | None, then: str
 ) -> None:
     moved.move(phase, limit=limit, strategy=strategy)
     report = moved.why(MIGRATION)
@@ -118,7 +118,7 @@ def test_each_phase_reports_what_happens_on_timeout(
     assert any("abort" in step for step in report.steps) is not committed
 
 
-def test_a_failed_migration_shows_the_new_instances_last_output(moved: Moved) -> None:
+def test_a_failed_migration_shows_the_new_instances_last_output(moved: MigrationHarness) -> None:
     def write(tx) -> None:
         uid = resources.get(tx, JOB).uid
         ended = {"uid": uid, "node": "node-b", "attempt": 2, "state": "exited", "code": 3, "at": tx.now}
@@ -134,7 +134,7 @@ def test_a_failed_migration_shows_the_new_instances_last_output(moved: Moved) ->
     assert report.steps == ("rmctl why job/b/primary/web", "rmctl migrate b/primary/web")
 
 
-def test_a_job_that_blocks_a_drain_reports_the_reason(moved: Moved) -> None:
+def test_a_job_that_blocks_a_drain_reports_the_reason(moved: MigrationHarness) -> None:
     stuck = DrainedJob(job_id="b/primary/web", status="stuck", reason="no node fits")
     waiting = condition("Ready", False, "Waiting", "waits, until noon: b/primary/web: no node fits")
     moved.put(DRAIN, {"node": "node-a"}, waiting, phase="waiting", jobs=(stuck,))

@@ -1,0 +1,44 @@
+"""After a server restart, all agents reconnect automatically and none is declared lost."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import anyio
+import pytest
+
+from tests.support.fake_agents import FakeAgents, prepare_folder
+from tests.support.fleet import a_fleet
+
+AGENTS = 40
+
+
+@pytest.mark.req("S17")
+@pytest.mark.anyio
+async def test_agents_reconnect_after_a_server_restart():
+    names = [f"node-{number:02d}" for number in range(AGENTS)]
+    with a_fleet() as fleet:
+        prepare_folder(fleet.folder, names)
+        server = await asyncio.to_thread(fleet.server)
+        fakes = FakeAgents(f"unix:{fleet.folder}/agents.sock", names)
+        async with fakes.running():
+            with anyio.fail_after(60):
+                await fakes.all_connected()
+            server.popen.terminate()
+            await asyncio.to_thread(server.popen.wait)
+            with anyio.fail_after(60):
+                await fakes.all_connected(0)
+            await asyncio.to_thread(fleet.server)
+            with anyio.fail_after(60):
+                await fakes.all_connected()
+            listed = await asyncio.to_thread(fleet.rmctl, "get", "nodes", "-o", "json")
+            events = await asyncio.to_thread(fleet.rmctl, "events", "-o", "json")
+    statuses = [node["status"] for node in json.loads(listed.out)["items"]]
+    assert len(statuses) == AGENTS
+    assert {c["reason"] for status in statuses for c in status["conditions"] if c["type"] == "Ready"} <= {
+        "Connected",
+        "Silent",
+    }
+    assert "no heartbeat: lost" not in events.out
+    assert len(fakes.arrivals) >= 2 * AGENTS

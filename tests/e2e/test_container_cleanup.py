@@ -1,0 +1,88 @@
+"""A deleted container job leaves no data on its node, and none is inherited by a new job with the same name."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from rmctl.agent.containers.images import ImageManager
+from rmctl.agent.jobs.job_data import JobData
+from rmctl.controllers.providers.agent_commands import ForgetJob, StartJob
+from rmctl.resources.records.effect import Applied
+from tests.support import container_engine
+from tests.support.agent_world import World
+from tests.support.container_engine import CONTAINER_PROGRAMS, Site, an_engine, start
+
+pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
+world = container_engine.world
+WITHOUT_PRIVILEGES = "from tests.support.privileges import drop_capabilities; drop_capabilities()"
+LEAVE_FILES = """echo found: $(busybox find /rmctl /data -type f)
+    busybox mkdir -p /rmctl/out/deep; busybox touch /rmctl/out/deep/file /data/file
+    busybox ln -s {link} /rmctl/out/link; busybox chown -R 1234 /rmctl"""
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    with an_engine(tmp_path_factory.mktemp("site")) as running:
+        running.push_shell(f"{running.registry}/shell:1")
+        yield running
+
+
+def a_job(world: World, site: Site, link: Path) -> StartJob:
+    command = ["sh", "-c", LEAVE_FILES.format(link=link)]
+    return world.job(image=f"{site.registry}/shell:1", command=command, container={"volumes": {"/data": "data"}})
+
+
+async def run(world: World, job: StartJob) -> bytes:
+    assert isinstance(await start(world, job), Applied)
+    assert (await world.state(job, "exited")).code == 0
+    return (await world.tail(job, bool)).text
+
+
+async def forget(world: World, job: StartJob) -> None:
+    await world.send(ForgetJob(f"forget-{job.job_uid}", "f", "default", job.job, job.job_uid))
+
+
+async def test_files_of_other_users_are_removed_by_an_agent_without_privileges(
+    world: World, site: Site, tmp_path: Path
+):
+    (tmp_path / "kept").mkdir()
+    (tmp_path / "kept" / "file").touch()
+    agent = await world.agent(engine=f"unix:{site.socket}", first=WITHOUT_PRIVILEGES)
+    job = a_job(world, site, tmp_path / "kept")
+    await run(world, job)
+    await forget(world, job)
+    assert list((agent.data / "jobs").iterdir()) == [], agent.log_text
+    assert (site.podman("volume", "ls", "--quiet"), site.podman("ps", "--all", "--quiet")) == ("", "")
+    assert site.podman("images", "--all", "--format", "{{.Repository}}").split() == [f"{site.registry}/shell"]
+    assert (tmp_path / "kept" / "file").exists()
+
+
+async def test_a_new_job_does_not_get_a_volume_that_outlasted_an_engine_outage(
+    world: World, site: Site, tmp_path: Path
+):
+    link = tmp_path / "engine.sock"
+    link.symlink_to(site.socket)
+    agent = await world.agent(engine=f"unix:{link}")
+    old = a_job(world, site, tmp_path)
+    await run(world, old)
+    link.unlink()
+    await forget(world, old)
+    assert "cannot remove the data of a deleted job; will retry" in agent.log_text
+    assert site.podman("volume", "ls", "--quiet").split() == [f"{old.job}.data"]
+
+    link.symlink_to(site.socket)
+    new = replace(a_job(world, site, tmp_path), job=old.job)
+    assert await run(world, new) == b"found:\n"
+    await JobData(agent.data, ImageManager(f"unix:{link}")).sweep()
+    assert site.podman("volume", "ls", "--quiet").split() == [f"{old.job}.data"], (
+        "the new job's volume must be retained"
+    )
+
+    link.unlink()
+    await forget(world, new)
+    await JobData(agent.data, ImageManager(f"unix:{site.socket}")).sweep()
+    assert site.podman("volume", "ls", "--quiet") == ""

@@ -1,0 +1,80 @@
+"""Inlining the files that a manifest references with `from`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from rmctl.cli.errors import BadManifest
+from rmctl.cli.manifests.documents import load
+from rmctl.resources.canonical_json import Document
+
+BUNDLE = """\
+kind: bundle
+metadata: {name: site}
+spec:
+  jobs:
+    - jobName: web
+      files:
+        conf/site.conf: SOURCE
+"""
+
+
+def load_files(folder: Path, source: str) -> Document:
+    (folder / "site.yaml").write_text(BUNDLE.replace("SOURCE", source), encoding="utf-8")
+    (manifest,) = load([str(folder / "site.yaml")])
+    (entry,) = manifest.document["spec"]["jobs"]
+    files: Document = entry["files"]
+    return files
+
+
+@pytest.mark.parametrize(
+    ("source", "given"),
+    [
+        ("{from: ./site.conf}", "é ${x}\n"),
+        ("{from: site.conf, fill: true}", {"text": "é ${x}\n", "fill": True}),
+        ("{text: a}", {"text": "a"}),
+    ],
+)
+def test_from_is_replaced_with_the_file_contents(tmp_path: Path, source: str, given: object) -> None:
+    (tmp_path / "site.conf").write_text("é ${x}\n", encoding="utf-8")
+    assert load_files(tmp_path, source) == {"conf/site.conf": given}
+
+
+def test_files_are_inlined_in_templates_and_list_items(tmp_path: Path) -> None:
+    (tmp_path / "a").write_text("1", encoding="utf-8")
+    template = '{"kind": "template", "metadata": {"name": "t"}, "spec": {"files": {"a": {"from": "a"}}}}'
+    (tmp_path / "t.json").write_text(f'{{"kind": "List", "items": [{template}]}}', encoding="utf-8")
+    (manifest,) = load([str(tmp_path / "t.json")])
+    assert manifest.document["spec"] == {"files": {"a": "1"}}
+
+
+@pytest.mark.parametrize(
+    ("source", "line"),
+    [
+        ("{from: none}", '.from: "none": no such file'),
+        ("{from: .}", '.from: ".": cannot be read: is a directory'),
+        ("{from: 5}", ".from: expected the path of a file"),
+        ("{from: ../x}", '.from: "../x" is outside of the folder of the manifest'),
+        ("{from: /etc/hostname}", '.from: "/etc/hostname" is outside of the folder of the manifest'),
+        ("{from: link}", '.from: "link" is outside of the folder of the manifest'),
+        ("{from: binary}", '.from: "binary" is not text: it contains a null character'),
+        ("{from: latin}", '.from: "latin" is not text: it is not UTF-8 at byte 1'),
+        ("{from: large}", '.from: "large": 257 KiB, at most 64 KiB in a bundle (256 KiB in a template)'),
+        ("{from: latin, text: a}", ": has both text and from; remove one of them"),
+    ],
+)
+def test_a_file_that_cannot_be_inlined_is_reported_with_its_line(tmp_path: Path, source: str, line: str) -> None:
+    folder = tmp_path / "manifests"
+    folder.mkdir()
+    (tmp_path / "outside").write_text("private", encoding="utf-8")
+    (folder / "link").symlink_to(tmp_path / "outside")
+    (folder / "binary").write_bytes(b"a\0b")
+    (folder / "latin").write_bytes(b"a\xe9")
+    (folder / "large").write_bytes(b"a" * (256 * 1024 + 1))
+    with pytest.raises(BadManifest) as caught:
+        load_files(folder, source)
+    (problem,) = caught.value.lines()
+    position, _, message = problem.partition(": ")
+    assert (position.rpartition("/")[2][:12], message) == ("site.yaml:7:", f"spec.jobs[0].files.conf/site.conf{line}")

@@ -1,0 +1,173 @@
+"""Reservation previews: candidates, failure reasons, gangs, whole nodes and preemption victims."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.planning.reservation_preview import preview_reservation
+from rmctl.controllers.registry import WATCHES
+from rmctl.resources.devices import Booking, Device
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.reservation import Reservation
+from rmctl.resources.names import Ref
+from rmctl.resources.records.allocation import Allocation
+from rmctl.store import resources
+from rmctl.store.capacity import device_bookings, ledger
+from rmctl.store.store import Store
+from tests.support.builders import POOL, a_pool
+from tests.support.fake_environment import FakeClock
+
+LABELS = {"rmctl/cap.devices.limits": "1"}
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[Store]:
+    opened = Store.open(tmp_path, FakeClock(), WATCHES)
+    opened.write(lambda tx: resources.create(tx, POOL, a_pool(ranking="weighted")))
+    yield opened
+    opened.close()
+
+
+def node(store: Store, name: str, count: int = 8, **labels: str) -> None:
+    ids = [f"{name}-{at}" for at in range(count)]
+    devices = tuple(
+        Device(device_id, "gpu", links={other: "NV" for other in ids if other != device_id}) for device_id in ids
+    )
+    store.write(lambda tx: resources.create(tx, Ref("node", name), {"pool": "local"}, labels={**LABELS, **labels}))
+    store.write(lambda tx: ledger.set_capacity(tx, name, "local", {"vcpu": (4000, 4000)}))
+    store.write(lambda tx: device_bookings.set_devices(tx, name, devices))
+
+
+def preview(store: Store, **spec: Any) -> dict[str, Any]:
+    """Preview a reservation. Later previews in the same test see whatever this one stores."""
+    document = {"pool": "local", "devices": [{"class": "gpu", "count": 8, "topology": "nvlink-all"}], **spec}
+    fleet = Fleet(store)
+    fleet.hydrate()
+    ref = Ref("reservation", "asked", "default")
+
+    def run_preview(tx) -> dict[str, Any]:
+        reservation = resources.find(tx, ref) or resources.create(tx, ref, document)
+        assert isinstance(reservation, Reservation)
+        return preview_reservation(tx, resources.replace(tx, reservation, document=document), fleet, fleet.copy_view())
+
+    before = fleet.view.revision
+    result = store.write(run_preview)
+    assert fleet.view.revision == before
+    return result
+
+
+@pytest.mark.req("P139")
+def test_node_with_eight_linked_gpus_scores_two_and_a_quarter(store: Store) -> None:
+    node(store, "a")
+    device_ids = [f"a-{at}" for at in range(8)]
+    assert preview(store) == {"fits": True, "candidates": [{"node": "a", "atoms": device_ids, "score": 2.25}]}
+
+
+@pytest.mark.req("P140")
+def test_preview_lists_at_most_ten_candidates_best_first(store: Store) -> None:
+    for number in range(12):
+        node(store, f"n{number:02}", 12 - number)
+    candidates = preview(store, devices=[{"class": "gpu", "count": 1}])["candidates"]
+    assert [candidate["node"] for candidate in candidates] == [f"n{number:02}" for number in range(11, 1, -1)]
+
+
+@pytest.mark.req("P141")
+def test_gang_preview_lists_the_members_of_the_best_placement(store: Store) -> None:
+    for name, domain in (("a", "x"), ("b", "y"), ("c", "y")):
+        node(store, name, **{"fabric.domain": domain})
+    candidates = preview(store, gang={"size": 2})["candidates"]
+    assert [(candidate["node"], len(candidate["atoms"])) for candidate in candidates] == [("b", 8), ("c", 8)]
+    reason = preview(store, gang={"size": 4})
+    message = "3 of 4 members have a place; for the next: no node fits: 3 nodes have 0 gpu free, 8 needed"
+    assert reason == {"fits": False, "candidates": [], "reason": message}
+
+
+@pytest.mark.req("P142")
+def test_node_binding_preview_lists_the_eligible_nodes(store: Store) -> None:
+    node(store, "a", 2)
+    node(store, "b", 2)
+    store.write(lambda tx: ledger.block(tx, "b", "cordoned"))
+    candidates = preview(store, devices=[], binding="node")["candidates"]
+    assert [(candidate["node"], candidate["atoms"]) for candidate in candidates] == [
+        ("a", ["a-0", "a-1"]),
+        ("b", ["b-0", "b-1"]),
+    ]
+
+
+@pytest.mark.req("P143")
+def test_preemption_victims_are_reported_only_for_a_non_preemptible_reservation(store: Store) -> None:
+    node(store, "a")
+    cheap = Ref("reservation", "cheap", "default")
+
+    def book(tx) -> None:
+        reservation = resources.create(
+            tx, cheap, {"pool": "local", "devices": [{"class": "gpu", "count": 1}], "preemptible": True}
+        )
+        allocation = Allocation(
+            f"{reservation.uid}.1.0",
+            reservation.uid,
+            cheap,
+            "0",
+            "local",
+            "a",
+            0,
+            devices=(Booking("a-3"),),
+            starts_at=1.0,
+        )
+        ledger.reserve(tx, allocation)
+
+    store.write(book)
+    result = preview(store, preempts=True)
+    assert result["preemptible"] == {"reservations": ["cheap"], "startsAt": rfc3339(1000.0)}
+    assert (result["fits"], result["candidates"]) == (False, [])
+    assert "preemptible" not in preview(store, preemptible=True)
+    assert "preemptible" not in preview(store, devices=[{"class": "gpu", "count": 9}])
+
+
+@pytest.mark.parametrize("window", [{"end": 1.0}, {"start": 1.0, "durationSeconds": 5}])
+def test_reservation_whose_window_has_passed_does_not_fit(store: Store, window: dict[str, Any]) -> None:
+    node(store, "a")
+    fields = {name: rfc3339(value) if name != "durationSeconds" else value for name, value in window.items()}
+    assert preview(store, **fields)["reason"] == "has ended: no place was found for it in time"
+
+
+def test_booked_reservation_previews_its_current_node(store: Store) -> None:
+    for name in ("a", "b"):
+        node(store, name)
+    own = Allocation(
+        "r.1.0", "r", Ref("reservation", "asked", "default"), "0", "local", "b", 0,
+        devices=tuple(Booking(f"b-{at}") for at in range(8)), starts_at=0.0,
+    )  # fmt: skip
+    fleet = Fleet(store)
+
+    def book(tx) -> Any:
+        spec = {"pool": "local", "devices": [{"class": "gpu", "count": 4}]}
+        reservation = resources.create(tx, Ref("reservation", "asked", "default"), spec)
+        ledger.reserve(tx, replace(own, id=f"{reservation.uid}.1.0", uid=reservation.uid))
+        return reservation
+
+    booked = store.write(book)
+    fleet.hydrate()
+    with store.read() as tx:
+        candidates = preview_reservation(tx, booked, fleet, fleet.copy_view())["candidates"]
+    assert [(candidate["node"], len(candidate["atoms"])) for candidate in candidates] == [("b", 4)]
+
+
+def test_previews_in_one_batch_share_capacity(store: Store) -> None:
+    node(store, "a", 4)
+    fleet = Fleet(store)
+    fleet.hydrate()
+    spec = {"pool": "local", "devices": [{"class": "gpu", "count": 3}]}
+
+    def look(tx) -> list[bool]:
+        scratch = fleet.copy_view()
+        reservations = [resources.create(tx, Ref("reservation", name, "default"), spec) for name in ("one", "two")]
+        return [preview_reservation(tx, reservation, fleet, scratch)["fits"] for reservation in reservations]
+
+    assert store.write(look) == [True, False]
