@@ -26,7 +26,7 @@ class Deadline:
         """Set the deadline. `idle_seconds` additionally limits each individual read."""
         self._at, self._idle_seconds = self._now() + seconds, idle_seconds or seconds
 
-    def lift(self) -> None:
+    def clear(self) -> None:
         self._at = None
 
     def next_timeout(self) -> float | None:

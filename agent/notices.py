@@ -26,7 +26,7 @@ EC2_ADDRESS = "http://169.254.169.254"
 ENDPOINT_VARIABLE = "AWS_EC2_METADATA_SERVICE_ENDPOINT"
 """Overrides that address, as it does in AWS's SDKs."""
 POLL_SECONDS = 5.0
-ANSWER_SECONDS = 2.0
+REQUEST_TIMEOUT_SECONDS = 2.0
 TOKEN_TTL_SECONDS = 21_600
 """The maximum token lifetime that the service allows. A token may expire earlier."""
 TOKEN = "/latest/api/token"  # noqa: S105 (a path)
@@ -72,11 +72,15 @@ class MetadataService:
     """A client for version 2 of the instance metadata service (IMDSv2), which requires a session token."""
 
     def __init__(
-        self, address: Address, *, now: Callable[[], float] = time.time, answer_seconds: float = ANSWER_SECONDS
+        self,
+        address: Address,
+        *,
+        now: Callable[[], float] = time.time,
+        timeout_seconds: float = REQUEST_TIMEOUT_SECONDS,
     ) -> None:
         self._address = address
         self._now = now
-        self._timeout_seconds = answer_seconds
+        self._timeout_seconds = timeout_seconds
         self._token = ""
 
     async def find_notice(self) -> wire.Notice | None:

@@ -37,7 +37,7 @@ from tests.support.fleet import Fleet, a_fleet
 T = TypeVar("T")
 JOB_VCPU = 0.1
 """vCPUs requested per job."""
-LONGEST_SECONDS = 600.0
+TIMEOUT_SECONDS = 600.0
 POLL_SECONDS = 0.02
 SETTLE_SECONDS = 1.0
 JOB_CHANGES = """
@@ -90,7 +90,7 @@ class ServerUnderTest:
         items = [document("bundle", f"b{self.jobs + number}", spec) for number in range(0, jobs, in_bundle)]
         self.jobs += jobs
         revision = self._value("SELECT max(revision) FROM changes")
-        async with asyncio.timeout(LONGEST_SECONDS), asyncio.TaskGroup() as tasks:
+        async with asyncio.timeout(TIMEOUT_SECONDS), asyncio.TaskGroup() as tasks:
             tasks.create_task(self.apply(items))
             before = self._times()
             first = "SELECT min(at) FROM changes WHERE revision > ? AND kind = 'bundle'"
@@ -118,7 +118,7 @@ class ServerUnderTest:
         """
         revision = self._value("SELECT max(revision) FROM changes")
         began, busy = time.time(), self._cpu_seconds()
-        async with asyncio.timeout(LONGEST_SECONDS), asyncio.TaskGroup() as tasks:
+        async with asyncio.timeout(TIMEOUT_SECONDS), asyncio.TaskGroup() as tasks:
             tasks.create_task(self.rmctl(*args))
             _, _, running = await self._follow(revision, jobs)
         return running - began, (self._cpu_seconds() - busy) / jobs
@@ -137,7 +137,7 @@ class ServerUnderTest:
         began = time.monotonic()
         self.process = psutil.Process(await _start_server(self._fleet))
         ready = time.monotonic() - began
-        await asyncio.wait_for(self._workers.welcomed(), LONGEST_SECONDS)
+        await asyncio.wait_for(self._workers.welcomed(), TIMEOUT_SECONDS)
         restart = Restart(ready, time.monotonic() - began, self._cpu_seconds())
         await self.settle()
         agents = self._workers.workers.values()
@@ -150,14 +150,14 @@ class ServerUnderTest:
         (node,) = (name for name, agent in self._workers.workers.items() if agent.instances)
         revision = self._value("SELECT max(revision) FROM changes")
         await self._workers.cut(node)
-        _, _, running = await asyncio.wait_for(self._follow(revision, self.jobs, but=node), LONGEST_SECONDS)
+        _, _, running = await asyncio.wait_for(self._follow(revision, self.jobs, but=node), TIMEOUT_SECONDS)
         lost_at = "SELECT json_extract(status, '$.lostAt') FROM resources WHERE kind = 'node' AND name = ?"
         return running - instant(self._value(lost_at, node))
 
     async def settle(self) -> None:
         """Wait until the node and pool totals have caught up."""
         await asyncio.sleep(SETTLE_SECONDS)
-        await asyncio.wait_for(self._wait_for_empty_queue(), LONGEST_SECONDS)
+        await asyncio.wait_for(self._wait_for_empty_queue(), TIMEOUT_SECONDS)
 
     async def _wait_for_empty_queue(self) -> None:
         due = "SELECT EXISTS (SELECT 1 FROM queue WHERE lane IN (0, 2) AND available_at < ?)"
@@ -202,7 +202,9 @@ async def served(
     names = [f"node-{number}" for number in range(nodes)]
     with a_fleet() as fleet:
         address, behaviours = f"unix:{fleet.folder}/agents.sock", dict.fromkeys(names, "obeys")
-        workers = Workers(address, behaviours, vcpu=vcpu, heartbeat=Disconnect(**disconnect or {}).beat_seconds)
+        workers = Workers(
+            address, behaviours, vcpu=vcpu, heartbeat=Disconnect(**disconnect or {}).heartbeat_interval_seconds
+        )
         if jobs:
             fill_folder(fleet.folder, nodes, vcpu, jobs)
             _assign_instances(fleet.folder, workers)

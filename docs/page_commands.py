@@ -48,7 +48,7 @@ BLOCK = re.compile(
     re.MULTILINE,
 )
 OWN_SERVER = "<!-- own server -->"
-PAGE_SECONDS = 600
+PAGE_TIMEOUT_SECONDS = 600
 STARTS_SERVER = re.compile(r"^rmctl server(?: [^&\n]*)?&", re.MULTILINE)
 STARTS_AGENT = re.compile(r"rmctl agent --node ([a-z0-9-]+)[^&\n]*&", re.MULTILINE)
 PROLOGUE = """\
@@ -107,7 +107,7 @@ def demo() -> Iterator[Path]:
                     if path == POOL_EXAMPLE:
                         start_nodes(session, processes, workspace.subnet)
                 bundle = session.kind("bundle")
-                await_ready(session, [Target(bundle, name) for name in ("hello", "channel")], PAGE_SECONDS)
+                await_ready(session, [Target(bundle, name) for name in ("hello", "channel")], PAGE_TIMEOUT_SECONDS)
                 yield folder
             finally:
                 session.client.close()
@@ -129,7 +129,7 @@ def run(page: Path, data: Path, programs: Path, *, verbose: bool = False) -> boo
             result = subprocess.run(
                 ["bash", "-c", script(name, text, verbose=verbose)],
                 cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-                text=True, timeout=PAGE_SECONDS, check=False,
+                text=True, timeout=PAGE_TIMEOUT_SECONDS, check=False,
             )  # fmt: skip
             code, output = result.returncode, result.stdout
         except subprocess.TimeoutExpired as timeout:

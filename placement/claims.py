@@ -16,7 +16,7 @@ from rmctl.placement.devices.selection import bits, worst_link
 from rmctl.placement.devices.topology import NV, UNKNOWN, WHOLE, NodeDevices, Topology
 from rmctl.placement.node import Claim, NodeView
 from rmctl.placement.plugins.interface import PluginRun
-from rmctl.placement.plugins.sandbox import PluginFailed, Unanswered
+from rmctl.placement.plugins.sandbox import PluginFailed, PluginTimeout
 from rmctl.placement.request import Request
 from rmctl.placement.wording import no_nvlink_set, rejected_by, short_of
 from rmctl.resources.quantities import format_milli
@@ -52,7 +52,7 @@ def _pick_with_plugins(request: Request, node: NodeView, plugins: PluginRun, *, 
             continue
         try:
             chosen = _call_picker(request, node, board, plugins, ask, free, want)
-        except Unanswered as error:
+        except PluginTimeout as error:
             return DeviceVerdict(filter="pick", reason=rejected_by(f"the picker for {ask.kind}", str(error)))
         except PluginFailed:
             return DeviceVerdict(

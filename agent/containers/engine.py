@@ -60,7 +60,7 @@ class EngineUnreachable(EngineError):
     """The engine did not respond, or its response was incomplete."""
 
 
-class TimedOut(EngineUnreachable):
+class EngineTimeout(EngineUnreachable):
     """The call exceeded its deadline. The engine may still complete it."""
 
 
@@ -258,7 +258,7 @@ class Engine:
         The container blocks if its output is not read. If it has already exited, Docker never closes the stream.
         """
         response = self._request("POST", f"/containers/{name}/attach", {"stream": "1", **BOTH_STREAMS}, UPGRADE)
-        self._deadline.lift()
+        self._deadline.clear()
         return (data for _, data in self._frames(response.fp))
 
     def read_log(self, name: str, since: float) -> bytes:
@@ -281,7 +281,7 @@ class Engine:
             exec_path = f"/exec/{created['Id']}"
             headers = UPGRADE if stdin else {}
             response = self._request("POST", f"{exec_path}/start", None, headers, {"Detach": False, "Tty": False})
-            self._deadline.lift()
+            self._deadline.clear()
             if stdin:
                 threading.Thread(target=self._connection.send_all, args=(stdin,), daemon=True).start()
                 yield from self._frames(response.fp)
@@ -417,7 +417,7 @@ class Engine:
     def _connection_error(self, error: Exception) -> EngineUnreachable:
         self.close()  # a late response must not be mistaken for the next call's response
         if isinstance(error, TimeoutError):
-            return TimedOut(f"request to {self._path} timed out")
+            return EngineTimeout(f"request to {self._path} timed out")
         reason = (error.strerror if isinstance(error, OSError) else None) or str(error) or type(error).__name__
         return EngineUnreachable(f"cannot reach the container engine at {self._path}: {reason}")
 

@@ -27,9 +27,9 @@ from rmctl.resources.records.images import digest_of, name_of, short_reference
 
 LIST_INTERVAL_SECONDS = 60.0
 """How often images are listed, to notice pulls and removals made outside the agent."""
-FIRST_SECONDS = 5.0
+INITIAL_LIST_TIMEOUT_SECONDS = 5.0
 """Timeout for the initial image list. The agent must manage its jobs even if the engine hangs."""
-LIST_SECONDS = 60.0
+LIST_TIMEOUT_SECONDS = 60.0
 PROGRESS_POLL_SECONDS = (1.0, 10.0)
 """Bounds for the interval at which the server polls a pull's progress, which is a quarter of the elapsed time."""
 PERMANENT_FAILURE_RETRY_SECONDS = 300.0
@@ -157,7 +157,7 @@ class ImageManager:
         """List images periodically until cancelled. Counts as started after the first list or its timeout."""
         self._pull_slots = anyio.Semaphore(MAX_CONCURRENT_PULLS)
         async with anyio.create_task_group() as self._tasks:
-            with anyio.move_on_after(FIRST_SECONDS):
+            with anyio.move_on_after(INITIAL_LIST_TIMEOUT_SECONDS):
                 await self._list()
             task_status.started()
             while True:
@@ -168,7 +168,7 @@ class ImageManager:
 
     async def refresh(self) -> None:
         """Refresh the image list before a container starts, in case images were removed or replaced externally."""
-        with anyio.move_on_after(FIRST_SECONDS):
+        with anyio.move_on_after(INITIAL_LIST_TIMEOUT_SECONDS):
             await self._list()
 
     def pull(self, request: ImageRequest) -> Applied | Deferred:
@@ -291,7 +291,7 @@ class ImageManager:
         path = self.find_socket()
         try:
             version, images = (
-                ("", ()) if path is None else await _call(Engine(path, LIST_SECONDS), _get_version_and_images)
+                ("", ()) if path is None else await _call(Engine(path, LIST_TIMEOUT_SECONDS), _get_version_and_images)
             )
         except EngineError as error:
             if str(error) != self._problem:

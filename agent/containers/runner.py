@@ -22,14 +22,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from rmctl.agent.containers.engine import Engine, EngineError, EngineUnreachable, TimedOut
+from rmctl.agent.containers.engine import Engine, EngineError, EngineTimeout, EngineUnreachable
 from rmctl.agent.containers.output import OutputRelay
 from rmctl.agent.containers.volumes import chown_empty_volumes
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.shim.processes import boottime, find_job_processes, marker
 from rmctl.resources.records.exits import ENGINE_RESTARTED, ExitCause
 
-AWAY_SECONDS = 60.0
+ENGINE_OUTAGE_TIMEOUT_SECONDS = 60.0
 LOG_BYTES = 10 * 1024 * 1024
 """The size limit for the engine's own container log."""
 RETRY_DELAY_SECONDS = 0.5
@@ -106,9 +106,9 @@ class Runner:
                         self.record_cause(*self._cause(engine, state))
                         return int(state.get("ExitCode", EXIT_FAILED))
             except EngineUnreachable as error:
-                self._was_unreachable |= not isinstance(error, TimedOut)  # a slow engine has not restarted
+                self._was_unreachable |= not isinstance(error, EngineTimeout)  # a slow engine has not restarted
                 if deadline is None or find_job_processes(marker(self._name)):
-                    deadline = time.monotonic() + AWAY_SECONDS
+                    deadline = time.monotonic() + ENGINE_OUTAGE_TIMEOUT_SECONDS
                 if time.monotonic() > deadline:
                     if not self._started.exists():
                         raise

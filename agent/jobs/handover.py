@@ -36,7 +36,7 @@ from rmctl.api.proto.translate import MAX_HANDOVER_BYTES
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.agent_report import Instance
 
-ANSWER_SECONDS = 15.0
+RESPONSE_TIMEOUT_SECONDS = 15.0
 """How long a command waits for the job to respond. The server's timeout for the agent is slightly longer."""
 RETRY_SECONDS = 1.0
 SOCKET_PATH_BYTES = 107
@@ -199,7 +199,7 @@ class Handover:
         *,
         takes_over: bool = False,
         in_container: bool = False,
-        answer_seconds: float = ANSWER_SECONDS,
+        response_timeout_seconds: float = RESPONSE_TIMEOUT_SECONDS,
     ) -> None:
         self._folder = folder
         self._path = path
@@ -208,7 +208,7 @@ class Handover:
         self._in_container = in_container
         self._folders = (path.parent, path.parent.parent) if in_container else (path.parent,)
         """The socket's own directory, followed by the directory for all sockets if that is different."""
-        self._response_timeout_seconds = answer_seconds
+        self._response_timeout_seconds = response_timeout_seconds
         self.progress = HandoverProgress(**(folder.handover() or {}))
         self._server: asyncio.Server | None = None
         self._connection: JobConnection | None = None

@@ -309,7 +309,7 @@ class JobInstance:
 
     async def _engine_responds(self) -> bool:
         """Return True if the engine responds, or if the instance is not a container."""
-        with anyio.move_on_after(probes.ANSWER_SECONDS), suppress(EngineError):
+        with anyio.move_on_after(probes.PROBE_TIMEOUT_SECONDS), suppress(EngineError):
             if self._engine is not None:
                 await self._engine.call(Engine.version)
             return True

@@ -25,7 +25,7 @@ from rmctl.agent.shim.processes import find_job_processes, never_ready, not_aliv
 from rmctl.agent.start_request import Probe
 from rmctl.agent.tasks import wait_in_thread
 
-ANSWER_SECONDS = 5.0
+PROBE_TIMEOUT_SECONDS = 5.0
 KILL_WAIT_SECONDS = 0.05
 """How long to wait for a probe's killed processes to exit before searching for any that left its session."""
 KILL_ATTEMPTS = 20
@@ -85,7 +85,7 @@ async def run_probe(probe: Probe, target: ProbeTarget) -> ProbeResult:
 
 async def _tcp(address: str, port: int) -> ProbeResult:
     try:
-        with anyio.fail_after(ANSWER_SECONDS):
+        with anyio.fail_after(PROBE_TIMEOUT_SECONDS):
             await (await anyio.connect_tcp(address, port)).aclose()
     except TimeoutError:
         return f"tcp {port} timed out"
@@ -101,7 +101,7 @@ def _http(url: str, target: ProbeTarget) -> ProbeResult:
         parts = urlsplit(url)
         address = (parts.hostname or target.address, parts.port or 80)
         path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
-        status, _ = fetch(address, "GET", path, {}, timeout_seconds=ANSWER_SECONDS, max_bytes=0)
+        status, _ = fetch(address, "GET", path, {}, timeout_seconds=PROBE_TIMEOUT_SECONDS, max_bytes=0)
     except TimeoutError:
         return f"{url} timed out"
     except (OSError, HTTPException, ValueError) as error:
@@ -116,7 +116,7 @@ async def _exec(argv: tuple[str, ...], target: ProbeTarget) -> ProbeResult:
         return _exhausted(error) or f"cannot run {argv[0]}: {error}"
     code = None
     try:
-        with anyio.move_on_after(ANSWER_SECONDS):
+        with anyio.move_on_after(PROBE_TIMEOUT_SECONDS):
             code = await wait_in_thread(command.process.wait)
     finally:
         with anyio.CancelScope(shield=True):

@@ -18,7 +18,7 @@ from rmctl.agent.shim.files import replace
 TOKEN = re.compile(r"([A-Za-z0-9_-]{16,128})(?:\.([0-9a-f]{64}))?", re.ASCII)
 SERVER_NAME = "server.rmctl"
 """The name in every server certificate, regardless of the server's address."""
-CONNECT_SECONDS = 10.0
+CONNECT_TIMEOUT_SECONDS = 10.0
 DER = 2
 """The ssl module's value for DER encoding, which has no public constant in Python 3.11 and 3.12."""
 
@@ -93,7 +93,7 @@ def fetch_certificate_chain(host: str, port: int) -> list[bytes]:
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
     with (
-        socket.create_connection((host, port), CONNECT_SECONDS) as plain,
+        socket.create_connection((host, port), CONNECT_TIMEOUT_SECONDS) as plain,
         context.wrap_socket(plain, server_hostname=SERVER_NAME) as tls,
     ):
         return _chain(tls)

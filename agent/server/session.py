@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     Call = StreamStreamCall[wire.Up, wire.Down]
 
-WELCOME_SECONDS = 10.0
+WELCOME_TIMEOUT_SECONDS = 10.0
 MAX_MISSED_HEARTBEATS = 3
 TICKS_PER_INTERVAL = 5
 """The number of points in each interval at which a fleet's heartbeats are aligned."""
@@ -151,7 +151,7 @@ class Session:
         return batch
 
     async def _detect_timeout(self) -> None:
-        with anyio.move_on_after(WELCOME_SECONDS):
+        with anyio.move_on_after(WELCOME_TIMEOUT_SECONDS):
             await self._welcomed.wait()
         if not self._welcomed.is_set():
             raise StreamLost("timed out: the server did not respond to the Hello")

@@ -70,7 +70,7 @@ class Welcomed:
     """The node's directories that belong to deleted jobs."""
     existing_jobs: tuple[str, ...] = ()
     """The UIDs of existing jobs that have a directory on the node."""
-    heartbeat_seconds: float = Disconnect().beat_seconds
+    heartbeat_seconds: float = Disconnect().heartbeat_interval_seconds
     """The longest interval between heartbeats that the node's pool allows."""
 
 
@@ -139,7 +139,7 @@ def accept_hello(
         strays=tuple(i for i in hello.instances if i.id in superseded) if held else (),
         stale_folders=() if held else stale_folders,
         existing_jobs=existing_jobs,
-        heartbeat_seconds=limits.beat_seconds,
+        heartbeat_seconds=limits.heartbeat_interval_seconds,
     )
 
 

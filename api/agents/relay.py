@@ -26,7 +26,7 @@ from rmctl.store.errors import Failed
 from rmctl.store.store import Store
 
 SERVICE = "rmctl.server.v1.Servers"
-MARGIN_SECONDS = 2.0
+TIMEOUT_MARGIN_SECONDS = 2.0
 MAX_CONCURRENT_CALLS = 64
 OPTIONS = (
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
@@ -94,7 +94,7 @@ class Relay:
         try:
             with self._dial(other.address) as channel:
                 call: Any = channel.unary_unary(f"/{SERVICE}/Send", None, None)
-                reply = call(request, timeout=seconds + MARGIN_SECONDS, metadata=(("token", self._token),))
+                reply = call(request, timeout=seconds + TIMEOUT_MARGIN_SECONDS, metadata=(("token", self._token),))
         except grpc.RpcError as error:
             reason = error.code().name.lower().replace("_", " ")
             return Unknown(

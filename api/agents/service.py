@@ -53,7 +53,7 @@ T = TypeVar("T")
 SERVICE = "rmctl.agent.v1.Agents"
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 MAX_METADATA_BYTES = 16 * 1024
-HELLO_SECONDS = 10.0
+HELLO_TIMEOUT_SECONDS = 10.0
 HEARTBEAT_SECONDS = 5.0
 MAX_MISSED_HEARTBEATS = 6
 """A stream is closed after this many heartbeat intervals without a message."""
@@ -249,7 +249,7 @@ class AgentService:
             raise failures[0]
 
     async def _hello(self, requests: Requests) -> Hello:
-        with anyio.move_on_after(HELLO_SECONDS):
+        with anyio.move_on_after(HELLO_TIMEOUT_SECONDS):
             message = await _next(requests)
             if message is None or message.WhichOneof("message") != "hello":
                 raise StreamEnded(grpc.StatusCode.INVALID_ARGUMENT, "the first message must be a hello")
@@ -257,7 +257,7 @@ class AgentService:
                 return hello_of(message.hello, self._now())
             except Malformed as error:
                 raise StreamEnded(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from error
-        raise StreamEnded(grpc.StatusCode.DEADLINE_EXCEEDED, f"no hello within {HELLO_SECONDS:g} s")
+        raise StreamEnded(grpc.StatusCode.DEADLINE_EXCEEDED, f"no hello within {HELLO_TIMEOUT_SECONDS:g} s")
 
     async def _welcome(self, hello: Hello) -> wire.Welcome:
         epoch = wire.Epoch(store_id=self._facts.epoch.store_id, number=self._facts.epoch.number)

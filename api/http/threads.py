@@ -29,7 +29,7 @@ WRITER_THREADS = 32
 """Writer threads only wait for the group commit, in which many writes share one transaction."""
 DRAFT_THREADS = 2
 MAX_DRY_RUNS = 64
-DRAFT_SECONDS = 50.0
+DRAFT_TIMEOUT_SECONDS = 50.0
 """Limits both a draft's wait for a thread and its CPU time, so machine load cannot time out a running draft."""
 SLICE_SECONDS = 0.05
 """The CPU time that a draft may use before it yields to the writer."""
@@ -52,9 +52,9 @@ class _Pacer:
 
     def start(self) -> None:
         """Start the CPU timer. Must be called on the draft's thread."""
-        if time.monotonic() - self._queued_at > DRAFT_SECONDS:
-            raise TimedOut(DRAFT_SECONDS)
-        self._cpu_deadline = time.thread_time() + DRAFT_SECONDS
+        if time.monotonic() - self._queued_at > DRAFT_TIMEOUT_SECONDS:
+            raise TimedOut(DRAFT_TIMEOUT_SECONDS)
+        self._cpu_deadline = time.thread_time() + DRAFT_TIMEOUT_SECONDS
         self._slice_ends = time.thread_time() + SLICE_SECONDS
 
     def __call__(self) -> None:
@@ -64,7 +64,7 @@ class _Pacer:
             raise Stopped
         used = time.thread_time()
         if used > self._cpu_deadline:
-            raise TimedOut(DRAFT_SECONDS)
+            raise TimedOut(DRAFT_TIMEOUT_SECONDS)
         if used >= self._slice_ends:
             # The writer releases the GIL on every statement, and would have to reacquire it from this CPU-bound thread.
             if self._store.publishing.acquire(timeout=YIELD_SECONDS):

@@ -22,14 +22,14 @@ from rmctl.resources.names import STORED_NAMES_HEADER
 from rmctl.resources.version import VERSION
 
 Document = dict[str, Any]
-ANSWER_SECONDS = 60.0
-PATIENCE_SECONDS = 3600.0
+RESPONSE_TIMEOUT_SECONDS = 60.0
+LONG_RESPONSE_TIMEOUT_SECONDS = 3600.0
 """Applies to responses that require a scan of the whole store."""
 CHUNK_BYTES = 1024 * 1024
 TLS_RECORD = "\x15\x03"
 VERSION_HEADER = "Rmctl-Version"
 MERGE_PATCH = "application/merge-patch+json"
-CONNECT_SECONDS = 2.5
+CONNECT_TIMEOUT_SECONDS = 2.5
 KEEPALIVE_SECONDS = 10.0
 KEEPALIVE_HEADER = "Rmctl-Keepalive"
 KEEPALIVE_MARK_HEADER = "Rmctl-Keepalive-Mark"
@@ -55,7 +55,7 @@ class UnixConnection(HTTPConnection):
 
     def connect(self) -> None:
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self.sock.settimeout(CONNECT_SECONDS)
+        self.sock.settimeout(CONNECT_TIMEOUT_SECONDS)
         try:
             self.sock.connect(self.path)
         except OSError:
@@ -94,10 +94,10 @@ class Client:
         *,
         query: Mapping[str, str] | None = None,
         content_type: str = "application/json",
-        patience: float = ANSWER_SECONDS,
+        timeout_seconds: float = RESPONSE_TIMEOUT_SECONDS,
     ) -> Document:
         """Send a request and return the JSON response. Raises ServerRefused or Unreachable."""
-        response = self._request_on_shared(method, _target(path, query), body, content_type, patience)
+        response = self._request_on_shared(method, _target(path, query), body, content_type, timeout_seconds)
         data = self._read_body(response)
         document = self._parse_object(data)
         if response.status >= 400:
@@ -123,7 +123,7 @@ class Client:
 
     def download(self, path: str, file: BinaryIO) -> Mapping[str, str]:
         """Send a POST request, write the response body to `file`, and return the headers, keyed by lowercase name."""
-        response = self._request_on_shared("POST", path, {}, "application/json", PATIENCE_SECONDS)
+        response = self._request_on_shared("POST", path, {}, "application/json", LONG_RESPONSE_TIMEOUT_SECONDS)
         if response.status >= 400:
             raise error_from_status(response.status, self._parse_object(self._read_body(response)))
         while chunk := self._read_body(response, CHUNK_BYTES):
@@ -196,10 +196,15 @@ class Client:
             yield b"".join(partial)
 
     def _request_on_shared(
-        self, method: str, target: str, body: object, content_type: str, timeout_seconds: float = ANSWER_SECONDS
+        self,
+        method: str,
+        target: str,
+        body: object,
+        content_type: str,
+        timeout_seconds: float = RESPONSE_TIMEOUT_SECONDS,
     ) -> HTTPResponse:
         """Send a request on the shared connection. If the server has closed it, retry a GET on a new connection."""
-        if timeout_seconds > ANSWER_SECONDS:
+        if timeout_seconds > RESPONSE_TIMEOUT_SECONDS:
             self.close()
         if self._connection is not None:
             try:
@@ -233,7 +238,9 @@ class Client:
         context.set_alpn_protocols(["h2", "http/1.1"])
         try:
             with (
-                socket.create_connection((self.address.host.strip("[]"), self.address.port), CONNECT_SECONDS) as plain,
+                socket.create_connection(
+                    (self.address.host.strip("[]"), self.address.port), CONNECT_TIMEOUT_SECONDS
+                ) as plain,
                 context.wrap_socket(plain),
             ):
                 return True
@@ -250,9 +257,9 @@ class Client:
             connection = UnixConnection(host)
         elif scheme == "https":
             context = self._tls_context()
-            connection = HTTPSConnection(host.strip("[]"), port, timeout=CONNECT_SECONDS, context=context)
+            connection = HTTPSConnection(host.strip("[]"), port, timeout=CONNECT_TIMEOUT_SECONDS, context=context)
         else:
-            connection = HTTPConnection(host.strip("[]"), port, timeout=CONNECT_SECONDS)
+            connection = HTTPConnection(host.strip("[]"), port, timeout=CONNECT_TIMEOUT_SECONDS)
         try:
             connection.connect()
         except ssl.SSLCertVerificationError as error:
@@ -277,7 +284,7 @@ class Client:
             failure.errno = error.errno
             raise failure from None
         if connection.sock is not None:
-            connection.sock.settimeout(ANSWER_SECONDS)
+            connection.sock.settimeout(RESPONSE_TIMEOUT_SECONDS)
         return connection
 
     def _tls_context(self) -> ssl.SSLContext:
@@ -308,7 +315,9 @@ class Client:
             raise _ConnectionClosed(describe_connection_error(error)) from None
         except TimeoutError:
             raise Unreachable(
-                messages.UNREACHABLE.format(address=self.address, why=f"no response within {ANSWER_SECONDS:g} s")
+                messages.UNREACHABLE.format(
+                    address=self.address, why=f"no response within {RESPONSE_TIMEOUT_SECONDS:g} s"
+                )
             ) from None
         except HTTPException as error:
             raise self._not_http(error) from None
@@ -389,7 +398,7 @@ def _starting_server_pid(path: str) -> int | None:
 
 def describe_connection_error(error: Exception) -> str:
     if isinstance(error, TimeoutError):
-        return f"no response within {CONNECT_SECONDS:g} s"
+        return f"no response within {CONNECT_TIMEOUT_SECONDS:g} s"
     if isinstance(error, socket.gaierror):
         return "no such host"
     if isinstance(error, OSError) and error.errno:

@@ -11,11 +11,11 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target
 from rmctl.cli.views.wire import Document, is_condition_true, status
 
-ABORT_SECONDS = 5.0
+ABORT_TIMEOUT_SECONDS = 5.0
 POLL_SECONDS = 0.1
 
 
-def abort_all(session: Session, reason: str, seconds: float = ABORT_SECONDS) -> tuple[int, int]:
+def abort_all(session: Session, reason: str, seconds: float = ABORT_TIMEOUT_SECONDS) -> tuple[int, int]:
     """Abort every abortable migration and wait up to `seconds`. Return the counts (aborted, still in progress).
 
     Migrations that are still in progress complete when the server next starts.

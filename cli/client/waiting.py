@@ -70,7 +70,7 @@ def await_goal(session: Session, targets: Sequence[Target], goal: Goal, seconds:
                 if not tracker.pending:
                     break
     except TimeoutError:
-        raise tracker.overdue(seconds) from None
+        raise tracker.timeout_error(seconds) from None
     return tracker.reached
 
 
@@ -184,7 +184,7 @@ class WaitTracker:
             text = f"{title(document)} is stalled ({stall.get('reason')}): {stall.get('message', '')}"
             raise Stalled(text.rstrip(": "), hint=f"rmctl why {title(document)}")
 
-    def overdue(self, seconds: float) -> CliError:
+    def timeout_error(self, seconds: float) -> CliError:
         """Build the timeout error, which describes the first pending target."""
         key, target = next(iter(self.pending.items()))
         state = ready(self.latest[key]) if key in self.latest else None

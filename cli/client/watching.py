@@ -22,7 +22,7 @@ from rmctl.cli.views.wire import Document
 
 EXPIRED = 410
 RETRY_SECONDS = 0.5
-GIVE_UP_SECONDS = 60.0
+MAX_OUTAGE_SECONDS = 60.0
 EMPTY_SUMMARY = Summary({}, "Unknown", "-")
 
 
@@ -63,7 +63,7 @@ class Deadline:
         """Expire the deadline immediately."""
         self._cancelled = True
 
-    def left(self) -> float | None:
+    def remaining_seconds(self) -> float | None:
         """Return the remaining seconds (always positive), or None if there is no deadline. Raises TimeoutError."""
         if self._cancelled:
             raise TimeoutError
@@ -99,7 +99,7 @@ def _enqueue(session: Session, topic: Topic, deadline: Deadline, queue: SimpleQu
     try:
         for change in watch(session, topic, deadline):
             queue.put(change)
-            deadline.left()
+            deadline.remaining_seconds()
     except (Unreachable, ApiStatusError, TimeoutError) as error:
         if not topic.optional:
             queue.put(error)
@@ -127,7 +127,7 @@ def watch(session: Session, topic: Topic, deadline: Deadline) -> Generator[Watch
                 yield from _stream(client, path, topic, revision, deadline)
             except Unreachable as error:
                 client.close()
-                deadline.left()
+                deadline.remaining_seconds()
                 outage.report(error)
                 time.sleep(RETRY_SECONDS)
             except ApiStatusError as error:
@@ -153,7 +153,7 @@ class Outage:
     def report(self, error: Unreachable) -> None:
         """Record a failure. Re-raises `error` if the server has never responded, or has been down for too long."""
         now = time.monotonic()
-        if not self._has_responded or (self._since is not None and now - self._since > GIVE_UP_SECONDS):
+        if not self._has_responded or (self._since is not None and now - self._since > MAX_OUTAGE_SECONDS):
             raise error
         if self._since is None:
             self._since = now
@@ -166,7 +166,7 @@ def _stream(
     query = {**topic.query, "watch": "1", "resourceVersion": revision, "allowWatchBookmarks": "true"}
     while True:
         is_empty = True
-        for line in client.stream(path, query, left=deadline.left):
+        for line in client.stream(path, query, left=deadline.remaining_seconds):
             is_empty = False
             event = json.loads(line)
             document = event.get("object") or {}

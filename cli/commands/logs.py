@@ -279,7 +279,7 @@ def execute(
     target, command = _split_job_and_command(words)
     body = {"command": command, "timeoutSeconds": timeout_seconds, "input": _read_stdin() if stdin else ""}
     path = f"{paths.item(target, session.project)}/exec"
-    response = session.client.send("POST", path, body, patience=timeout_seconds + RECONNECT_SECONDS)
+    response = session.client.send("POST", path, body, timeout_seconds=timeout_seconds + RECONNECT_SECONDS)
     if output_format:
         emit_json(response)
     else:

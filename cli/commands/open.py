@@ -34,7 +34,7 @@ REQUEST_HEADERS = (
 RESPONSE_HEADERS = ("Content-Type", "Content-Encoding", "Content-Disposition", "ETag", "Vary", "Location", "Set-Cookie",
                "Cache-Control", "Referrer-Policy", "X-Content-Type-Options", "Content-Security-Policy",
                "Cross-Origin-Opener-Policy", "Cross-Origin-Resource-Policy")  # fmt: skip
-ANSWER_SECONDS = 60.0
+RESPONSE_TIMEOUT_SECONDS = 60.0
 MAX_FORM_BYTES = 64 * 1024
 CHUNK_BYTES = 64 * 1024
 
@@ -115,7 +115,7 @@ def _proxy(server: Address, port: int) -> ThreadingHTTPServer:
             try:
                 connection.connect()
                 assert connection.sock is not None
-                connection.sock.settimeout(ANSWER_SECONDS)
+                connection.sock.settimeout(RESPONSE_TIMEOUT_SECONDS)
                 headers = {name: self.headers[name] for name in REQUEST_HEADERS if name in self.headers}
                 connection.request(str(self.command), self.path, body, {**headers, "Rmctl-Door": "listener"})
                 response = connection.getresponse()

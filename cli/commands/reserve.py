@@ -22,7 +22,7 @@ from rmctl.cli.output.terminal import out, out_lines, print_info
 from rmctl.cli.views.previews import preview_lines
 from rmctl.cli.views.wire import Document, condition, is_condition_true
 
-ANSWER_SECONDS = "1m"
+DECISION_TIMEOUT = "1m"
 
 
 class PlacementDecided(JsonPathGoal):
@@ -77,7 +77,7 @@ def reserve(
     ] = "",
     timeout: Annotated[
         str, typer.Option(metavar="DURATION", help="timeout for the placement decision")
-    ] = ANSWER_SECONDS,
+    ] = DECISION_TIMEOUT,
 ) -> int:
     """Reserve devices and capacity in a pool. Exits 6 if nothing is free, in which case the reservation is queued."""
     session: Session = context.obj

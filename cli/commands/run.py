@@ -33,7 +33,7 @@ STARTED = ("running", "stopping", "completed", "dropped")
 START_BLOCKERS = ("StartDelayed", "StartFailed", "EffectUnknown")
 FINISHED = ("completed", "dropped")
 EVICTIONS = ("evicted", "reclaimed", "preempted")
-OUTPUT_SECONDS = 30.0
+OUTPUT_TIMEOUT_SECONDS = 30.0
 LOG_RETENTION_MIB = 2048
 """Equal to a node's default log space for all jobs, so that a slow reader of stdout loses no output."""
 UNESCAPED = re.compile(r"(?<!\$)\$\{(?!(?:node\.address|job\.[-a-z0-9/]+\.(?:address|port|all))\})")
@@ -151,7 +151,7 @@ def _attach(session: Session, bundle: Target, timeout_seconds: float | None) -> 
             document = fetch(session, job)
             outage.end()
             if status(document).get("phase") in FINISHED:
-                output_deadline = output_deadline or Deadline(OUTPUT_SECONDS)
+                output_deadline = output_deadline or Deadline(OUTPUT_TIMEOUT_SECONDS)
                 if _is_complete(output, output_deadline):
                     output.print_stored_end()
                     return _check_output(output, _exit_code(document))
@@ -196,7 +196,7 @@ def _is_complete(output: OutputPrinter, deadline: Deadline) -> bool:
     """Return True once no more output is expected. After a server restart, the node may need time to reconnect."""
     if output.missing or output.truncated:
         try:
-            deadline.left()
+            deadline.remaining_seconds()
         except TimeoutError:
             if not output.truncated:
                 warn(f"{output.missing} did not return the end of the output")

@@ -183,7 +183,7 @@ def _await_exit(session: Session, timeout: float, pid: object) -> None:
     deadline = Deadline(timeout)
     while True:
         try:
-            deadline.left()
+            deadline.remaining_seconds()
             session.client.get(paths.SERVER)
             time.sleep(POLL_SECONDS)
         except TimeoutError:

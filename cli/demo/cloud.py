@@ -17,7 +17,7 @@ from rmctl.cli.client.targets import Target
 from rmctl.cli.commands.apply import send
 from rmctl.cli.demo.ec2 import REGION, Ec2
 from rmctl.cli.demo.processes import EXAMPLES, Processes
-from rmctl.cli.demo.run import LIMIT_SECONDS, POLL_SECONDS, interrupt, print_events, print_resources, settle
+from rmctl.cli.demo.run import EXAMPLE_TIMEOUT_SECONDS, POLL_SECONDS, interrupt, print_events, print_resources, settle
 from rmctl.cli.demo.workspace import check_unused, clear, free_port
 from rmctl.cli.flags import Flags
 from rmctl.cli.manifests.documents import load
@@ -92,7 +92,7 @@ def _run_scenario(session: Session) -> bool:
 
 def _await_step(session: Session, name: str, step: Callable[[Documents, Documents], str]) -> bool:
     """Poll until `step` returns a non-empty summary of the jobs and nodes, then print it."""
-    deadline = time.monotonic() + LIMIT_SECONDS
+    deadline = time.monotonic() + EXAMPLE_TIMEOUT_SECONDS
     with open_progress(lines=False) as progress:
         while time.monotonic() < deadline:
             jobs, nodes = (fetch_all(session, session.kind(kind), {}).items for kind in ("job", "node"))
@@ -102,7 +102,7 @@ def _await_step(session: Session, name: str, step: Callable[[Documents, Document
             progress.update(name, next((ready(resource).message for resource in (*jobs, *nodes)), ""))
             time.sleep(POLL_SECONDS)
     if not text:
-        print_info(f"{name}: timed out after {format_duration(LIMIT_SECONDS)}")
+        print_info(f"{name}: timed out after {format_duration(EXAMPLE_TIMEOUT_SECONDS)}")
         return False
     out(f"{name.ljust(STEP_NAME_WIDTH)}  {safe(text)}")
     return True

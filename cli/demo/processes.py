@@ -23,7 +23,7 @@ loadSeconds = 60
 passEnvironment = ["GITHUB_API_URL"]
 projects = {{default = {project}}}
 """
-STOP_SECONDS = 15.0
+STOP_TIMEOUT_SECONDS = 15.0
 
 
 class NodePlan(NamedTuple):
@@ -174,7 +174,7 @@ def _terminate(process: subprocess.Popen[str]) -> None:
     if process.poll() is None:
         process.send_signal(signal.SIGTERM)
         try:
-            process.wait(STOP_SECONDS)
+            process.wait(STOP_TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()

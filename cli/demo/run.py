@@ -40,7 +40,7 @@ EXPECT_ANNOTATION = "rmctl/expect"
 POLL_SECONDS = 0.1
 UI_TOKEN_TTL_SECONDS = 86400
 SETTLE_SECONDS = 20.0
-LIMIT_SECONDS = 120.0
+EXAMPLE_TIMEOUT_SECONDS = 120.0
 """How long an example may take to reach its expected state."""
 WIDTHS = (12, 7)
 """Column widths for an example's name and state."""
@@ -151,13 +151,13 @@ def _reaches_state(session: Session, manifest: Manifest) -> bool:
         out(f"{safe(name)}  {colorize(safe(padded), COLOURS.get(state, DIM))}  {safe(detail)}".rstrip())
     if expected.is_met(item):
         return True
-    print_info(f"{title(item)} has not reached {expected} within {format_duration(LIMIT_SECONDS)}")
+    print_info(f"{title(item)} has not reached {expected} within {format_duration(EXAMPLE_TIMEOUT_SECONDS)}")
     return False
 
 
 def _wait(session: Session, manifest: Manifest, expected: Expectation) -> dict[str, Any]:
     """Return the resource once it is in the expected state, or as it is at the timeout. Raises Unreachable."""
-    deadline = time.monotonic() + LIMIT_SECONDS
+    deadline = time.monotonic() + EXAMPLE_TIMEOUT_SECONDS
     path = paths.item(Target(session.kind(manifest.kind), to_wire_name(manifest.name)), session.project)
     with open_progress(lines=False) as progress:
         while True:

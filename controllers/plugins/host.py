@@ -31,7 +31,7 @@ from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.placement.amounts import SCALE
 from rmctl.placement.node import NodeView
 from rmctl.placement.plugins.interface import Plugin, Scorer
-from rmctl.placement.plugins.sandbox import OutOfProcessRule, PluginFailed, Unanswered
+from rmctl.placement.plugins.sandbox import OutOfProcessRule, PluginFailed, PluginTimeout
 from rmctl.placement.request import Request
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
@@ -81,9 +81,9 @@ class NodeResult(NamedTuple):
     def rejection(self, rule: Rule) -> PluginFailed | None:
         """Return the rule's rejection or failure for this node, or None if it accepts the node."""
         if rule in self.suspended:
-            return Unanswered(self.suspended[rule])
+            return PluginTimeout(self.suspended[rule])
         if isinstance(self.response, NoResponse):
-            return Unanswered(self.response.text) if self.response.rule in (None, rule) else None
+            return PluginTimeout(self.response.text) if self.response.rule in (None, rule) else None
         return PluginFailed(self.response.reason) if self.response.refused == rule[1] else None
 
 
@@ -207,7 +207,7 @@ class PluginHost:
                 NoResponse(rule, suspended[rule]) if rule in suspended else self._call(request, suspended, query, parse)
             )
         if isinstance(response, NoResponse):
-            raise Unanswered(response.text)
+            raise PluginTimeout(response.text)
         return response
 
     def _suspended_rules(self, pool: str) -> dict[Rule, str]:

@@ -51,10 +51,10 @@ HANDOVERS = frozenset({PAUSE, APPLY, RESUME})
 WRITE = "WriteFiles"
 PULL = "PullImage"
 """The agent responds immediately, returning `Deferred` with the progress until the node has the image."""
-ANSWER_SECONDS = 20.0
-ABSENT_SECONDS = 5.0
+RESPONSE_TIMEOUT_SECONDS = 20.0
+DISCONNECTED_RETRY_SECONDS = 5.0
 """The retry delay for a disconnected node. Pending effects are retried immediately when it reconnects."""
-SECRET_SECONDS = 5.0
+MISSING_SECRET_RETRY_SECONDS = 5.0
 """The retry delay for a start that is missing a secret."""
 MAX_SECRET_BYTES = 1024 * 1024
 """The combined limit for a job's secrets. Linux allows about 2 MiB for a command and its environment."""
@@ -135,7 +135,7 @@ class Connections:
         with self._lock:
             return effect in self._unanswered.get(node, ())
 
-    def send(self, node: str, command: Command, *, seconds: float = ANSWER_SECONDS) -> ApplyResult:
+    def send(self, node: str, command: Command, *, seconds: float = RESPONSE_TIMEOUT_SECONDS) -> ApplyResult:
         """Send a command and wait until the node responds, the stream closes, or the timeout expires."""
         promise = self._promise()
         failure = self.post(node, command, promise.set_result)
@@ -144,7 +144,7 @@ class Connections:
         try:
             return promise.result(seconds)
         except TimeoutError:
-            return self.give_up(node, command.effect, seconds) or promise.result(0.0)
+            return self.time_out(node, command.effect, seconds) or promise.result(0.0)
 
     def post(self, node: str, command: Command, on_response: ResponseCallback) -> ApplyResult | None:
         """Send a command without blocking. Returns a result immediately if the command could not be sent.
@@ -155,9 +155,9 @@ class Connections:
         with self._lock:
             stream = self._streams.get(node)
             if node in self._reconnecting:
-                return Deferred(f"{node} is reconnecting", ABSENT_SECONDS)
+                return Deferred(f"{node} is reconnecting", DISCONNECTED_RETRY_SECONDS)
             if stream is None:
-                return Deferred(f"{node} is not connected", ABSENT_SECONDS)
+                return Deferred(f"{node} is not connected", DISCONNECTED_RETRY_SECONDS)
             if key in self._callbacks:
                 return Unknown("a command for this effect is already in flight")
             self._callbacks[key] = on_response
@@ -165,7 +165,7 @@ class Connections:
             stream.deliver(command)
         return None
 
-    def give_up(self, node: str, effect: str, seconds: float) -> ApplyResult | None:
+    def time_out(self, node: str, effect: str, seconds: float) -> ApplyResult | None:
         """Time out a command after it has waited for `seconds`. Returns None if its response has already arrived."""
         with self._lock:
             callback = self._callbacks.pop((node, effect), None)
@@ -234,12 +234,12 @@ class AgentDriver:
         *,
         secrets: Secrets | None = None,
         texts: Texts = lambda _digest: None,
-        seconds: float = ANSWER_SECONDS,
+        seconds: float = RESPONSE_TIMEOUT_SECONDS,
     ) -> None:
         self._connections = connections
         self._secrets = secrets
         self._texts = texts
-        self.answer_seconds = seconds
+        self.timeout_seconds = seconds
 
     def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:
         """Observe from the agent's reports. Unknown while the node is unresponsive; Absent once it is written off."""
@@ -279,7 +279,7 @@ class AgentDriver:
         command = self._command(effect)
         if isinstance(command, Deferred | Rejected):
             return command
-        return _with_reference(effect, self._connections.send(effect.target, command, seconds=self.answer_seconds))
+        return _with_reference(effect, self._connections.send(effect.target, command, seconds=self.timeout_seconds))
 
     def post(self, effect: EffectRecord, on_response: ResponseCallback) -> ApplyResult | None:
         """Like `apply`, but without blocking. See `PostingDriver`."""
@@ -290,8 +290,8 @@ class AgentDriver:
             effect.target, command, lambda response: on_response(_with_reference(effect, response))
         )
 
-    def give_up(self, effect: EffectRecord) -> ApplyResult | None:
-        return self._connections.give_up(effect.target, effect.id, self.answer_seconds)
+    def time_out(self, effect: EffectRecord) -> ApplyResult | None:
+        return self._connections.time_out(effect.target, effect.id, self.timeout_seconds)
 
     def _command(self, effect: EffectRecord) -> Command | Deferred | Rejected:
         try:
@@ -367,7 +367,7 @@ class AgentDriver:
         value = self._secrets(project, secret, key) if self._secrets is not None else None
         if value is not None:
             return value
-        return Deferred(missing_secret(field, secret, key), SECRET_SECONDS)
+        return Deferred(missing_secret(field, secret, key), MISSING_SECRET_RETRY_SECONDS)
 
 
 def _with_reference(effect: EffectRecord, response: ApplyResult) -> ApplyResult:

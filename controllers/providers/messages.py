@@ -112,9 +112,9 @@ class MessageDriver:
         environment: Environment,
         secrets: Secrets,
         mail: MailServer | None = None,
-        answer_seconds: float = DEADLINE_SECONDS,
+        timeout_seconds: float = DEADLINE_SECONDS,
     ) -> None:
-        self.answer_seconds = answer_seconds
+        self.timeout_seconds = timeout_seconds
         self._environment = environment
         self._secrets = secrets
         self._mail = mail
@@ -128,9 +128,9 @@ class MessageDriver:
         results: SimpleQueue[ApplyResult] = SimpleQueue()
         self.post(effect, results.put)
         try:
-            return results.get(timeout=self.answer_seconds)
+            return results.get(timeout=self.timeout_seconds)
         except Empty:
-            return self.give_up(effect) or results.get()
+            return self.time_out(effect) or results.get()
 
     def post(self, effect: EffectRecord, on_response: Callable[[ApplyResult], None]) -> None:
         attempt = self._attempts[effect.id] = Attempt()
@@ -142,11 +142,11 @@ class MessageDriver:
 
         self._environment.spawn(f"{PROVIDER}-{effect.key}", run)
 
-    def give_up(self, effect: EffectRecord) -> ApplyResult | None:
+    def time_out(self, effect: EffectRecord) -> ApplyResult | None:
         attempt = self._attempts.get(effect.id)
         if attempt is None or not attempt.end():
             return None
-        return self._failed(effect, f"no complete response within {format_duration(self.answer_seconds)}")
+        return self._failed(effect, f"no complete response within {format_duration(self.timeout_seconds)}")
 
     def _deliver(self, effect: EffectRecord, attempt: Attempt) -> ApplyResult:
         to = effect.request["to"]

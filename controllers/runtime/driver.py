@@ -36,13 +36,13 @@ class EffectDriver(Protocol):
 class PostingDriver(EffectDriver, Protocol):
     """A non-blocking driver, which can have many commands in flight without using a thread for each."""
 
-    answer_seconds: float
+    timeout_seconds: float
     """The timeout for a response."""
 
     def post(self, effect: EffectRecord, on_response: Callable[[ApplyResult], None]) -> ApplyResult | None:
         """Like `apply`, but non-blocking. Returns a result if nothing was sent; otherwise calls back exactly once."""
         ...
 
-    def give_up(self, effect: EffectRecord) -> ApplyResult | None:
+    def time_out(self, effect: EffectRecord) -> ApplyResult | None:
         """Stop waiting and return a timeout result, or None if the response has already arrived."""
         ...

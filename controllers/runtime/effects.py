@@ -168,7 +168,7 @@ class EffectWorkers:
         """Return the monotonic deadline. Each response from a target extends the timeout of its other commands."""
         assert self._posting is not None
         last_activity = max(posted.began, self._last_response.get(posted.claim.record.target, 0.0))
-        return min(last_activity + self._posting.answer_seconds, posted.began + MAX_RESPONSE_SECONDS)
+        return min(last_activity + self._posting.timeout_seconds, posted.began + MAX_RESPONSE_SECONDS)
 
     def _time_out_overdue(self) -> None:
         if not self._posted:
@@ -176,7 +176,7 @@ class EffectWorkers:
         now = self._environment.monotonic()
         for posted in tuple(self._posted.values()):
             if self._posting is not None and self._deadline_of(posted) <= now:
-                response = self._posting.give_up(posted.claim.record)
+                response = self._posting.time_out(posted.claim.record)
                 if response is not None:
                     self._on_response(response, posted, timed_out=True)
 

@@ -26,7 +26,7 @@ class PluginFailed(Exception):
     """A rule raised an exception, ran too long, or returned an invalid result. The message is shown to users."""
 
 
-class Unanswered(PluginFailed):
+class PluginTimeout(PluginFailed):
     """A rule timed out, and is temporarily disabled."""
 
 

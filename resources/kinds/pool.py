@@ -21,7 +21,7 @@ LEAD_SECONDS = 300.0
 FENCE_MARGIN_SECONDS = 20.0
 """A job with `onDisconnect: stop` is stopped this long before its node is declared lost."""
 MIN_FENCE_SECONDS = 1.0
-BEATS_WITHIN = 3
+HEARTBEATS_PER_TIMEOUT = 3
 """The number of heartbeats that must fit within the shortest heartbeat timeout."""
 Percentage = Annotated[Number, Field(gt=0, le=1)]
 NO_MACHINE = "machine.image is not set"
@@ -265,9 +265,9 @@ class Disconnect(Frozen):
         return self.lost_seconds - FENCE_MARGIN_SECONDS if self.fences else self.silent_seconds
 
     @property
-    def beat_seconds(self) -> float:
+    def heartbeat_interval_seconds(self) -> float:
         """The longest heartbeat interval that these timeouts allow."""
-        return min(self.silent_seconds, self.fence_seconds) / BEATS_WITHIN
+        return min(self.silent_seconds, self.fence_seconds) / HEARTBEATS_PER_TIMEOUT
 
 
 class Brake(Frozen):

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import pytest
 
-from rmctl.agent.containers.engine import FRAME, PULL_TIMEOUT_SECONDS, Engine, EngineError, TimedOut
+from rmctl.agent.containers.engine import FRAME, PULL_TIMEOUT_SECONDS, Engine, EngineError, EngineTimeout
 from rmctl.agent.containers.volumes import chown_empty_volumes
 
 OK = b"HTTP/1.1 200 OK\r\n\r\n"
@@ -97,14 +97,14 @@ def test_a_response_that_never_ends_times_out(tmp_path: Path, call: Callable[[En
     with (
         scripted(tmp_path / "s", ping(), Endless(OK, FRAME.pack(1, 1) + b"x")),
         Engine(tmp_path / "s", now=ticking(10)) as engine,
-        pytest.raises(TimedOut, match="has not answered in time"),
+        pytest.raises(EngineTimeout, match="has not answered in time"),
     ):
         call(engine)
 
 
 @pytest.mark.parametrize("call", [Engine.is_podman, lambda engine: engine.attach("c")])
 def test_a_silent_engine_times_out(tmp_path: Path, call: Callable[[Engine], object]):
-    with scripted(tmp_path / "s"), Engine(tmp_path / "s", 0.05) as engine, pytest.raises(TimedOut):
+    with scripted(tmp_path / "s"), Engine(tmp_path / "s", 0.05) as engine, pytest.raises(EngineTimeout):
         call(engine)
 
 
@@ -113,7 +113,7 @@ def test_a_pull_has_its_own_longer_deadline(tmp_path: Path):
     with (
         scripted(tmp_path / "s", ping(), Endless(OK, b'{"status": "Downloading"}\n')),
         Engine(tmp_path / "s", 3600, clock) as engine,
-        pytest.raises(TimedOut),
+        pytest.raises(EngineTimeout),
     ):
         list(engine.pull("nginx"))
     assert clock() > PULL_TIMEOUT_SECONDS
@@ -124,7 +124,7 @@ def test_the_stop_deadline_is_extended_by_the_grace_period(tmp_path: Path):
     with scripted(tmp_path / "s", ping(), slow, slow), Engine(tmp_path / "s", 1000, ticking(100)) as engine:
         assert engine.is_podman() is False
         engine.stop_container("c", 86_400)
-        with pytest.raises(TimedOut):
+        with pytest.raises(EngineTimeout):
             engine.stop_container("c", 0)
 
 

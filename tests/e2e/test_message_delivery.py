@@ -196,7 +196,7 @@ def test_a_server_that_trickles_is_disconnected_at_the_deadline(to: dict[str, An
         results: list[ApplyResult] = []
         driver.post(message, results.append)
         assert events.get(timeout=TIMEOUT_SECONDS) == "connected"
-        assert driver.give_up(message) == Deferred("no complete response within 30s", 5)
+        assert driver.time_out(message) == Deferred("no complete response within 30s", 5)
         assert (events.get(timeout=TIMEOUT_SECONDS), results) == ("disconnected", [])
 
 
@@ -240,7 +240,7 @@ def test_slow_webhooks_do_not_delay_other_alerts_or_count_as_delivered(server: S
 
 
 def test_an_alert_reports_a_webhook_timeout(server: Server) -> None:
-    server.driver.answer_seconds = 0.1
+    server.driver.timeout_seconds = 0.1
     with a_trickle(ENDLESS_HEADER) as (port, _):
         server.alert("slow", f"http://127.0.0.1:{port}/")
         status = until(

@@ -151,7 +151,7 @@ def test_the_body_limit_is_exactly_1_mib(served: ApiServer) -> None:
 
 @pytest.mark.req("T53")
 def test_a_stalled_delivery_times_out_and_is_disconnected(served: ApiServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(webhooks, "BODY_SECONDS", 0.1)
+    monkeypatch.setattr(webhooks, "BODY_TIMEOUT_SECONDS", 0.1)
     with socket.create_connection(("127.0.0.1", served.port)) as connection:
         connection.sendall(b"POST /webhooks/default/standard HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{")
         assert connection.recv(12) == b"HTTP/1.1 408"

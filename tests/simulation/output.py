@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from rmctl.agent.errors import MOVE_OVER, NO_RESPONSE, NOT_READY, NOT_RUNNING
-from rmctl.agent.jobs.handover import ANSWER_SECONDS, RETRY_SECONDS
+from rmctl.agent.jobs.handover import RESPONSE_TIMEOUT_SECONDS, RETRY_SECONDS
 from rmctl.resources.records.effect import Applied, ApplyResult, Deferred, Rejected
 
 if TYPE_CHECKING:
@@ -149,7 +149,7 @@ class Output:
 
     def _wait(self, done: Callable[[], bool]) -> None:
         clock = self._machine.world.scheduler
-        until = clock.monotonic + ANSWER_SECONDS
+        until = clock.monotonic + RESPONSE_TIMEOUT_SECONDS
         while not done() and self._process.running and clock.monotonic < until:
             self._changed.clear()
             self._changed.wait(min(until - clock.monotonic, 1.0))

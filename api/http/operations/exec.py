@@ -31,8 +31,8 @@ MAX_RUNNING = 16
 MAX_ARGUMENTS = 256
 MAX_COMMAND_BYTES = 64 * 1024
 MAX_INPUT_BYTES = 1024 * 1024
-MAX_SECONDS = 600.0
-DEFAULT_SECONDS = 60.0
+MAX_TIMEOUT_SECONDS = 600.0
+DEFAULT_TIMEOUT_SECONDS = 60.0
 MARGIN_SECONDS = 5.0
 """Extra time allowed for the agent's response, on top of the command's timeout."""
 RECONNECT_SECONDS = 30.0
@@ -145,9 +145,9 @@ def read_command(body: Any) -> tuple[tuple[str, ...], float, bytes]:
         raise bad_request("command: must start with a program name and contain no null characters")
     if len(command) > MAX_ARGUMENTS or sum(len(part.encode()) for part in command) > MAX_COMMAND_BYTES:
         raise bad_request(f"command: must be at most {MAX_ARGUMENTS} strings and {MAX_COMMAND_BYTES} bytes")
-    seconds = body.get("timeoutSeconds", DEFAULT_SECONDS)
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= MAX_SECONDS:
-        raise bad_request(f"timeoutSeconds: expected a number greater than 0 and at most {MAX_SECONDS:g}")
+    seconds = body.get("timeoutSeconds", DEFAULT_TIMEOUT_SECONDS)
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= MAX_TIMEOUT_SECONDS:
+        raise bad_request(f"timeoutSeconds: expected a number greater than 0 and at most {MAX_TIMEOUT_SECONDS:g}")
     try:
         input_ = base64.b64decode(str(body.get("input") or ""), validate=True)
     except ValueError:

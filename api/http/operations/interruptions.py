@@ -22,7 +22,7 @@ from rmctl.store.db.transaction import Tx
 
 OPTIONS = ("kind", "deadline", "reason", "strategies", "lapseAfterSeconds")
 """The interruption spec fields that a request can set."""
-MAX_SECONDS = 366 * 86_400
+MAX_DEADLINE_SECONDS = 366 * 86_400
 
 
 class InterruptionRoutes(RouteGroup):
@@ -64,8 +64,8 @@ def _read_deadline_seconds(body: Document) -> float | None:
     seconds = body.get("deadlineSeconds")
     if seconds is None:
         return None
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= MAX_SECONDS:
-        raise bad_request(f"deadlineSeconds: expected a number greater than 0 and at most {MAX_SECONDS}")
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= MAX_DEADLINE_SECONDS:
+        raise bad_request(f"deadlineSeconds: expected a number greater than 0 and at most {MAX_DEADLINE_SECONDS}")
     if body.get("deadline") is not None:
         raise bad_request("deadline and deadlineSeconds are mutually exclusive")
     return float(seconds)

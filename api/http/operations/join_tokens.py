@@ -23,7 +23,7 @@ from rmctl.store.auth import node_credentials
 from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
 
-MAX_SECONDS = 7 * 86400.0
+MAX_TTL_SECONDS = 7 * 86400.0
 FIELDS = ("node", "pool", "labels", "ttlSeconds", "kind", "apiVersion")
 
 
@@ -103,8 +103,8 @@ def read_request(body: Any) -> JoinRequest:
             errors.append(FieldError(f"labels.{printable(key)}", "is not a valid label"))
         elif key.startswith(SYSTEM):
             errors.append(FieldError(f"labels.{key}", "the rmctl/ prefix is reserved for system labels"))
-    if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 0 < ttl <= MAX_SECONDS:
-        errors.append(FieldError("ttlSeconds", f"expected a number greater than 0 and at most {MAX_SECONDS:.0f}"))
+    if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 0 < ttl <= MAX_TTL_SECONDS:
+        errors.append(FieldError("ttlSeconds", f"expected a number greater than 0 and at most {MAX_TTL_SECONDS:.0f}"))
     if errors:
         raise invalid(errors)
     return JoinRequest(str(node), pool, labels, float(ttl))

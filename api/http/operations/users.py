@@ -25,7 +25,7 @@ from rmctl.store.db.transaction import Tx
 
 FIELDS = ("name", "role", "ttlSeconds", "certificate", "projects", "kind", "apiVersion")
 MAX_PROJECTS = 64
-MAX_SECONDS = 10 * 366 * 86400.0
+MAX_TTL_SECONDS = 10 * 366 * 86400.0
 CERTIFICATE_SECONDS = 365 * 86400.0
 NOUNS = {"user": "token", "certificate": "certificate"}
 
@@ -140,8 +140,10 @@ def read_request(body: Any) -> TokenRequest:
         errors.append(FieldError("role", f"required: one of {', '.join(ROLES)}", missing=True))
     elif role not in ROLES:
         errors.append(FieldError("role", f"{quoted(role)} is not one of {', '.join(ROLES)}"))
-    if ttl is not None and (isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 0 < ttl <= MAX_SECONDS):
-        errors.append(FieldError("ttlSeconds", f"expected a number greater than 0 and at most {MAX_SECONDS:.0f}"))
+    if ttl is not None and (
+        isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 0 < ttl <= MAX_TTL_SECONDS
+    ):
+        errors.append(FieldError("ttlSeconds", f"expected a number greater than 0 and at most {MAX_TTL_SECONDS:.0f}"))
     certificate = body.get("certificate") or False
     if not isinstance(certificate, bool):
         errors.append(FieldError("certificate", "expected true or false"))

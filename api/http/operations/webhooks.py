@@ -42,7 +42,7 @@ MAX_BODY_BYTES = 1024 * 1024
 MAX_WAITING = 1000
 FORM = "application/x-www-form-urlencoded"
 PAYLOAD = b"payload="
-BODY_SECONDS = 30.0
+BODY_TIMEOUT_SECONDS = 30.0
 """Timeout for reading a delivery. The sender cannot be authenticated until the whole body has arrived."""
 MAX_SEEN = 20_000
 """Maximum number of delivery IDs cached for deduplication."""
@@ -213,14 +213,14 @@ async def _read_body(request: Request) -> bytes:
     """Read the body. Raises a 413 problem as soon as it exceeds the size limit, or a 408 problem on timeout."""
     parts, size = [], 0
     try:
-        async with asyncio.timeout(BODY_SECONDS):
+        async with asyncio.timeout(BODY_TIMEOUT_SECONDS):
             async for part in request.stream():
                 size += len(part)
                 if size > MAX_BODY_BYTES:
                     raise Problem(413, "RequestEntityTooLarge", f"the delivery is larger than {MAX_BODY_BYTES} bytes")
                 parts.append(part)
     except TimeoutError:
-        raise Problem(408, "Timeout", f"timed out reading the delivery after {BODY_SECONDS:g} s") from None
+        raise Problem(408, "Timeout", f"timed out reading the delivery after {BODY_TIMEOUT_SECONDS:g} s") from None
     return b"".join(parts)
 
 

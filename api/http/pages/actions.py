@@ -229,13 +229,15 @@ def _drain_row(job: Document) -> tuple[str, str]:
     return str(job["job"]), ": ".join(str(part) for part in (outcome, detail, job["warning"]) if part)
 
 
-MINUTES = {"30 minutes": 30, "1 hour": 60, "4 hours": 240}
+DRAIN_TIMEOUT_MINUTES = {"30 minutes": 30, "1 hour": 60, "4 hours": 240}
 
 
 async def _drain(request: Request, target: Target, form: Form) -> str:
-    minutes = MINUTES.get(form.get("timeout", ""))
+    minutes = DRAIN_TIMEOUT_MINUTES.get(form.get("timeout", ""))
     if minutes is None:
-        raise bad_request(f'timeout: expected one of {", ".join(MINUTES)}, got "{printable(form.get("timeout", ""))}"')
+        raise bad_request(
+            f'timeout: expected one of {", ".join(DRAIN_TIMEOUT_MINUTES)}, got "{printable(form.get("timeout", ""))}"'
+        )
     body: Document = {"nodes": [target.name], "timeoutMs": minutes * 60_000}
     if form.get("reason"):
         body["reason"] = form["reason"]

@@ -19,7 +19,7 @@ from rmctl.api.http.threads import Threads
 from rmctl.resources.records.messages import shortened
 from rmctl.store.auth import page_forms
 
-VALID_SECONDS = 600
+TOKEN_TTL_SECONDS = 600
 MOST_FIELDS = 10
 MOST_DIGITS = 12
 NONCE_LENGTH = 16
@@ -44,7 +44,7 @@ class FormSigner:
         self._key = ""
 
     async def issue(self, purpose: TokenBinding, now: float) -> str:
-        label = f"{int(now) + VALID_SECONDS}.{self._new_secret()[:NONCE_LENGTH]}"
+        label = f"{int(now) + TOKEN_TTL_SECONDS}.{self._new_secret()[:NONCE_LENGTH]}"
         return f"{label}.{await self._sign('form', *purpose, label)}"
 
     async def consume(self, token: str, purpose: TokenBinding, now: float) -> str:

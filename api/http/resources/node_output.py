@@ -13,7 +13,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import Applied
 
 MAX_CONCURRENT_READS = 16
-ANSWER_SECONDS = 10.0
+READ_TIMEOUT_SECONDS = 10.0
 
 
 @dataclass(frozen=True)
@@ -66,7 +66,9 @@ class NodeOutput:
         if run is None:
             raise OutputUnavailable(node)
         command = replace(command, effect=f"output:{self._services.token()}")
-        response = await asyncio.get_running_loop().run_in_executor(self._executor, run, node, command, ANSWER_SECONDS)
+        response = await asyncio.get_running_loop().run_in_executor(
+            self._executor, run, node, command, READ_TIMEOUT_SECONDS
+        )
         if not isinstance(response, Applied) or "atEnd" not in response.detail:
             raise OutputUnavailable(node)
         return dict(response.detail)

@@ -44,11 +44,11 @@ class SendTimeout(ConnectionClosed):
 class Channel:
     """A blocking message channel over a socket."""
 
-    def __init__(self, end: socket.socket, *, secrets: Iterable[str] = (), patience: float = 0.0) -> None:
+    def __init__(self, end: socket.socket, *, secrets: Iterable[str] = (), send_timeout: float = 0.0) -> None:
         """`secrets` are masked in received messages. `send_timeout` is in seconds, and 0 disables it."""
         self._socket = end
-        if patience:
-            seconds = struct.pack("@ll", int(patience), int(patience % 1 * 1e6))
+        if send_timeout:
+            seconds = struct.pack("@ll", int(send_timeout), int(send_timeout % 1 * 1e6))
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, seconds)
         secrets = tuple(secrets)
         self._mask = mask(secrets) if secrets else None

@@ -22,7 +22,7 @@ log = structlog.get_logger("rmctl.runner")
 MODULE = "rmctl.controllers.definitions.runner.main"
 INHERITED_VARIABLES = ("PATH", "HOME", "USER", "LOGNAME", "LANG", "TZ", "TMPDIR", "XDG_CONFIG_HOME", "VIRTUAL_ENV")
 GRACE_SECONDS = 2.0
-SEND_SECONDS = 30.0
+SEND_TIMEOUT_SECONDS = 30.0
 """A process that does not read its messages within this timeout is stopped."""
 TAIL_BYTES = 16 * 1024
 LOCATION_PREFIX = "rmctl: interrupted at "
@@ -86,7 +86,7 @@ class RunnerProcess(ChildProcess):
             read_output=self._read_tail,
             directory=path.parent,
         )
-        self.channel = Channel(self.socket, secrets=limits.secrets, patience=SEND_SECONDS)
+        self.channel = Channel(self.socket, secrets=limits.secrets, send_timeout=SEND_TIMEOUT_SECONDS)
         self._pid_file = None if pid_directory is None else pid_directory / str(self.pid)
         if self._pid_file is not None:
             self._pid_file.parent.mkdir(mode=0o700, exist_ok=True)

@@ -26,7 +26,7 @@ from rmctl.controllers.definitions.sdk.workflows import Workflow, execute
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.canonical_json import Document
 
-ENDING_SECONDS = 0.1
+THREAD_JOIN_SECONDS = 0.1
 
 
 class Runner:
@@ -106,7 +106,7 @@ class Runner:
 def _is_still_running(thread: threading.Thread) -> bool:
     """Return True if the thread is alive after a short wait. Some libraries stop threads without joining them."""
     with suppress(AssertionError):  # raised for a thread that has not started
-        thread.join(ENDING_SECONDS)
+        thread.join(THREAD_JOIN_SECONDS)
     return thread.is_alive()
 
 

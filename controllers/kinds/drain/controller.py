@@ -22,7 +22,7 @@ from rmctl.resources.names import Ref
 
 POLL_INTERVAL_SECONDS = 2.0
 """Polling interval for target nodes, and for jobs that left without a migration."""
-TERMINATING_SECONDS = 600.0
+TERMINATION_TIMEOUT_SECONDS = 600.0
 """Timeout for the `terminating` phase."""
 
 
@@ -258,7 +258,7 @@ def _observe_state(context: _ReconcileContext, entries: tuple[DrainedJob, ...]) 
         keep_machine=keep_machine,
         termination_requested=node is not None and node.status.terminate is not None,
         termination_rejected=bool(view.termination_error),
-        overdue=since is not None and context.now >= since + TERMINATING_SECONDS,
+        overdue=since is not None and context.now >= since + TERMINATION_TIMEOUT_SECONDS,
     )
 
 

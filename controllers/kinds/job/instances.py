@@ -11,7 +11,7 @@ from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 
-REPORT_SECONDS = 60.0
+REPORT_TIMEOUT_SECONDS = 60.0
 """An agent reports an instance right after starting it. After this long without a report, it counts as missing."""
 RECHECK_SECONDS = 5.0
 
@@ -160,7 +160,7 @@ def next_start_check(start: EffectRecord, now: float) -> float | None:
 
 
 def _report_due(start: EffectRecord) -> float:
-    return (start.completed_at or start.created_at) + REPORT_SECONDS
+    return (start.completed_at or start.created_at) + REPORT_TIMEOUT_SECONDS
 
 
 def may_be_alive(node: NodeState, start: EffectRecord | None) -> bool:

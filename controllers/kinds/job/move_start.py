@@ -87,7 +87,7 @@ def find_target(builder: DecisionBuilder) -> DecisionBuilder:
     target = _claim_target(builder)
     if not isinstance(target, str):
         return target
-    if move_steps.is_late(move_steps.current_move(builder), builder.now):
+    if move_steps.is_timed_out(move_steps.current_move(builder), builder.now):
         return move_steps.end(builder, "aborted", f"no target node: {target}")
     return move_steps.with_fields(builder, reason=f"is waiting for a node: {target}")
 
@@ -112,7 +112,7 @@ def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBui
             excluded_node=move.source_node, excluded_cause="evicted", excluded_reason=MOVING_AWAY
         )
     is_starting = any(not sibling.serves for sibling in builder.view.siblings if sibling.ref == verdict.job.ref)
-    if verdict.reason == "LastReady" and not is_starting and move_steps.has_waited_for_place(builder):
+    if verdict.reason == "LastReady" and not is_starting and move_steps.has_exceeded_placing_timeout(builder):
         return move_steps.end(builder, "aborted", reason)
     builder = builder if move.phase == "pending" else move_steps.start_over(builder)
     return move_steps.with_fields(permits.wait(builder, "move", verdict), reason=f"is waiting: {reason}")

@@ -139,7 +139,7 @@ def _timeout_seconds(builder: DecisionBuilder, phase: MovePhase) -> float | None
             return None
 
 
-def has_waited_for_place(builder: DecisionBuilder) -> bool:
+def has_exceeded_placing_timeout(builder: DecisionBuilder) -> bool:
     """Return True if the current phase has lasted at least as long as the `placing` timeout."""
     limit = _timeout_seconds(builder, "placing")
     return limit is not None and builder.now >= current_move(builder).steps[-1].started_at + limit
@@ -149,6 +149,6 @@ def disruption_of(builder: DecisionBuilder) -> Disruption:
     return Disruption() if builder.view.pool is None else builder.view.pool.spec.disruption
 
 
-def is_late(move: Move, now: float) -> bool:
+def is_timed_out(move: Move, now: float) -> bool:
     deadline = move.steps[-1].deadline
     return deadline is not None and now >= deadline

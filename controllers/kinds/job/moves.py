@@ -104,7 +104,7 @@ def report_gap(builder: DecisionBuilder) -> DecisionBuilder:
 def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
     """Return the old instance if it has outlived its grace period."""
     move = builder.active_move
-    late = move is not None and move.phase == "stoppingSource" and move_steps.is_late(move, builder.now)
+    late = move is not None and move.phase == "stoppingSource" and move_steps.is_timed_out(move, builder.now)
     return frozenset({move.source}) if move is not None and late else frozenset()
 
 
@@ -233,7 +233,7 @@ def _observe_move(builder: DecisionBuilder, move: Move) -> MoveState:
         target=_target_state(builder, move),
         paused=pause is not None and pause.state == "applied",
         booting=_is_booting(builder, move),
-        late=move_steps.is_late(move, builder.now),
+        late=move_steps.is_timed_out(move, builder.now),
         abort=_handover_rejection(builder, move) or ("" if follows else _abort_reason(builder, move)),
     )
 

@@ -20,7 +20,7 @@ from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import are_planned
 
-UNKNOWN_SECONDS = 60.0
+UNKNOWN_OUTCOME_TIMEOUT_SECONDS = 60.0
 """Time after which a start with an unknown outcome on a responsive node needs operator action."""
 
 
@@ -135,7 +135,7 @@ def _wait_for_outcome(builder: DecisionBuilder, claim: Allocation, start: Effect
     message = f"may have started on {claim.node}: the outcome of effect {start.key} is unknown{error}"
     command = f"rmctl effects resolve {builder.job.uid}:{start.key} --reason WHY"
     remedy = f"run `{command}` with `--adopt {claim.instance}` if it started, or with `--absent` if not"
-    stalls_at = (start.started_at or start.created_at) + UNKNOWN_SECONDS
+    stalls_at = (start.started_at or start.created_at) + UNKNOWN_OUTCOME_TIMEOUT_SECONDS
     stuck = builder.now >= stalls_at
     builder = builder.blocked_by("EffectUnknown", message)
     return builder.report(

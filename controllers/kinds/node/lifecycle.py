@@ -24,7 +24,7 @@ BRAKED_POLL_SECONDS = 5.0
 """Polling interval for a silent node that the pool's brake prevents from being declared lost."""
 HEALTHY_POLL_SECONDS = 300.0
 """Polling interval for a healthy node. `SilenceDetector` detects the moment at which a node goes silent."""
-NEAR_SECONDS = 1.0
+NEAR_TIMEOUT_SECONDS = 1.0
 """A node this close to its heartbeat timeout schedules its own check, in case the system clock changes first."""
 DETECTION_SLACK_SECONDS = 2.0
 """A silence detected within this margin is dated to the timeout. Otherwise it is dated to its detection."""
@@ -72,7 +72,7 @@ def assess_liveness(
     last = max(facts.last_heartbeat, started)
     silent_after = _silent_after(facts, timeouts)
     if not still_silent and now < last + silent_after:
-        can_poll_slowly = facts.connected and now + NEAR_SECONDS < last + facts.silent_seconds
+        can_poll_slowly = facts.connected and now + NEAR_TIMEOUT_SECONDS < last + facts.silent_seconds
         silent_at = last + silent_after
         return Liveness(
             "running", next_check=max(silent_at, now + HEALTHY_POLL_SECONDS) if can_poll_slowly else silent_at

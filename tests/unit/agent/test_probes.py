@@ -65,7 +65,7 @@ async def test_an_http_probe_works_over_ipv4_and_ipv6(tmp_path: Path, server: ty
 
 
 async def test_the_timeout_covers_the_whole_response(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(probes, "ANSWER_SECONDS", 0.1)
+    monkeypatch.setattr(probes, "PROBE_TIMEOUT_SECONDS", 0.1)
     with HTTPServer(("127.0.0.1", 0), EndlessHeader) as pages:
         Thread(target=pages.handle_request, daemon=True).start()
         url = f"http://127.0.0.1:{pages.server_port}/"

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.cli.client.migrations import ABORT_SECONDS, abort_all
+from rmctl.cli.client.migrations import ABORT_TIMEOUT_SECONDS, abort_all
 from rmctl.cli.client.session import Session
 from rmctl.cli.flags import split
 from tests.support.fake_api import ROOT, FakeApi, Response
@@ -36,7 +36,7 @@ def test_nothing_is_aborted_without_an_active_migration(api: FakeApi, session: S
     api.on(f"GET {ALL_MIGRATIONS}", listed(a_move("a", "False", outcome="done")))
     assert abort_all(session, "stops") == (0, 0)
     assert {request.method for request in api.requests} == {"GET"}
-    assert ABORT_SECONDS == 5.0
+    assert ABORT_TIMEOUT_SECONDS == 5.0
 
 
 @pytest.mark.req("F395")

@@ -65,7 +65,7 @@ def test_a_server_that_reports_no_blocker_gets_no_hint(capsys: pytest.CaptureFix
 def test_waiting_for_creation_continues_after_an_empty_list() -> None:
     empty = WatchChange("SYNCED", "bundle")
     wait = wait_after(CreatedGoal(), empty)
-    assert str(wait.overdue(2)) == "bundle/hello does not exist after 2s"
+    assert str(wait.timeout_error(2)) == "bundle/hello does not exist after 2s"
     created = bundle_change("False", "NoFit", "0 of 1 job runs, 1 waits")
     assert [name(document) for document in wait_after(CreatedGoal(), empty, created).reached] == ["hello"]
 
@@ -78,7 +78,7 @@ def test_a_bundles_jobs_are_watched_for_progress_only() -> None:
 
 def test_a_deadline_counts_down() -> None:
     deadline = Deadline(600)
-    first, second = deadline.left(), deadline.left()
+    first, second = deadline.remaining_seconds(), deadline.remaining_seconds()
     assert first is not None
     assert second is not None
     assert 0 < second <= first <= 600

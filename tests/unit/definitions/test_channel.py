@@ -12,11 +12,11 @@ from rmctl.controllers.definitions.ipc.channel import Channel, SendTimeout
 def test_send_times_out_if_the_peer_does_not_read() -> None:
     mine, theirs = socket.socketpair()
     with mine, theirs, pytest.raises(SendTimeout):
-        Channel(mine, patience=0.05).send({"text": "x" * 4_000_000})
+        Channel(mine, send_timeout=0.05).send({"text": "x" * 4_000_000})
 
 
 def test_large_message_is_received_intact() -> None:
     mine, theirs = socket.socketpair()
     with mine, theirs:
-        Channel(mine, patience=30).send({"text": "x" * 10_000})
+        Channel(mine, send_timeout=30).send({"text": "x" * 10_000})
         assert Channel(theirs).receive() == {"text": "x" * 10_000}

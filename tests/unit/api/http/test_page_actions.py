@@ -14,7 +14,7 @@ import httpx
 import pytest
 
 from rmctl.api.http.pages import session
-from rmctl.api.http.pages.forms import VALID_SECONDS, FormSigner, TokenBinding
+from rmctl.api.http.pages.forms import TOKEN_TTL_SECONDS, FormSigner, TokenBinding
 from rmctl.api.http.pages.session import ACTING_SECONDS
 from rmctl.api.http.services import Caller
 from rmctl.resources.names import Ref
@@ -146,10 +146,10 @@ async def test_a_form_token_is_single_use_across_servers_and_expires_after_ten_m
     first, second = (FormSigner(served.app.state.threads, secrets.token_urlsafe) for _ in range(2))
     purpose, now = TokenBinding("ben", "/ui/x", "uid", "1"), float(int(time.time()))
     token = await first.issue(purpose, now)
-    assert await second.consume(token, purpose, now + VALID_SECONDS) == "the question is older than 10 minutes"
-    assert await second.consume(token, purpose, now - 1 + VALID_SECONDS) == ""
+    assert await second.consume(token, purpose, now + TOKEN_TTL_SECONDS) == "the question is older than 10 minutes"
+    assert await second.consume(token, purpose, now - 1 + TOKEN_TTL_SECONDS) == ""
     for forms in (first, second):
-        assert await forms.consume(token, purpose, now - 1 + VALID_SECONDS) == "this form has been sent already"
+        assert await forms.consume(token, purpose, now - 1 + TOKEN_TTL_SECONDS) == "this form has been sent already"
 
 
 @pytest.mark.anyio
