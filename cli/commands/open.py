@@ -125,9 +125,9 @@ def _proxy(server: Address, port: int) -> ThreadingHTTPServer:
                 self.send_error(502, "the server is not responding")
                 return
             with closing(connection):
-                self._answer(response)
+                self._relay(response)
 
-        def _answer(self, response: HTTPResponse) -> None:
+        def _relay(self, response: HTTPResponse) -> None:
             """Relay the response, flushing each chunk as it arrives."""
             self.send_response(response.status)
             for name in RESPONSE_HEADERS:

@@ -44,8 +44,8 @@ class BucketIndex:
         "classes",
         "moves",
         "ports",
-        "refusal_counts",
-        "where",
+        "rejection_counts",
+        "bucket_by_node",
     )
 
     def __init__(self, asks: tuple[bool, bool, bool], ports: tuple[str, ...], like: Request | None = None) -> None:

@@ -115,7 +115,7 @@ class Tx:
         "connection",
         "corrupt_rows",
         "new_uuid",
-        "notes",
+        "notifications",
         "now",
         "read_ahead",
         "scratch",

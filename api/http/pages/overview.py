@@ -34,7 +34,7 @@ MOST_NODES = 200
 MAX_EVENTS = 8
 EVENT_SCAN_LIMIT = 1000
 """How many recent events to scan for those caused by users or failures."""
-PAGE_TOKEN_AUDIT_VERB = "issued a token for the web pages"
+PAGE_LOGIN_AUDIT_VERB = "issued a token for the web pages"
 MAX_NAMED_CORRUPT_ROWS = 3
 """Maximum corrupt rows listed by name."""
 RESERVATION_ORDER = 40
@@ -125,7 +125,7 @@ def _recent_events(tx: Tx, projects: frozenset[str] | None) -> tuple[EventRow, .
         recent = [
             event
             for event in events.latest(tx, 3 * MAX_EVENTS, EVENT_SCAN_LIMIT)
-            if event.payload.get("verb") != PAGE_TOKEN_AUDIT_VERB
+            if event.payload.get("verb") != PAGE_LOGIN_AUDIT_VERB
         ]
     else:
         recent = [

@@ -22,7 +22,7 @@ from rmctl.api.http.pages.fleet import fleet
 from rmctl.api.http.pages.forms import viewer_id
 from rmctl.api.http.pages.frame import read_frame
 from rmctl.api.http.pages.moves import moves
-from rmctl.api.http.pages.overview import PAGE_TOKEN_AUDIT_VERB, kinds, overview, resources
+from rmctl.api.http.pages.overview import PAGE_LOGIN_AUDIT_VERB, kinds, overview, resources
 from rmctl.api.http.pages.parts.columns import CustomColumn, find_columns
 from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.pages.run_actions import RUN_ACTIONS, SERVER_ACTIONS, read_run, read_server
@@ -230,7 +230,7 @@ class Pages:
             api_tokens.issue(
                 tx, raw, purpose, caller.name, caller.role, ttl=ttl, projects=caller.projects, parent=caller.credential
             )
-            audit.record_server_action(tx, PAGE_TOKEN_AUDIT_VERB, by=caller.name)
+            audit.record_server_action(tx, PAGE_LOGIN_AUDIT_VERB, by=caller.name)
             return credentials.expiry(tx, ttl, caller.credential)
 
         expires = rfc3339(float(int(await self._threads.write(write))))
