@@ -9,17 +9,17 @@ from rmctl.cli.errors import UsageError
 from rmctl.resources.labels import SYSTEM, pair_problem
 from rmctl.resources.names import MAX_SUBDOMAIN, capability_problem
 
-MOST_VCPU = 100_000
+MAX_VCPU = 100_000
 HOST = re.compile(r"\w([-\w]*\w)?(\.\w([-\w]*\w)?)*\.?", re.ASCII)
 
 
 def check_capacity(text: str) -> str:
     try:
-        valid = 0 < float(text) <= MOST_VCPU
+        valid = 0 < float(text) <= MAX_VCPU
     except ValueError:
         valid = False
     if not valid:
-        raise UsageError(f"--capacity {text}: must be > 0 and <= {MOST_VCPU}")
+        raise UsageError(f"--capacity {text}: must be > 0 and <= {MAX_VCPU}")
     return text
 
 

@@ -12,7 +12,7 @@ from rmctl.controllers.expansion import ExpectedJob, expand, template_names
 from rmctl.controllers.messages import counted
 from rmctl.controllers.placement_requests import asks_of
 from rmctl.controllers.service_jobs import expand_service, in_service, template_name
-from rmctl.placement.devices.matching import MOST_ASKS
+from rmctl.placement.devices.matching import MAX_ASKS
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.alert import AlertSpec
@@ -343,10 +343,8 @@ def _groups(jobs: Iterable[ExpectedJob]) -> list[FieldError]:
     for name, job_spec in primary.items():
         group = [job_spec, *(primary[other] for other in job_spec.co_locate_with if other in primary)]
         request_count = sum(len(asks_of(member)) for member in group)
-        if len(group) > 1 and request_count > MOST_ASKS:
-            problem = (
-                f"the group requests {request_count} kinds of devices on one node; at most {MOST_ASKS} are allowed"
-            )
+        if len(group) > 1 and request_count > MAX_ASKS:
+            problem = f"the group requests {request_count} kinds of devices on one node; at most {MAX_ASKS} are allowed"
             return [FieldError(paths[name], problem)]
     return []
 

@@ -57,7 +57,7 @@ PROCESS_FIELDS = {
 FAILURE_POLICY_FIELDS = {"essential", "on_runtime_failure", "max_restarts_per_hour"}
 """The failure policy fields. Changing them does not restart a running instance."""
 
-MOST_FINGERPRINTS = 4096
+MAX_FINGERPRINTS = 4096
 _fingerprints: dict[int, tuple[JobSpec, str]] = {}
 """Caches run fingerprints by `id(spec)`. Each entry references its frozen spec, so the id cannot be reused."""
 
@@ -482,7 +482,7 @@ def run_fingerprint(spec: JobSpec) -> str:
             ),
         }
     )
-    if len(_fingerprints) >= MOST_FINGERPRINTS:
+    if len(_fingerprints) >= MAX_FINGERPRINTS:
         _fingerprints.clear()
     _fingerprints[id(spec)] = (spec, digest)
     return digest

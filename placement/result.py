@@ -14,7 +14,7 @@ from rmctl.placement.policy import Shape
 NO_CAPACITY, NOT_ADMITTED = "noCapacityInAnyPool", "notAdmitted"
 ARCHIVED = "the pool is archived"
 NO_NODES = "the pool has no nodes"
-MOST_REASONS = 20
+MAX_REASONS = 20
 """Maximum number of rejection reasons in a stored record."""
 
 

@@ -13,7 +13,7 @@ ID = re.compile(r"[!-+\--~]{1,253}", re.ASCII)
 CLASS = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?", re.ASCII)
 ID_RULE = "1 to 253 printable ASCII characters without spaces or commas"
 CLASS_RULE = "1 to 63 letters, digits, dots, dashes or underscores, starting and ending with a letter or digit"
-MOST_NUMA = 65535
+MAX_NUMA = 65535
 
 
 @dataclass(frozen=True)

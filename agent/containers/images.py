@@ -22,7 +22,7 @@ from rmctl.agent.containers.removal import PulledImages, is_disk_nearly_full, re
 from rmctl.agent.errors import InvalidSettings
 from rmctl.agent.start_request import Applied, Deferred
 from rmctl.agent.tasks import supervised
-from rmctl.api.proto.translate import MOST_IMAGES
+from rmctl.api.proto.translate import MAX_IMAGES
 from rmctl.resources.records.images import digest_of, name_of, short_reference
 
 LIST_INTERVAL_SECONDS = 60.0
@@ -124,7 +124,7 @@ class ImageManager:
         """Each image's tags (or a digest if it is untagged), plus every reference that the server requested it by."""
         names = {name for image in self._images for name in image.tags or image.repo_digests[:1]}
         requested = filter(self._is_present, self._requested)
-        return tuple(sorted(list(dict.fromkeys((*requested, *sorted(names))))[:MOST_IMAGES]))
+        return tuple(sorted(list(dict.fromkeys((*requested, *sorted(names))))[:MAX_IMAGES]))
 
     def _is_present(self, reference: str) -> bool:
         return self._find(reference) is not None

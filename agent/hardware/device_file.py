@@ -9,13 +9,13 @@ from typing import Any
 
 from rmctl.agent.errors import InvalidSettings
 from rmctl.api.proto import agent_pb2 as wire
-from rmctl.api.proto.translate import MOST_DEVICES, device_to_wire
-from rmctl.resources.devices import CLASS, CLASS_RULE, ID, ID_RULE, MOST_NUMA, Device
+from rmctl.api.proto.translate import MAX_DEVICES, device_to_wire
+from rmctl.resources.devices import CLASS, CLASS_RULE, ID, ID_RULE, MAX_NUMA, Device
 from rmctl.resources.selectors import to_comparable_string
 
 FIELDS = frozenset({"id", "class", "attributes", "healthy", "bookable", "numa", "parent", "links"})
-MOST_BYTES = 1024 * 1024
-MOST_CHARACTERS = 1024
+MAX_BYTES = 1024 * 1024
+MAX_CHARACTERS = 1024
 LINKS = ("NV", "PIX", "PXB", "PHB", "NODE", "SYS")
 
 
@@ -45,8 +45,8 @@ def change_marker(path: Path) -> tuple[int, int, int] | None:
 
 
 def _load(text: bytes) -> Any:
-    if len(text) > MOST_BYTES:
-        raise InvalidFile(f"the file is larger than {MOST_BYTES} bytes")
+    if len(text) > MAX_BYTES:
+        raise InvalidFile(f"the file is larger than {MAX_BYTES} bytes")
     try:
         return json.loads(text, parse_constant=_reject_constant, object_pairs_hook=_reject_duplicates)
     except RecursionError:
@@ -70,8 +70,8 @@ def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 def _parse_devices(document: Any) -> list[Device]:
     if not isinstance(document, list):
         raise InvalidFile("expected a list of objects with id and class")
-    if len(document) > MOST_DEVICES:
-        raise InvalidFile(f"at most {MOST_DEVICES} devices are allowed")
+    if len(document) > MAX_DEVICES:
+        raise InvalidFile(f"at most {MAX_DEVICES} devices are allowed")
     devices = [_device(entry, f"[{index}]") for index, entry in enumerate(document)]
     ids = [device.id for device in devices]
     duplicate = next((index for index, name in enumerate(ids) if name in ids[:index]), None)
@@ -93,8 +93,8 @@ def _device(entry: Any, where: str) -> Device:
     if unknown is not None:
         raise InvalidFile(f"{where}: unknown field {unknown}; valid fields are {', '.join(sorted(FIELDS))}")
     numa = entry.get("numa")
-    if numa is not None and (type(numa) is not int or not 0 <= numa <= MOST_NUMA):
-        raise InvalidFile(f"{where}.numa: expected an integer from 0 to {MOST_NUMA}")
+    if numa is not None and (type(numa) is not int or not 0 <= numa <= MAX_NUMA):
+        raise InvalidFile(f"{where}.numa: expected an integer from 0 to {MAX_NUMA}")
     parent = entry.get("parent")
     name = _string(entry.get("id"), ID, ID_RULE, f"{where}.id")
     return Device(
@@ -129,9 +129,9 @@ def _attributes(attributes: Any, where: str) -> dict[str, str]:
     for name, value in attributes.items():
         if value is not None and not isinstance(value, str | int | float | bool):
             raise InvalidFile(f"{where}.{name}: expected a string, a number, true, false or null")
-        if not f"{name}{value}".isprintable() or len(f"{name}{value}") > MOST_CHARACTERS:
+        if not f"{name}{value}".isprintable() or len(f"{name}{value}") > MAX_CHARACTERS:
             raise InvalidFile(
-                f"{where}.{name!a}: name and value must total at most {MOST_CHARACTERS} printable characters"
+                f"{where}.{name!a}: name and value must total at most {MAX_CHARACTERS} printable characters"
             )
     return {name: to_comparable_string(value) for name, value in attributes.items() if value is not None}
 

@@ -14,7 +14,7 @@ import structlog
 
 from rmctl.agent.hardware.gpu_devices import Gpu, GpuHealth, MigInstance, devices_of
 from rmctl.api.proto import agent_pb2 as wire
-from rmctl.api.proto.translate import MOST_DEVICES, device_to_wire
+from rmctl.api.proto.translate import MAX_DEVICES, device_to_wire
 
 POLL_INTERVAL_SECONDS = 5.0
 TIMEOUT_SECONDS = 20.0
@@ -22,7 +22,7 @@ TIMEOUT_SECONDS = 20.0
 log = structlog.get_logger()
 LIBRARY = "libnvidia-ml.so.1"
 SYSFS = Path("/sys/bus/pci/devices")
-MOST_EVENTS = 100
+MAX_EVENTS = 100
 APPLICATION_XIDS = frozenset({13, 31, 43, 45, 68, 109})
 """Xid errors that a faulty application causes on a healthy GPU."""
 CONTAINED_XIDS = frozenset({63, 94, 154})
@@ -80,7 +80,7 @@ class GpuMonitor:
             return
         self._unreadable = False
         self._log_health(gpus)
-        self._report([device_to_wire(device) for device in devices_of(gpus)[:MOST_DEVICES]])
+        self._report([device_to_wire(device) for device in devices_of(gpus)[:MAX_DEVICES]])
 
     def _log_health(self, gpus: Sequence[Gpu]) -> None:
         listed: list[Gpu | MigInstance] = [*gpus, *(instance for gpu in gpus for instance in gpu.mig_instances or ())]
@@ -285,7 +285,7 @@ class Nvml:
 
     def _read_events(self) -> None:
         """Record the Xid errors reported since the last check."""
-        for _ in range(MOST_EVENTS if self._events is not None else 0):
+        for _ in range(MAX_EVENTS if self._events is not None else 0):
             try:
                 event = self._library.nvmlEventSetWait_v2(self._events, 0)
                 name = _text(self._library.nvmlDeviceGetUUID(event.device))

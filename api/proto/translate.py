@@ -13,12 +13,12 @@ from rmctl.resources.records.agent_report import Driver, Instance, InstanceState
 from rmctl.resources.records.exits import CAUSES
 from rmctl.resources.records.images import DIGEST
 
-MOST_DEVICES = 256
+MAX_DEVICES = 256
 """The maximum number of devices per node."""
 MAX_NICS = 64
 MAX_HANDOVER_BYTES = 64 * 1024
 """The size limit for the payloads that two instances exchange during a handover."""
-MOST_IMAGES = 250
+MAX_IMAGES = 250
 MAX_REFERENCE_LENGTH = 512
 """Limits for a node's image list. Longer references and excess images are dropped."""
 MAX_VERSION_LENGTH = 63
@@ -147,9 +147,7 @@ def inventory_from_wire(message: wire.Inventory, agent_version: str) -> Inventor
 
 
 def images_from_wire(references: Iterable[str]) -> tuple[str, ...]:
-    return tuple(
-        sorted({reference for reference in references if len(reference) <= MAX_REFERENCE_LENGTH})[:MOST_IMAGES]
-    )
+    return tuple(sorted({reference for reference in references if len(reference) <= MAX_REFERENCE_LENGTH})[:MAX_IMAGES])
 
 
 def device_to_wire(device: Device) -> wire.Device:
@@ -187,8 +185,8 @@ def _devices(messages: Iterable[wire.Device]) -> tuple[Device, ...]:
             parent=message.parent or None,
             links=dict.fromkeys(message.links, "NV") | dict(message.link_words),
         )
-    if len(devices) > MOST_DEVICES:
-        raise ValueError(f"inventory.devices: at most {MOST_DEVICES}")
+    if len(devices) > MAX_DEVICES:
+        raise ValueError(f"inventory.devices: at most {MAX_DEVICES}")
     return tuple(devices.values())
 
 

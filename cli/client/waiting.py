@@ -32,8 +32,8 @@ DEFAULT_TIMEOUT = "10m"
 BLOCKING_REASONS = ("NoFit", "Provisioning", "CrashLooping", "Recovering", "NotReady", "Dropped", "NodeSilent")
 """Reasons on a job's Ready condition that explain why its bundle is not ready."""
 BUNDLE_LABEL = "rmctl/bundle"
-MOST_TOPICS = 4
-MOST_BUNDLES = 64
+MAX_TOPICS = 4
+MAX_BUNDLES = 64
 """The maximum number of values in a selector."""
 STATUSES = {"true": "True", "false": "False", "unknown": "Unknown"}
 
@@ -107,10 +107,10 @@ class WaitTracker:
 
     def _job_topics(self, groups: Mapping[tuple[str, str], Sequence[Target]]) -> list[Topic]:
         """Return topics for the jobs of the awaited bundles, since job states explain why a bundle is not ready."""
-        if len(groups) > MOST_TOPICS or any(kind == JOB.name for kind, _ in groups):
+        if len(groups) > MAX_TOPICS or any(kind == JOB.name for kind, _ in groups):
             return []
         return [
-            Topic(JOB, {"labelSelector": f"{BUNDLE_LABEL} in ({_names(group[:MOST_BUNDLES])})"}, project, optional=True)
+            Topic(JOB, {"labelSelector": f"{BUNDLE_LABEL} in ({_names(group[:MAX_BUNDLES])})"}, project, optional=True)
             for (kind, project), group in groups.items()
             if kind == BUNDLE.name
         ]

@@ -46,7 +46,7 @@ from rmctl.store.specs.generations import record_images
 
 VERSION_LABEL = "rmctl/version"
 """The job label that records which version of its service the job has."""
-MOST_LISTED = 20
+MAX_LISTED = 20
 
 
 @dataclass(frozen=True)
@@ -229,7 +229,7 @@ def _with_conditions(
             "templates": {template.name: template.generation for template in view.used_templates},
             "desired": len(nodes),
             "running": len(nodes) - len(down),
-            "waiting": tuple(WaitingNode(node=name, reason=_problem(job)) for name, job in down[:MOST_LISTED]),
+            "waiting": tuple(WaitingNode(node=name, reason=_problem(job)) for name, job in down[:MAX_LISTED]),
         }
     )
     stalled = _stalled(service, status, problem, held)

@@ -30,7 +30,7 @@ from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation, name_within
 from rmctl.store.db.transaction import Tx
 
-MOST_CANDIDATES = 10
+MAX_CANDIDATES = 10
 
 
 def preview_reservation(tx: Tx, resource: Reservation, fleet: Fleet, scratch: FleetView) -> Document:
@@ -80,7 +80,7 @@ def _evaluate(
                 reader, resource, request, view, policy
             ), ()
         return {"fits": True, "candidates": _members(gang_result.members)}, gang_result.members
-    result = place(request, view, policy, first=MOST_CANDIDATES)
+    result = place(request, view, policy, first=MAX_CANDIDATES)
     if isinstance(result.answer, Placed):
         candidates = [_candidate(ranked, request, view, policy) for ranked in result.ranked]
         return {"fits": True, "candidates": candidates}, (result.answer,)

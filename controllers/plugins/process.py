@@ -22,7 +22,7 @@ MODULE = "rmctl.controllers.plugins.worker"
 CHILD_ONLY_VARIABLES = ("PYTHONPATH", "PYTHONUNBUFFERED")
 """Environment variables set only for the child. Its own subprocesses do not inherit them."""
 GRACE_SECONDS = 1.0
-MOST_LINES = 200
+MAX_LINES = 200
 """The maximum number of output lines logged per child. The rest is read and discarded."""
 
 
@@ -94,11 +94,11 @@ def _scratch_file() -> IO[bytes]:
 def _log_output(output: IO[bytes]) -> None:
     """Log the child's output, up to the line limit."""
     with output:
-        for _ in range(MOST_LINES):
+        for _ in range(MAX_LINES):
             line = output.readline(MAX_MESSAGE_CHARS)
             if not line:
                 return
             log.info("plugin output", text=sanitize_message(line.decode(errors="replace").rstrip("\n")))
-        log.warning("plugin output limit reached; discarding the rest", lines=MOST_LINES)
+        log.warning("plugin output limit reached; discarding the rest", lines=MAX_LINES)
         while output.read(65536):
             pass

@@ -21,7 +21,7 @@ API = "https://api.github.com"
 CONNECT_SECONDS, READ_SECONDS = 5.0, 20.0
 DEADLINE_SECONDS = 60.0
 """The timeout for a whole request. httpx timeouts apply per read, so a slowly trickling response never hits them."""
-MIN_WAIT_SECONDS, DEFAULT_WAIT_SECONDS, MOST_WAIT_SECONDS = 1.0, 60.0, 3600.0
+MIN_WAIT_SECONDS, DEFAULT_WAIT_SECONDS, MAX_WAIT_SECONDS = 1.0, 60.0, 3600.0
 REDIRECTS = (301, 302, 307, 308)
 RATE_LIMIT_PHRASES = (b"rate limit", b"abuse detection")
 PASSING_CONCLUSIONS = frozenset({"success", "neutral", "skipped"})
@@ -96,7 +96,7 @@ def _seconds_to_wait(headers: Mapping[str, str]) -> float:
         seconds = float(reset) - Threads().now()
     else:
         seconds = DEFAULT_WAIT_SECONDS
-    return min(max(seconds, MIN_WAIT_SECONDS), MOST_WAIT_SECONDS)
+    return min(max(seconds, MIN_WAIT_SECONDS), MAX_WAIT_SECONDS)
 
 
 class GitHub:

@@ -27,7 +27,7 @@ from rmctl.resources.quantities import format_milli
 from rmctl.resources.selectors import ANYTHING, Selector, format_selector
 
 TopologyRule = Literal["any", "nvlink-all"]
-MOST_ASKS = 8
+MAX_ASKS = 8
 MAX_CACHED_MATCHES = 65_536
 MAX_SELECTOR_CHARS = 120
 """Longer selectors are truncated in rejection reasons."""
@@ -67,8 +67,8 @@ def device_request(asks: tuple[Ask, ...], own: int) -> DeviceRequest:
     """Validate and intern the asks. Raises InvalidRequest if they are malformed."""
     for index, ask in enumerate(asks):
         _check(f"devices[{index}]", ask)
-    if len(asks) > MOST_ASKS:
-        raise InvalidRequest("devices", f"must have at most {MOST_ASKS} entries")
+    if len(asks) > MAX_ASKS:
+        raise InvalidRequest("devices", f"must have at most {MAX_ASKS} entries")
     return _device_request(asks, own)
 
 

@@ -35,7 +35,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.quantities import format_milli
 from rmctl.resources.selectors import ANYTHING, Selector
 
-MOST_SUGGESTIONS = 5
+MAX_SUGGESTIONS = 5
 MAX_TRIALS_PER_KIND = 8
 """Maximum number of trials for each kind of change."""
 DEFAULT_POOL = "default"
@@ -64,7 +64,7 @@ def would_fit(request: Request, fleet: FleetView, policy: PoolPolicy) -> tuple[S
             if (suggestion := confirm_trial(trial))
         )
         suggestions.extend(islice(confirmed, limit))
-    return tuple(suggestions[:MOST_SUGGESTIONS])
+    return tuple(suggestions[:MAX_SUGGESTIONS])
 
 
 def diagnose_request(request: Request, fleet: FleetView, policy: PoolPolicy) -> Diagnosis:

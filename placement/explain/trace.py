@@ -15,7 +15,7 @@ from rmctl.placement.fleet import FleetView
 from rmctl.placement.planner import UNKNOWN_TIER, Seed, equal_to_best, plan, with_second_chances
 from rmctl.placement.policy import PoolPolicy, Ranking
 from rmctl.placement.request import Request
-from rmctl.placement.result import MOST_REASONS, Answer, Placed, Plan, Provision, Unschedulable
+from rmctl.placement.result import MAX_REASONS, Answer, Placed, Plan, Provision, Unschedulable
 from rmctl.resources.instants import rfc3339
 
 MAX_RANKED_IN_SUMMARY = 10
@@ -139,7 +139,7 @@ def summary(result: Plan, ranking: Ranking) -> Summary:
         answer.node if isinstance(answer, Placed) else None,
         None if isinstance(answer, Unschedulable) else answer.tier,
         () if isinstance(answer, Unschedulable) else answer.violated,
-        dict(islice(result.refused.items(), MOST_REASONS)),
+        dict(islice(result.refused.items(), MAX_REASONS)),
         tuple((entry.node, level_scores(ranking, entry.key)) for entry in result.ranked[:MAX_RANKED_IN_SUMMARY]),
     )
 

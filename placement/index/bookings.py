@@ -17,8 +17,8 @@ from rmctl.placement.index.classes import BucketKey, NodeClass
 from rmctl.placement.node import Claim, NodeView
 
 MAX_DEVICES = 16
-MOST_CLAIMS = 32
-MOST_VERDICTS = 1 << 22
+MAX_CLAIMS = 32
+MAX_VERDICTS = 1 << 22
 EXTRA_CACHED_AMOUNTS = 1024
 """The number of distinct amount combinations to cache, in addition to four per node."""
 INITIAL_ARRAY_SIZE = 64
@@ -81,7 +81,7 @@ class Calendar:
         self._amounts: IntArray = np.zeros(INITIAL_ARRAY_SIZE, np.int64)
         self._device_types: IntArray = np.zeros(INITIAL_ARRAY_SIZE, np.int64)
         self._last: tuple[tuple[float | None, float | None], IntArray] | None = None
-        self._max_verdicts = MOST_VERDICTS
+        self._max_verdicts = MAX_VERDICTS
         self._reset()
 
     def _reset(self) -> None:
@@ -105,7 +105,7 @@ class Calendar:
         assert board is not None
         timed = [claim for claim in node.claims.values() if claim.devices and claim.timed]
         whole = all(units == WHOLE for claim in timed for _, units in claim.devices)
-        if len(timed) > MOST_CLAIMS or len(board.ids) > MAX_DEVICES or not whole:
+        if len(timed) > MAX_CLAIMS or len(board.ids) > MAX_DEVICES or not whole:
             self.drop(node.name)
             self.irregular.add(node.name)
             return
@@ -124,7 +124,7 @@ class Calendar:
             self._reset()
             for other, facts in enumerate(self._facts):
                 self._index_row(other, *facts)
-            self._max_verdicts = max(MOST_VERDICTS, 2 * self._filled)
+            self._max_verdicts = max(MAX_VERDICTS, 2 * self._filled)
         else:
             self._index_row(row, amounts, device_type)
 

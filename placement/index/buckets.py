@@ -27,7 +27,7 @@ HELD_BY = "\0"
 MAX_CACHED_ORDERS = 32
 MAX_CACHED_MEASURES = 8192
 MAX_CACHED_COUNTS = 32
-MOST_MOVES = 4096
+MAX_MOVES = 4096
 CHUNK_SIZE = 512
 
 
@@ -114,7 +114,7 @@ class BucketIndex:
     def _record_move(self, group: NodeClass, key: BucketKey, delta: int) -> None:
         if self.rejection_counts:
             self.moves.append((group, key, delta))
-            if len(self.moves) > MOST_MOVES:
+            if len(self.moves) > MAX_MOVES:
                 self._clear_counts()
 
     def _clear_counts(self) -> None:

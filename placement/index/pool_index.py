@@ -18,8 +18,8 @@ from rmctl.placement.index.classes import NodeClass, Occupancy
 from rmctl.placement.node import NodeView
 from rmctl.placement.request import ANY_VALUE, Request
 
-MOST_BUCKET_INDEXES = 16
-MOST_CLASSES = 1024
+MAX_BUCKET_INDEXES = 16
+MAX_CLASSES = 1024
 PORT_INDEX_THRESHOLD = 16
 """A set of ports gets its own bucket index once its exclusions exceed this multiple of the pool size."""
 
@@ -77,7 +77,7 @@ class PoolIndex:
 
     def bucket_index(self, request: Request) -> BucketIndex:
         """Return the bucket index that serves this kind of request, building it if necessary."""
-        if len(self._classes) > MOST_CLASSES + 4 * len(self.members):
+        if len(self._classes) > MAX_CLASSES + 4 * len(self.members):
             self._reset()
         self._track_requirements(request)
         requested = request.asked
@@ -90,7 +90,7 @@ class PoolIndex:
             bucket_index = BucketIndex(key[0], ports, None if request.want is None else request)
             for node in self.members.values():
                 bucket_index.place(node, self.class_of(node))
-            if len(self._bucket_indexes) >= MOST_BUCKET_INDEXES:
+            if len(self._bucket_indexes) >= MAX_BUCKET_INDEXES:
                 oldest = next(iter(self._bucket_indexes))
                 del self._bucket_indexes[oldest], self._port_skips[oldest[1]]
         self._bucket_indexes[key] = bucket_index

@@ -16,7 +16,7 @@ T = TypeVar("T")
 MAX_MESSAGE_CHARS = 300
 """Longer plugin messages are truncated."""
 ADDRESS = re.compile(r" at 0x[0-9A-Fa-f]+(?=>)")
-MOST_STEPS = 50_000
+MAX_STEPS = 50_000
 """Maximum number of Python lines that one call may execute."""
 _set_trace = ctypes.PYFUNCTYPE(None, ctypes.c_void_p, ctypes.py_object)(("PyEval_SetTrace", ctypes.pythonapi))
 _TRACE_FUNCTION = ctypes.cast(ctypes.pythonapi.PyObject_IsTrue, ctypes.c_void_p)
@@ -143,7 +143,7 @@ class _Steps:
     __slots__ = ("left",)
 
     def __init__(self) -> None:
-        self.left = MOST_STEPS
+        self.left = MAX_STEPS
 
     def __bool__(self) -> bool:
         self.left -= 1

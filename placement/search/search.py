@@ -11,7 +11,7 @@ from rmctl.placement.index.classes import BucketKey, NodeClass
 from rmctl.placement.planner import Cascade, Seed, final_rejection, plan
 from rmctl.placement.policy import PoolPolicy
 from rmctl.placement.request import Request
-from rmctl.placement.result import MOST_REASONS, NO_NODES, Plan, Unschedulable, sort_counts
+from rmctl.placement.result import MAX_REASONS, NO_NODES, Plan, Unschedulable, sort_counts
 from rmctl.placement.search.rejection_counts import BucketReasons, count_each_node, rejection_counts
 from rmctl.placement.search.tier_search import TierSearch
 from rmctl.placement.wording import no_node_fits
@@ -88,7 +88,7 @@ class RejectionCounter:
                 counts[reason] += 1
         if exclusion is not None and has_plugins:
             counts.update(count_each_node(reasons, index, special, exclusion))
-            return dict(islice(sort_counts(+counts).items(), MOST_REASONS))
+            return dict(islice(sort_counts(+counts).items(), MAX_REASONS))
         for name in special & index.bucket_by_node.keys():
             group, key = index.bucket_by_node[name]
             reason = reasons.reason_for(group, key) if reasons.covers(group) else None
@@ -96,7 +96,7 @@ class RejectionCounter:
                 counts[reason] -= 1
         if exclusion is not None:
             counts.update(self._port_corrections(reasons, special))
-        return rejection_counts(reasons, index).most_common(counts, MOST_REASONS)
+        return rejection_counts(reasons, index).most_common(counts, MAX_REASONS)
 
     def _special_nodes(self) -> frozenset[str]:
         """Return the nodes whose bucket does not determine their rejection reason for this request."""

@@ -20,14 +20,14 @@ from rmctl.resources.quantities import milli
 from rmctl.resources.records.images import JOB_FOLDER, SOCKET_FOLDER, split_mode
 
 PORT = re.compile(r"([0-9]{1,5})(\+?)(?::([0-9]{1,5}))?/(tcp|udp|sctp)", re.ASCII)
-MOST_JOBS = 64
+MAX_JOBS = 64
 """Maximum number of jobs per bundle replica."""
 VOLUME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?", re.ASCII)
 ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 RESERVED_ENV = ("RM_", "NORSK_")
 MAX_COMMAND_BYTES = 128 * 1024
 MAX_MEMORY_MIB = 1024**3
-MOST_LATE_SECONDS = 31 * 86_400
+MAX_LATE_SECONDS = 31 * 86_400
 WHOLE_GPU = "norsk.io/nvidia-gpu"
 """The capability that requests a whole GPU."""
 PROBE_URL = re.compile(
@@ -267,7 +267,7 @@ class Schedule(Frozen):
     """A cron expression with five fields: minute, hour, day of month, month and day of week."""
     time_zone: TimeZone = "UTC"
     """The IANA time zone in which `cron` is evaluated."""
-    start_within_seconds: Annotated[Number, Field(ge=60, le=MOST_LATE_SECONDS)] = 3600
+    start_within_seconds: Annotated[Number, Field(ge=60, le=MAX_LATE_SECONDS)] = 3600
     """A run that has not started this long after it was due is recorded as missed."""
     overlap: Literal["skip", "replace"] = "skip"
     """What to do if the previous run is still active: `skip` the new run, or `replace` the old one."""
@@ -469,7 +469,7 @@ class JobEntry(GivenWork):
     template: Text | None = None
     """The template that supplies the fields this entry omits. Defaults to the template with the same name as the job,
     if one exists."""
-    count: Annotated[Int, BeforeValidator(_count), Field(ge=1, le=MOST_JOBS)] = 1
+    count: Annotated[Int, BeforeValidator(_count), Field(ge=1, le=MAX_JOBS)] = 1
     """The number of identical jobs per replica, named `web`, `web-2`, `web-3` and so on."""
     node: JobName | None = None
     """Pins the job, and the jobs co-located with it, to this node. The job waits while the node is unavailable."""

@@ -17,7 +17,7 @@ from rmctl.resources.substitution import EACH_ADDRESS, EACH_PORT, with_values
 KIB = 1024
 MAX_BUNDLE_BYTES = 64 * KIB
 MAX_TEMPLATE_BYTES = 256 * KIB
-MOST_FILES = 64
+MAX_FILES = 64
 MAX_NAME_BYTES = 255
 MAX_PATH_BYTES = 1024
 EXPECTED = "expected a string, or an object with one of text, from, or secret and key"
@@ -155,8 +155,8 @@ def _paths(value: dict[str, FileSource]) -> dict[str, FileSource]:
 
 def nesting_problem(paths: Collection[str]) -> str | None:
     """Return why these files cannot coexist (too many, or one is also a parent directory), or None."""
-    if len(paths) > MOST_FILES:
-        return f"must have at most {MOST_FILES} files, got {len(paths)}"
+    if len(paths) > MAX_FILES:
+        return f"must have at most {MAX_FILES} files, got {len(paths)}"
     for path in sorted(paths):
         folder = next((parent for parent in _parents(path) if parent in paths), None)
         if folder is not None:

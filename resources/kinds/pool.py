@@ -29,7 +29,7 @@ NO_MACHINE = "machine.image is not set"
 IMAGE_SOURCES = ("image", "stockImage", "launchTemplate")
 TAG_PREFIX = "rmctl:"
 """The prefix of the tags that rmctl uses to identify its instances. Users cannot set these tags."""
-MIN_WEIGHT, MOST_WEIGHT = 0.001, 1_000_000
+MIN_WEIGHT, MAX_WEIGHT = 0.001, 1_000_000
 """The range of a ranking criterion's weight. Weights are stored in thousandths."""
 
 
@@ -547,8 +547,8 @@ def _ranking(levels: object) -> Iterator[BrokenRule]:
                 yield BrokenRule(path, f'duplicate criterion "{name}"')
             seen.add(name)
         for name, weight in level.items() if isinstance(level, dict) else ():
-            if isinstance(weight, int | float) and not MIN_WEIGHT <= weight <= MOST_WEIGHT:
-                yield BrokenRule(f"{path}.{name}", f"must be between {MIN_WEIGHT} and {MOST_WEIGHT}")
+            if isinstance(weight, int | float) and not MIN_WEIGHT <= weight <= MAX_WEIGHT:
+                yield BrokenRule(f"{path}.{name}", f"must be between {MIN_WEIGHT} and {MAX_WEIGHT}")
 
 
 def _tier(path: str, tier: Mapping[str, Any]) -> Iterator[BrokenRule]:

@@ -13,7 +13,7 @@ from rmctl.resources.resource import Resource, Spec, Status
 
 SPARES_FINALIZER = "rmctl/spares"
 """Delays a spare pool's deletion while any of its spares may still exist."""
-MOST_SPARES = 1000
+MAX_SPARES = 1000
 TAG = ("warmFor", "reservedFor", "exclusive")
 """The fields that are copied from a spare pool into each of its nodes' specs."""
 
@@ -33,7 +33,7 @@ class SparePoolSpec(Spec):
     renamed_fields: ClassVar[Mapping[str, str]] = {"spec": "shape"}
     pool: Annotated[Text, Field(min_length=1)]
     """The pool that the spares belong to. Must equal `metadata.name`, so a pool has at most one spare-pool."""
-    target_count: Annotated[Int, Field(ge=0, le=MOST_SPARES)]
+    target_count: Annotated[Int, Field(ge=0, le=MAX_SPARES)]
     """The number of spares to maintain. A spare that receives a job is replaced."""
     shape: SpareShape
     """The instances to launch as spares. A change affects only new spares."""

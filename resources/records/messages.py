@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 LINE_BREAKS = re.compile(r"(?<!\s)[^\S\r\n]*+[\r\n]\s*+")
 """A whitespace run containing a line break. The lookbehind avoids rescanning a long run that has no line break."""
-MOST_CHARACTERS = 500
+MAX_CHARACTERS = 500
 
 
 def on_one_line(message: str) -> str:
@@ -18,7 +18,7 @@ def on_one_line(message: str) -> str:
 def shortened(message: str) -> str:
     """Reduce a message to one truncated line. `rmctl get` and `rmctl events` show the full text with `-o json`."""
     line = on_one_line(message)
-    return line if len(line) <= MOST_CHARACTERS else f"{line[:MOST_CHARACTERS]}…"
+    return line if len(line) <= MAX_CHARACTERS else f"{line[:MAX_CHARACTERS]}…"
 
 
 def abridged(names: Sequence[str], limit: int) -> str:

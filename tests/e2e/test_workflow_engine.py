@@ -234,7 +234,7 @@ def test_a_step_that_raises_fails_the_run(house: HostHarness, body: str, why: st
 def test_a_run_that_keeps_crashing_its_process_is_marked_as_interrupted(
     house: HostHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rmctl.controllers.definitions.workflows.scheduler.MOST_EPOCHS", 2)
+    monkeypatch.setattr("rmctl.controllers.definitions.workflows.scheduler.MAX_EPOCHS", 2)
     put(house, STEPS.format(body="os._exit(3)"))
     run_id = request_run(house)
     for _ in range(3):

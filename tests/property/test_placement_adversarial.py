@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from rmctl.placement import Unschedulable, place, plan
 from rmctl.placement.explain.trace import summary
 from rmctl.placement.index import bookings
-from rmctl.placement.result import MOST_REASONS
+from rmctl.placement.result import MAX_REASONS
 from tests.property.test_placement import plain
 from tests.support.placement_adversarial import adversaries
 from tests.support.placement_brute import reference_place
@@ -18,7 +18,7 @@ from tests.support.sampling import share
 def check_index_against_plan(request, fleet, world):
     indexed, full = place(request, fleet, world.policy, first=10), plan(request, fleet, world.policy)
     assert (indexed.answer, indexed.nodes) == (full.answer, full.nodes)
-    assert list(indexed.refused.items())[:MOST_REASONS] == list(full.refused.items())[:MOST_REASONS]
+    assert list(indexed.refused.items())[:MAX_REASONS] == list(full.refused.items())[:MAX_REASONS]
     assert summary(indexed, world.policy.ranking) == summary(full, world.policy.ranking)
     return full
 
@@ -50,7 +50,7 @@ def test_index_plan_and_reference_agree_on_adversarial_fleets(source):
 @given(adversaries)
 def test_the_booking_calendar_stays_exact_under_cache_eviction(source):
     """Tiny cache limits force immediate eviction."""
-    with patch.multiple(bookings, MOST_VERDICTS=8, MOST_CLAIMS=3, FEWEST=1, SPARE_AMOUNTS=-40):
+    with patch.multiple(bookings, MAX_VERDICTS=8, MAX_CLAIMS=3, FEWEST=1, SPARE_AMOUNTS=-40):
         world = source.pool()
         fleet = world.fleet()
         for _ in range(6):

@@ -10,7 +10,7 @@ from rmctl.placement import WEIGHTED, Unschedulable, place, plan
 from rmctl.placement.explain.trace import summary
 from rmctl.placement.index import buckets, pool_index
 from rmctl.placement.index.buckets import SortedNames
-from rmctl.placement.result import MOST_REASONS
+from rmctl.placement.result import MAX_REASONS
 from tests.support.placement_random import NAMES, Source, sources
 from tests.support.sampling import share
 
@@ -21,7 +21,7 @@ def first_ten(result):
 
 def answers(result):
     """Return the result, the node count, and the leading rejection reasons in display order."""
-    counted = list(result.refused.items())[:MOST_REASONS] if isinstance(result.answer, Unschedulable) else []
+    counted = list(result.refused.items())[:MAX_REASONS] if isinstance(result.answer, Unschedulable) else []
     return result.answer, result.nodes, counted
 
 
@@ -76,7 +76,7 @@ def test_a_seeded_random_choice_picks_the_same_node(source):
 def test_the_index_stays_exact_under_cache_eviction(source):
     """With tiny limits, few indexes and sort orders are cached, and every port gets an index."""
     with (
-        patch.multiple(pool_index, MOST_BUCKET_INDEXES=2, MOST_CLASSES=-40, MOST_PASSES=0),
+        patch.multiple(pool_index, MAX_BUCKET_INDEXES=2, MAX_CLASSES=-40, MAX_PASSES=0),
         patch.object(buckets, "MAX_CACHED_ORDERS", 1),
     ):
         world = source.world()

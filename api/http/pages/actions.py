@@ -32,7 +32,7 @@ UNPAUSABLE_KINDS = ("job", "node")
 DRY_RUN = {"dryRun": "All"}
 CONFIRM_BY_NAME_MIN_JOBS = 10
 """The minimum job count at which deleting a bundle requires typing its name."""
-MOST_LISTED = 50
+MAX_LISTED = 50
 Form = Mapping[str, str]
 
 
@@ -137,7 +137,7 @@ async def _confirm_restart(request: Request, target: Target) -> Confirmation:
 
 
 def _job_rows(jobs: Sequence[str], outcome: str) -> tuple[tuple[str, str], ...]:
-    rows = [(job, outcome) for job in jobs[:MOST_LISTED]]
+    rows = [(job, outcome) for job in jobs[:MAX_LISTED]]
     omitted = len(jobs) - len(rows)
     return (*rows, (f"{omitted} more", outcome)) if omitted else tuple(rows)
 
@@ -219,7 +219,7 @@ async def _confirm_drain(request: Request, target: Target) -> Confirmation:
         Field("reason", "Reason (visible to others)"),
         Field("timeout", "Timeout", "30 minutes,1 hour,4 hours"),
     )
-    return Confirmation(sentence, tuple(map(_drain_row, jobs[:MOST_LISTED])), response.warnings, fields)
+    return Confirmation(sentence, tuple(map(_drain_row, jobs[:MAX_LISTED])), response.warnings, fields)
 
 
 def _drain_row(job: Document) -> tuple[str, str]:

@@ -15,7 +15,7 @@ from rmctl.store.capacity.usage import DAY_SECONDS, IDLE, Account, Share
 from rmctl.store.db.transaction import Tx
 
 CHART_DAYS = 30
-MOST_IDLE = 20
+MAX_IDLE = 20
 
 
 class CostTotal(NamedTuple):
@@ -101,8 +101,8 @@ def cost(tx: Tx, lines: StatusSnapshot) -> Cost:
         _days(tx, today),
         charges.totals(lambda account: f"{account.pool}/{account.tier}"),
         charges.totals(lambda account: account.project),
-        _idle(tx, lines, idle[:MOST_IDLE]),
-        max(0, len(idle) - MOST_IDLE),
+        _idle(tx, lines, idle[:MAX_IDLE]),
+        max(0, len(idle) - MAX_IDLE),
     )
 
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from rmctl.store import changes, pauses
 from rmctl.store.db.transaction import Tx
 
-MOST_PAGES = 2000
+MAX_PAGES = 2000
 CACHE_TTL_SECONDS = 60
 """Cache entries expire because some page text depends only on the current time."""
 
@@ -46,5 +46,5 @@ class ETagCache:
         with self._lock:
             self._pages[page] = (at, tag)
             self._pages.move_to_end(page)
-            if len(self._pages) > MOST_PAGES:
+            if len(self._pages) > MAX_PAGES:
                 self._pages.popitem(last=False)

@@ -20,7 +20,7 @@ from rmctl.store.capacity.fleet_capacity import CapacityUsage, DeviceCount, Usag
 from rmctl.store.db.transaction import Tx
 
 MAX_ATTENTION_NODES = 50
-MOST_SQUARES = 400
+MAX_SQUARES = 400
 """With more nodes, the map shows a utilization histogram instead of a square per node."""
 MAX_NAMED_SQUARES = 50
 """With more nodes, each node's name appears only in its square's tooltip."""
@@ -109,7 +109,7 @@ def fleet(tx: Tx, lines: StatusSnapshot, shown: str, pool: str = "") -> Fleet:
         fleet_capacity.unschedulable_nodes(tx),
         shown,
         tx.now,
-        len(nodes) <= MOST_SQUARES,
+        len(nodes) <= MAX_SQUARES,
     )
     tiers = read_tiers(tx)
     odd = sorted((node for node in nodes if view.needs_attention(node)), key=lambda node: (node.ready, node.name))

@@ -20,8 +20,8 @@ from rmctl.resources.records.messages import shortened
 from rmctl.store.auth import page_forms
 
 TOKEN_TTL_SECONDS = 600
-MOST_FIELDS = 10
-MOST_DIGITS = 12
+MAX_FIELDS = 10
+MAX_DIGITS = 12
 NONCE_LENGTH = 16
 FORM = "application/x-www-form-urlencoded"
 
@@ -51,7 +51,7 @@ class FormSigner:
         """Consume a single-use token. Return the reason it is rejected, or an empty string if it is valid."""
         label, _, digest = token.rpartition(".")
         expires = label.partition(".")[0]
-        if not expires.isascii() or not expires.isdigit() or len(expires) > MOST_DIGITS:
+        if not expires.isascii() or not expires.isdigit() or len(expires) > MAX_DIGITS:
             return "the action must be confirmed on this page first"
         if not await self._verify(digest, "form", *purpose, label):
             return "the resource has changed since this form was loaded, or the form belongs to another session"
@@ -99,6 +99,6 @@ async def read(request: Request) -> dict[str, str]:
         raise Problem(415, "UnsupportedMediaType", f"expected a form with content type {FORM}")
     text = (await messages.body(request)).decode("utf-8", "replace")
     try:
-        return {name: value.strip() for name, value in parse_qsl(text, max_num_fields=MOST_FIELDS) if value.strip()}
+        return {name: value.strip() for name, value in parse_qsl(text, max_num_fields=MAX_FIELDS) if value.strip()}
     except ValueError:
-        raise bad_request(f"a form can have at most {MOST_FIELDS} fields") from None
+        raise bad_request(f"a form can have at most {MAX_FIELDS} fields") from None

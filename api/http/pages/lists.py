@@ -23,7 +23,7 @@ from rmctl.resources.names import label_problem
 from rmctl.store.db.transaction import Tx
 
 DEFAULT_ROWS = 50
-MOST_ROWS = 200
+MAX_ROWS = 200
 ATTENTION = "attention"
 """The state filter that selects every resource with a problem."""
 LOOKS = ("bad", "unsure", "idle", "good")
@@ -106,8 +106,8 @@ def parse_params(query: Mapping[str, str]) -> ListParams:
     if sort.removeprefix("-") not in SORT_KEYS:
         raise bad_request(f'sort: expected one of {", ".join(SORT_KEYS)}, got "{printable(sort)}"')
     rows = queries.number(query, "rows") or DEFAULT_ROWS
-    if rows > MOST_ROWS:
-        raise bad_request(f"rows: must be at most {MOST_ROWS}")
+    if rows > MAX_ROWS:
+        raise bad_request(f"rows: must be at most {MAX_ROWS}")
     project = query.get("project", "")
     if project and label_problem(project):
         raise bad_request(f"project: {label_problem(project)}")

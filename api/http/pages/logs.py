@@ -27,7 +27,7 @@ from rmctl.store.db.transaction import Tx
 TAIL_BYTES = 128 * 1024
 TAIL_BYTES_PER_ATTEMPT = 8 * 1024
 """The limit per attempt when the page shows all attempts."""
-MOST_QUERY = 200
+MAX_QUERY = 200
 
 
 class AttemptOption(NamedTuple):
@@ -80,7 +80,7 @@ async def read(request: Request, ref: Ref, job: JobAttempts, now: float) -> Log:
     """Fetch the log and build the page's data. Raises a problem if the log cannot be read."""
     query = request.query_params
     attempt = "all" if query.get("attempt") == "all" else queries.number(query, "attempt") or 0
-    search_text = query.get("q", "")[:MOST_QUERY]
+    search_text = query.get("q", "")[:MAX_QUERY]
     attempt_query = {"attempt": str(attempt)} if attempt else {}
     timestamps_query = _timestamps_query(query)
     size = TAIL_BYTES_PER_ATTEMPT if attempt == "all" else TAIL_BYTES

@@ -21,8 +21,8 @@ from rmctl.resources.kinds.migration import Migration, MigrationStatus
 from rmctl.resources.names import job_ref
 from rmctl.store.db.transaction import Tx
 
-MOST_MOVES = 100
-MOST_JOBS = 50
+MAX_MOVES = 100
+MAX_JOBS = 50
 """Maximum jobs listed per drain."""
 
 
@@ -91,7 +91,7 @@ def moves(tx: Tx, lines: StatusSnapshot) -> Moves:
         tuple(_migration_row(migration, tx.now) for migration in _read(tx, migrations)),
         tuple(_migration_row(migration, tx.now) for migration in _read(tx, _finished(lines, "migration"))),
         entries(tx, _read(tx, finished)),
-        max(0, len(migrations) - MOST_MOVES),
+        max(0, len(migrations) - MAX_MOVES),
     )
 
 
@@ -108,7 +108,7 @@ def _newest_first(lines: Iterable[StatusEntry]) -> list[StatusEntry]:
 
 
 def _read(tx: Tx, lines: Sequence[StatusEntry]) -> list[Any]:
-    return [resource for _, resource in read_resources(tx, lines[:MOST_MOVES])]
+    return [resource for _, resource in read_resources(tx, lines[:MAX_MOVES])]
 
 
 def _headline(drains: Sequence[DrainRow], interruptions: int, migrations: int) -> tuple[str, str]:
@@ -129,7 +129,7 @@ def _drain_row(tx: Tx, drain: Drain) -> DrainRow:
     jobs = sorted(drain.status.jobs, key=lambda job: (JOB_ORDER.index(job.status), job.job_id))
     listed = tuple(
         DrainJobRow(job.job_id, page_url(*job_ref(job.job_id, job.project)), job.status, job.reason)
-        for job in jobs[:MOST_JOBS]
+        for job in jobs[:MAX_JOBS]
     )
     progress = bar(total, total, moved, f"{moved} of {total} jobs moved")
     return DrainRow(entries(tx, [drain])[0], drain.name, drain.spec.reason, progress, listed, len(jobs) - len(listed))

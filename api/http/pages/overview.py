@@ -29,8 +29,8 @@ from rmctl.store.capacity import fleet_capacity
 from rmctl.store.capacity.fleet_capacity import UsageByName
 from rmctl.store.db.transaction import Tx
 
-MOST_LINES = 1000
-MOST_NODES = 200
+MAX_LINES = 1000
+MAX_NODES = 200
 MAX_EVENTS = 8
 EVENT_SCAN_LIMIT = 1000
 """How many recent events to scan for those caused by users or failures."""
@@ -230,13 +230,13 @@ def resources(tx: Tx, lines: StatusSnapshot, project: str, *, problems: bool, ev
         listed += sorted(in_project, key=lambda line: line.stored_name)
     if problems:
         listed = [line for line in listed if progress.is_problem(line.kind, line.ready, line.reason)]
-    stored = [resource for _, resource in read_resources(tx, listed[:MOST_LINES])]
+    stored = [resource for _, resource in read_resources(tx, listed[:MAX_LINES])]
     return Resources(
         project,
         lines.projects,
         entries(tx, stored),
-        max(0, len(listed) - MOST_LINES),
-        node_capacities(tx, stored)[:MOST_NODES],
+        max(0, len(listed) - MAX_LINES),
+        node_capacities(tx, stored)[:MAX_NODES],
     )
 
 

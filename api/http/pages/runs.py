@@ -14,8 +14,8 @@ from rmctl.resources.records.workflow_run import ACTIVE, RunRecord, StepRecord
 from rmctl.store import resources, workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
 
-MOST_RUNS = 100
-MOST_STEPS = 200
+MAX_RUNS = 100
+MAX_STEPS = 200
 LOOKS = {"failed": "bad", "waiting": "unsure", "succeeded": "good", "done": "good"}
 MIN_BAR_WIDTH = 2.0
 
@@ -64,7 +64,7 @@ class RunDetail(NamedTuple):
 
 def runs(tx: Tx, projects: frozenset[str] | None = None) -> Runs:
     """List the newest runs in `projects` (None means all projects), with unfinished runs first."""
-    records, more = workflow_runs.list_all(tx, limit=MOST_RUNS, projects=projects)
+    records, more = workflow_runs.list_all(tx, limit=MAX_RUNS, projects=projects)
     waiting = sum(run.state == "waiting" for run in records)
     active = sum(run.state in ACTIVE for run in records)
     if waiting:
@@ -100,8 +100,8 @@ def run_detail(tx: Tx, run: RunRecord) -> RunDetail:
     return RunDetail(
         f"{run.workflow} for {line.owner} {'has' if run.state in ('failed', 'succeeded') else 'is'} {run.state}.",
         line,
-        tuple(_step(step, start, end, tx.now) for step in steps[:MOST_STEPS]),
-        max(0, len(steps) - MOST_STEPS),
+        tuple(_step(step, start, end, tx.now) for step in steps[:MAX_STEPS]),
+        max(0, len(steps) - MAX_STEPS),
         _commands(run, steps),
     )
 

@@ -23,7 +23,7 @@ from rmctl.store.store import Store, notifications_of
 from rmctl.store.workflow_steps import Superseded
 
 log = structlog.get_logger("rmctl.workflow")
-MOST_EPOCHS = 20
+MAX_EPOCHS = 20
 """A run is marked as interrupted once its process has died this many times."""
 WORKERS = 2
 
@@ -145,8 +145,8 @@ class RunScheduler:
         self._writer.write(partial(workflow_runs.record_obstacle, run_id=run_id, why=reason))
 
     def _execute(self, run: RunRecord) -> str:
-        if run.epoch > MOST_EPOCHS:
-            return self._complete(run, "interrupted", error=f"the workflow process died {MOST_EPOCHS} times")
+        if run.epoch > MAX_EPOCHS:
+            return self._complete(run, "interrupted", error=f"the workflow process died {MAX_EPOCHS} times")
         path = self._folders.find_files(run.owner.project).files.get(run.workflow)
         if path is None:
             return self._complete(run, "interrupted", error=f"the file for workflow {run.workflow} was removed")

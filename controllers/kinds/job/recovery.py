@@ -32,7 +32,7 @@ RESTART_BACKOFF_SECONDS = (5.0, 10.0, 20.0, 40.0, 60.0)
 STABLE_RUN_SECONDS = 600.0
 """Uptime after which the consecutive failure count is reset."""
 DEFAULT_RESTART_LIMIT = 6
-MOST_REFUSALS = 20
+MAX_REFUSALS = 20
 NO_EXCLUSION = dict.fromkeys(("excluded_node", "excluded_cause", "excluded_reason"))
 Counter = Literal["failed", "lost", "reclaimed", "moved"]
 """The name of a counter in `status.restarts`."""
@@ -179,7 +179,7 @@ def with_refusal(status: JobStatus, start: EffectRecord, now: float, machine_ima
         machine_image=machine_image,
         repeated=any(refusal.node == start.target for refusal in status.refusals),
     )
-    return updated(status, refusals=(*others, latest)[-MOST_REFUSALS:])
+    return updated(status, refusals=(*others, latest)[-MAX_REFUSALS:])
 
 
 def _restart_or_fail(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool | None, now: float) -> Recovery:

@@ -18,7 +18,7 @@ from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.values import changed
 
-MOST_REJECTIONS = 3
+MAX_REJECTIONS = 3
 """Maximum number of rejections listed in the status."""
 IMMEDIATE_FAILURE_SECONDS = 1.0
 """An instance that exits within this time is treated as never having been ready."""
@@ -182,7 +182,7 @@ def _find_streak(failures: Iterable[tuple[float, str]], rules: Health, *, distin
 
 def _latest(rejections: Iterable[Rejection]) -> tuple[Rejection, ...]:
     return tuple(
-        sorted(rejections, key=lambda rejection: (rejection.at, rejection.job, rejection.reason))[-MOST_REJECTIONS:]
+        sorted(rejections, key=lambda rejection: (rejection.at, rejection.job, rejection.reason))[-MAX_REJECTIONS:]
     )
 
 

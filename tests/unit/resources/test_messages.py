@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.resources.records.messages import MOST_CHARACTERS, on_one_line, shortened
+from rmctl.resources.records.messages import MAX_CHARACTERS, on_one_line, shortened
 
 
 @pytest.mark.parametrize(
@@ -20,5 +20,5 @@ def test_a_line_break_becomes_a_space(message: str, line: str) -> None:
 
 
 def test_only_a_long_message_is_truncated() -> None:
-    whole = "z" * MOST_CHARACTERS
+    whole = "z" * MAX_CHARACTERS
     assert (shortened(whole), shortened(f"{whole}z")) == (whole, f"{whole}…")

@@ -12,7 +12,7 @@ from rmctl.resources.registry import BUILT_IN
 from rmctl.resources.resource import Resource
 from rmctl.resources.wire import status_document
 
-MOST_COLUMNS = 5
+MAX_COLUMNS = 5
 SCHEMA_KEY = "column"
 """The schema key that marks a field as a column: `Field(json_schema_extra={"column": "Replicas"})`."""
 
@@ -38,7 +38,7 @@ def find_columns(shape: Callable[[Ref], KindSchema] | None, kind: Kind, project:
         parts = shape(Ref(kind.name, "", project)).parts
     except Undefined:
         return ()
-    return tuple(column for part in ("spec", "status") for column in _columns_in(part, parts.get(part)))[:MOST_COLUMNS]
+    return tuple(column for part in ("spec", "status") for column in _columns_in(part, parts.get(part)))[:MAX_COLUMNS]
 
 
 def _columns_in(part: str, schema: Any) -> Iterator[CustomColumn]:

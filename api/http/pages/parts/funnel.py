@@ -9,7 +9,7 @@ from rmctl.api.http.services import Explanation
 from rmctl.placement.filters import FILTERS, Rejection
 from rmctl.placement.result import count_reasons
 
-MOST_REASONS = 3
+MAX_REASONS = 3
 ORDER = tuple(name for name, _ in FILTERS)
 TITLES = {
     "pin": "Pinned node",
@@ -62,7 +62,7 @@ def funnel(explanation: Explanation | None) -> tuple[Stage, ...]:
 
 
 def _stage(title: str, before: int, rejections: Sequence[Rejection]) -> Stage:
-    common = list(count_reasons(rejections).items())[:MOST_REASONS]
+    common = list(count_reasons(rejections).items())[:MAX_REASONS]
     reasons = tuple(
         Reason(text, min(rejection.node for rejection in rejections if rejection.text == text), number)
         for text, number in common

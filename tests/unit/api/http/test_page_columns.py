@@ -9,7 +9,7 @@ from pydantic import Field
 
 from rmctl import Spec, Status
 from rmctl.api.http.pages.lists import list_page, parse_params
-from rmctl.api.http.pages.parts.columns import MOST_COLUMNS, find_columns
+from rmctl.api.http.pages.parts.columns import MAX_COLUMNS, find_columns
 from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.kind import KindSchema, Undefined
@@ -54,7 +54,7 @@ def test_at_most_five_columns_and_none_without_a_definition():
     def undefined(ref: Ref) -> KindSchema:
         raise Undefined(ref, "no file")
 
-    assert len(find_columns(many, define("deployment"), "default")) == MOST_COLUMNS
+    assert len(find_columns(many, define("deployment"), "default")) == MAX_COLUMNS
     assert find_columns(undefined, define("deployment"), "default") == ()
 
 

@@ -14,7 +14,7 @@ import httpx
 import psutil
 import pytest
 
-from rmctl.api.http.pages.fleet import MOST_SQUARES
+from rmctl.api.http.pages.fleet import MAX_SQUARES
 from rmctl.api.http.pages.parts.funnel import ORDER, TITLES, Reason, Stage, funnel
 from rmctl.api.http.services import Explanation
 from rmctl.placement.filters import Rejection
@@ -33,7 +33,7 @@ HTML = {"Accept": "text/html"}
 
 @pytest.fixture(scope="module")
 def scene() -> Iterator[Scene]:
-    with a_scene(60, MOST_SQUARES - 1) as scene:
+    with a_scene(60, MAX_SQUARES - 1) as scene:
         yield scene
 
 
